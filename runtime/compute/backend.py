@@ -17,8 +17,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Message
-from offbeat.runtime.base.tensors import fetch, finite, joined, keep_freed
+from offbeat.runtime.base.tensors import fetch, finite, is_tensor, joined, keep_freed
+from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.compute.moments import LOST, STAMP
 from offbeat.workers.compressed import SENT, Compressed
 from offbeat.workers.tasks.contract import Task, guarded
 from offbeat.workers.work import Gradient, Kept, Work, hears, updated
@@ -118,7 +120,8 @@ class Runner:
         keep_freed()
         self.task, self.work = guarded(task), work
         self._kept: dict[int, Kept] = {}  # on the task's device, if that is elsewhere
-        self._apart = self.task.apart
+        self._before: dict[int, Kept] = {}  # moments that stay here, before the last job
+        self._apart, self._moments = self.task.apart, moments.names(work)
 
     def compute(self, jobs: Sequence[Job]) -> list[Job]:
         """``jobs`` with their results, at once where models are small and the workers differ."""
@@ -132,6 +135,9 @@ class Runner:
     def _batch(self, jobs: list[Job]) -> None:
         began_s = time.perf_counter()
         mine = [self._keeps(job) for job in jobs]
+        staying = self._moments if STAMP in mine[0] else ()
+        for job, row in zip(jobs, mine, strict=True) if staying else ():
+            self._before[job.worker] = {name: row[name] for name in (STAMP, *staying)}
         kept = {  # copies: of a job that fails nothing is kept
             name: joined([row[name] for row in mine])
             if name != SENT or len(mine) > 1
@@ -140,7 +146,11 @@ class Runner:
         }
         losses, payloads, message = results(self.task, self.work, jobs, kept, self._apart)
         sent = fetch(payloads) if message is None else message.encode()
-        fetched = {name: fetch(held) for name, held in kept.items() if name != SENT}
+        if staying:
+            kept[STAMP] = moments.stamps(len(jobs))
+        fetched = {name: fetch(held) for name, held in kept.items() if name not in (SENT, *staying)}
+        if staying:
+            kept[LOST] = np.zeros_like(kept[LOST])  # it is said once
         spent_s = (time.perf_counter() - began_s) / len(jobs)
         for j, (job, loss) in enumerate(zip(jobs, losses, strict=True)):
             if kept:
@@ -152,13 +162,25 @@ class Runner:
         if job.kept is None and job.worker in self._kept:
             return self._kept[job.worker]
         kept = self.work.keep(1, job.x) if job.kept is None else job.kept
+        if STAMP in kept:
+            kept = self._with_moments(job, kept)
         if not self._apart:
             return kept
         work, load = self.work, self.task.load
-        there = {name for name, row in kept.items() if row.ndim > 1}
+        there = {name for name, row in kept.items() if row.ndim > 1 and not is_tensor(row)}
         if isinstance(work, Compressed) and not work.there(self.task):
             there -= {SENT}
         return {name: load(row) if name in there else row for name, row in kept.items()}
+
+    def _with_moments(self, job: Job, told: Kept) -> Kept:
+        """What the server has ``told``, and the moments of its stamp, or else those of a start."""
+        stamp = told[STAMP].item()
+        held = (rows.get(job.worker, {}) for rows in (self._kept, self._before))
+        found = next((rows for rows in held if STAMP in rows and rows[STAMP].item() == stamp), None)
+        lost = found is None and stamp != 0
+        found = found or self.work.keep(1, job.x) | {STAMP: np.zeros(1, np.int64)}
+        mine = {name: found[name] for name in (STAMP, *self._moments)}
+        return told | mine | {LOST: np.array([lost], np.int64)}
 
 
 class InProcess(ComputeBackend):

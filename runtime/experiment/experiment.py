@@ -45,7 +45,7 @@ from offbeat.workers.work import WORK, OwnLoop, Work, gradient
 T = TypeVar("T")
 
 EMULATED = {"speeds", "stragglers"}  # how fast workers are to seem
-SAVING = "record.track", "record.save_every_s", "record.max_failed_saves"
+SAVING = "record.track", "record.moments", "record.save_every_s", "record.max_failed_saves"
 
 
 @settings
@@ -56,6 +56,8 @@ class Record:
         trace: every arrival (needed for replay and the timeline).
         track: also where others compare runs: "tensorboard", "wandb", "mlflow", "trackio".
         nodes: the loss at each node's model, of gossip on at most 200 nodes; slower.
+        moments: of workers' inner optimisers, under a real clock: they travel with each result,
+            and outlive a worker's process.  Under the virtual clock they always do.
         save_every_s: wall seconds between checkpoints of a run with a folder; the first comes
             after a thirtieth of that, and each after twice the time of the one before.
         max_failed_saves: of them in a row, on a full disk for instance, after which the run ends.
@@ -64,6 +66,7 @@ class Record:
     trace: bool = True
     track: list[Literal["tensorboard", "wandb", "mlflow", "trackio"]] = field(default_factory=list)
     nodes: bool = False
+    moments: bool = False
     save_every_s: Positive = 30.0
     max_failed_saves: Count = 10
 
@@ -111,6 +114,11 @@ class Experiment:
     def real(self) -> bool:
         """Whether time is real."""
         return (self.clock or self.engine.clocks[0]) == "real"
+
+    @property
+    def moments_stay(self) -> bool:
+        """Whether only its worker has an inner optimiser's moments."""
+        return self.real and not self.record.moments
 
     @property
     def own_loops(self) -> bool:

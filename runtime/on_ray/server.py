@@ -122,7 +122,8 @@ class ServerActor:
         done: list[Job] = []
         failed: dict[int, str] = {}
         for job in jobs:  # one of them it was
-            good, bad = self._attempt([job])
+            # One that is done has moved what its worker keeps, and must not do so twice.
+            good, bad = self._attempt([job]) if job.payload is None else ([job], {})
             done += good
             failed |= bad
         return done, failed

@@ -68,7 +68,7 @@ class ZmqBackend(ComputeBackend):
         self._way = inward(options.bind, folder_of_keys, keys.SERVER)
         portable(experiment, "workers")
         x = experiment.task.initial(experiment.seed)
-        spoken = of_work(experiment.task, x, experiment.work)
+        spoken = of_work(experiment.task, x, experiment.work, experiment.moments_stay)
         self._nursery: Nursery | None = None
         self._done = False
         self._claim = Claim(folder)

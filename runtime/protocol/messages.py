@@ -8,6 +8,7 @@ from msgspec import Meta, Struct
 from numpy.typing import NDArray
 
 from offbeat.runtime.compute.jobs import read
+from offbeat.runtime.compute.moments import stamped
 from offbeat.runtime.protocol.wire import (
     MOST_ARRAYS,
     MOST_STREAMS,
@@ -151,9 +152,10 @@ GREETING = {
 }
 
 
-def of_work(task: Task, x: NDArray, work: Work) -> dict[str, Kind]:
+def of_work(task: Task, x: NDArray, work: Work, moments_stay: bool = False) -> dict[str, Kind]:
     """All that is spoken in a run with models like ``x [d]`` and workers that do ``work``."""
-    return kinds(read(work, task, x), work.keep(1, x), hears(work, x.size), width(work, x.size))
+    kept = stamped(work, work.keep(1, x)) if moments_stay else work.keep(1, x)
+    return kinds(read(work, task, x), kept, hears(work, x.size), width(work, x.size))
 
 
 def kinds(

@@ -5,8 +5,12 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from heapq import heappop, heappush
+from logging import WARNING
 from typing import Any
 
+from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.logs import tell
+from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.backend import ComputeBackend, Gone
 from offbeat.runtime.compute.jobs import Job, Joined, Left, TraceNote
 from offbeat.runtime.experiment.experiment import Experiment
@@ -33,6 +37,10 @@ class LiveWorkers(Ledger):
         self._came: list[Callable[[], ServerEvent | None]] = []  # to be told, oldest first
         self._without: set[int] = set()  # workers whose process is gone, and may be back
         self._began_s, self._before_s = time.monotonic(), 0.0
+        if experiment.moments_stay and backend.kept is None:
+            self._kept = moments.stamped(self.work, self._kept)
+        # Takes an event and its time at once: no checkpoint is between it and its arrival.
+        self.record: Callable[[dict[str, Any], float], None] = lambda row, time_s: None
 
     def clock_s(self) -> float:
         """Seconds of this run up to this moment."""
@@ -97,6 +105,17 @@ class LiveWorkers(Ledger):
             self._start(queue.popleft(), job.end_s)
         return job
 
+    def _arrived(self, job: Job) -> None:
+        super()._arrived(job)
+        if moments.LOST in self._kept and self._kept[moments.LOST][job.worker]:
+            which: dict[str, Any] = {"worker": job.worker, "job": job.number}
+            self.record({"event": moments.LOST_EVENT, **which}, self.now_s)
+            text = (
+                f"worker {job.worker} has lost its optimiser's moments, and began job {job.number} "
+                "with new ones; a run with record.moments = true keeps them at the server"
+            )
+            tell(moments.LOST_EVENT, text, WARNING, **which)
+
     def _start(self, job: Job, start_s: float) -> None:
         """Its result is due when its worker would have it at the server."""
         free_s = self._free_s[job.worker]
@@ -158,6 +177,11 @@ class LiveWorkers(Ledger):
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """See ``Ledger``: what was being computed is computed again, by new processes."""
+        if (stayed := moments.STAMP in state["counters"]["_kept"]) != (moments.STAMP in self._kept):
+            raise ConfigError(
+                f"the run's checkpoint is {'without' if stayed else 'with'} its workers' moments; "
+                f"go on with the same work, and record.moments = {str(not stayed).lower()}"
+            )
         super().restore(state)
         self._began_s, self._before_s = time.monotonic(), self.now_s
         self._heap.clear()

@@ -187,6 +187,8 @@ class ServerLoop(Loop):
         seed, algorithm = experiment.seed, cast(Algorithm, copy.deepcopy(experiment.algorithm))
         self.algorithm, self.workers = algorithm, workers
         workers.own_data, workers.regional = algorithm.own_data, algorithm.regional
+        if isinstance(workers, LiveWorkers):
+            workers.record = records.event
         self.server = ServerState(self.task.initial(seed), workers, records, seed)
         self.attackers = self.server.attackers = experiment.fleet.liars()
         self._own = not ours(algorithm)

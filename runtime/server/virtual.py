@@ -13,6 +13,7 @@ from heapq import heapify, heappop, heappush, heapreplace
 from itertools import chain
 from typing import Any
 
+from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.records import Trace, job_times
@@ -163,10 +164,20 @@ class RecordedWorkers(VirtualWorkers):
         self._changes = [(e["time_s"], int(e["event"] == "joined"), e["worker"]) for e in outages]
         heapify(self._changes)
         self._left = {(e["time_s"], e["worker"]): e["jobs"] for e in outages if "jobs" in e}
+        lost = (event for event in trace.events if event["event"] == moments.LOST_EVENT)
+        self._anew = {(event["worker"], event["job"]) for event in lost}
         self._links = experiment.fleet.links is not None
         self._rings = trace.timers is None  # else the trace says when
         self._timers = [(e["time_s"], at, e["token"]) for at, e in enumerate(trace.timers or ())]
         self._await_change()
+
+    def _hand(self, job: Job) -> None:
+        """See ``Ledger``; moments that were lost are lost again."""
+        if (job.worker, job.number) in self._anew:
+            blank = self.work.keep(1, job.x)
+            for name in moments.names(self.work):
+                self._kept[name][job.worker] = blank[name][0]
+        super()._hand(job)
 
     def _follow(self, worker: int, time_s: float) -> None:
         """See ``Ledger``; the trace has it."""

@@ -1,6 +1,7 @@
 """Jobs computed by a backend: the same run in virtual time, a replayable one in real time."""
 
 import time
+from collections import Counter
 from contextlib import closing
 
 import numpy as np
@@ -269,6 +270,68 @@ def test_a_run_may_go_on_with_another_engine(tmp_path):
         result = offbeat.resume(tmp_path / "run", engine=engine, overrides=ends)
     np.testing.assert_array_equal(result.x, whole.x)
     np.testing.assert_array_equal(result.trace, whole.trace)
+
+
+# -- Moments that stay with their workers ----------------------------------------------------------
+
+ADAMW = "local-steps(adamw(lr=0.05), steps=3)"
+LIVE = {"clock": "real", "pace": 1e-4, "work": ADAMW}
+
+
+def without_moments(result):
+    return [event["worker"] for event in result.events if event["event"] == "moments_lost"]
+
+
+@pytest.mark.parametrize(
+    "work", [ADAMW, f"compressed(topk(2), {ADAMW})", f"personal('3:5', {ADAMW})"]
+)
+@pytest.mark.parametrize("policy", ["pause", "lose"])
+def test_a_worker_that_dies_loses_its_moments_and_the_run_says_so(work, policy, tmp_path, caplog):
+    engine, fleet = here(kills=0.03, seed=3), f"{N} uniform(0.5) on_outage={policy}"
+    result = run("pure", engine, fleet, **LIVE | {"work": work}, folder=tmp_path)
+    assert Counter() < Counter(without_moments(result)) <= Counter(engine.made.killed)
+    assert caplog.text.count("has lost its optimiser's moments") == len(without_moments(result))
+    np.testing.assert_array_equal(offbeat.replay(tmp_path).x, result.x)
+
+
+def test_a_job_that_is_taken_back_leaves_the_moments_as_they_were(tmp_path):
+    class Impatient(Half):
+        def arrive(self, server, update):
+            super().arrive(server, update)
+            if server.cancel(other := (update.worker + 1) % (server.n // 2)):
+                server.assign(other)
+
+    parts = "quadratic(5, noise=0.3)", Impatient(), f"{N} lognormal(1.0, 20.0)"
+    result = offbeat.run(*parts, engine=here(), **LIVE, stop={"steps": 60}, folder=tmp_path)
+    assert result.facts["cancelled"] == 60
+    assert without_moments(result) == []
+    np.testing.assert_array_equal(offbeat.replay(tmp_path, algorithm=Impatient()).x, result.x)
+
+
+@pytest.mark.parametrize("kept", [False, True])
+def test_moments_outlive_their_processes_only_where_they_are_recorded(kept, tmp_path):
+    run("pure", here(), f"{N} 1.0", **LIVE, record={"moments": kept}, folder=tmp_path)
+    result = offbeat.resume(tmp_path, overrides=["stop.steps=300"])
+    assert sorted(without_moments(result)) == ([] if kept else [*range(N)])
+    np.testing.assert_array_equal(offbeat.replay(tmp_path).x, result.x)
+    was, other = (f"moments = {str(one).lower()}" for one in (kept, not kept))
+    file = tmp_path / "experiment.toml"
+    file.write_text(file.read_text().replace(was, other))
+    with pytest.raises(offbeat.ConfigError, match=was):
+        offbeat.resume(tmp_path, overrides=["stop.steps=400"])
+
+
+@pytest.mark.parametrize(("kept", "vectors"), [(False, 1), (True, 3)])
+def test_a_result_over_zeromq_is_one_vector_where_moments_stay(kept, vectors, tmp_path):
+    class Seen(offbeat.Callback):
+        def on_progress(self, status):
+            self.each = status["bytes_in"] / max(1, status["jobs"])
+
+    options = {"record": {"moments": kept}, "stop": {"steps": 20}, "callbacks": [seen := Seen()]}
+    parts = "quadratic(20000)", "pure", "1 real"
+    result = offbeat.run(*parts, engine="zmq", work=ADAMW, folder=tmp_path, **options)
+    assert seen.each == pytest.approx(vectors * result.x.nbytes, rel=0.1)
+    np.testing.assert_array_equal(offbeat.replay(tmp_path).x, result.x)
 
 
 # -- Compressed updates ----------------------------------------------------------------------------
