@@ -11,24 +11,44 @@ value unchanged (0: new every time).
 
 import math
 import time
-from collections import Counter
-from heapq import heappop, heappush
+from collections import Counter, deque
+from heapq import heappop, heappush, heapreplace
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import ConfigError, not_finite
+from offbeat.runtime.base.tensors import finite
 from offbeat.runtime.compute.backend import ALONE_BYTES, STACK_BYTES
 from offbeat.runtime.gossip.loop import VirtualGossip
-from offbeat.runtime.node.asynchronous import ANSWER, OFFER, SHARES, PairingNode
+from offbeat.runtime.node.asynchronous import (
+    ANSWER,
+    ANSWERED,
+    CONFIRM,
+    IDLE,
+    OFFER,
+    OFFERED,
+    SHARES,
+    PairingNode,
+)
 from offbeat.runtime.node.channels import Spoken
 from offbeat.runtime.node.effects import Compute, Effect, Send
 from offbeat.runtime.node.network import Uplink
+from offbeat.runtime.node.node import KEPT_VIEWS
+from offbeat.runtime.node.waves import LinkEnd, Waves
 from offbeat.runtime.run.records import ROWS_HELD
+from offbeat.workers.tasks import LeastSquares, Quadratic
+from offbeat.workers.tasks.contract import ours
+from offbeat.workers.tasks.empirical import EmpiricalRisk
 from offbeat.workers.traffic import Traffic
+from offbeat.workers.work import Gradient, Kept, LocalSteps
 
 MOST_EDGES = 10_000  # links up to which each one's ages are told
+FEWEST = 6  # nodes for each neighbour of the best connected one, from which on waves pay
+WAVE_BYTES, SAID_BYTES = 2**14, 2**28  # of a model in waves, and of all that their links hold
+ROWWISE = Quadratic, LeastSquares, EmpiricalRisk  # whose bits do not depend on the batch
+PLAN_S = 0.1  # real seconds of what is planned at a time, about: signals wait so long
 
 PairEvent = tuple[float, int, str, int, tuple[Any, ...]]  # time, order, kind, node, arguments
 
@@ -81,7 +101,10 @@ class Pairs(VirtualGossip):
         return self.now_s
 
     def counts(self) -> Counter[str]:
-        total = sum((node.counts for node in self.nodes), Counter())
+        total = Counter[str]()
+        for node in self.nodes:
+            for key, count in node.counts.items():
+                total[key] += count
         total["messages_lost"] += self.undelivered
         return total
 
@@ -102,10 +125,17 @@ class Pairs(VirtualGossip):
 
     def _advance(self) -> bool:
         """Events until an evaluation, the end or a look at the wall clock is due."""
-        heap, kinds, stop = self.heap, self._kinds, self.stop
+        return self._events(*self._marks())
+
+    def _marks(self) -> tuple[float, float]:
+        """The time, and the gradients done, at which an evaluation or the end is due."""
+        stop = self.stop
         look_s = min(self._next_s, stop.seconds or math.inf)
         most = min(self._next_gradients, stop.gradients or math.inf) / self.work.steps
-        most = min(most, self.n * min(self._next_step, stop.steps or math.inf))
+        return look_s, min(most, self.n * min(self._next_step, stop.steps or math.inf))
+
+    def _events(self, look_s: float, most: float) -> bool:
+        heap, kinds = self.heap, self._kinds
         try:
             while heap:
                 self.now_s, _, kind, i, arguments = heappop(heap)
@@ -223,7 +253,7 @@ class Pairs(VirtualGossip):
                 self._met(i, j, round_, missed=kind == SHARES)
             self._do(i, effects)
 
-    def _met(self, i: int, j: int, round_: int, *, missed: bool) -> None:
+    def _met(self, i: int, j: int, round_: int, missed: bool = False) -> None:
         """Count how old what ``i`` gets of ``j`` is; of shares, how many it ``missed``."""
         link = i * self.n + j
         ages, before = self.ages.get(link), self.seen.get(link)
@@ -255,20 +285,30 @@ class Pairs(VirtualGossip):
             most = max(1, STACK_BYTES // size)
             jobs = dict([*jobs.items(), *missing.items()][:most])
         worker = np.array(list(jobs))
-        draw = np.array([job["number"] for job in jobs.values()]) * self.work.steps
-        steps = np.full(len(jobs), self.work.steps)
-        at_points, kept = [], {name: held[worker] for name, held in self.kept.items()}
+        numbers = np.array([job["number"] for job in jobs.values()])
+        kept = {name: held[worker] for name, held in self.kept.items()}
         each = zip(*(job["points"] for job in jobs.values()), strict=True)
         points = tuple(np.concatenate(rows).reshape(len(rows), -1) for rows in each)
-        for losses, gradients in self._answers(points, worker, draw, steps, kept):
-            good = np.isfinite(losses) & np.isfinite(gradients).all(axis=1)
-            if not good.all():
-                who = f"the gradient or loss of node {worker[good.argmin()]}"
-                raise not_finite(who, f"at {self.now_s:.6g} s")
-            at_points.append(gradients)
+        at_points = self._gradients(points, worker, numbers, kept)
         for row, (job, *gradients) in enumerate(zip(jobs.values(), *at_points, strict=True)):
             job["gradients"] = tuple(gradients)
             job["kept"] = {name: rows[row] for name, rows in kept.items()}
+
+    def _gradients(
+        self, points: tuple[NDArray, ...], who: NDArray, numbers: NDArray, kept: Kept
+    ) -> list[NDArray]:
+        """Of jobs ``numbers [k]`` of nodes ``who [k]``, which are finite; see ``_answers``."""
+        if type(self.work) is Gradient:
+            answers = [self.task.gradient(x, who, numbers) for x in points]
+        else:
+            steps = np.full(len(who), self.work.steps)
+            answers = [*self._answers(points, who, numbers * steps, steps, kept)]
+        for losses, gradients in answers:
+            if not (finite(losses) and finite(gradients)):
+                good = np.isfinite(losses) & np.isfinite(gradients).all(axis=1)
+                what = f"the gradient or loss of node {who[good.argmin()]}"
+                raise not_finite(what, f"in its job {numbers[good.argmin()]}")
+        return [gradients for _, gradients in answers]
 
     # -- Records -------------------------------------------------------------------------------
 
@@ -287,3 +327,160 @@ class Pairs(VirtualGossip):
 
     def _sound(self) -> bool:
         return all(np.isfinite(node.node.x).all() for node in self.nodes)
+
+
+class PlannedPairs(Pairs):
+    """The same run, computed in ``Waves`` where all messages take as long and none is lost.
+
+    They then come in the order in which they were sent, and none is stale or doubled.
+    """
+
+    def __init__(self, *run: Any, **around: Any) -> None:
+        super().__init__(*run, **around)
+        self._links = self._planned_links()
+        self._waves: Waves | None = None
+        # Time, order, kind, where it comes, the weight offered, its sender's round.
+        self._post: deque[tuple[float, int, str, LinkEnd, float, int]] = deque()
+        self._takes: list[list[dict[LinkEnd, float]]] = []  # of each node, round by round
+        self._pace = 0.0  # gradients a real second
+
+    def _planned_links(self) -> list[tuple[int, int]]:
+        """All pairs that ever exchange; none where waves cannot be had, or do not pay."""
+        method, network, period = self.method, self.network, self.network.topology.period
+        if not (
+            (self._steady_s is not None and not network.loss and not network.dropping)
+            and (period is not None and period <= KEPT_VIEWS)
+            and all(map(ours, (self.experiment.algorithm, method.compressor, self.experiment.task)))
+            and (type(self.task) in ROWWISE and type(self.work) in (Gradient, LocalSteps))
+            and not (method.pushes or method.pauses)
+            and (method.exact or all(channel.memory for channel in method.channels.values()))
+        ):
+            return []
+        graphs, nbytes = [network.whole(k) for k in range(period)], network.start.nbytes
+        if nbytes > WAVE_BYTES or self.n < FEWEST * max(graph.out.max() for graph in graphs):
+            return []
+        pairs = np.concatenate([np.stack([graph.src, graph.dst], axis=1) for graph in graphs])
+        links = sorted(set(map(tuple, np.sort(pairs).tolist())))
+        return links if 4 * len(links) * len(method.channels) * nbytes <= SAID_BYTES else []
+
+    def _hold(self) -> None:
+        """Take the nodes' vectors over, and the messages out of the heap."""
+        waves = self._waves = Waves(self.nodes, self._links, self._oracle)
+        rounds = range(self.network.topology.period or 1)
+        self._takes = [
+            [{waves.ends[i, j]: w for j, w in node._view(k).takes.items()} for k in rounds]
+            for i, node in enumerate(self.nodes)
+        ]
+        events = sorted(self.heap)
+        self.heap = [event for event in events if event[2] == "done"]
+        for time_s, order, _, i, mail in (event for event in events if event[2] == "mail"):
+            j, kind, _, weight, _, round_ = mail
+            self._post.append((time_s, order, kind, waves.ends[i, j], weight, round_))
+
+    def _settle(self) -> None:
+        """The reverse of ``_hold``."""
+        if (waves := self._waves) is None:
+            return
+        waves.settle()
+        for node in self.nodes:
+            assert node.job is not None
+            self.jobs[node.i] |= {"points": node.job.points, "gradients": None, "kept": {}}
+        for time_s, order, kind, end, weight, round_ in self._post:
+            number = end.other.number - (kind == CONFIRM)
+            mail = end.j, kind, number, weight, waves.spoken(end.other.row), round_
+            heappush(self.heap, (time_s, order, "mail", end.i, mail))
+        self._post.clear()
+        self._waves = None
+
+    def _oracle(self, points: tuple[NDArray, ...], who: NDArray, numbers: NDArray) -> list[NDArray]:
+        kept = {name: held[who] for name, held in self.kept.items()}
+        gradients = self._gradients(points, who, numbers, kept)
+        for name, rows in kept.items():
+            self.kept[name][who] = rows
+        return gradients
+
+    def _events(self, look_s: float, most: float) -> bool:
+        before, began_s = self.gradients_done, time.perf_counter()
+        if self._links and self._waves is None and all(map(Waves.ready, self.nodes)):
+            self._hold()
+        if (waves := self._waves) is None:
+            return super()._events(look_s, min(most, before + self.n) if self._links else most)
+        most = min(most, before + max(self.n, PLAN_S * self._pace))
+        heap, post, due = self.heap, self._post, False
+        while not due and (heap or post):
+            if post and (not heap or post[0] < heap[0]):
+                self._plan_mail(waves, look_s)
+            else:
+                self._plan_step(waves)
+            due = self.now_s >= look_s or self.gradients_done >= most
+        waves.compute()
+        self.records.flush()
+        self._pace = (self.gradients_done - before) / (time.perf_counter() - began_s)
+        return due
+
+    def _plan_step(self, waves: Waves) -> None:
+        """The next node has its gradient, makes its offers, and begins another."""
+        now_s, _, _, i, _ = self.heap[0]
+        node, job, done, order = self.nodes[i], self.jobs[i], self.gradients_done, self.order
+        number = job["number"]
+        self.records.rows.append((now_s, i, number, job["read"], done, job["start_s"], now_s))
+        turn = waves.turns[i] = (waves.turns[i] | 3) + 1
+        steps = waves.plan[turn]
+        round_ = node.round = node.round + 1
+        takes = self._takes[i][round_ % len(self._takes[i])]
+        if self.method.partners == "one" and takes:
+            takes = {waves.ends[i, node.partner()]: 0.5}
+        for end, weight in takes.items():
+            if end.phase is IDLE:
+                end.phase, end.weight, waves.spoke[end.row] = OFFERED, weight, turn
+                waves.offers[turn] += len(steps) // 2, end.row
+                there_s = now_s + self.fleet.latency_s
+                self._post.append((there_s, order, OFFER, end.other, weight, round_))
+                order += 1
+        steps += i, number
+        job["number"], node.jobs = number + 1, number + 2
+        job["start_s"] = self.now_s = now_s
+        job["read"] = self.gradients_done = done + 1
+        end_s = self.timing.clock.finish(i, number + 1, now_s, self.work.steps)
+        if end_s < math.inf:
+            heapreplace(self.heap, (end_s, order, "done", i, ()))
+        else:
+            heappop(self.heap)
+        self.order = order + 1
+
+    def _plan_mail(self, waves: Waves, look_s: float) -> None:
+        """The messages that come before the next gradient, up to the first at ``look_s``."""
+        post, plan, turns, spoke = self._post, waves.plan, waves.turns, waves.spoke
+        first = self.heap[0] if self.heap else (math.inf,)
+        now_s, latency_s = -math.inf, self.fleet.latency_s
+        while post and now_s < look_s and post[0] < first:
+            now_s, _, kind, end, weight, round_ = post.popleft()
+            i, row = end.i, end.row
+            if kind == OFFER:
+                if end.phase is OFFERED and i < end.j:  # they crossed, and its own counts
+                    continue
+                end.phase, end.weight, reply = ANSWERED, weight, ANSWER
+                turn = turns[i] = spoke[row] = (turns[i] + 2 | 3) - 2
+                plan[turn].append(row)
+            else:
+                turn = (turns[i] if turns[i] > spoke[row ^ 2] else spoke[row ^ 2]) + 1
+                turn = turns[i] = turn if turn & 2 else (turn | 3) - 1
+                plan[turn] += row, end.weight
+                end.phase, end.row, reply = IDLE, row ^ 1, CONFIRM
+                end.number += 1
+                if kind == CONFIRM:
+                    continue
+            self._met(i, end.j, round_)
+            post.append((now_s + latency_s, self.order, reply, end.other, 0.0, self.nodes[i].round))
+            self.order += 1
+        self.now_s = now_s
+
+    def models(self) -> NDArray:
+        return super().models() if self._waves is None else self._waves.models()
+
+    def _sound(self) -> bool:
+        return super()._sound() if self._waves is None else finite(self.models())
+
+    def state(self) -> dict[str, Any]:
+        self._settle()
+        return super().state()

@@ -204,7 +204,7 @@ class PairingNode(GossipNode):
             return self._share(view)
         weights = view.takes
         if self.method.partners == "one" and weights:
-            weights = {view.partner(rng(self.seed, "partner", self.i, self.round).random()): 0.5}
+            weights = {self.partner(): 0.5}
         effects: list[Effect] = []
         for j, weight in weights.items():
             at = self.exchanges[j]
@@ -218,6 +218,11 @@ class PairingNode(GossipNode):
             else:
                 self.counts["messages_lost"] += 1
         return effects
+
+    def partner(self) -> int:
+        """The one neighbour to whom it turns after this round."""
+        draw = rng(self.seed, "partner", self.i, self.round).random()
+        return self._view(self.round).partner(draw)
 
     def _arrives(self, j: int, back: bool = False) -> bool:
         """Whether what is sent to ``j`` after this round, or what comes ``back``, is not lost."""

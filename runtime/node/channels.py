@@ -12,6 +12,7 @@ and Almeida, DAIS 2009).
 """
 
 from abc import ABC, abstractmethod
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -90,14 +91,14 @@ class LocalView:
         )
 
     @cached_property
-    def _chances(self) -> NDArray:
+    def _chances(self) -> list[float]:
         chances = np.abs(list(self.takes.values()))
         total = (chances / chances.sum()).cumsum()
-        return total / total[-1]
+        return (total / total[-1]).tolist()
 
     def partner(self, draw: float) -> int:
         """Whom a ``draw`` in [0, 1) picks of those it hears, by their weights."""
-        return list(self.takes)[self._chances.searchsorted(draw, side="right")]
+        return list(self.takes)[bisect_right(self._chances, draw)]
 
     def without(self, gone: Sequence[int], pushes: bool) -> "LocalView":
         """The same without some nodes: their weight is this node's own."""
@@ -202,7 +203,6 @@ class End(Line):
     """
 
     def __init__(self, conserved: bool) -> None:
-        self.value = None
         self.mixed: Any = NOTHING
         # What was taken from each neighbour so far, and what is to be given back with the next mix.
         self.flow: dict[int, NDArray] | None = {} if conserved else None
