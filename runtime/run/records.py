@@ -287,7 +287,8 @@ class Records:
     def add(self, row: dict[str, float]) -> None:
         """Record one row of metrics."""
         self.metrics.append(row)
-        self._write("metrics.jsonl", json.dumps(row) + "\n")
+        if self._files:
+            self._write("metrics.jsonl", json.dumps(row) + "\n")
 
     def staleness(self) -> dict[str, float]:
         """Mean and maximum of tau over all arrivals so far."""

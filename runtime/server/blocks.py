@@ -1,16 +1,18 @@
 """Many arrivals at once, for methods whose jobs go where they go whatever the gradients say.
 
 Who arrives when is known first.  Gradients are computed when one is due, as ever, and the steps up
-to the next that is missing are made in a row, so x has the bits of one arrival at a time.
+to the next that is missing are made in a row, so x has the bits of one arrival at a time.  Every x
+of a block is kept until its end, so evaluations that were due on the way are made then.
 """
 
 import math
 import time
 from bisect import bisect_left
 from collections import defaultdict, deque
+from collections.abc import Callable
 from heapq import heapify, heappop, heappush, heapreplace
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,6 +32,13 @@ BLOCK_BYTES = 2**20  # of the models in a block, or as much as those of the jobs
 MOST_BYTES = 2**24  # of the models of jobs in flight
 NARROW = 64  # numbers of a model up to which numpy sums rows faster than they are taken one by one
 COLUMNS = "serial", "worker", "number", "step", "assigned_s", "order", "start_s", "end_s"
+
+
+class Looks(NamedTuple):
+    """The evaluations of a run."""
+
+    due: Callable[[], tuple[float, float]]  # after how many arrivals the next is, or at what time
+    make: Callable[[], None]
 
 
 class ArrivalBlocks:
@@ -57,6 +66,7 @@ class ArrivalBlocks:
         self.workers, self.method, self.server = workers, method, server
         self._record, self._diverged = record, diverged
         self._pace = 0.0  # arrivals a real second
+        self._past = np.empty(0, int)  # jobs that have arrived, and are still in the columns
         self._spoilt = False  # whether a gradient or loss was not finite
         self._timeline: Timeline | None = None  # where it knows who arrives; when jobs end, too
 
@@ -138,21 +148,17 @@ class ArrivalBlocks:
         workers.backend.missing.clear()
 
     def spans(self) -> list[tuple[int, float, float]]:
-        """See ``Ledger``."""
-        self._date()
-        begun = np.flatnonzero(self.order >= 0)
-        begun = begun[np.argsort(self.worker[begun])]
-        columns = (column[begun].tolist() for column in (self.worker, self.start_s, self.end_s))
-        return list(zip(*columns, strict=True))
-
-    def _date(self) -> None:
-        """Say when jobs end, where the timeline knows."""
-        if self._timeline is not None:
-            self.end_s = self._timeline.ends()[self.worker]
+        """See ``Ledger``; they end no sooner than now, and nobody asks when."""
+        out = np.ones(self.workers.outstanding + len(self._past), bool)
+        out[self._past] = False
+        left = out.nonzero()[0][::-1]  # a worker is at its oldest
+        begun = dict(zip(self.worker[left].tolist(), self.start_s[left].tolist(), strict=True))
+        return [(worker, begun[worker], math.inf) for worker in sorted(begun)]
 
     def _end_timeline(self) -> None:
-        """Go on without it."""
-        self._date()
+        """Go on without it, which knew when jobs end."""
+        if self._timeline is not None:
+            self.end_s = self._timeline.ends()[self.worker]
         self._timeline = None
 
     def worth(self, most: float) -> bool:
@@ -167,12 +173,13 @@ class ArrivalBlocks:
 
     # -- A block -------------------------------------------------------------------------------
 
-    def run(self, most: float, mark_s: float) -> int:
+    def run(self, most: float, mark_s: float, looks: Looks) -> int:
         """At most so many arrivals, those before ``mark_s``; answers how many."""
         began_s = time.perf_counter()
         workers, server, m, fresh = self.workers, self.server, len(self.worker), len(self.g)
         few = max(m, BLOCK_BYTES // server.x.nbytes)
-        at, time_s = self._arrivals(int(min(most, few, max(m, BLOCK_S * self._pace))), mark_s)
+        paced = max(min(m, looks.due()[0]), BLOCK_S * self._pace)
+        at, time_s = self._arrivals(int(min(most, few, paced)), mark_s)
         if not (k := len(at)):
             return 0
         steps = np.arange(server.step, server.step + k)
@@ -180,7 +187,6 @@ class ArrivalBlocks:
         self.assigned_s = np.append(self.assigned_s, time_s)
         self.serial = np.append(self.serial, workers._serial + np.arange(k))
         workers._serial += k
-        workers.now_s = time_s.item(-1)
         # A new job's model is x after the arrival that it answers, as that of the newest so far.
         self.x = np.concatenate([self.x, np.empty((k, server.x.size), server.x.dtype)])
         self.g = np.concatenate([self.g, np.empty((m + k - fresh, server.x.size), self.g.dtype)])
@@ -193,23 +199,46 @@ class ArrivalBlocks:
         if len(cuts) > 1:
             coming = slice(fresh, m + cuts[-2])
             workers.task.expect(self.worker[coming], self.number[coming])
+        good = k  # arrivals before the first whose result is not finite
         for cut in cuts:
-            if self._spoilt:
-                self._check(at[last:cut], time_s[last:cut])
+            if self._spoilt and (bad := np.isnan(self.loss[at[last:cut]])).any():
+                good = cut = last + int(bad.argmax())
             if cut > last:
                 self._step(self.x[m + last - 1 : m + cut], at[last:cut], tau[last:cut])
                 server.step += cut - last
-            if cut < k:
-                self._compute(fresh, m + cut, workers.task.slopes)
-                fresh = m + cut
-            last = cut
-        server.x = self.x[-1].copy()
-        server.x.flags.writeable = False
+            if cut == good:
+                break
+            self._compute(fresh, m + cut, workers.task.slopes)
+            fresh, last = m + cut, cut
+        server.step -= good
         row = time_s, self.worker[at], self.number[at], read, steps, self.start_s[at], time_s
-        self._record(np.stack(row, axis=1))
+        self._pass(at[:good], np.stack(row, axis=1)[: good + 1], looks)
+        if good < k:
+            job = Job(0, row[1].item(good), row[2].item(good), server.x, read.item(good))
+            job.time_s = time_s.item(good)
+            self._diverged(job)
         self._forget(at, fresh)
         self._pace = k / (time.perf_counter() - began_s)
         return k
+
+    def _pass(self, at: NDArray, trace: NDArray, looks: Looks) -> None:
+        """Have jobs ``at`` arrive, and evaluate where that is due before a row of ``trace``."""
+        workers, server, times, done = self.workers, self.server, trace[:, 0].tolist(), 0
+        while True:
+            most, mark_s = looks.due()
+            to = int(min(done + most, bisect_left(times, mark_s, done)))
+            if (end := min(to, len(at))) > done:
+                self._record(trace[done:end])
+                self._past, workers.now_s = at[:end], times[end - 1]
+                server.x = self.x[workers.outstanding + end - 1].copy()
+                server.x.flags.writeable = False
+                server.step += end - done
+            if to == len(times):
+                return
+            if to < done + most:
+                workers.now_s = mark_s
+            looks.make()
+            done = to
 
     def _arrivals(self, most: int, mark_s: float) -> tuple[NDArray, NDArray]:
         """Who arrives (places in the columns), and when.
@@ -296,16 +325,6 @@ class ArrivalBlocks:
         self.order[[*left]], self.end_s[[*left]] = orders, end_s
         return np.array(worker[m:], int), np.array(arrived, int), np.array(times)
 
-    def _check(self, at: NDArray, time_s: NDArray) -> None:
-        """Tell of the first of the jobs ``at [k]`` whose result is not finite: x would not be."""
-        if (bad := np.isnan(self.loss[at])).any():
-            first = int(bad.argmax())
-            worker, number = self.worker.item(at[first]), self.number.item(at[first])
-            job = Job(0, worker, number, self.server.x, self.step.item(at[first]))
-            job.time_s = time_s.item(first)
-            self.server.step += first
-            self._diverged(job)
-
     def _compute(self, first: int, end: int, oracle: Any) -> None:
         """The gradients of the jobs from ``first`` on, by the task's ``gradient`` or ``slopes``."""
         most = max(1, STACK_BYTES // self.server.x.nbytes)
@@ -336,7 +355,7 @@ class ArrivalBlocks:
     def _forget(self, at: NDArray, fresh: int) -> None:
         """Let go of the jobs that arrived."""
         out = np.ones(len(self.worker), bool)
-        out[at] = False
+        out[at], self._past = False, at[:0]
         left = np.flatnonzero(out)
         if self._timeline is not None:
             self.end_s = self.start_s  # it knows better

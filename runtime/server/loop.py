@@ -27,7 +27,7 @@ from offbeat.runtime.compute.private import Facade
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.records import ROWS_HELD, Records
-from offbeat.runtime.server.blocks import ArrivalBlocks
+from offbeat.runtime.server.blocks import ArrivalBlocks, Looks
 from offbeat.runtime.server.ledger import Ledger, ServerEvent
 from offbeat.runtime.server.linked import Linked
 from offbeat.runtime.server.live import LiveWorkers
@@ -272,8 +272,13 @@ class ServerLoop(Loop):
             mark_step = min(self.stop.steps or math.inf, self._next_step)
             mark_s = min(self.stop.seconds or math.inf, self._next_s)
             mark = min(self.stop.gradients or math.inf, self._next_gradients) - self.gradients
-            if blocks is not None and blocks.worth(most := min(mark, mark_step - server.step)):
-                event: Any = blocks.run(most, mark_s) or None
+            most, end_s = min(mark, mark_step - server.step), mark_s
+            if not self.stop.targets:  # no evaluation ends the run: a block goes past them
+                most = (self.stop.gradients or math.inf) - self.gradients
+                most = min(most, (self.stop.steps or math.inf) - server.step)
+                end_s = self.stop.seconds or math.inf
+            if blocks is not None and blocks.worth(most):
+                event: Any = blocks.run(most, end_s, Looks(self._due, self._look)) or None
             else:
                 most = 1 if steady else mark / workers.most_steps
                 event = self._arrivals(mark_step, mark_s, most)
@@ -291,6 +296,10 @@ class ServerLoop(Loop):
                 records.flush()
             if reason := self._between():
                 return reason
+
+    def _due(self) -> tuple[float, float]:
+        """See ``Looks``."""
+        return min(self._next_step - self.step, self._next_gradients - self.gradients), self._next_s
 
     def _arrivals(self, mark_step: float, mark_s: float, most: float) -> ServerEvent | None:
         """Arrivals until a mark is reached, or something else happens; answers the last event."""

@@ -2,6 +2,7 @@
 
 import copy
 import math
+from functools import reduce
 from typing import Any, Protocol
 
 import numpy as np
@@ -231,7 +232,7 @@ class EmpiricalRisk(Task):
         return {
             "loss": float(losses[0]),
             "grad_norm": float(np.linalg.norm(gradients[0])),
-            "accuracy": float(np.mean(right)),
+            "accuracy": int(np.count_nonzero(right)) / len(right),
         }
 
     def _regularise(self, x: NDArray, losses: NDArray, gradients: NDArray) -> NDArray:
@@ -254,14 +255,26 @@ def cross_entropy(z: NDArray, y: NDArray | None, c: NDArray) -> tuple[NDArray, N
     """
     assert y is not None
     k, b, classes = z.shape
-    flat, mine = z.reshape(-1, classes), (np.arange(k * b), y.ravel())
-    flat -= flat.T.copy().max(axis=0)[:, None]  # the copy makes it three to eight times as fast
-    picked = flat[mine].reshape(k, b)
-    np.exp(z, out=z)
-    total = z.sum(axis=2)
+    t = z.reshape(-1, classes).T.copy()  # [C, k B]: numpy is slow along a short axis
+    flat, mine = t.reshape(-1), np.multiply(y.ravel(), k * b, dtype=np.intp) + np.arange(k * b)
+    t -= np.maximum.reduce(t)
+    picked = flat.take(mine)
+    total = _summed(np.exp(t, out=t))
     # Row by row: one matrix product for all rows would round differently for different k.
-    losses = np.vecdot(np.log(total) - picked, c)
-    z /= total[:, :, None]
+    losses = np.vecdot((np.log(total) - picked).reshape(k, b), c)
+    t /= total
     flat[mine] -= 1
-    z *= c[..., None]
+    np.multiply(t.reshape(classes, k, b), c, out=z.transpose(2, 0, 1), order="C")
     return losses, z
+
+
+def _summed(t: NDArray) -> NDArray:
+    """``[m]``: the sum of the rows of ``t [C, m]``, in one order whatever m is: numpy's of C."""
+    if len(t) >= 16:
+        return t.T.copy().sum(axis=1)
+    total, rest = t[:1], t[1:]
+    if len(t) >= 8:
+        total, rest = t[:8], t[8:]
+    while len(total) > 1:
+        total = total[::2] + total[1::2]
+    return reduce(np.add, rest, total[0].copy())

@@ -100,9 +100,20 @@ class Multinomial:
     def gradient(
         self, x: NDArray, a: Inputs, y: NDArray | None, c: NDArray
     ) -> tuple[NDArray, NDArray]:
+        return self._back(np.matmul(a, x.reshape(-1, *self.shape)), a, y, c)
+
+    def judged(
+        self, x: NDArray, a: Inputs, y: NDArray | None, c: NDArray
+    ) -> tuple[NDArray, NDArray, NDArray]:
         logits = np.matmul(a, x.reshape(-1, *self.shape))
+        hits = logits.argmax(axis=2) == y
+        return *self._back(logits, a, y, c), hits
+
+    def _back(
+        self, logits: NDArray, a: Inputs, y: NDArray | None, c: NDArray
+    ) -> tuple[NDArray, NDArray]:
         losses, residual = cross_entropy(logits, y, c)
-        return losses, np.matmul(a.transpose(0, 2, 1), residual).reshape(x.shape)
+        return losses, np.matmul(a.transpose(0, 2, 1), residual).reshape(len(logits), -1)
 
     def hessian(self, x: NDArray, v: NDArray, a: Inputs, c: NDArray) -> NDArray:
         """``[k, d]``: sum_b c_b a_b ((diag p_b - p_b p_b') V' a_b)'."""

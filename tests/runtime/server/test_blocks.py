@@ -32,6 +32,8 @@ def singly(monkeypatch):
         ("pure", "poisson", {"steps": 40}),  # many do, and some jobs take no time
         ("pure", "lognormal", {"seconds": 7.5}),
         ("pure", "1..10", {"seconds": 7.5}),
+        ("pure", "1", {"seconds": 0.5, "steps": 7}),  # looks at arrivals' instants, and between
+        ("random", "poisson", {"seconds": 1.0, "gradients": 1}),
         ("random", "exponential", {"steps": 40}),
         ("shuffled", "markov", {"seconds": 7.5}),
         ("shuffle-once", "exponential", {"gradients": 33}),
@@ -48,7 +50,7 @@ def test_run_folders_are_equal(tmp_path, monkeypatch, method, speeds, marks):
         options = {"stop": {"steps": 300}, "evaluate": marks, "folder": tmp_path / name}
         offbeat.run(TASK, method, f"10 {speeds}", **options)
         singly(monkeypatch)
-    assert (sum(taken) > 250) == (marks != {"steps": 3})  # so few at a time are not worth it
+    assert sum(taken) > 250
     blocks, one_by_one = (recorded(tmp_path / name) for name in ("blocks", "singly"))
     assert len(blocks) == 3
     assert blocks == one_by_one
@@ -62,6 +64,16 @@ def test_what_is_not_finite_is_told_at_its_arrival(monkeypatch):
         said.append(str(told.value))
         singly(monkeypatch)
     assert said[0] == said[1]
+
+
+@pytest.mark.parametrize("stop", [{"seconds": 50.0}, {"steps": 9000, "loss": 1.0}])
+def test_a_run_ends_where_it_would_one_by_one(monkeypatch, stop):
+    parts, ends = (TASK, "random", "10 lognormal"), {"stop": stop, "evaluate": {"seconds": 2.5}}
+    blocks = offbeat.run(*parts, **ends)
+    singly(monkeypatch)
+    one_by_one = offbeat.run(*parts, **ends)
+    assert blocks.reason == one_by_one.reason != "steps"
+    assert (blocks.metrics, blocks.final) == (one_by_one.metrics, one_by_one.final)
 
 
 def test_rules_of_ones_own_are_called_one_by_one():
