@@ -158,7 +158,7 @@ class Echo:
     """A runner that computes nothing."""
 
     def __init__(self, d: int) -> None:
-        self.task, self._payload = quadratic(d), np.zeros(d)
+        self.task, self._payload = quadratic(1), np.zeros(d)
 
     def compute(self, jobs: list[Job]) -> list[Job]:
         return [job.answered(0.0, self._payload) for job in jobs]

@@ -63,6 +63,7 @@ class PeerSockets(Listener):
                     keys.as_client(dealer, self.own, theirs)
                 self._dealers[j, beats] = dealer
                 seen = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
+                seen |= zmq.EVENT_CONNECTED if len(self._ways[j].streams) > 1 else 0
                 self.guard.watch(dealer, sockets.FAILED if beats else seen, (j, beats))
                 self._connect(j, beats)
         self.listen(protocol, bind, 0)
@@ -119,11 +120,13 @@ class PeerSockets(Listener):
                 if (frames := sockets.receive(dealer)) is None:
                     break
                 self.protocol.refused(j, frames)
-        for (j, beats), event, _ in self.guard.heard():
+        for (j, beats), event, value in self.guard.heard():
             if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # after which ZeroMQ does not
                 self._knocks.setdefault(j, now_s + KNOCK_S)
             if beats:
                 yield j, event
+            elif event == zmq.EVENT_CONNECTED:
+                sockets.shallow(value)
             elif event == zmq.EVENT_DISCONNECTED:
                 self._broken.add(j)
             elif j in self._broken:  # else it is one more stream

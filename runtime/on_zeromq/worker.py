@@ -104,6 +104,7 @@ class Worker:
             self._socket.rcvtimeo = round(1000 * self.spoke.liveness.tick_s)
             # What else there is to tell, libzmq would wait for somebody to read.
             events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | sockets.FAILED
+            events |= zmq.EVENT_CONNECTED if len(self._way.streams) > 1 else 0
             self._monitor = self._socket.get_monitor_socket(events)
             self._connect()
             if metrics:
@@ -343,6 +344,8 @@ class Worker:
                 if self._broken:  # else it is one more stream
                     self._broken = False
                     self.spoke.lost(now_s)
+            elif event == zmq.EVENT_CONNECTED:
+                sockets.shallow(value)
             elif event == zmq.EVENT_DISCONNECTED:
                 self._broken = True
                 self._unsent, self.spoke.last_said = True, ""  # what it said is over with it

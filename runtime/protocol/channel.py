@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 WINDOW = 64  # messages on their way at most, and held at most for one that is missing
 MOST_QUEUED = 2**16  # messages waiting for the window
-AHEAD = 2  # messages that wait on each stream of a link that has several,
+AHEAD = 1  # messages that wait on each stream of a link that has several,
 FEED_S = 0.005  # and when to look whether there is room for the next
 RESEND_MOST = 16  # times the first time to wait, at most
 ACK_SHARE = 4  # a quarter of the window not acknowledged: say so without waiting

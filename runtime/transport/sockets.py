@@ -28,6 +28,7 @@ CONNECT_MS = 3000  # then again; the system's own patience doubles each time, up
 PIECE_S = 60.0  # for a piece of a model to arrive: 140 kbit/s
 RECONNECT_MS = 100, 5000
 BACKLOG = 1024
+UNSENT_BYTES = 2**17  # in the kernel, of each of several streams
 # As numbers: to combine ZeroMQ's own flags takes as long as to send.
 _NOW, _MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
 # Without the questions that zmq.Socket asks of every frame.
@@ -72,6 +73,20 @@ def patient(socket: zmq.Socket, streams: int = 1) -> None:
     if streams > 1:
         socket.sndhwm = AHEAD
     socket.heartbeat_timeout = socket.heartbeat_ttl = round(1000 * PIECE_S)
+
+
+def shallow(descriptor: int) -> None:
+    """Have the kernel take little more for a stream than it can send now.
+
+    By itself it takes megabytes, also for a stream that is slow, and all others then wait for them.
+    What is in flight it still sizes by the round trip and rate that it measures.
+    """
+    # It may be closed by now, or not be TCP.
+    with (
+        suppress(OSError),
+        os_socket.fromfd(descriptor, os_socket.AF_INET, os_socket.SOCK_STREAM) as one,
+    ):
+        one.setsockopt(os_socket.IPPROTO_TCP, os_socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
 
 
 def _check(endpoint: str) -> None:
