@@ -71,7 +71,7 @@ class Blocks(Coded):
                 if (held, width) != (dtype, length):
                     raise PeerError(f"a frame has a block of {width} {held}, not {length} {dtype}")
                 # Every block takes a byte at least, so a short frame cannot ask for many.
-                parts += [kind._read(source, length, dtype, depth + 1) for _ in range(count)]
+                parts += kind._read_rows(source, count, length, dtype, depth + 1)
         return cls(parts)
 
 

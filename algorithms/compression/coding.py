@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from offbeat.runtime.base.errors import PeerError
 from offbeat.runtime.moved import renamed
 
+MANY = 2**14  # draws of a subset from which on they are marked, so many at a time, and not sorted
 CHUNK = 2**17  # numbers at a time: fits a cache, and is a multiple of 8
 
 RICE, FIXED, BITMAP, ALL = range(4)  # how a set of indices is written: two bits of its tag
@@ -38,8 +39,8 @@ class BitReader:
         return self.frame[self.at - count : self.at]
 
     def number(self, dtype: str) -> int:
-        """One integer."""
-        return int(self.array(dtype, 1)[0])
+        """One integer without a sign."""
+        return int.from_bytes(self.take(np.dtype(dtype).itemsize), "little")
 
     def array(self, dtype: str, count: int) -> NDArray:
         """``count`` numbers; floats must be finite."""
@@ -76,6 +77,8 @@ def pack(values: NDArray, bits: int) -> bytes:
 def unpack(source: BitReader, count: int, bits: int) -> NDArray:
     """What ``pack`` wrote, ``[count]``, as the smallest of uint8, uint16, uint32 that holds it."""
     kind: Any = np.uint8 if bits <= 8 else np.uint16 if bits <= 16 else np.uint32
+    if bits == 8:
+        return source.array("u1", count)
     whole, planes = divmod(bits, 8)
     raw = source.take(count * whole)
     values: NDArray = np.zeros(count, kind)
@@ -135,8 +138,9 @@ def read_rice(source: BitReader, count: int, b: int, most: int) -> NDArray[np.in
         raise PeerError(f"a frame has {len(ends)} numbers and needs {count}")
     source.take(int(ends[-1]) // 8 + 1)
     values = _gaps(ends, 0)
-    values <<= b
-    values += low
+    if b:
+        values <<= b
+        values += low
     return values
 
 
@@ -240,13 +244,13 @@ def read_support(source: BitReader, d: int, k: int) -> NDArray:
     return index
 
 
-def words(seeds: NDArray[np.uint64], count: int) -> NDArray[np.uint64]:
-    """``[n, count]``: the first words of SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
+def words(seeds: NDArray[np.uint64], count: int, first: int = 0) -> NDArray[np.uint64]:
+    """``[n, count]``: words of SplitMix64 (Steele, Lea, Flood, OOPSLA 2014), from ``first`` on.
 
     >>> [hex(word) for word in words(np.zeros(1, np.uint64), 2)[0]]
     ['0xe220a8397b1dcdaf', '0x6e789e6aa1b965f4']
     """
-    z = np.arange(1, count + 1, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
+    z = np.arange(first + 1, first + count + 1, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
     z = z + seeds[:, None]
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
         z ^= z >> np.uint64(shift)
@@ -265,6 +269,8 @@ def subsets(seeds: NDArray[np.uint64], d: int, k: int) -> NDArray[np.int64]:
     array([[5, 7, 9]])
     """
     n, few = len(seeds), min(k, d - k)
+    if few > max(MANY, d // 64):
+        return np.stack([np.flatnonzero(_marked(s, d, few) == (few == k)) for s in seeds[:, None]])
     chosen = np.empty((n, few), np.int64)
     count = max(16, int(few * 1.5))
     short = np.arange(n) if few else np.arange(0)
@@ -272,8 +278,7 @@ def subsets(seeds: NDArray[np.uint64], d: int, k: int) -> NDArray[np.int64]:
         step = max(1, CHUNK // count)
         parts, short = [short[i : i + step] for i in range(0, len(short), step)], short[:0]
         for rows in parts:
-            uniform = (words(seeds[rows], count) >> np.uint64(11)).astype(np.float64)
-            draws = (uniform * (2.0**-53 * d)).astype(np.int64)
+            draws = _below(words(seeds[rows], count), d)
             draws = np.sort(draws << 32 | np.arange(count), axis=-1)  # by value, then by turn
             index, turn = draws >> 32, draws & (2**32 - 1)
             turn[:, 1:][index[:, 1:] == index[:, :-1]] = count  # drawn before
@@ -287,6 +292,21 @@ def subsets(seeds: NDArray[np.uint64], d: int, k: int) -> NDArray[np.int64]:
     keep = np.ones((n, d), bool)
     keep[np.arange(n)[:, None], chosen] = False
     return np.flatnonzero(keep).reshape(n, k) - np.arange(0, n * d, d)[:, None]
+
+
+def _below(drawn: NDArray[np.uint64], d: int) -> NDArray[np.int64]:
+    """Words as whole numbers in [0, d)."""
+    return ((drawn >> np.uint64(11)).view(np.int64) * (2.0**-53 * d)).astype(np.int64)
+
+
+def _marked(seed: NDArray[np.uint64], d: int, k: int) -> NDArray[np.bool_]:
+    """``[d]``: the first k distinct draws, without a sort: as many are drawn as are missing."""
+    marks, drawn = np.zeros(d, bool), 0
+    while (end := drawn + k - int(np.count_nonzero(marks))) > drawn:
+        for first in range(drawn, end, MANY):
+            marks[_below(words(seed, min(MANY, end - first), first)[0], d)] = True
+        drawn = end
+    return marks
 
 
 __getattr__ = renamed(__name__, {"Reader": "BitReader"})

@@ -118,6 +118,13 @@ class Coded(Message):
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
         """One row from what follows the header."""
 
+    @classmethod
+    def _read_rows(
+        cls, source: BitReader, n: int, d: int, dtype: np.dtype, depth: int
+    ) -> list[Message]:
+        """Messages of n rows in all, which follow one header."""
+        return [cls._read(source, d, dtype, depth) for _ in range(n)]
+
 
 CODECS: dict[int, type[Coded]] = {}
 

@@ -32,7 +32,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
-from offbeat.algorithms.compression.coding import BitReader, subsets, words
+from offbeat.algorithms.compression.coding import CHUNK, BitReader, subsets, words
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
     MOST_NESTING,
@@ -61,14 +61,18 @@ def hadamard(x: NDArray) -> NDArray:
     return one
 
 
-def quick(x: NDArray) -> NDArray:
-    """The same by products with a small matrix, rounded as the processor does: for one end only."""
-    left = len(x).bit_length() - 1
-    while left:  # the last digits of the index are transformed, and come first
-        bits = min(left, 3)
-        x = _SMALL[bits].astype(x.dtype) @ x.reshape(-1, 1 << bits).T
-        left -= bits
-    return x.reshape(-1)
+def quick(x: NDArray, out: NDArray, spare: NDArray) -> NDArray:
+    """The same by products with a small matrix, rounded as the processor does: for one end only.
+
+    It is written to ``out [N]``, by way of ``spare [N]``.
+    """
+    digits = len(x).bit_length() - 1
+    passes = max(1, -(-digits // 3))
+    for at in range(passes):  # the last digits of the index are transformed, and come first
+        small = _SMALL[min(digits - 3 * at, 3)].astype(x.dtype)
+        into = (out if (passes - at) % 2 else spare).reshape(len(small), -1)
+        x = np.matmul(small, x.reshape(-1, len(small)).T, out=into)
+    return out
 
 
 _SMALL = [np.stack([hadamard(row) for row in np.eye(1 << bits)]) for bits in range(4)]
@@ -80,7 +84,7 @@ class _Frame:
     def __init__(self, seed: NDArray[np.uint64], d: int, size: int, dtype: np.dtype) -> None:
         draws = words(~seed, (d + 63) // 64).astype("<u8").view(np.uint8)
         bits = np.unpackbits(draws, count=d, bitorder="little")
-        self.signs = np.where(bits, 1, -1).astype(dtype) * dtype.type(size**-0.5)
+        self.signs = (2 * bits.view(np.int8) - 1).astype(dtype) * dtype.type(size**-0.5)
         # Any rows: the first would make one half of the coefficients a copy of the other.
         self.rows, self.size = subsets(seed, size, d)[0], size
 
@@ -150,13 +154,19 @@ class Kashin(Compressor):
         y = row / (top or 1)  # squares of large numbers could be too large
         frame = _Frame(seed, d, n, x.dtype)
         signed, share = frame.spread(y * frame.signs), frame.spread(frame.signs**2)
-        a = plain = quick(signed)
+        plain, a, r, spare, back = (np.empty_like(signed) for _ in range(5))
+        last = quick(signed, plain, spare)
         most = x.dtype.type(BOX) * np.sqrt(np.vecdot(y, y) / x.dtype.type(n))
+        parts = [slice(at, at + CHUNK) for at in range(0, n, CHUNK)]  # that stay in the cache
         for _ in range(STEPS):
-            r = 2 * np.clip(a, -most, most) - a
-            a = r + quick(signed - share * quick(r))  # r + U^T (x - U r)
+            for p in parts:
+                np.subtract(2 * last[p].clip(-most, most), last[p], out=r[p])
+            quick(r, back, spare)
+            for p in parts:
+                np.subtract(signed[p], share[p] * back[p], out=back[p])
+            last = np.add(r, quick(back, a, spare), out=a)  # r + U^T (x - U r)
             most *= x.dtype.type(GROWTH)
-        if np.abs(a).max() > np.abs(plain).max():
+        if max(a.max(), -a.min()) > max(plain.max(), -plain.min()):
             a = plain
         levels = self.inner._compress(a[None], rng)
         assert isinstance(levels, Levels)

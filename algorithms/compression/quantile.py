@@ -40,7 +40,7 @@ class Codebook(Coded):
         return (len(self.codes) - 1).bit_length()
 
     def _rows(self) -> NDArray:
-        return self.codes[self.which][None]
+        return self.codes.take(self.which)[None]
 
     def _sizes(self) -> int:
         return int(1 + self.codes.nbytes + packed_size(self.d, self._bits()))

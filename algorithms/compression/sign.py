@@ -86,6 +86,15 @@ class Signs(Coded):
         scale = source.array(dtype.newbyteorder("<").str, 1).astype(dtype, copy=False)
         return cls(d, source.array("u1", (d + 7) // 8)[None], scale)
 
+    @classmethod
+    def _read_rows(
+        cls, source: BitReader, n: int, d: int, dtype: np.dtype, depth: int
+    ) -> list[Message]:
+        size = dtype.itemsize
+        rows = source.array("u1", n * (size + (d + 7) // 8)).reshape(n, -1)
+        scale = BitReader(rows[:, :size].tobytes()).array(dtype.newbyteorder("<").str, n)
+        return [cls(d, rows[:, size:], scale.astype(dtype, copy=False))]
+
 
 class Sign(Compressor):
     """sign(x), times the mean magnitude."""
