@@ -2,6 +2,7 @@
 
 import copy
 import math
+import pickle
 import sys
 import time
 from collections.abc import Sequence
@@ -71,13 +72,12 @@ class GossipActor:
         for name, *arguments in commands:
             getattr(self._node_loop, name)(*arguments)
 
-    def deliver(self, parcels: Sequence[Envelope], *large: Any) -> None:
-        """Messages; items that are numbers stand for one of those that are ``large``."""
-        if large:
-            parcels = [
-                p._replace(items=tuple(large[x] if type(x) is int else x for x in p.items))
-                for p in parcels
-            ]
+    def deliver(self, pickled: bytes, *large: Any) -> None:
+        """Envelopes; items that are numbers stand for one of those that are ``large``."""
+        parcels = [
+            Envelope._make((*head, tuple(large[x] if type(x) is int else x for x in items), again))
+            for *head, items, again in pickle.loads(pickled)
+        ]
         self._node_loop.bring(parcels)
 
     def report(self, wait_s: float) -> NodeReport:
@@ -104,7 +104,7 @@ class GossipActor:
     def _carry(self, parcels: list[Envelope]) -> None:
         """One call to every actor; what is large is put into Ray's store once."""
         stored: dict[int, Any] = {}
-        calls: dict[int, tuple[Any, list[Envelope], list[Any]]] = {}
+        calls: dict[int, tuple[Any, list[Any], list[Any]]] = {}
         for p in parcels:
             post = self._posts[p.to]
             _, sent, large = calls.setdefault(id(post), (post, [], []))
@@ -116,9 +116,10 @@ class GossipActor:
                     large.append(stored[id(item)])
                     item = len(large) - 1  # type: ignore[assignment]
                 items.append(item)
-            sent.append(p._replace(items=tuple(items)))
+            sent.append((*p[:-2], items, p.again))
         for post, sent, large in calls.values():
-            post.remote(sent, *large)
+            # Ray passes bytes on as they are, and takes several times as long to pickle.
+            post.remote(pickle.dumps(sent, 5), *large)
 
 
 class GossipSlot:
