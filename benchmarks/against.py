@@ -16,7 +16,7 @@ import tempfile
 import tomllib
 from pathlib import Path
 
-from common import where
+from common import finish, where
 
 HERE = Path(__file__).parent
 ROOT_FILE = "runtime/root.py"  # what `import offbeat` gives
@@ -61,6 +61,7 @@ def main() -> None:
     parser.add_argument("revision", help="commit, tag or branch to compare with")
     parser.add_argument("benchmark", help="a file of benchmarks/")
     parser.add_argument("--rounds", type=int, default=5, help="runs of each")
+    parser.add_argument("--least", type=float, help="the ratio that every figure is to reach")
     args, words = parser.parse_known_args()
     with tempfile.TemporaryDirectory() as temporary:
         trees = [Path(temporary, "there"), Path(temporary, "here")]
@@ -72,12 +73,14 @@ def main() -> None:
                 runs[side].append(made)
     print(where())
     print(f"{args.benchmark}: medians of {args.rounds}; {args.revision}, HEAD, HEAD / it")
+    ratios = {}
     for key in runs[1][0]:
         if all(key in run for side in runs for run in side):
             there, here = (statistics.median(run[key] for run in side) for side in runs)
             spread = max(abs(run[key] - here) for run in runs[1])
-            ratio = here / there if there else float("nan")
+            ratio = ratios[key] = here / there if there else float("nan")
             print(f"{key:48} {there:12.4g} {here:12.4g} {ratio:6.2f}   (within {spread:.2g})")
+    finish(ratios, {key: ratio >= args.least for key, ratio in ratios.items() if args.least})
 
 
 if __name__ == "__main__":

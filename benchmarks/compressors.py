@@ -24,7 +24,7 @@ from offbeat.algorithms.compression.topk import largest_of_many
 TEXTS = [
     "identity", "topk(0.01)", "topk(0.001)", "randk(0.01)", "threshold(2.576)", "bernoulli(1.0)",
     "sign", "scaled-sign", "qsgd(4)", "qsgd(128)", "qsgd(7, norm='max')", "terngrad", "natural",
-    "natural-dithering(8)",
+    "natural-dithering(8)", "absmax(8)", "absmax(4)",
     "bf16", "fp16", "blocks(quantile, 4096)", "powersgd(2)", "kashin", "contractive(natural)",
     "compose(topk(0.01), bf16)",
     "compose(topk(0.01), qsgd(16))", "induced(topk(0.01), natural)", "blocks(scaled-sign, 1024)",
@@ -63,6 +63,8 @@ def bound(text: str, message: Any) -> float:
         return bound("topk", message.one) + bound("natural", message.two)
     if text.startswith("kashin"):
         return 8 + entropy_bytes(message.inner.dense())
+    if text.startswith("absmax"):
+        return message.most.nbytes + entropy_bytes(message.steps)
     if text.startswith("powersgd"):
         return float(message.p.nbytes + message.q.nbytes)
     if text == "blocks(quantile, 4096)":

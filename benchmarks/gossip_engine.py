@@ -184,8 +184,9 @@ def main() -> None:
                 line = f"{name:6} {graph:10} n={n:<7,} d={d:<10,}"
                 line += f"{1 / ours:10.1f} {1 / theirs:10.1f} {theirs / ours:6.2f}"
                 key = f"{name} {graph} {n}x{d}"
+                least = 0.85 if n == 64 else 0.8
                 figures[key] = round(theirs / ours, 3)
-                targets[f"{key}: 0.8x the bare loop"] = theirs / ours >= 0.8
+                targets[f"{key}: {least}x the bare loop"] = theirs / ours >= least
                 if n * d >= 10**7:
                     vectors = peak(name, graph, n, d)
                     line += f"   memory {vectors:5.1f} (at most {VECTORS[name] + 4})"

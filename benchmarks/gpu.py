@@ -23,6 +23,7 @@ import offbeat
 from offbeat.runtime.base import tensors
 from offbeat.runtime.compute.backend import Runner
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.compute.moments import stamped
 from offbeat.runtime.run.records import column
 from offbeat.workers.compressed import SENT, Compressed
 from offbeat.workers.tasks import TorchTask, lm
@@ -91,8 +92,10 @@ def steps(device: Any, size: str, repeats: int) -> tuple[dict[str, float], dict[
             next_token_loss(module(inputs), targets).backward()
             optimiser.step()
 
-    def ours() -> None:
-        runner.compute([Job(0, 0, 0, x).addressed(0, next(draw), STEPS)])
+    def ours(kept: Any = None) -> None:
+        runner.compute([Job(0, 0, 0, x).addressed(0, next(draw), STEPS, kept)])
+
+    ours(stamped(work, work.keep(1, x)))  # from now on its moments stay
 
     spent: dict[str, list[float]] = {"bare": [], "ours": []}
     for _ in range(repeats):
@@ -113,7 +116,9 @@ def steps(device: Any, size: str, repeats: int) -> tuple[dict[str, float], dict[
         f"{rates['served']:.1f} in a run over ZeroMQ"
     )
     figures = {f"{size} {name} steps/s": rate for name, rate in rates.items()}
-    return figures | {f"{size} ratio": ratio}, {f"{size}: 0.9 of a bare loop": ratio >= 0.9}
+    met = {f"{size}: 0.9 of a bare loop": ratio >= 0.9}
+    met[f"{size}: 0.85 of it over ZeroMQ"] = rates["served"] >= 0.85 * rates["bare"]
+    return figures | {f"{size} ratio": ratio}, met
 
 
 class Given:

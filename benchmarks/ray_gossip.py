@@ -121,7 +121,7 @@ def main() -> None:
                 name = f"n={n} d={d:,}"
                 figures[name] = {"engine": round(engine, 1), "bare": round(plain, 1),
                                  "ratio": round(ratio, 3)}  # fmt: skip
-                targets[f"{name}: at least 0.8x bare"] = ratio >= 0.8
+                targets[f"{name}: at least 0.9x bare"] = ratio >= 0.9
     finally:
         session.stop()
     finish(figures, targets)

@@ -179,9 +179,10 @@ def main() -> None:
                 **{f"{name}_us": round(value, 2) for name, value in overhead.items()},
             }
             if n >= 100:
-                targets[f"{key}: at least 0.8x ideal"] = to_ideal >= 0.8
-            targets[f"{key}: at least 0.9x single"] = to_single >= 0.9
-            targets[f"{key}: overhead below 6 us"] = overhead["pure"] < 6
+                targets[f"{key}: at least 1x ideal"] = to_ideal >= 1
+            targets[f"{key}: at least 1x single"] = to_single >= 1
+            for name, most in {"pure": 1.2, "random": 2.0, "shuffled": 2.0}.items():
+                targets[f"{key}: {name} at most {most} us"] = overhead[name] <= most
             print(f"{n:>6} {label:>7} {rate['engine'] / 1e3:8.1f} {rate['ideal'] / 1e3:8.1f} "
                   f"{rate['single'] / 1e3:8.1f} {to_ideal:7.2f} {to_single:8.2f} "
                   f"{overhead['pure']:6.2f} {overhead['random']:6.2f} {overhead['shuffled']:8.2f}",

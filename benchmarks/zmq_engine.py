@@ -263,8 +263,8 @@ def main() -> None:
                     f"ours {rates[1]:8,.0f}/s  {ratio:.2f}x",
                     flush=True,
                 )
-                if n == 8:
-                    targets[f"tiny, {told}: 0.6 of bare"] = ratio >= 0.6
+                if n >= 8:
+                    targets[f"tiny, {n} workers, {told}: 0.75 of bare"] = ratio >= 0.75
             for size, d in LARGE.items():
                 if quick and d > LARGE["10 MB"]:
                     continue
@@ -281,8 +281,7 @@ def main() -> None:
                     f"{size:>6}, 2 workers, {told}: bare {rates[0]:6,.0f} MB/s  "
                     f"ours {rates[1]:6,.0f} MB/s  {ratio:.2f}x"
                 )
-                if d >= LARGE["10 MB"]:
-                    targets[f"{size}, {told}: 0.85 of bare"] = ratio >= 0.85
+                targets[f"{size}, {told}: 0.95 of bare"] = ratio >= 0.95
                 if secure is None:
                     other = mb * statistics.median(gloo(d, jobs) for _ in range(rounds))
                     figures[f"{size}, gloo"] = other

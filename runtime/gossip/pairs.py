@@ -45,8 +45,8 @@ from offbeat.workers.traffic import Traffic
 from offbeat.workers.work import Gradient, Kept, LocalSteps
 
 MOST_EDGES = 10_000  # links up to which each one's ages are told
-FEWEST = 6  # nodes for each neighbour of the best connected one, from which on waves pay
-WAVE_BYTES, SAID_BYTES = 2**14, 2**28  # of a model in waves, and of all that their links hold
+FEWEST = 8  # nodes from which on waves pay
+WAVE_BYTES, SAID_BYTES = 2**14, 2**28  # of a node's channels in waves, and of what all links hold
 ROWWISE = Quadratic, LeastSquares, EmpiricalRisk  # whose bits do not depend on the batch
 PLAN_S = 0.1  # real seconds of what is planned at a time, about: signals wait so long
 
@@ -356,12 +356,13 @@ class PlannedPairs(Pairs):
             and (method.exact or all(channel.memory for channel in method.channels.values()))
         ):
             return []
-        graphs, nbytes = [network.whole(k) for k in range(period)], network.start.nbytes
-        if nbytes > WAVE_BYTES or self.n < FEWEST * max(graph.out.max() for graph in graphs):
+        nbytes = len(method.channels) * network.start.nbytes
+        if nbytes > WAVE_BYTES or self.n < FEWEST:
             return []
+        graphs = map(network.whole, range(period))
         pairs = np.concatenate([np.stack([graph.src, graph.dst], axis=1) for graph in graphs])
         links = sorted(set(map(tuple, np.sort(pairs).tolist())))
-        return links if 4 * len(links) * len(method.channels) * nbytes <= SAID_BYTES else []
+        return links if 4 * len(links) * nbytes <= SAID_BYTES else []
 
     def _hold(self) -> None:
         """Take the nodes' vectors over, and the messages out of the heap."""

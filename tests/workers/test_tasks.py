@@ -17,6 +17,7 @@ from offbeat.workers.tasks import (
     sampled,
     wasserstein,
 )
+from offbeat.workers.tasks.empirical import cross_entropy
 from offbeat.workers.tasks.noisy_softmax import noisy_softmax
 from offbeat.workers.tasks.shards import FEW, Draws
 
@@ -387,3 +388,20 @@ def test_a_torch_task_moves_to_a_device_that_is_there():
     assert task.to("cpu") is task
     with pytest.raises(offbeat.ConfigError, match=r'device "cuda" is not there; torch sees no GPU'):
         task.to("cuda")
+
+
+@pytest.mark.parametrize("classes", [2, 7, 8, 15, 16, 62])
+@pytest.mark.parametrize("batch", [1, 5])
+def test_cross_entropy_of_a_row_does_not_depend_on_the_others(classes, batch):
+    g = np.random.default_rng(0)
+    z, y = (
+        g.standard_normal((60, batch, classes), np.float32),
+        g.integers(classes, size=(60, batch)),
+    )
+    c = np.full(batch, 1 / batch, np.float32)
+    losses, residuals = cross_entropy(z.copy(), y.astype(np.uint8), c)
+    p = np.exp(z) / np.exp(z).sum(axis=2, keepdims=True)
+    np.testing.assert_allclose(residuals, (p - np.eye(classes)[y]) / batch, atol=1e-6)
+    for j in range(len(z)):
+        (loss,), (residual,) = cross_entropy(z[j : j + 1], y[j : j + 1], c)
+        assert (loss, residual.tobytes()) == (losses[j], residuals[j].tobytes())

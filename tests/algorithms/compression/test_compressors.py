@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from offbeat.algorithms.compression import COMPRESSORS, decode
+from offbeat.algorithms.compression import COMPRESSORS, coding, decode
 from offbeat.algorithms.compression.coding import (
     CHUNK,
     BitReader,
@@ -758,3 +758,11 @@ def test_a_text_form_is_enough():
         again = COMPRESSORS.table(c.spec.table())
         x = gaussian(20)
         assert again.compress(x, g()).encode() == c.compress(x, g()).encode()
+
+
+@pytest.mark.parametrize("k", [40, 500, 900])
+def test_a_subset_is_the_same_marked_or_sorted(k, monkeypatch):
+    seeds = np.array([1, 2**63], np.uint64)
+    by_sorting = coding.subsets(seeds, 1000, k)
+    monkeypatch.setattr(coding, "MANY", 16)
+    np.testing.assert_array_equal(coding.subsets(seeds, 1000, k), by_sorting)
