@@ -32,6 +32,7 @@ from offbeat.runtime.experiment.experiment import (
     from_table,
     make_part,
     read,
+    read_toml,
     with_more,
 )
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
@@ -220,7 +221,7 @@ def resume(
 ) -> Result:
     """Go on with a run from its folder's newest good checkpoint; a finished run is only loaded.
 
-    It ends with the bits of a run that was never interrupted.
+    Under the virtual clock it ends with the bits of a run that was never interrupted.
 
     Args:
         folder: of the run.
@@ -336,6 +337,8 @@ def load_experiment(folder: Path, *, changed: bool = False, **parts: Any) -> Exp
         raise ConfigError(f"{folder}: is no run folder (it has no experiment.toml)")
     check_whole(path)
     parts |= {"topology": _graph(parts.get("topology")), "files": {} if changed else None}
+    if "moments" not in read_toml(path)["record"]:  # of a time when they always travelled
+        parts["record.moments"] = True
     return read(path, {key: value for key, value in parts.items() if value is not None})[0]
 
 

@@ -340,7 +340,7 @@ class PlannedPairs(Pairs):
         self._links = self._planned_links()
         self._waves: Waves | None = None
         # Time, order, kind, where it comes, the weight offered, its sender's round.
-        self._post: deque[tuple[float, int, str, LinkEnd, float, int]] = deque()
+        self._post: deque[Any] = deque()
         self._takes: list[list[dict[LinkEnd, float]]] = []  # of each node, round by round
         self._pace = 0.0  # gradients a real second
 

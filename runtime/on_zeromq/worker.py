@@ -401,5 +401,5 @@ def built(text: str, device: str) -> tuple[Runner, Any]:
     if "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(1)
     x = task.initial(table["seed"])
-    stay = table.get("clock") != "virtual" and not table["record"]["moments"]
+    stay = table.get("clock") != "virtual" and not table["record"].get("moments", True)
     return Runner(task, work), of_work(task, x, work, stay)

@@ -1,5 +1,6 @@
 """Messages that go over several TCP connections."""
 
+import socket
 from contextlib import ExitStack
 
 import numpy as np
@@ -13,6 +14,7 @@ from offbeat.runtime.api import api
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.on_zeromq.alike import PeerAddress
 from offbeat.runtime.on_zeromq.peer import PeerProcess
+from offbeat.runtime.transport.sockets import UNSENT_BYTES
 from offbeat.runtime.ways.find import outward
 
 RUN = {"stop": {"steps": 9}, "evaluate": {"steps": 3}, "clock": "virtual", "seed": 3}
@@ -50,6 +52,9 @@ def test_peers_speak_over_streams(tmp_path):
             stack.callback(peers[i].close)
         assert together(*[peer.attend for peer in peers]) == ["steps"] * 2
         spoke = [len(peer.sockets.guard._by_address) for peer in peers]
+        ours = [one.socket for one in peers[0].sockets.guard._table.values()]
+        unsent = [one.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT) for one in ours]
+    assert unsent.count(UNSENT_BYTES) == 3
     assert spoke == [4, 4]  # three streams, and beats
     x = np.mean([api.checkpointed(folder)["x"] for folder in folders], axis=0)
     np.testing.assert_allclose(x, offbeat.run(**of).x, rtol=0, atol=1e-12)
