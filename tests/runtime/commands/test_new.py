@@ -97,13 +97,14 @@ def test_a_run_knows_what_was_in_the_file(mine):
 
 
 def test_installed_packages_have_parts_too(mine, monkeypatch, capsys):
+    assert "theirs" not in list(ALGORITHMS)  # what is found now is put back afterwards
     there = mine / "theirs-1.0.dist-info"
     there.mkdir()
     (there / "METADATA").write_text("Name: theirs\nVersion: 1.0\n")
     points = "[offbeat.algorithms]\ntheirs = mine:Mine\nbroken = nothing:Here\n"
     (there / "entry_points.txt").write_text(points)
     monkeypatch.syspath_prepend(mine)
-    monkeypatch.delitem(vars(ALGORITHMS), "_installed", raising=False)
+    monkeypatch.delitem(vars(ALGORITHMS), "_installed")
     monkeypatch.setattr(ALGORITHMS, "_factories", dict(ALGORITHMS._factories))
     result = offbeat.run(algorithm="theirs(lr=0.05)", **RUN)
     assert np.array_equal(result.x, offbeat.run(algorithm="pure(lr=0.05)", **RUN).x)
@@ -113,7 +114,6 @@ def test_installed_packages_have_parts_too(mine, monkeypatch, capsys):
     said = capsys.readouterr().out
     assert "theirs(lr=0.1)" in said
     assert "No module named 'nothing'" in said
-    monkeypatch.delitem(vars(ALGORITHMS), "_installed")
 
 
 def test_a_worker_elsewhere_need_not_have_the_method(mine):
