@@ -12,6 +12,9 @@ from hypothesis import HealthCheck, settings
 for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ.setdefault(name, "1")
 
+# Ray runs actors at niceness 15: beside busy processes they would take a minute to start.
+os.environ.setdefault("RAY_worker_niceness", "0")
+
 # Hundreds of processes begin here, and each would compile the whole package anew.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
