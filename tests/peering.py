@@ -8,6 +8,7 @@ import socket
 import sys
 import time
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,7 +16,7 @@ import numpy as np
 from simulated import ends_agree, moves_are_kept, put_in
 
 from offbeat.runtime.api import api
-from offbeat.runtime.base.errors import OffbeatError
+from offbeat.runtime.base.errors import ComputeError, OffbeatError
 from offbeat.runtime.commands.network import asking
 from offbeat.runtime.experiment.experiment import from_table
 from offbeat.runtime.node.make import gossip_node
@@ -127,6 +128,10 @@ class Ring:
 
     def ask(self, i):
         with asking(self.seats[i][1], None, "test") as ask:
+            until_s = time.monotonic() + LIMIT_S
+            while time.monotonic() < until_s:
+                with suppress(ComputeError):  # on a busy machine it may have yet to listen
+                    return ask()
             return ask()
 
     def round(self, i):

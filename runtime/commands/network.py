@@ -325,6 +325,7 @@ class asking:
         self._way = outward(address, folder, name)
         self._socket = sockets.limited(self._context, zmq.DEALER, Liveness())
         self._socket.linger = 0
+        self._socket.reconnect_ivl_max = 0  # ever longer pauses would use up the time that it waits
         if own is not None:
             keys.as_client(self._socket, *own)
         self._name = name or keys.SERVER

@@ -52,6 +52,7 @@ def test_peers_speak_over_streams(tmp_path):
             stack.callback(peers[i].close)
         assert together(*[peer.attend for peer in peers]) == ["steps"] * 2
         spoke = [len(peer.sockets.guard._by_address) for peer in peers]
+        list(peers[0].sockets.knock(0.0))  # the run may be over before it has looked
         ours = [one.socket for one in peers[0].sockets.guard._table.values()]
         unsent = [one.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT) for one in ours]
     assert unsent.count(UNSENT_BYTES) == 3
