@@ -118,9 +118,9 @@ class PeerProcess:
             seats, me, self.liveness, needs(spoken), len(node.neighbours), keys_folder
         )
         try:
-            self.policy = policy(self)
             self._exact = (folder / EXACT).exists()
             self._state, self._notes = self._saved()
+            self.policy = policy(self)  # which opens the records: former ones are set aside by now
             self.mesh = self._protocol(node, spoken)
             run, incarnation = self.mesh.run, self.mesh.incarnation
             identify(run=run, node=self.seat.name, incarnation=incarnation)

@@ -70,7 +70,9 @@ def test_a_peer_goes_on_with_its_own_run_alone(tmp_path):
     before = (folder / "trace.jsonl").read_bytes()
     (folder / "checkpoint").rename(tmp_path / "gone")
     peer = PeerProcess(made(of), seats, 0, folder)  # another life of it
+    peer.policy.begin(None)
     peer.close()
+    assert (folder / "trace.jsonl").read_bytes().splitlines() == before.splitlines()[:1]
     assert (folder / "trace-1.jsonl").read_bytes() == before
 
 
