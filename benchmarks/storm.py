@@ -60,7 +60,7 @@ LOOK_S = 0.5  # between two looks at how it goes
 LAG_S = 0.75  # what is seen so soon after a fault may have been done before it
 SAVE_S = 5.0  # between checkpoints: what a server or peer may lose
 SUSPECT_S = "2"  # see offbeat serve and peer; half the beats
-LIMIT_S = 300.0  # for a run to begin, to be whole again, to end
+LIMIT_S = 600.0  # for a run to begin, to be whole again, to end
 ENDLESS = 10**8  # steps
 CALM = 30  # rounds that peers make together after the last fault
 
@@ -480,16 +480,32 @@ class Outcome(NamedTuple):
     wrong: list[str]
 
 
-def once(kind: type[Cluster], an_hour: float, seconds: float, seed: int, folder: Path) -> Outcome:
-    """A run with so many faults an hour."""
-    folder.mkdir(parents=True)
+def once(
+    kind: type[Cluster],
+    an_hour: float,
+    seconds: float,
+    seed: int,
+    folder: Path,
+    others: threading.Barrier,
+) -> Outcome:
+    """A run with so many faults an hour.
+
+    It is timed only while none of the ``others`` begins or ends: that takes all processors.
+    """
     with ExitStack() as stack:
+        stack.callback(others.abort)  # nobody waits for a run that failed
+        folder.mkdir(parents=True)
         cluster: Any = kind(folder, stack)
         kinds = ("kill", "stop") if cluster.net is None else ("kill", "stop", "cut")
         faults = storm(seed, an_hour, seconds, len(cluster.names), kinds)
         cluster.begin_all()
+        with suppress(threading.BrokenBarrierError):
+            others.wait()
+        time.sleep(4 * LOOK_S)  # until counts are of now
         before, began_s = sum(cluster._counts.values()), time.monotonic()
         recoveries = cluster.suffer(faults, seconds)
+        with suppress(threading.BrokenBarrierError):
+            others.wait()
         took_s = time.monotonic() - began_s
         last = cluster.end()
         wrong = [*cluster.wrong, *cluster.judge()]
@@ -525,11 +541,12 @@ def main() -> None:
         print(f"no partitions: {namespaces.WHY}")
     figures: dict[str, Any] = {}
     targets = {}
-    with ThreadPoolExecutor(64) as pool:
+    together = threading.Barrier(len(given.runs) * (1 + len(rates)))
+    with ThreadPoolExecutor(together.parties) as pool:
         runs = {
             (name, an_hour): pool.submit(
                 *(once, RUNS[name], an_hour, 60 * minutes),
-                *(given.seed, out / f"{name}-{an_hour:g}"),
+                *(given.seed, out / f"{name}-{an_hour:g}", together),
             )
             for name in given.runs
             for an_hour in (0.0, *rates)
@@ -541,6 +558,8 @@ def main() -> None:
             about = f"{name}, {an_hour:g} an hour"
             figures[about] = [dict(faults), a_second, goodput, median, worst]
             targets[f"{about}: nothing twice, nothing lost"] = not wrong
+            if 0 < an_hour <= 120 and name != "islands":  # of two, each is half of the run
+                targets[f"{about}: 0.97 of the run without faults"] = goodput >= 0.97
             print(
                 f"{about:20s} {faults.total():4d} faults  {a_second:5.1f}/s  {goodput:.3f}x  "
                 f"recovery {median:4.1f} s, at worst {worst:5.1f} s",
