@@ -20,8 +20,9 @@ demo: $(VENV)/.installed  ## a fleet with a straggler, then a network; tables, a
 	$(BIN)/offbeat run examples/stragglers.toml --out runs/demo --overwrite
 	$(BIN)/offbeat run examples/gossip.toml --out runs/demo-gossip --overwrite
 
-# Three at a time, on two cores, too: many tests wait for processes.
-SUITE := $(BIN)/python -m pytest -q -n 3 --dist loadgroup
+# Three at a time, on two cores, too: many tests wait for processes.  A file is one worker's, so
+# its fixtures, such as a Ray, are made once.
+SUITE := $(BIN)/python -m pytest -q -n 3 --dist loadfile --no-loadscope-reorder
 FAST := $(SUITE) -m "not soak and not wide"
 
 test: $(VENV)/.installed  ## the fast suite: some of each kind, and no claim that takes seconds

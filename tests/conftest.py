@@ -35,9 +35,18 @@ settings.load_profile("suite")
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # before ``-m`` chooses, in the order of the files
 def pytest_collection_modifyitems(items):
-    """Of a test marked ``each(n)`` every n-th case is for `make test`; the others are ``wide``."""
+    """Of a test marked ``each(n)`` every n-th case is for `make test`; the others are ``wide``.
+
+    Files of real processes, which mostly wait, are spread among the first of those that compute.
+    """
     for _, cases in groupby(items, lambda item: item.nodeid.partition("[")[0]):
         for at, case in enumerate(cases):
             if (mark := case.get_closest_marker("each")) and at % mark.args[0]:
                 case.add_marker("wide")
+    files = list(dict.fromkeys(item.path for item in items))
+    waiting = [file for file in files if file.parent.name == "system"]
+    place = {file: at / len(files) for at, file in enumerate(files)}
+    place |= {file: 0.7 * at / len(waiting) for at, file in enumerate(waiting)}
+    place |= {file: 0.0 for file in files if file.name in ("test_docs.py", "test_house.py")}  # long
+    items.sort(key=lambda item: place[item.path])
     return (yield)

@@ -8,18 +8,13 @@ from types import SimpleNamespace
 
 import numpy as np
 import torch
+from processes import free_port
 from torch import nn
 
 import offbeat
 from offbeat.runtime.on_zeromq.worker import Worker
 
 SMALL = {"stop": {"steps": 3}, "clock": "real"}
-
-
-def free_port():
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return one.getsockname()[1]
 
 
 def listens(address):

@@ -4,7 +4,6 @@ import json
 import multiprocessing
 import os
 import signal
-import socket
 import sys
 import time
 from collections import Counter
@@ -13,6 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
+from processes import free_port
 from simulated import ends_agree, moves_are_kept, put_in
 
 from offbeat.runtime.api import api
@@ -71,12 +71,6 @@ def serve(table, seats, me, folder, options):
     except OffbeatError as error:
         (Path(folder) / "error.txt").write_text(str(error))
         sys.exit(error.exit_code)
-
-
-def free_port():
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
 
 
 class Ring:

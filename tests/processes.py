@@ -1,6 +1,7 @@
 """The command line in a process of its own."""
 
 import json
+import socket
 import subprocess
 import sys
 import threading
@@ -12,6 +13,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from offbeat.runtime.base import logs
 
 LIMIT_S = 90.0  # of anything that is waited for
+
+
+def free_port():
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
 
 
 def command(*words):

@@ -12,6 +12,7 @@ import time
 from contextlib import suppress
 
 import numpy as np
+from processes import free_port
 
 import offbeat
 from offbeat.runtime.api import api
@@ -34,12 +35,6 @@ save_every_s = 0.1
 PLAIN = "local-steps(sgd(lr=0.01), steps=10)"
 COMPRESSED = "compressed(topk(3), local-steps(momentum(lr=0.001), steps=10))"
 LIMIT_S = 90.0  # of anything that is waited for
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 class Site:

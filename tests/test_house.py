@@ -13,8 +13,6 @@ from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
-import pytest
-
 ROOT = Path(__file__).parent.parent
 ROOMS = ("topologies", "algorithms", "workers", "runtime", "integrations", "deploy")
 FORBIDDEN = {"ray", "zmq", "time", "random", "asyncio", "threading"}  # to mathematics
@@ -30,7 +28,6 @@ TEXTS = {
     for room in ROOMS
     for path in sorted((ROOT / room).rglob("*.py"))
 }
-pytestmark = pytest.mark.xdist_group("house")  # what is parsed is parsed once
 
 
 @cache

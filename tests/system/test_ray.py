@@ -20,8 +20,8 @@ from offbeat.runtime.on_ray.server import RayBackend, ServerActor, why
 from offbeat.runtime.on_ray.start import start
 from offbeat.runtime.server.ledger import Ledger
 from offbeat.workers.tasks import TASKS, Quadratic, TorchTask, quadratic
+from offbeat.workers.work import WORK
 
-pytestmark = pytest.mark.xdist_group("ray")  # one Ray for all
 EVERY = pytest.mark.parametrize("name", METHODS)
 register_pickle_by_value(faulty)  # actors cannot import from here
 ACTORS = []  # that are there, for tests that do not kill them
@@ -391,3 +391,13 @@ def test_actors_are_gone_after_a_run_that_failed(monkeypatch):
     while hosts() & seen and time.monotonic() < until_s:
         time.sleep(0.05)
     assert not hosts() & seen
+
+
+def test_a_job_that_fails_does_not_have_those_before_it_computed_twice(tmp_path):
+    def first(faults):
+        actor = ServerActor((Faulty(tmp_path, faults), WORK.parse("compressed(topk(2))")), "cpu")
+        jobs = [(0, 0, draw, 1, 0, None, None) for draw in (0, 1)]
+        return actor.compute((jobs, [np.zeros(5)])).payloads[0]
+
+    assert first({(0, 1): ("raise", 1)}) == first({})
+    assert Faulty(tmp_path, {}).happened("raise") == 1

@@ -24,7 +24,6 @@ from offbeat.runtime.base.errors import ConfigError, defined
 from offbeat.runtime.on_ray.start import load, own_folder, private
 from offbeat.runtime.on_ray.start import start as begin
 
-pytestmark = pytest.mark.xdist_group("ray")
 PARTS = {
     "task": "quadratic(5, noise=0.3)",
     "algorithm": "shuffled(lr=0.05)",

@@ -16,7 +16,6 @@ from offbeat.runtime.on_ray.start import start
 from offbeat.workers.tasks import quadratic
 from offbeat.workers.work import gradient
 
-pytestmark = pytest.mark.xdist_group("ray")
 N = 8
 FAR = {"num_cpus": 1, "resources": {"far": 4}}
 register_pickle_by_value(sys.modules[__name__])  # actors cannot import from here

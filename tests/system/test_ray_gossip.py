@@ -19,7 +19,6 @@ from offbeat.runtime.gossip.driver import GossipDriver
 from offbeat.runtime.on_ray.gossip import GossipActor, RayGossip
 from offbeat.runtime.on_ray.start import start
 
-pytestmark = pytest.mark.xdist_group("ray")  # one Ray for all
 NOISY = canonical(noise=0.1)
 APACE = {"ad-psgd": ad_psgd(lr=0.03)} | {n: m for n, m in METHODS.items() if m.asynchronous}
 

@@ -22,7 +22,6 @@ from offbeat.runtime.on_ray.start import start
 from offbeat.workers.tasks import TASKS
 from offbeat.workers.work import OwnLoop
 
-pytestmark = pytest.mark.xdist_group("ray")  # one Ray for all
 register_pickle_by_value(sys.modules[__name__])  # actors cannot import from here
 register_pickle_by_value(loops)
 EXAMPLES = Path(__file__).parents[2] / "examples"

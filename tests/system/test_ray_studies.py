@@ -8,7 +8,6 @@ from ray.cloudpickle import register_pickle_by_value
 from offbeat.runtime.studies import pool, study
 from offbeat.runtime.studies.study import Study
 
-pytestmark = pytest.mark.xdist_group("ray")  # one Ray at a time
 register_pickle_by_value(cells)  # tasks cannot import from here
 
 SMALL = {
