@@ -31,11 +31,6 @@ TEXTS = [
 ]  # fmt: skip
 
 
-def rows(message: Any) -> list[Any]:
-    """The messages of single rows in those of blocks."""
-    return [row for part in message.parts for row in getattr(part, "rows", [part] * part.n)]
-
-
 def median_ms(
     functions: list[Callable[[], Any]], repeats: int, prepare: Callable[[], Any] = lambda: None
 ) -> list[float]:
@@ -68,9 +63,10 @@ def bound(text: str, message: Any) -> float:
     if text.startswith("powersgd"):
         return float(message.p.nbytes + message.q.nbytes)
     if text == "blocks(quantile, 4096)":
-        return sum(part.codes.nbytes + entropy_bytes(part.which) for part in rows(message))
+        rows = (row for part in message.parts for row in zip(part.codes, part.which, strict=True))
+        return sum(codes.nbytes + entropy_bytes(which) for codes, which in rows)
     if text.startswith("blocks"):
-        return sum(4 + part.d / 8 for part in rows(message))
+        return sum(part.n * (4 + part.d / 8) for part in message.parts)
     dense = message.dense().ravel()
     d, k = len(dense), int(np.count_nonzero(dense))
     if text == "compose(topk(0.01), qsgd(16))":

@@ -39,8 +39,8 @@ class BitReader:
         return self.frame[self.at - count : self.at]
 
     def number(self, dtype: str) -> int:
-        """One integer without a sign."""
-        return int.from_bytes(self.take(np.dtype(dtype).itemsize), "little")
+        """One integer without a sign: "<u1" to "<u8"."""
+        return int.from_bytes(self.take(int(dtype[-1])), "little")
 
     def array(self, dtype: str, count: int) -> NDArray:
         """``count`` numbers; floats must be finite."""
@@ -89,7 +89,7 @@ def unpack(source: BitReader, count: int, bits: int) -> NDArray:
         stream = np.frombuffer(source.take((count * planes + 7) // 8), np.uint8)
         plane = np.unpackbits(stream, count=count * planes, bitorder="little")
         for i, one in enumerate(plane.reshape(planes, count)):
-            values |= one.astype(kind) << (8 * whole + i)
+            values |= one * kind(1 << 8 * whole + i)  # faster than a shift
     return values
 
 
@@ -126,21 +126,34 @@ def write_rice(values: NDArray, b: int) -> bytes:
     return pack(low, b) + np.packbits(unary, bitorder="little").tobytes()
 
 
-def read_rice(source: BitReader, count: int, b: int, most: int) -> NDArray[np.int64]:
-    """What ``write_rice`` wrote: ``count`` numbers, their quotients' sum at most ``most``."""
+def read_rice(source: BitReader, count: int, b: int, most: int) -> NDArray:
+    """What ``write_rice`` wrote: ``[count]`` up to ``most``, as the smallest unsigned type."""
     if b > 31:
         raise PeerError(f"a frame has Rice parameter {b}; at most 31 makes sense")
     low = unpack(source, count, b)
-    length = (count + most + 7) // 8
-    some = np.frombuffer(source.frame[source.at : source.at + length], np.uint8)
-    ends = np.flatnonzero(np.unpackbits(some, bitorder="little").view(bool))[:count]
-    if len(ends) < count:
-        raise PeerError(f"a frame has {len(ends)} numbers and needs {count}")
-    source.take(int(ends[-1]) // 8 + 1)
-    values = _gaps(ends, 0)
+    values = np.empty(count, np.min_scalar_type(most | 1 << b))
+    stream = np.frombuffer(source.frame[source.at :], np.uint8)
+    at, done, last = 0, 0, -1  # bytes looked at, numbers read, the bit that ended the last
+    while done < count:
+        some = stream[at : at + min(max(count, at), CHUNK // 8)]
+        if not len(some):
+            raise PeerError(f"a frame has {done} numbers and needs {count}")
+        ends = np.unpackbits(some, bitorder="little").view(bool).nonzero()[0][: count - done]
+        if len(ends):
+            quotients = _gaps(ends.astype(np.int32), 0)
+            first = 8 * at + int(ends[0]) - last - 1  # its zeros may begin in an earlier piece
+            if max(first, int(quotients.max())) > most >> b:
+                raise PeerError(f"a frame has a number above {most}")
+            quotients[0] = first
+            values[done : done + len(ends)] = quotients
+            done, last = done + len(ends), 8 * at + int(ends[-1])
+        at += len(some)
+    source.take(last // 8 + 1)
     if b:
-        values <<= b
+        values *= 1 << b
         values += low
+        if values.max(initial=0) > most:
+            raise PeerError(f"a frame has a number above {most}")
     return values
 
 
@@ -232,7 +245,7 @@ def read_support(source: BitReader, d: int, k: int) -> NDArray:
         return np.zeros(0, np.int64)
     ascending = True
     if mode == RICE:
-        index = np.cumsum(read_rice(source, k, b, d >> b) + 1) - 1
+        index = np.cumsum(read_rice(source, k, b, d), dtype=np.int64) + np.arange(k)
     elif mode == FIXED:
         index = unpack(source, k, _width(d)).astype(np.int64)
         ascending = bool((index[1:] > index[:-1]).all())

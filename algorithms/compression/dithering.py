@@ -140,17 +140,13 @@ class Levels(Coded):
             return cls((code.astype(np.int32) - s).astype(kind)[None], scale, s)
         if mode == RICE:
             b = source.number("<u1")
-            magnitude = read_rice(source, d, b, d * (s >> min(b, 15)))
-            if magnitude.max(initial=0) > s:
-                raise PeerError(f"a frame has level {magnitude.max()} of {s}")
-            levels: NDArray = magnitude.astype(kind)
-            some = levels != 0
-            count = int(np.count_nonzero(some))
-            signs = np.frombuffer(source.take((count + 7) // 8), np.uint8)
-            negative = np.zeros(d, np.uint8)
-            if count:
-                np.place(negative, some, np.unpackbits(~signs, count=count, bitorder="little"))
-            levels *= 1 - 2 * negative.astype(kind)
+            levels: NDArray = read_rice(source, d, b, s).astype(kind)
+            signs = unpack(source, int(np.count_nonzero(levels)), 1).view(np.int8) * 2 - 1
+            for first in range(0, d, CHUNK):
+                part = levels[first : first + CHUNK]
+                some, factors = (part != 0).nonzero()[0], np.zeros_like(part)
+                factors[some], signs = signs[: len(some)], signs[len(some) :]
+                part *= factors
             return cls(levels[None], scale, s)
         k, width = source.number("<u4"), source.number("<u1")
         if width > 15:

@@ -97,10 +97,7 @@ class Powers(Coded):
             if b > 15 or top > highest:
                 raise PeerError(f"a frame has the exponent {top} in Rice code {b}")
             signs = np.frombuffer(source.take((d + 7) // 8), np.uint8)
-            below = read_rice(source, d, b, d * (top >> b))
-            if below.max(initial=0) > top:
-                raise PeerError(f"a frame has an exponent {below.max()} below {top}")
-            code = (top - below).astype(np.uint16)
+            code = (top - read_rice(source, d, b, top)).astype(np.uint16)
             code |= np.unpackbits(signs, count=d, bitorder="little") << np.uint16(bits - 1)
         if ((code & highest) == highest).any():
             raise PeerError("a frame carries a number that is not finite")

@@ -10,6 +10,8 @@ the error sum x_j^2 - m c^2.  So alpha = 1 / ceil(d / (2^b - 1)), which the near
 for a Gaussian in blocks of 4096 the error is 7e-4.
 """
 
+from collections.abc import Sequence
+from itertools import pairwise
 from typing import Annotated
 
 import numpy as np
@@ -17,47 +19,58 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from offbeat.algorithms.compression.coding import BitReader, pack, packed_size, unpack
-from offbeat.algorithms.compression.contract import (
-    COMPRESSORS,
-    Coded,
-    Compressor,
-    Message,
-    Stack,
-    codec,
-)
+from offbeat.algorithms.compression.contract import COMPRESSORS, Coded, Compressor, Message, codec
 from offbeat.runtime.base.errors import PeerError
 
 
 @codec(12)
 class Codebook(Coded):
-    """At most 256 codes, and which of them each number of one row is."""
+    """Of each row at most 256 codes, and which of them each number is."""
 
-    def __init__(self, codes: NDArray, which: NDArray[np.uint8]) -> None:
-        super().__init__(1, len(which), codes.dtype)
-        self.codes, self.which = codes, which  # [c], [d]
+    def __init__(self, codes: Sequence[NDArray], which: Sequence[NDArray[np.uint8]]) -> None:
+        super().__init__(len(which), len(which[0]), codes[0].dtype)
+        self.codes, self.which = codes, which  # n of [c], n of [d]
 
-    def _bits(self) -> int:
-        return (len(self.codes) - 1).bit_length()
+    def _bits(self) -> list[int]:
+        return [(len(codes) - 1).bit_length() for codes in self.codes]
 
     def _rows(self) -> NDArray:
-        return self.codes.take(self.which)[None]
+        out = np.empty((self.n, self.d), self.dtype)
+        for codes, which, row in zip(self.codes, self.which, out, strict=True):
+            codes.take(which, out=row, mode="wrap")  # else numpy has a buffer between
+        return out
 
-    def _sizes(self) -> int:
-        return int(1 + self.codes.nbytes + packed_size(self.d, self._bits()))
+    def _sizes(self) -> NDArray[np.int64]:
+        books = np.array([1 + codes.nbytes for codes in self.codes])
+        return books + packed_size(self.d, np.array(self._bits()))
 
     def _payloads(self) -> list[bytes]:
-        codes = self.codes.astype(self.dtype.newbyteorder("<"), copy=False)
-        head = bytes([len(codes) - 1]) + codes.tobytes()
-        return [head + pack(self.which, self._bits())]
+        little = self.dtype.newbyteorder("<")
+        return [
+            bytes([len(codes) - 1]) + codes.astype(little).tobytes() + pack(which, bits)
+            for codes, which, bits in zip(self.codes, self.which, self._bits(), strict=True)
+        ]
 
     @classmethod
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
-        count = source.number("<u1") + 1
-        codes = source.array(dtype.newbyteorder("<").str, count).astype(dtype, copy=False)
-        which = unpack(source, d, (count - 1).bit_length())
-        if d and which.max() >= count:
-            raise PeerError(f"a frame has code {which.max()} of {count}")
-        return cls(codes, which)
+        return cls._read_rows(source, 1, d, dtype, depth)[0]
+
+    @classmethod
+    def _read_rows(
+        cls, source: BitReader, n: int, d: int, dtype: np.dtype, depth: int
+    ) -> list[Message]:
+        books, rows, starts = [], [], [0]
+        for _ in range(n):
+            count = source.number("<u1") + 1
+            bits = (count - 1).bit_length()
+            books.append(source.take(count * dtype.itemsize))
+            rows.append(which := unpack(source, d, bits))
+            starts.append(starts[-1] + count)
+            if d and count < 2**bits and which.max() >= count:
+                raise PeerError(f"a frame has code {which.max()} of {count}")
+        codes = BitReader(b"".join(books)).array(dtype.newbyteorder("<").str, starts[-1])
+        codes = codes.astype(dtype, copy=False)
+        return [cls([codes[first:end] for first, end in pairwise(starts)], rows)]
 
 
 class Quantile(Compressor):
@@ -73,10 +86,9 @@ class Quantile(Compressor):
         return 1 / -(-d // self.groups)
 
     def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
-        rows: list[Message] = [self._row(row) for row in x]
-        return rows[0] if len(rows) == 1 else Stack(rows)
+        return Codebook(*zip(*map(self._row, x), strict=True))
 
-    def _row(self, x: NDArray) -> Codebook:
+    def _row(self, x: NDArray) -> tuple[NDArray, NDArray[np.uint8]]:
         d = len(x)
         ascending = np.sort(x).astype(np.float64)
         zero = np.searchsorted(ascending, 0) % d  # the first that is not negative, if there is one
@@ -86,7 +98,7 @@ class Quantile(Compressor):
         ascending /= np.repeat(sizes, sizes)
         codes = np.unique(np.add.reduceat(ascending, starts).astype(x.dtype))
         middles = codes[:-1] / 2.0 + codes[1:] / 2.0
-        return Codebook(codes, np.searchsorted(middles, x).astype(np.uint8))
+        return codes, np.searchsorted(middles, x).astype(np.uint8)
 
 
 @COMPRESSORS.register("quantile")

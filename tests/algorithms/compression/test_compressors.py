@@ -766,3 +766,19 @@ def test_a_subset_is_the_same_marked_or_sorted(k, monkeypatch):
     by_sorting = coding.subsets(seeds, 1000, k)
     monkeypatch.setattr(coding, "MANY", 16)
     np.testing.assert_array_equal(coding.subsets(seeds, 1000, k), by_sorting)
+
+
+@pytest.mark.parametrize("b", [0, 1, 9])
+@pytest.mark.parametrize("most", [255, 256, 70_000])
+def test_rice_codes_are_read_across_pieces_and_refused_above_their_limit(most, b, monkeypatch):
+    monkeypatch.setattr(coding, "CHUNK", 64)
+    values = np.random.default_rng(0).geometric(0.2, 300)
+    values[[0, 150, -1]] = most
+    frame = coding.write_rice(values, b)
+    source = BitReader(frame + b"\xff")
+    np.testing.assert_array_equal(coding.read_rice(source, 300, b, most), values)
+    assert source.left == 1
+    with pytest.raises(PeerError, match=f"above {most - 1}"):
+        coding.read_rice(BitReader(frame), 300, b, most - 1)
+    with pytest.raises(PeerError, match="needs 300"):
+        coding.read_rice(BitReader(frame[:-1]), 300, b, most)
