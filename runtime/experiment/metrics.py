@@ -52,6 +52,8 @@ METRICS = {
     "epsilon": Metric("privacy spent, epsilon", "epsilon", "{:.3g}", None),
     "staleness_mean": Metric("mean staleness", "staleness", "{:.1f}"),
     "staleness_max": Metric("greatest staleness", "max", "{:.0f}"),
+    "edge_age_mean": Metric("mean age of what links bring", "link age", "{:.1f}"),
+    "edge_age_max": Metric("greatest age of what links bring", "oldest", "{:.0f}"),
     "busy": Metric("busy fraction", "busy", "{:.0%}", HIGHER),
     "goodput": Metric("share of time that counted", "goodput", "{:.0%}", HIGHER),
     "lost_work": Metric("share of time that was lost", "lost work", "{:.1%}"),

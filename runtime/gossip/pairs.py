@@ -125,14 +125,11 @@ class Pairs(VirtualGossip):
 
     def _advance(self) -> bool:
         """Events until an evaluation, the end or a look at the wall clock is due."""
-        return self._events(*self._marks())
-
-    def _marks(self) -> tuple[float, float]:
-        """The time, and the gradients done, at which an evaluation or the end is due."""
         stop = self.stop
         look_s = min(self._next_s, stop.seconds or math.inf)
         most = min(self._next_gradients, stop.gradients or math.inf) / self.work.steps
-        return look_s, min(most, self.n * min(self._next_step, stop.steps or math.inf))
+        steps = min(self._next_step, stop.steps or math.inf)
+        return self._events(look_s, min(most, self.n * steps))
 
     def _events(self, look_s: float, most: float) -> bool:
         heap, kinds = self.heap, self._kinds
@@ -425,7 +422,7 @@ class PlannedPairs(Pairs):
         node, job, done, order = self.nodes[i], self.jobs[i], self.gradients_done, self.order
         number = job["number"]
         self.records.rows.append((now_s, i, number, job["read"], done, job["start_s"], now_s))
-        turn = waves.turns[i] = (waves.turns[i] | 3) + 1
+        turn = waves.turns[i] = (waves.turns[i] | 3) + 1  # the next that is a step
         steps = waves.plan[turn]
         round_ = node.round = node.round + 1
         takes = self._takes[i][round_ % len(self._takes[i])]
@@ -461,9 +458,9 @@ class PlannedPairs(Pairs):
                 if end.phase is OFFERED and i < end.j:  # they crossed, and its own counts
                     continue
                 end.phase, end.weight, reply = ANSWERED, weight, ANSWER
-                turn = turns[i] = spoke[row] = (turns[i] + 2 | 3) - 2
+                turn = turns[i] = spoke[row] = (turns[i] + 2 | 3) - 2  # the next to speak in
                 plan[turn].append(row)
-            else:
+            else:  # the next turn to move in, behind its own last and what the other said
                 turn = (turns[i] if turns[i] > spoke[row ^ 2] else spoke[row ^ 2]) + 1
                 turn = turns[i] = turn if turn & 2 else (turn | 3) - 1
                 plan[turn] += row, end.weight

@@ -33,7 +33,7 @@ from offbeat.workers.work import Gradient, updated
 
 MOST_THERE = 2**12  # nodes mixed on a device, whose weights are dense there
 FEWEST = 4  # rounds that are worth a block
-BLOCK = 16 * FEW  # numbers of the models in one
+BLOCK = 16 * FEW  # numbers of the models in one; four times that where it keeps no messages
 
 
 class Rounds(VirtualGossip):
@@ -177,7 +177,7 @@ class Rounds(VirtualGossip):
         slowest = clock.means.argmax()
         work_s = self.work.steps * clock.means.item(slowest)
         left = (mark_s - self.end_s.item(slowest)) / work_s if work_s else math.inf
-        few = BLOCK // math.prod(self.node.x.shape)
+        few = (4 if self.method.exact else 1) * BLOCK // math.prod(self.node.x.shape)
         most = math.ceil(min(few, steps, gradients / each, left + 1))
         if most < FEWEST:
             return self._advance()
@@ -191,8 +191,9 @@ class Rounds(VirtualGossip):
         self.task.expect(np.tile(self._all, most), draws.repeat(self.n))
         compressed = not self.method.exact
         self._send(now)
-        start_s, done_s, ends_s = self._spans(now, most)
-        late = np.flatnonzero(ends_s.max(axis=1) >= mark_s)
+        spans = self._spans(now, most)
+        late = np.flatnonzero(spans[2].max(axis=1) >= mark_s)
+        start_s, done_s, ends_s = spans.repeat(self.n // spans.shape[2], axis=2)
         try:
             for end_s in ends_s[: late[0] + 1] if len(late) else ends_s:
                 if compressed and self.round > first:
@@ -214,7 +215,7 @@ class Rounds(VirtualGossip):
                 self.bytes += more * self._bytes
 
     def _spans(self, now: RoundGraph, most: int) -> NDArray:
-        """``[3, most, n]``: when nodes begin and end so many jobs, and when they go on."""
+        """``[3, most, n or 1]``: when nodes begin and end so many jobs, and when they go on."""
         clock: Any = self.timing.clock
         state: Any = self.end_s, self.free_s, self._sent, self.work.steps * clock.means
         latest: Any = now.latest
@@ -222,24 +223,24 @@ class Rounds(VirtualGossip):
         if now.heard and all((one == one[0]).all() for one in state):  # one node stands for all
             state, latest, larger = [one.item(0) for one in state], max, max
         end_s, free_s, sent_s, work_s = state
-        overlap, wait_s, spans = self.method.overlap, self.fleet.latency_s, []
+        overlap, wait_s, spans = self.method.overlap, self.fleet.latency_s, list[Any]()
         for _ in range(most):
             ready_s = latest(end_s, free_s + sent_s)
             start_s = end_s if overlap else ready_s
             done_s = start_s + work_s
             end_s = larger(done_s, ready_s) if overlap else done_s
             free_s = end_s + wait_s
-            spans.append((start_s, done_s, end_s))
-        each = np.array(spans).reshape(most, 3, -1).swapaxes(0, 1)
-        return np.array(np.broadcast_to(each, (3, most, self.n)))
+            spans += start_s, done_s, end_s
+        return np.array(spans).reshape(most, 3, -1).swapaxes(0, 1)
 
     def _gradients(self, wanted: Points, draw: int) -> Any:
         self._draws.fill(draw * self.work.steps)
+        if type(self.work) is Gradient and not isinstance(wanted, tuple):  # nobody asks for losses
+            losses, gradients = self.task.slopes(wanted, self._all, self._draws)
+            return self._checked(losses, gradients)
         job = self._all, self._draws, self._steps, self._kept
         if isinstance(wanted, tuple):
             return tuple(self._checked(*answer) for answer in self._answers(wanted, *job))
-        if type(self.work) is Gradient:  # nobody asks for losses
-            return self._checked(*self.task.slopes(wanted, self._all, self._draws))
         return self._checked(*updated(self.work, self.task, wanted, *job))
 
     def _checked(self, losses: NDArray | None, gradients: NDArray) -> NDArray:

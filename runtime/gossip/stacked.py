@@ -36,21 +36,23 @@ MOST_LINKS_BYTES = 2**33  # of the copies that one channel's links keep
 class Product:
     """x -> W x for ``x [n, d]``; W is kept as the last call wanted it."""
 
-    def __init__(self) -> None:
-        self._of: Any = None
-        self._as: Any = None
+    _of: Any = None
+    _like: Any = None
 
     def __call__(self, matrix: sparse.csr_array, x: Any) -> Any:
         """``[n, d]``, new, and where ``x`` is."""
-        if self._of is not matrix or self._as.dtype != x.dtype:
-            data = matrix.data.astype(dtype_of(x))
-            self._of = matrix  # which shares its indices: they are as large as its numbers
-            self._as = sparse.csr_array((data, matrix.indices, matrix.indptr), matrix.shape)
+        if self._of is not matrix or self._like != (x.dtype, x.shape):
+            self._of, self._like = matrix, (x.dtype, x.shape)
+            data = matrix.data.astype(dtype_of(x))  # indices are shared: they are as large
+            w: Any = sparse.csr_array((data, matrix.indices, matrix.indptr), matrix.shape)
             if matrix.shape[0] <= DENSE or is_tensor(x):
-                self._as = self._as.toarray()
+                w = w.toarray()
             if is_tensor(x):
-                self._as = load(self._as, x.device)
-        return self._as @ x
+                w = load(w, x.device)
+            self._times = w.__matmul__
+            if x.shape[:-1] == w.shape[1:]:  # which takes scipy a quarter of a small product to see
+                self._times = getattr(w, "_matmul_multivector", self._times)
+        return self._times(x)
 
 
 def compress(

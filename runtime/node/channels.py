@@ -16,7 +16,7 @@ from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -159,8 +159,9 @@ class MethodNode(Stateful):
         self.x = x
         self._lines, self._starting = lines, common
 
-    def __getattr__(self, field: str) -> Any:
-        raise AttributeError(f"the node has no {field} yet")
+    if TYPE_CHECKING:  # it would slow every look at a field
+
+        def __getattr__(self, field: str) -> Any: ...
 
     def mix(self, channel: str) -> NDArray:
         return self._lines[channel].mix()
@@ -247,10 +248,7 @@ class Values(End):
         self.frame: Item = None  # what is sent
 
     def start(self, value: NDArray) -> None:
-        if self._squeeze is None:
-            self.value = value
-        else:
-            self.publish(value)
+        self.value = value if self._squeeze is None else self.publish(value)
 
     def publish(self, value: NDArray) -> NDArray:
         if self._squeeze is None:
