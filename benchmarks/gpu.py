@@ -171,7 +171,19 @@ def compressed(device: Any, d: int, repeats: int) -> tuple[dict[str, float], dic
     return found, faster
 
 
-def fleet(device: Any, repeats: int) -> tuple[dict[str, float], dict[str, bool]]:
+def compiled(name: str, task: Any, x: Any, repeats: int) -> float:
+    """How many times as fast the gradients at ``x [64, d]`` are after ``torch.compile``."""
+    plain = torch.func.vmap(task._grad)
+    given = task.load(x), *task._samples(task.rows(np.arange(FLEET), np.zeros(FLEET, int)))
+    began_s, made = time.perf_counter(), torch.compile(plain)
+    same = torch.equal(made(*given)[0], plain(*given)[0])
+    took_s = time.perf_counter() - began_s
+    before, after = (ms(lambda f=f: f(*given)[1].cpu(), repeats) for f in (plain, made))
+    print(f"# {name}: {before / after:.2f}x compiled, which took {took_s:.0f} s; same bits: {same}")
+    return before / after
+
+
+def fleet(device: Any, repeats: int, compiles: bool) -> tuple[dict[str, float], dict[str, bool]]:
     """Gradients a second of 64 workers, of a perceptron and of a language model."""
     torch.manual_seed(0)
     layers = torch.nn.Linear(784, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10)
@@ -203,6 +215,8 @@ def fleet(device: Any, repeats: int) -> tuple[dict[str, float], dict[str, bool]]
         faster[f"{name}: ten times as fast together"] = many > 10 * one
         print(f"# {name}: {1000 * many:,.0f} gradients/s together, {1000 * one:,.0f} one at a time")
         print(f"# {name}: {mixed:,.0f} gradients/s in a run of D-SGD")
+        if compiles:
+            found[f"{name} compiled"] = compiled(name, task, x, repeats)
     return found, faster
 
 
@@ -212,6 +226,7 @@ def main() -> None:
         device={"default": "cuda:0"},
         sizes={"default": "20M,150M", "help": "of the language model"},
         parts={"default": "crossing,steps,fleet,compressed", "help": "which of them"},
+        compile={"action": "store_true", "help": "what torch.compile makes of the fleet, too"},
     )
     device, repeats = devices.found(options.device), 3 if options.quick else 9
     name = torch.cuda.get_device_name(device) if device.type == "cuda" else str(device)
@@ -224,7 +239,7 @@ def main() -> None:
             found, met = steps(device, size, repeats)
             figures, targets = figures | found, targets | met
     if "fleet" in parts:
-        found, met = fleet(device, repeats)
+        found, met = fleet(device, repeats, options.compile)
         figures, targets = figures | found, targets | met
     if "compressed" in parts:
         found, met = compressed(device, 25 * 10**6, repeats)

@@ -34,6 +34,7 @@ import numpy as np
 from common import arguments, finish, where
 from zmq_engine import Echo, forked, reap
 
+from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.runtime.compute.backend import Back
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.experiment.engines import ENGINES
@@ -144,7 +145,21 @@ def bare(streams: int, there: int, seen: Any) -> float:
     return share
 
 
-def exchanged(streams: int, d: int, jobs: int, there: int, folder: Path) -> tuple[float, int]:
+class Rounding(Echo):
+    """A runner that computes nothing, and compresses each result anew."""
+
+    def __init__(self, d: int, compressor: str) -> None:
+        super().__init__(d)
+        self._compress = COMPRESSORS.parse(compressor).compress
+        self._payload = np.random.default_rng(0).standard_normal(d)
+
+    def compute(self, jobs: list[Job]) -> list[Job]:
+        return [job.answered(0.0, self._compress(self._payload).encode()[0]) for job in jobs]
+
+
+def exchanged(
+    streams: int, d: int, jobs: int, there: int, folder: Path, compressor: str
+) -> tuple[float, int]:
     """Bytes of models a second, each way, and all that the run counted; 0 streams: by a relay."""
     address = f"tcp://{SERVER}:5555?streams={streams}" if streams else f"relay://{SERVER}:5556"
     relay = [] if streams else [forked(lambda: Relay(f"tcp://{SERVER}:5556", folder).run())]
@@ -152,8 +167,9 @@ def exchanged(streams: int, d: int, jobs: int, there: int, folder: Path) -> tupl
     def work() -> None:
         libc.prctl(*WITH_PARENT)
         libc.setns(there, NAMESPACE)
+        runner = Rounding(d, compressor) if compressor else Echo(d)
         # In this forked process only: messages are to be timed, not a task.
-        worker.built = lambda text, device: (Echo(d), kinds(np.zeros(d), {}))  # type: ignore[assignment]
+        worker.built = lambda text, device: (runner, kinds(np.zeros(d), {}))  # type: ignore[assignment]
         worker.Worker(address, "w", folder).run()
 
     pid = forked(work)
@@ -191,6 +207,7 @@ def main() -> None:
         streams={"type": int, "nargs": "+", "default": [1, 8], "help": "0: a relay"},
         loss={"type": float, "default": 0.0, "help": "share of packets that are lost"},
         delay={"type": float, "default": DELAY_S, "help": "seconds, each way"},
+        compressor={"default": "", "help": "of results, as absmax(4); the share is the models'"},
         bare={"action": "store_true", "help": "what sockets use without any protocol, too"},
         slower={
             "type": float,
@@ -219,7 +236,7 @@ def main() -> None:
                 print(f"{streams} bare sockets: {share:.2f} of the line", flush=True)
             before = sum(way[0] for way in seen)
             jobs = (2 if asked.quick else 5) * (1 if streams < 2 else 4)
-            rate, counted = exchanged(streams, d, jobs, there, folder)
+            rate, counted = exchanged(streams, d, jobs, there, folder, asked.compressor)
             share, extra = (
                 asked.slower * rate / RATE,
                 (sum(way[0] for way in seen) - before) / counted,

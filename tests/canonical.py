@@ -28,8 +28,8 @@ from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.gossip.pairs import Pairs
 from offbeat.runtime.gossip.rounds import Rounds
 from offbeat.runtime.node.asynchronous import ANSWERED
-from offbeat.runtime.node.channels import LocalView, NodeChannels
-from offbeat.runtime.node.network import Network
+from offbeat.runtime.node.channels import NodeChannels
+from offbeat.runtime.node.network import LocalView, Network
 from offbeat.runtime.run.records import Records
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet import Fleet

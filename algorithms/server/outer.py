@@ -1,7 +1,7 @@
 """Outer optimisers: rules that make one server step of the updates that workers send.
 
 Composed with ``StepSize`` behind them, as in ``[Nesterov(0.9), StepSize(0.7)]``; ``g`` is an
-update's payload: a gradient, or what local steps moved.
+update's payload: a gradient, or what local steps moved.  Their state is changed in place.
 """
 
 from dataclasses import dataclass
@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import Server, Update
 from offbeat.algorithms.server.method import Rule
+from offbeat.runtime.base.tensors import in_pieces
 
 
 @dataclass
@@ -26,8 +27,14 @@ class Momentum(Rule):
 
     def step(self, g: NDArray) -> NDArray:
         """What a step with ``g [d]`` moves at learning rate 1."""
-        self.m = g if self.m is None else self.beta * self.m + g
-        return g + self.beta * self.m if self.nesterov else self.m
+        if self.m is None:
+            self.m = np.zeros_like(g)
+        return in_pieces(self._moved, g, self.m)
+
+    def _moved(self, g: NDArray, m: NDArray) -> NDArray:
+        m *= self.beta
+        m += g
+        return g + self.beta * m if self.nesterov else m.copy()
 
 
 @dataclass
@@ -45,10 +52,15 @@ class Adam(Rule):
         if self.m is None or self.v is None:
             self.m, self.v = np.zeros_like(g), np.zeros_like(g)
         self.t += 1
-        self.m = self.beta1 * self.m + (1 - self.beta1) * g
-        self.v = self.beta2 * self.v + (1 - self.beta2) * (g * g)
-        root = np.sqrt(self.v / (1 - self.beta2**self.t)) + self.eps
-        return self.m / (1 - self.beta1**self.t) / root
+        return in_pieces(self._moved, g, self.m, self.v)
+
+    def _moved(self, g: NDArray, m: NDArray, v: NDArray) -> NDArray:
+        m *= self.beta1
+        m += (1 - self.beta1) * g
+        v *= self.beta2
+        v += (1 - self.beta2) * (g * g)
+        root = np.sqrt(v / (1 - self.beta2**self.t)) + self.eps
+        return m / (1 - self.beta1**self.t) / root
 
 
 @dataclass
@@ -76,15 +88,23 @@ class DelayedNesterov(Rule):
 
     def step(self, g: NDArray) -> NDArray:
         """What an update ``g [d]`` moves at learning rate 1; N must be known."""
+        if not isinstance(self.m, np.ndarray):
+            self.m = np.full_like(g, self.m)
+        if not isinstance(self.total, np.ndarray):
+            self.total = np.full_like(g, self.total)
+        self.t += 1
+        return in_pieces(self._moved, g, self.m, self.total)
+
+    def _moved(self, g: NDArray, m: NDArray, total: NDArray) -> NDArray:
         n = self.n
         assert n is not None
-        self.total = self.total + g
-        self.t += 1
+        total += g
         if self.t % n:
-            return (self.c * self.beta) * self.m + g / n if self.c else g / n
-        self.m = self.beta * self.m + self.total / n
-        self.total = 0.0
-        return ((1 - self.c * n + self.c) * self.beta) * self.m + g / n
+            return (self.c * self.beta) * m + g / n if self.c else g / n
+        m *= self.beta
+        m += total / n
+        total.fill(0)
+        return ((1 - self.c * n + self.c) * self.beta) * m + g / n
 
 
 @dataclass

@@ -9,7 +9,7 @@ import ctypes.util
 import math
 import sys
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any
 
@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 BLOCK = 8192  # numbers; BLAS takes longer products for work of many threads, which is not worth it
+PIECE = 2**15  # numbers at a time: what is computed on the way stays in a cache
 TRIM_THRESHOLD, MMAP_THRESHOLD = -1, -3  # of mallopt(3)
 MOST_BYTES = 2**31 - 1
 
@@ -99,6 +100,17 @@ def finite(x: Any) -> bool:
             if math.isfinite(np.vecdot(blocks, blocks).sum() + rest.dot(rest)):
                 return True  # else it may be the product that is not
     return bool(np.count_nonzero(np.isfinite(x)) == x.size)
+
+
+def in_pieces(function: Callable[..., NDArray], x: NDArray, *more: NDArray) -> NDArray:
+    """``function(x, *more)``, like x; all are ``[d]``, and it takes each coordinate by itself."""
+    if x.size <= PIECE:
+        return function(x, *more)
+    out = np.empty_like(x)
+    for first in range(0, x.size, PIECE):
+        piece = slice(first, first + PIECE)
+        out[piece] = function(x[piece], *(vector[piece] for vector in more))
+    return out
 
 
 def keep_freed() -> bool:

@@ -12,10 +12,7 @@ and Almeida, DAIS 2009).
 """
 
 from abc import ABC, abstractmethod
-from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -26,9 +23,9 @@ from offbeat.algorithms.compression.contract import HEADER, decode
 from offbeat.algorithms.gossip import Channel
 from offbeat.runtime.base.errors import PeerError
 from offbeat.runtime.base.randomness import rng
-from offbeat.runtime.base.tensors import finite
+from offbeat.runtime.base.tensors import finite, in_pieces
 from offbeat.runtime.base.trees import Stateful
-from offbeat.runtime.node.network import NOTHING, Network, RoundGraph
+from offbeat.runtime.node.network import NOTHING, LocalView, Network
 
 Item = bytes | NDArray | None
 """What one channel sends over one link: a compressor's frame, a vector, or nothing."""
@@ -63,56 +60,6 @@ class Read(NamedTuple):
 
     value: Any
     whole: bool
-
-
-@dataclass
-class LocalView:
-    """What one node sees of a round."""
-
-    gives: dict[int, float]
-    """The weights with which others take this node's vector."""
-    shares: dict[int, float]
-    """The same, of all to whom messages are sent, whether they arrive or not."""
-    takes: dict[int, float]
-    """The weights with which this node takes theirs."""
-    own: float
-
-    @classmethod
-    def of(cls, graph: RoundGraph, node: int) -> "LocalView":
-        """What ``node`` sees of the round of all nodes."""
-        got = np.ones(len(graph.src), bool) if graph.through is None else graph.through
-        out, back = graph.src == node, graph.dst == node
-        # Plain numbers: numpy's own would make single precision double.
-        return cls(
-            gives=_pairs(graph.dst, graph.weight, out & got),
-            shares=_pairs(graph.dst, graph.weight, out),
-            takes=_pairs(graph.src, graph.weight, back & got),
-            own=float(graph.matrix.diagonal()[node]),
-        )
-
-    @cached_property
-    def _chances(self) -> list[float]:
-        chances = np.abs(list(self.takes.values()))
-        total = (chances / chances.sum()).cumsum()
-        return (total / total[-1]).tolist()
-
-    def partner(self, draw: float) -> int:
-        """Whom a ``draw`` in [0, 1) picks of those it hears, by their weights."""
-        return list(self.takes)[bisect_right(self._chances, draw)]
-
-    def without(self, gone: Sequence[int], pushes: bool) -> "LocalView":
-        """The same without some nodes: their weight is this node's own."""
-        gives, shares, takes = (
-            {j: weight for j, weight in weights.items() if j not in gone}
-            for weights in (self.gives, self.shares, self.takes)
-        )
-        before, after = (self.shares, shares) if pushes else (self.takes, takes)
-        own = self.own + sum(weight for j, weight in before.items() if j not in after)
-        return LocalView(gives, shares, takes, own)
-
-
-def _pairs(node: NDArray, weight: NDArray, which: NDArray) -> dict[int, float]:
-    return dict(zip(node[which].tolist(), weight[which].tolist(), strict=True))
 
 
 def squeezed(compressor: Compressor, x: NDArray, *address: Any) -> CodedVector:
@@ -264,15 +211,23 @@ class Values(End):
     def receive(self, links: LocalView, got: Mapping[int, Read]) -> None:
         if self.value is None:
             return
-        total = NOTHING
-        if self.frame is not None:  # else all start alike
-            for j, weight in links.takes.items():
-                if got[j].value is not None:
-                    moved = got[j].value - self.value
-                    moved *= weight
-                    self._moved(j, moved)
-                    total = moved if total is NOTHING else np.add(total, moved, out=total)
-        self._back(total)
+        heard = {j: got[j].value for j in links.takes if got[j].value is not None}
+
+        def pull(mine: NDArray, *theirs: NDArray) -> NDArray:
+            total = NOTHING
+            for j, other in zip(heard, theirs, strict=True):
+                moved = other - mine
+                moved *= links.takes[j]
+                self._moved(j, moved)
+                total = moved if total is NOTHING else np.add(total, moved, out=total)
+            return total
+
+        if self.frame is None or not heard:  # all start alike, or nobody has spoken
+            self._back(NOTHING)
+        elif self.flow is None:
+            self._back(in_pieces(pull, self.value, *heard.values()))
+        else:  # flows are kept whole
+            self._back(pull(self.value, *heard.values()))
 
 
 class Public(End):

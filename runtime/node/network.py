@@ -1,6 +1,8 @@
 """The links of a gossip run: a topology; some messages are lost, some nodes are away."""
 
 import math
+from bisect import bisect_right
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from typing import Any
@@ -98,6 +100,56 @@ class RoundGraph:
     def received(self, x: NDArray) -> NDArray:
         """``x [m, ...]`` of the messages that are received."""
         return x if self.through is None else x[self.through]
+
+
+@dataclass
+class LocalView:
+    """What one node sees of a round."""
+
+    gives: dict[int, float]
+    """The weights with which others take this node's vector."""
+    shares: dict[int, float]
+    """The same, of all to whom messages are sent, whether they arrive or not."""
+    takes: dict[int, float]
+    """The weights with which this node takes theirs."""
+    own: float
+
+    @classmethod
+    def of(cls, graph: RoundGraph, node: int) -> "LocalView":
+        """What ``node`` sees of the round of all nodes."""
+        got = np.ones(len(graph.src), bool) if graph.through is None else graph.through
+        out, back = graph.src == node, graph.dst == node
+        # Plain numbers: numpy's own would make single precision double.
+        return cls(
+            gives=_pairs(graph.dst, graph.weight, out & got),
+            shares=_pairs(graph.dst, graph.weight, out),
+            takes=_pairs(graph.src, graph.weight, back & got),
+            own=float(graph.matrix.diagonal()[node]),
+        )
+
+    @cached_property
+    def _chances(self) -> list[float]:
+        chances = np.abs(list(self.takes.values()))
+        total = (chances / chances.sum()).cumsum()
+        return (total / total[-1]).tolist()
+
+    def partner(self, draw: float) -> int:
+        """Whom a ``draw`` in [0, 1) picks of those it hears, by their weights."""
+        return list(self.takes)[bisect_right(self._chances, draw)]
+
+    def without(self, gone: Sequence[int], pushes: bool) -> "LocalView":
+        """The same without some nodes: their weight is this node's own."""
+        gives, shares, takes = (
+            {j: weight for j, weight in weights.items() if j not in gone}
+            for weights in (self.gives, self.shares, self.takes)
+        )
+        before, after = (self.shares, shares) if pushes else (self.takes, takes)
+        own = self.own + sum(weight for j, weight in before.items() if j not in after)
+        return LocalView(gives, shares, takes, own)
+
+
+def _pairs(node: NDArray, weight: NDArray, which: NDArray) -> dict[int, float]:
+    return dict(zip(node[which].tolist(), weight[which].tolist(), strict=True))
 
 
 class Network:

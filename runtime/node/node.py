@@ -46,9 +46,9 @@ from offbeat.algorithms.gossip import Points
 from offbeat.runtime.base import trees
 from offbeat.runtime.base.errors import ConfigError, PeerError, not_finite
 from offbeat.runtime.base.tensors import finite
-from offbeat.runtime.node.channels import Item, LocalView
+from offbeat.runtime.node.channels import Item
 from offbeat.runtime.node.effects import Compute, Effect, Send
-from offbeat.runtime.node.network import Network
+from offbeat.runtime.node.network import LocalView, Network
 from offbeat.workers.tasks.contract import guarded
 from offbeat.workers.work import updated
 

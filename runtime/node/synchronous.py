@@ -11,8 +11,9 @@ from typing import Any
 from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import PeerError
-from offbeat.runtime.node.channels import Item, LocalView, NodeChannels, Read
+from offbeat.runtime.node.channels import Item, NodeChannels, Read
 from offbeat.runtime.node.effects import Effect, RoundDone, Send
+from offbeat.runtime.node.network import LocalView
 from offbeat.runtime.node.node import CLOSED, OPENING, Edge, GossipNode
 
 MOST_EARLY = 2  # messages held of one neighbour: of the round at hand, and of the next

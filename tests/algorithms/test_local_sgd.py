@@ -1,5 +1,6 @@
 """Asynchronous Local-SGD: windows and DyLU against published traces, outer rules by identities."""
 
+import copy
 import math
 from itertools import pairwise
 
@@ -860,3 +861,15 @@ def test_mistakes_are_told(method, message):
     with pytest.raises(offbeat.ConfigError) as caught:
         offbeat.run("quadratic", method, "10 1..10", work=H20, stop={"steps": 5})
     assert message in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "rule", [Momentum(0.9), Momentum(0.9, True), Adam(), DelayedNesterov(0.9, 3, 0.1)], ids=repr
+)
+def test_outer_steps_in_pieces_have_the_same_bits_and_change_only_their_state(rule, monkeypatch):
+    gs = np.random.default_rng(0).standard_normal((7, 11), np.float32)
+    gs.flags.writeable = False
+    whole, pieces = copy.deepcopy(rule), copy.deepcopy(rule)
+    expected = [whole(None, None, g) for g in gs]
+    monkeypatch.setattr("offbeat.runtime.base.tensors.PIECE", 4)
+    np.testing.assert_array_equal([pieces(None, None, g) for g in gs], expected, strict=True)

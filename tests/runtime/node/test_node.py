@@ -54,6 +54,15 @@ def test_without_faults_it_is_the_stacked_run(name, graph, loss):
         assert counts[key] == getattr(whole, key)
 
 
+@pytest.mark.parametrize("name", ["dsgd", "dsgt"])
+def test_mixing_in_pieces_has_the_same_bits(name, monkeypatch):
+    whole, pieces = (Simulation(experiment(NOISY, METHODS[name]), 1, 5) for _ in range(2))
+    whole.run()
+    monkeypatch.setattr("offbeat.runtime.base.tensors.PIECE", 3)
+    pieces.run()
+    np.testing.assert_array_equal(pieces.x, whole.x)
+
+
 BEARS = [
     (name, graph)
     for name, method in METHODS.items()
