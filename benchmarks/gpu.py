@@ -10,6 +10,7 @@ at a time; and rounds of D-SGD on a ring of them, mixed there.
 there and fetched to be compressed here.
 """
 
+import copy
 import statistics
 import time
 from collections.abc import Callable
@@ -171,14 +172,13 @@ def compressed(device: Any, d: int, repeats: int) -> tuple[dict[str, float], dic
     return found, faster
 
 
-def compiled(name: str, task: Any, x: Any, repeats: int) -> float:
-    """How many times as fast the gradients at ``x [64, d]`` are after ``torch.compile``."""
-    plain = torch.func.vmap(task._grad)
-    given = task.load(x), *task._samples(task.rows(np.arange(FLEET), np.zeros(FLEET, int)))
-    began_s, made = time.perf_counter(), torch.compile(plain)
-    same = torch.equal(made(*given)[0], plain(*given)[0])
+def compiled(name: str, task: Any, job: Any, repeats: int) -> float:
+    """How many times as fast the gradients of all workers are with ``compile``."""
+    began_s, other = time.perf_counter(), copy.copy(task)
+    other._compiles = True
+    same = np.array_equal(other.gradient(*job)[1], task.gradient(*job)[1])
     took_s = time.perf_counter() - began_s
-    before, after = (ms(lambda f=f: f(*given)[1].cpu(), repeats) for f in (plain, made))
+    before, after = (ms(lambda t=t: t.gradient(*job), repeats) for t in (task, other))
     print(f"# {name}: {before / after:.2f}x compiled, which took {took_s:.0f} s; same bits: {same}")
     return before / after
 
@@ -216,7 +216,7 @@ def fleet(device: Any, repeats: int, compiles: bool) -> tuple[dict[str, float], 
         print(f"# {name}: {1000 * many:,.0f} gradients/s together, {1000 * one:,.0f} one at a time")
         print(f"# {name}: {mixed:,.0f} gradients/s in a run of D-SGD")
         if compiles:
-            found[f"{name} compiled"] = compiled(name, task, x, repeats)
+            found[f"{name} compiled"] = compiled(name, task, (x, who, draw), repeats)
     return found, faster
 
 

@@ -18,7 +18,7 @@ from offbeat.workers.fleet import Fleet
 from offbeat.workers.links import LINKS
 from offbeat.workers.speeds import SPEEDS
 from offbeat.workers.tasks import TASKS
-from offbeat.workers.tasks.module import imported
+from offbeat.workers.tasks.torch_file import imported
 
 CODE = Reads(files=imported)
 PARTS = {"task": TASKS, "topology": TOPOLOGIES}  # beside the fleet's speeds

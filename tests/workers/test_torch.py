@@ -500,3 +500,25 @@ def test_a_file_is_made_by_its_seed_alone(tmp_path):
     (tmp_path / "mine.py").write_text(MINE.replace('"labels"', '"label"'))
     with pytest.raises(offbeat.ConfigError, match='the unknown "label"; did you mean "labels"'):
         TASKS.table(table)
+
+
+# -- Compiled --------------------------------------------------------------------------------------
+
+
+@pytest.mark.soak
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's, of its own imports
+def test_compiled_gradients_are_the_plain_ones_in_task_after_task():
+    for bias in np.linspace(0, 1, 10):  # more than torch would compile anew
+        module = nn.Sequential(linear(), nn.Tanh())
+        module[0].bias.requires_grad_(False).fill_(bias)  # of this task, and no part of x
+        same(made(module, workers=16, compile=True), made(module, workers=16), 16, atol=1e-6)
+
+
+def test_what_is_not_compiled_is_refused(monkeypatch):
+    for module, workers in (linear(), 4), (nn.Sequential(linear(), nn.Dropout()), 16):
+        with pytest.raises(offbeat.ConfigError, match="compile takes 16 workers or more"):
+            made(module, workers=workers, compile=True)
+    task = made(workers=16, compile=True)
+    monkeypatch.setattr("offbeat.workers.tasks.module._compiled", lambda: 1 / 0)
+    with pytest.raises(offbeat.ConfigError, match="leave compile out; it failed: division"):
+        task.gradient(*jobs(task, 16))

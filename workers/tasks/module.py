@@ -1,26 +1,22 @@
 """Any torch module as a task."""
 
 import logging
-import runpy
-import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from functools import partial
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cache, partial
 from itertools import zip_longest
-from modulefinder import ModuleFinder
-from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError, check_code, nearest
+from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import Streams, rng
-from offbeat.runtime.base.registry import Count, Fraction, Reads, Seed, validated
+from offbeat.runtime.base.registry import Count, Fraction, Seed, validated
 from offbeat.runtime.base.tensors import fetch, load, memory
 from offbeat.workers.partition import divided, held, held_out
 from offbeat.workers.tasks import device as devices
-from offbeat.workers.tasks.contract import TASKS, Task, alone, ours
+from offbeat.workers.tasks.contract import Task, alone, ours
 from offbeat.workers.tasks.samples import Samples, generators, mapped, stacked
 from offbeat.workers.tasks.scores import Hits
 from offbeat.workers.tasks.shards import BatchSize, Draws, Mean, Sampling, factors, scaled
@@ -29,8 +25,10 @@ from offbeat.workers.tasks.trials import UNMAPPED, trainable, tried
 log = logging.getLogger("offbeat")
 VMAP_FROM = 16  # jobs from which one vmapped call beats a loop (it costs a fixed millisecond)
 EVALUATED = 1024  # samples evaluated at a time
-OWN_FILE = "torch"  # the task that runs a file of the user's
-MADE = {"labels", "accuracy", "target", "collate"}  # what such a file may say besides
+UNCOMPILED = (
+    f"TorchTask: compile takes {VMAP_FROM} workers or more, batches of one size, and a module "
+    "that can be vmapped"
+)
 
 
 class TorchTask(Task):
@@ -66,6 +64,8 @@ class TorchTask(Task):
         collate: makes a batch of a list of samples; None: torch's ``default_collate``.
         seed: of division, sampling and what the user's code draws.
         device: where gradients are computed, and a ``TensorDataset`` is kept.
+        compile: whether gradients of all workers at once, as in a round of gossip, go through
+            ``torch.compile``.  The first call takes up to minutes; results agree to rounding.
 
     Raises:
         ConfigError: no such device, running statistics, no data, parameters of several types; or
@@ -91,6 +91,7 @@ class TorchTask(Task):
         collate: Callable[[Any], Any] | None = None,
         seed: Seed = 0,
         device: str = "cpu",
+        compile: bool = False,
     ) -> None:
         import torch
 
@@ -121,6 +122,7 @@ class TorchTask(Task):
         self._streams = Streams(seed, "dropout", workers)  # what the user's code draws
         self._grad = torch.func.grad_and_value(self._value)
         self._hits: Hits | None = None
+        self._compiles = False  # in the trial
         if not self._own:
             self._hits, self._vmaps = tried(self, accuracy)
             if holdout and self._hits is None:
@@ -128,6 +130,9 @@ class TorchTask(Task):
                     f"TorchTask: accuracy is what is measured on holdout={holdout}, and what is "
                     "right under this loss is not known; give accuracy=, or no holdout"
                 )
+        if compile and not (self._vmaps and workers >= VMAP_FROM):
+            raise ConfigError(UNCOMPILED)
+        self._compiles = compile
 
     def to(self, device: str) -> "TorchTask":
         """Compute on ``device`` from now on; answers the task itself."""
@@ -241,6 +246,12 @@ class TorchTask(Task):
         rows = self.rows(worker, draw)
         numbers = [] if self._own else self.numbers(worker, draw)
         with self._seeding() as seed:
+            if self._compiles and len(x) == self.workers:
+                try:
+                    return self.together(x, rows, numbers, seed, _compiled())
+                except Exception as error:  # torch's have no common class
+                    why = str(error).strip().partition("\n")[0]
+                    raise ConfigError(f"TorchTask: leave compile out; it failed: {why}") from error
             if len(x) >= VMAP_FROM and self._vmaps:
                 try:
                     return self.together(x, rows, numbers, seed)
@@ -266,7 +277,9 @@ class TorchTask(Task):
         seeds: list[int] = (self._streams.bits(worker, draw, 1)[:, 0] >> 1).tolist()
         return seeds
 
-    def together(self, x: Any, rows: NDArray, numbers: list[int], seed: Any) -> tuple[Any, Any]:
+    def together(
+        self, x: Any, rows: NDArray, numbers: list[int], seed: Any, call: Any = None
+    ) -> tuple[Any, Any]:
         """Losses and gradients of jobs on dataset ``rows [k, B]``, in one call.
 
         Raises:
@@ -280,8 +293,11 @@ class TorchTask(Task):
                 seed(number)
                 batches.append(self._samples(mine))
             inputs, targets = stacked(batches)
-        gradients, losses = self._torch.func.vmap(self._grad)(self._private(x), inputs, targets)
+        gradients, losses = (call or TorchTask._mapped)(self, self._private(x), inputs, targets)
         return losses.detach().reshape(len(x)).to(x.dtype), gradients.detach()
+
+    def _mapped(self, x: Any, inputs: Any, targets: Any) -> Any:
+        return self._torch.func.vmap(self._grad)(x, inputs, targets)
 
     def _one(self, x: Any, inputs: Any, targets: Any) -> tuple[Any, Any]:
         """A loss and a gradient ``[d]``."""
@@ -425,75 +441,9 @@ def chunks(rows: NDArray) -> list[NDArray]:
     return [rows[first : first + EVALUATED] for first in range(0, len(rows), EVALUATED)]
 
 
-def imported(path: Path) -> list[Path]:
-    """A Python file, and what it imports from beside it; what they open besides is not known."""
-    finder = ModuleFinder([str(path.parent)])
-    with suppress(SyntaxError):  # told when it is run
-        finder.run_script(str(path))
-    places = (getattr(part, "__file__", None) for part in finder.modules.values())
-    folders = {Path(place) for place in places if place is not None}
-    return [path, *sorted(folders - {path})]
+@cache
+def _compiled() -> Any:
+    """``TorchTask._mapped``, whole or not at all: what fell back would round differently."""
+    import torch
 
-
-@TASKS.register(OWN_FILE)
-def torch_file(
-    file: Annotated[str, Reads(files=imported)],
-    *,
-    make: str = "make",
-    workers: Count = 10,
-    partition: str = "iid",
-    mean: Mean = "workers",
-    batch: BatchSize = 32,
-    sampling: Sampling = "replacement",
-    holdout: Fraction = 0.0,
-    seed: Seed = 0,
-    device: str = "cpu",
-) -> TorchTask:
-    """Any torch module on any dataset, made by a Python file of yours; see ``TorchTask``.
-
-    Args:
-        file: of Python, which is run; its imports are looked for beside it, too. They are part of
-            what a run is known by, and deployed with it; data that it opens by itself is not.
-        make: a function there, called without arguments when torch, numpy and Python's random
-            are seeded with ``seed``; it answers (module, loss, dataset), and behind them, if need
-            be, a dict of labels, accuracy, target or collate.
-        workers, partition, mean, batch, sampling, holdout, seed, device: see ``TorchTask``.
-    """
-    path = Path(file).expanduser()
-    check_code(path)
-    if (folder := str(path.resolve().parent)) not in sys.path:
-        sys.path.append(folder)
-    with generators(devices.found("cpu")) as seeding:
-        seeding(seed)
-        names = runpy.run_path(str(path))
-    if not callable(names.get(make)):
-        known = [name for name, value in names.items() if callable(value) and name[0] != "_"]
-        raise ConfigError(
-            f'task "{OWN_FILE}": {path} has no function "{make}"{nearest(make, known)}'
-        )
-    with generators(devices.found("cpu")) as seeding:
-        seeding(seed)
-        parts = names[make]()
-    options = parts[3] if isinstance(parts, tuple) and len(parts) == 4 else {}
-    if not isinstance(parts, tuple) or len(parts) not in (3, 4) or not isinstance(options, dict):
-        raise ConfigError(
-            f'task "{OWN_FILE}": {make}() in {path} answered {type(parts).__name__}, not '
-            "(module, loss, dataset)"
-        )
-    if unknown := options.keys() - MADE:
-        raise ConfigError(
-            f'task "{OWN_FILE}": {make}() in {path} answered the unknown "{min(unknown)}"'
-            f"{nearest(min(unknown), MADE)}; known: {', '.join(sorted(MADE))}"
-        )
-    return TorchTask(
-        *parts[:3],
-        **options,
-        workers=workers,
-        partition=partition,
-        mean=mean,
-        batch=batch,
-        sampling=sampling,
-        holdout=holdout,
-        seed=seed,
-        device=device,
-    )
+    return torch.compile(TorchTask._mapped, fullgraph=True, dynamic=False)

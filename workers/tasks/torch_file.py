@@ -1,0 +1,93 @@
+"""A torch task that a Python file of the user's makes."""
+
+import runpy
+import sys
+from contextlib import suppress
+from modulefinder import ModuleFinder
+from pathlib import Path
+from typing import Annotated
+
+from offbeat.runtime.base.errors import ConfigError, check_code, nearest
+from offbeat.runtime.base.registry import Count, Fraction, Reads, Seed
+from offbeat.workers.tasks import device as devices
+from offbeat.workers.tasks.contract import TASKS
+from offbeat.workers.tasks.module import TorchTask
+from offbeat.workers.tasks.samples import generators
+from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
+
+OWN_FILE = "torch"  # the task that runs a file of the user's
+MADE = {"labels", "accuracy", "target", "collate", "compile"}  # what it may say besides
+
+
+def imported(path: Path) -> list[Path]:
+    """A Python file, and what it imports from beside it; what they open besides is not known."""
+    finder = ModuleFinder([str(path.parent)])
+    with suppress(SyntaxError):  # told when it is run
+        finder.run_script(str(path))
+    places = (getattr(part, "__file__", None) for part in finder.modules.values())
+    folders = {Path(place) for place in places if place is not None}
+    return [path, *sorted(folders - {path})]
+
+
+@TASKS.register(OWN_FILE)
+def torch_file(
+    file: Annotated[str, Reads(files=imported)],
+    *,
+    make: str = "make",
+    workers: Count = 10,
+    partition: str = "iid",
+    mean: Mean = "workers",
+    batch: BatchSize = 32,
+    sampling: Sampling = "replacement",
+    holdout: Fraction = 0.0,
+    seed: Seed = 0,
+    device: str = "cpu",
+) -> TorchTask:
+    """Any torch module on any dataset, made by a Python file of yours; see ``TorchTask``.
+
+    Args:
+        file: of Python, which is run; its imports are looked for beside it, too. They are part of
+            what a run is known by, and deployed with it; data that it opens by itself is not.
+        make: a function there, called without arguments when torch, numpy and Python's random
+            are seeded with ``seed``; it answers (module, loss, dataset), and behind them, if need
+            be, a dict of labels, accuracy, target, collate or compile.
+        workers, partition, mean, batch, sampling, holdout, seed, device: see ``TorchTask``.
+    """
+    path = Path(file).expanduser()
+    check_code(path)
+    if (folder := str(path.resolve().parent)) not in sys.path:
+        sys.path.append(folder)
+    with generators(devices.found("cpu")) as seeding:
+        seeding(seed)
+        names = runpy.run_path(str(path))
+    if not callable(names.get(make)):
+        known = [name for name, value in names.items() if callable(value) and name[0] != "_"]
+        raise ConfigError(
+            f'task "{OWN_FILE}": {path} has no function "{make}"{nearest(make, known)}'
+        )
+    with generators(devices.found("cpu")) as seeding:
+        seeding(seed)
+        parts = names[make]()
+    options = parts[3] if isinstance(parts, tuple) and len(parts) == 4 else {}
+    if not isinstance(parts, tuple) or len(parts) not in (3, 4) or not isinstance(options, dict):
+        raise ConfigError(
+            f'task "{OWN_FILE}": {make}() in {path} answered {type(parts).__name__}, not '
+            "(module, loss, dataset)"
+        )
+    if unknown := options.keys() - MADE:
+        raise ConfigError(
+            f'task "{OWN_FILE}": {make}() in {path} answered the unknown "{min(unknown)}"'
+            f"{nearest(min(unknown), MADE)}; known: {', '.join(sorted(MADE))}"
+        )
+    return TorchTask(
+        *parts[:3],
+        **options,
+        workers=workers,
+        partition=partition,
+        mean=mean,
+        batch=batch,
+        sampling=sampling,
+        holdout=holdout,
+        seed=seed,
+        device=device,
+    )
