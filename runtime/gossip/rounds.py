@@ -177,7 +177,8 @@ class Rounds(VirtualGossip):
         slowest = clock.means.argmax()
         work_s = self.work.steps * clock.means.item(slowest)
         left = (mark_s - self.end_s.item(slowest)) / work_s if work_s else math.inf
-        few = (4 if self.method.exact else 1) * BLOCK // math.prod(self.node.x.shape)
+        n, d = self.node.x.shape
+        few = BLOCK // (n * (math.ceil(d / 4) if self.method.exact else d))
         most = math.ceil(min(few, steps, gradients / each, left + 1))
         if most < FEWEST:
             return self._advance()
