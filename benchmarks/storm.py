@@ -312,6 +312,7 @@ class Served(Cluster):
         super().__init__(folder, stack)
         self.out = folder / "run"
         self.left: list[tuple[int, str, int]] = []  # by servers that died; see ``begin``
+        self._steps = deque([0, 0], maxlen=2)  # of the server, at the last two looks
 
     def write(self, steps: int | None) -> None:
         ends = {"stop": {"steps": steps or ENDLESS}, "evaluate": {"steps": 1000}}
@@ -327,6 +328,7 @@ class Served(Cluster):
         return self.offbeat(host, "serve", file, "--out", out, *own)
 
     def counts(self, status: Mapping[str, Any]) -> dict[str, int]:
+        self._steps.append(status["step"])
         return {row["node"]: row["jobs"] for row in status["workers"]}
 
     def begin(self, host: int) -> None:
@@ -336,11 +338,15 @@ class Served(Cluster):
         """
         if host == 0 and self.said[0]:
             trace = self.out / "trace.jsonl"
-            length = api.checkpointed(self.out)["records"]["lengths"][trace.name]
+            state = api.checkpointed(self.out)
+            length = state["records"]["lengths"][trace.name]
             behind = trace.read_bytes()[length:].splitlines()
             lost = sum(line.startswith(b"[") for line in behind)
             self.left.append((length, hashed(trace, length).hexdigest(), lost))
             self.tell(saved_bytes=length, results_lost=lost)
+            if (seen := self._steps[0] - state["step"]) > lost:
+                self.wrong.append(f"{seen} steps were seen behind a checkpoint, {lost} are told")
+            self._steps.extend([0, 0])
         super().begin(host)
 
     def end(self) -> int:

@@ -227,6 +227,8 @@ class Loop(ABC, Stateful):
             with self._saves.bear():
                 self._checkpoint()
             self._next_save_s = time.monotonic() + self._saves.wait_s
+        if self.experiment.real:
+            self.records.spill()
         if self._progress is not None:
             self._progress(self._fraction())
         self.shown(self.status())

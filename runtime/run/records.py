@@ -83,11 +83,15 @@ class Growing:
         self._written.update(data)
         self._held += data
         if len(self._held) >= HELD_BYTES:
-            try:
-                self._flush()
-            except OSError as error:  # told with the next checkpoint, if it lasts
-                if len(self._held) >= MOST_HELD:
-                    raise self._unwritable(error) from None
+            self.spill()
+
+    def spill(self) -> None:
+        """Hand what is held to the system, where it outlives this process; raises as ``write``."""
+        try:
+            self._flush()
+        except OSError as error:  # told with the next checkpoint, if it lasts
+            if len(self._held) >= MOST_HELD:
+                raise self._unwritable(error) from None
 
     def durable(self) -> int:
         """Have all of it on the disk; answers its length, or raises StorageError."""
@@ -189,6 +193,12 @@ class Records:
         self._store(_table(self.rows))
         self.rows.clear()
         self._counted = 0
+
+    def spill(self) -> None:
+        """Have all arrivals in the trace's file: who goes on after a kill counts the lost there."""
+        if "trace.jsonl" in self._files:
+            self.flush()
+            self._files["trace.jsonl"].spill()
 
     def block(self, table: NDArray) -> None:
         """Many arrivals, ``[k, 7]``."""
