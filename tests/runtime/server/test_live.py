@@ -1,5 +1,6 @@
 """Jobs computed by a backend: the same run in virtual time, a replayable one in real time."""
 
+import shutil
 import time
 from collections import Counter
 from contextlib import closing
@@ -204,6 +205,24 @@ def test_a_real_run_takes_the_time_its_fleet_would(tmp_path):
     assert taken_s >= 0.02 * 100 / (7 + 1 / 5)
     assert counts[7] <= taken_s / 0.1
     assert (counts[:7] <= taken_s / 0.02).all()
+
+
+def test_a_real_run_that_is_killed_tells_what_it_lost(tmp_path, caplog):
+    class Left(offbeat.Callback):
+        """Keeps what a kill would leave."""
+
+        step = 0
+
+        def on_progress(self, status):
+            if status["step"] and not self.step:
+                self.step = status["step"]
+                shutil.copytree(tmp_path / "run", tmp_path / "killed")
+
+    options = {"clock": "real", "folder": tmp_path / "run", "callbacks": [left := Left()]}
+    run("pure", here(), f"{N} 0.03", evaluate={"steps": 1000}, **options)
+    with caplog.at_level("INFO", "offbeat"):
+        offbeat.resume(tmp_path / "killed")
+    assert f"step 0; the {left.step} or more results that came after it are lost" in caplog.text
 
 
 @pytest.mark.parametrize("speeds", ["lognormal(1.0)", "real"])
