@@ -163,7 +163,7 @@ def test_ctrl_c_again_and_again_leaves_nothing_behind(tmp_path):
 
 @pytest.mark.wide
 def test_kill_9_then_resume_under_a_real_clock(tmp_path):
-    """The resumed run ends by itself: in silence, and with nothing left of Ray."""
+    """The resumed run ends by itself: with no word but of its moments, and nothing left of Ray."""
     folder, kills = tmp_path / "run", 0
     with Run(folder, "--clock", "real", "--pace", "0.01") as run:
         run.wait()
@@ -175,7 +175,9 @@ def test_kill_9_then_resume_under_a_real_clock(tmp_path):
         run.start("resume", str(folder), "--set", f"stop.steps={reached + 100}")
         code, out, err = run.end()
         assert (code, err) == (0, "")
-        warning, head, row, picture = out.strip().split("\n")
+        warning, *losses, head, row, picture = out.strip().split("\n")
+        told = " ".join(losses)
+        assert told.count("WARNING") == told.count("has lost its optimiser's moments") == 8, out
         assert "RAY_ADDRESS is not followed" in warning
         assert [line.split()[0] for line in (head, row, picture)] == ["method", "run", "picture:"]
         assert run.left(limit_s=5.0) == []
