@@ -1,5 +1,6 @@
 """What processes of the suite inherit: one BLAS thread, from before numpy is there, and SIGINT."""
 
+import gc
 import os
 import signal
 import sys
@@ -50,3 +51,15 @@ def pytest_collection_modifyitems(items):
     place |= {file: 0.0 for file in files if file.name in ("test_docs.py", "test_house.py")}  # long
     items.sort(key=lambda item: place[item.path])
     return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """What is loaded now stays: nobody is to look for garbage in it, again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(20_000)
+        gc.enable()

@@ -6,6 +6,7 @@ import sys
 from offbeat.runtime.base.errors import ComputeError
 
 PROGRAM = "offbeat.runtime.on_zeromq.local"  # what begins them
+HEAVY = "torch", "sklearn"  # loaded once for all, if this process has needed them
 END_S = 5.0  # for processes to end by themselves
 
 
@@ -18,7 +19,7 @@ class Nursery:
     """
 
     def __init__(self, *words: str) -> None:
-        heavy = [name for name in ("torch", "sklearn") if name in sys.modules]
+        heavy = [name for name in HEAVY if name in sys.modules]
         program = [sys.executable, "-m", PROGRAM, ",".join(heavy)]
         self._what = words[0]
         self._process = subprocess.Popen([*program, *words], stdin=subprocess.PIPE)

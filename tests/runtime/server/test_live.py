@@ -348,7 +348,11 @@ def test_a_run_folder_that_does_not_speak_of_moments_has_them(tmp_path):
 
 
 @pytest.mark.parametrize(("kept", "vectors"), [(False, 1), (True, 3)])
-def test_a_result_over_zeromq_is_one_vector_where_moments_stay(kept, vectors, tmp_path):
+def test_a_result_over_zeromq_is_one_vector_where_moments_stay(
+    kept, vectors, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("offbeat.runtime.transport.nursery.HEAVY", ())  # other tests' torch
+
     class Seen(offbeat.Callback):
         def on_progress(self, status):
             self.each = status["bytes_in"] / max(1, status["jobs"])

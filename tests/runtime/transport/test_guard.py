@@ -202,10 +202,10 @@ def test_who_spoke_lately_stays(stack):
     first, ones = place.dealer(), []
     first.send(b"here")
     ones.append(place.read())
-    for k in range(2):
+    for _ in range(2):
         place.dealer().send(b"here")
         ones.append(place.read())
-        until(lambda k=k: ones[k]._spoke)
+        until(lambda: ones[-1]._spoke)  # else one look may see both, as of one moment
         first.send(b"again")
         assert place.read() is ones[0]
         until(lambda: ones[0]._spoke == ones[0].read)
