@@ -50,7 +50,7 @@ class Product:
             if is_tensor(x):
                 w = load(w, x.device)
             self._times = w.__matmul__
-            if x.shape[:-1] == w.shape[1:]:  # which takes scipy a quarter of a small product to see
+            if x.shape[:-1] == w.shape[1:]:  # skip scipy's checks, a quarter of a small product
                 self._times = getattr(w, "_matmul_multivector", self._times)
         return self._times(x)
 

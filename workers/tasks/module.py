@@ -66,6 +66,7 @@ class TorchTask(Task):
         device: where gradients are computed, and a ``TensorDataset`` is kept.
         compile: whether gradients of all workers at once, as in a round of gossip, go through
             ``torch.compile``.  The first call takes up to minutes; results agree to rounding.
+            Refused for fewer than 16 workers, or a module that cannot be vmapped.
 
     Raises:
         ConfigError: no such device, running statistics, no data, parameters of several types; or
@@ -281,6 +282,8 @@ class TorchTask(Task):
         self, x: Any, rows: NDArray, numbers: list[int], seed: Any, call: Any = None
     ) -> tuple[Any, Any]:
         """Losses and gradients of jobs on dataset ``rows [k, B]``, in one call.
+
+        ``call`` takes the place of ``_mapped``, compiled.
 
         Raises:
             RuntimeError, ValueError: the module cannot be vmapped, or cannot be computed.
