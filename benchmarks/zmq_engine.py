@@ -19,6 +19,7 @@ import tempfile
 import time
 import traceback
 from collections.abc import Callable
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,7 @@ import numpy as np
 import zmq
 from common import arguments, finish, where
 
-from offbeat.runtime.compute.backend import Back
+from offbeat.runtime.compute.backend import Back, Runner
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.experiment import from_table
@@ -35,6 +36,7 @@ from offbeat.runtime.on_zeromq.server import ZmqBackend
 from offbeat.runtime.protocol.messages import kinds
 from offbeat.runtime.transport import keys
 from offbeat.workers.tasks import quadratic
+from offbeat.workers.work import gradient
 
 PIECE = 2**20
 LARGE = {"1 MB": 10**6 // 8, "10 MB": 10**7 // 8, "100 MB": 10**8 // 8}  # numbers of 8 bytes
@@ -154,11 +156,12 @@ def bare(n: int, d: int, jobs: int, folder: Path | None) -> float:
 # -- Ours ----------------------------------------------------------------------------------------
 
 
-class Echo:
+class Echo(Runner):
     """A runner that computes nothing."""
 
     def __init__(self, d: int) -> None:
-        self.task, self._payload = quadratic(1), np.zeros(d)
+        super().__init__(quadratic(1), gradient())
+        self._payload = np.zeros(d)
 
     def compute(self, jobs: list[Job]) -> list[Job]:
         return [job.answered(0.0, self._payload) for job in jobs]
@@ -181,13 +184,14 @@ def ours(n: int, d: int, jobs: int, folder: Path | None) -> float:
     here = 0
     while here < n:
         here += sum(isinstance(event, Back) for event in backend.collect(1.0))
-    models = [np.zeros(d) for _ in range(3)]  # a worker is not sent one twice in a row
+    models = [np.zeros(d) for _ in range(3)]
+    turns = [cycle(models) for _ in range(n)]  # a worker is not sent one twice in a row
     serial, done, began_s = 0, -warm(n, jobs), 0.0
 
     def give(who: int) -> None:
         nonlocal serial
         serial += 1
-        backend.submit(Job(serial, who, serial, models[serial % 3], serial))
+        backend.submit(Job(serial, who, serial, next(turns[who]), serial))
 
     owner = {}
     for who in range(n):

@@ -21,12 +21,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Compressor, Message, identity
+from offbeat.algorithms.compression.absmax import Absmax, Rounding
 from offbeat.algorithms.compression.contract import Stack, made
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import Seed, Spec
 from offbeat.runtime.base.tensors import fetch, finite, is_tensor, library
 from offbeat.workers.feedback import FEEDBACK, Feedback, Jobs, beside
+from offbeat.workers.feedback.ef21 import EF21
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work import WORK, Kept, OwnLoop, Work, hears, updated, width
 
@@ -125,6 +127,8 @@ class Compressed:
             updates = lib.where(bad[:, None], 0, updates)
             losses = np.where(fetch(bad), np.nan, losses)
         message = self._message(updates, jobs)
+        if isinstance(message, Rounding):
+            return losses, updates[:, :0], message
         if not follows:
             return losses, message.dense(), message
         seen = message.dense(updates.device if there else None)
@@ -160,6 +164,30 @@ class Compressed:
         jobs = Jobs(*at, self.seed, self.compressor, c.size)
         update, h = self.feedback.receive(h[None], c[None], jobs)
         return update[0], h
+
+
+class Streamed(Compressed):
+    """The same, of one job at a time, whose update is rounded while it travels.
+
+    ``coded`` answers no update, and leaves h as it was: ``receive`` makes both, afterwards.
+    """
+
+    @staticmethod
+    def of(work: Work) -> Work:
+        """``work`` so, where nothing that travels with an update depends on its rounding."""
+        if (
+            type(work) is Compressed
+            and type(work.compressor) is Absmax
+            and type(work.feedback) in (Feedback, EF21)
+        ):
+            return Streamed(work.compressor, work.work, work.feedback, work.seed)
+        return work
+
+    def _message(self, v: Any, jobs: Jobs) -> Message:
+        assert isinstance(self.compressor, Absmax)
+        if len(v) > 1 or v.dtype not in (np.float32, np.float64):
+            return super()._message(v, jobs)
+        return Rounding(self.compressor, np.ascontiguousarray(v[0]))
 
 
 WHOLE = identity()

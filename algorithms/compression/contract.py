@@ -101,8 +101,13 @@ class Coded(Message):
         sizes = HEADER + self._sizes()
         return sizes if isinstance(sizes, np.ndarray) else np.full(self.n, sizes)
 
+    @classmethod
+    def head(cls, dtype: np.dtype, d: int) -> bytes:
+        """The header of its frames of d such numbers."""
+        return _HEADER.pack(MAGIC, VERSION, cls.codec, _DTYPES.index(dtype), d)
+
     def encode(self) -> list[bytes]:
-        head = _HEADER.pack(MAGIC, VERSION, self.codec, _DTYPES.index(self.dtype), self.d)
+        head = self.head(self.dtype, self.d)
         return [b"".join((head, payload)) for payload in self._payloads()]
 
     @abstractmethod

@@ -21,7 +21,8 @@ RUN = {"stop": {"steps": 9}, "evaluate": {"steps": 3}, "clock": "virtual", "seed
 
 
 @pytest.mark.wide
-def test_models_of_several_pieces_go_over_streams_that_break():
+@pytest.mark.parametrize("work", ["gradient", "compressed(absmax(block=2))"])
+def test_models_of_several_pieces_go_over_streams_that_break(work):
     address = f"tcp://127.0.0.1:{free_port()}"
     engine = {"name": "zmq", "bind": address, "processes": 0}
     task = "quadratic(300_000, noise=0.3)", "pure(lr=0.05)", "1 lognormal(1.0)"
@@ -33,10 +34,10 @@ def test_models_of_several_pieces_go_over_streams_that_break():
     with ExitStack() as stack:
         proxy = Proxy(address, stack)
         stack.enter_context(working(f"{proxy.address}?streams=4"))
-        result = offbeat.run(*task, engine=engine, callbacks=[Breaks()], **RUN)
+        result = offbeat.run(*task, engine=engine, callbacks=[Breaks()], work=work, **RUN)
         assert proxy.cuts >= 3
         assert sum(len(said) > 2**20 for said in proxy.recorded) >= 4
-    np.testing.assert_array_equal(result.x, offbeat.run(*task, **RUN).x)
+    np.testing.assert_array_equal(result.x, offbeat.run(*task, work=work, **RUN).x)
 
 
 def test_peers_speak_over_streams(tmp_path):
