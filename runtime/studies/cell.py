@@ -1,8 +1,16 @@
-"""One cell of a study: an experiment of one seed, and what is kept of its run."""
+"""One cell of a study: an experiment of one seed, and what is kept of its run.
+
+Cells that differ in their step size alone have the same arrivals and samples.  They can be a
+*stack*: one run, whose model is theirs side by side, and whose step size is a vector.
+"""
 
 import hashlib
 import json
+import math
 import time
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import lru_cache
 from importlib.metadata import version
 from pathlib import Path
@@ -11,19 +19,45 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 
+from offbeat.algorithms.server import ALGORITHMS
+from offbeat.algorithms.server.delay_adaptive import DelayAdaptive
+from offbeat.algorithms.server.method import (
+    Buffer,
+    DiscardStale,
+    Method,
+    Schedule,
+    StalenessWeight,
+    StepSize,
+)
 from offbeat.runtime.api import api
+from offbeat.runtime.api.result import Result
 from offbeat.runtime.base.errors import ConfigError, OffbeatError
 from offbeat.runtime.base.registry import Natural, settings
 from offbeat.runtime.experiment import metrics
-from offbeat.runtime.experiment.experiment import Experiment, from_table, make_settings
+from offbeat.runtime.experiment.experiment import (
+    Experiment,
+    from_table,
+    make_fleet,
+    make_part,
+    make_settings,
+)
 from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.topologies.spectral import WINDOW, effective_gap
 from offbeat.workers.probes.landscape import between, hill
+from offbeat.workers.tasks.contract import ours
+from offbeat.workers.tasks.side_by_side import SideBySide
 
 MOST_TAUS = 1000  # of the staleness histogram; the last one stands for all beyond
 VERSION = version("offbeat")  # what the same settings give may change with it
 POINTS = 17  # of a line between two models
 MOST_GAP = 2000  # nodes up to which gaps are computed in passing
+MOST_STACKED = 8  # cells
+STACK_NUMBERS = 2**15  # of their models together; of more, arithmetic is all that takes time
+# What may be said of stacked cells: nothing that looks at a model, its size, or the wall clock.
+STACKED_KEYS = {"task", "algorithm", "fleet", "stop", "evaluate", "record", "seed", "files"}
+STACKED_TASKS = "logistic", "mlp", "quadratic", "least-squares"
+STACKED_RULES = Buffer, DelayAdaptive, DiscardStale, StalenessWeight
+BUDGETS = ("steps", "seconds", "gradients")  # in which a run's length is known before it
 
 
 @settings
@@ -91,13 +125,20 @@ def _run(job: CellJob) -> dict[str, Any]:
         result = api.resume(folder, progress=False)  # the study was interrupted in its midst
     else:
         result = api.execute(experiment, folder)
-    own = dict(metrics.own(experiment.task))
-    kept = metrics.kept(result.final, own)
-    curves = {key: [float(f"{v:.6g}") for v in result.column(key).tolist()] for key in kept}
+    line = _kept(result)
     if (across := other(job.table)) is not None:
         found = api.execute(across, None).x
         way = between(experiment.task, result.x, found, POINTS)
-        result.final["barrier"] = hill(way)
+        line["final"]["barrier"] = hill(way)
+    return line
+
+
+def _kept(result: Result) -> dict[str, Any]:
+    """What a line says of a run."""
+    experiment = result.experiment
+    own = dict(metrics.own(experiment.task))
+    kept = metrics.kept(result.final, own)
+    curves = {key: [float(f"{v:.6g}") for v in result.column(key).tolist()] for key in kept}
     taus = result.histogram.tolist()
     if len(taus) > MOST_TAUS:
         taus = [*taus[: MOST_TAUS - 1], sum(taus[MOST_TAUS - 1 :])]
@@ -152,3 +193,71 @@ def _gap(spec: str) -> float:
     """The effective spectral gap over a period."""
     graph = TOPOLOGIES.table(json.loads(spec))
     return effective_gap(graph, graph.period or WINDOW)
+
+
+# -- Stacks -------------------------------------------------------------------------------------
+
+
+def stacks(work: Sequence[CellJob], jobs: int) -> list[list[CellJob]]:
+    """Those of ``work`` that can run together; few enough in each to keep ``jobs`` cores busy."""
+    most = min(MOST_STACKED, max(1, len(work) // (2 * jobs - 1)))
+    alike: dict[str, dict[int, list[CellJob]]] = defaultdict(lambda: defaultdict(list))
+    for job in work:
+        if job.folder is None and isinstance(method := job.table.get("algorithm"), dict):
+            rest = job.table | {"algorithm": method | {"lr": None}, "seed": None}
+            alike[json.dumps(rest, sort_keys=True, default=str)][job.table["seed"]].append(job)
+    found = []
+    for seeds in alike.values():
+        groups = [group for group in seeds.values() if len(group) > 1]
+        if groups and _stackable(groups[0][0].table):
+            for group in groups:
+                size = math.ceil(len(group) / math.ceil(len(group) / most))
+                found += [group[at : at + size] for at in range(0, len(group), size)]
+    return [stack for stack in found if len(stack) > 1]
+
+
+def _stackable(table: dict[str, Any]) -> bool:
+    """Whether no event depends on the model, and the method takes each coordinate by itself."""
+    if table.keys() - STACKED_KEYS or table["record"].get("track"):
+        return False
+    try:
+        method = make_part(ALGORITHMS, table["algorithm"])
+        fleet = make_fleet(table.get("fleet", {}))
+    except ConfigError:  # each cell will say it
+        return False
+    return (
+        table["task"]["name"] in STACKED_TASKS
+        and {*table.get("stop", ()), *table.get("evaluate", ())} <= {*BUDGETS}
+        and not (fleet.bandwidth or fleet.links or fleet.attackers)
+        and type(method) is Method
+        and ours(ALGORITHMS[table["algorithm"]["name"]])
+        and type(method.schedule) is Schedule
+        and type(method.rules[-1]) is StepSize
+        and all(type(rule) in STACKED_RULES for rule in method.rules[:-1])
+    )
+
+
+def run_stack(stack: Sequence[CellJob]) -> list[bytes]:
+    """The lines that ``run`` would answer, each with its share of the seconds.
+
+    None of them where models are large, or one fails: these cells are to run alone.
+    """
+    began_s, count = time.perf_counter(), len(stack)
+    try:
+        first = one(stack[0].table)
+        task = SideBySide(first.task, count)
+        if task.dim > STACK_NUMBERS:
+            return []
+        methods = [make_part(ALGORITHMS, job.table["algorithm"]) for job in stack]
+        lr = np.repeat([method.rules[-1].lr for method in methods], first.task.dim)
+        methods[0].rules[-1].lr = lr
+        result = api.execute(replace(first, task=task, algorithm=methods[0]))
+    except OffbeatError:
+        return []
+    each = zip(*map(task.split, [*result.metrics, result.final]), strict=True)
+    lines = [
+        _kept(replace(result, experiment=first, metrics=rows, final=final)) for *rows, final in each
+    ]
+    share = {"wall_s": (time.perf_counter() - began_s) / count, "stacked": count}
+    pairs = zip(stack, lines, strict=True)
+    return [encode(begun(job.cell, job.table) | line | share) for job, line in pairs]

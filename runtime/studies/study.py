@@ -21,7 +21,7 @@ import hashlib
 import inspect
 import json
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing
 from copy import deepcopy
 from dataclasses import dataclass
@@ -48,6 +48,7 @@ from offbeat.runtime.experiment.experiment import KEYS, make_settings, read_toml
 from offbeat.runtime.experiment.overrides import apply_override, once, put
 from offbeat.runtime.run.checkpoint import write_whole
 from offbeat.runtime.studies import cell, judge, pool
+from offbeat.runtime.studies.cell import BUDGETS
 from offbeat.runtime.studies.fits import Bound
 from offbeat.runtime.studies.lines import CellsFile, Done, Line, read_cells
 from offbeat.topologies import TOPOLOGIES
@@ -71,7 +72,6 @@ SECTIONS = (
     "quick",
     "files",
 )
-BUDGETS = ("steps", "seconds", "gradients")  # what a share of a run is a share of
 MOST_CELLS = 1_000_000
 
 
@@ -453,12 +453,8 @@ def run(
             work = [_job(study, one, folder, folders) for one in missing]
             failed = sum("error" in line for line in done.values())
             progress(0, len(work), failed)
-            runs = runner(cell.run, work, jobs, study.limits.cell_s)
-            with closing(runs):
-                for count, (index, (text, error)) in enumerate(runs, start=1):
-                    if text is None:
-                        key, table, _ = work[index]
-                        text = cell.encode(cell.begun(key, table) | {"error": error})
+            with closing(_lines(study, work, runner, jobs)) as lines:
+                for count, text in enumerate(lines, start=1):
                     file.add(text)
                     line = cell.decode(text)
                     done[line["cell"]] = line
@@ -466,6 +462,25 @@ def run(
                     progress(count, len(work), failed)
     finally:
         file.close()
+
+
+def _lines(
+    study: Study, work: list[cell.CellJob], runner: pool.CellRunner, jobs: int
+) -> Generator[bytes, None, None]:
+    """A line for each cell, in any order: of stacks, then of what these have left."""
+    left, limit_s = {job.cell: job for job in work}, study.limits.cell_s
+    timed = study.tune is not None and "wall_s" in (study.tune.by or "")
+    if not timed and (stacks := cell.stacks(work, jobs)):
+        with closing(runner(cell.run_stack, stacks, jobs, limit_s * min(map(len, stacks)))) as runs:
+            for index, (texts, _) in runs:  # what went wrong, the cell that it is of will say
+                for job, text in zip(stacks[index], texts or (), strict=False):
+                    del left[job.cell]
+                    yield text
+    if work := [*left.values()]:
+        with closing(runner(cell.run, work, jobs, limit_s)) as runs:
+            for index, (text, error) in runs:
+                key, table, _ = work[index]
+                yield text or cell.encode(cell.begun(key, table) | {"error": error})
 
 
 def _job(study: Study, one: Cell, folder: Path, folders: bool) -> cell.CellJob:

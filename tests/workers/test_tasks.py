@@ -405,3 +405,11 @@ def test_cross_entropy_of_a_row_does_not_depend_on_the_others(classes, batch):
     for j in range(len(z)):
         (loss,), (residual,) = cross_entropy(z[j : j + 1], y[j : j + 1], c)
         assert (loss, residual.tobytes()) == (losses[j], residuals[j].tobytes())
+
+
+@pytest.mark.parametrize("scale", [0.0, 0.2, 100.0])
+def test_accuracy_is_that_of_argmax_also_where_logits_tie(scale):
+    task = logistic("digits")
+    x = np.round(scale * np.random.default_rng(0).standard_normal(task.dim, np.float32))
+    x += np.float32(scale > 1) * np.linspace(0, 1, task.dim, dtype=np.float32)
+    assert task.evaluate(x)["accuracy"] == task.right(x).mean()

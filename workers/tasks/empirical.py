@@ -247,11 +247,13 @@ class EmpiricalRisk(Task):
         return losses
 
 
-def cross_entropy(z: NDArray, y: NDArray | None, c: NDArray) -> tuple[NDArray, NDArray]:
+def cross_entropy(
+    z: NDArray, y: NDArray | None, c: NDArray, hits: NDArray | None = None
+) -> tuple[NDArray, NDArray]:
     """Losses ``[k]`` and residuals ``[k, B, C]`` (the gradient in z) of logits ``z [k, B, C]``.
 
     ``y [k, B]`` are the classes, ``c [B]`` or ``[k, B]`` the samples' weights.  ``z`` is
-    overwritten.
+    overwritten, and ``hits [k, B]`` with whether the first of the largest logits is the class's.
     """
     assert y is not None
     k, b, classes = z.shape
@@ -259,11 +261,14 @@ def cross_entropy(z: NDArray, y: NDArray | None, c: NDArray) -> tuple[NDArray, N
     flat, mine = t.reshape(-1), np.multiply(y.ravel(), k * b, dtype=np.intp) + np.arange(k * b)
     t -= np.maximum.reduce(t)
     picked = flat.take(mine)
+    if hits is not None:  # argmax takes a third as long as all the rest
+        plain = np.count_nonzero(t < 0) == t.size - k * b  # no ties, and all are numbers
+        hits[:] = (picked == 0).reshape(k, b) if plain else z.argmax(axis=2) == y
     total = _summed(np.exp(t, out=t))
     # Row by row: one matrix product for all rows would round differently for different k.
     losses = np.vecdot((np.log(total) - picked).reshape(k, b), c)
     t /= total
-    flat[mine] -= 1
+    np.subtract.at(flat, mine, t.dtype.type(1))
     np.multiply(t.reshape(classes, k, b), c, out=z.transpose(2, 0, 1), order="C")
     return losses, z
 

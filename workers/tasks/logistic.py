@@ -106,13 +106,13 @@ class Multinomial:
         self, x: NDArray, a: Inputs, y: NDArray | None, c: NDArray
     ) -> tuple[NDArray, NDArray, NDArray]:
         logits = np.matmul(a, x.reshape(-1, *self.shape))
-        hits = logits.argmax(axis=2) == y
-        return *self._back(logits, a, y, c), hits
+        hits = np.empty(logits.shape[:2], bool)
+        return *self._back(logits, a, y, c, hits), hits
 
     def _back(
-        self, logits: NDArray, a: Inputs, y: NDArray | None, c: NDArray
+        self, logits: NDArray, a: Inputs, y: NDArray | None, c: NDArray, hits: NDArray | None = None
     ) -> tuple[NDArray, NDArray]:
-        losses, residual = cross_entropy(logits, y, c)
+        losses, residual = cross_entropy(logits, y, c, hits)
         return losses, np.matmul(a.transpose(0, 2, 1), residual).reshape(len(logits), -1)
 
     def hessian(self, x: NDArray, v: NDArray, a: Inputs, c: NDArray) -> NDArray:
