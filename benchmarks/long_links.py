@@ -145,7 +145,7 @@ def bare(streams: int, there: int, seen: Any) -> float:
     return share
 
 
-class Rounding(Echo):
+class Compressing(Echo):
     """A runner that computes nothing, and compresses each result anew."""
 
     def __init__(self, d: int, compressor: str) -> None:
@@ -167,7 +167,7 @@ def exchanged(
     def work() -> None:
         libc.prctl(*WITH_PARENT)
         libc.setns(there, NAMESPACE)
-        runner = Rounding(d, compressor) if compressor else Echo(d)
+        runner = Compressing(d, compressor) if compressor else Echo(d)
         # In this forked process only: messages are to be timed, not a task.
         worker.built = lambda text, device: (runner, kinds(np.zeros(d), {}))  # type: ignore[assignment]
         worker.Worker(address, "w", folder).run()
