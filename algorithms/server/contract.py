@@ -43,7 +43,7 @@ class Server(Protocol):
     """All that a method can see and do."""
 
     x: NDArray
-    """The model ``[d]``; replaced at every step, never changed in place."""
+    """The model ``[d]``; replaced at every step: a version that anybody holds never changes."""
     step: int
     """Steps taken so far."""
     n: int

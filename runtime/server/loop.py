@@ -9,7 +9,9 @@ The rest is what a run needs around it: stop rules between arrivals, records, ch
 import copy
 import math
 import operator
+import sys
 import time
+import weakref
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
@@ -37,6 +39,8 @@ from offbeat.workers.tasks.contract import ours
 from offbeat.workers.traces import UNEVEN
 from offbeat.workers.work import Gradient, LocalSteps, hears
 
+IN_PLACE_BYTES = 2**20  # of a model whose memory the next one takes, where nobody else holds it
+
 
 class ServerState:
     """The facade through which a method acts; see ``offbeat.algorithms.server.Server``."""
@@ -62,7 +66,16 @@ class ServerState:
         return self._workers.outstanding
 
     def apply(self, delta: NDArray) -> None:
-        x = np.subtract(self.x, delta, dtype=self.x.dtype)  # a step's factors may be double
+        out = None
+        # Two references are this state's and the question's; a job, view or socket is a third.
+        if (
+            self.x.nbytes >= IN_PLACE_BYTES
+            and self.x.flags.owndata
+            and (sys.getrefcount(self.x), weakref.getweakrefcount(self.x)) == (2, 0)
+        ):
+            out = self.x
+            out.setflags(write=True)
+        x = np.subtract(self.x, delta, out, dtype=self.x.dtype)  # a step's factors may be double
         x.setflags(write=False)  # jobs in flight hold it
         self.x = x
         self.step += 1
