@@ -193,11 +193,12 @@ class Flat:
         """The parameters become what was received, in place."""
         self._vector.copy_(self._base)
 
-    def moved(self, fresh: bool = False) -> NDArray | bytes:
+    def moved(self, fresh: bool = False, exact: bool = False) -> NDArray | bytes:
         """x_received - x, once: ``[d]``, or a compressor's frame.
 
         Args:
             fresh: in new memory; else in that of the answer before.
+            exact: not as bfloat16.
         """
         torch, out = self._torch, self._out
         if fresh:
@@ -207,12 +208,12 @@ class Flat:
         else:
             change = torch.sub(self._base, self._vector, out=out)
         self._base = None
-        return self._packed(change, out)
+        return self._packed(change, out, exact)
 
-    def _packed(self, change: Any, out: Any) -> NDArray | bytes:
+    def _packed(self, change: Any, out: Any, exact: bool) -> NDArray | bytes:
         """``change [d]`` as it leaves, in the memory ``out``."""
         torch = self._torch
-        if self._half is not None:
+        if self._half is not None and not exact:
             short = change.to(torch.bfloat16)
             if bool(torch.isfinite(short).all()):  # else the server is to see what it is
                 self._half.copy_(short.view(torch.int16))

@@ -10,8 +10,10 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression.absmax import Absmax, Rounding
 from offbeat.runtime.base.errors import ComputeError, ConfigError
 from offbeat.runtime.base.logs import FIRST_S, REMIND_S, log
+from offbeat.runtime.base.tensors import finite
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import WAIT_S
 from offbeat.runtime.on_zeromq.worker import FAREWELL_S, Worker
@@ -28,6 +30,7 @@ class Courier(Worker):
         shapes: of its parameters; see ``runtime.base.shapes``.
         memory: makes buffers in which models are received.
         forgets: see ``WorkerProtocol.ready``.
+        compressor: of the differences that local steps make.
     """
 
     def __init__(
@@ -39,9 +42,10 @@ class Courier(Worker):
         shapes: str,
         memory: Callable[[int], NDArray[np.uint8]],
         forgets: bool = False,
+        compressor: Absmax | None = None,
     ) -> None:
         super().__init__(endpoint, name, folder)
-        self.spoke.memory = memory
+        self.spoke.memory, self._compressor = memory, compressor
         self._kinds, self._shapes, self._forgets = kinds(x, {}), shapes, forgets
         self._changed = threading.Condition()  # guards the spoke
         self._failure: BaseException | None = None
@@ -105,6 +109,9 @@ class Courier(Worker):
 
     def answer(self, job: Job) -> None:
         """Have ``job`` taken to the server; its result is not to be changed before it is there."""
+        # The loop's first model travels as it is, and so does what is not finite.
+        if self._compressor is not None and job.steps and finite(job.payload):
+            job.payload = Rounding(self._compressor, job.payload)
         with self._changed:
             self.spoke.answer(job, time.monotonic())
         os.eventfd_write(self._wake, 1)

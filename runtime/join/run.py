@@ -19,12 +19,13 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, Literal
 from weakref import WeakSet
 
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression.absmax import Absmax, absmax
 from offbeat.runtime.base import shapes
 from offbeat.runtime.base.errors import ConfigError, StorageError, nearest
 from offbeat.runtime.compute.flat import Flat, named
@@ -145,7 +146,7 @@ class Run:
         self.jobs += 1
 
     def _answer(self, job: Job, loss: float | None) -> None:
-        moved: Any = self._flat.moved(fresh=not self._source.delivered)
+        moved: Any = self._flat.moved(fresh=not self._source.delivered, exact=not job.steps)
         spent_s = time.perf_counter() - self._began_s
         self._source.answer(job.answered(loss, moved, spent_s=spent_s))
 
@@ -176,6 +177,7 @@ def join(
     keys: str | Path | None = None,
     patience_s: float | None = PATIENCE_S,
     bf16: bool = False,
+    bits: Literal[8, 4] | None = None,
     hosts: str | Path | Mapping[str, str] | None = None,
     folder: str | Path | None = None,
     bind: str = "",
@@ -224,6 +226,8 @@ def join(
         patience_s: how long to wait for a server, or any neighbour, that is not there; None: for
             ever.
         bf16: differences travel to the server as bfloat16, half of the bytes.
+        bits: or as numbers of so many, which ``absmax`` rounds while they travel; what is rounded
+            away is not made up for.
         hosts: of a gossip run: its host file, or endpoints by name in the order of the nodes.
         folder: of this node, for its records and checkpoints; None: runs/EXPERIMENT-NAME.
         bind: where this node listens, if not at its address among the hosts.
@@ -238,11 +242,15 @@ def join(
     _check(model, optimizer if isinstance(optimizer, Sequence) else [optimizer])
     own_keys = None if keys is None else Path(keys).expanduser()
     server = "://" in address
-    if not server and bf16:
-        raise ConfigError("bf16 = True is for servers; a gossip method has a compressor for that")
+    if not server and (bf16 or bits):
+        raise ConfigError(
+            "bf16 and bits are for servers; a gossip method has a compressor for that"
+        )
+    if bits not in (None, 8, 4) or (bits and bf16):
+        raise ConfigError(f"bits = {bits!r}: give 8 or 4, or bf16 = True in its place")
     source: Callable[[Flat], Source]
     if server:
-        source = partial(_courier, address, name, own_keys)
+        source = partial(_courier, address, name, own_keys, absmax(bits) if bits else None)
     elif address == "ray":
         source = _host
     elif hosts is None:
@@ -301,7 +309,9 @@ def _peering(
     return partial(LoopSource, alone(experiments[0]), seats, number, place, **options)
 
 
-def _courier(address: str, name: str, keys: Path | None, flat: Flat) -> Source:
+def _courier(
+    address: str, name: str, keys: Path | None, compressor: Absmax | None, flat: Flat
+) -> Source:
     if len(text := shapes.write(flat.shapes)) > MOST_TEXT:
         raise ConfigError(
             f"the names and shapes of the model's {len(flat.shapes)} parameters take {len(text)} "
@@ -309,7 +319,7 @@ def _courier(address: str, name: str, keys: Path | None, flat: Flat) -> Source:
         )
     like = np.broadcast_to(np.zeros((), flat.dtype), flat.dim)
     forgets = isinstance(flat, Spread)  # its differences take the place of the model
-    return Courier(address, name, keys, like, text, flat.memory, forgets)
+    return Courier(address, name, keys, like, text, flat.memory, forgets, compressor)
 
 
 def _check(model: Any, optimizers: Sequence[Any]) -> None:

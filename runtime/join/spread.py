@@ -172,11 +172,11 @@ class Spread(Flat):
                 self._bond.copy(whole)
                 (p.to_local() if shared else p).copy_(self._part(p, whole) if shared else whole)
 
-    def moved(self, fresh: bool = False) -> NDArray | bytes:
+    def moved(self, fresh: bool = False, exact: bool = False) -> NDArray | bytes:
         """See ``Flat``; nothing, but for the speaker."""
         base, self._base = self._base, None
         self._read("after a job", lambda at, part: base[at].sub_(part))
-        return self._packed(base, base) if self._bond.speaks else b""
+        return self._packed(base, base, exact) if self._bond.speaks else b""
 
     def level(self) -> None:
         """All get the speaker's buffers: the running statistics of BatchNorm, for example."""

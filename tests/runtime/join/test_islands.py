@@ -45,6 +45,19 @@ def test_two_islands_of_two_processes_are_two_built_in_workers(wrap, clock):
     np.testing.assert_allclose(result.column("loss"), built_in.column("loss"), rtol=1e-9)
 
 
+@pytest.mark.wide
+def test_an_island_rounds_as_a_built_in_worker_does():
+    work = "compressed(absmax(4), local-steps(sgd(lr=0.1), steps=5), feedback=false)"
+    built_in = offbeat.run(DIGITS, OUTER, "2", work=work, **ROUNDS)
+    with (
+        serving(DIGITS, OUTER, "2", **ROUNDS, clock="virtual") as (address, ended),
+        island(2, digits, address, "ddp", bits=4) as first,
+        island(2, digits, address, "fsdp", bits=4) as second,
+    ):
+        assert all(jobs >= 4 for jobs, _ in (*first(), *second()))
+    np.testing.assert_allclose(ended["result"].x, built_in.x, rtol=1e-9, atol=1e-9)
+
+
 FATES = {
     "killed": "a process is gone",
     "raises": "process 1 has failed",

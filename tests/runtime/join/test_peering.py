@@ -209,6 +209,7 @@ def test_neighbours_that_are_not_there(tmp_path, caplog):
         ({}, {"name": "n7"}, 'no node is called "n7"'),
         ({}, {"hosts": None}, "with hosts = "),
         ({}, {"bf16": True}, "a gossip method has a compressor"),
+        ({}, {"bits": 8}, "a gossip method has a compressor"),
         ({"algorithm": "diloco", "topology": None}, {}, "no peers; see offbeat serve"),
         ({"algorithm": ["dsgd", "dsgt"]}, {}, "is a comparison of 2 runs"),
     ],

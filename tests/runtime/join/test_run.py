@@ -12,6 +12,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 import offbeat
+from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.runtime.api import api
 from offbeat.runtime.base.errors import ComputeError, Refused
 from offbeat.runtime.compute.flat import Flat, names
@@ -224,6 +225,29 @@ def test_bfloat16_halves_what_travels():
     raw.receive(np.zeros(raw.dim, np.float32))
     moved = raw.moved()
     np.testing.assert_array_equal(moved, -flat(little(64)))
+
+
+@pytest.mark.parametrize(
+    ("options", "text"), [({"bf16": True}, "bf16"), ({"bits": 4}, "absmax(4)")], ids=str
+)
+def test_differences_are_rounded_and_the_first_model_is_not(monkeypatch, options, text):
+    monkeypatch.setattr("offbeat.runtime.protocol.wire.PIECE_BYTES", 100)
+    net = little(64)
+    begin, steps = flat(net), torch.optim.SGD(net.parameters(), lr=0.1)
+    parts = f"external({len(begin)})", "pure(lr=1.0)", "1 real", "own-loop(steps=1)"
+    with (
+        serving(*parts, stop={"steps": 1}) as (at, ended),
+        offbeat.join(at, net, steps, patience_s=20.0, **options) as run,
+    ):
+        given = flat(net)
+        net(torch.ones(2, 3).cumsum(0)).pow(2).mean().backward()
+        steps.step()
+        moved = given - flat(net)
+        run.step(1.0)
+    np.testing.assert_array_equal(given, begin)
+    rounded = COMPRESSORS.parse(text).compress(moved).dense()
+    assert (rounded != moved).any()
+    np.testing.assert_array_equal(ended["result"].x, begin - rounded)
 
 
 def test_parameters_are_views_of_one_vector():
