@@ -185,6 +185,8 @@ class Rounding(Message):
             part = next(self._coming)
             self._frame[self._filled : self._filled + len(part)] = part
             self._filled += len(part)
+        if self._filled == len(self._frame):
+            self._coming = iter(())  # which lets go of x
         return self._frame[start:stop]
 
     @property

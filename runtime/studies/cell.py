@@ -55,7 +55,7 @@ MOST_STACKED = 8  # cells
 STACK_NUMBERS = 2**15  # of their models together; of more, arithmetic is all that takes time
 # What may be said of stacked cells: nothing that looks at a model, its size, or the wall clock.
 STACKED_KEYS = {"task", "algorithm", "fleet", "stop", "evaluate", "record", "seed", "files"}
-STACKED_TASKS = "logistic", "mlp", "quadratic", "least-squares"
+STACKED_TASKS = "logistic", "mlp", "quadratic"  # whose memory does not grow with a batch's data
 STACKED_RULES = Buffer, DelayAdaptive, DiscardStale, StalenessWeight
 BUDGETS = ("steps", "seconds", "gradients")  # in which a run's length is known before it
 
@@ -237,8 +237,8 @@ def _stackable(table: dict[str, Any]) -> bool:
     )
 
 
-def run_stack(stack: Sequence[CellJob]) -> list[bytes]:
-    """The lines that ``run`` would answer, each with its share of the seconds.
+def run_stack(stack: Sequence[CellJob]) -> dict[str, bytes]:
+    """The lines that ``run`` would answer, by cell, each with its share of the seconds.
 
     None of them where models are large, or one fails: these cells are to run alone.
     """
@@ -246,18 +246,20 @@ def run_stack(stack: Sequence[CellJob]) -> list[bytes]:
     try:
         first = one(stack[0].table)
         task = SideBySide(first.task, count)
+        if 2 * first.task.dim > STACK_NUMBERS:
+            return {}
         if task.dim > STACK_NUMBERS:
-            return []
+            return run_stack(stack[::2]) | run_stack(stack[1::2])
         methods = [make_part(ALGORITHMS, job.table["algorithm"]) for job in stack]
         lr = np.repeat([method.rules[-1].lr for method in methods], first.task.dim)
         methods[0].rules[-1].lr = lr
         result = api.execute(replace(first, task=task, algorithm=methods[0]))
     except OffbeatError:
-        return []
+        return {}
     each = zip(*map(task.split, [*result.metrics, result.final]), strict=True)
     lines = [
         _kept(replace(result, experiment=first, metrics=rows, final=final)) for *rows, final in each
     ]
     share = {"wall_s": (time.perf_counter() - began_s) / count, "stacked": count}
     pairs = zip(stack, lines, strict=True)
-    return [encode(begun(job.cell, job.table) | line | share) for job, line in pairs]
+    return {job.cell: encode(begun(job.cell, job.table) | line | share) for job, line in pairs}

@@ -95,7 +95,7 @@ class Tune:
 
 @settings
 class Limits:
-    """Of one cell: ``cell_s`` wall seconds."""
+    """Of one cell: ``cell_s`` wall seconds; the cells of a stack put theirs together."""
 
     cell_s: Positive = 3600.0
 
@@ -472,9 +472,9 @@ def _lines(
     timed = study.tune is not None and "wall_s" in (study.tune.by or "")
     if not timed and (stacks := cell.stacks(work, jobs)):
         with closing(runner(cell.run_stack, stacks, jobs, limit_s * min(map(len, stacks)))) as runs:
-            for index, (texts, _) in runs:  # what went wrong, the cell that it is of will say
-                for job, text in zip(stacks[index], texts or (), strict=False):
-                    del left[job.cell]
+            for _, (texts, _) in runs:  # what went wrong, the cell that it is of will say
+                for key, text in (texts or {}).items():
+                    del left[key]
                     yield text
     if work := [*left.values()]:
         with closing(runner(cell.run, work, jobs, limit_s)) as runs:

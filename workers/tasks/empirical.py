@@ -262,8 +262,8 @@ def cross_entropy(
     t -= np.maximum.reduce(t)
     picked = flat.take(mine)
     if hits is not None:  # argmax takes a third as long as all the rest
-        plain = np.count_nonzero(t < 0) == t.size - k * b  # no ties, and all are numbers
-        hits[:] = (picked == 0).reshape(k, b) if plain else z.argmax(axis=2) == y
+        plain = np.count_nonzero(t < 0) == t.size - k * b  # no ties
+        hits[:] = ~(picked < 0).reshape(k, b) if plain else z.argmax(axis=2) == y
     total = _summed(np.exp(t, out=t))
     # Row by row: one matrix product for all rows would round differently for different k.
     losses = np.vecdot((np.log(total) - picked).reshape(k, b), c)

@@ -18,7 +18,7 @@ METHODS = (
 )
 TASKS = (
     *("logistic:digits", "logistic(digits, l2=0.01, holdout=0.2, sampling=passes)", "mlp:digits"),
-    *("logistic(breast_cancer, mean=samples)", "logistic(digits, batch=full)", "least-squares"),
+    *("logistic(breast_cancer, mean=samples)", "logistic(digits, batch=full)"),
 )
 AWAY = {"workers": 6, "availability": "failures(5, 2)", "on_outage": "lose", "jitter_s": 0.1}
 
@@ -47,7 +47,7 @@ def timeless(line):
 )
 def test_a_stack_has_the_bits_of_its_cells(changed):
     (stack,) = cell.stacks(jobs(made(**changed)), 1)
-    together = [timeless(cell.decode(text)) for text in cell.run_stack(stack)]
+    together = [timeless(cell.decode(text)) for text in cell.run_stack(stack).values()]
     assert together == [timeless(cell.decode(cell.run(job))) for job in stack]
     assert len({cell.decode(text)["final"]["loss"] for text in together}) == 3
 
@@ -78,6 +78,12 @@ def test_stacks_are_of_one_seed_and_leave_no_core_idle():
     assert len(cell.stacks(work, 4)) == 10
     assert cell.stacks(work, 16) == []
     assert cell.stacks([job._replace(folder="runs") for job in work], 1) == []
+
+
+@pytest.mark.parametrize(("dim", "sizes"), [(10_000, [3, 3, 3, 2, 2]), (20_000, [])])
+def test_larger_models_make_smaller_stacks(dim, sizes):
+    work = jobs(made([0.001 * k for k in range(1, 6)], task=f"quadratic({dim})"))
+    assert [cell.decode(text)["stacked"] for text in cell.run_stack(work).values()] == sizes
 
 
 def test_a_step_size_that_diverges_costs_its_own_cell_alone(tmp_path):
