@@ -228,7 +228,8 @@ class ZmqBackend(ComputeBackend):
         """Tell everybody that it is over, and wait a moment for them to have heard it."""
         waits = self._done and self._nursery is None  # its workers are ended anyway
         hub, end_s = self._hub, time.monotonic() + (FAREWELL_S if waits else GOODBYE_S)
-        hub.over("the run is over" if self._done else "the server stops", self._done, end_s)
+        why = "the run is over" if self._done else "the server stops"
+        hub.over(why, self._done, time.monotonic())
         while hub.pending() and time.monotonic() < end_s:
             self._send()
             self._ears.router.poll(20)

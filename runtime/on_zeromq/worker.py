@@ -261,6 +261,8 @@ class Worker:
             for frames in outbox:
                 if callable(frames[-1]):  # see ``parcels``; those before it are on their way
                     frames[-1] = frames[-1]()
+                if self.spoke.state == "over":  # its last word is not sent again
+                    self._socket.poll(sockets.LINGER_MS, zmq.POLLOUT)
                 self._unsent = bool(sockets.send(self._socket, frames))
                 if self._unsent:
                     self.spoke.counts["unsent"] += 1  # no connection; the link sends it again

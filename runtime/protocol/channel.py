@@ -47,11 +47,12 @@ class ReliableChannel(Generic[T]):
         self._first_s, self._ack_s = resend_s, ack_s
         self._queue: deque[T] = deque()
         # Out: [acknowledged..sent] are in flight.
-        self._flight: deque[tuple[T, bool]] = deque()  # and whether it was sent again
+        self._flight: deque[T] = deque()
         self._base = 0  # what the other side has
         self._wait_s = resend_s
-        self._again_s = 0.0  # when the oldest is due again,
-        self._burst = 1  # and how many with it
+        self._again_s = 0.0  # when the oldest is due again
+        self._again = range(0)  # sequences that are to be sent again, as there is room
+        self._doubted = 0  # the last that was in flight when something was found lost
         # In.
         self.acknowledged = 0  # passed on without a gap
         self._early: dict[int, T] = {}
@@ -72,12 +73,12 @@ class ReliableChannel(Generic[T]):
     @property
     def urgent(self) -> bool:
         """Whether there is something to put on the wire that should not wait for a tick."""
-        return self._owed >= WINDOW // ACK_SHARE or self._burst > 1 or self.open
+        return self._owed >= WINDOW // ACK_SHARE or self.open
 
     @property
     def open(self) -> bool:
         """Whether something is queued for which the window has room."""
-        return bool(self._queue) and len(self._flight) < WINDOW
+        return bool(self._again or (self._queue and len(self._flight) < WINDOW))
 
     def send(self, item: T) -> None:
         """Queue ``item``.
@@ -92,25 +93,25 @@ class ReliableChannel(Generic[T]):
     def out(self, now_s: float, most: int = WINDOW) -> list[tuple[int, T]]:
         """What is to be put on the wire now, with its sequence; each carries ``acknowledged``.
 
-        There is room for ``most``, beside what is sent again.
+        There is room for ``most``; what is sent again comes first.
         """
         due: list[tuple[int, T]] = []
         flight = self._flight
         if flight and now_s >= self._again_s:
-            for place in range(min(self._burst, len(flight))):
-                item, _ = flight[place]
-                flight[place] = item, True
-                due.append((self._base + 1 + place, item))
-            self.resends += len(due)
-            self._burst = 1
+            self._doubted = self._base + len(flight)
+            self._again = range(self._base + 1, self._again.stop if self._again else self._base + 2)
             self._wait_s = min(2 * self._wait_s, RESEND_MOST * self._first_s)
             self._again_s = now_s + self._wait_s
-        most = min(WINDOW, len(flight) + most)
+        if self._again:
+            due = [(sequence, flight[sequence - self._base - 1]) for sequence in self._again[:most]]
+            self._again = self._again[most:]
+            self.resends += len(due)
+        most = min(WINDOW, len(flight) + most - len(due))
         while self._queue and len(flight) < most:
             if not flight:
                 self._again_s = now_s + self._wait_s
             item = self._queue.popleft()
-            flight.append((item, False))
+            flight.append(item)
             due.append((self._base + len(flight), item))
         if due:
             self._owed = 0
@@ -118,8 +119,8 @@ class ReliableChannel(Generic[T]):
 
     @property
     def queued(self) -> int:
-        """Messages that wait for the window."""
-        return len(self._queue)
+        """Messages that wait for the window, or to be sent again."""
+        return len(self._queue) + len(self._again)
 
     def due_s(self) -> float:
         """When ``out`` or ``owes`` has something new to say, if nothing comes before."""
@@ -129,7 +130,8 @@ class ReliableChannel(Generic[T]):
 
     def lost(self, now_s: float) -> None:
         """What is in flight was lost, all of it maybe: send it again, now."""
-        self._again_s, self._burst = now_s, max(1, len(self._flight))
+        self._doubted, self._again_s = self._base + len(self._flight), now_s + self._wait_s
+        self._again = range(self._base + 1, self._doubted + 1)
 
     def owes(self, now_s: float) -> bool:
         """Whether an acknowledgement has to travel now, alone; asking counts as sending it."""
@@ -145,15 +147,16 @@ class ReliableChannel(Generic[T]):
         count = acknowledged - self._base
         if not 0 < count <= len(self._flight):
             return  # old, or of what was never sent
-        again = False  # whether one of these was sent again
         for _ in range(count):
-            again |= self._flight.popleft()[1]
+            self._flight.popleft()
+        if self._base < self._doubted:
+            first, end = acknowledged + 1, self._again.stop
+            if first >= end:  # what follows may be lost with what came before it: twice as much
+                end = min(first + 2 * count, self._doubted + 1)
+            self._again = range(max(first, self._again.start), end)
         self._base = acknowledged
         self._wait_s = self._first_s
         self._again_s = now_s + self._wait_s
-        if self._flight and again and not self._flight[0][1]:
-            # What follows was lost with what came before it: send twice as much again, now.
-            self._again_s, self._burst = now_s, min(2 * count, WINDOW)
 
     def receive(self, sequence: int, item: T, now_s: float) -> list[T]:
         """What can be passed on, in order, now that ``item`` came."""

@@ -19,7 +19,9 @@ from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.protocol import wire
 from offbeat.runtime.protocol.channel import AHEAD, WINDOW
 
-QUEUED = 2 * WINDOW  # messages to a peer
+# Messages to a peer.  libzmq counts up to half as many that have left already, and the other half
+# is for a window, its repetition and acknowledgements: what is refused waits for ``PIECE_S``.
+QUEUED = 5 * WINDOW
 MOST_FRAMES = wire.MOST_ARRAYS + 2  # header, arrays, and one that is too many
 ZERO_COPY = 10  # ZMQ_ZERO_COPY_RECV, of a context
 LINGER_MS = 1000

@@ -99,3 +99,35 @@ def test_words_of_a_liar_change_nothing():
     assert link.receive(1 + WINDOW, "far", 0.1) == []
     assert (link.held, link.beyond) == (0, 1)
     assert link.receive(1, "near", 0.1) == ["near"]
+
+
+def flying(count):
+    link = ReliableChannel(resend_s=60.0)
+    for number in range(count):
+        link.send(number)
+    link.out(0.0)
+    return link
+
+
+def test_what_was_lost_is_sent_again_as_there_is_room():
+    """A stream takes one message at a time; what it refused would wait for a minute."""
+    link = flying(5)
+    link.lost(1.0)
+    assert link.out(1.0, 0) == []
+    assert link.out(1.0, 1) == [(1, 0)]
+    link.acknowledge(3, 1.1)  # two had come over other streams
+    link.send(5)
+    assert (link.open, link.queued) == (True, 3)
+    assert [link.out(1.1, 1) for _ in range(4)] == [[(4, 3)], [(5, 4)], [(6, 5)], []]
+
+
+@pytest.mark.parametrize("broke", [False, True])
+def test_what_is_sent_after_a_loss_is_sent_once(broke):
+    link = flying(1000)
+    if broke:
+        link.lost(61.0)
+    for acknowledged in range(8, 1001, 8):
+        link.out(61.0)
+        link.acknowledge(acknowledged, 61.0)
+    assert link.pending == 0
+    assert 1 < link.resends <= WINDOW

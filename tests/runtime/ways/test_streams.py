@@ -14,6 +14,8 @@ from offbeat.runtime.api import api
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.on_zeromq.alike import PeerAddress
 from offbeat.runtime.on_zeromq.peer import PeerProcess
+from offbeat.runtime.protocol.channel import WINDOW, ReliableChannel
+from offbeat.runtime.transport import sockets
 from offbeat.runtime.transport.sockets import UNSENT_BYTES
 from offbeat.runtime.ways.find import outward
 
@@ -38,6 +40,38 @@ def test_models_of_several_pieces_go_over_streams_that_break(work):
         assert proxy.cuts >= 3
         assert sum(len(said) > 2**20 for said in proxy.recorded) >= 4
     np.testing.assert_array_equal(result.x, offbeat.run(*task, work=work, **RUN).x)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("streams", [1, 4])
+def test_no_piece_is_refused_after_a_stream_broke_with_a_window_in_flight(monkeypatch, streams):
+    address, send, answers = f"tcp://127.0.0.1:{free_port()}", sockets.send, []
+    engine = {"name": "zmq", "bind": address, "processes": 0, "suspect_after_s": 5.0}
+    lost, since = ReliableChannel.lost, []
+
+    def watched(one, frames):
+        why = send(one, frames)
+        if len(frames[-1]) == 2**12:
+            answers.append(why)
+            if len(answers) == 700:  # in the first update
+                proxy.cut(1 if streams > 1 else None)
+        return why
+
+    def noticed(link, now_s):
+        since.append(len(answers))
+        lost(link, now_s)
+
+    monkeypatch.setattr("offbeat.runtime.protocol.wire.PIECE_BYTES", 2**12)
+    monkeypatch.setattr(sockets, "send", watched)
+    monkeypatch.setattr(ReliableChannel, "lost", noticed)
+    with ExitStack() as stack:
+        proxy = Proxy(address, stack)
+        stack.enter_context(working(f"{proxy.address}?streams={streams}"))
+        stop = {"steps": 3, "wall_s": 30.0}
+        result = offbeat.run("quadratic(256_000)", "pure", "1 real", engine=engine, stop=stop)
+    assert result.reason == "steps"
+    assert "slow" not in answers[next(at for at in since if at >= 700) :]
+    assert len(answers) <= 7 * 500 + len(since) * WINDOW
 
 
 def test_peers_speak_over_streams(tmp_path):
