@@ -188,8 +188,7 @@ class ArrivalBlocks:
         self.serial = np.append(self.serial, workers._serial + np.arange(k))
         workers._serial += k
         # A new job's model is x after the arrival that it answers, as that of the newest so far.
-        self.x = np.concatenate([self.x, np.empty((k, server.x.size), server.x.dtype)])
-        self.g = np.concatenate([self.g, np.empty((m + k - fresh, server.x.size), self.g.dtype)])
+        self.x, self.g = _grown(self.x, m + k), _grown(self.g, m + k)
         self.loss = np.append(self.loss, np.zeros(m + k - fresh))
         read = self.step[at]
         tau, newest, last = steps - read, np.maximum.accumulate(at).tolist(), 0
@@ -363,3 +362,10 @@ class ArrivalBlocks:
             setattr(self, name, getattr(self, name)[left])
         done = left[: np.searchsorted(left, fresh)]
         self.x, self.g, self.loss = self.x[left], self.g[done], self.loss[done]
+
+
+def _grown(rows: NDArray, count: int) -> NDArray:
+    """``[count, d]`` that begin with ``rows``; the others are yet to be written."""
+    grown = np.empty((count, rows.shape[1]), rows.dtype)
+    grown[: len(rows)] = rows
+    return grown

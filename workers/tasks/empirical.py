@@ -277,9 +277,7 @@ def _summed(t: NDArray) -> NDArray:
     """``[m]``: the sum of the rows of ``t [C, m]``, in one order whatever m is: numpy's of C."""
     if len(t) >= 16:
         return t.T.copy().sum(axis=1)
-    total, rest = t[:1], t[1:]
-    if len(t) >= 8:
-        total, rest = t[:8], t[8:]
-    while len(total) > 1:
-        total = total[::2] + total[1::2]
-    return reduce(np.add, rest, total[0].copy())
+    if len(t) < 8:
+        return reduce(np.add, t[1:], t[0].copy())
+    a, b, c, d, e, f, g, h, *rest = t
+    return reduce(np.add, rest, ((a + b) + (c + d)) + ((e + f) + (g + h)))
