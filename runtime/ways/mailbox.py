@@ -61,7 +61,7 @@ class _End(Local, ABC):
         while self.fate is None:
             if end_s is None and self._ending.is_set():
                 end_s = time.monotonic() + END_S
-                os.eventfd_read(self._wake)
+                self._poller.unregister(self._wake)  # which may not be written yet
             left_s = LAST_S if end_s else self._look_s - time.monotonic()
             self._poller.poll(max(0, round(1000 * left_s)))
             try:

@@ -1,6 +1,7 @@
 """What can go wrong with a folder that several machines write to."""
 
 import errno
+import os
 import shutil
 import threading
 import time
@@ -23,6 +24,7 @@ from offbeat.runtime.transport import sockets
 from offbeat.runtime.ways import letters
 from offbeat.runtime.ways.find import inward, outward
 from offbeat.runtime.ways.letters import Lease, Letters
+from offbeat.runtime.ways.mailbox import Sender
 
 LIMIT_S = 20.0
 
@@ -248,3 +250,16 @@ def test_peers_that_share_only_a_folder_end_where_the_virtual_run_does(tmp_path)
             peer.close()
     x = np.mean([ring.state(i)["x"] for i in range(2)], axis=0)
     np.testing.assert_allclose(x, offbeat.run(**of).x, rtol=0, atol=1e-12)
+
+
+def test_an_end_that_is_seen_before_its_thread_is_woken(tmp_path, monkeypatch):
+    end, write, raised = Sender(str(tmp_path)), os.eventfd_write, []
+
+    def late(*words):
+        end._thread.join(10.0)
+        write(*words)
+
+    monkeypatch.setattr(os, "eventfd_write", late)
+    monkeypatch.setattr("threading.excepthook", raised.append)
+    end.close()
+    assert raised == []
