@@ -127,7 +127,7 @@ class Compressed:
             updates = lib.where(bad[:, None], 0, updates)
             losses = np.where(fetch(bad), np.nan, losses)
         message = self._message(updates, jobs)
-        if isinstance(message, Rounding):
+        if isinstance(message, Rounding):  # see ``Streamed``
             return losses, updates[:, :0], message
         if not follows:
             return losses, message.dense(), message

@@ -91,7 +91,8 @@ def test_a_worker_killed_in_mid_path_loses_no_module():
     class Killer:
         def on_evaluation(self, row):
             if row["step"] == 20:
-                (nursery,) = psutil.Process().children()
+                # The youngest: a study of an earlier test leaves its fork server.
+                nursery = max(psutil.Process().children(), key=psutil.Process.create_time)
                 killed.extend(nursery.children()[:1])
                 killed[0].kill()
 
