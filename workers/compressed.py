@@ -127,7 +127,7 @@ class Compressed:
             updates = lib.where(bad[:, None], 0, updates)
             losses = np.where(fetch(bad), np.nan, losses)
         message = self._message(updates, jobs)
-        if isinstance(message, Rounding):  # see ``Streamed``
+        if isinstance(message, Rounding):  # see ``RoundedInTransit``
             return losses, updates[:, :0], message
         if not follows:
             return losses, message.dense(), message
@@ -166,7 +166,7 @@ class Compressed:
         return update[0], h
 
 
-class Streamed(Compressed):
+class RoundedInTransit(Compressed):
     """The same, of one job at a time, whose update is rounded while it travels.
 
     ``coded`` answers no update, and leaves h as it was: ``receive`` makes both, afterwards.
@@ -180,7 +180,7 @@ class Streamed(Compressed):
             and type(work.compressor) is Absmax
             and type(work.feedback) in (Feedback, EF21)
         ):
-            return Streamed(work.compressor, work.work, work.feedback, work.seed)
+            return RoundedInTransit(work.compressor, work.work, work.feedback, work.seed)
         return work
 
     def _message(self, v: Any, jobs: Jobs) -> Message:

@@ -169,8 +169,8 @@ class Rounding(Message):
 
     def __init__(self, compressor: Absmax, x: NDArray) -> None:
         super().__init__(1, x.size, x.dtype)
-        shape = compressor.bits, compressor.block
-        self._frame = np.empty(HEADER + _HEAD.size + _size(x.size, x.dtype, *shape), np.uint8).data
+        nbytes = _size(x.size, x.dtype, compressor.bits, compressor.block)
+        self._frame = np.empty(HEADER + _HEAD.size + nbytes, np.uint8).data
         self._filled, self._coming = 0, self._written(compressor, x)
 
     @staticmethod

@@ -123,7 +123,7 @@ class Runner:
         self._kept: dict[int, Kept] = {}  # on the task's device, if that is elsewhere
         self._before: dict[int, Kept] = {}  # moments that stay here, before the last job
         self._apart, self._moments = self.task.apart, moments.names(work)
-        self._leaving: Job | None = None  # whose update h has yet to follow; see ``Streamed``
+        self._leaving: Job | None = None  # which h has yet to follow; see ``RoundedInTransit``
 
     def settle(self) -> None:
         """Do what could wait until the last result had left; else the next job does."""

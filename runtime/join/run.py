@@ -226,8 +226,8 @@ def join(
         patience_s: how long to wait for a server, or any neighbour, that is not there; None: for
             ever.
         bf16: differences travel to the server as bfloat16, half of the bytes.
-        bits: or as numbers of so many, which ``absmax`` rounds while they travel; what is rounded
-            away is not made up for.
+        bits: 8 or 4, in place of ``bf16``: differences are rounded by ``absmax`` while they travel
+            to the server, without error feedback.
         hosts: of a gossip run: its host file, or endpoints by name in the order of the nodes.
         folder: of this node, for its records and checkpoints; None: runs/EXPERIMENT-NAME.
         bind: where this node listens, if not at its address among the hosts.
@@ -247,7 +247,7 @@ def join(
             "bf16 and bits are for servers; a gossip method has a compressor for that"
         )
     if bits not in (None, 8, 4) or (bits and bf16):
-        raise ConfigError(f"bits = {bits!r}: give 8 or 4, or bf16 = True in its place")
+        raise ConfigError(f"bits = {bits!r}: give 8 or 4, and no bf16 beside it")
     source: Callable[[Flat], Source]
     if server:
         source = partial(_courier, address, name, own_keys, absmax(bits) if bits else None)

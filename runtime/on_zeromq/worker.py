@@ -35,7 +35,7 @@ from offbeat.runtime.protocol.worker import WorkerProtocol
 from offbeat.runtime.transport import keys, sockets
 from offbeat.runtime.transport.metrics import Exporter
 from offbeat.runtime.ways.find import outward
-from offbeat.workers.compressed import Streamed
+from offbeat.workers.compressed import RoundedInTransit
 from offbeat.workers.tasks import device as devices
 
 LEAVE_S = 10.0  # for the job or task at hand, once the process is asked to end
@@ -409,4 +409,4 @@ def built(text: str, device: str) -> tuple[Runner, Any]:
         sys.modules["torch"].set_num_threads(1)
     x = task.initial(table["seed"])
     stay = table.get("clock") != "virtual" and not table["record"].get("moments", True)
-    return Runner(task, Streamed.of(work)), of_work(task, x, work, stay)
+    return Runner(task, RoundedInTransit.of(work)), of_work(task, x, work, stay)
