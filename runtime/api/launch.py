@@ -13,7 +13,8 @@ from offbeat.runtime.experiment.engines import Ray, Virtual, Zmq
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.carrier import Carrier
 from offbeat.runtime.gossip.driver import GossipDriver
-from offbeat.runtime.gossip.pairs import Pairs, PlannedPairs
+from offbeat.runtime.gossip.pairs import Pairs
+from offbeat.runtime.gossip.planned import planned
 from offbeat.runtime.gossip.replayed import RecordedClock
 from offbeat.runtime.gossip.rounds import Rounds
 from offbeat.runtime.node.make import gossip_node
@@ -89,7 +90,7 @@ def _launched(
     if (backend := _backend(e, folder)) is not None:
         begun.enter_context(closing(backend))
     if gossip:
-        return (PlannedPairs if e.asynchronous else Rounds)(e, records, backend, **around)
+        return (planned if e.asynchronous else Rounds)(e, records, backend, **around)
     if e.real and backend is not None:
         live = LiveWorkers if e.fleet.links is None else LinkedLive
         return ServerLoop(e, live(e, backend), records, **around)

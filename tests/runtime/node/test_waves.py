@@ -5,13 +5,11 @@ import pytest
 from canonical import METHODS
 
 import offbeat
-from offbeat.runtime.gossip import pairs
+from offbeat.runtime.gossip import planned
 from offbeat.runtime.node.waves import Waves
 
 PLANNED = [
-    name
-    for name, method in METHODS.items()
-    if method.asynchronous and name not in ("gradient-push", "deepsqueeze")
+    name for name, method in METHODS.items() if method.asynchronous and name != "deepsqueeze"
 ]
 FLEETS = (
     "12 1.0",
@@ -30,7 +28,7 @@ def run(monkeypatch):
     monkeypatch.setattr(Waves, "compute", lambda self: computed.append(compute(self)))
 
     def run(waves, *parts, **options):
-        monkeypatch.setattr(pairs, "FEWEST", 0 if waves else 10**9)
+        monkeypatch.setattr(planned, "FEWEST", 0 if waves else 10**9)
         computed.clear()
         ends = {"stop": {"steps": 25}, "evaluate": {"seconds": 2.5, "gradients": 77}}
         try:
@@ -64,13 +62,13 @@ def test_single_precision_and_what_nodes_keep(work, run):
 
 @pytest.mark.each(3)
 @pytest.mark.parametrize("fleet", FLEETS)
-@pytest.mark.parametrize("name", ["dsgt", "motef-vr"])
+@pytest.mark.parametrize("name", ["dsgt", "motef-vr", "gradient-push"])
 def test_either_goes_on_from_a_checkpoint_of_the_other(name, fleet, run, tmp_path, monkeypatch):
     parts = TASK, METHODS[name], fleet, "ring"
     whole = run(False, *parts)
     run(True, *parts, stop={"steps": 17}, folder=tmp_path)
     for steps in range(18, 26):
-        monkeypatch.setattr(pairs, "FEWEST", 0 if steps % 3 else 10**9)
+        monkeypatch.setattr(planned, "FEWEST", 0 if steps % 3 else 10**9)
         result = offbeat.resume(tmp_path, overrides=[f"stop.steps={steps}"])
     assert_same(result, whole)
 
@@ -81,7 +79,17 @@ def test_checkpoints_on_the_way_change_nothing(run, tmp_path):
     assert_same(saved, run(False, *parts))
 
 
-@pytest.mark.parametrize("method", ["dsgd(lr=1e9)", "choco(lr=1e9)"])
+@pytest.mark.parametrize("method", ["dsgd(lr=1e9)", "choco(lr=1e9)", "gradient-push(lr=1e9)"])
 def test_a_run_that_diverges_says_so(method, run):
     with pytest.raises(offbeat.Diverged, match=r"of node \d+ is not finite"):
         run(True, TASK, method, FLEETS[0], "ring", stop={"steps": 99}, evaluate={"steps": 99})
+
+
+@pytest.mark.each(3)
+@pytest.mark.parametrize("fleet", FLEETS)
+@pytest.mark.parametrize("graph", ["exponential", "one-peer-exponential"])
+def test_shares_over_directed_links_in_single_precision(graph, fleet, run, tmp_path):
+    parts = "logistic:digits", "gradient-push", fleet, graph
+    alone = run(False, *parts)
+    assert_same(run(True, *parts), alone)
+    assert_same(run(True, *parts, folder=tmp_path, record={"save_every_s": 1e-6}), alone)
