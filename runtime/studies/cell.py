@@ -1,7 +1,8 @@
 """One cell of a study: an experiment of one seed, and what is kept of its run.
 
-Cells that differ in their step size alone have the same arrivals and samples.  They can be a
-*stack*: one run, whose model is theirs side by side, and whose step size is a vector.
+Cells that differ in their step size alone have the same arrivals, and so have those of other seeds
+where nothing about arrivals is drawn.  They can be a *stack*: one run, whose model is theirs side
+by side, and whose step size is a vector.
 """
 
 import hashlib
@@ -13,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import lru_cache
 from importlib.metadata import version
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,6 +26,7 @@ from offbeat.algorithms.server.delay_adaptive import DelayAdaptive
 from offbeat.algorithms.server.method import (
     Buffer,
     DiscardStale,
+    Finisher,
     Method,
     Schedule,
     StalenessWeight,
@@ -45,6 +48,8 @@ from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.topologies.spectral import WINDOW, effective_gap
 from offbeat.workers.probes.landscape import between, hill
 from offbeat.workers.tasks.contract import ours
+from offbeat.workers.tasks.empirical import EmpiricalRisk
+from offbeat.workers.tasks.shards import nbytes
 from offbeat.workers.tasks.side_by_side import SideBySide
 
 MOST_TAUS = 1000  # of the staleness histogram; the last one stands for all beyond
@@ -53,10 +58,12 @@ POINTS = 17  # of a line between two models
 MOST_GAP = 2000  # nodes up to which gaps are computed in passing
 MOST_STACKED = 8  # cells
 STACK_NUMBERS = 2**15  # of their models together; of more, arithmetic is all that takes time
+STACK_DATA = 2**25  # bytes of the data of further seeds, each of which has it in its own order
 # What may be said of stacked cells: nothing that looks at a model, its size, or the wall clock.
 STACKED_KEYS = {"task", "algorithm", "fleet", "stop", "evaluate", "record", "seed", "files"}
 STACKED_TASKS = "logistic", "mlp", "quadratic"  # whose memory does not grow with a batch's data
 STACKED_RULES = Buffer, DelayAdaptive, DiscardStale, StalenessWeight
+UNDRAWN_SPEEDS = "constant", "list", "periodic", "trace"
 BUDGETS = ("steps", "seconds", "gradients")  # in which a run's length is known before it
 
 
@@ -208,12 +215,31 @@ def stacks(work: Sequence[CellJob], jobs: int) -> list[list[CellJob]]:
             alike[json.dumps(rest, sort_keys=True, default=str)][job.table["seed"]].append(job)
     found = []
     for seeds in alike.values():
-        groups = [group for group in seeds.values() if len(group) > 1]
-        if groups and _stackable(groups[0][0].table):
-            for group in groups:
-                size = math.ceil(len(group) / math.ceil(len(group) / most))
-                found += [group[at : at + size] for at in range(0, len(group), size)]
+        groups = [*seeds.values()]
+        if sum(map(len, groups)) == 1 or not _stackable(table := groups[0][0].table):
+            continue
+        if _undrawn(table):  # the cells of a seed share most, and stay together
+            few = max(1, most // max(map(len, groups)))
+            groups = [[*chain(*some)] for some in _cut(groups, few)]
+        found += [stack for group in groups for stack in _cut(group, most)]
     return [stack for stack in found if len(stack) > 1]
+
+
+def _cut(items: list[Any], most: int) -> list[list[Any]]:
+    """As few parts of at most so many as can be, of about one size."""
+    size = math.ceil(len(items) / math.ceil(len(items) / most))
+    return [items[at : at + size] for at in range(0, len(items), size)]
+
+
+def _undrawn(table: dict[str, Any]) -> bool:
+    """Whether who arrives when is the same for every seed, in a cell that is ``_stackable``."""
+    fleet, method = make_fleet(table.get("fleet", {})), make_part(ALGORITHMS, table["algorithm"])
+    law = fleet.law().spec
+    return (
+        (law is not None and law.name in UNDRAWN_SPEEDS)
+        and not (fleet.jitter_s or fleet.availability)
+        and type(method.schedule.order) is Finisher
+    )
 
 
 def _stackable(table: dict[str, Any]) -> bool:
@@ -237,19 +263,31 @@ def _stackable(table: dict[str, Any]) -> bool:
     )
 
 
+def _held(task: Any) -> int:
+    """Bytes of the data of one of ``STACKED_TASKS``."""
+    if isinstance(task, EmpiricalRisk):
+        return nbytes(task.shards.features)
+    return sum(getattr(part, "nbytes", 0) for part in vars(task).values())
+
+
 def run_stack(stack: Sequence[CellJob]) -> dict[str, bytes]:
     """The lines that ``run`` would answer, by cell, each with its share of the seconds.
 
     None of them where models are large, or one fails: these cells are to run alone.
     """
     began_s, count = time.perf_counter(), len(stack)
+    seeds = [job.table["seed"] for job in stack]
     try:
         first = one(stack[0].table)
-        task = SideBySide(first.task, count)
         if 2 * first.task.dim > STACK_NUMBERS:
             return {}
-        if task.dim > STACK_NUMBERS:
-            return run_stack(stack[::2]) | run_stack(stack[1::2])
+        others = {job.table["seed"]: job.table for job in stack if job.table["seed"] != seeds[0]}
+        if count * first.task.dim > STACK_NUMBERS or len(others) * _held(first.task) > STACK_DATA:
+            del first  # with its data
+            halves = (run_stack(half) for half in _cut([*stack], count - 1) if len(half) > 1)
+            return {key: line for half in halves for key, line in half.items()}
+        tasks = {seed: one(table).task for seed, table in others.items()}
+        task = SideBySide(tasks | {seeds[0]: first.task}, seeds)
         methods = [make_part(ALGORITHMS, job.table["algorithm"]) for job in stack]
         lr = np.repeat([method.rules[-1].lr for method in methods], first.task.dim)
         methods[0].rules[-1].lr = lr

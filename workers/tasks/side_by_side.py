@@ -1,7 +1,8 @@
 """Several models of one task as one vector, so that one run trains them all."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from itertools import groupby
 from typing import Any
 
 import numpy as np
@@ -12,39 +13,47 @@ from offbeat.workers.tasks.contract import Task
 
 
 class SideBySide(Task):
-    """f(x_1, ..., x_m) = sum_j f(x_j); a job looks at the same samples for each.
+    """f(x_1, ..., x_m) = sum_j f_j(x_j); a job looks at the same samples for models of one seed.
 
     Args:
-        task: f, of models ``[d]``.
-        count: m.
+        tasks: seed -> f of that seed, of models ``[d]``.
+        seeds: of the m models.
 
     >>> from offbeat.workers.tasks import quadratic
-    >>> task = SideBySide(quadratic(3), 2)
+    >>> task = SideBySide({0: quadratic(3)}, [0, 0])
     >>> task.split(task.evaluate(np.arange(6.0)))[1] == quadratic(3).evaluate(np.arange(3.0, 6.0))
     True
     """
 
-    def __init__(self, task: Task, count: int) -> None:
-        self.task, self.count = task, count
-        self.workers, self.dim = task.workers, count * task.dim
+    def __init__(self, tasks: Mapping[int, Task], seeds: Sequence[int]) -> None:
+        self.tasks, self.seeds, self.count = [tasks[seed] for seed in seeds], seeds, len(seeds)
+        self.workers, self.dim = self.tasks[0].workers, self.count * self.tasks[0].dim
+        self._rows = [(tasks[seed], len([*same])) for seed, same in groupby(seeds)]  # of one call
 
     def initial(self, seed: int) -> NDArray:
-        return np.tile(self.task.initial(seed), self.count)
+        """Each model's own beginning, whatever ``seed`` is."""
+        pairs = zip(self.tasks, self.seeds, strict=True)
+        return np.concatenate([task.initial(own) for task, own in pairs])
 
     def gradient(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray]:
-        return self._asked(self.task.gradient, x, worker, draw)
+        return self._asked("gradient", x, worker, draw)
 
     def slopes(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray | None, NDArray]:
-        return self._asked(self.task.slopes, x, worker, draw)
+        return self._asked("slopes", x, worker, draw)
 
-    def _asked(self, oracle: Any, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
-        m = self.count
-        losses, gradients = oracle(x.reshape(len(x) * m, -1), worker.repeat(m), draw.repeat(m))
-        losses = None if losses is None else losses.reshape(-1, m).sum(axis=1)
-        return losses, gradients.reshape(x.shape)
+    def _asked(self, oracle: str, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
+        k, d, at, losses, gradients = len(x), self.dim // self.count, 0, [], []
+        for task, m in self._rows:
+            mine = np.ascontiguousarray(x[:, at : (at := at + m * d)]).reshape(-1, d)
+            loss, gradient = getattr(task, oracle)(mine, worker.repeat(m), draw.repeat(m))
+            gradients.append(gradient.reshape(k, -1))
+            if loss is not None:
+                losses.append(loss.reshape(k, m))
+        return _beside(losses).sum(axis=1) if losses else None, _beside(gradients)
 
     def expect(self, worker: NDArray, draw: NDArray) -> None:
-        self.task.expect(worker.repeat(self.count), draw.repeat(self.count))
+        for task, m in self._rows:
+            task.expect(worker.repeat(m), draw.repeat(m))
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
         """The facts of each model, as "0:loss".
@@ -52,7 +61,8 @@ class SideBySide(Task):
         Raises:
             Diverged: a loss is not finite.
         """
-        each = [self.task.evaluate(one) for one in x.reshape(self.count, -1)]
+        pairs = zip(self.tasks, x.reshape(self.count, -1), strict=True)
+        each = [task.evaluate(one) for task, one in pairs]
         if not all(math.isfinite(facts["loss"]) for facts in each):
             raise Diverged("the loss of one of the models is not finite")
         return {f"{j}:{name}": fact for j, facts in enumerate(each) for name, fact in facts.items()}
@@ -65,3 +75,7 @@ class SideBySide(Task):
             for one in [rows[int(whose)]] if whose else rows:
                 one[name] = value
         return rows
+
+
+def _beside(parts: list[NDArray]) -> NDArray:
+    return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=1)

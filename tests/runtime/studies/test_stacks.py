@@ -70,7 +70,7 @@ def test_what_looks_at_a_model_or_its_size_is_not_stacked(changed):
     assert cell.stacks(jobs(made(**changed)), 1) == []
 
 
-def test_stacks_are_of_one_seed_and_leave_no_core_idle():
+def test_stacks_of_drawn_times_are_of_one_seed_and_leave_no_core_idle():
     work = jobs(made([0.001 * k for k in range(1, 11)], seeds=2))
     assert [[job.table["seed"] for job in stack] for stack in cell.stacks(work, 1)] == [
         [seed] * 5 for seed in (0, 0, 1, 1)
@@ -92,3 +92,46 @@ def test_a_step_size_that_diverges_costs_its_own_cell_alone(tmp_path):
     assert [line.get("stacked") for line in lines] == [2, 2, 2, 2, None, None]
     assert lines[-1]["error"].startswith("Diverged")
     assert [*map(timeless, lines)] == [timeless(cell.decode(cell.run(job))) for job in jobs(of)]
+
+
+STEADY = "6 1..3 stragglers=1x5"
+OUTAGE = {"workers": 6, "outages": [{"worker": 1, "from_s": 2.5, "to_s": 7.0}]}
+
+
+@pytest.mark.each(2)
+@pytest.mark.parametrize("rates", [[0.01], [0.01, 0.02]], ids=str)
+@pytest.mark.parametrize(
+    "changed",
+    [
+        *({"algorithm": name} for name in ("pure(wait=2)", "delay-adaptive", "rennala")),
+        *({"task": task} for task in TASKS),
+        *({"fleet": fleet} for fleet in ("3 [1, 2.5, 4] latency_s=0.2", "6 periodic(5)")),
+        *({"fleet": OUTAGE | {"on_outage": way}} for way in ("pause", "lose", "reassign")),
+    ],
+    ids=str,
+)
+def test_seeds_with_the_same_arrivals_stack_to_the_bit(changed, rates):
+    (stack,) = cell.stacks(jobs(made(rates, 3, **{"fleet": STEADY} | changed)), 1)
+    together = [timeless(cell.decode(text)) for text in cell.run_stack(stack).values()]
+    assert together == [timeless(cell.decode(cell.run(job))) for job in stack]
+    assert len({cell.decode(text)["final"]["loss"] for text in together}) == 3 * len(rates)
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        *({"algorithm": name} for name in ("random", "shuffled", "minibatch(batch=3)")),
+        *({"fleet": f"6 {law}"} for law in ("lognormal(per=worker)", "markov", "1 jitter_s=0.1")),
+        {"fleet": "6 availability=failures(5, 2)"},
+    ],
+    ids=str,
+)
+def test_seeds_that_draw_their_arrivals_do_not(changed):
+    assert cell.stacks(jobs(made([0.01], 3, **{"fleet": STEADY} | changed)), 1) == []
+
+
+@pytest.mark.parametrize("task", ["logistic:digits", "quadratic"])
+def test_large_data_is_not_held_once_a_seed(task, monkeypatch):
+    monkeypatch.setattr(cell, "STACK_DATA", 100)
+    (stack,) = cell.stacks(jobs(made(seeds=2, fleet=STEADY, task=task)), 1)
+    assert [cell.decode(text)["stacked"] for text in cell.run_stack(stack).values()] == [3] * 6
