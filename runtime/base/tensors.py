@@ -85,7 +85,7 @@ def fetch(x: Any) -> NDArray:
 
 
 def finite(x: Any) -> bool:
-    """Whether all entries of ``x`` are, a contiguous array or a tensor; of many, x x tells fastest.
+    """Whether all entries of ``x`` are, a contiguous array or a tensor; x x tells fastest.
 
     >>> finite(np.full(10**5, 1e300)), finite(np.full(10**5, np.inf))
     (True, False)
@@ -99,6 +99,8 @@ def finite(x: Any) -> bool:
         with np.errstate(all="ignore"):
             if math.isfinite(np.vecdot(blocks, blocks).sum() + rest.dot(rest)):
                 return True  # else it may be the product that is not
+    elif x.dtype.char in "fd" and math.isfinite(np.vdot(x, x)):
+        return True
     return bool(np.count_nonzero(np.isfinite(x)) == x.size)
 
 

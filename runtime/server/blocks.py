@@ -21,6 +21,7 @@ from offbeat.algorithms.server.method import Finisher, Method, Permuted, Schedul
 from offbeat.runtime.base.tensors import finite
 from offbeat.runtime.compute.backend import ALONE_BYTES, STACK_BYTES, InProcess, checked
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.compute.running import running_difference
 from offbeat.runtime.server.ledger import Ledger
 from offbeat.runtime.server.timeline import Timeline, grouped
 from offbeat.runtime.server.virtual import VirtualWorkers
@@ -30,7 +31,6 @@ FEWEST = 16  # arrivals that are worth a block
 BLOCK_S = 0.1  # real seconds of a block, about: signals wait so long
 BLOCK_BYTES = 2**20  # of the models in a block, or as much as those of the jobs in flight
 MOST_BYTES = 2**24  # of the models of jobs in flight
-NARROW = 64  # numbers of a model up to which numpy sums rows faster than they are taken one by one
 COLUMNS = "serial", "worker", "number", "step", "assigned_s", "order", "start_s", "end_s"
 
 
@@ -65,6 +65,7 @@ class ArrivalBlocks:
     def __init__(self, workers: Any, method: Any, server: Any, record: Any, diverged: Any) -> None:
         self.workers, self.method, self.server = workers, method, server
         self._record, self._diverged = record, diverged
+        self._subtract = running_difference(server.x.dtype)
         self._pace = 0.0  # arrivals a real second
         self._past = np.empty(0, int)  # jobs that have arrived, and are still in the columns
         self._spoilt = False  # whether a gradient or loss was not finite
@@ -344,12 +345,7 @@ class ArrivalBlocks:
         g = self.g.take(at, axis=0, out=x[1:], mode="clip")  # else numpy has a buffer between
         for rule in self.method.rules:
             rule.rows(self.server, g, tau)
-        if x.shape[1] <= NARROW:
-            np.subtract.accumulate(x, axis=0, out=x)
-            return
-        last, *rows = x
-        for row in rows:  # numpy's accumulate takes longer
-            last = np.subtract(last, row, row)
+        self._subtract(x)
 
     def _forget(self, at: NDArray, fresh: int) -> None:
         """Let go of the jobs that arrived."""

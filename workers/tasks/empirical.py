@@ -98,13 +98,14 @@ class EmpiricalRisk(Task):
         model: Any = self.model
         if not hasattr(model, "slopes") or self.l2 or self.nonconvex:
             return self.gradient(x, worker, draw)
-        gradients, most = np.empty_like(x), self.shards.most
-        for some in (slice(j, j + most) for j in range(0, len(x), most)):
-            a, _ = self.shards.samples(worker[some], draw[some])
-            found = model.slopes(x[some], a, self._mean(a.shape[1]))
-            if found is None:
+        parts, most = [], self.shards.most
+        for j in range(0, len(x), most):
+            a, _ = self.shards.samples(worker[j : j + most], draw[j : j + most])
+            parts.append(model.slopes(x[j : j + most], a, self._mean(a.shape[1])))
+            if parts[-1] is None:
                 return self.gradient(x, worker, draw)
-            gradients[some] = found
+            del a  # the next are gathered into the same memory, which is in the cache
+        gradients = parts[0] if len(parts) == 1 else np.concatenate(parts)
         return None, self._scaled(worker, gradients)[0]
 
     def expect(self, worker: NDArray, draw: NDArray) -> None:
