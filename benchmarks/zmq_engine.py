@@ -27,6 +27,7 @@ import numpy as np
 import zmq
 from common import arguments, finish, where
 
+from offbeat.runtime.base.tensors import keep_freed
 from offbeat.runtime.compute.backend import Back, Runner
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.experiment.engines import ENGINES
@@ -245,6 +246,7 @@ def main() -> None:
     given = arguments(str(__doc__).split("\n")[0], rounds={"type": int, "default": 3})
     quick, rounds = given.quick, 1 if given.quick else given.rounds
     print(where())
+    keep_freed()  # as every run does; here for the bare loops, too
     figures: dict[str, Any] = {}
     targets = {}
     with tempfile.TemporaryDirectory() as name:

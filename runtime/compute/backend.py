@@ -76,6 +76,9 @@ class ComputeBackend(ABC):
     def cancel(self, job: Job) -> None:  # noqa: B027 - it may be computed in vain
         """Its result is not wanted any more; one that comes all the same is no error."""
 
+    def flush(self) -> None:  # noqa: B027 - most hold nothing back
+        """The run turns to something else: jobs that wait to leave with others are to go now."""
+
     def need(self, job: Job) -> None:  # noqa: B027 - most compute what they have, at once
         """The run waits for the result of ``job``."""
 

@@ -2,12 +2,16 @@
 
 The socket is drained on its own descriptor, in the run's thread: no other loop, no queue between
 threads.  While the run evaluates or saves, messages wait in the socket.
+
+Small results that are there together are a batch: all are read, then applied, then answered, which
+wakes ZeroMQ's thread once.  Nothing is waited for to fill one, and a large result is its end.
 """
 
 import select
 import time
 from collections.abc import Sequence
 from importlib.metadata import version
+from itertools import takewhile
 from logging import WARNING, getLogger
 from pathlib import Path
 from shlex import quote
@@ -40,6 +44,8 @@ if TYPE_CHECKING:
 
 log = getLogger("offbeat.net")
 LATE = 2  # ticks that the clock may wait for the end of what is there to be read
+BATCH_BYTES = 2**15  # of results that are handed on together
+BATCH_S = 0.001  # after a batch came, jobs that are submitted wait for no others
 WAIT_S = 0.5  # for the first loop, before signals are looked at
 FIRST = -1  # serial of the job that asks for a model, and is none of the run's
 START_S = 60.0  # for the workers of this machine to be there
@@ -71,6 +77,7 @@ class ZmqBackend(ComputeBackend):
         spoken = of_work(experiment.task, x, experiment.work, experiment.moments_stay)
         self._nursery: Nursery | None = None
         self._done = False
+        self._unanswered, self._answer_s = 0, 0.0  # of the last batch; until when answers may wait
         self._claim = Claim(folder)
         identify(run=self._claim.run, node=SERVER, incarnation=self._claim.incarnation)
         self._ears = Listener(
@@ -170,7 +177,13 @@ class ZmqBackend(ComputeBackend):
     # -- ComputeBackend ------------------------------------------------------------------------
 
     def submit(self, job: Job) -> None:
-        self._hub.submit(job, time.monotonic())
+        self._hub.submit(job, now_s := time.monotonic())
+        self._unanswered -= 1
+        if self._unanswered <= 0 or now_s >= self._answer_s:
+            self._send()
+
+    def flush(self) -> None:
+        self._unanswered = 0
         self._send()
 
     def cancel(self, job: Job) -> None:
@@ -180,9 +193,10 @@ class ZmqBackend(ComputeBackend):
     def collect(self, timeout_s: float) -> Sequence[ComputeEvent]:
         hub, descriptor = self._hub, [self._descriptor]
         end_s = time.monotonic() + timeout_s
+        self.flush()
         while True:
-            # Each result is handed on at once: who sent it has its next job while others are heard.
-            empty = self._ears.drain(self._send, hub.events)
+            self._full = hub.bytes_in + BATCH_BYTES
+            empty = self._ears.drain(self._send, self._enough)
             # What was not acknowledged is sent again only once all that came has been read; but
             # who never stops talking does not stop the clock.
             if (now_s := time.monotonic()) >= self._tick_s + (
@@ -191,7 +205,10 @@ class ZmqBackend(ComputeBackend):
                 self._tick(now_s)
             if hub.events:
                 self._send()
-                events, hub.events = hub.events, []
+                # Results count before it is told that who sent one has left since.
+                events = [*takewhile(lambda one: type(one) is Job, hub.events)] or hub.events
+                hub.events = hub.events[len(events) :]
+                self._unanswered, self._answer_s = len(events), now_s + BATCH_S
                 return events
             if now_s >= end_s:
                 self._send()
@@ -202,6 +219,13 @@ class ZmqBackend(ComputeBackend):
                 select.select(descriptor, [], [], min(left_s, FEED_S) if hub.held else left_s)
                 if hub.held:
                     self._send()
+
+    def _enough(self) -> bool:
+        """Whether the batch is at its end: it is large, or something else has happened."""
+        hub = self._hub
+        return bool(events := hub.events) and not (
+            hub.bytes_in < self._full and type(events[0]) is type(events[-1]) is Job
+        )
 
     def status(self) -> dict[str, Any]:
         return self._hub.status(time.monotonic())

@@ -295,6 +295,7 @@ class ServerLoop(Loop):
             else:
                 most = 1 if steady else mark / workers.most_steps
                 event = self._arrivals(mark_step, mark_s, most)
+                workers.backend.flush()
                 if steady and type(event) is Job:  # now the dtype of gradients is known
                     steady = False
                     if event.payload.dtype == server.x.dtype:

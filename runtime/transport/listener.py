@@ -1,7 +1,7 @@
 """The ROUTER at which a process listens: whom it lets in, what comes, and who is cut off."""
 
 import time
-from collections.abc import Callable, Sized
+from collections.abc import Callable
 from functools import cached_property
 from logging import WARNING
 from pathlib import Path
@@ -62,10 +62,12 @@ class Listener:
         if self.gate is not None and self.own is not None:
             self.gate.self_test(keys.knock(self.endpoint), self.own.public)
 
-    def drain(self, answer: Callable[[], None] | None = None, enough: Sized = ()) -> bool:
+    def drain(
+        self, answer: Callable[[], None] | None = None, enough: Callable[[], bool] = lambda: False
+    ) -> bool:
         """Have what is there heard, and each message answered; whether that was all.
 
-        Once something is in ``enough``, the rest can wait.
+        Once that is ``enough``, the rest can wait.
         """
         router, guard, protocol = self.router, self.guard, self.protocol
         for _ in range(AT_ONCE):
@@ -87,7 +89,7 @@ class Listener:
                 guard.judge(one, node, blame)
             if protocol.cuts:
                 guard.cut(protocol.cuts)
-            if enough:
+            if enough():
                 return False
         return False
 
