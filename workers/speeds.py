@@ -10,6 +10,7 @@ import ast
 import re
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, Literal, Protocol
 
@@ -126,16 +127,21 @@ class Drawn(Clock):
 
     def __init__(self, means: NDArray, seed: int, draw: Draw) -> None:
         self._means, self._seed, self._draw = means, seed, draw
-        self._first = np.empty((0, FIRST_BLOCK))  # the first block of every worker, once asked for
         self._times: list[list[float]] = [[]] * len(means)
         self._from = [0] * len(means)  # number of the first job in _times
+
+    @cached_property
+    def _first(self) -> NDArray:
+        """The first block of every worker."""
+        size = len(self._means), FIRST_BLOCK
+        return self._draw(rng(self._seed, "duration"), self._means[:, None], size)
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
         at, times = number - self._from[worker], self._times[worker]
         if not 0 <= at < len(times):
-            at, block = self._block(worker, number)
             if number < FIRST_BLOCK:
-                return start_s + steps * block.item(at)
+                return start_s + steps * self._first.item(worker, number)
+            at, block = self._block(worker, number)
             times = self._times[worker] = block.tolist()
             self._from[worker] = number - at
         return start_s + steps * times[at]
@@ -143,7 +149,6 @@ class Drawn(Clock):
     def ahead(self, worker: NDArray, number: NDArray) -> NDArray:
         """See ``Clock``."""
         if number.max() < FIRST_BLOCK:  # all at once, whoever has many workers
-            self._block(0, 0)
             jobs = number[:, None] + np.arange(FIRST_BLOCK - number.min())
             first = self._first[worker[:, None], np.minimum(jobs, FIRST_BLOCK - 1)]
             return np.where(jobs < FIRST_BLOCK, first, np.inf)
@@ -156,9 +161,6 @@ class Drawn(Clock):
     def _block(self, worker: int, number: int) -> tuple[int, NDArray]:
         """The times drawn together with that of job ``number``, and its place among them."""
         if number < FIRST_BLOCK:
-            if not len(self._first):
-                size = len(self._means), FIRST_BLOCK
-                self._first = self._draw(rng(self._seed, "duration"), self._means[:, None], size)
             return number, self._first[worker]
         block, at = divmod(number - FIRST_BLOCK, BLOCK)
         generator = rng(self._seed, "duration", worker, block + 1)

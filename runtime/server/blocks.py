@@ -95,9 +95,9 @@ class ArrivalBlocks:
         for job in jobs:
             if job.order < 0:
                 job.start_s = job.end_s = math.nan
-        columns = zip(*map(attrgetter(*COLUMNS), jobs), strict=True)
-        for name, column in zip(COLUMNS, columns, strict=True):
-            setattr(self, name, np.array(column))
+        for name in COLUMNS:
+            kind = float if name.endswith("_s") else int
+            setattr(self, name, np.fromiter(map(attrgetter(name), jobs), kind))
         self.numbers = np.array(workers._numbers)  # of the workers' next jobs
         self.x = np.array([job.x for job in jobs])
         done = [job for job in jobs if job.payload is not None]  # these are the oldest

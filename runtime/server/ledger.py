@@ -269,8 +269,8 @@ class Ledger(ABC, trees.Stateful):
 
     def jobs(self) -> list[Job]:
         """Every outstanding job, oldest first."""
-        outstanding = [job for worker in range(self.n) for job in self._jobs_of(worker)]
-        return sorted(outstanding, key=lambda job: job.serial)
+        outstanding = [job for jobs in (self._running, *self._queues.values()) for job in jobs]
+        return sorted(filter(None, outstanding), key=lambda job: job.serial)
 
     def _jobs_of(self, worker: int) -> list[Job]:
         running = self._running[worker]

@@ -10,7 +10,7 @@ from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.shards import BatchSize, DType, Features, Inputs, Mean, Sampling, Shards
 
-LARGE = 1e30  # the loss of a smaller margin is finite
+LARGE = 1e30  # margins whose squares sum to less have finite losses
 
 
 class Binary:
@@ -56,7 +56,7 @@ class Binary:
     def slopes(self, x: NDArray, a: Inputs, c: NDArray) -> NDArray | None:
         """Gradients alone, in half the time; None where a loss may not be finite."""
         u = np.matvec(a, x)
-        return self._slopes(u, a, c) if u.max() < LARGE else None
+        return self._slopes(u, a, c) if np.vdot(u, u) < LARGE else None
 
     def _slopes(self, u: NDArray, a: Inputs, c: NDArray) -> NDArray:
         p = expit(u, out=u)
