@@ -135,7 +135,7 @@ class ZmqBackend(ComputeBackend):
         while len(here) < count and time.monotonic() < end_s:
             for event in self.collect(sockets.LINGER_MS / 1000):
                 (here.add if isinstance(event, Back) else here.discard)(event.worker)  # type: ignore[union-attr]
-        hub.events = [event for event in absent if event.worker not in here]  # type: ignore[union-attr]
+        hub.events[:0] = [event for event in absent if event.worker not in here]  # type: ignore[union-attr]
 
     def _meet(self, experiment: "Experiment", folder: Path | None) -> None:
         """Let the run begin when it is known what the loops' model is, and where it begins."""
@@ -168,7 +168,7 @@ class ZmqBackend(ComputeBackend):
                 asked = min(here)
                 x = task.initial(experiment.seed)
                 self.submit(Job(FIRST, asked, 0, x).addressed(asked, 0, 0))
-        hub.events = [event for event in absent if event.worker not in here]  # type: ignore[union-attr]
+        hub.events[:0] = [event for event in absent if event.worker not in here]  # type: ignore[union-attr]
         if isinstance(task, External):
             task.arrange(shapes.read(hub.shapes))
         if path is not None:
@@ -205,9 +205,7 @@ class ZmqBackend(ComputeBackend):
                 self._tick(now_s)
             if hub.events:
                 self._send()
-                # Results count before it is told that who sent one has left since.
-                events = [*takewhile(lambda one: type(one) is Job, hub.events)] or hub.events
-                hub.events = hub.events[len(events) :]
+                events = self._batch()
                 self._unanswered, self._answer_s = len(events), now_s + BATCH_S
                 return events
             if now_s >= end_s:
@@ -219,6 +217,18 @@ class ZmqBackend(ComputeBackend):
                 select.select(descriptor, [], [], min(left_s, FEED_S) if hub.held else left_s)
                 if hub.held:
                     self._send()
+
+    def _batch(self) -> list[ComputeEvent]:
+        """What has happened; but results count before it is told that who sent one has left.
+
+        Nothing else may wait: who is back would be given a job without what it has to know.
+        """
+        hub = self._hub
+        events = [*takewhile(lambda one: type(one) is Job, hub.events)]
+        if not events or any(type(one) is not Gone for one in hub.events[len(events) :]):
+            events = hub.events
+        hub.events = hub.events[len(events) :]
+        return events
 
     def _enough(self) -> bool:
         """Whether the batch is at its end: it is large, or something else has happened."""

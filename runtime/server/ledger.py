@@ -269,7 +269,7 @@ class Ledger(ABC, trees.Stateful):
 
     def jobs(self) -> list[Job]:
         """Every outstanding job, oldest first."""
-        outstanding = [job for jobs in (self._running, *self._queues.values()) for job in jobs]
+        outstanding = self._running + [job for queue in self._queues.values() for job in queue]
         return sorted(filter(None, outstanding), key=lambda job: job.serial)
 
     def _jobs_of(self, worker: int) -> list[Job]:

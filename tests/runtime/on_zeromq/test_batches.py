@@ -2,6 +2,7 @@
 
 import time
 from contextlib import ExitStack, closing
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from offbeat.runtime.on_zeromq import server
 from offbeat.runtime.on_zeromq.worker import Worker
 from offbeat.runtime.server.loop import ServerLoop
 
+TABLE = {"task": "quadratic(2)", "algorithm": "pure", "fleet": "3"}
 ARRIVED_S = 0.3  # after which what was sent on this machine is there
 
 
@@ -27,7 +29,7 @@ def answered(monkeypatch):
     """A server, and three workers of this thread whose results it has not read."""
     monkeypatch.setattr(server, "BATCH_S", 60.0)
     monkeypatch.setattr(server, "GOODBYE_S", 0.0)
-    (experiment,) = from_table({"task": "quadratic(2)", "algorithm": "pure", "fleet": "3"})
+    (experiment,) = from_table(TABLE)
     with ExitStack() as stack:
         made = server.ZmqBackend(experiment, ENGINES["zmq"](processes=0), None)
         backend = stack.enter_context(closing(made))
@@ -82,6 +84,26 @@ def test_the_last_result_of_who_leaves_is_told_before_that(answered):
     time.sleep(ARRIVED_S)
     assert {*map(type, backend.collect(1.0))} == {Job}
     assert type(backend.collect(1.0)[0]) is Gone
+
+
+def test_who_is_back_is_told_before_it_can_be_given_a_job(answered):
+    """Else that job would go without what its worker has kept."""
+    backend, _ = answered
+    backend._hub.events = [*backend.collect(1.0), Back(1)]
+    assert [*map(type, backend.collect(0.0))] == [Job, Job, Job, Back]
+
+
+def test_who_leaves_right_after_the_first_model_is_missed(answered):
+    backend, _ = answered
+    hub, gone = backend._hub, Gone(0, "it is done")
+    results = backend.collect(1.0)
+
+    def drain(*_):
+        hub.shapes, hub.events = "known", [*results, gone]
+
+    with patch.object(backend._ears, "drain", drain):
+        backend._meet(from_table(TABLE)[0], None)
+    assert backend.collect(0.0) == [gone]
 
 
 def test_no_job_waits_for_an_evaluation(monkeypatch):
