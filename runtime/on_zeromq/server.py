@@ -4,7 +4,8 @@ The socket is drained on its own descriptor, in the run's thread: no other loop,
 threads.  While the run evaluates or saves, messages wait in the socket.
 
 Small results that are there together are a batch: all are read, then applied, then answered, which
-wakes ZeroMQ's thread once.  Nothing is waited for to fill one, and a large result is its end.
+wakes ZeroMQ's thread once.  Nothing is waited for to fill one, and a large result, or any other
+message, is its end.
 """
 
 import select
@@ -77,6 +78,7 @@ class ZmqBackend(ComputeBackend):
         spoken = of_work(experiment.task, x, experiment.work, experiment.moments_stay)
         self._nursery: Nursery | None = None
         self._done = False
+        self._gathered = self._full = 0  # events of the next batch; ``bytes_in`` at which it ends
         self._unanswered, self._answer_s = 0, 0.0  # of the last batch; until when answers may wait
         self._claim = Claim(folder)
         identify(run=self._claim.run, node=SERVER, incarnation=self._claim.incarnation)
@@ -195,7 +197,7 @@ class ZmqBackend(ComputeBackend):
         end_s = time.monotonic() + timeout_s
         self.flush()
         while True:
-            self._full = hub.bytes_in + BATCH_BYTES
+            self._gathered, self._full = len(hub.events), hub.bytes_in + BATCH_BYTES
             empty = self._ears.drain(self._send, self._enough)
             # What was not acknowledged is sent again only once all that came has been read; but
             # who never stops talking does not stop the clock.
@@ -231,11 +233,11 @@ class ZmqBackend(ComputeBackend):
         return events
 
     def _enough(self) -> bool:
-        """Whether the batch is at its end: it is large, or something else has happened."""
-        hub = self._hub
-        return bool(events := hub.events) and not (
-            hub.bytes_in < self._full and type(events[0]) is type(events[-1]) is Job
-        )
+        """Whether the batch is at its end: it is large, or the last message was no result."""
+        events, before = self._hub.events, self._gathered
+        self._gathered = len(events)
+        grows = len(events) > before and type(events[0]) is type(events[-1]) is Job
+        return bool(events) and not (grows and self._hub.bytes_in < self._full)
 
     def status(self) -> dict[str, Any]:
         return self._hub.status(time.monotonic())

@@ -86,6 +86,16 @@ def test_the_last_result_of_who_leaves_is_told_before_that(answered):
     assert type(backend.collect(1.0)[0]) is Gone
 
 
+def test_results_do_not_wait_for_who_talks_on(answered):
+    backend, workers = answered
+    workers[0].spoke.outbox += 50 * [workers[0].spoke.pulse]
+    workers[0]._send()
+    time.sleep(ARRIVED_S)
+    with patch.object(backend._hub, "receive", wraps=backend._hub.receive) as heard:
+        assert backend.collect(1.0)
+    assert heard.call_count < 10
+
+
 def test_who_is_back_is_told_before_it_can_be_given_a_job(answered):
     """Else that job would go without what its worker has kept."""
     backend, _ = answered
