@@ -4,8 +4,7 @@ import queue
 import threading
 
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.gossip.carrier import Carrier
-from offbeat.runtime.gossip.driver import GossipDriver
+from offbeat.runtime.gossip.driver import Carrier, GossipDriver
 from offbeat.runtime.gossip.hosted import NodeLoop
 
 

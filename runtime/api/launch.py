@@ -11,8 +11,7 @@ from offbeat.runtime.base.logs import tell
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.experiment.engines import Ray, Virtual, Zmq
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.carrier import Carrier
-from offbeat.runtime.gossip.driver import GossipDriver
+from offbeat.runtime.gossip.driver import Carrier, GossipDriver
 from offbeat.runtime.gossip.pairs import Pairs
 from offbeat.runtime.gossip.planned import planned
 from offbeat.runtime.gossip.replayed import RecordedClock

@@ -7,10 +7,11 @@ processes, a carrier knows.
 
 import math
 import time
+from abc import ABC, abstractmethod
 from array import array
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from logging import WARNING
 from operator import itemgetter
@@ -21,10 +22,9 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import ComputeError, ConfigError
 from offbeat.runtime.base.logs import Reminder, tell
-from offbeat.runtime.compute.backend import Gone
+from offbeat.runtime.compute.backend import Back, Gone
 from offbeat.runtime.experiment.checks import called
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.carrier import Carrier, States
 from offbeat.runtime.gossip.hosted import NodeReport
 from offbeat.runtime.gossip.loop import GossipLoop
 from offbeat.runtime.node.make import gossip_node
@@ -34,6 +34,62 @@ from offbeat.workers.traffic import Traffic
 LOOK_S = 0.1  # seconds after which a wait is interrupted for signals and checkpoints
 SILENT_S = 600.0  # without a word of a process that is waited for
 REMIND_S = 60.0  # between two sentences that say what is waited for
+
+Command = tuple[Any, ...]
+"""The name of a method of ``NodeLoop`` ("begin", "tell", "ask", "through"), and its arguments."""
+
+States = Mapping[int, dict[str, Any]]
+"""Node -> what it answered when it was asked for its state."""
+
+
+class Carrier(ABC):
+    """Processes that have the nodes of a run, numbered from 0; each has a ``NodeLoop``.
+
+    It hands on commands, and brings what they report.  What follows from that is the driver's
+    business.  How envelopes get from node to node, neither of them knows.
+    """
+
+    nodes: Sequence[list[int]]
+    """The nodes of each process."""
+
+    @abstractmethod
+    def start(self, states: States | None, incarnations: Sequence[int]) -> None:
+        """Begin all processes, and wait until they are there.
+
+        Args:
+            states: where their nodes stand; None: at the beginning of the run.
+            incarnations: how often each process was replaced before.
+
+        Raises:
+            ComputeError: they do not start.
+        """
+
+    @abstractmethod
+    def send(self, process: int, *commands: Command) -> None:
+        """Have a process that is there do ``commands``, in their order; does not block."""
+
+    @abstractmethod
+    def poll(self, timeout_s: float) -> Sequence[tuple[int, NodeReport | Gone | Back]]:
+        """What came of which process, waiting for at most so long where nothing has.
+
+        A process that is ``Gone`` reports nothing until it is ``Back``, and was told to begin.
+
+        Raises:
+            ComputeError: the run cannot go on.
+        """
+
+    def replace(self, process: int, incarnation: int, why: str) -> None:  # noqa: B027
+        """Begin another in place of one that is gone, unless that happens by itself.
+
+        Its nodes join the others.
+
+        Raises:
+            ComputeError: it was replaced too often.
+        """
+
+    @abstractmethod
+    def close(self) -> None:
+        """End all processes; may be called twice."""
 
 
 class Standing(Enum):

@@ -15,7 +15,7 @@ from offbeat.runtime.base.errors import ComputeError, ConfigError
 from offbeat.runtime.base.tensors import keep_freed
 from offbeat.runtime.compute.backend import Back, Gone
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.gossip.carrier import Carrier, Command, States
+from offbeat.runtime.gossip.driver import Carrier, Command, States
 from offbeat.runtime.gossip.hosted import Envelope, NodeLoop, NodeReport
 from offbeat.runtime.node.channels import size
 from offbeat.runtime.node.effects import Compute

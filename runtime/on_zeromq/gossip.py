@@ -22,7 +22,7 @@ from offbeat.runtime.base import trees
 from offbeat.runtime.base.errors import ComputeError, ConfigError, StorageError
 from offbeat.runtime.compute.backend import Back, Gone
 from offbeat.runtime.experiment.engines import Liveness
-from offbeat.runtime.gossip.carrier import Carrier, Command, States
+from offbeat.runtime.gossip.driver import Carrier, Command, States
 from offbeat.runtime.gossip.hosted import NodeReport
 from offbeat.runtime.protocol.messages import WATCHING, Told, Watch
 from offbeat.runtime.protocol.wire import Reader, pack, parcels
