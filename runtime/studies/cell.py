@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import lru_cache
 from importlib.metadata import version
-from itertools import chain
+from itertools import chain, groupby
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -282,10 +282,13 @@ def run_stack(stack: Sequence[CellJob]) -> dict[str, bytes]:
         if 2 * first.task.dim > STACK_NUMBERS:
             return {}
         others = {job.table["seed"]: job.table for job in stack if job.table["seed"] != seeds[0]}
-        if count * first.task.dim > STACK_NUMBERS or len(others) * _held(first.task) > STACK_DATA:
+        parts = _cut([*stack], STACK_NUMBERS // first.task.dim)
+        if len(others) * _held(first.task) > STACK_DATA:
+            parts = [[*same] for _, same in groupby(stack, lambda job: job.table["seed"])]
+        if len(parts) > 1:
             del first  # with its data
-            halves = (run_stack(half) for half in _cut([*stack], count - 1) if len(half) > 1)
-            return {key: line for half in halves for key, line in half.items()}
+            smaller = (run_stack(part) for part in parts if len(part) > 1)
+            return {key: line for lines in smaller for key, line in lines.items()}
         tasks = {seed: one(table).task for seed, table in others.items()}
         task = SideBySide(tasks | {seeds[0]: first.task}, seeds)
         methods = [make_part(ALGORITHMS, job.table["algorithm"]) for job in stack]
