@@ -44,6 +44,7 @@ def answered(monkeypatch):
                     worker._build(worker.spoke.welcome)
                 worker._send()
             here += sum(isinstance(event, Back) for event in backend.collect(0.01))
+        assert not backend.collect(ARRIVED_S)  # a pulse that is left would end the batch
         for serial in range(3):
             backend.submit(job(serial))
         for worker in workers:
