@@ -4,10 +4,9 @@ import random
 
 import numpy as np
 import pytest
-from servers import METHODS
+from servers import METHODS, WORKS, N, make
 
 import offbeat
-from offbeat.algorithms.server import ALGORITHMS
 from offbeat.workers.tasks import quadratic
 
 pytestmark = pytest.mark.soak
@@ -20,7 +19,7 @@ LAWS = [
 ]
 
 
-def fleet(g, n):
+def fleet(g, n, own_data):
     """A random fleet, with links and outages of every kind."""
     outages, at = [], 0.0
     for _ in range(g.randrange(4)):
@@ -33,7 +32,7 @@ def fleet(g, n):
         latency_s=g.choice([0.0, 0.3]),
         jitter_s=g.choice([0.0, 0.0, 1.0]),
         outages=outages,
-        on_outage=g.choice(["pause", "lose", "reassign"]),
+        on_outage=g.choice(["pause", "lose"] if own_data else ["pause", "lose", "reassign"]),
     )
 
 
@@ -41,10 +40,12 @@ def fleet(g, n):
 def test_cut_anywhere_replay_anything(seed, tmp_path):
     """Random method, fleet and cuts: resumed and replayed runs end with the same bits."""
     g = random.Random(seed)
-    n = g.randrange(2, 9)
+    name = g.choice(list(METHODS))
+    n = N if METHODS[name] else g.randrange(2, N + 1)  # options are for so many
     task = quadratic(6, workers=n, noise=0.3, seed=seed)
-    method = ALGORITHMS[g.choice(list(METHODS))](lr=0.01)
-    options = {"fleet": fleet(g, n), "seed": seed, "evaluate": {"seconds": g.uniform(0.3, 9)}}
+    method = make(name)
+    options = {"fleet": fleet(g, n, method.own_data), "work": WORKS.get(name), "seed": seed}
+    options["evaluate"] = {"seconds": g.uniform(0.3, 9)}
     ends = sorted({g.randrange(1, 400) for _ in range(4)})
     whole = offbeat.run(
         task, method, stop={"gradients": ends[-1]}, folder=tmp_path / "whole", **options
@@ -62,4 +63,5 @@ def test_cut_anywhere_replay_anything(seed, tmp_path):
         assert whole_bytes == (tmp_path / "cut" / file).read_bytes()
     replayed = offbeat.replay(tmp_path / "cut", task=task, algorithm=method)
     np.testing.assert_array_equal(whole.x, replayed.x)
-    assert whole.final["gradients"] <= ends[-1]
+    if whole.experiment.work.spec.name == "gradient":  # a job of several steps may go beyond
+        assert whole.final["gradients"] <= ends[-1]
