@@ -41,7 +41,7 @@ from offbeat.runtime.protocol import messages as say
 from offbeat.runtime.protocol import wire
 from offbeat.runtime.protocol.server import ServerProtocol
 from offbeat.runtime.run import checkpoint
-from offbeat.runtime.transport import keys
+from offbeat.runtime.transport import keys, sockets
 
 
 @pytest.fixture
@@ -197,7 +197,8 @@ def test_a_server_that_waits_for_workers_takes_no_time(tmp_path, stack):
     site.until(lambda s: True, server)
     process = psutil.Process(server.pid)
     spent_s = []
-    for _ in range(3):  # at first it may still load what it needs
+    time.sleep(sockets.HANDSHAKE_MS / 1000)  # so long its guard looks often at who has just asked
+    for _ in range(3):
         before = process.cpu_times()
         time.sleep(2.0)
         after = process.cpu_times()
@@ -793,7 +794,7 @@ def test_a_full_disk_is_borne_until_there_is_room_again(tmp_path, stack):
 @pytest.mark.soak
 def test_all_that_is_shared_is_a_folder(tmp_path, stack):
     """A worker is killed, then the server; what it had not read is torn."""
-    site = Site(tmp_path, stack, steps=500, address=str(tmp_path / "box"))
+    site = Site(tmp_path, stack, steps=4000, address=str(tmp_path / "box"))
     server = site.serve("--suspect-after-s", "2")
     workers = [site.join(name) for name in "abc"]
     status = site.until(here(3), server)
@@ -809,4 +810,4 @@ def test_all_that_is_shared_is_a_folder(tmp_path, stack):
     out = done(server)
     assert "server 2 listens" in out
     assert [done(worker) is not None for worker in workers[1:]] == [True, True]
-    assert sound(site)["step"] == 500
+    assert sound(site)["step"] == 4000
