@@ -7,6 +7,10 @@ what they do with them; w, which starts at 1, undoes the imbalance.  Assran, Loi
 Stochastic Gradient Push for Distributed Deep Learning, ICML 2019 (arXiv:1811.10792); the sum of x
 is kept whatever is lost where messages carry running totals (Hadjicostis, Vaidya,
 Dominguez-Garcia, IEEE Trans. Control of Network Systems 2016).
+
+An asynchronous node that steps several times before it hears anybody has given nearly all its w
+away, and z_i moves by lr g / w_i.  So with very uneven times the loss at the mean of Z has spikes,
+which pass when shares come; a run can end on one.
 """
 
 import numpy as np
