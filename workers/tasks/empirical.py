@@ -96,7 +96,7 @@ class EmpiricalRisk(Task):
     def slopes(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray | None, NDArray]:
         """See ``Task``."""
         model: Any = self.model
-        if not hasattr(model, "slopes") or self.l2 or self.nonconvex:
+        if self._theirs or not hasattr(model, "slopes") or self.l2 or self.nonconvex:
             return self.gradient(x, worker, draw)
         parts, most = [], self.shards.most
         for j in range(0, len(x), most):
