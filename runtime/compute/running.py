@@ -16,7 +16,7 @@ ROWS = 1024  # a call
 
 
 def by_columns(x: NDArray) -> None:
-    """Make of each row of ``x [k + 1, d]`` but the first the row before, as it is then, less it."""
+    """``x[j] = x[j - 1] - x[j]`` for j = 1, ..., k in turn, of ``x [k + 1, d]``."""
     np.subtract.accumulate(x, axis=0, out=x)
 
 

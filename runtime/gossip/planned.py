@@ -42,7 +42,7 @@ class PlannedPairs(Pairs):
     They then come in the order in which they were sent, and none is stale or doubled.
     """
 
-    _kind = Waves
+    _waves_class = Waves
 
     def __init__(self, *run: Any, **around: Any) -> None:
         super().__init__(*run, **around)
@@ -77,7 +77,7 @@ class PlannedPairs(Pairs):
 
     def _hold(self) -> None:
         """Take the nodes' vectors over, and the messages out of the heap."""
-        waves = self._waves = self._kind(self.nodes, self._links, self._oracle)
+        waves = self._waves = self._waves_class(self.nodes, self._links, self._oracle)
         self._views = [[] for _ in self.nodes]
         for i, node in enumerate(self.nodes):
             for view in map(node._view, range(self._period)):
@@ -113,7 +113,7 @@ class PlannedPairs(Pairs):
 
     def _events(self, look_s: float, most: float) -> bool:
         before, began_s = self.gradients_done, time.perf_counter()
-        if self._links and self._waves is None and all(map(self._kind.ready, self.nodes)):
+        if self._links and self._waves is None and all(map(self._waves_class.ready, self.nodes)):
             self._hold()
         if (waves := self._waves) is None:
             return super()._events(look_s, min(most, before + self.n) if self._links else most)
@@ -205,7 +205,7 @@ class PlannedPairs(Pairs):
 class PlannedShares(PlannedPairs):
     """The same for a method that pushes."""
 
-    _kind = ShareWaves
+    _waves_class = ShareWaves
 
     def _plan_offers(self, waves: Waves, node: PairingNode, turn: int, place: int) -> None:
         own, shares = self._views[node.i][node.round % self._period]
@@ -238,7 +238,7 @@ class PlannedShares(PlannedPairs):
             plan[turn].append(row)
             node = self.nodes[i]
             node.seen[end.j] = end.other.number
-            self._met(i, end.j, round_, True)
+            self._met(i, end.j, round_, missed=True)
             post.append((now_s + latency_s, self.order, GOT, end.other, 0.0, node.round))
             self.order += 1
         self.now_s = now_s

@@ -58,7 +58,7 @@ POINTS = 17  # of a line between two models
 MOST_GAP = 2000  # nodes up to which gaps are computed in passing
 MOST_STACKED = 8  # cells
 STACK_NUMBERS = 2**15  # of their models together; of more, arithmetic is all that takes time
-STACK_DATA = 2**25  # bytes of the data of further seeds, each of which has it in its own order
+STACK_DATA_BYTES = 2**25  # of the data of further seeds, each of which has it in its own order
 # What may be said of stacked cells: nothing that looks at a model, its size, or the wall clock.
 STACKED_KEYS = {"task", "algorithm", "fleet", "stop", "evaluate", "record", "seed", "files"}
 STACKED_TASKS = "logistic", "mlp", "quadratic"  # whose memory does not grow with a batch's data
@@ -263,7 +263,7 @@ def _stackable(table: dict[str, Any]) -> bool:
     )
 
 
-def _held(task: Any) -> int:
+def _data_bytes(task: Any) -> int:
     """Bytes of the data of one of ``STACKED_TASKS``."""
     if isinstance(task, EmpiricalRisk):
         return nbytes(task.shards.features)
@@ -283,7 +283,7 @@ def run_stack(stack: Sequence[CellJob]) -> dict[str, bytes]:
             return {}
         others = {job.table["seed"]: job.table for job in stack if job.table["seed"] != seeds[0]}
         parts = _cut([*stack], STACK_NUMBERS // first.task.dim)
-        if len(others) * _held(first.task) > STACK_DATA:
+        if len(others) * _data_bytes(first.task) > STACK_DATA_BYTES:
             parts = [[*same] for _, same in groupby(stack, lambda job: job.table["seed"])]
         if len(parts) > 1:
             del first  # with its data

@@ -28,7 +28,7 @@ class SideBySide(Task):
     def __init__(self, tasks: Mapping[int, Task], seeds: Sequence[int]) -> None:
         self.tasks, self.seeds, self.count = [tasks[seed] for seed in seeds], seeds, len(seeds)
         self.workers, self.dim = self.tasks[0].workers, self.count * self.tasks[0].dim
-        self._rows = [(tasks[seed], len([*same])) for seed, same in groupby(seeds)]  # of one call
+        self._calls = [(tasks[seed], len([*same])) for seed, same in groupby(seeds)]  # task, models
 
     def initial(self, seed: int) -> NDArray:
         """Each model's own beginning, whatever ``seed`` is."""
@@ -43,7 +43,7 @@ class SideBySide(Task):
 
     def _asked(self, oracle: str, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
         k, d, at, losses, gradients = len(x), self.dim // self.count, 0, [], []
-        for task, m in self._rows:
+        for task, m in self._calls:
             mine = np.ascontiguousarray(x[:, at : (at := at + m * d)]).reshape(-1, d)
             loss, gradient = getattr(task, oracle)(mine, worker.repeat(m), draw.repeat(m))
             gradients.append(gradient.reshape(k, -1))
@@ -52,7 +52,7 @@ class SideBySide(Task):
         return _beside(losses).sum(axis=1) if losses else None, _beside(gradients)
 
     def expect(self, worker: NDArray, draw: NDArray) -> None:
-        for task, m in self._rows:
+        for task, m in self._calls:
             task.expect(worker.repeat(m), draw.repeat(m))
 
     def evaluate(self, x: NDArray) -> dict[str, float]:

@@ -104,7 +104,7 @@ def test_who_is_back_is_told_before_it_can_be_given_a_job(answered):
     assert [*map(type, backend.collect(0.0))] == [Job, Job, Job, Back]
 
 
-def test_who_leaves_right_after_the_first_model_is_missed(answered):
+def test_the_run_hears_of_who_leaves_right_after_the_first_model(answered):
     backend, _ = answered
     hub, gone = backend._hub, Gone(0, "it is done")
     results = backend.collect(1.0)

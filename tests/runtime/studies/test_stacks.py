@@ -132,6 +132,11 @@ def test_seeds_that_draw_their_arrivals_do_not(changed):
 
 @pytest.mark.parametrize("task", ["logistic:digits", "quadratic"])
 def test_large_data_is_not_held_once_a_seed(task, monkeypatch):
-    monkeypatch.setattr(cell, "STACK_DATA", 100)
+    monkeypatch.setattr(cell, "STACK_DATA_BYTES", 100)
     (stack,) = cell.stacks(jobs(made(seeds=2, fleet=STEADY, task=task)), 1)
     assert [cell.decode(text)["stacked"] for text in cell.run_stack(stack).values()] == [3] * 6
+
+
+def test_seeds_of_recorded_times_stack_too(tmp_path):
+    (path := tmp_path / "times.csv").write_text("worker,seconds\n0,1.0\n0,2.5\n1,0.7\n1,3.0\n")
+    test_seeds_with_the_same_arrivals_stack_to_the_bit({"fleet": f"trace:{path}"}, [0.01])
