@@ -345,7 +345,8 @@ class asking:
         while time.monotonic() < end_s:
             if not self._socket.poll(50, zmq.POLLOUT):
                 continue
-            self._socket.send_multipart(wire.pack(parcel, run="", node=self._name, incarnation=0))
+            if sockets.send(self._socket, wire.pack(parcel, "", self._name, incarnation=0)):
+                continue
             if self._socket.poll(round(ASK_S * 1000)):
                 frames = self._socket.recv_multipart(copy=False)
                 message = self._reader.read([frame.buffer for frame in frames])

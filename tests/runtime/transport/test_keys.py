@@ -10,7 +10,7 @@ import pytest
 import zmq
 
 from offbeat.runtime.base.errors import ConfigError, Refused
-from offbeat.runtime.transport import keys
+from offbeat.runtime.transport import keys, sockets
 
 
 @pytest.fixture
@@ -105,7 +105,7 @@ def knock(context, endpoint, own=None, server=None):
         keys.as_client(socket, own, server)
     monitor = socket.get_monitor_socket()
     socket.connect(endpoint)
-    socket.send(b"hello")
+    sockets.send(socket, [b"hello"])  # never waits
     ends = keys.REFUSED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     while monitor.poll(5000):
         event = keys.recv_monitor_message(monitor)["event"]
