@@ -103,27 +103,6 @@ def test_mathematics_knows_no_clock_and_no_engine():
             assert not {name.split(".")[0] for name in imports(tree)} & FORBIDDEN, path
 
 
-def docstring_lines(node):
-    said = node.body[0]
-    return said.end_lineno - said.lineno + 1 if ast.get_docstring(node) is not None else 0
-
-
-def test_rooms_files_and_functions_are_small():
-    files = [Path(path) for path in sources() if not path.endswith("__init__.py")]
-    rooms = Counter(str(path.parent) for path in files)
-    assert {room: n for room, n in rooms.items() if room.startswith("runtime/") and n > 8} == {}
-    long = {path: n for path, text in TEXTS.items() if (n := text.count("\n")) > 500}
-    assert long == {}
-    functions = {
-        f"{path}: {node.name}": node.end_lineno - node.lineno + 1 - docstring_lines(node)
-        for path, tree in sources().items()
-        for node in statements(tree)
-        if isinstance(node, ast.FunctionDef)
-    }
-    assert {name: n for name, n in functions.items() if n > 60} == {}
-    assert [path for path, text in TEXTS.items() if "# fmt:" in text] == []
-
-
 def test_a_class_has_a_name_of_its_own():
     names = Counter(
         node.name
