@@ -16,6 +16,8 @@ from offbeat.runtime.base.registry import Count, Positive, Registry
 PARTITIONS = Registry("partition")
 Parts = list[NDArray[np.int64]]
 MAX_DIRICHLET_TRIES = 1000
+MIN_PROPORTION = 1e-12  # lets a worker continue after all of its own classes have run out
+TURNS_PER_BLOCK = 1024
 
 
 class Partition:
@@ -229,3 +231,60 @@ def dirichlet(alpha: Positive = 0.5) -> Partition:
         )
 
     return Partition(divide)
+
+
+@PARTITIONS.register("dirichlet-equal")
+def dirichlet_equal(alpha: Positive = 0.5) -> Partition:
+    """Shards of equal size; each worker's class proportions are drawn from Dirichlet(alpha).
+
+    Workers take turns to draw one sample, choosing its class by their own proportions among the
+    classes that still have samples. Every sample is used, and shard sizes differ by at most one.
+
+    Args:
+        alpha: Concentration for each class. Small values give strongly non-IID shards.
+    """
+
+    def divide(labels: NDArray, n: int, rng: np.random.Generator) -> Parts:
+        _, class_of_sample, counts = np.unique(labels, return_inverse=True, return_counts=True)
+        proportions = rng.dirichlet(np.full(len(counts), alpha), n) + MIN_PROPORTION
+        class_of_turn = _draw_classes(proportions, counts, rng)
+        shuffled_by_class = np.lexsort((rng.random(len(labels)), class_of_sample))
+        sample_of_turn = np.empty(len(labels), np.int64)
+        sample_of_turn[np.argsort(class_of_turn, kind="stable")] = shuffled_by_class
+        return [sample_of_turn[worker::n].copy() for worker in range(n)]
+
+    return Partition(divide)
+
+
+def _draw_classes(proportions: NDArray, counts: NDArray, rng: np.random.Generator) -> NDArray:
+    """Draw the class of every turn; turn t belongs to worker t mod n.
+
+    The probabilities change only when a class runs out, so turns are drawn in blocks, and the
+    rest of a block is discarded at that point.
+
+    Args:
+        proportions: Positive class weights of each worker, ``[n, C]``.
+        counts: Number of samples in each class, ``[C]``.
+        rng: Source of randomness.
+
+    Returns:
+        ``counts.sum()`` class indices, in which class c occurs ``counts[c]`` times.
+    """
+    total, remaining = int(counts.sum()), counts.copy()
+    drawn = np.empty(total, np.int64)
+    start = 0
+    while start < total:
+        available = np.flatnonzero(remaining)
+        turns = np.arange(start, min(start + TURNS_PER_BLOCK, total))
+        workers, row = np.unique(turns % len(proportions), return_inverse=True)
+        cumulative = proportions[np.ix_(workers, available)].cumsum(axis=1)
+        thresholds = rng.random(len(turns)) * cumulative[row, -1]
+        block = available[(cumulative[row, :-1] <= thresholds[:, None]).sum(axis=1)]
+        wanted = np.bincount(block, minlength=len(counts))
+        exhausted = available[wanted[available] >= remaining[available]]
+        last_turns = [np.flatnonzero(block == c)[remaining[c] - 1] for c in exhausted]
+        block = block[: min(last_turns, default=len(block)) + 1]
+        drawn[start : start + len(block)] = block
+        remaining -= np.bincount(block, minlength=len(counts))
+        start += len(block)
+    return drawn
