@@ -1,4 +1,4 @@
-"""Data sets: bundled ones, the Hugging Face hub's, LibSVM, CSV, parquet, LEAF and .npz files.
+"""Data sets: bundled, from the Hugging Face hub, or LibSVM, CSV, parquet, LEAF, .npz and IDX files.
 
 ``load`` answers ``(features [N, f], labels [N] as 0..C-1)``; every defect of a file is one
 sentence that names the file and the row.
@@ -18,7 +18,7 @@ from scipy.sparse import csr_array
 from offbeat.runtime.base.errors import ConfigError, extra, nearest
 from offbeat.runtime.base.registry import Reads
 from offbeat.runtime.base.tables import BROKEN, ending, unpacked
-from offbeat.workers import hub, leaf
+from offbeat.workers import hub, idx, images, leaf
 from offbeat.workers.columns import is_number, read_csv, read_parquet
 
 BUNDLED = {
@@ -30,8 +30,20 @@ BUNDLED = {
 
 
 def inside(path: Path) -> list[Path]:
-    """A file, or those of a folder."""
+    """Return the files that are read: the file itself, a folder's, or its training images."""
+    if folder := _find_images(path):
+        return folder.list_files("train")
     return sorted(path.iterdir()) if path.is_dir() else [path]
+
+
+def _find_images(path: Path) -> images.ImageFolder | None:
+    """Find IDX files or CIFAR-10 batches, unless ``path`` is a file or a folder of tables."""
+    if not path.is_dir():
+        return None
+    endings = {ending(file) for file in path.iterdir() if file.is_file()}
+    if endings and endings <= {*TABLES, ".parquet", ".json", ".npz"}:
+        return None
+    return images.find_folder(path, images.RAW_FORMATS)
 
 
 FILES = Reads(bundled=BUNDLED, place=hub.place, files=inside)
@@ -39,7 +51,8 @@ Data = Annotated[str, FILES]
 TAKEN = (
     "the path of a LibSVM file (a9a.t, news20.binary.bz2), of a .csv with a header or a .parquet "
     '(give target = "COLUMN"), of an .npz file, or of LEAF\'s .json files; LibSVM and .csv also as '
-    ".gz, .bz2 or .xz; or hf:owner/name, which the Hugging Face hub has"
+    ".gz, .bz2 or .xz; a folder of IDX files or CIFAR-10 batches; or hf:owner/name, which the "
+    "Hugging Face hub has"
 )
 TABLES = {".csv": (",", ";", "\t"), ".tsv": ("\t",)}  # ending -> what may separate
 ELSEWHERE = {  # endings of other formats; LibSVM's own files have any, or none
@@ -86,7 +99,8 @@ def read(
         source: a name that ``offbeat list data`` has, ``hf:owner/name``, or the path of a LibSVM
             file (plain, .gz, .bz2, .xz), of a .csv or .tsv table with a header, of .parquet or
             LEAF's .json files (or their folder), or of an .npz file with arrays X and y (rows are
-            flattened).  Bytes above 1 are pixels, over 255.
+            flattened), or of a folder of IDX files or CIFAR-10 batches (the training split).
+            Bytes above 1 are pixels, over 255.
         dtype: ``float32`` or ``float64``.
         target: the column of a table that holds the labels; its other columns are the features.
         column: that of a table which is no feature, but divides its rows; of LEAF's data "user".
@@ -98,7 +112,7 @@ def read(
     """
     known = hub.KNOWN.get(source)
     if known or source.startswith(hub.HUB):
-        hub.fetch(known.source if known else source)
+        _fetch(source)
     if known:
         target = target or known.target
         column = known.user if column in (None, leaf.USER) else column
@@ -116,11 +130,31 @@ def read(
         raise ConfigError(
             f'no data set or file "{source}"{hint}; by name: {", ".join(named)}, else {TAKEN}'
         )
+    if folder := _find_images(Path(hub.place(source)).expanduser()):
+        pixels, labels = folder.read_split("train")
+        flat = pixels.transpose(0, 2, 3, 1).reshape(len(labels), -1)  # as from the hub
+        return _checked(source, flat, labels, None, np.dtype(dtype))
+    if idx.FILE_NAME.fullmatch(paths[0].name):
+        raise ConfigError(
+            f"{paths[0]}: IDX data are read from the folder that holds the training images and "
+            f"their labels. Pass that folder, for example {paths[0].parent}."
+        )
     rows = _read(paths, end, target, column, dtype, sparse, texts=known is not None)
     if rows[0].dtype.kind == "U" and end != ".npz":
         letters = leaf.one_hot(rows[0]).astype(dtype)
         rows = _spread(paths[0], letters, sparse), *rows[1:]
     return _checked(source, *rows, np.dtype(dtype))
+
+
+def _fetch(source: str) -> None:
+    """Download from the hub; if that fails, point to a system package with the same data."""
+    try:
+        hub.fetch(hub.KNOWN[source].source if source in hub.KNOWN else source)
+    except ConfigError as error:
+        installed = images.SYSTEM_FOLDERS.get(source)
+        if installed is None or not installed.is_dir():
+            raise
+        raise ConfigError(f'{error}. Or use the installed copy: data="{installed}".') from None
 
 
 def _read(

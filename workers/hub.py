@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+from collections.abc import Mapping, Sequence
 from http.client import HTTPException
 from pathlib import Path
 from tempfile import mkdtemp
@@ -75,7 +76,21 @@ def fetch(source: str) -> None:
     folder = Path(place(source)).expanduser()
     if folder.exists():
         return
-    owner, name, subset, split = _parts(source)
+    _download(source, {_parts(source)[3] or "train": ""}, folder)
+
+
+def fetch_splits(source: str, splits: Sequence[str], folder: Path) -> None:
+    """Download several splits of ``hf:owner/name`` into a new folder, as SPLIT-NUMBER.parquet.
+
+    Raises:
+        ConfigError: The hub is unreachable, or does not have the data set or one of the splits.
+    """
+    _download(source, {split: f"{split}-" for split in splits}, folder)
+
+
+def _download(source: str, prefixes: Mapping[str, str], folder: Path) -> None:
+    """Create ``folder`` atomically; ``prefixes`` maps each split to the start of its file names."""
+    owner, name, subset, _ = _parts(source)
     extra("pyarrow", "data", source)  # said before anything is fetched
     address = os.environ.get("HF_ENDPOINT", ENDPOINT)
     try:
@@ -83,15 +98,18 @@ def fetch(source: str) -> None:
             f"{address}/api/datasets/{quote(f'{owner}/{name}')}/parquet", None, SILENT_S
         ) as said:
             subsets = json.load(said)
-        urls = _chosen(
-            source, _chosen(source, subsets, "subset", subset), "split", split or "train"
-        )
+        splits = _chosen(source, subsets, "subset", subset)
+        urls = {
+            f"{prefix}{number:04}.parquet": url
+            for split, prefix in prefixes.items()
+            for number, url in enumerate(_chosen(source, splits, "split", split))
+        }
         folder.parent.mkdir(parents=True, exist_ok=True)
         fresh = Path(mkdtemp(dir=folder.parent))
         try:
-            for number, url in enumerate(urls):
+            for file_name, url in urls.items():
                 with urlopen(url, None, SILENT_S) as file:
-                    (fresh / f"{number:04}.parquet").write_bytes(file.read())
+                    (fresh / file_name).write_bytes(file.read())
             fresh.rename(folder)  # whole, or not there
         except OSError:
             if not folder.exists():  # else another process was quicker
