@@ -18,7 +18,13 @@ cd "$folder/project"
 echo "data/" > .gitignore
 echo 1 > data/x.txt
 cat > look.py <<'END'
-import os, ray
+import os
+
+# Stay on loopback, and skip the dashboard process, which queries cloud metadata addresses.
+os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
+import ray
+
+ray._private.node.Node.start_api_server = lambda *args, **options: None
 
 
 @ray.remote

@@ -12,7 +12,7 @@ import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import IO, Any
@@ -20,6 +20,7 @@ from typing import IO, Any
 import psutil
 
 from offbeat.runtime.base.errors import RUN, ComputeError, ConfigError
+from offbeat.runtime.on_ray.loopback import loopback_only
 from offbeat.runtime.run.loop import uninterrupted
 from offbeat.workers.tasks.contract import ours
 
@@ -150,26 +151,29 @@ def _reach(address: str) -> None:
 
 
 def _begin(ray: ModuleType, tries: int = 2) -> Session:
-    """A Ray of this process alone, in a folder of its own.
+    """Start a private Ray that listens on loopback only, in a temporary folder.
 
     Ray gives its processes 30 s to start, whatever else the machine does; they are started again.
     """
     if os.environ.get("RAY_ADDRESS"):
         log.warning('RAY_ADDRESS is not followed; engine = "ray(address=auto)" would')
     folder, owner = own_folder()
+    confinement = ExitStack()
 
     def stop() -> None:
         with uninterrupted():
             ray.shutdown()
+            confinement.close()
             shutil.rmtree(folder, ignore_errors=True)
             owner.close()
 
     try:
-        with _environment("RAY_USAGE_STATS_ENABLED", "0"), _in_place(ray):
+        confinement.enter_context(loopback_only())
+        with _in_place(ray):
             ray.init("local", include_dashboard=False, _temp_dir=folder, **_quiet())
     except BaseException as error:
         stop()
-        if not isinstance(error, Exception):
+        if isinstance(error, ConfigError) or not isinstance(error, Exception):
             raise
         if tries > 1 and "timed out" in str(error):
             log.warning("Ray did not start in time, and is started again; is this machine busy?")

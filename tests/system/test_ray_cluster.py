@@ -11,6 +11,7 @@ from ray.cluster_utils import Cluster
 
 import offbeat
 from offbeat.runtime.experiment.engines import ENGINES
+from offbeat.runtime.on_ray.loopback import loopback_only
 from offbeat.runtime.on_ray.server import RayBackend
 from offbeat.runtime.on_ray.start import start
 from offbeat.workers.tasks import quadratic
@@ -24,12 +25,13 @@ register_pickle_by_value(sys.modules[__name__])  # actors cannot import from her
 @pytest.fixture(scope="module")
 def cluster():
     """A head with one CPU, and another machine with one and something of its own."""
-    made = Cluster(initialize_head=True, head_node_args={"num_cpus": 1, "include_dashboard": False})
-    made.far = made.add_node(**FAR)
-    session = start(made.address)
-    yield made
-    session.stop()
-    made.shutdown()
+    with loopback_only():  # also for the nodes that tests add
+        made = Cluster(initialize_head=True, head_node_args={"num_cpus": 1})
+        made.far = made.add_node(**FAR)
+        session = start(made.address)
+        yield made
+        session.stop()
+        made.shutdown()
 
 
 def where(host):
