@@ -12,6 +12,8 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from offbeat.runtime.base.user_code import get_folder
+
 if TYPE_CHECKING:
     from pydantic import ValidationError
 
@@ -189,15 +191,16 @@ def defined(path: Path, name: str) -> Any:
         ConfigError: there is no such file, it fails, or has no such name; see ``check_code``.
     """
     check_code(path)
-    if (folder := str(path.resolve().parent)) not in sys.path:
-        sys.path.append(folder)  # of what it imports
+    folder = get_folder(path.resolve().parent)
     called = f"{RUN}{path.stem}_{zlib.crc32(bytes(path.resolve())):x}"
     spec = spec_from_file_location(called, path)
     assert spec is not None
     assert spec.loader is not None
     sys.modules[called] = module = module_from_spec(spec)
+    vars(module)["__builtins__"] = folder.builtins
     try:
-        spec.loader.exec_module(module)
+        with folder.running():
+            spec.loader.exec_module(module)
     except Exception as error:  # of code that is not ours
         raise ConfigError(f"{path} fails: {type(error).__name__}: {error}") from error
     if not callable(made := getattr(module, name, None)):

@@ -20,6 +20,7 @@ from typing import IO, Any
 import psutil
 
 from offbeat.runtime.base.errors import RUN, ComputeError, ConfigError
+from offbeat.runtime.base.user_pickle import dump_with_folders, has_helper_modules
 from offbeat.runtime.on_ray.loopback import loopback_only
 from offbeat.runtime.run.loop import uninterrupted
 from offbeat.workers.tasks.contract import ours
@@ -134,13 +135,13 @@ class Private:
         self._held = held
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return pickle.loads, (load().cloudpickle.dumps(self._held),)
+        return pickle.loads, (dump_with_folders(self._held, load().cloudpickle),)
 
 
 def private(held: Any, *parts: Any) -> Any:
     """``held`` as it is to be sent: ``Private``, where code of a user's is in one of its parts."""
     shared = all(ours(part) and not hasattr(part, "to") for part in parts)  # else torch computes it
-    return held if shared else Private(held)
+    return held if shared and not has_helper_modules() else Private(held)
 
 
 def _reach(address: str) -> None:

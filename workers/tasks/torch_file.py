@@ -1,14 +1,15 @@
 """A torch task that a Python file of the user's makes."""
 
 import runpy
-import sys
 from contextlib import suppress
+from importlib.machinery import PathFinder
 from modulefinder import ModuleFinder
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from offbeat.runtime.base.errors import ConfigError, check_code, nearest
 from offbeat.runtime.base.registry import Count, Fraction, Reads, Seed
+from offbeat.runtime.base.user_code import get_folder
 from offbeat.workers.tasks import device as devices
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.module import TorchTask
@@ -19,9 +20,24 @@ OWN_FILE = "torch"  # the task that runs a file of the user's
 MADE = {"labels", "accuracy", "target", "collate", "compile"}  # what it may say besides
 
 
+class _ImportScanner(ModuleFinder):
+    """A ``ModuleFinder`` that also follows packages without ``__init__.py``; the base crashes."""
+
+    def import_module(self, partname: str, fqname: str, parent: Any) -> Any:
+        search = self.path if parent is None else parent.__path__
+        spec = PathFinder.find_spec(partname, search) if search else None
+        if spec is None or spec.origin is not None:
+            return super().import_module(partname, fqname, parent)
+        package: Any = self.add_module(fqname)
+        package.__path__ = [str(Path(folder, partname)) for folder in search]
+        if parent is not None:
+            setattr(parent, partname, package)
+        return package
+
+
 def imported(path: Path) -> list[Path]:
     """A Python file, and what it imports from beside it; what they open besides is not known."""
-    finder = ModuleFinder([str(path.parent)])
+    finder = _ImportScanner([str(path.parent)])
     with suppress(SyntaxError):  # told when it is run
         finder.run_script(str(path))
     places = (getattr(part, "__file__", None) for part in finder.modules.values())
@@ -55,17 +71,16 @@ def torch_file(
     """
     path = Path(file).expanduser()
     check_code(path)
-    if (folder := str(path.resolve().parent)) not in sys.path:
-        sys.path.append(folder)
-    with generators(devices.found("cpu")) as seeding:
+    folder = get_folder(path.resolve().parent)
+    with folder.running(), generators(devices.found("cpu")) as seeding:
         seeding(seed)
-        names = runpy.run_path(str(path))
+        names = runpy.run_path(str(path), {"__builtins__": folder.builtins})
     if not callable(names.get(make)):
         known = [name for name, value in names.items() if callable(value) and name[0] != "_"]
         raise ConfigError(
             f'task "{OWN_FILE}": {path} has no function "{make}"{nearest(make, known)}'
         )
-    with generators(devices.found("cpu")) as seeding:
+    with folder.running(), generators(devices.found("cpu")) as seeding:
         seeding(seed)
         parts = names[make]()
     options = parts[3] if isinstance(parts, tuple) and len(parts) == 4 else {}
