@@ -225,9 +225,11 @@ class Study:
             self._look(_merged(tuned))
 
     def _look(self, axes: Mapping[str, Any]) -> None:
-        table = self._cell(axes, self.seeds[0]).table
+        # Not ``_cell``: building may download data, which have no digest until then.
+        table = self._table(axes, self.seeds[0])
         self.judge.check(cell.one(table))
         cell.other(table)
+        files.rewritten(table, self._content)
 
     def settings(self) -> list[dict[str, Any]]:
         """Every combination of the axes; what differs in nothing but the seed is one."""
@@ -244,6 +246,13 @@ class Study:
 
     def _cell(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> Cell:
         """The cell at ``axes``, of ``share`` of the length."""
+        table = self._table(axes, seed, share)
+        known_by = files.rewritten(table, self._content)
+        text = json.dumps([cell.VERSION, known_by], sort_keys=True, default=str)
+        return Cell(hashlib.sha256(text.encode()).hexdigest()[:16], axes, seed, table)
+
+    def _table(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> dict[str, Any]:
+        """Return the experiment of that cell."""
         table = deepcopy(self.base)
         for key in sorted(axes, key=lambda key: key.count(".")):  # algorithm before algorithm.lr
             put(table, key, _written_out(key, axes[key]) if key in PARTS else deepcopy(axes[key]))
@@ -255,9 +264,7 @@ class Study:
             for key in BUDGETS & stop.keys():
                 part = stop[key] * share
                 stop[key] = part if key == "seconds" else max(1, math.ceil(part))
-        known_by = files.rewritten(table, self._content)
-        text = json.dumps([cell.VERSION, known_by], sort_keys=True, default=str)
-        return Cell(hashlib.sha256(text.encode()).hexdigest()[:16], axes, seed, table)
+        return table
 
     def _content(self, text: str, reads: Reads) -> str:
         """What is in files, looked at once: all cells are of the same."""
