@@ -38,11 +38,15 @@ METRICS = {
     "time_s": Metric("seconds", "seconds", "{:,.0f}", None),
     "step": Metric("steps", "steps", "{:,.0f}", None),
     "gradients": Metric("gradients", "gradients", "{:,.0f}", None),
+    "epoch": Metric("epochs", "epochs", "{:,.2f}", None),
     "loss": Metric("loss", "loss"),
     "grad_norm": Metric("gradient norm", "grad norm", "{:.3g}"),
     "accuracy": Metric("accuracy", "accuracy", "{:.3f}", HIGHER),
     "certified": Metric("certified accuracy", "certified", "{:.3f}", HIGHER),
     "perplexity": Metric("perplexity", "perplexity", "{:.3f}"),
+    "test_loss": Metric("test loss", "test loss"),
+    "test_accuracy": Metric("test accuracy", "test accuracy", "{:.3f}", HIGHER),
+    "test_perplexity": Metric("test perplexity", "test perplexity", "{:.3f}"),
     "distance2": Metric("squared distance to the optimum", "distance²", "{:.3g}"),
     "consensus": Metric("distance between the nodes", "consensus", "{:.3g}"),
     "loss_worst": Metric("loss at the farthest node", "farthest node"),
@@ -61,7 +65,11 @@ METRICS = {
     "alive": Metric("workers alive", "alive", "{:.0f}", HIGHER),
     "taking_part": Metric("workers that have a job", "taking part", "{:.0f}", HIGHER),
 }
-COSTS = ("step", "time_s", "gradients", "bytes", "epsilon")  # what a level is reached after
+# What a level is reached after.
+COSTS = ("step", "time_s", "gradients", "epoch", "bytes", "epsilon")
+TEST_PREFIX = "test_"
+TEST_METRICS = ("test_loss", "test_accuracy", "test_perplexity")
+NODE_SUFFIXES = {"_node_mean": "node mean", "_node_worst": "worst node"}  # and their labels
 AWAY = ("goodput", "lost_work", "participation")  # of fleets whose workers are, now and then
 QUALITIES = (
     "loss",
@@ -69,6 +77,7 @@ QUALITIES = (
     "accuracy",
     "certified",
     "perplexity",
+    *TEST_METRICS,
     "distance2",
     "consensus",
     "loss_worst",
@@ -86,21 +95,63 @@ TAIL = 0.2  # of the evaluations: their mean is where a run stays
 UNSEEN = ("outstanding", "bytes_down", "bytes_edge")  # of rows: no table's, whoever adds to them
 
 
+def parse_name(name: str) -> tuple[str, str, str]:
+    """Split a metric's name into its test prefix, its base and its node suffix.
+
+    >>> parse_name("test_f1_node_worst"), parse_name("loss")
+    (('test_', 'f1', '_node_worst'), ('', 'loss', ''))
+    """
+    suffix = next((suffix for suffix in NODE_SUFFIXES if name.endswith(suffix)), "")
+    prefix = TEST_PREFIX if name.startswith(TEST_PREFIX) else ""
+    return prefix, name.removesuffix(suffix).removeprefix(prefix), suffix
+
+
+def describe(name: str, splits: Mapping[str, str] | None = None) -> Metric:
+    """Return how a metric is shown; its labels name the data it is measured on, where known.
+
+    Args:
+        name: Any key of an evaluation row.
+        splits: Metric -> "train", "held-out" or "test"; see ``Task.splits``.
+
+    >>> describe("loss", {"loss": "train"}).label, describe("test_f1_node_mean").column
+    ('train loss', 'test f1 (node mean)')
+    """
+    prefix, base, suffix = parse_name(name)
+    metric = METRICS.get(base, Metric(base, base, better=None))
+    split = "test" if prefix else (splits or {}).get(base)
+    before = f"{split} " if split else ""
+    after = f" ({NODE_SUFFIXES[suffix]})" if suffix else ""
+    return metric._replace(
+        label=f"{before}{metric.label}{after}", column=f"{before}{metric.column}{after}"
+    )
+
+
 def said(name: str, value: float) -> str:
     """``value`` as a table shows it."""
-    one = METRICS.get(name, Metric(name, name))
+    one = describe(name)
     return one.form.format(value / one.unit)
 
 
-def columns(*rows: Mapping[str, Any]) -> dict[str, str]:
+def columns(*rows: Mapping[str, Any], splits: Mapping[str, str] | None = None) -> dict[str, str]:
     """What a table of ``rows`` shows, and what each is called there: a task's and probes' last.
 
     >>> columns({"auc": 0.9, "loss": 1.0}, {"time_s": 3.0, "losses": [1.0]})
     {'time_s': 'seconds', 'loss': 'loss', 'auc': 'auc'}
     """
     there = {k: k for row in rows for k, value in row.items() if isinstance(value, int | float)}
-    known = {key: one.column for key, one in METRICS.items() if key in there}
-    return known | {key: key for key in there if key not in known and key not in UNSEEN}
+    ordered = dict.fromkeys((*METRICS, *there))
+    return {
+        key: describe(key, splits).column for key in ordered if key in there and key not in UNSEEN
+    }
+
+
+def _find_direction(name: str, own: Mapping[str, str] | None) -> str | None:
+    """Return which way a metric is better; test and node forms follow their base metric."""
+    prefix, base, _ = parse_name(name)
+    for key in (name, prefix + base, base):
+        if own and key in own:
+            return own[key]
+    return describe(name).better
 
 
 def better(name: str, own: Mapping[str, str] | None = None, besides: Iterable[str] = ()) -> str:
@@ -122,11 +173,9 @@ def better(name: str, own: Mapping[str, str] | None = None, besides: Iterable[st
     offbeat.ConfigError: which way "acuracy" is better is not known: its task can \
 say it, as better = {"acuracy": "higher"}; did you mean "accuracy"?
     """
-    if own and name in own:
-        if own[name] not in (LOWER, HIGHER):
-            raise ConfigError(f'better: {name} is "{LOWER}" or "{HIGHER}", not {own[name]!r}')
-        return own[name]
-    if name in METRICS and (way := METRICS[name].better) is not None:
+    if (way := _find_direction(name, own)) is not None:
+        if way not in (LOWER, HIGHER):
+            raise ConfigError(f'better: {name} is "{LOWER}" or "{HIGHER}", not {way!r}')
         return way
     meant = nearest(name, [*directed(METRICS), *(own or {}), *besides])
     if name in METRICS:
@@ -144,14 +193,15 @@ def own(task: Any) -> Mapping[str, str]:
 
 def directed(names: Iterable[str], own: Mapping[str, str] | None = None) -> list[str]:
     """Those of ``names`` that can be targets."""
-    known = {name for name, one in METRICS.items() if one.better} | set(own or {})
-    return [name for name in names if name in known]
+    return [name for name in names if _find_direction(name, own) is not None]
 
 
-def kept(names: Iterable[str], own: Mapping[str, str] | None = None) -> list[str]:
-    """Those of ``names`` whose course is kept of every run."""
-    there = set(names)
-    return [name for name in dict.fromkeys((*COSTS, *QUALITIES, *(own or {}))) if name in there]
+def kept(names: Iterable[str], own: Iterable[str] | None = None) -> list[str]:
+    """Return those of ``names`` whose curves are kept; ``own`` names the task's custom metrics."""
+    there = dict.fromkeys(names)
+    listed = [name for name in (*COSTS, *QUALITIES, *(own or ())) if name in there]
+    variants = [name for name in there if parse_name(name)[1] != name]
+    return list(dict.fromkeys((*listed, *variants)))
 
 
 def at(value: Any, level: float, way: str) -> Any:
