@@ -25,9 +25,10 @@ if TYPE_CHECKING:
     )
     from offbeat.runtime.experiment.experiment import Experiment
     from offbeat.runtime.experiment.settings import Evaluate, Stop
-    from offbeat.runtime.join.run import join, weights
+    from offbeat.runtime.join.run import join
     from offbeat.runtime.report.studied import study
     from offbeat.runtime.run.callbacks import Callback
+    from offbeat.runtime.run.weights import weights
     from offbeat.workers.fleet import Fleet, Outage
 
 # Imported when asked for: a process that only computes loads no more than it needs.
@@ -39,9 +40,10 @@ _FROM = {
         *("OffbeatError", "PeerError", "Refused", "StorageError"),
     ),
     "offbeat.runtime.experiment.experiment": ("Experiment",),
-    "offbeat.runtime.join.run": ("join", "weights"),
+    "offbeat.runtime.join.run": ("join",),
     "offbeat.runtime.report.studied": ("study",),
     "offbeat.runtime.run.callbacks": ("Callback",),
+    "offbeat.runtime.run.weights": ("weights",),
     "offbeat.runtime.experiment.settings": ("Evaluate", "Stop"),
     "offbeat.workers.fleet": ("Fleet", "Outage"),
 }

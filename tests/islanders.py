@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 
 import numpy as np
+import saved_loops
 import torch
 import torch.distributed as dist
 from loops import Net, StubLightning, StubTrainer, free_port, little
@@ -155,6 +156,10 @@ def idle(address, wrap="none", fate="", seed=False, lr=0.01, **options):
             run.step(loss)
             time.sleep(0.001)
     return run.jobs, [b.tolist() for b in net.buffers()], whole(net)
+
+
+def train_saved_loop(address, wrap):
+    return saved_loops.train(address, WRAPS[wrap](saved_loops.make_model()), suspect_after_s=10.0)
 
 
 def trained(address, package):

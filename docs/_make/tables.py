@@ -89,7 +89,8 @@ def spoken(kinds: Iterable[tuple[str, wire.Kind]]) -> str:
 
 def server_kinds() -> str:
     """What a server and its workers say."""
-    return spoken(messages.of_work(quadratic(8), np.zeros(8, np.float32), Gradient()).items())
+    kinds = messages.of_work(quadratic(8), np.zeros(8, np.float32), Gradient())
+    return spoken((kinds | messages.LOOP_KINDS).items())
 
 
 def peer_kinds() -> str:

@@ -31,6 +31,7 @@ EVENTS = {
     "key_refused": "keys that are not listed, or none; count; at a peer: neighbour",
     "key_revoked": "a key is not in the list any more; member",
     "raised": "the code of a worker's task; member, job, why",
+    "same_batches": "two training loops sent identical updates; member, worker, other",
     "moments_lost": "a worker's inner optimiser begins anew; worker, job",
     "begins": "a peer's node begins; how (start, restore, join), neighbours",
     "up": "a peer hears a neighbour; neighbour",

@@ -1,4 +1,4 @@
-"""A module's parameters as views into one flat vector, on the CPU or a GPU."""
+"""Copies between a module's trainable parameters and one flat vector, on the CPU or a GPU."""
 
 import math
 from copy import deepcopy
@@ -10,8 +10,11 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.halves import BFloat
 from offbeat.runtime.base import shapes
 from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.model_state import Arrays, Digests, list_names
+from offbeat.runtime.base.modules import unwrap_names
 from offbeat.runtime.base.shapes import Shapes, difference
 from offbeat.runtime.base.tensors import load, memory
+from offbeat.runtime.compute.local_state import LocalState
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.tasks.external import External
 
@@ -28,21 +31,7 @@ def names(module: Any) -> dict[str, str]:
     >>> names(torch.nn.DataParallel(torch.nn.Linear(2, 1)))
     {'weight': 'module.weight', 'bias': 'module.bias'}
     """
-    import torch
-
-    parallel = torch.nn.DataParallel, torch.nn.parallel.DistributedDataParallel
-    added = {
-        f"{path}.{name}".lstrip(".")
-        for path, part in module.named_modules()
-        for name in part._modules
-        if name == "_orig_mod" or (name == "module" and isinstance(part, parallel))
-    }
-    layout = {}
-    for name, _ in module.named_parameters():
-        steps = name.split(".")
-        kept = [s for at, s in enumerate(steps) if ".".join(steps[: at + 1]) not in added]
-        layout[".".join(kept)] = name
-    return layout
+    return unwrap_names(module, (name for name, _ in module.named_parameters()))
 
 
 def named(layout: Shapes, x: NDArray, module: Any = None) -> dict[str, NDArray]:
@@ -61,13 +50,27 @@ def named(layout: Shapes, x: NDArray, module: Any = None) -> dict[str, NDArray]:
     state = {name: part.reshape(s) for (name, s), part in zip(layout, pieces, strict=True)}
     if module is None:
         return state
-    called, layout = names(module), shapes.bare(layout)
-    here = shapes.bare([(n, tuple(module.get_parameter(c).shape)) for n, c in called.items()])
-    full = dict(zip((name for name, _ in here), called.values(), strict=True))
-    known = dict(layout)
-    if reason := shapes.difference([one for one in here if one[0] in known], layout):
+    return {full: state[name] for name, full in match_parameters(layout, module).items()}
+
+
+def match_parameters(layout: Shapes, module: Any) -> dict[str, str]:
+    """Map each name in ``layout`` to the name of the same parameter in ``module``.
+
+    Raises:
+        ConfigError: The module lacks one of them, or has it in another shape.
+    """
+    called = names(module)
+    here = [(name, tuple(module.get_parameter(full).shape)) for name, full in called.items()]
+    # A layout may have wrapper prefixes, or lack that of a real submodule called "module".
+    bare = shapes.bare(layout)
+    for mine, theirs in ((here, layout), (here, bare), (shapes.bare(here), bare)):
+        if dict(theirs).keys() <= dict(mine).keys():
+            break
+    wanted = dict(theirs)
+    if reason := shapes.difference([one for one in mine if one[0] in wanted], theirs):
         raise ConfigError(f"the model is another than the run's: {reason}")
-    return {full[name]: part for name, part in zip(known, state.values(), strict=True)}
+    full = dict(zip(dict(mine), called.values(), strict=True))
+    return {name: full[matched] for name, matched in zip(dict(layout), wanted, strict=True)}
 
 
 def filled(task: Any, x: NDArray, module: Any = None) -> Any:
@@ -127,58 +130,93 @@ def trained(module: Any) -> list[tuple[str, Any]]:
 
 
 class Flat:
-    """The trainable parameters of a module, one after the other in order of their names.
+    """The trainable parameters of a module as one vector, in alphabetical order of their names.
 
-    They lie in one vector on their own device: on the CPU a C-contiguous numpy array with torch
-    looking at it, on a GPU a torch tensor, beside which the model received is kept for the
-    difference.  Frozen parameters and buffers (the running statistics of BatchNorm) stay the
-    process's own, as they do in torch's own periodic model averaging; ``torch.optim.swa_utils
-    .update_bn`` recomputes the latter for a model of the run.
+    The parameters keep their own storage. They are looked up by name and copied at the start and
+    at the end of a job, so a loop may rebind ``p.data`` or replace a parameter in between. Frozen
+    parameters and buffers stay local, as in torch's own periodic model averaging.
 
     Args:
-        module: whose parameters become views; their values stay.
-        bf16: differences travel as bfloat16, converted on the device: half of the bytes.
+        module: The loop's model. It is not changed.
+        bf16: Whether differences travel as bfloat16, converted on the device.
+        save_frozen: See ``LocalState``.
 
     Raises:
-        ConfigError: no trainable parameters, or of several types or devices.
+        ConfigError: There are no trainable parameters, or they have several dtypes or devices.
     """
 
-    def __init__(self, module: Any, bf16: bool = False) -> None:
+    def __init__(self, module: Any, bf16: bool = False, save_frozen: bool = True) -> None:
         import torch
 
         self._measure(module)
-        first = self.parameters[0]
-        host = memory(self.dim, first.dtype, self._device)
-        self._vector = torch.empty_like(host, device=first.device) if self._gpu else host
-        self._out = memory(self.dim, first.dtype, self._device)  # in which differences leave,
+        self._out = memory(self.dim, self._torch_dtype, self._device)  # in which differences leave,
         self._half = memory(self.dim, torch.int16, self._device) if bf16 else None  # or here
-        at = 0
-        with torch.no_grad():
-            for p in self.parameters:
-                view = self._vector[at : at + p.numel()].view(p.shape)
-                view.copy_(p)
-                p.data = view
-                at += p.numel()
+        self.local = LocalState(module, dict(self.shapes), save_frozen)
 
     def _measure(self, module: Any) -> None:
-        """Which parameters there are."""
+        """Record which parameters the run shares."""
         import torch
 
-        self._torch = torch
-        named = trained(module)
+        self._torch, self._module = torch, module
+        named, called = trained(module), names(module)
         first = named[0][1]
         self.shapes = [(name, tuple(p.shape)) for name, p in named]
         self.parameters = [p for _, p in named]
         self.dim = sum(p.numel() for p in self.parameters)
-        self._device = first.device
+        self._full_names = [called[name] for name, _ in named]
+        self._known_names = set(called.values())
+        self._device, self._torch_dtype = first.device, first.dtype
         self._gpu = first.device.type != "cpu"
         self.dtype = np.dtype(str(first.dtype).removeprefix("torch."))
         self._base: Any = None  # the model received
 
+    def _find_parameters(self) -> None:
+        """Look the shared parameters up again: the loop may have replaced some.
+
+        Raises:
+            ConfigError: Parameters were added, removed, resized or converted since joining.
+        """
+        current = dict(self._module.named_parameters(remove_duplicate=False))
+        shared = {id(current[name]) for name in self._known_names if name in current}
+        problems = [
+            f"{name} was added"
+            for name, p in current.items()
+            if id(p) not in shared and p.requires_grad
+        ]
+        for name, (_, shape) in zip(self._full_names, self.shapes, strict=True):
+            p = current.get(name)
+            if p is None:
+                problems.append(f"{name} was removed")
+            elif p.shape != shape or p.dtype != self._torch_dtype:
+                problems.append(f"{name} is now {p.dtype}{list(p.shape)}")
+        if problems:
+            raise ConfigError(
+                f"the model's trainable parameters changed after offbeat.join: "
+                f"{list_names(problems)}. Add, prune, resize or convert layers before joining."
+            )
+        self.parameters = [current[name] for name in self._full_names]
+
+    def _pair_with(self, vector: Any) -> list[tuple[Any, Any]]:
+        """Return each parameter's data with its piece of ``vector [d]``."""
+        pieces = vector.split([p.numel() for p in self.parameters])
+        pairs = zip(self.parameters, pieces, strict=True)
+        return [(p.data, piece.view(p.shape)) for p, piece in pairs]
+
     def values(self) -> NDArray:
-        """A copy of them ``[d]``."""
-        vector: NDArray = self._vector.cpu().numpy().copy()
+        """Return a copy of the parameters ``[d]``."""
+        self._find_parameters()
+        vector = np.empty(self.dim, self.dtype)
+        for data, piece in self._pair_with(self._torch.from_numpy(vector)):
+            piece.copy_(data)
         return vector
+
+    def encode_constants(self) -> bytes:
+        """Return the frozen parameters and buffers as a constants file."""
+        return self.local.encode_constants()
+
+    def collect_buffers(self) -> Arrays:
+        """Return the buffers that go with a result; see ``LocalState``."""
+        return self.local.collect_buffers()
 
     def memory(self, nbytes: int) -> NDArray[np.uint8]:
         """A buffer in which a model can be received."""
@@ -190,23 +228,25 @@ class Flat:
         self._base = load(x, self._device)
 
     def load(self) -> None:
-        """The parameters become what was received, in place."""
-        self._vector.copy_(self._base)
+        """Copy the model that was received into the parameters, in place."""
+        self._find_parameters()
+        for data, piece in self._pair_with(self._base):
+            data.copy_(piece)
 
     def moved(self, fresh: bool = False, exact: bool = False) -> NDArray | bytes:
-        """x_received - x, once: ``[d]``, or a compressor's frame.
+        """Return x_received - x, once per job: ``[d]``, or a compressor's frame.
 
         Args:
-            fresh: in new memory; else in that of the answer before.
-            exact: not as bfloat16.
+            fresh: Whether to use new memory, and not that of the previous result.
+            exact: Whether to ignore ``bf16``.
         """
-        torch, out = self._torch, self._out
-        if fresh:
-            out = memory(self.dim, out.dtype, self._device)
-        if self._gpu:  # the copy that was received is not needed any more
-            change = self._base.sub_(self._vector)
-        else:
-            change = torch.sub(self._base, self._vector, out=out)
+        self._find_parameters()
+        out = memory(self.dim, self._torch_dtype, self._device) if fresh else self._out
+        # On a GPU the model received is a private copy, which is not needed any more.
+        change = self._base if self._gpu else out
+        pairs = zip(self._pair_with(self._base), self._pair_with(change), strict=True)
+        for (data, received), (_, piece) in pairs:
+            self._torch.sub(received, data.to(self._device), out=piece)
         self._base = None
         return self._packed(change, out, exact)
 
@@ -225,13 +265,14 @@ class Flat:
         return difference
 
 
-def fit(experiment: Experiment, shapes_here: Shapes, x: NDArray) -> None:
+def fit(experiment: Experiment, shapes_here: Shapes, x: NDArray, frozen: Digests) -> None:
     """Let the experiment's model be the loop's.
 
     Args:
         experiment: of loops.
-        found: names and shapes of the loop's parameters.
+        shapes_here: names and shapes of the loop's parameters.
         x: these ``[d]``.
+        frozen: Checksums of its frozen parameters.
 
     Raises:
         ConfigError: it is another.
@@ -246,5 +287,6 @@ def fit(experiment: Experiment, shapes_here: Shapes, x: NDArray) -> None:
         raise ConfigError(f"the loop's model is another than the experiment's: {reason}")
     if isinstance(task, External):
         task.arrange(shapes_here)
+        task.frozen = frozen
         if task.start is None:
             task.begin(x)

@@ -45,6 +45,9 @@ class Job:
     # ``kept`` is then what its worker keeps from now on, but for h of compressed work
     nbytes: int  # of the compressed update
     spent_s: float  # real seconds of computing
+    # Set only in the results of users' training loops; see ``runtime.base.model_state``
+    buffers: dict[str, NDArray] | None
+    constants: bytes | None
 
     # Of the run
     number: int  # among its worker's
@@ -68,7 +71,7 @@ class Job:
         self.serial, self.worker, self.number = serial, worker, number
         self.shard, self.draw, self.steps = worker, number, 1  # as for one gradient
         self.x, self.step, self.assigned_s = x, step, assigned_s
-        self.payload = self.kept = self.note = None
+        self.payload = self.kept = self.note = self.buffers = self.constants = None
         self.nbytes, self.order, self.dropped = 0, -1, False
 
     @property

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from offbeat.runtime.base.errors import ComputeError, ConfigError
 from offbeat.runtime.base.logs import FIRST_S, REMIND_S, log
+from offbeat.runtime.base.model_state import Digests, compare_frozen
 from offbeat.runtime.compute.flat import Flat
 from offbeat.runtime.compute.jobs import Job
 
@@ -130,7 +131,16 @@ class JobSource(Source):
 
 
 class ActorSource(JobSource):
-    """The desk of a loop that is run here; ``join("ray", ...)`` in its thread finds it."""
+    """The desk of a loop that is run here; ``join("ray", ...)`` in its thread finds it.
+
+    Args:
+        answered: See ``JobSource``.
+        frozen: Checksums of the run's frozen parameters, or None if they are not known.
+    """
+
+    def __init__(self, answered: Callable[[Job], None], frozen: Digests | None = None) -> None:
+        super().__init__(answered)
+        self._frozen = frozen
 
     def seat(self, flat: Flat) -> "ActorSource":
         """A loop with these parameters sits down.
@@ -144,6 +154,8 @@ class ActorSource(JobSource):
                 f"the model is another than the run's: {flat.dtype}[{flat.dim}] here, "
                 f"{like[0]}[{like[1]}] there"
             )
+        if self._frozen is not None and (why := compare_frozen(flat.local.digests, self._frozen)):
+            raise ConfigError(f"this loop cannot take part: {why}")
         return self
 
 

@@ -13,11 +13,12 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.absmax import Absmax, Rounding
 from offbeat.runtime.base.errors import ComputeError, ConfigError
 from offbeat.runtime.base.logs import FIRST_S, REMIND_S, log
+from offbeat.runtime.base.model_state import Digests
 from offbeat.runtime.base.tensors import finite
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import WAIT_S
 from offbeat.runtime.on_zeromq.worker import FAREWELL_S, Worker
-from offbeat.runtime.protocol.messages import Welcome, kinds, manifest
+from offbeat.runtime.protocol.messages import LOOP_KINDS, Welcome, kinds, manifest
 from offbeat.runtime.transport import sockets
 
 
@@ -31,6 +32,7 @@ class Courier(Worker):
         memory: makes buffers in which models are received.
         forgets: see ``WorkerProtocol.ready``.
         compressor: of the differences that local steps make.
+        frozen: Checksums of the model's frozen parameters.
     """
 
     def __init__(
@@ -43,10 +45,12 @@ class Courier(Worker):
         memory: Callable[[int], NDArray[np.uint8]],
         forgets: bool = False,
         compressor: Absmax | None = None,
+        frozen: Digests | None = None,
     ) -> None:
         super().__init__(endpoint, name, folder)
         self.spoke.memory, self._compressor = memory, compressor
-        self._kinds, self._shapes, self._forgets = kinds(x, {}), shapes, forgets
+        self._kinds, self._shapes, self._forgets = kinds(x, {}) | LOOP_KINDS, shapes, forgets
+        self._frozen, self._slot = frozen, 0
         self._changed = threading.Condition()  # guards the spoke
         self._failure: BaseException | None = None
         self._why = ""  # it leaves
@@ -79,6 +83,7 @@ class Courier(Worker):
         with self._changed:
             while not self.over:
                 if (job := self.spoke.take()) is not None:
+                    job.worker = self._slot
                     return job
                 now_s = time.monotonic()
                 alone_s = now_s - self._heard_s if self._alone else 0.0
@@ -173,6 +178,8 @@ class Courier(Worker):
             self._drain(wait=False)
             spoke.tick(now_s)
             self._send()
+            while spoke.notices:
+                log.warning("%s", spoke.notices.pop(0))
             if not self._alone:
                 self._heard_s = now_s
             self._changed.notify_all()
@@ -190,6 +197,6 @@ class Courier(Worker):
             raise ConfigError(
                 f"the model is another than the server's: {mine} here, {welcome.manifest} there"
             )
-        self._forgotten = False
-        self.spoke.ready(self._kinds, time.monotonic(), self._shapes, self._forgets)
+        self._forgotten, self._slot = False, welcome.slot
+        self.spoke.ready(self._kinds, time.monotonic(), self._shapes, self._forgets, self._frozen)
         log.info("%s is worker %d of %s", self.name, welcome.slot, self.endpoint)

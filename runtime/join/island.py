@@ -21,13 +21,14 @@ def seated(
     owns: bool,
     group: Any,
     silence_s: float,
+    save_frozen: bool = True,
 ) -> tuple[Flat, Source]:
     """The parameters of a loop, and who gives it jobs.
 
     Args:
         module: of the loop.
         made: makes who gives jobs to a process that is alone, or speaks for others.
-        bf16, owns: see ``Flat`` and ``Spread``.
+        bf16, owns, save_frozen: see ``Flat`` and ``Spread``.
         group: those that hold the model together; None: all, where ``torch.distributed`` runs.
         silence_s: after which one of them is gone.
     """
@@ -43,11 +44,11 @@ def seated(
             raise ConfigError("this process is not in the group that it gives to join")
         alone = dist.get_world_size(group) == 1
     if alone:
-        flat = Flat(module, bf16)
+        flat = Flat(module, bf16, save_frozen)
         return flat, made(flat)
     bond = Bond(group, silence_s)
     try:
-        spread = Spread(module, bf16, owns, bond)
+        spread = Spread(module, bf16, owns, bond, save_frozen)
         return spread, Island(bond, spread, made)
     except BaseException:
         bond.leave(failed=True)
@@ -125,16 +126,16 @@ class Island(Source):
 
         def ask(inner: Source) -> Any:
             self._job = job = inner.next(patience_s)
-            return job and (job.serial, job.step, job.shard, job.draw, job.steps)
+            return job and (job.serial, job.worker, job.step, job.shard, job.draw, job.steps)
 
         if (said := self._told(ask)) is None:
             self._end()
             return None
         self._spread.level()
         if self._inner is None:
-            serial, step, *rest = said
+            serial, worker, step, *rest = said
             nothing: Any = None  # the model is with the speaker
-            self._job = Job(serial, 0, serial, nothing, step).addressed(*rest)
+            self._job = Job(serial, worker, serial, nothing, step).addressed(*rest)
         return self._job
 
     def _end(self) -> None:

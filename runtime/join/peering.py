@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from offbeat.runtime.base import shapes
-from offbeat.runtime.base.errors import ConfigError, StorageError
+from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.tensors import finite
 from offbeat.runtime.compute.flat import Flat, fit
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import JobSource, log
@@ -17,7 +17,7 @@ from offbeat.runtime.node.effects import Compute
 from offbeat.runtime.node.make import loop_job
 from offbeat.runtime.on_zeromq.alike import PeerAddress
 from offbeat.runtime.on_zeromq.peer import PeerProcess
-from offbeat.runtime.run import checkpoint
+from offbeat.runtime.run.loop_model import LoopModel
 
 
 class LoopSource(JobSource):
@@ -49,15 +49,16 @@ class LoopSource(JobSource):
                 'for a training loop of your own the run needs work = "own-loop(steps=50)", not '
                 f'work = "{experiment.work.spec}"'
             )
-        fit(experiment, flat.shapes, flat.values())
+        fit(experiment, flat.shapes, flat.values(), flat.local.digests)
         self._over = _finished(experiment, folder)
         self._peer = PeerProcess(experiment, seats, me, folder, elsewhere=self._give, **options)
         self._thread = threading.Thread(target=self._attend, name="peer", daemon=True)
+        self._model = self._peer.policy.loop_model = LoopModel(folder)
         try:
-            checkpoint.write_whole(folder / shapes.FILE, shapes.write(flat.shapes).encode())
-        except OSError as error:
+            self._model.start(flat.shapes, flat.encode_constants())
+        except BaseException:
             self._peer.close()
-            raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
+            raise
 
     def start(self) -> None:
         if self._over:
@@ -74,6 +75,8 @@ class LoopSource(JobSource):
         """The job at hand has its result."""
         assert self._peer.hosted is not None
         losses = [] if job.loss is None else [job.loss]
+        if finite(job.payload):
+            self._model.update(self._peer.me, job.buffers)
         self._peer.hosted.computed(self._peer.me, job.serial, losses, job.payload)
 
     def _attend(self) -> None:

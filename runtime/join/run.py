@@ -14,28 +14,33 @@ the next model it gives is loaded into the parameters in place.  In a gossip run
 what the method takes for a gradient, and the next model is the one that it mixed.
 """
 
+from __future__ import annotations
+
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakSet
 
 import numpy as np
-from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.absmax import Absmax, absmax
 from offbeat.runtime.base import shapes
-from offbeat.runtime.base.errors import ConfigError, StorageError, nearest
-from offbeat.runtime.compute.flat import Flat, named
+from offbeat.runtime.base.errors import ConfigError, nearest
+from offbeat.runtime.compute.flat import Flat
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import HERE, Source, log
 from offbeat.runtime.join.courier import Courier
 from offbeat.runtime.join.island import seated
 from offbeat.runtime.join.spread import Spread
 from offbeat.runtime.protocol.messages import MOST_TEXT
-from offbeat.runtime.run import checkpoint
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+    from torch.optim import Optimizer
 
 PATIENCE_S = 600.0
 _joined: WeakSet[Any] = WeakSet()  # modules that take part in a run now
@@ -60,11 +65,13 @@ class Run:
         self._job: Job | None = None
         self._entered = False
         self.over, self.jobs = False, 0
-        self._done = self._told = 0  # steps of the job at hand, and losses that were said
-        self._total: Any = 0.0
+        self._worker = 0
+        self._done = 0  # steps of the current job
+        self._losses: list[Tensor | float] = []  # read when the job ends: a GPU does not wait
+        self._had_finite_loss = True  # in the last job with any loss
         self._began_s = 0.0
 
-    def __enter__(self) -> "Run":
+    def __enter__(self) -> Run:
         if self._model in _joined:
             raise ConfigError("this model takes part in a run already; leave that one first")
         _joined.add(self._model)
@@ -98,6 +105,11 @@ class Run:
         self._source.leave(why)
 
     @property
+    def worker(self) -> int:
+        """This worker's or node's index, from 0 to n - 1. Use it to seed the data order."""
+        return self._worker
+
+    @property
     def shard(self) -> int:
         """Whose data the job at hand is of: the worker's own number, or another's."""
         return 0 if self._job is None else self._job.shard
@@ -107,19 +119,25 @@ class Run:
         """Steps that were handed out on that data before the next one, by whichever worker."""
         return 0 if self._job is None else self._job.draw + self._done
 
-    def step(self, loss: Any = None) -> bool:
-        """Say that the optimiser has made a step; answers whether the run goes on.
+    def step(self, loss: Tensor | float | None = None) -> bool:
+        """Record one optimiser step, synchronising if it completes a job.
 
-        Most calls only count.  After the last step of a job its result is sent, which goes on
-        while the loop does, and the next job is waited for; where the server is gone, until it is
-        back.
+        Most calls only count. After a job's last step, its result is sent in the background and
+        the call waits for the next job. If the server is unavailable, it waits until it is back.
 
         Args:
-            loss: of that step, a number or a tensor; the server records the mean.
+            loss: The loss of that step. The run records the mean over a job. Losses that are not
+                finite are left out, as from a step that ``GradScaler`` skips or a batch whose
+                labels are all ignored. Only parameters that are not finite count as divergence.
+
+        Returns:
+            True if training should continue; False once the run has ended.
 
         Raises:
-            ConfigError: the run is over, or was left; Refused, Fenced: the server said so;
-            ComputeError: there was no server for too long.
+            ConfigError: The run is over or was left, or the set of trained parameters changed.
+            Diverged: The run ended because an update was not finite.
+            Refused, Fenced: The server has dismissed this worker.
+            ComputeError: There was no server for ``patience_s``.
         """
         if not self._entered:
             raise ConfigError("step() belongs into the block: with offbeat.join(...) as run")
@@ -128,8 +146,7 @@ class Run:
                 "the run is over: end the loop where step() answers False, or run.over is true"
             )
         if loss is not None:
-            self._total = self._total + (loss.detach() if hasattr(loss, "detach") else loss)
-            self._told += 1
+            self._losses.append(loss.detach().clone() if hasattr(loss, "detach") else float(loss))
         self._done += 1
         if self._source.over:
             self.over, self._job = True, None
@@ -141,12 +158,28 @@ class Run:
         return not self.over
 
     def _finish(self, job: Job) -> None:
-        loss = float(self._total) / self._told if self._told else None
-        self._answer(job, loss)
+        self._answer(job, self._average_losses())
         self.jobs += 1
+
+    def _average_losses(self) -> float | None:
+        """Return the mean of the job's finite losses, or None if there is none."""
+        finite = [loss for loss in map(float, self._losses) if math.isfinite(loss)]
+        if self._losses:
+            if self._had_finite_loss and not finite:
+                log.warning(
+                    "none of the %d losses of this job was finite, so it records no loss. If this "
+                    "continues, the loop is not learning: check the labels and the loss scale.",
+                    len(self._losses),
+                )
+            self._had_finite_loss = bool(finite)
+        return sum(finite) / len(finite) if finite else None
 
     def _answer(self, job: Job, loss: float | None) -> None:
         moved: Any = self._flat.moved(fresh=not self._source.delivered, exact=not job.steps)
+        if job.steps:
+            job.buffers = self._flat.collect_buffers()
+        else:
+            job.constants = self._flat.encode_constants()
         spent_s = time.perf_counter() - self._began_s
         self._source.answer(job.answered(loss, moved, spent_s=spent_s))
 
@@ -164,14 +197,14 @@ class Run:
             self.over = True
             return
         self._flat.load()
-        self._job, self._done, self._told, self._total = job, 0, 0, 0.0
+        self._job, self._worker, self._done, self._losses = job, job.worker, 0, []
         self._began_s = time.perf_counter()
 
 
 def join(
     address: str,
-    model: Any,
-    optimizer: Any,
+    model: nn.Module,
+    optimizer: Optimizer | Sequence[Optimizer],
     *,
     name: str = "",
     keys: str | Path | None = None,
@@ -183,6 +216,7 @@ def join(
     bind: str = "",
     suspect_after_s: float = 1.0,
     group: Any = None,
+    save_frozen: bool = True,
 ) -> Run:
     """Let a training loop take part in a run; use as a context.
 
@@ -198,11 +232,14 @@ def join(
     ``work = "own-loop(loop='module:function')"`` with ``engine = "ray"``, once for each worker and
     with the address "ray": it begins those that die again, which no loop could do for itself.
 
-    The trainable parameters become views into one flat vector, into which each job's model is
-    loaded in place; optimiser state, schedules, gradient accumulation, mixed precision
-    (torch.autocast, GradScaler) and data stay the loop's own business.  So do buffers: the running
-    statistics of BatchNorm are not averaged.  Call ``step`` once after each step of the optimiser.
-    After the block the parameters are what the loop left; ``weights`` reads the run's own.
+    Each job's model is copied into the trainable parameters, which keep their own storage.
+    Optimiser state, schedules, gradient accumulation, mixed precision and data are up to the loop.
+    Call ``step`` once after each step of the optimiser.
+
+    The run shares the parameters that are trainable when the loop joins. Frozen parameters must be
+    the same on all workers. Buffers, such as BatchNorm's running statistics, stay local in
+    training, and the run's saved model has their average. After the block, the model is as the
+    loop left it; ``offbeat.weights`` reads the run's own.
 
     A server that is gone is waited for, at the end of the job at hand; Ctrl-C and other exceptions
     leave the run, and the server hands the job to somebody else, or the neighbours go on without
@@ -234,6 +271,9 @@ def join(
         suspect_after_s: silence after which a neighbour, or a process of an island, is suspected.
         group: the processes that hold the model, a group of ``torch.distributed``; None: all of
             them; one with this process alone: it joins for itself.
+        save_frozen: Whether the run stores the frozen parameters, which one worker then sends once.
+            With False, as for adapters on a large pretrained model, ``offbeat.weights`` lacks them
+            and buffers larger than 64 KiB.
 
     Raises:
         ConfigError: a model or optimiser that cannot take part, or another than the run's;
@@ -262,7 +302,7 @@ def join(
         options = {"bind": bind, "suspect_after_s": suspect_after_s, "keys_folder": own_keys}
         source = _peering(Path(address), hosts, name, folder, options)
     island = {"group": group, "silence_s": suspect_after_s}
-    return Run(source, model, patience_s, bf16=bf16, owns=server, **island)
+    return Run(source, model, patience_s, bf16=bf16, owns=server, save_frozen=save_frozen, **island)
 
 
 def _host(flat: Flat) -> Source:
@@ -319,7 +359,8 @@ def _courier(
         )
     like = np.broadcast_to(np.zeros((), flat.dtype), flat.dim)
     forgets = isinstance(flat, Spread)  # its differences take the place of the model
-    return Courier(address, name, keys, like, text, flat.memory, forgets, compressor)
+    digests = flat.local.digests
+    return Courier(address, name, keys, like, text, flat.memory, forgets, compressor, digests)
 
 
 def _check(model: Any, optimizers: Sequence[Any]) -> None:
@@ -337,26 +378,3 @@ def _check(model: Any, optimizers: Sequence[Any]) -> None:
             f"the optimiser steps {len(foreign)} tensors that are not the model's; was it made for "
             "another model, or before this one was moved?"
         )
-
-
-def weights(folder: str | Path, model: Any = None) -> dict[str, NDArray]:
-    """The parameters in a run folder's newest checkpoint, by name.
-
-        model.load_state_dict({k: torch.from_numpy(v) for k, v in weights(folder, model).items()},
-                              strict=False)
-
-    Args:
-        folder: of the run.
-        model: whose names they shall have, for example that of ``torch.compile``; None: those of
-            the module that it, or ``DistributedDataParallel``, was put around.
-
-    Raises:
-        ConfigError: the model has other parameters.
-        StorageError: no such run, or none of training loops.
-    """
-    path = Path(folder) / shapes.FILE
-    try:
-        layout = shapes.read(path.read_text())
-    except OSError as error:
-        raise StorageError(f"{path}: cannot be read ({error.strerror})") from None
-    return named(layout, checkpoint.read(Path(folder) / "checkpoint")[0]["x"], model)

@@ -8,8 +8,10 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.base import shapes
 from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.model_state import fetch_tensor
 from offbeat.runtime.base.tensors import load, memory
 from offbeat.runtime.compute.flat import Flat
+from offbeat.runtime.compute.local_state import LocalState
 from offbeat.runtime.join.bond import Bond
 
 
@@ -22,7 +24,7 @@ class Spread(Flat):
     the difference is written that goes back.
 
     Args:
-        module, bf16: see ``Flat``.
+        module, bf16, save_frozen: see ``Flat``.
         owns: whether the models received may be overwritten.
         bond: between the processes; all call the same methods, but ``values`` and ``receive``.
 
@@ -30,7 +32,9 @@ class Spread(Flat):
         ConfigError: also, they do not hold one model, or in a way that is not known here.
     """
 
-    def __init__(self, module: Any, bf16: bool, owns: bool, bond: Bond) -> None:
+    def __init__(
+        self, module: Any, bf16: bool, owns: bool, bond: Bond, save_frozen: bool = True
+    ) -> None:
         self._module, self._owns, self._bond = module, owns, bond
         bond.agreed(self._look)
         all_of_them = bond.heard(shapes.write(self.shapes))
@@ -46,6 +50,25 @@ class Spread(Flat):
         self.begin: Any = torch.empty(self.dim, dtype=first.dtype) if speaks else None
         """The speaker's, for its ``values``."""
         self._read("when they join", lambda at, part: self.begin[at].copy_(part), check=True)
+        self.local = LocalState(module, dict(self.shapes), save_frozen, self._fetch, self._unite)
+        # A gossip node writes them when only the speaker is at work, but all have to gather them.
+        self._constants = None if owns else self.local.encode_constants()
+
+    def _fetch(self, tensor: Any) -> Any:
+        """Gather a tensor on the speaker's CPU; the other processes get an empty one."""
+        if self._bond.speaks:
+            return fetch_tensor(tensor)
+        if hasattr(tensor, "full_tensor"):
+            tensor.detach().full_tensor()
+        return self._torch.empty(0)
+
+    def _unite(self, names: set[str]) -> set[str]:
+        return set().union(*self._bond.heard(names))
+
+    def encode_constants(self) -> bytes:
+        """See ``Flat``; collective in a run with a server, and for the speaker alone in gossip."""
+        constants, self._constants = self._constants, None
+        return self.local.encode_constants() if constants is None else constants
 
     def _look(self) -> None:
         from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
@@ -86,6 +109,7 @@ class Spread(Flat):
         """The speaker is to ``take`` every parameter; they have to be the same everywhere."""
         torch, at, total, odd = self._torch, 0, 0, ""
         self._reshard()
+        self._find_parameters()
         with torch.no_grad():
             for (name, _), p, shared, in_rows in zip(
                 self.shapes, self.parameters, self._shared, self._in_rows, strict=True
@@ -157,6 +181,7 @@ class Spread(Flat):
     def load(self) -> None:
         torch, at = self._torch, 0
         self._reshard()
+        self._find_parameters()
         with torch.no_grad():
             for p, shared, in_rows in zip(
                 self.parameters, self._shared, self._in_rows, strict=True

@@ -19,15 +19,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.runtime.base import shapes
-from offbeat.runtime.base.errors import ComputeError, ConfigError, StorageError
+from offbeat.runtime.base.errors import ComputeError, ConfigError
+from offbeat.runtime.base.model_state import decode_metadata
 from offbeat.runtime.base.tensors import finite
 from offbeat.runtime.compute.backend import Runner
 from offbeat.runtime.compute.flat import Flat, fit
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import HERE, ActorSource, called
 from offbeat.runtime.on_ray.start import last_line
-from offbeat.runtime.run.checkpoint import write_whole
+from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.external import External
 from offbeat.workers.work import OwnLoop
 
 if TYPE_CHECKING:
@@ -46,9 +48,11 @@ class Loops:
     Args:
         work: whose loop.
         came: called with a worker and what came of its job: an answer, or why there is none.
+        task: The run's task, with whose frozen parameters the loops' are compared.
     """
 
-    def __init__(self, work: OwnLoop, came: Came) -> None:
+    def __init__(self, work: OwnLoop, came: Came, task: Task | None = None) -> None:
+        self._frozen = task.frozen if isinstance(task, External) else None
         self._loop, self._came = called(work.loop), came
         self._desks: dict[int, ActorSource] = {}
         self._threads: dict[int, threading.Thread] = {}
@@ -57,7 +61,7 @@ class Loops:
         """A job for its worker's loop."""
         worker = job.worker
         if worker not in self._desks:
-            self._desks[worker] = ActorSource(lambda done: self._came(worker, done))
+            self._desks[worker] = ActorSource(lambda done: self._came(worker, done), self._frozen)
             run = threading.Thread(target=self._run, args=(worker,), name="loop", daemon=True)
             self._threads[worker] = run
             self._desks[worker].put(job)
@@ -96,7 +100,7 @@ class LoopRunner(Runner):
     def __init__(self, task: Task, work: OwnLoop) -> None:
         super().__init__(task, work)
         self._answers: queue.SimpleQueue[Job | Exception] = queue.SimpleQueue()
-        self.loops = Loops(work, lambda worker, came: self._answers.put(came))
+        self.loops = Loops(work, lambda worker, came: self._answers.put(came), task)
 
     def compute(self, jobs: Sequence[Job]) -> list[Job]:
         return [self._one(job) for job in jobs]
@@ -124,12 +128,12 @@ class Scout(ActorSource):
 
     def seat(self, flat: Flat) -> ActorSource:
         """Look at the parameters."""
-        self.seen = shapes.write(flat.shapes), flat.values()
+        self.seen = shapes.write(flat.shapes), flat.values(), flat.encode_constants()
         raise Seen
 
 
-def scouted(work: OwnLoop) -> tuple[str, NDArray]:
-    """Names and shapes of a loop's model, and the model ``[d]``: it is run until it joins."""
+def scouted(work: OwnLoop) -> tuple[str, NDArray, bytes]:
+    """Run a loop until it joins; return its model's shapes, parameters ``[d]`` and constants."""
     scout = Scout(lambda job: None)
 
     def look() -> None:
@@ -150,7 +154,9 @@ def farewell(ray: Any, actors: Sequence[Any], group: str) -> None:
         ray.wait(calls, num_returns=len(calls), timeout=END_S)
 
 
-def meet(ray: Any, experiment: "Experiment", options: "Ray", folder: Path | None = None) -> None:
+def meet(
+    ray: Any, experiment: "Experiment", options: "Ray", folder: Path | None = None
+) -> LoopModel | None:
     """Have the run begin at the loops' model, which one of them is asked for on a machine of Ray.
 
     Args:
@@ -159,6 +165,9 @@ def meet(ray: Any, experiment: "Experiment", options: "Ray", folder: Path | None
         options: of its actors.
         folder: of the run.
 
+    Returns:
+        The record of the loops' constants and buffers; None if the run is not one of loops.
+
     Raises:
         ConfigError: it does not say which loop; the loop fails, or does not join; its model is not
             the experiment's.
@@ -166,7 +175,7 @@ def meet(ray: Any, experiment: "Experiment", options: "Ray", folder: Path | None
     """
     work = experiment.work
     if not isinstance(work, OwnLoop):
-        return
+        return None
     if not work.loop:
         raise ConfigError(
             'engine = "ray": its actors run the loop: name it, as work = '
@@ -175,7 +184,7 @@ def meet(ray: Any, experiment: "Experiment", options: "Ray", folder: Path | None
     needs = {"num_cpus": options.num_cpus, "num_gpus": options.num_gpus}
     asked = ray.remote(scouted).options(**needs, resources=options.resources).remote(work)
     try:
-        text, x = ray.get(asked, timeout=JOIN_S)
+        text, x, constants = ray.get(asked, timeout=JOIN_S)
     except ray.exceptions.GetTimeoutError:
         raise ConfigError(
             f"own-loop: the loop did not join within {JOIN_S:g} s; does it wait for something, or "
@@ -187,9 +196,7 @@ def meet(ray: Any, experiment: "Experiment", options: "Ray", folder: Path | None
         ) from None
     except ray.exceptions.RayError as error:
         raise ComputeError(f"own-loop: the loop's process dies: {last_line(error)}") from None
-    fit(experiment, shapes.read(text), x)
-    if folder is not None:
-        try:
-            write_whole(folder / shapes.FILE, text.encode())
-        except OSError as error:
-            raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
+    layout, loop_model = shapes.read(text), LoopModel(folder)
+    fit(experiment, layout, x, decode_metadata(constants).digests)
+    loop_model.start(layout, constants)
+    return loop_model

@@ -1,5 +1,6 @@
 """What has to be alike at all peers of a run, and where each of them is reached."""
 
+import hashlib
 from collections.abc import Sequence
 from dataclasses import replace
 from importlib.metadata import version
@@ -15,6 +16,7 @@ COMMON = (
     *("seed", "mode", "replicas", "pace"),
     *("task", "algorithm", "fleet", "topology", "work", "stop"),
 )
+MAX_FROZEN_LINES = 256  # frozen parameters that peers compare by name; the rest share a checksum
 
 
 class PeerAddress(NamedTuple):
@@ -52,7 +54,18 @@ def lines(experiment: Experiment, seats: Sequence[PeerAddress]) -> str:
     facts |= dict.fromkeys(
         [f"model {x.dtype}[{x.size}]{begins}", "nodes " + " ".join(s.name for s in seats)]
     )
+    if isinstance(task, External):
+        facts |= dict.fromkeys(_describe_frozen(task.frozen))
     return "\n".join(facts)
+
+
+def _describe_frozen(digests: dict[str, str]) -> list[str]:
+    """Return lines that differ between loops whose frozen parameters differ."""
+    lines = [f"frozen parameter {name} = {digest}" for name, digest in sorted(digests.items())]
+    if rest := lines[MAX_FROZEN_LINES:]:
+        digest = hashlib.blake2b(" ".join(rest).encode(), digest_size=4).hexdigest()
+        lines[MAX_FROZEN_LINES:] = [f"{len(rest)} further frozen parameters = {digest}"]
+    return lines
 
 
 def alone(experiment: Experiment) -> Experiment:

@@ -19,6 +19,7 @@ from offbeat.runtime.node.make import gossip_node
 from offbeat.runtime.protocol import messages as say
 from offbeat.runtime.protocol.wire import PIECE_BYTES
 from offbeat.runtime.run import checkpoint
+from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks.contract import guarded
 
@@ -36,6 +37,7 @@ class Driven:
 
     linger_ms = 0  # how long words that are not sent yet outlive the process
     folder: Any = None  # of the records; None: they are somebody else's
+    loop_model: LoopModel | None = None  # set if the node is a user's training loop
 
     def __init__(self, peer: Any) -> None:
         self.peer, self.experiment = peer, peer.experiment
@@ -149,6 +151,8 @@ class Keeping(Driven):
     def begin(self, state: dict[str, Any] | None) -> None:
         if state is not None:
             self.records.restore(state["records"])
+            if self.loop_model is not None:
+                self.loop_model.restore(state)
         else:
             self.records.begin()
 
@@ -221,6 +225,8 @@ class Keeping(Driven):
         if node.joining:  # it has nothing yet, and an older checkpoint may
             return
         state["x"] = node.model
+        if self.loop_model is not None:
+            state |= self.loop_model.state()
         try:
             checkpoint.write(self.peer.folder / "checkpoint", state["records"]["flushed"], state)
             step = state["step"]

@@ -29,9 +29,9 @@ from offbeat.runtime.on_zeromq.alike import portable
 from offbeat.runtime.protocol.channel import FEED_S
 from offbeat.runtime.protocol.messages import of_work
 from offbeat.runtime.protocol.server import SERVER, ServerProtocol
-from offbeat.runtime.run import checkpoint
-from offbeat.runtime.run.checkpoint import write_whole
+from offbeat.runtime.run import model_files
 from offbeat.runtime.run.claim import Claim
+from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.transport import keys, sockets
 from offbeat.runtime.transport.guard import needs
 from offbeat.runtime.transport.listener import Listener
@@ -77,7 +77,7 @@ class ZmqBackend(ComputeBackend):
         x = experiment.task.initial(experiment.seed)
         spoken = of_work(experiment.task, x, experiment.work, experiment.moments_stay)
         self._nursery: Nursery | None = None
-        self._done = False
+        self._done, self._stop_reason = False, "the server stops"
         self._gathered = self._full = 0  # events of the next batch; ``bytes_in`` at which it ends
         self._unanswered, self._answer_s = 0, 0.0  # of the last batch; until when answers may wait
         self._claim = Claim(folder)
@@ -140,41 +140,55 @@ class ZmqBackend(ComputeBackend):
         hub.events[:0] = [event for event in absent if event.worker not in here]  # type: ignore[union-attr]
 
     def _meet(self, experiment: "Experiment", folder: Path | None) -> None:
-        """Let the run begin when it is known what the loops' model is, and where it begins."""
-        hub, task, path = self._hub, experiment.task, folder and folder / shapes.FILE
+        """Wait until the loops' model is known: its shapes, its constants and where it begins."""
+        hub, task = self._hub, experiment.task
+        self.loop_model = LoopModel(folder)
         hub.dim = len(task.initial(experiment.seed))
-        known = task.start is not None if isinstance(task, External) else True
         if isinstance(task, External) and task.shapes:
             hub.shapes = shapes.write(task.shapes)
-        if path is not None and path.exists() and checkpoint.exist(path.parent / "checkpoint"):
-            hub.shapes, known = path.read_text(), True
+        constants = None
+        if folder is not None and model_files.can_resume(folder):
+            hub.shapes = shapes.write(model_files.read_layout(folder))
+            hub.frozen, hub.changing = model_files.read_frozen(folder)
+        else:
+            constants = self._ask_for_model(experiment)
+        layout = shapes.read(hub.shapes)
+        if isinstance(task, External):
+            task.arrange(layout)
+        self.loop_model.start(layout, constants)
+
+    def _ask_for_model(self, experiment: "Experiment") -> bytes | None:
+        """Give the first loop a job of no steps, and return the constants that it sends.
+
+        Its result also has the loop's parameters, where the run begins if the task does not say.
+        """
+        hub, task = self._hub, experiment.task
+        x = task.initial(experiment.seed)
         absent, hub.events, here = hub.events, [], set[int]()
         asked: int | None = None
-        while not hub.shapes or not known:
+        result: Job | None = None
+        while result is None:
             for event in self.collect(WAIT_S):
                 if isinstance(event, Back):
                     here.add(event.worker)
                 elif isinstance(event, Gone):
                     here.discard(event.worker)
                     asked = None if asked == event.worker else asked
-                elif isinstance(event, Job) and not known:
-                    assert isinstance(task, External)
-                    assert not isinstance(event.payload, bytes)
-                    if known := finite(event.payload):
-                        task.begin(task.initial(experiment.seed) - event.payload)
+                elif isinstance(event, Job) and result is None:
+                    if not isinstance(task, External) or task.start is not None:
+                        result = event
+                    elif finite(event.payload):
+                        task.begin(x - event.payload)
+                        result = event
                     else:
                         log.warning(
                             "the model of worker %s is not finite; waiting for another loop", asked
                         )
-            if not known and asked is None and here:  # a job of no steps asks for its model
+            if result is None and asked is None and here:
                 asked = min(here)
-                x = task.initial(experiment.seed)
                 self.submit(Job(FIRST, asked, 0, x).addressed(asked, 0, 0))
         hub.events[:0] = [event for event in absent if event.worker not in here]  # type: ignore[union-attr]
-        if isinstance(task, External):
-            task.arrange(shapes.read(hub.shapes))
-        if path is not None:
-            write_whole(path, hub.shapes.encode())
+        return result.constants
 
     # -- ComputeBackend ------------------------------------------------------------------------
 
@@ -249,6 +263,10 @@ class ZmqBackend(ComputeBackend):
     def ended(self, reason: str) -> None:
         self._done = reason != "interrupted"
 
+    def diverged(self, why: str) -> None:
+        self._hub.diverged(why, time.monotonic())
+        self._stop_reason = f"the run has diverged: {why}"
+
     def close(self) -> None:
         if self._ears.context.closed:
             return
@@ -264,7 +282,7 @@ class ZmqBackend(ComputeBackend):
         """Tell everybody that it is over, and wait a moment for them to have heard it."""
         waits = self._done and self._nursery is None  # its workers are ended anyway
         hub, end_s = self._hub, time.monotonic() + (FAREWELL_S if waits else GOODBYE_S)
-        why = "the run is over" if self._done else "the server stops"
+        why = "the run is over" if self._done else self._stop_reason
         hub.over(why, self._done, time.monotonic())
         while hub.pending() and time.monotonic() < end_s:
             self._send()

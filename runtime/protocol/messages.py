@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 from numpy.typing import NDArray
@@ -21,7 +21,7 @@ from offbeat.runtime.protocol.wire import (
 from offbeat.runtime.protocol.wire import Counter as Natural
 from offbeat.workers.compressed import SENT
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work import Kept, Work, hears, width
+from offbeat.workers.work import Kept, OwnLoop, Work, hears, width
 
 MOST_TEXT = 2**17
 KEPT = "kept."  # before the names of what a worker keeps between jobs,
@@ -131,6 +131,20 @@ class Over(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=
     done: bool
 
 
+class Attachment(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """Training loops only, optional: part of a file that goes with the next ready or result."""
+
+    name: Literal["frozen", "constants", "buffers"]
+
+
+class Notice(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """To training loops that attached ``frozen``: a problem to show to the user."""
+
+    text: Text
+    diverged: bool
+    """Whether the run has ended because of it."""
+
+
 class Ask(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """How is the run?"""
 
@@ -151,11 +165,17 @@ GREETING = {
     "over": Kind(Over, stranger=True),
 }
 
+LOOP_KINDS = {
+    "attachment": Kind(Attachment, {"part": ArraySpec("|u1", (PIECE_BYTES,), loose=True)}),
+    "notice": Kind(Notice),
+}
+
 
 def of_work(task: Task, x: NDArray, work: Work, moments_stay: bool = False) -> dict[str, Kind]:
     """All that is spoken in a run with models like ``x [d]`` and workers that do ``work``."""
     kept = stamped(work, work.keep(1, x)) if moments_stay else work.keep(1, x)
-    return kinds(read(work, task, x), kept, hears(work, x.size), width(work, x.size))
+    common = kinds(read(work, task, x), kept, hears(work, x.size), width(work, x.size))
+    return common | LOOP_KINDS if isinstance(work, OwnLoop) else common
 
 
 def kinds(
@@ -188,6 +208,7 @@ def manifest(kinds: Mapping[str, Kind]) -> str:
     return "; ".join(
         f"{kind}.{name} {spec.dtype}{list(spec.shape)}"
         for kind, spoken in kinds.items()
+        if kind not in LOOP_KINDS  # optional, and the same for every model
         for name, spec in spoken.arrays.items()
     )
 

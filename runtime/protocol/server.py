@@ -6,15 +6,17 @@ simulated network, and it is the same code that meets both.
 
 import json
 import math
+import zlib
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
+from logging import WARNING
 from typing import Any
 
 import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from offbeat.runtime.base import errors, shapes
+from offbeat.runtime.base import errors, model_state, shapes
 from offbeat.runtime.base.errors import PeerError
 from offbeat.runtime.base.logs import Note
 from offbeat.runtime.base.tensors import finite
@@ -39,6 +41,15 @@ SERVER = "server"  # the name under which it speaks
 MOST_SHOWN = 400  # workers in a status
 MOST_WAITING = 1024  # processes that are told of the end, beside members
 HARMLESS = (errors.OldIncarnation, errors.StaleJob, errors.NotFinite)  # honest ones do, too
+NOT_FINITE = (
+    "the server rejected this worker's update to the model of step {step}: it is not finite (NaN "
+    "or infinity), and another worker repeats the job. Lower the learning rate or clip the "
+    f"gradients; a worker is dismissed after {MOST_STRIKES} such updates in a row."
+)
+SAME_BATCHES = (
+    "workers {one} and {other} sent identical updates, so they train on the same batches and one "
+    "of them adds nothing. Give each worker its own data or data seed, for example from run.worker."
+)
 
 
 class ServerProtocol(Fed):
@@ -88,6 +99,9 @@ class ServerProtocol(Fed):
         self._newest = 0  # step of the newest order
         self.dim: int | None = None  # of the model of loops, where workers are such
         self.shapes = ""  # of its parameters; see ``runtime.base.shapes``
+        self.frozen: model_state.Digests | None = None  # checksums of its frozen parameters,
+        self.changing: set[str] = set()  # and those of them that loops update themselves
+        self._first_updates: dict[tuple[int, int], int] = {}  # (step, checksum) -> worker
         self._rates_s = 0.0  # when rates were measured
         self._told_s, self._told = -math.inf, say.Status("")  # status
         self.bytes_in = self.bytes_out = 0  # of whole messages
@@ -130,6 +144,15 @@ class ServerProtocol(Fed):
             self._post(address, "over", self._over, 0)
         for member in list(self.members.values()):  # one that takes nothing is let go
             self._tell(member, "over", self._over, now_s)
+
+    def diverged(self, why: str, now_s: float) -> None:
+        """Tell the training loops that the run has diverged, so that none waits for a server."""
+        for member in list(self.members.values()):
+            self._notify(member, f"the run has diverged: {why}", now_s, diverged=True)
+
+    def _notify(self, member: Member, text: str, now_s: float, diverged: bool = False) -> None:
+        if member.takes_notices and self.members.get(member.node) is member:
+            self._tell(member, "notice", say.Notice(text, diverged), now_s)
 
     def pending(self) -> int:
         """Messages that members have not acknowledged."""
@@ -284,13 +307,18 @@ class ServerProtocol(Fed):
         kind, body = message.head.kind, message.body
         if kind == "result":
             self._result(member, message, now_s)
+        elif kind == "attachment":
+            self._collect(member, body.name, message.arrays["part"])
         elif kind == "ready":
-            if why := self._unlike(body):
+            attached, member.attachments = member.attachments.get("frozen"), {}
+            frozen = None if attached is None else model_state.decode_digests(bytes(attached))
+            if why := self._unlike(body, frozen):
                 refusal = say.Refusal(member.nonce, why, -1.0)
                 self._post(member.address, "refusal", refusal, member.incarnation)
                 self._lose(member, why)
             elif not member.ready:
                 member.ready, member.forgets = True, body.forgets
+                member.takes_notices = frozen is not None
                 self._slots[member.slot] = member
                 self.events.append(Back(member.slot))
                 fields = {"member": member.node, "worker": member.slot, "where": member.where}
@@ -309,18 +337,34 @@ class ServerProtocol(Fed):
         elif kind != "pulse":
             raise errors.BadHeader(f"a worker does not say {kind}")
 
-    def _unlike(self, ready: say.Ready) -> str:
+    def _collect(self, member: Member, name: str, part: Any) -> None:
+        """Keep part of a file until the message that it goes with arrives."""
+        if sum(map(len, member.attachments.values())) + part.nbytes > model_state.MAX_STATE_BYTES:
+            limit = model_state.MAX_STATE_BYTES
+            self._shut_out(member, f"{member.node} is shut out: its {name} exceed {limit} bytes")
+            return
+        member.attachments.setdefault(name, bytearray()).extend(part.data)
+
+    def _unlike(self, ready: say.Ready, frozen: model_state.Digests | None) -> str:
         if ready.manifest != self._manifest:
             return f"its task has {ready.manifest}, the server's {self._manifest}"
         if self.dim is None:
             return "it says how a loop's model is made; here is none" if ready.shapes else ""
         if why := shapes.unlike(ready.shapes, self.shapes, self.dim):
             return why
+        if self.frozen is None:
+            self.frozen = frozen
+        elif frozen is not None and (
+            why := model_state.compare_frozen(frozen, self.frozen, self.changing)
+        ):
+            return why
         self.shapes = ready.shapes  # the first loop says what a model is
         return ""
 
     def _result(self, member: Member, message: wire.Received, now_s: float) -> None:
-        body = message.body
+        body, buffers, constants = message.body, None, None
+        if member.attachments:
+            buffers, constants = self._open_attachments(member)
         job = self.jobs.accept(member, body.job)
         kept: Any = {}
         for one in message.head.arrays:
@@ -339,13 +383,45 @@ class ServerProtocol(Fed):
         if sound:
             member.strikes = 0
             self._settle(job)
+            job.buffers = buffers
+            if buffers and self.frozen:
+                self.changing |= self.frozen.keys() & buffers.keys()
+            if member.takes_notices and job.steps and not member.compared:
+                self._compare_update(member, job, payload, now_s)
         else:
             self.counts["not_finite"] += 1
             if self._doubted(member, job, now_s):
+                self._notify(member, NOT_FINITE.format(step=job.step), now_s)
                 return
+        job.constants = None if job.steps else constants
         job.answered(body.loss if sound else np.nan, payload, kept, body.spent_s)
         job.nbytes = nbytes
         self.events.append(job)
+
+    def _open_attachments(self, member: Member) -> tuple[model_state.Arrays | None, bytes | None]:
+        """Return the buffers and the constants that came ahead of a result."""
+        files, member.attachments = member.attachments, {}
+        buffers = (
+            model_state.decode_buffers(bytes(files["buffers"])) if "buffers" in files else None
+        )
+        constants = bytes(files["constants"]) if "constants" in files else None
+        if constants is not None:
+            model_state.decode_metadata(constants)  # raises if it is malformed
+        return buffers, constants
+
+    def _compare_update(self, member: Member, job: Job, payload: NDArray, now_s: float) -> None:
+        """Warn a loop whose first update equals another's: they train on the same batches."""
+        if not payload.any():
+            return
+        member.compared = True
+        updates = {key: slot for key, slot in self._first_updates.items() if slot != member.slot}
+        other = updates.setdefault((job.step, zlib.crc32(payload.data)), member.slot)
+        self._first_updates = updates
+        if other != member.slot:
+            text = SAME_BATCHES.format(one=other, other=member.slot)
+            fields = {"member": member.node, "worker": member.slot, "other": other}
+            self.notes.append(Note("same_batches", text, fields, WARNING))
+            self._notify(member, text, now_s)
 
     # -- Results that are not finite -------------------------------------------------------------
 

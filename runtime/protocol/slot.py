@@ -36,6 +36,9 @@ class Member:
         self.assembly = Assembly({})
         self.last: NDArray | None = None  # the model it was sent last,
         self.forgets = False  # and does not keep
+        self.attachments: dict[str, bytearray] = {}  # for its next ready or result
+        self.takes_notices = False  # it is a training loop that understands them
+        self.compared = False  # its first update, with those of the other loops
         self.results = self.nbytes = 0  # the latter: of arrays, to and fro
         self.staleness, self.loss = 0, float("nan")  # of the last one
         self.rates = 0.0, 0.0  # results and bytes a second, lately

@@ -5,27 +5,32 @@ whenever the server does not know it (any more): after a restart of either, a pa
 sleep.
 """
 
+import json
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import (
     BadArray,
     ConfigError,
+    Diverged,
     Fenced,
     OffbeatError,
     PeerError,
     Refused,
 )
+from offbeat.runtime.base.model_state import Digests, encode_buffers
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.protocol import messages as say
 from offbeat.runtime.protocol.channel import WINDOW, ReliableChannel
 from offbeat.runtime.protocol.roster import MOST_OFFENCES
 from offbeat.runtime.protocol.wire import (
+    PIECE_BYTES,
     Assembly,
     Body,
     Buffer,
@@ -76,6 +81,7 @@ class WorkerProtocol:
         self._taken: list[Job] = []  # being computed
         self.fate: OffbeatError | None = None
         self.why = ""  # it is over
+        self.notices: list[str] = []  # from the server, to be shown to the user
         self.outbox: list[list[Any]] = []
         self.pulse: list[Any] | None = None  # frames that say that it is alive; for any thread
         self.counts: Counter[str] = Counter()
@@ -214,7 +220,13 @@ class WorkerProtocol:
                 if job.serial == body.job:
                     self.jobs.remove(job)
                     break
-        elif kind == "over":
+        elif kind == "notice":
+            if body.diverged:
+                self._pulsate()  # the server waits for this acknowledgement before it exits
+                self._end(Diverged(body.text))
+            else:
+                self.notices.append(body.text)
+        elif kind == "over" and self.state != "ended":
             if self.state != "calling":
                 self._pulsate()  # the last word, for which the server waits
             self.why = body.why
@@ -224,12 +236,18 @@ class WorkerProtocol:
     # -- What the worker does --------------------------------------------------------------------
 
     def ready(
-        self, kinds: Mapping[str, Kind], now_s: float, shapes: str = "", forgets: bool = False
+        self,
+        kinds: Mapping[str, Kind],
+        now_s: float,
+        shapes: str = "",
+        forgets: bool = False,
+        frozen: Digests | None = None,
     ) -> None:
         """The task of ``welcome`` is built, and its messages look like ``kinds``.
 
         ``shapes`` are those of a loop's model; see ``runtime.base.shapes``.  One that ``forgets``
-        gets a model with every job, which is its own to overwrite.
+        gets a model with every job, which is its own to overwrite.  ``frozen`` has the checksums of
+        a loop's frozen parameters.
 
         Raises:
             ConfigError: they do not look as the server says.
@@ -240,6 +258,8 @@ class WorkerProtocol:
         self._reader = Reader(self.run, kinds)
         self._assembly = Assembly(kinds, self.memory)
         self.welcome, self.state = None, "working"
+        if frozen is not None:
+            self._attach("frozen", json.dumps(frozen).encode(), now_s)
         self._say("ready", say.Ready(mine, shapes, forgets), None, now_s)
         self._speak(now_s)
         if mine != theirs:
@@ -275,7 +295,17 @@ class WorkerProtocol:
         arrays: dict[str, Any] = {"payload": job.payload}
         for name, row in (job.kept or {}).items():
             arrays[say.KEPT + name] = row
+        if job.constants is not None:
+            self._attach("constants", job.constants, now_s)
+        if job.buffers:
+            self._attach("buffers", encode_buffers(job.buffers), now_s)
         self._say("result", (job.serial, job.loss, job.spent_s), arrays, now_s)
+
+    def _attach(self, name: str, data: bytes, now_s: float) -> None:
+        """Send a file ahead of the message that it goes with."""
+        whole = np.frombuffer(data, np.uint8)
+        for at in range(0, len(whole), PIECE_BYTES):
+            self._say("attachment", (name,), {"part": whole[at : at + PIECE_BYTES]}, now_s)
 
     def failed(self, job: Job, why: str, now_s: float) -> None:
         """The code of the task raised in ``job``."""

@@ -2,24 +2,24 @@
 
 ``shapes.json`` lists the names and shapes of the pieces of the vector. A checkpoint's optional
 ``buffers`` entry holds the buffers that change in training. ``constants.safetensors`` holds every
-other ``state_dict`` entry, such as frozen parameters, and two JSON values as metadata:
-
-- ``keys``: all ``state_dict`` keys of the module, in order and without wrapper prefixes.
-- ``aliases``: for a key whose tensor is stored under another name (tied weights), that name.
+other ``state_dict`` entry, such as frozen parameters; see ``runtime.base.model_state``.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from safetensors import SafetensorError, safe_open
+
 from offbeat.runtime.base import shapes
-from offbeat.runtime.base.errors import StorageError
-from offbeat.runtime.base.modules import unwrap_names
+from offbeat.runtime.base.errors import BadHeader, StorageError
+from offbeat.runtime.base.model_state import Digests, encode_constants
 from offbeat.runtime.base.shapes import Shapes
-from offbeat.runtime.run.checkpoint import write_whole
+from offbeat.runtime.run import checkpoint
 
 if TYPE_CHECKING:
     from torch import nn
@@ -41,38 +41,81 @@ def write_model_files(
     Raises:
         StorageError: A file cannot be written.
     """
-    constants = encode_constants(module, [*(name for name, _ in layout), *changing_buffers])
+    stored_elsewhere = [*(name for name, _ in layout), *changing_buffers]
+    write_encoded(folder, layout, encode_constants(module, stored_elsewhere))
+
+
+def write_encoded(folder: Path, layout: Shapes, constants: bytes | None) -> None:
+    """Write ``shapes.json``, and ``constants.safetensors`` if its content is given.
+
+    Raises:
+        StorageError: A file cannot be written.
+    """
     try:
-        write_whole(folder / shapes.FILE, shapes.write(layout).encode())
-        write_whole(folder / CONSTANTS, constants)
+        checkpoint.write_whole(folder / shapes.FILE, shapes.write(layout).encode())
+        if constants is not None:
+            checkpoint.write_whole(folder / CONSTANTS, constants)
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
 
 
-def encode_constants(module: nn.Module, stored_elsewhere: Collection[str]) -> bytes:
-    """Return the content of ``constants.safetensors``.
+def can_resume(folder: Path) -> bool:
+    """Return whether the folder has a checkpoint and the model files that go with it."""
+    return (folder / shapes.FILE).exists() and checkpoint.exist(folder / "checkpoint")
 
-    Args:
-        module: The model that the run trains.
-        stored_elsewhere: Names of the parameters and buffers that checkpoints store.
+
+def read_layout(folder: Path) -> Shapes:
+    """Return the names and shapes of the pieces of the flat vector.
+
+    Raises:
+        StorageError: The file is missing or damaged.
     """
-    import torch
-    from safetensors.torch import save
+    with _reading(folder / shapes.FILE) as path:
+        return shapes.read(path.read_text())
 
-    state = module.state_dict(keep_vars=True)
-    tensors = dict(module.named_parameters(remove_duplicate=False))
-    tensors.update(module.named_buffers(remove_duplicate=False))
-    tensors.update(state)
-    stored_as = {id(tensors[name]): name for name in stored_elsewhere if name in tensors}
-    keys = unwrap_names(module, state)
-    constants, aliases = {}, {}
-    for key, name in keys.items():
-        value = state[name]
-        if not isinstance(value, torch.Tensor) or value.layout != torch.strided:
-            continue  # still listed in the keys, so that a reader can report it as missing
-        if id(value) not in stored_as:
-            stored_as[id(value)] = key
-            constants[key] = value.detach().cpu().clone(memory_format=torch.contiguous_format)
-        elif stored_as[id(value)] != key:
-            aliases[key] = stored_as[id(value)]
-    return save(constants, {"keys": json.dumps(list(keys)), "aliases": json.dumps(aliases)})
+
+def read_constants(folder: Path) -> bytes | None:
+    """Return the content of ``constants.safetensors``, or None if there is no such file.
+
+    Raises:
+        StorageError: The file is damaged.
+    """
+    if _read_digests(folder) is None:  # which also validates the file's header and length
+        return None
+    with _reading(folder / CONSTANTS) as path:
+        return path.read_bytes()
+
+
+def read_frozen(folder: Path) -> tuple[Digests | None, set[str]]:
+    """Return what loops that resume a run are compared with.
+
+    Returns:
+        The checksums of the frozen parameters, or None if the run has not begun or has none on
+        record; and the names of those that the loops update themselves.
+
+    Raises:
+        StorageError: A file is damaged.
+    """
+    digests = _read_digests(folder) if can_resume(folder) else None
+    if not digests:
+        return digests, set()
+    state = checkpoint.read(folder / "checkpoint")[0]
+    return digests, digests.keys() & (state.get("buffers") or {})
+
+
+def _read_digests(folder: Path) -> Digests | None:
+    if not (folder / CONSTANTS).exists():
+        return None
+    with _reading(folder / CONSTANTS) as path, safe_open(path, framework="numpy") as file:
+        digests: Digests = json.loads((file.metadata() or {}).get("digests", "{}"))
+    return digests
+
+
+@contextmanager
+def _reading(path: Path) -> Iterator[Path]:
+    try:
+        yield path
+    except OSError as error:
+        raise StorageError(f"{path}: cannot be read ({error.strerror or error})") from None
+    except (SafetensorError, BadHeader, json.JSONDecodeError) as error:
+        raise StorageError(f"{path}: cannot be read ({error})") from None

@@ -48,6 +48,7 @@ class External(Task):
     ) -> None:
         self.dim, self.workers, self.start = dim, workers, start
         self.shapes: Shapes = ()
+        self.frozen: dict[str, str] = {}  # checksums of the loops' frozen parameters, by name
         self.tensors = [dim]
         self.arrange(shapes)
         self._zeros = np.zeros(dim, dtype)

@@ -1,7 +1,6 @@
 """Training loops that join a run: what they compute, and what they are told when it goes wrong."""
 
 import time
-from itertools import pairwise
 
 import numpy as np
 import pytest
@@ -114,9 +113,10 @@ def test_the_first_loop_brings_the_model(tmp_path):
     assert 0 < shift < 0.5  # 15 small steps from where the loop began
     last = offbeat.weights(folder)
     assert {name: part.shape for name, part in last.items()} == {
-        name: tuple(p.shape) for name, p in net.named_parameters()
+        name: tuple(value.shape) for name, value in net.state_dict().items()
     }
-    np.testing.assert_array_equal(np.concatenate([p.ravel() for p in last.values()]), result.x)
+    pieces = [last[name].ravel() for name, _ in sorted(net.named_parameters())]
+    np.testing.assert_array_equal(np.concatenate(pieces), result.x)
     assert api.checkpointed(folder)["step"] == 3
     report.write([folder], tmp_path / "page.html", figures=True)  # the first loss is not known
     (loss,) = report.data([folder])["curves"][0]["bands"]["loss"]
@@ -189,12 +189,13 @@ def test_names_are_those_of_the_module_that_was_wrapped(wrap, tmp_path):
             pass
     assert ended["result"].reason == "steps"
     last = offbeat.weights(folder)
-    assert [*last] == sorted(name for name, _ in plain.named_parameters())
+    assert [*last][:6] == sorted(name for name, _ in plain.named_parameters())
+    plain.load_state_dict(last, strict=True)
     with torch.no_grad():
         for p in wrapped.parameters():
             p.fill_(7.0)
     there = {k: torch.from_numpy(v) for k, v in offbeat.weights(folder, wrapped).items()}
-    assert not wrapped.load_state_dict(there, strict=False).unexpected_keys
+    wrapped.load_state_dict(there, strict=True)
     np.testing.assert_array_equal(Flat(wrapped).values(), ended["result"].x)
     with pytest.raises(offbeat.ConfigError, match=r"another than the run's: .* is there"):
         offbeat.weights(folder, nn.Linear(1, 1))
@@ -250,14 +251,12 @@ def test_differences_are_rounded_and_the_first_model_is_not(monkeypatch, options
     np.testing.assert_array_equal(ended["result"].x, begin - rounded)
 
 
-def test_parameters_are_views_of_one_vector():
+def test_parameters_are_copied_and_keep_their_own_storage():
     net = little()
     before = flat(net)
-    vector = Flat(net)
-    np.testing.assert_array_equal(flat(net), before)
     starts = [p.data_ptr() for _, p in sorted(net.named_parameters())]
-    sizes = [4 * p.numel() for _, p in sorted(net.named_parameters())]
-    assert [b - a for a, b in pairwise(starts)] == sizes[:-1]
+    vector = Flat(net)
+    np.testing.assert_array_equal(vector.values(), before)
     x = np.arange(vector.dim, dtype=np.float32)
     vector.receive(x)
     vector.load()

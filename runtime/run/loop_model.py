@@ -1,0 +1,99 @@
+"""What a run of users' training loops knows of their model, apart from the flat vector."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.model_state import Arrays, compare_frozen, decode_metadata
+from offbeat.runtime.base.shapes import Shapes
+from offbeat.runtime.run import model_files
+
+
+class LoopModel:
+    """The constant tensors of the loops' model, and each worker's latest buffers.
+
+    Args:
+        folder: The run folder, or None to keep the constants in memory.
+
+    Attributes:
+        layout: Names and shapes of the pieces of the flat vector.
+    """
+
+    def __init__(self, folder: Path | None) -> None:
+        self._folder = folder
+        self._constants: bytes | None = None
+        self._buffers: dict[int, Arrays] = {}
+        self.layout: Shapes = []
+
+    def start(self, layout: Shapes, constants: bytes | None) -> None:
+        """Record the model that the run begins with, or check it against the run that is resumed.
+
+        Args:
+            layout: Names and shapes of the pieces of the flat vector.
+            constants: A loop's constants file, or None if no loop has sent one.
+
+        Raises:
+            ConfigError: The loop's frozen parameters are not those of the run in the folder.
+            StorageError: The folder cannot be written or read.
+        """
+        self.layout = layout
+        if self._folder is None:
+            self._constants = constants
+            return
+        frozen, changing = model_files.read_frozen(self._folder)
+        if constants is not None and frozen is not None:
+            if why := compare_frozen(decode_metadata(constants).digests, frozen, changing):
+                raise ConfigError(f"the loop cannot resume the run in {self._folder}: {why}")
+            constants = None
+        model_files.write_encoded(self._folder, layout, constants)
+
+    def read_constants(self) -> bytes | None:
+        """Return the constants file, or None if the run has none."""
+        if self._folder is None:
+            return self._constants
+        return model_files.read_constants(self._folder)
+
+    def update(self, worker: int, buffers: Arrays | None) -> None:
+        """Record the buffers that came with a worker's result, if any did."""
+        if buffers:
+            self._buffers = self._buffers | {worker: buffers}  # another thread may be saving
+
+    def average(self) -> Arrays:
+        """Return the buffers of the saved model."""
+        return average_buffers([buffers for _, buffers in sorted(self._buffers.items())])
+
+    def state(self) -> dict[str, Any]:
+        """Return the entries that a checkpoint gains."""
+        latest = {str(worker): buffers for worker, buffers in self._buffers.items()}
+        return {"buffers": self.average(), "worker_buffers": latest} if latest else {}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Resume from a checkpoint."""
+        saved = state.get("worker_buffers", {})
+        self._buffers = {int(worker): buffers for worker, buffers in saved.items()} | self._buffers
+
+
+def average_buffers(workers: Sequence[Arrays]) -> Arrays:
+    """Return the mean of each floating-point buffer, and the first worker's value of the others.
+
+    A value that is not finite is left out if another worker's is finite: a batch that overflowed
+    in mixed precision spoils the running statistics of one worker, and not its parameters.
+    """
+    names = dict.fromkeys(name for buffers in workers for name in buffers)
+    return {name: _average([one[name] for one in workers if name in one]) for name in names}
+
+
+def _average(values: list[NDArray]) -> NDArray:
+    first = values[0]
+    if first.dtype.kind not in "fc":
+        return first
+    values = [one for one in values if (one.shape, one.dtype) == (first.shape, first.dtype)]
+    values = [one for one in values if np.isfinite(one).all()] or [first]
+    if all(np.array_equal(one, values[0]) for one in values[1:]):
+        return values[0]
+    mean = np.mean(values, axis=0, dtype=np.promote_types(first.dtype, np.float64))
+    return np.asarray(mean, first.dtype)

@@ -1,0 +1,132 @@
+"""Assemble a complete ``state_dict`` from a run's flat vector, buffers and constants."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.runtime.base import model_state
+from offbeat.runtime.base.model_state import Arrays
+from offbeat.runtime.base.modules import unwrap_names
+from offbeat.runtime.base.shapes import Shapes
+from offbeat.runtime.compute.flat import match_parameters, named
+from offbeat.runtime.run import checkpoint, model_files
+
+if TYPE_CHECKING:
+    from torch import nn
+
+LOSS_PREFIX = "<loss>."  # of the pieces of the vector that belong to the loss, not to the model
+
+
+class StateArray(np.ndarray):
+    """A NumPy array that torch functions, and so ``load_state_dict``, accept as a tensor."""
+
+    @classmethod
+    def __torch_function__(
+        cls,
+        function: Callable[..., Any],
+        types: object,
+        args: tuple[Any, ...] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        options = {name: _to_tensors(value) for name, value in (kwargs or {}).items()}
+        return function(*_to_tensors(args), **options)
+
+    def __array_wrap__(self, array: Any, context: Any = None, return_scalar: bool = False) -> Any:
+        return array[()] if array.ndim == 0 else array.view(StateArray)  # as for a plain array
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return np.asarray(self).__reduce_ex__(protocol)  # a pickle must load without offbeat
+
+
+def _to_tensors(value: Any) -> Any:
+    import torch
+
+    if isinstance(value, StateArray):
+        return torch.from_numpy(value)
+    if type(value) in (list, tuple):
+        return type(value)(_to_tensors(item) for item in value)
+    return value
+
+
+def weights(folder: str | Path, model: nn.Module | None = None) -> dict[str, NDArray]:
+    """Return the model in a run folder's newest checkpoint, as a complete ``state_dict``.
+
+        model.load_state_dict(offbeat.weights(folder), strict=True)
+
+    It has the trained parameters, frozen parameters, every name of tied weights, and the buffers.
+    Floating-point buffers, such as BatchNorm's running statistics, are the average over the
+    workers. Integer buffers are those of one worker.
+
+    Args:
+        folder: The run folder. In a gossip run of separate peers, each peer's folder holds that
+            peer's own model and buffers.
+        model: If given, it is checked against the run's model and the keys are named as in its
+            ``state_dict``, with the prefixes that ``torch.compile`` or ``DistributedDataParallel``
+            add. A warning names the entries that the folder lacks. The model is not changed.
+
+    Returns:
+        NumPy arrays that ``load_state_dict`` accepts as they are. Tensors of a type that NumPy
+        lacks, such as bfloat16, are widened to float32 without loss. ``torch.from_numpy`` gives
+        real tensors, which ``load_state_dict(assign=True)`` needs.
+
+    Raises:
+        ConfigError: The model has other parameters than the run's.
+        StorageError: The folder holds no run of a torch model.
+    """
+    folder = Path(folder)
+    layout, constants = model_files.read_layout(folder), model_files.read_constants(folder)
+    state = checkpoint.read(folder / "checkpoint")[0]
+    return assemble_state(layout, state["x"], state.get("buffers") or {}, constants, model)
+
+
+def assemble_state(
+    layout: Shapes, x: NDArray, buffers: Arrays, constants: bytes | None, module: nn.Module | None
+) -> dict[str, NDArray]:
+    """Return a ``state_dict``; see ``weights``.
+
+    Args:
+        layout: Names and shapes of the pieces of ``x``.
+        x: The flat vector ``[d]``.
+        buffers: The buffers that change in training.
+        constants: A constants file; None for a run that has none.
+        module: The model whose keys to use, or None.
+    """
+    pieces = {k: v for k, v in named(layout, x).items() if not k.startswith(LOSS_PREFIX)}
+    if constants is None:
+        state = pieces | buffers
+    else:
+        keys, aliases, _ = model_state.decode_metadata(constants)
+        stored = model_state.decode_constants(constants) | buffers | pieces
+        place = {name: at for at, name in enumerate(pieces)}  # parameters first, in the order of x
+        stored_as = {key: aliases.get(key, key) for key in keys}
+        keys.sort(key=lambda key: place.get(stored_as[key], len(place)))
+        state = {key: stored[stored_as[key]] for key in keys if stored_as[key] in stored}
+    if module is not None:
+        state = _name_for(module, pieces, state)
+    return {key: value.view(StateArray) for key, value in state.items()}
+
+
+def _name_for(module: nn.Module, pieces: Arrays, state: Arrays) -> Arrays:
+    """Return ``state`` under the keys of ``module``, and warn of the keys that it lacks."""
+    own = module.state_dict(keep_vars=True)
+    layout = [(name, piece.shape) for name, piece in pieces.items()]
+    parameters = match_parameters(layout, module)
+    keys = parameters | unwrap_names(module, own)
+    renamed = {keys.get(key, key): value for key, value in state.items()}
+    # By identity, because an older folder does not list the other names of tied weights.
+    trained = {id(module.get_parameter(parameters[name])): pieces[name] for name in pieces}
+    renamed = {key: trained[id(own[key])] for key in own if id(own[key]) in trained} | renamed
+    if missing := [key for key in own if key not in renamed]:
+        warnings.warn(
+            f"the run did not save {model_state.list_names(missing)}. Load its weights with "
+            "strict=False into a model that has the right values for these; "
+            "torch.optim.swa_utils.update_bn recomputes BatchNorm statistics.",
+            stacklevel=4,
+        )
+    return renamed
