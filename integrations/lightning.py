@@ -1,61 +1,80 @@
-"""A Lightning Trainer as one worker of a run: a callback, and nothing else changes.
+"""A callback that makes a Lightning Trainer one worker of a run.
 
-    trainer = Trainer(callbacks=[LightningCallback("tcp://host:5555")])
-    trainer.fit(module, data)
-
-For one optimiser.
+trainer = Trainer(callbacks=[LightningCallback("tcp://host:5555")])
+trainer.fit(module, data)
 """
 
+from collections.abc import Mapping
 from typing import Any
 
+from offbeat.integrations.shuffling import reseed_samplers
 from offbeat.runtime.base.errors import extra
 from offbeat.runtime.join.run import Run, join
 
 try:
     from lightning.pytorch import Callback
-except ImportError:  # the class says so when it is used
+except ImportError:  # the class reports it when it is used
     Callback = object
 
 
 class LightningCallback(Callback):
     """Joins when training begins, counts optimiser steps, stops the trainer when the run is over.
 
+    The recorded loss of a step is the mean of what ``training_step`` returned for its batches. A
+    batch for which it returned None has no loss. With manual optimisation, each batch in which any
+    optimiser steps counts as one step.
+
     Args:
-        address: of the server.
-        options: further arguments of ``offbeat.join``.
+        address: The server's address.
+        reseed: Whether each worker shuffles the training data with a seed of its own, also after
+            ``seed_everything``.
+        options: Further arguments of ``offbeat.join``.
     """
 
-    def __init__(self, address: str, **options: Any) -> None:
+    def __init__(self, address: str, *, reseed: bool = True, **options: Any) -> None:
         extra("lightning", "lightning", "a Lightning Trainer's callback")
-        self.address, self.options = address, options
+        self.address, self.reseed, self.options = address, reseed, options
         self.run: Run | None = None
-        self.steps = 0  # of the optimiser, that the run knows of
+        self.steps = 0  # the trainer's global step when the run last heard of one
+        self._losses: list[Any] = []  # of the batches since then
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        """Have the model that the server gives in place, after any checkpoint of the trainer's."""
-        (optimizer,) = trainer.optimizers
-        self.run = join(self.address, pl_module, optimizer, **self.options).__enter__()
-        self.steps = trainer.global_step
+        """Join and load the run's model, after any checkpoint of the trainer's."""
+        self.run = join(self.address, pl_module, trainer.optimizers, **self.options).__enter__()
+        self.steps, self._losses = trainer.global_step, []
+        if self.reseed:
+            reseed_samplers(trainer.train_dataloader, self.run.worker)
 
     def on_train_batch_end(
         self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        """Perhaps a step of the optimiser was made; not of every batch, where gradients add up."""
+        """Collect the batch's loss, and record a step if the optimiser has made one."""
         assert self.run is not None
+        loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+        if loss is not None and not self.run.over:
+            self._losses.append(loss * trainer.accumulate_grad_batches)  # Lightning divided by it
         if trainer.global_step > self.steps and not self.run.over:
-            self.steps = trainer.global_step
-            self.run.step(outputs["loss"])
+            losses, self._losses, self.steps = self._losses, [], trainer.global_step
+            self.run.step(_average_finite(losses) if losses else None)
         trainer.should_stop = trainer.should_stop or self.run.over
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        """Leave: what is not done is somebody else's."""
+        """Leave the run, which gives an unfinished job to another worker."""
         self._leave()
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
-        """Leave at once: nobody has to find out that this worker is gone."""
-        self._leave()
+        """Leave the run at once, so that the server need not wait for a timeout."""
+        self._leave(exception)
 
-    def _leave(self) -> None:
+    def _leave(self, error: BaseException | None = None) -> None:
         if self.run is not None:
-            self.run.__exit__(None, None, None)
+            self.run.__exit__(None if error is None else type(error), error, None)
             self.run = None
+
+
+def _average_finite(losses: list[Any]) -> Any:
+    """Return the mean of the finite losses, or NaN, without waiting for a GPU."""
+    import torch
+
+    stacked = torch.stack([torch.as_tensor(loss).detach().float().mean() for loss in losses])
+    return stacked.where(stacked.isfinite(), torch.nan).nanmean()

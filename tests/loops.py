@@ -167,6 +167,7 @@ class StubLightning:
         self.model, self.steps, self.callback = model, steps, callback
         self.optimizers = [torch.optim.SGD(model.parameters(), lr=0.05)]
         self.global_step, self.should_stop = 0, False
+        self.accumulate_grad_batches, self.train_dataloader = 2, None
 
     def fit(self):
         self.callback.on_train_start(self, self.model)
@@ -178,7 +179,7 @@ class StubLightning:
                 self.optimizers[0].step()
                 self.optimizers[0].zero_grad()
                 self.global_step += 1
-            outputs = {"loss": loss.detach()}
+            outputs = {"loss": loss.detach() / 2}
             self.callback.on_train_batch_end(self, self.model, outputs, None, at)
             at += 1
         self.callback.on_train_end(self, self.model)
