@@ -147,6 +147,15 @@ def decode_metadata(constants: bytes) -> Metadata:
         raise BadArray(f"the model's constant tensors cannot be read: {error}") from None
 
 
+def validate_constants(constants: bytes) -> None:
+    """Raise ``BadArray`` if a constants file is malformed."""
+    decode_metadata(constants)
+    try:
+        safetensors.deserialize(constants)
+    except SafetensorError as error:
+        raise BadArray(f"the model's constant tensors cannot be read: {error}") from None
+
+
 def decode_constants(constants: bytes) -> Arrays:
     """Return the tensors of a constants file; see ``to_array`` for their types.
 

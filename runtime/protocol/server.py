@@ -364,7 +364,12 @@ class ServerProtocol(Fed):
     def _result(self, member: Member, message: wire.Received, now_s: float) -> None:
         body, buffers, constants = message.body, None, None
         if member.attachments:
-            buffers, constants = self._open_attachments(member)
+            try:
+                buffers, constants = self._open_attachments(member)
+            except errors.BadArray as error:  # its job would otherwise stay outstanding for ever
+                self.counts[error.name] += 1
+                self._shut_out(member, f"{member.node} is shut out: {error}")
+                return
         job = self.jobs.accept(member, body.job)
         kept: Any = {}
         for one in message.head.arrays:
@@ -406,7 +411,7 @@ class ServerProtocol(Fed):
         )
         constants = bytes(files["constants"]) if "constants" in files else None
         if constants is not None:
-            model_state.decode_metadata(constants)  # raises if it is malformed
+            model_state.validate_constants(constants)
         return buffers, constants
 
     def _compare_update(self, member: Member, job: Job, payload: NDArray, now_s: float) -> None:

@@ -145,9 +145,7 @@ def test_an_actor_is_killed_in_its_loop(tmp_path, method, topology):
     assert len(jobs) == 3  # the loops went on after the block, and ended by themselves
     assert sum(jobs) >= 28  # the one that was killed had answered two
     if topology is None:
-        assert {k: v.shape for k, v in offbeat.weights(tmp_path / "run").items()} == {
-            name: tuple(p.shape) for name, p in little().named_parameters()
-        }
+        little().load_state_dict(offbeat.weights(tmp_path / "run"), strict=True)
 
 
 def fails(address):

@@ -6,9 +6,11 @@ from collections import deque
 
 import numpy as np
 import pytest
+import safetensors.numpy
 from rich.console import Console
 
 from offbeat.algorithms.compression import COMPRESSORS
+from offbeat.runtime.base import model_state
 from offbeat.runtime.base.errors import ConfigError, Fenced, PeerError, Refused
 from offbeat.runtime.base.tensors import keep_freed
 from offbeat.runtime.commands.network import shown
@@ -96,6 +98,42 @@ def test_an_order_is_answered():
     (answer,) = site.heard(Job)
     assert (answer.serial, answer.loss) == (7, 1.0)
     np.testing.assert_array_equal(answer.payload, 2 * X)
+
+
+def test_attachments_are_optional_and_arrive_with_their_result():
+    site = Site("a", 1, kinds=KINDS | say.LOOP_KINDS)
+    assert say.manifest(site.kinds) == say.manifest(KINDS)
+    site.order(0, 0), site.order(1, 0)
+    buffers = {"mean": np.arange(wire.PIECE_BYTES / 3), "count": np.array(7)}  # three messages
+    site.spokes["a"].jobs[0].buffers = buffers
+    site.answer("a"), site.answer("a")
+    first, second = site.heard(Job)
+    np.testing.assert_equal(first.buffers, buffers)
+    assert second.buffers is None
+
+
+CONSTANTS = safetensors.numpy.save({"frozen": X}, {"keys": '["frozen"]'})
+
+
+@pytest.mark.parametrize(
+    ("name", "data", "why"),
+    [
+        ("buffers", b"garbage", "buffers cannot be read"),
+        ("constants", b"garbage", "constant tensors cannot be read"),
+        ("constants", CONSTANTS[:-1], "constant tensors cannot be read"),
+        ("buffers", bytes(1001), "buffers exceed 1000 bytes"),
+    ],
+    ids=["buffers", "header", "truncated", "too large"],
+)
+def test_a_bad_attachment_shuts_its_sender_out(name, data, why, monkeypatch):
+    monkeypatch.setattr(model_state, "MAX_STATE_BYTES", 1000)
+    site = Site("a", 1, kinds=KINDS | say.LOOP_KINDS)
+    site.order(0, 0)
+    site.spokes["a"]._attach(name, data, site.now_s)
+    site.answer("a")
+    assert not site.heard(Job)
+    assert why in site.heard(Gone)[-1].why
+    assert isinstance(site.spokes["a"].fate, Refused)
 
 
 def test_a_model_travels_once(monkeypatch):
