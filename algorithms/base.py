@@ -1,10 +1,17 @@
 """The one list of methods, of servers and of gossip, and what one's own need not say."""
 
 from copy import copy
-from typing import Any
+from typing import Any, Literal
 
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Registry
+
+OptimizerUse = Literal["step", "outer"] | None
+"""How a method treats the update of a run's ``optimizer``.
+
+"step": the update is the local step itself, so the method's ``lr`` is set to 1. "outer": the
+method's ``lr`` is that of an outer optimiser, and stays. None: the method is its own optimiser.
+"""
 
 ALGORITHMS = Registry(
     "algorithm",

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from offbeat.runtime.run.callbacks import Callback
     from offbeat.runtime.run.weights import weights
     from offbeat.workers.fleet import Fleet, Outage
+    from offbeat.workers.schedules import LRSchedule
+    from offbeat.workers.tasks.module import TorchTask
 
 # Imported when asked for: a process that only computes loads no more than it needs.
 _FROM = {
@@ -46,6 +48,8 @@ _FROM = {
     "offbeat.runtime.run.weights": ("weights",),
     "offbeat.runtime.experiment.settings": ("Evaluate", "Stop"),
     "offbeat.workers.fleet": ("Fleet", "Outage"),
+    "offbeat.workers.schedules": ("LRSchedule",),
+    "offbeat.workers.tasks.module": ("TorchTask",),
 }
 
 __all__ = [
@@ -57,6 +61,7 @@ __all__ = [
     "Experiment",
     "Fenced",
     "Fleet",
+    "LRSchedule",
     "OffbeatError",
     "Outage",
     "PeerError",
@@ -64,6 +69,7 @@ __all__ = [
     "Result",
     "Stop",
     "StorageError",
+    "TorchTask",
     "join",
     "replay",
     "resume",

@@ -12,6 +12,7 @@ from offbeat.runtime.base.registry import Count, NonNegative, Positive, Seed
 from offbeat.runtime.base.tensors import fetch, library
 from offbeat.workers.corrected import Corrected, per_row, slope, walked
 from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work import WORK, Kept
 
 PROBE = 1e-4  # of a difference of gradients that stands for a Hessian's product
@@ -26,6 +27,7 @@ class DeltaSteps(Corrected):
     def __init__(self, steps: int, eta: float, gamma: float, delta: float) -> None:
         self.steps, self.eta, self.gamma, self.delta = steps, eta, gamma, delta
 
+    @weight_updates
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:

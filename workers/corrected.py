@@ -5,7 +5,8 @@ it does (``update``).  Where a task computes on a device, only its gradients are
 """
 
 from collections.abc import Callable
-from typing import Any
+from copy import copy
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +15,7 @@ from offbeat.algorithms.server.tamuna import owned
 from offbeat.runtime.base.registry import Count, NonNegative, Positive, Share, Spec
 from offbeat.runtime.base.tensors import fetch, is_tensor, library
 from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work import WORK, Kept
 
 Move = Callable[[Any, Any, NDArray, int], Any]
@@ -72,6 +74,12 @@ class Corrected:
         """d."""
         return d
 
+    def with_lr_factor(self, factor: float) -> Self:
+        """Return a copy whose ``lr`` is multiplied by ``factor``, for a schedule."""
+        work: Any = copy(self)
+        work.lr *= factor
+        return work
+
 
 class Proximal(Corrected):
     """y <- y - lr (g(y) + mu (y - x))."""
@@ -79,6 +87,7 @@ class Proximal(Corrected):
     def __init__(self, lr: float, mu: float, steps: int) -> None:
         self.lr, self.mu, self.steps = lr, mu, steps
 
+    @weight_updates
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
@@ -196,6 +205,12 @@ class TamunaSteps(Corrected):
 
     def __init__(self, lr: float, eta: float, cohort: int, owners: int) -> None:
         self.lr, self.eta, self.cohort, self.owners = lr, eta, cohort, owners
+
+    def with_lr_factor(self, factor: float) -> Self:
+        """See ``Corrected``. eta / lr stays the same for all workers, so the h still sum to 0."""
+        work = super().with_lr_factor(factor)
+        work.eta *= factor
+        return work
 
     def keep(self, n: int, x: NDArray) -> Kept:
         """h, where the last job ended, and what was owned in its round."""

@@ -20,6 +20,7 @@ from offbeat.runtime.base.registry import Count, NonNegative, Positive, Seed
 from offbeat.runtime.base.tensors import library
 from offbeat.workers.corrected import Corrected, per_row, walked
 from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work import WORK, Kept
 
 KEPT = 0.75  # of the mean, at each step of the walk
@@ -42,6 +43,7 @@ class EntropySteps(Corrected):
         self.lr, self.steps, self.around, self.rate = lr, steps, around, rate
         self.scope, self.growth, self.noise, self.seed = scope, growth, noise, seed
 
+    @weight_updates
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:

@@ -9,6 +9,7 @@ from pydantic import Field
 from offbeat.runtime.base.registry import Count, Positive
 from offbeat.workers.corrected import Corrected, slope, walked
 from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work import WORK, Kept
 
 
@@ -25,6 +26,7 @@ class Extragradient(Corrected):
         """m, where there is momentum."""
         return {"moved": np.zeros((n, x.size), x.dtype)} if self.beta else {}
 
+    @weight_updates
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:

@@ -26,6 +26,8 @@ from offbeat.runtime.base.tensors import fetch, is_tensor
 from offbeat.workers.corrected import Corrected, walked
 from offbeat.workers.tasks.contract import Task, alone
 from offbeat.workers.tasks.module import TorchTask
+from offbeat.workers.tasks.samples import generators
+from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work import WORK, Kept
 
 
@@ -50,32 +52,43 @@ class TwoPartTask(TorchTask):
     ) -> None:
         import torch
 
-        order = rng(options.get("seed", 0), "pseudo").permutation(len(dataset))
+        from offbeat.workers.tasks.torch_model import copy_module
+        from offbeat.workers.tasks.two_part import TwoPartModel
+
+        order = rng(options.get("seed") or 0, "pseudo").permutation(len(dataset))
         parts = np.array_split(order, min(pseudo, len(dataset)))
         means = [torch.stack([dataset[i][0] for i in part.tolist()]).mean(0) for part in parts]
         self.pseudo = torch.stack(means)
-        nn, width = torch.nn, features(self.pseudo[:1]).shape[1]
+        nn = torch.nn
+        with torch.no_grad():  # of a copy, which may count batches
+            width = copy_module(features).eval()(self.pseudo[:1]).shape[1]
         with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(options.get("seed", 0))
+            torch.manual_seed(options.get("seed") or 0)
             layers = [nn.Linear(width, width, dtype=self.pseudo.dtype) for _ in range(3)]
         projection = nn.Sequential(layers[0], nn.ReLU(), layers[1], nn.ReLU(), layers[2])
         named = {"features": features, "classifier": classifier, "projection": projection}
-        super().__init__(nn.ModuleDict(named), loss, dataset, **options)
+        super().__init__(TwoPartModel(named), loss, dataset, **options)
+
+    def _pieces(self, flat: Any) -> list[Any]:
+        return self.torch_model.split(flat)
 
     def _part(self, name: str, pieces: list[Any], inputs: Any) -> Any:
+        import torch
+
         named = zip(self.tensor_names, pieces, strict=True)
         mine = {key.removeprefix(f"{name}."): p for key, p in named if key.startswith(f"{name}.")}
-        return self._torch.func.functional_call(self.module[name], mine, (inputs,))
-
-    def _outputs(self, pieces: list[Any], inputs: Any) -> Any:
-        return self._part("classifier", pieces, self._part("features", pieces, inputs))
+        # Pseudo inputs are not data: they must not move the running statistics.
+        mine |= {key: buffer.clone() for key, buffer in self.module[name].named_buffers()}
+        return torch.func.functional_call(self.module[name], mine, (inputs,))
 
     def terms(self, pieces: list[Any], start: list[Any], inputs: Any, t: float) -> tuple[Any, Any]:
         """The contrast, and H, with parameters ``pieces`` in a round that began at ``start``."""
-        f = self._torch.nn.functional
+        import torch
+
+        f = torch.nn.functional
         pseudo = self.pseudo.to(self.device)
         common = self._part("features", pieces, pseudo)
-        with self._torch.no_grad():
+        with torch.no_grad():
             first = self._part("features", start, pseudo)
         local = self._part("features", pieces, inputs)
         turned = [2 * piece.detach() - piece for piece in pieces]  # P climbs where w descends
@@ -89,19 +102,23 @@ class TwoPartTask(TorchTask):
         self, y: Any, start: Any, worker: NDArray, draw: NDArray, mu: float, lam: float, t: float
     ) -> Any:
         """Gradients ``[k, d]`` at ``y`` of what comes to the loss in rounds from ``start``."""
+        import torch
+
+        if self.shortcuts.recomputes:
+            raise ConfigError(
+                "fedbr cannot differentiate its extra terms through activation checkpointing. "
+                "Switch checkpointing off, or use local-steps."
+            )
         numbers, slopes = self.numbers(worker, draw), []
         jobs = zip(self.load(y), self.load(start), self.rows(worker, draw), numbers, strict=True)
-        with self._seeding() as seed:
+        with generators(self.device) as seed:
             for one, first, mine, number in jobs:
                 seed(number)
-                pieces = [piece.requires_grad_() for piece in self._pieces(self._private(one))]
+                flat = self.copy_for_module(one).requires_grad_()
                 inputs = self._samples(mine)[0]
-                contrast, even = self.terms(pieces, self._pieces(first), inputs, t)
-                value = mu * contrast + lam * even
-                slopes.append(
-                    self._flat(pieces, self._torch.autograd.grad(value, pieces, allow_unused=True))
-                )
-        gradients = self._torch.stack(slopes)
+                contrast, even = self.terms(self._pieces(flat), self._pieces(first), inputs, t)
+                slopes += torch.autograd.grad(mu * contrast + lam * even, flat)
+        gradients = torch.stack(slopes)
         return gradients if is_tensor(y) else fetch(gradients)
 
 
@@ -111,11 +128,13 @@ class DebiasedSteps(Corrected):
     def __init__(self, lr: float, steps: int, mu: float, lam: float, t: float) -> None:
         self.lr, self.steps, self.mu, self.lam, self.t = lr, steps, mu, lam, t
 
+    @weight_updates
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
         """See ``Work``."""
-        if not isinstance(task, TwoPartTask):
+        bias = getattr(task, "bias", None)  # also of a TwoPartTask with weight decay
+        if bias is None:
             raise ConfigError(
                 "fedbr needs features and a classifier: offbeat.workers.fedbr.TwoPartTask"
             )
@@ -123,7 +142,7 @@ class DebiasedSteps(Corrected):
         def debiased(y: Any, g: Any, on: NDArray, step: int) -> Any:
             if self.mu or self.lam:
                 at = worker[on], draw[on] + step
-                g = g + task.bias(y, x[on], *at, self.mu, self.lam, self.t)
+                g = g + bias(y, x[on], *at, self.mu, self.lam, self.t)
             return y - self.lr * g
 
         losses, y = walked(task, x, worker, draw, steps, debiased)

@@ -29,7 +29,7 @@ from offbeat.workers.compressed import Compressed
 from offbeat.workers.corrected import Corrected, slope
 from offbeat.workers.feedback import Feedback
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work import WORK, Kept, Work, local_steps
+from offbeat.workers.work import SGD, WORK, Kept, LocalSteps, Work
 
 
 class Along(Task):
@@ -51,6 +51,7 @@ class Along(Task):
     ) -> None:
         self.task, self.y, self.place, self.take = task, y, place, take
         self.workers, self.dim = task.workers, len(take(y))
+        self.worker_weights = task.worker_weights
 
     def initial(self, seed: int) -> NDArray:
         """Zero."""
@@ -223,7 +224,12 @@ class SubnetworkSteps(Corrected):
 
     def __init__(self, lr: float, steps: int, parts: int) -> None:
         self.steps, self.parts = steps, parts
-        self.inner = local_steps(f"sgd(lr={lr})")
+        self.lr = lr
+
+    @property
+    def inner(self) -> LocalSteps:
+        """The steps on the worker's own coordinates."""
+        return LocalSteps(SGD(self.lr, 0.0), self.steps)
 
     def reads(self, task: Task, x: NDArray, shard: int, note: Kept) -> NDArray:
         """The worker's own coordinates."""
@@ -244,14 +250,14 @@ class SubnetworkSteps(Corrected):
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
         """See ``Work``."""
-        x, d = fetch(x), task.dim
+        x, d, inner = fetch(x), task.dim, self.inner
         losses, updates = np.zeros(len(x)), np.zeros_like(x)
         for j, row in enumerate(x):
             key, slot, job = int(kept["key"][j]), int(kept["slot"][j]), slice(j, j + 1)
             mine = dealt(key, slot, self.parts, d)
             place = partial(scattered, mine, d)
             along = Along(task, place(row[: len(mine)]), place, itemgetter(mine))
-            losses[job], u = moved(self.inner, along, worker[job], draw[job], steps[job])
+            losses[job], u = moved(inner, along, worker[job], draw[job], steps[job])
             updates[j, : len(mine)] = u[0]
         return losses, updates
 

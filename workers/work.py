@@ -28,8 +28,10 @@ from offbeat.runtime.base.registry import (
 )
 from offbeat.runtime.base.tensors import dtype_of, fetch, is_tensor, library, load
 from offbeat.runtime.moved import renamed
+from offbeat.workers.schedules import ScheduledRates
 from offbeat.workers.tasks.contract import Task, ours
 from offbeat.workers.tasks.external import ELSEWHERE
+from offbeat.workers.tasks.views import weight_updates
 
 WORK = Registry("work")
 INNERS = Registry("inner optimiser")
@@ -367,6 +369,10 @@ class LocalSteps:
     """
 
     spec: Spec | None = None
+    lr_schedule: ScheduledRates | None = None
+    """The run's ``scheduler``, by whose factor the learning rate is multiplied."""
+    first_draw = 0
+    """The draw of a worker's first local step, from which that schedule counts."""
 
     def __init__(
         self,
@@ -389,8 +395,24 @@ class LocalSteps:
         kept = self.inner.blank(n, x)
         return kept | {"steps": np.zeros(n, np.int64)} if kept else {}
 
+    @property
+    def optimizer_state_names(self) -> tuple[str, ...]:
+        """The keys of the inner optimiser's state in what workers keep."""
+        return (*self.inner.moments, "steps") if self.inner.moments and not self.fresh else ()
+
+    def count_steps(self, draw: int) -> int:
+        """Return how many local steps were made on a shard before ``draw``."""
+        return max(0, draw - self.first_draw)
+
     def rate(self, position: int, step: int) -> float:
         """The learning rate at ``position``, which is local step ``step`` of its job."""
+        rate = self.unscheduled_rate(position)
+        if self.lr_schedule is None:
+            return rate
+        return rate * self.lr_schedule.factor(self.count_steps(position))
+
+    def unscheduled_rate(self, position: int) -> float:
+        """Return the learning rate at ``position`` without the run's ``scheduler``."""
         t, eta = position, self.inner.lr
         if t < self.warmup:
             return eta * t / self.warmup
@@ -399,6 +421,7 @@ class LocalSteps:
         done = min(1.0, (t - self.warmup) / max(1, self.total - self.warmup))
         return self.last_lr + 0.5 * (eta - self.last_lr) * (1 + math.cos(math.pi * done))
 
+    @weight_updates
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:

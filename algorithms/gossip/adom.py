@@ -83,6 +83,7 @@ class Adom(Accelerated):
     """
 
     needs = ("dual()",)
+    schedulable = False
 
     def __init__(
         self,

@@ -23,6 +23,8 @@ from offbeat.runtime.base.registry import Positive
 class Choco(Gossip):
     """See the module."""
 
+    optimizer_use = "step"
+
     def __init__(
         self, lr: float, gamma: float, compressor: str | Compressor, *, overlap: bool
     ) -> None:

@@ -33,7 +33,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.base import completed
+from offbeat.algorithms.base import OptimizerUse, completed
 from offbeat.algorithms.compression.contract import Compressor, error_of, made
 from offbeat.algorithms.compression.identity import Identity
 from offbeat.runtime.base.errors import ConfigError
@@ -126,6 +126,10 @@ class Gossip(ABC):
     """Whether a round's gradient can be computed while its messages are on their way."""
     needs: Sequence[str] = ()
     """What its nodes do in place of a gradient, as "dual()"; see ``Algorithm`` of servers."""
+    optimizer_use: OptimizerUse = None
+    """Whether and how it takes a run's ``optimizer``; see ``OptimizerUse``."""
+    schedulable = True
+    """Whether a run's ``scheduler`` may set its attribute ``lr`` anew in each round."""
     points = 1
     """At how many points it wants gradients in a round, on one sample."""
     partners = "all"

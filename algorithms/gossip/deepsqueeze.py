@@ -18,6 +18,8 @@ from offbeat.runtime.base.registry import Positive
 class DeepSqueeze(Gossip):
     """See the module."""
 
+    optimizer_use = "step"
+
     def __init__(self, lr: float, gamma: float, compressor: str | Compressor) -> None:
         super().__init__({"q": Channel(gain=gamma, memory=False)}, compressor)
         self.lr, self.gamma = lr, gamma

@@ -23,6 +23,8 @@ Order = Literal["adapt-then-combine", "combine-then-adapt"]
 class DSGD(Gossip):
     """Decentralised SGD, uncompressed; see the module."""
 
+    optimizer_use = "step"
+
     def __init__(self, lr: float, momentum: float, order: Order) -> None:
         super().__init__({"x": Channel()})
         self.lr, self.momentum = lr, momentum

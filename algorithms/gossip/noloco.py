@@ -26,6 +26,7 @@ class NoLoCo(Gossip):
     """See the module."""
 
     asynchronous = False  # momentum spreads an exchange over rounds: pairs would not keep the sum
+    optimizer_use = "outer"
 
     def __init__(self, lr: float, momentum: float, gamma: float) -> None:
         super().__init__({"x": Channel(gain=gamma), "g": Channel()})

@@ -25,6 +25,7 @@ class GradientPush(Gossip):
     """See the module."""
 
     pushes = True
+    optimizer_use = "step"
 
     def __init__(self, lr: float) -> None:
         super().__init__({"x": Channel(), "w": Channel()})

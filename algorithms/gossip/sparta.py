@@ -26,6 +26,7 @@ class Sparta(Gossip):
     """
 
     asynchronous = False  # nodes in different rounds would draw different coordinates
+    optimizer_use = "step"
 
     def __init__(self, lr: Positive = 0.1, share: Share = 0.005) -> None:
         super().__init__({"x": Channel(memory=False, shared=True)}, f"randk({share})")

@@ -35,6 +35,8 @@ class Adiana(Cohorts):
 
     alone = False
 
+    schedulable = False  # its step sizes are tied to one another
+
     def __init__(
         self,
         smooth: Positive = 1.0,

@@ -24,6 +24,8 @@ class ConsensusADMM(Cohorts):
 
     alone = False
 
+    schedulable = False  # its step sizes are tied to one another
+
     def __init__(self, rho: Positive = 1.0) -> None:
         super().__init__()
         self.needs = (f"consensus(rho={rho})",)

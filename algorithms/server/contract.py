@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS as ALGORITHMS  # for the methods' files
+from offbeat.algorithms.base import OptimizerUse
 from offbeat.runtime.base.registry import Spec
 
 M = TypeVar("M", bound="Algorithm")
@@ -169,6 +170,10 @@ class Algorithm(ABC):
     needs: Sequence[str] = ()
     """Names of works that it makes sense with, all if empty; or one in full, as
     "scaffnew(lr=0.1, p=0.1)", which is then what workers do if nothing else is said."""
+    optimizer_use: OptimizerUse = None
+    """Whether and how it takes a run's ``optimizer``; one that needs "local-steps" does anyway."""
+    schedulable = True
+    """Whether a run's ``scheduler`` may scale its steps."""
     regional = 0
     """Regions of the fleet whose workers have a server of their own; 0: all have the one."""
     own_data = False

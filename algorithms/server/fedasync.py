@@ -25,4 +25,6 @@ def fedasync(
     rule = StalenessWeight(
         power=a if weight == "polynomial" else 0.0, slope=a if weight == "hinge" else None, grace=b
     )
-    return Method(Schedule(Finisher()), [rule, StepSize(lr)])
+    method = Method(Schedule(Finisher()), [rule, StepSize(lr)])
+    method.optimizer_use = "step"
+    return method

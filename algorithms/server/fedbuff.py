@@ -21,4 +21,6 @@ from offbeat.runtime.base.registry import Count, NonNegative, Positive
 def fedbuff(*, lr: Positive = 0.1, buffer: Count = 8, power: NonNegative = 0.5) -> Method:
     """FedBuff: the mean of ``buffer`` updates, each weighted (1 + tau)^-power, is one step."""
     rules = [StalenessWeight(power), Buffer(buffer), StepSize(lr)]
-    return Method(Schedule(Uniform()), rules)
+    method = Method(Schedule(Uniform()), rules)
+    method.optimizer_use = "step"
+    return method

@@ -33,6 +33,8 @@ class FiveGCS(Cohorts):
             are best is UNVERIFIED: workers of larger L_i need more.
     """
 
+    schedulable = False  # its step sizes are tied to one another
+
     def __init__(
         self,
         smooth: Positive = 1.0,

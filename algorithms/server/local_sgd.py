@@ -224,7 +224,9 @@ def optimiser(outer: Outer, momentum: float) -> list[Rule]:
 def local_sgd(*, lr: Positive = 1.0, sample_shards: bool = False) -> Method:
     """Synchronous Local-SGD: the mean of what all moved; lr = 1 averages the workers' models."""
     plan = windows(math.inf, sample_shards=sample_shards)
-    return Method(plan, [BarrierMean(), StepSize(lr)])
+    method = Method(plan, [BarrierMean(), StepSize(lr)])
+    method.optimizer_use = "outer"
+    return method
 
 
 @ALGORITHMS.register("diloco")

@@ -25,4 +25,5 @@ def muloco(*, lr: Positive = 0.7, momentum: Fraction = 0.9, sample_shards: bool 
     outer = Momentum(momentum, nesterov=True)
     method = Method(plan, [BarrierMean(), outer, StepSize(lr)])
     method.needs = ("compressed",)
+    method.optimizer_use = "outer"
     return method

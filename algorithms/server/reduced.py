@@ -52,6 +52,11 @@ class LSVRG(Cohorts):
         self.anchor: Any = None  # [d]
         self.known: Any = None  # [d], V
 
+    @property
+    def schedulable(self) -> bool:  # type: ignore[override]
+        """Only in flat space is a shorter step on the line to the longer one."""
+        return bool(self.manifold.spec.name == "flat")
+
     def start(self, server: Server) -> None:
         if self.manifold.off(server.x) > 1e-6:
             raise ConfigError(

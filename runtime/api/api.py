@@ -1,7 +1,7 @@
 """Run, resume, replay: from a description to a result."""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from logging import WARNING
@@ -22,7 +22,7 @@ from offbeat.runtime.api.plots import called
 from offbeat.runtime.api.result import Result
 from offbeat.runtime.api.shown import shown
 from offbeat.runtime.base.errors import ConfigError, StorageError, nearest
-from offbeat.runtime.base.logs import tell
+from offbeat.runtime.base.logs import log, tell
 from offbeat.runtime.base.registry import plain
 from offbeat.runtime.experiment.engines import ENGINES, Engine
 from offbeat.runtime.experiment.experiment import (
@@ -41,12 +41,15 @@ from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.callbacks import Callback, Callbacks
 from offbeat.runtime.run.folders import begun, check_same, check_trace, check_whole
 from offbeat.runtime.run.loop import Loop, uninterrupted
+from offbeat.runtime.run.model_files import CONSTANTS, write_model_files
 from offbeat.runtime.run.records import Records, Trace, read_timers, read_trace
 from offbeat.runtime.run.trackers import EVENTS, TRACKERS
 from offbeat.topologies import Topology, from_matrix, from_networkx, saved
 from offbeat.topologies.saved import SAVED
 from offbeat.workers.fleet import Fleet
-from offbeat.workers.tasks import Task
+from offbeat.workers.schedules import LRSchedule
+from offbeat.workers.tasks import Task, TorchTask
+from offbeat.workers.tasks.execution import Execution
 from offbeat.workers.work import Work
 
 GRAPH = "graph.json"  # of a graph made in Python
@@ -54,7 +57,7 @@ DRAWN = {"picture.png", "report.html", "report-figures"}
 # What a run folder holds.
 WRITTEN = {
     *("experiment.toml", "metrics.jsonl", "trace.jsonl", "checkpoint", "summary.json"),
-    *("server.json", "server.lock", "shapes.json", GRAPH, EVENTS),
+    *("server.json", "server.lock", "shapes.json", CONSTANTS, GRAPH, EVENTS),
     *DRAWN,
 }
 
@@ -68,6 +71,10 @@ def run(
     mode: str | None = None,
     replicas: str = "links",
     work: Work | str | Mapping[str, Any] | None = None,
+    optimizer: Callable[..., Any] | str | Mapping[str, Any] | None = None,
+    scheduler: LRSchedule | Callable[..., Any] | str | Mapping[str, Any] | None = None,
+    weight_decay: float = 0.0,
+    buffers: str | None = None,
     stop: Stop | Mapping[str, Any] | None = None,
     evaluate: Evaluate | Mapping[str, Any] | None = None,
     record: Record | Mapping[str, Any] | None = None,
@@ -75,6 +82,7 @@ def run(
     engine: Engine | str | Mapping[str, Any] = "virtual",
     clock: str | None = None,
     pace: float = 1.0,
+    execution: Execution | Mapping[str, Any] | None = None,
     folder: str | Path | None = None,
     callbacks: Sequence[Callback] = (),
     progress: Progress | bool = True,
@@ -92,12 +100,25 @@ def run(
         work: what a worker does with a job: "gradient", or
             "local-steps(adamw(lr=1e-3), steps=50)"; what the method needs, or else a gradient, if
             absent.
-        stop: when to end; 5000 steps (rounds of gossip) if absent.
-        evaluate: how often to evaluate; about a hundred times if absent.
+        optimizer: makes the local steps of methods such as dsgd, choco, local-sgd and diloco: a
+            ``torch.optim`` class, a function of the parameters or of the model, or text such as
+            "AdamW(lr=1e-3)". Each worker has its own. ``work="local-steps(steps=20)"`` sets the
+            steps between two communications.
+        scheduler: the learning-rate schedule of any method: a ``torch.optim.lr_scheduler`` class
+            or factory, a function from the step to a factor, or text such as "cosine(warmup=100)";
+            see ``LRSchedule``. It counts local steps where workers make them, and else the
+            method's steps.
+        weight_decay: this multiple of the parameters is added to every gradient.
+        buffers: whether workers keep BatchNorm statistics and other buffers "local" (the default
+            in gossip) or "average" them (the default with a server).
+        stop: when to end, such as ``{"epochs": 5}``; 5000 steps (rounds of gossip) if absent.
+        evaluate: how often to evaluate. By default about a hundred times, or for a torch task so
+            often that it costs a tenth of the training.
         record: what to keep.
         seed: of everything that is drawn.
         engine: where gradients are computed; its text or table.
         clock, pace: see ``Experiment``.
+        execution: how a torch task uses the cores, if not by rule; see ``Execution``.
         folder: a new folder for records and checkpoints; without one, all stays in memory.
         callbacks: told of the run's start, evaluations and end; see ``Callback``.
         progress: whether a bar is shown where there is a terminal or a notebook; or what is called
@@ -125,6 +146,11 @@ def run(
         "mode": mode,
         "replicas": replicas,
         "work": work,
+        "optimizer": optimizer,
+        "scheduler": scheduler,
+        "weight_decay": plain(weight_decay),
+        "buffers": buffers,
+        "execution": execution,
         "stop": stop or {"steps": DEFAULT_STEPS},
         "evaluate": evaluate,
         "record": record or {},
@@ -187,6 +213,9 @@ def prepare(experiment: Experiment, folder: Path) -> None:
             raise ConfigError(f"{folder}: is not empty; give a new folder, or resume the run")
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
+    if isinstance(task := experiment.task, TorchTask):
+        changing = task.buffer_layout.names if task.buffer_layout else []
+        write_model_files(folder, task.module, task.shapes, changing)
     _record(experiment, folder)
 
 
@@ -207,6 +236,8 @@ class Objects(TypedDict, total=False):
     topology: Topology | nx.Graph | NDArray | None
     work: Work | None
     fleet: Fleet | None
+    optimizer: Callable[..., Any] | None
+    scheduler: LRSchedule | Callable[..., Any] | None
 
 
 def resume(
@@ -337,7 +368,10 @@ def load_experiment(folder: Path, *, changed: bool = False, **parts: Any) -> Exp
         raise ConfigError(f"{folder}: is no run folder (it has no experiment.toml)")
     check_whole(path)
     parts |= {"topology": _graph(parts.get("topology")), "files": {} if changed else None}
-    if "moments" not in read_toml(path)["record"]:  # of a time when they always travelled
+    stored = read_toml(path)
+    if "execution" not in stored:  # a torch task then computes and evaluates as it used to
+        parts["execution"] = {"path": "legacy"}
+    if "moments" not in stored["record"]:  # of a time when they always travelled
         parts["record.moments"] = True
     return read(path, {key: value for key, value in parts.items() if value is not None})[0]
 
@@ -375,6 +409,8 @@ def _result(
     """Run the engine to its end, and gather the result."""
     records, experiment = engine.records, engine.experiment
     try:
+        for note in experiment.notes:
+            log.warning("%s", note)
         told("on_start", experiment, folder)
         engine.heard = partial(told, "on_evaluation")
         engine.shown = partial(told, "on_progress")
@@ -404,13 +440,14 @@ def _result(
         experiment=experiment,
         reason=reason,
         x=engine.x,
+        _buffers=engine.buffers,
         metrics=records.metrics,
         final=final,
         histogram=records.histogram,
         facts=facts,
         outstanding=engine.outstanding(),
         events=records.events,
-        notes=notes,
+        notes=[*notes, *experiment.notes, *engine.evaluations.describe()],
         folder=folder,
         _trace=records.trace() if folder is None else None,
     )

@@ -4,6 +4,7 @@ import math
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from offbeat.runtime.compute.flat import filled
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace
+from offbeat.workers.tasks import TorchTask
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -22,8 +24,8 @@ class Result:
 
     Args:
         experiment: what was run.
-        reason: why it ended: "steps", "seconds", "gradients", "target loss" (or another metric),
-            "wall time", "interrupted", or "idle" (nothing was left to arrive).
+        reason: why it ended: "steps", "seconds", "gradients", "epochs", "target loss" (or another
+            metric), "wall time", "interrupted", or "idle" (nothing was left to arrive).
         x: the final model ``[d]``.
         metrics: one row an evaluation: time_s, step, gradients, loss, grad_norm, ...,
             staleness_mean, staleness_max, busy, outstanding.
@@ -47,6 +49,7 @@ class Result:
     notes: list[str]
     folder: Path | None
     _trace: NDArray | None
+    _buffers: NDArray | None = None  # the mean of the workers'
 
     @property
     def name(self) -> str:
@@ -67,7 +70,7 @@ class Result:
     def rows(self) -> list[dict[str, float]]:
         """The metrics, the final evaluation included."""
         ended = self.metrics and self.metrics[-1]["gradients"] == self.final["gradients"]
-        return self.metrics if ended else [*self.metrics, self.final]
+        return [*(self.metrics[:-1] if ended else self.metrics), self.final]
 
     def column(self, name: str) -> NDArray:
         """One column of the metrics, the final evaluation included; nan where it was not known."""
@@ -99,14 +102,20 @@ class Result:
     def frame(self) -> Any:
         """The metrics as a pandas ``DataFrame``: a row an evaluation, the final one included."""
         pandas = extra("pandas", "report", "Result.frame")
-        return pandas.DataFrame(self.rows)
+        frame = pandas.DataFrame([dict(row) for row in self.rows])
+        if "grad_norm" in frame:  # a torch task computes it when it is read
+            frame["grad_norm"] = self.column("grad_norm")
+        return frame
 
-    def model(self, module: Any = None) -> Any:
-        """The torch module with the parameters that the run came to.
+    def model(self, module: Any = None, *, recompute_buffers: bool | None = None) -> Any:
+        """Return the trained torch module: the final parameters and the workers' mean buffers.
+
+        In gossip the parameters are the mean over the nodes. Call ``eval()`` before inference.
 
         Args:
-            module: is filled and answered: its parameters, tied ones too, and its buffers; None: a
-                copy of the task's own.
+            module: A module to fill and return; by default a copy of the task's.
+            recompute_buffers: Measure BatchNorm statistics again, for these parameters, on 2,048
+                training samples. By default as the task specifies.
 
         Raises:
             ConfigError: the task has no module, or another one.
@@ -126,7 +135,36 @@ class Result:
         offbeat.ConfigError: the model is another than the run's: weight is [3, 4] here, \
 [2, 4] there; bias is [3] here, [2] there
         """
-        return filled(self.experiment.task, self.x, module)
+        task = self.experiment.task
+        if not isinstance(task, TorchTask):
+            if recompute_buffers:
+                raise ConfigError(
+                    "recompute_buffers needs the training data, which only a TorchTask has. Call "
+                    "torch.optim.swa_utils.update_bn(loader, result.model(module)) instead."
+                )
+            return filled(task, self.x, module)
+        buffers = self._buffers
+        if task.recompute_buffers if recompute_buffers is None else recompute_buffers:
+            buffers = task.recompute_statistics(self.x, buffers)
+        trained = task.copy_trained(self.x, buffers)
+        if module is None:
+            return trained
+        shapes = task.shapes[: sum(p.requires_grad for p in trained.parameters())]  # not the loss's
+        size = sum(math.prod(shape) for _, shape in shapes)
+        return filled(SimpleNamespace(module=trained, shapes=shapes), self.x[:size], module)
+
+    def loss_module(self) -> Any:
+        """Return a copy of a ``TorchTask``'s loss module with its trained parameters.
+
+        Raises:
+            ConfigError: The task's loss is not a module.
+        """
+        from offbeat.workers.tasks.torch_model import LOSS_PREFIX
+
+        task = self.experiment.task
+        if not isinstance(task, TorchTask):
+            raise ConfigError("only a TorchTask has a loss module")
+        return task.copy_trained(self.x, self._buffers, LOSS_PREFIX)
 
     def _repr_html_(self) -> str:
         """The curves, where matplotlib is installed, and the final metrics."""

@@ -24,6 +24,7 @@ from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.moments import LOST, STAMP
 from offbeat.workers.compressed import SENT, Compressed
 from offbeat.workers.tasks.contract import Task, guarded
+from offbeat.workers.tasks.execution import computes_in_threads
 from offbeat.workers.work import Gradient, Kept, Work, hears, updated
 
 ALONE_BYTES = 2**20  # models this large are computed one by one
@@ -217,7 +218,8 @@ class InProcess(ComputeBackend):
     def __init__(self, task: Task, work: Work, n: int, x: NDArray) -> None:
         self.task, self.work = guarded(task), work
         self.kept = work.keep(n, x)
-        times = THERE if self.task.apart else 1
+        # A device, and the threads of a torch task, have use for several large models at a time.
+        times = THERE if self.task.apart or computes_in_threads(task) else 1
         self._alone, self._stack = times * ALONE_BYTES, times * STACK_BYTES
         self.missing: list[Job] = []  # oldest first
         self.submit = self.missing.append  # type: ignore[assignment]  # one call less
@@ -260,6 +262,9 @@ class InProcess(ComputeBackend):
         if message is not None:
             for job, nbytes in zip(jobs, message.sizes.tolist(), strict=True):
                 job.nbytes = nbytes
+        for name, rows in kept.items() if due else ():
+            if not np.may_share_memory(rows := fetch(rows), self.kept[name]):  # work replaced it
+                self.kept[name][mine] = rows
         if kept and not due:
             for j, job in enumerate(jobs):
                 job.kept = {name: held[j : j + 1] for name, held in kept.items()}

@@ -32,10 +32,11 @@ class FarmedWork:
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
         jobs = []
-        for row, i, drawn, many in zip(
-            x, worker.tolist(), draw.tolist(), steps.tolist(), strict=True
+        for at, (row, i, drawn, many) in enumerate(
+            zip(x, worker.tolist(), draw.tolist(), steps.tolist(), strict=True)
         ):
-            jobs.append(Job(next(self._serials), i, drawn, row).addressed(i, drawn, many))
+            state = {name: rows[at : at + 1].copy() for name, rows in kept.items()} or None
+            jobs.append(Job(next(self._serials), i, drawn, row).addressed(i, drawn, many, state))
             self.backend.submit(jobs[-1])
         while missing := [job for job in jobs if job.payload is None]:
             for event in self.backend.collect(COLLECT_S):
@@ -45,5 +46,8 @@ class FarmedWork:
                     for job in missing:
                         if job.worker == event.worker and job.payload is None:
                             self.backend.submit(job)
+        for at, job in enumerate(jobs):
+            for name, state_row in (job.kept or {}).items():
+                kept[name][at : at + 1] = state_row
         losses = np.array([job.loss for job in jobs], x.dtype)
         return losses, np.stack([job.payload for job in jobs])

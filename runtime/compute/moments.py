@@ -25,7 +25,7 @@ def names(work: Any) -> tuple[str, ...]:
         return ()
     if not isinstance(work, LocalSteps):
         return names(work.work) if hasattr(work, "work") else ()
-    return (*work.inner.moments, "steps") if work.inner.moments and not work.fresh else ()
+    return work.optimizer_state_names
 
 
 def stamped(work: Any, kept: Kept) -> Kept:
@@ -33,7 +33,7 @@ def stamped(work: Any, kept: Kept) -> Kept:
     if not (staying := names(work)):
         return kept
     rest = {name: rows for name, rows in kept.items() if name not in staying}
-    return rest | {name: np.zeros(len(kept["steps"]), np.int64) for name in (STAMP, LOST)}
+    return rest | {name: np.zeros(len(kept[staying[0]]), np.int64) for name in (STAMP, LOST)}
 
 
 def stamps(k: int) -> Any:

@@ -14,7 +14,8 @@ from offbeat.algorithms.server import Cohorts
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import MOST_SEEDS
 from offbeat.runtime.experiment import metrics
-from offbeat.runtime.experiment.engines import Virtual, Zmq
+from offbeat.runtime.experiment.engines import Zmq
+from offbeat.runtime.experiment.evaluation import evaluates_subsets
 from offbeat.runtime.experiment.settings import BOUNDS
 from offbeat.topologies.weights import TOLERANCE
 from offbeat.workers.attacking import Attacking
@@ -22,7 +23,7 @@ from offbeat.workers.compressed import Compressed
 from offbeat.workers.fleet import Fleet
 from offbeat.workers.links import SERVER
 from offbeat.workers.personal import apart
-from offbeat.workers.tasks import OWN_FILE
+from offbeat.workers.tasks import OWN_FILE, TorchTask
 from offbeat.workers.work import WORK, hears, width
 
 MOST_NODES = 200  # whose losses are recorded one by one
@@ -63,10 +64,8 @@ def of_experiment(e: Any) -> Sentences:
             yield f"stop.{metric}: {error}"
         if e.evaluate.never:
             yield f"stop.{metric}: the run never evaluates; give evaluate.steps or the like"
-    if isinstance(e.seed, bool) or not isinstance(e.seed, int):
-        yield f"seed must be a whole number, not {e.seed!r}"
-    if not 0 <= e.seed < MOST_SEEDS:
-        yield f"seed must be from 0 to {MOST_SEEDS - 1}, not {e.seed}"
+    yield from of_seed(e.seed)
+    yield from of_training(e)
     if not isinstance(e.algorithm, Gossip):
         yield from of_method(e)
     if e.fleet.attackers:
@@ -81,6 +80,45 @@ def of_experiment(e: Any) -> Sentences:
         e.fleet.links.route(SERVER, 0)  # which says what is missing
     if e.record.nodes and (e.topology is None or e.fleet.workers > MOST_NODES):
         yield f"record.nodes is for gossip on at most {MOST_NODES} nodes; remove it"
+
+
+def of_seed(seed: Any) -> Sentences:
+    """What is wrong with a run's seed."""
+    if isinstance(seed, bool) or not isinstance(seed, int):
+        yield f"seed must be a whole number, not {seed!r}"
+    if not 0 <= seed < MOST_SEEDS:
+        yield f"seed must be from 0 to {MOST_SEEDS - 1}, not {seed}"
+
+
+def of_training(e: Any) -> Sentences:
+    """What is wrong with its optimiser, schedule, weight decay, buffers and evaluation."""
+    decay, name = e.weight_decay, called(e.algorithm)
+    if isinstance(decay, bool) or not isinstance(decay, int | float) or not 0 <= decay < math.inf:
+        yield f"weight_decay must be a number >= 0, not {decay!r}."
+    if e.buffers not in (None, "local", "average"):
+        yield f'buffers must be "local" or "average", not {e.buffers!r}.'
+    for setting in ("optimizer", "scheduler", "weight_decay"):
+        if e.own_loops and getattr(e, setting):
+            yield f"{setting}: a training loop that joins has its own. Remove it from the run."
+    if e.own_loops and e.buffers == "average":
+        yield 'buffers = "average": training loops that join keep their buffers local. Remove it.'
+    for setting in ("optimizer", "scheduler"):
+        given = getattr(e, setting)
+        # Only the server needs the schedule of its own steps, but workers read the whole table.
+        if isinstance(e.engine, Zmq) and given is not None and not given.portable:
+            yield (
+                f"{setting}: workers over ZeroMQ run no Python code that a server names. Use a "
+                "torch.optim class with plain options, such as partial(torch.optim.SGD, lr=0.1), "
+                "or its text."
+            )
+    if e.scheduler is not None:
+        lacks_lr = isinstance(e.algorithm, Gossip) and not hasattr(e.algorithm, "lr")
+        if not e.algorithm.schedulable or (e.schedules_method and lacks_lr):
+            yield f"scheduler: {name} has no single learning rate to schedule. Remove scheduler."
+    if not isinstance(e.task, TorchTask) and e.execution is not None and not e.is_legacy:
+        yield "execution applies to torch tasks only. Remove it."
+    if e.evaluate.samples is not None and not evaluates_subsets(e.task):
+        yield "evaluate.samples applies to TorchTask, cnn and resnet only. Remove it."
 
 
 def of_method(e: Any) -> Sentences:
@@ -189,11 +227,6 @@ def of_gossip(e: Any, method: Gossip) -> Sentences:
         yield (
             f"{name}: gossip compresses what it sends by the method's own compressor; give "
             "the work that is compressed alone"
-        )
-    if not isinstance(e.engine, Virtual) and e.work.keep(1, e.task.initial(e.seed)):
-        yield (
-            f'{name}: with engine = "{e.engine.spec}" a gossip node keeps nothing between '
-            "rounds; give its work fresh = true"
         )
     if method.points > 1 and e.own_loops:
         yield (
@@ -304,6 +337,8 @@ def of_peers(e: Any) -> Sentences:
             "links that messages share: no peer sees what others send; let offbeat run watch them, "
             "or give each a line of its own"
         )
+    if e.stop.epochs is not None and e.asynchronous:
+        yield "stop.epochs: asynchronous peers cannot count each other's gradients. Use stop.steps."
     if unseen := [*e.stop.targets, *(["gradients"] if e.stop.gradients is not None else [])]:
         yield (
             "peers stop after steps (rounds), seconds or wall_s: none of them sees the others' "

@@ -5,6 +5,7 @@ import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import copy_context
+from copy import copy
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from itertools import product
@@ -31,15 +32,21 @@ from offbeat.algorithms.server import ALGORITHMS, Algorithm
 from offbeat.runtime.base import trees
 from offbeat.runtime.base.errors import FOREIGN, ConfigError, nearest
 from offbeat.runtime.base.registry import MADE_BY_HAND, Count, Positive, Registry, Spec, settings
-from offbeat.runtime.experiment import checks, files, metrics
+from offbeat.runtime.experiment import checks, files, metrics, training
 from offbeat.runtime.experiment.checks import MODES
-from offbeat.runtime.experiment.engines import ENGINES, Engine, virtual
+from offbeat.runtime.experiment.engines import ENGINES, Engine, Virtual, virtual
+from offbeat.runtime.experiment.evaluation import evaluates_subsets, plan_evaluation
 from offbeat.runtime.experiment.overrides import change
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
 from offbeat.topologies import TOPOLOGIES, Topology, saved
 from offbeat.topologies.saved import SAVED
+from offbeat.workers.configured import WorkSettings, configure_work, has_learning_rate
 from offbeat.workers.fleet import Fleet, Outage
-from offbeat.workers.tasks import TASKS, Task
+from offbeat.workers.optimizers import OptimizerFactory
+from offbeat.workers.schedules import LRSchedule, ScheduledRates
+from offbeat.workers.tasks import TASKS, Task, TorchTask
+from offbeat.workers.tasks.contract import guarded
+from offbeat.workers.tasks.execution import Execution, count_cores
 from offbeat.workers.work import WORK, OwnLoop, Work, gradient
 
 T = TypeVar("T")
@@ -55,7 +62,8 @@ class Record:
     Args:
         trace: every arrival (needed for replay and the timeline).
         track: also where others compare runs: "tensorboard", "wandb", "mlflow", "trackio".
-        nodes: the loss at each node's model, of gossip on at most 200 nodes; slower.
+        nodes: evaluate each node's own model too, in gossip on at most 200 nodes; slower. It adds
+            the mean and the worst over the nodes, as ``test_accuracy_node_worst``.
         moments: of workers' inner optimisers, under a real clock: they travel with each result,
             and outlive a worker's process.  Under the virtual clock they always do.
         save_every_s: wall seconds between checkpoints of a run with a folder; the first comes
@@ -88,6 +96,7 @@ class Experiment:
         engine: where gradients are computed.
         clock: what orders arrivals, "virtual" or "real"; None: as is natural to the engine.
         pace: real seconds a second of the fleet's, under a real clock.
+        optimizer, scheduler, weight_decay, buffers, execution: see ``offbeat.run``.
     """
 
     task: Task
@@ -104,11 +113,146 @@ class Experiment:
     engine: Engine = field(default_factory=virtual)
     clock: str | None = None
     pace: float = 1.0
+    optimizer: OptimizerFactory | None = None
+    scheduler: LRSchedule | None = None
+    weight_decay: float = 0.0
+    buffers: str | None = None
+    execution: Execution | None = None
+    notes: list[str] = field(default_factory=list, init=False)
+    """Warnings about settings that have no effect."""
 
     def __post_init__(self) -> None:
-        """What no part can see alone."""
+        """Check what no part can see alone, and fill in what follows from the other parts.
+
+        ``work`` becomes the work with optimiser, schedule, weight decay and buffers applied.
+        """
+        self._set("work", self.given_work)
+        if isinstance(self.task, TorchTask):
+            self._set("task", self._adopt_torch_task(self.task))
+        if self.optimizer is not None and not self.own_loops:
+            algorithm, note = training.adapt_to_optimizer(self.algorithm)
+            self._set("algorithm", algorithm)
+            self.notes.extend([note] if note else [])
         checks.refuse(checks.of_experiment(self))
         self.algorithm.check(self.fleet.workers)
+        self._choose_execution()
+        if guarded(self.task).buffer_layout is not None and self.buffers is None:
+            default = "local" if isinstance(self.algorithm, Gossip) else "average"
+            self._set("buffers", getattr(self.task, "buffers", None) or default)
+        if self.scheduler is not None and self.scheduler.open_ended:
+            self._set("scheduler", self.scheduler.ending_at(self._find_schedule_end()))
+        self._configure_work()
+        self.ends, self.intervals, self.bind_method_schedule()
+
+    def _set(self, name: str, value: Any) -> None:
+        object.__setattr__(self, name, value)
+
+    def _adopt_torch_task(self, task: TorchTask) -> TorchTask:
+        """Return the task with this run's workers and seed, where it has none of its own."""
+        checks.refuse(checks.of_seed(self.seed))
+        if task.spec is None and task.has_own_seed and self.seed not in (0, task.seed):
+            self.notes.append(
+                f"The task has its own seed={task.seed}, so seed={self.seed} does not change its "
+                "partition or its batches. Leave seed out of the task to let the run set it."
+            )
+        # Runs that predate the record of their execution did not pass their seed to the task.
+        return task.for_run(self.fleet.workers, None if self.is_legacy else self.seed)
+
+    def _choose_execution(self) -> None:
+        if not isinstance(self.task, TorchTask):
+            self._set("execution", None)
+            return
+        # On Ray and ZeroMQ each worker's process has one thread.
+        cores = count_cores() if isinstance(self.engine, Virtual) else 1
+        task = self.task.with_execution(self.execution or Execution(), cores)
+        self._set("task", task)
+        self._set("execution", task.execution)
+
+    def _find_schedule_end(self) -> float:
+        """Return the length of the run in the unit of its schedule."""
+        assert self.scheduler is not None
+        step_gradients = training.estimate_step_gradients(
+            self.algorithm, self.fleet.workers, self.work.steps
+        )
+        gradients = training.estimate_gradients(self.stop, self.task, step_gradients)
+        if gradients is None:
+            raise ConfigError(
+                "scheduler: a run that ends by time has no known length. Set the cosine's total."
+            )
+        if self.scheduler.unit == "epochs":
+            return gradients / training.count_epoch_gradients(self.task, "scheduler")
+        return gradients / (step_gradients if self.schedules_method else self.task.workers)
+
+    def _configure_work(self) -> None:
+        gossip = isinstance(self.algorithm, Gossip)
+        work: Any = configure_work(
+            self.work,
+            self.task,
+            WorkSettings(
+                optimizer=self.optimizer,
+                scheduler=self.scheduler,
+                weight_decay=self.weight_decay,
+                averaged_by_server=self.averages_buffers and not gossip,
+                synchronous_gossip=gossip and not self.asynchronous,
+            ),
+        )
+        if work is not self.work:
+            work.unconfigured = self.work  # for ``dataclasses.replace``, which starts over
+            self._set("work", work)
+
+    @property
+    def given_work(self) -> Work:
+        """The work as it was given, without optimiser, schedule, weight decay and buffers."""
+        work: Work = getattr(self.work, "unconfigured", self.work)
+        return work
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether it is of a run folder that predates the record of how torch computes."""
+        return self.execution is not None and self.execution.path == "legacy"
+
+    @property
+    def averages_buffers(self) -> bool:
+        """Whether the task has buffers, and workers average them in training."""
+        return self.buffers == "average" and guarded(self.task).buffer_layout is not None
+
+    @property
+    def schedules_method(self) -> bool:
+        """Whether the scheduler scales the method's steps, since workers make no local ones."""
+        if self.scheduler is None or self.optimizer is not None:
+            return False
+        return not has_learning_rate(self.given_work)
+
+    def bind_method_schedule(self) -> ScheduledRates | None:
+        """Return the schedule of the method's steps; None if there is none.
+
+        It is a function of a node's round in gossip. With a server it is one of the server's
+        step, or for a schedule in epochs of the number of gradients.
+        """
+        if self.scheduler is None or not self.schedules_method:
+            return None
+        per_epoch = guarded(self.task).gradients_per_epoch
+        if per_epoch is not None and isinstance(self.algorithm, Gossip):
+            per_epoch /= self.fleet.workers * self.work.steps
+        options = self.algorithm.spec.options if self.algorithm.spec else vars(self.algorithm)
+        return self.scheduler.bind(per_epoch, options.get("lr") or 1.0)
+
+    @property
+    def ends(self) -> Stop:
+        """``stop``, with its epochs as rounds or gradients."""
+        stop: Stop = training.convert_epochs(self.stop, self.task, self._round_gradients)
+        return stop
+
+    @property
+    def intervals(self) -> Evaluate:
+        """``evaluate``, with its epochs as rounds or gradients."""
+        every: Evaluate = training.convert_epochs(self.evaluate, self.task, self._round_gradients)
+        return every
+
+    @property
+    def _round_gradients(self) -> int | None:
+        rounds = isinstance(self.algorithm, Gossip) and not self.asynchronous
+        return self.fleet.workers * self.work.steps if rounds else None
 
     @property
     def real(self) -> bool:
@@ -134,7 +278,8 @@ class Experiment:
     def table(self) -> dict[str, Any]:
         """The TOML form, complete; parts made by hand are named, but cannot be read back."""
         gossip, mode, mine = self.topology is not None, self.mode, metrics.own(self.task)
-        if gossip and mode is None and self.algorithm.spec is None:  # nothing else says it
+        # Nothing else would tell a reader, or a worker that counts the steps of a schedule.
+        if gossip and mode is None and (self.algorithm.spec is None or self.scheduler):
             mode = MODES[self.asynchronous]
         known = {
             "seed": self.seed,
@@ -147,7 +292,12 @@ class Experiment:
             "task": _part(self.task, **({"better": dict(mine)} if mine else {})),
             "algorithm": _part(self.algorithm),
             "fleet": fleet_table(self.fleet),
-            "work": _part(self.work),
+            "work": _part(self.given_work),
+            "weight_decay": self.weight_decay or None,
+            "buffers": self.buffers,
+            "optimizer": self.optimizer and self.optimizer.table(),
+            "scheduler": self.scheduler and self.scheduler.table(),
+            "execution": self.execution and _given(self.execution),
         }
         parts = {key: value for key, value in known.items() if value is not None}
         parts = files.rewritten(parts, files.absolute)  # so that the run can go on from anywhere
@@ -157,7 +307,7 @@ class Experiment:
 
     def identity(self) -> dict[str, Any]:
         """Dotted key -> value of what makes it this run: not its ends, its saves, its engine."""
-        apart = ("stop.", "engine", "files.", *SAVING)
+        apart = ("stop.", "engine", "execution.", "files.", *SAVING)
         table = files.rewritten(self.table(), files.content)
         if self.topology is not None and saved.own(self.topology):
             table["topology"] = saved.digest(self.topology)
@@ -166,7 +316,8 @@ class Experiment:
         facts["clock"] = "real" if self.real else "virtual"
         for key in ("task", "algorithm", "work"):
             if facts.get(f"{key}.name", "").startswith(MADE_BY_HAND):
-                part = self.task.initial(self.seed) if key == "task" else getattr(self, key)
+                parts = {"algorithm": self.algorithm, "work": self.given_work}
+                part = self.task.initial(self.seed) if key == "task" else parts[key]
                 with suppress(ConfigError):  # what no checkpoint could hold is known by its class
                     facts[f"{key}.digest"] = trees.digest(part)
         known: dict[str, Any] = json.loads(json.dumps(facts))  # as a checkpoint has it
@@ -196,7 +347,7 @@ WHOLE = {
     "work": ("steps", "keep", "update"),
 }
 SEVERAL = "algorithm", "topology", "mode"  # of which a file may list some
-KEYS = [entry.name for entry in fields(Experiment)] + ["files"]
+KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files"]
 
 
 def read(
@@ -254,8 +405,10 @@ def from_table(table: Mapping[str, Any]) -> list[Experiment]:
     evaluate = attempt(make_settings, Evaluate, table["evaluate"]) if "evaluate" in table else None
     record = attempt(make_settings, Record, table.get("record", {}))
     algorithms = [attempt(make_part, ALGORITHMS, one) for one in _several(table, "algorithm", [])]
-    works = [attempt(make_work, table.get("work"), one, seed) for one in algorithms[:1]]
-    works += [make_work(table.get("work"), one, seed) for one in algorithms[1:] if works[0]]
+    training_settings = attempt(make_training_settings, table)
+    make_its_work = partial(make_work, table.get("work"), seed=seed, optimizer="optimizer" in table)
+    works = [attempt(make_its_work, one) for one in algorithms[:1]]
+    works += [make_its_work(one) for one in algorithms[1:] if works[0]]
     engine = attempt(make_part, ENGINES, table.get("engine", "virtual"))
     given = table.get("fleet", {})
     live = engine is not None and table.get("clock", engine.clocks[0]) == "real"
@@ -276,9 +429,13 @@ def from_table(table: Mapping[str, Any]) -> list[Experiment]:
         task = attempt(make_part, TASKS, table["task"], workers=fleet.workers, seed=seed)
     if mistakes:
         raise ConfigError("\n".join(mistakes))
-    if evaluate is None or (evaluate.probe and evaluate.never):
-        evaluate = replace(Evaluate.sensible(stop), probe=evaluate and evaluate.probe)
-    return [
+    # An empty table means the start and the end; one with other settings leaves the interval open.
+    open_interval = evaluate is None or (evaluate.never and evaluate != Evaluate())
+    given_evaluate = evaluate or Evaluate()
+    evaluate = given_evaluate
+    if open_interval:
+        evaluate = replace(given_evaluate, **_given(Evaluate.sensible(stop)))
+    experiments = [
         Experiment(
             task=task,
             algorithm=algorithm,
@@ -290,12 +447,51 @@ def from_table(table: Mapping[str, Any]) -> list[Experiment]:
             evaluate=evaluate,
             record=record,
             engine=engine,
+            **training_settings,
             **{key: table[key] for key in ("replicas", "seed", "clock", "pace") if key in table},
         )
         for topology, (algorithm, work), mode in product(
             topologies, zip(algorithms, works, strict=True), _several(table, "mode", None)
         )
     ]
+    if open_interval and evaluates_subsets(task):
+        return [_with_planned_evaluation(one, given_evaluate) for one in experiments]
+    return experiments
+
+
+def _with_planned_evaluation(e: Experiment, given: Evaluate) -> Experiment:
+    """Return the experiment with evaluations that cost about a tenth of its training."""
+    assert isinstance(e.task, TorchTask)
+    gossip = isinstance(e.algorithm, Gossip)
+    step_gradients = training.estimate_step_gradients(e.algorithm, e.fleet.workers, e.work.steps)
+    evaluate = plan_evaluation(
+        e.task,
+        given,
+        e.stop,
+        gradients=training.estimate_gradients(e.stop, e.task, step_gradients),
+        step_gradients=step_gradients,
+        in_steps=gossip or e.stop.steps is not None,
+        nodes=e.fleet.workers if e.record.nodes else 0,
+        gossip=gossip,
+    )
+    planned = copy(e)
+    planned._set("evaluate", evaluate)
+    return planned
+
+
+def make_training_settings(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the optimiser, schedule, weight decay, buffers and execution that a table has."""
+    made = {key: table[key] for key in ("weight_decay", "buffers") if key in table}
+    if (optimizer := table.get("optimizer")) is not None:
+        ready = isinstance(optimizer, OptimizerFactory)
+        made["optimizer"] = optimizer if ready else OptimizerFactory(optimizer)
+    if (scheduler := table.get("scheduler")) is not None:
+        made["scheduler"] = (
+            scheduler if isinstance(scheduler, LRSchedule) else LRSchedule(scheduler)
+        )
+    if "execution" in table:
+        made["execution"] = make_settings(Execution, table["execution"])
+    return made
 
 
 def for_worker(table: Mapping[str, Any]) -> tuple[Task, Work]:
@@ -311,7 +507,17 @@ def for_worker(table: Mapping[str, Any]) -> tuple[Task, Work]:
         FOREIGN.set(True)
         files.check(needed)
         task = make_part(TASKS, table["task"], workers=n, seed=seed)
-        return task, make_part(WORK, table["work"], seed=seed)
+        given = make_training_settings(table)
+        if isinstance(task, TorchTask):
+            task = task.with_execution(given.get("execution", Execution(path="legacy")), cores=1)
+        applied = WorkSettings(
+            optimizer=given.get("optimizer"),
+            scheduler=given.get("scheduler"),
+            weight_decay=given.get("weight_decay", 0.0),
+            averaged_by_server=given.get("buffers") == "average" and "topology" not in table,
+            synchronous_gossip=table.get("mode") == "synchronous",
+        )
+        return task, configure_work(make_part(WORK, table["work"], seed=seed), task, applied)
 
     return copy_context().run(build)
 
@@ -362,10 +568,15 @@ def make_part(registry: Registry, given: Any, **extra: Any) -> Any:
     return given
 
 
-def make_work(given: Any, algorithm: Any, seed: int) -> Any:
-    """A work from its text or table, or as it is; None: what ``algorithm`` needs, or a gradient."""
+def make_work(given: Any, algorithm: Any, seed: int, optimizer: bool = False) -> Any:
+    """A work from its text or table, or as it is; None: what ``algorithm`` needs, or a gradient.
+
+    With an ``optimizer``, a method that has an outer one gets local steps.
+    """
     needs = getattr(algorithm, "needs", ())
     default = needs[0] if needs and "(" in needs[0] else "gradient"
+    if optimizer and algorithm is not None and training.find_optimizer_use(algorithm) == "outer":
+        default = "local-steps"
     return make_part(WORK, default if given is None else given, seed=seed)
 
 

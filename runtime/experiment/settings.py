@@ -1,7 +1,7 @@
 """When a run stops, and when it evaluates."""
 
 import math
-from typing import Any
+from typing import Any, Literal
 
 from pydantic import Field, model_validator
 from pydantic_core import ArgsKwargs
@@ -11,7 +11,7 @@ from offbeat.runtime.base.registry import Count, Finite, Positive, settings
 from offbeat.runtime.experiment.metrics import METRICS, directed
 from offbeat.workers.probes import PROBES, Probe
 
-BOUNDS = ("steps", "seconds", "gradients", "wall_s")
+BOUNDS = ("steps", "seconds", "gradients", "epochs", "wall_s")
 DEFAULT_STEPS = 5000
 EVALUATIONS = 100  # of a run, where nothing is said
 
@@ -27,6 +27,7 @@ class Stop:
         steps: server steps; rounds of gossip, on average over the nodes.
         seconds: virtual seconds.
         gradients: in the results that arrived; a local step is one.
+        epochs: passes over the training data, by all workers together.
         wall_s: real seconds of this process.
         targets: metric -> its level; what has no other name here goes there.
     """
@@ -34,6 +35,7 @@ class Stop:
     steps: Count | None = None
     seconds: Positive | None = None
     gradients: Count | None = None
+    epochs: Positive | None = None
     wall_s: Positive | None = None
     targets: dict[str, Finite] = Field(default_factory=dict)
 
@@ -68,10 +70,14 @@ class Stop:
 
 @settings
 class Evaluate:
-    """Evaluate every so many steps, gradients or virtual seconds; it does not disturb the run.
+    """How often to evaluate, and on what. Evaluation does not change the training.
 
     Args:
-        steps, seconds, gradients: between two evaluations.
+        steps, seconds, gradients, epochs: between two evaluations.
+        samples: of a torch task, the size of the fixed random subset of the training set, and of
+            the test set, that is evaluated; or "all". The final evaluation uses the whole test set.
+        grad_norm: of a torch task, whether every evaluation records the gradient norm, which takes
+            a backward pass. The final one always does.
         probe: what is measured beside the task's own facts, as ``["certify(0.25)"]``; see
             ``offbeat.workers.probes``.
     """
@@ -79,6 +85,9 @@ class Evaluate:
     steps: Count | None = None
     seconds: Positive | None = None
     gradients: Count | None = None
+    epochs: Positive | None = None
+    samples: Count | Literal["all"] | None = None
+    grad_norm: bool | None = None
     probe: list[str] | None = None
 
     def __post_init__(self) -> None:
@@ -92,13 +101,15 @@ class Evaluate:
     @property
     def never(self) -> bool:
         """Whether only the start and the end are looked at."""
-        return self.steps is self.seconds is self.gradients is None
+        return self.steps is self.seconds is self.gradients is self.epochs is None
 
     @staticmethod
     def sensible(stop: Stop) -> "Evaluate":
         """About a hundred evaluations in all."""
         counts = {"steps": stop.steps, "gradients": stop.gradients}
         every: Any = {key: max(1, end // EVALUATIONS) for key, end in counts.items() if end}
+        if not every and stop.epochs is not None:
+            return Evaluate(epochs=stop.epochs / EVALUATIONS)
         if not every and stop.seconds is not None:
             return Evaluate(seconds=stop.seconds / EVALUATIONS)
         return Evaluate(**(every or {"steps": EVALUATIONS}))

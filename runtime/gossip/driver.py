@@ -26,7 +26,7 @@ from offbeat.runtime.compute.backend import Back, Gone
 from offbeat.runtime.experiment.checks import called
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.hosted import NodeReport
-from offbeat.runtime.gossip.loop import GossipLoop
+from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
 from offbeat.runtime.node.make import gossip_node
 from offbeat.runtime.run.records import ROWS_HELD, Records
 from offbeat.workers.traffic import Traffic
@@ -37,6 +37,9 @@ REMIND_S = 60.0  # between two sentences that say what is waited for
 
 Command = tuple[Any, ...]
 """The name of a method of ``NodeLoop`` ("begin", "tell", "ask", "through"), and its arguments."""
+
+Snapshot = tuple[float, NDArray, NDArray | None]
+"""A node's time, model ``[d]`` and buffers."""
 
 States = Mapping[int, dict[str, Any]]
 """Node -> what it answered when it was asked for its state."""
@@ -141,12 +144,12 @@ class GossipDriver(GossipLoop):
         self._before: Counter[str] = Counter()  # counted before a resume
         self._rows: list[tuple[float, ...]] = []  # that may not be the oldest yet
         self._ends = array("d")  # when gradients were told, for the ages of asynchronous ones
-        # Round -> node -> time, and model [d].
-        self._snapshots: dict[int, dict[int, tuple[float, NDArray]]] = {}
+        self._snapshots: dict[int, dict[int, Snapshot]] = {}  # by round and node
         self._jobs: Counter[int] = Counter()  # round -> jobs done in it; -1: in all before
-        # A round that is complete: its number, time, jobs up to then, and models.
-        self._shown: tuple[int, float, int, NDArray] | None = None
+        # A round that is complete: its number, time, jobs up to then, models and buffers.
+        self._shown: tuple[int, float, int, NDArray, NDArray | None] | None = None
         self._last: NDArray | None = None  # ``[n, d]``, the models that were asked for last
+        self._last_buffers: NDArray | None = None  # and their buffers
         self._questions = self.restarts = 0
         self._zero_s = 0.0  # of the monotonic clock, when the run began
         links = experiment.fleet.links
@@ -230,10 +233,10 @@ class GossipDriver(GossipLoop):
                 if not models:  # all joined later
                     self._next_step += self.evaluate.steps or math.inf
                     continue
-                time_s = max(at_s for at_s, _ in models.values())
+                time_s = max(at_s for at_s, *_ in models.values())
                 jobs = sum(self._jobs.pop(done) for done in list(self._jobs) if done < k)
                 self._jobs[-1] = jobs  # of all rounds before
-                self._shown = k, time_s, jobs, np.stack([models[i][1] for i in sorted(models)])
+                self._shown = k, time_s, jobs, *_stack_snapshots(models)
                 self._look()
                 self._shown = None
         elif self.step >= self._next_step:
@@ -246,8 +249,11 @@ class GossipDriver(GossipLoop):
             return self._shown[3]
         return self._stacked(self._ask("model"))
 
-    def _stacked(self, models: dict[int, tuple[float, NDArray]]) -> NDArray:
-        self._last = np.stack([models[i][1] for i in sorted(models)])
+    def node_buffers(self) -> NDArray | None:
+        return self._last_buffers if self._shown is None else self._shown[4]
+
+    def _stacked(self, models: dict[int, Snapshot]) -> NDArray:
+        self._last, self._last_buffers = _stack_snapshots(models)
         return self._last
 
     def _sound(self) -> bool:
@@ -304,9 +310,9 @@ class GossipDriver(GossipLoop):
         self._rows += report.rows
         self._sent += report.sent
         self._jobs.update(int(row[3]) for row in report.rows)
-        for k, i, at_s, x in report.models:
+        for k, i, at_s, x, buffers in report.models:
             if k >= self._next_step:
-                self._snapshots.setdefault(k, {})[i] = at_s, x
+                self._snapshots.setdefault(k, {})[i] = at_s, x, buffers
         if report.inputs and self.experiment.record.trace:
             self.records.note({"inputs": report.inputs})
 
@@ -473,3 +479,9 @@ class GossipDriver(GossipLoop):
         kept = sum((Counter(node["node"]["counts"]) for node in state["nodes"]), Counter())
         self._before = Counter(state["totals"]) - kept
         self._launch(dict(enumerate(state["nodes"])), state["time_s"])
+
+
+def _stack_snapshots(snapshots: dict[int, Snapshot]) -> tuple[NDArray, NDArray | None]:
+    """Return the nodes' models ``[n, d]`` and their buffers."""
+    _, models, buffers = zip(*(snapshots[i] for i in sorted(snapshots)), strict=True)
+    return np.stack(models), stack_buffers(list(buffers))

@@ -55,7 +55,8 @@ class NodeReport:
 
     def __init__(self) -> None:
         self.rows: list[tuple[float, ...]] = []  # of the trace
-        self.models: list[tuple[int, int, float, NDArray]] = []  # round, node, time, [d]
+        # Round, node, time, model ``[d]``, buffers.
+        self.models: list[tuple[int, int, float, NDArray, NDArray | None]] = []
         self.losses: list[float] = []  # of loops, that nobody else can say
         self.inputs: dict[int, list[Input]] = {}
         # Onto links that are shared: from, to, serial, bytes, when; a driver says what is through.
@@ -113,7 +114,7 @@ class NodeLoop:
         self._clock = fleet.timing(experiment.seed, 0).clock
         self._measured, self._pace = fleet.law().measured, experiment.pace
         self._steps = experiment.work.steps
-        self._every = experiment.evaluate.steps if not experiment.asynchronous else None
+        self._every = experiment.intervals.steps if not experiment.asynchronous else None
         self._tracing = experiment.record.trace
         self._reports = elsewhere is not None and hasattr(experiment.task, "report")
         self._queue: deque[tuple[Any, ...]] = deque()  # handled in order, under ``_turns``
@@ -367,7 +368,7 @@ class NodeLoop:
         if subject == "model":
             now_s, nodes = self.now_s(), self.nodes.items()
             self._report.answers[question] = {
-                i: (now_s, n.model) for i, n in nodes if not n.joining
+                i: (now_s, n.model, n.buffers) for i, n in nodes if not n.joining
             }
         else:
             self._asked.append(question)  # answered with the report: its jobs are in the state, too
@@ -387,7 +388,8 @@ class NodeLoop:
             elif isinstance(effect, Compute):
                 self._jobs.append((i, effect, self.now_s()))
             elif self._every is not None and effect.round % self._every == 0:
-                self._report.models.append((effect.round, i, self.now_s(), effect.model))
+                snapshot = effect.round, i, self.now_s(), effect.model, effect.buffers
+                self._report.models.append(snapshot)
 
     def _post(self, i: int, send: Send, again: bool) -> None:
         """Have a message on its way, or hold it for as long as an emulated link takes."""

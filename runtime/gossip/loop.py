@@ -2,7 +2,7 @@
 
 import math
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -10,10 +10,13 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.farmed import FarmedWork
+from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.node.network import Network
 from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.records import Records
+from offbeat.workers.tasks.buffers import BUFFERS
+from offbeat.workers.tasks.scope import EvaluationScope, use_scope
 from offbeat.workers.work import Kept, Work, updated
 
 COUNTS = ("bytes", "messages", "messages_lost")  # of all nodes
@@ -31,6 +34,18 @@ class GossipLoop(Loop):
     @abstractmethod
     def models(self) -> NDArray:
         """``[n, d]``, of all nodes."""
+
+    def node_buffers(self) -> NDArray | None:
+        """Return the buffers ``[n, size]`` that go with the last ``models``, or None."""
+        return None
+
+    @property
+    def buffers(self) -> NDArray | None:
+        layout, rows = self.task.buffer_layout, self.node_buffers()
+        if layout is None or rows is None:
+            return None
+        weights = self.task.worker_weights if len(rows) == self.n else None
+        return layout.average(rows, weights)
 
     @abstractmethod
     def counts(self) -> Mapping[str, int]:
@@ -51,13 +66,47 @@ class GossipLoop(Loop):
 
     def _measured(self) -> dict[str, float]:
         models = self.models()  # of live nodes, before all that came until then is counted
-        row = self._row() | measure(models, self._evaluated, self.records.nodes)
-        row |= self._probed(models.mean(axis=0), models) if self._probes else {}
+        mean = models.mean(axis=0)
+        scope = self._scope(mean, self.buffers)
+        row = self._row() | self._measure_models(models, mean, scope)
+        with use_scope(scope):
+            row |= self._probed(mean, models)
         counts = self.counts()
         row |= {"bytes": counts["bytes"]}
         row |= {"bytes_edge": counts["bytes"] / max(counts["messages"], 1)}
         row |= self._ages() | {"busy": self.records.busy(self.time_s, self._under_way())}
-        return row | self.records.goodput(self.time_s, self.lost_s)
+        row |= self.records.goodput(self.time_s, self.lost_s)
+        return self.evaluations.defer_grad_norm(row, mean, scope)
+
+    def _measure_models(
+        self, models: NDArray, mean: NDArray, scope: EvaluationScope
+    ) -> dict[str, Any]:
+        """Return the metrics of the nodes' ``mean`` model, and how far the nodes are from it.
+
+        ``consensus`` is the root of the mean squared distance to the mean, and ``loss_worst`` the
+        loss of the node that is farthest away. With ``record.nodes`` each node's own model is
+        evaluated too, with its own buffers.
+        """
+        buffers = self.node_buffers()
+
+        def evaluate_node(node: int, **changes: Any) -> dict[str, float]:
+            own = None if buffers is None else buffers[node]
+            with use_scope(scope._replace(buffers=own, grad_norm=False, **changes)):
+                return self._evaluated(models[node])
+
+        apart = distances2(models, mean)
+        with use_scope(scope):
+            row: dict[str, Any] = dict(self._evaluated(mean))
+        if "loss" in row:  # training loops may not have reported any yet
+            farthest = int(apart.argmax())
+            alike = (models[farthest] == mean).all()
+            row["loss_worst"] = (row if alike else evaluate_node(farthest, test_samples=0))["loss"]
+        row["consensus"] = math.sqrt(float(apart.mean()))
+        if self.records.nodes:
+            nodes = [evaluate_node(node) for node in range(len(models))]
+            row["node_loss"] = [node["loss"] for node in nodes]
+            row |= summarise_nodes(nodes, self.task.better)
+        return row
 
     def _ages(self) -> dict[str, float]:
         """How old what nodes read was."""
@@ -91,6 +140,13 @@ class VirtualGossip(GossipLoop):
         self.network = Network(e)
         self.method, self.fleet = self.network.method, e.fleet
         self.timing = e.fleet.timing(e.seed, 0)
+
+    @abstractmethod
+    def _worker_state(self) -> Kept:
+        """Return the optimiser state and the buffers ``[n, ...]`` of all nodes."""
+
+    def node_buffers(self) -> NDArray | None:
+        return self._worker_state().get(BUFFERS)
 
     def close(self) -> None:
         if self._backend is not None:
@@ -129,24 +185,23 @@ class VirtualGossip(GossipLoop):
                 return reason
 
 
-def measure(
-    models: NDArray, evaluated: Callable[[NDArray], dict[str, float]], nodes: bool = False
-) -> dict[str, Any]:
-    """The task's facts at the mean of ``models [n, d]``, and how far the nodes are from it.
+def stack_buffers(buffers: list[Any]) -> NDArray | None:
+    """Return the nodes' buffers as ``[n, size]``; None if the task has none."""
+    return None if not buffers or buffers[0] is None else np.stack(buffers)
 
-    ``consensus`` is the root of the mean squared distance to the mean; ``loss_worst`` the loss of
-    the node that is farthest away; with ``nodes``, ``node_loss`` ``[n]`` has every node's.
-    """
-    mean = models.mean(axis=0)
-    apart = distances2(models, mean)
-    row = evaluated(mean)
-    if "loss" in row:  # training loops may not have said any yet
-        worst = models[apart.argmax()]
-        row["loss_worst"] = row["loss"] if (worst == mean).all() else evaluated(worst)["loss"]
-    row["consensus"] = math.sqrt(float(apart.mean()))
-    if nodes:
-        return {**row, "node_loss": [evaluated(model)["loss"] for model in models]}
-    return row
+
+def summarise_nodes(nodes: list[dict[str, float]], better: Mapping[str, str]) -> dict[str, float]:
+    """Return each metric's mean over the nodes, and its worst value if that is defined."""
+    summary = {}
+    for name in nodes[0]:
+        if name == "grad_norm":
+            continue
+        values = [node[name] for node in nodes]
+        summary[f"{name}_node_mean"] = float(np.mean(values))
+        if metrics.directed([name], better):
+            worst = min if metrics.better(name, better) == metrics.HIGHER else max
+            summary[f"{name}_node_worst"] = worst(values)
+    return summary
 
 
 def distances2(models: NDArray, mean: NDArray) -> NDArray:

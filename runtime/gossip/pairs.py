@@ -12,6 +12,7 @@ value unchanged (0: new every time).
 import math
 import time
 from collections import Counter
+from collections.abc import Mapping
 from heapq import heappop, heappush
 from typing import Any
 
@@ -20,13 +21,15 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import ConfigError, not_finite
 from offbeat.runtime.base.tensors import finite
-from offbeat.runtime.compute.backend import ALONE_BYTES, STACK_BYTES
+from offbeat.runtime.compute.backend import ALONE_BYTES, STACK_BYTES, THERE
 from offbeat.runtime.gossip.loop import VirtualGossip
 from offbeat.runtime.node.asynchronous import ANSWER, OFFER, SHARES, PairingNode
 from offbeat.runtime.node.channels import Spoken
 from offbeat.runtime.node.effects import Compute, Effect, Send
 from offbeat.runtime.node.network import Uplink
 from offbeat.runtime.run.records import ROWS_HELD
+from offbeat.workers.tasks.buffers import BUFFERS
+from offbeat.workers.tasks.execution import computes_in_threads
 from offbeat.workers.traffic import Traffic
 from offbeat.workers.work import Gradient, Kept
 
@@ -50,6 +53,8 @@ class Pairs(VirtualGossip):
         self.nodes = [PairingNode(network, i, closes=False) for i in range(self.n)]
         self.uplinks = [Uplink(self.fleet, seed, i) for i in range(self.n)]
         self.kept = self.work.keep(self.n, network.start)  # by the nodes, between rounds
+        self._lend_buffers()
+        self._batch_factor = THERE if computes_in_threads(self.experiment.task) else 1
         self.now_s = 0.0
         self.gradients_done = 0  # of all nodes: the records' arrivals, at hand
         self.order = 0  # of events
@@ -68,6 +73,18 @@ class Pairs(VirtualGossip):
         self.look_s = math.inf  # when a message is through, if nothing changes
         kinds = (self._mail, self._through, self._done, self._left, self._back)
         self._kinds = {kind.__name__[1:]: kind for kind in kinds}  # of events
+
+    def _lend_buffers(self) -> None:
+        """Give each node a view of its buffers, which it sends and averages."""
+        for i, node in enumerate(self.nodes) if BUFFERS in self.kept else ():
+            node.worker_state = {BUFFERS: self.kept[BUFFERS][i : i + 1]}
+
+    def _worker_state(self) -> Kept:
+        return self.kept
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        super().restore(state)
+        self._lend_buffers()
 
     @property
     def step(self) -> int:
@@ -255,13 +272,13 @@ class Pairs(VirtualGossip):
         """Compute every gradient that is missing, or only the one due where models are large."""
         size = due["points"][0].nbytes
         jobs = {i: job for i, job in self.jobs.items() if job is due}
-        if size < ALONE_BYTES:
+        if size < self._batch_factor * ALONE_BYTES:
             missing = {
                 i: job
                 for i, job in self.jobs.items()
                 if job["gradients"] is None and len(job["points"]) == len(due["points"])
             }
-            most = max(1, STACK_BYTES // size)
+            most = max(1, self._batch_factor * STACK_BYTES // size)
             jobs = dict([*jobs.items(), *missing.items()][:most])
         worker = np.array(list(jobs))
         numbers = np.array([job["number"] for job in jobs.values()])

@@ -63,7 +63,7 @@ class PlannedPairs(Pairs):
             and (period is not None and period <= KEPT_VIEWS)
             and all(map(ours, (self.experiment.algorithm, method.compressor, self.experiment.task)))
             and (type(self.task) in ROWWISE and type(self.work) in (Gradient, LocalSteps))
-            and not method.pauses
+            and not (method.pauses or self.experiment.schedules_method)
             and (method.exact or all(channel.memory for channel in method.channels.values()))
         ):
             return []

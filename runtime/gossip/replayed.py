@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import ConfigError, PeerError, StorageError
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.loop import GossipLoop, measure
+from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
 from offbeat.runtime.node.effects import Effect, Send
 from offbeat.runtime.node.make import gossip_node
 from offbeat.runtime.node.node import HELLO, GossipNode
@@ -141,6 +141,9 @@ class Replayed(GossipLoop):
     def models(self) -> NDArray:
         return np.stack([self.nodes[i].model for i in sorted(self.nodes)])
 
+    def node_buffers(self) -> NDArray | None:
+        return stack_buffers([self.nodes[i].buffers for i in sorted(self.nodes)])
+
     def counts(self) -> Counter[str]:
         return sum((node.counts for node in self.nodes.values()), Counter())
 
@@ -221,7 +224,9 @@ class Replayed(GossipLoop):
                 self._sent[effect.to][node.i, node.incarnation, serial] = effect
 
     def _measured(self) -> dict[str, float]:
-        return self._row() | measure(self.models(), self._evaluated)
+        models = self.models()
+        mean = models.mean(axis=0)
+        return self._row() | self._measure_models(models, mean, self._scope(mean, self.buffers))
 
     def _sound(self) -> bool:
         return True

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.contract import Message, together
+from offbeat.algorithms.compression.contract import HEADER, Message, together
 from offbeat.algorithms.gossip import Points
 from offbeat.runtime.base.errors import ConfigError, not_finite
 from offbeat.runtime.base.tensors import fetch, finite, keep_freed
@@ -29,7 +29,8 @@ from offbeat.runtime.gossip.stacked import FEW, Broadcast, PerEdge, Shares, Stac
 from offbeat.runtime.node.network import Crossing, RoundGraph
 from offbeat.topologies import Topology
 from offbeat.workers.speeds import Constant
-from offbeat.workers.work import Gradient, updated
+from offbeat.workers.tasks.buffers import BUFFERS, mix_buffers
+from offbeat.workers.work import Gradient, Kept, updated
 
 MOST_THERE = 2**12  # nodes mixed on a device, whose weights are dense there
 FEWEST = 4  # rounds that are worth a block
@@ -77,6 +78,7 @@ class Rounds(VirtualGossip):
             (self.network.fixed and not method.pushes)
             and (links is None and not e.fleet.jitter_s)
             and (method.exact or e.fleet.bandwidth is None)
+            and not self.network.mixed_buffers
         )
         self._steps = np.full(self.n, self.work.steps)
         self._all, self._draws = np.arange(self.n), np.zeros(self.n, np.int64)
@@ -120,6 +122,7 @@ class Rounds(VirtualGossip):
         wanted = self.method.init(self.node)
         if wanted is not None:
             self.node.begun()
+            self.network.set_learning_rate(0)
             self.method.begin(self.node, self._gradients(wanted, 0))
             self._spend(0, np.zeros(self.n), None)
 
@@ -141,7 +144,12 @@ class Rounds(VirtualGossip):
             ready = np.where(present, ready, would_s)
         before = node.snapshot() if present is not None else None
         kept = {} if present is None else {name: held.copy() for name, held in self._kept.items()}
+        received = self._receive_buffers(now)
+        if not self.method.overlap:
+            self._mix_buffers(now, received)
         self._compute()
+        if self.method.overlap:  # the messages came while the nodes computed
+            self._mix_buffers(now, received)
         self._spend(k + 1, ready, present)
         if before is not None and present is not None:
             node.keep(before, ~present)
@@ -152,8 +160,26 @@ class Rounds(VirtualGossip):
             keep_freed()
         return True
 
+    def _receive_buffers(self, now: RoundGraph) -> dict[int, list[tuple[float, NDArray]]]:
+        """Return the weights and buffers that each node receives, where buffers are averaged."""
+        received: dict[int, list[tuple[float, NDArray]]] = {}
+        if floats := self.network.mixed_buffers:
+            sent = self._kept[BUFFERS][:, :floats].astype(self.network.start.dtype)
+            links = (now.received(column).tolist() for column in (now.src, now.dst, now.weight))
+            for sender, receiver, weight in zip(*links, strict=True):
+                received.setdefault(receiver, []).append((weight, sent[sender]))
+        return received
+
+    def _mix_buffers(
+        self, now: RoundGraph, received: dict[int, list[tuple[float, NDArray]]]
+    ) -> None:
+        own_weights = now.matrix.diagonal().tolist() if received else []
+        for node, messages in received.items():
+            mix_buffers(self._kept[BUFFERS][node], own_weights[node], messages)
+
     def _compute(self) -> None:
         """The arithmetic of a round."""
+        self.network.set_learning_rate(self.round)
         try:
             # What is asked for is not held on to here: it may be the last to hold a whole [n, d].
             gradient = self._gradients(self.method.ask(self.node), self.round + 1)
@@ -257,6 +283,8 @@ class Rounds(VirtualGossip):
         if self._reach is not None:  # whoever may ever need it hears it
             now = replace(now, reach=self._reach)
         sent = self.node.exchange(now)
+        if floats := self.network.mixed_buffers:
+            sent = sent + now.alike(HEADER + floats * self.network.start.itemsize)
         if sent is not self._last:  # as it is where a round sends what the one before did
             self._last, self._bytes = sent, int(sent.sum())
             bandwidth = self.fleet.bandwidth
@@ -308,6 +336,9 @@ class Rounds(VirtualGossip):
 
     def models(self) -> NDArray:
         return fetch(self.method.models(self.node))
+
+    def _worker_state(self) -> Kept:
+        return self._kept
 
     def _ages(self) -> dict[str, float]:
         return {}  # all is of the last round

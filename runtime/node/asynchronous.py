@@ -54,6 +54,7 @@ from offbeat.runtime.node.synchronous import GOT
 
 OFFER, ANSWER, CONFIRM, SHARES = "offer", "answer", "confirm", "shares"
 MOST_WEIGHT = 1.0
+SENDERS_BUFFERS = "\0buffers"  # beside the channels in a message; no channel has such a name
 
 
 class Phase(Enum):
@@ -163,6 +164,7 @@ class PairingNode(GossipNode):
             name for name, channel in channels.items() if channel.memory and not self.exact
         }
         self.seen: dict[int, int] = {}  # node -> number of the last shares that came
+        self.unmixed: dict[int, tuple[float, NDArray]] = {}  # neighbour -> weight, its buffers
         self._apart = self.joining
 
     def _make(self, x: NDArray, *, common: bool) -> None:
@@ -178,9 +180,9 @@ class PairingNode(GossipNode):
 
     def _computed(self, gradient: Any) -> list[Effect]:
         if self.begun:
-            self.method.tell(self.node, gradient)
+            self._tell(gradient)
         else:
-            self.method.begin(self.node, gradient)
+            self._tell_first(gradient)
             self.begun = True
         self.round += 1
         return [*self._exchange(), *self._step()]
@@ -188,7 +190,11 @@ class PairingNode(GossipNode):
     def _step(self) -> list[Effect]:
         if not self.begun or self.job is not None or self.round >= self.limit:
             return []
-        return [self._compute(self.method.ask(self.node))]
+        if self.unmixed:  # the buffers that came during the last job, the newest of each neighbour
+            received = [self.unmixed.pop(j) for j in sorted(self.unmixed)]
+            weights = [abs(weight) for weight, _ in received]
+            self._mix_buffers(max(1 - sum(weights), min(weights)), received)
+        return [self._ask()]
 
     @property
     def quiet(self) -> bool:
@@ -299,6 +305,9 @@ class PairingNode(GossipNode):
             theirs = at.theirs.get(name)
             if theirs is None:
                 continue
+            if name == SENDERS_BUFFERS:
+                self.unmixed[j] = at.weight, theirs
+                continue
             if name in self.remembers:
                 node._out[name][j], node._back[name][j] = mine, theirs
             moved = theirs - mine
@@ -331,8 +340,11 @@ class PairingNode(GossipNode):
                 item = self._squeeze(name, level, j)
             spoken[name] = level if item is None else item.value
             items.append(level if item is None else item)
+        for buffers in self._pack_buffers():
+            spoken[SENDERS_BUFFERS] = buffers
+            items.append(buffers)
         said = spoken, items, sum(map(size, items))
-        if self.exact:
+        if self.exact and not self.network.mixed_buffers:
             node._said = said
         return said
 
@@ -346,8 +358,10 @@ class PairingNode(GossipNode):
     def _read(self, j: int, items: Sequence[Item]) -> Spoken:
         names, values = self.method.channels, self.node._values
         sizes = [len(values.get(name, self.node.x)) for name in names]
+        items, buffers = self._unpack_buffers(items)
         reads = read(items, sizes, self.node.x.dtype)
         spoken = dict(zip(names, (one.value for one in reads), strict=True))
+        spoken[SENDERS_BUFFERS] = buffers
         for name in self.remembers:
             if spoken[name] is not None and j in self.node._back[name]:
                 spoken[name] = self.node._back[name][j] + spoken[name]
@@ -388,6 +402,8 @@ class PairingNode(GossipNode):
         effects: list[Effect] = []
         for j in free:
             at, totals = self.exchanges[j], {name: node._out[name][j] for name in node._values}
+            for buffers in self._pack_buffers():
+                totals[SENDERS_BUFFERS] = buffers
             shares = self._sent(Send(j, SHARES, at.number, list(totals.values()), totals))
             if self._arrives(j):
                 at.phase, at.sent = OFFERED, shares
@@ -398,13 +414,16 @@ class PairingNode(GossipNode):
 
     def _shared(self, j: int, number: int, totals: Spoken) -> list[Effect]:
         node = self.node
-        if totals.keys() != node._values.keys():
+        if totals.keys() - {SENDERS_BUFFERS} != node._values.keys():
             raise PeerError(f"node {j} sends shares of {len(totals)} channels")
         if number <= self.seen.get(j, -1):
             self._dropped("doubled")
         else:
             self.seen[j] = number
             for name, given in totals.items():
+                if name == SENDERS_BUFFERS:
+                    self.unmixed[j] = 0.5, given  # a receiver does not know the sender's weights
+                    continue
                 back = node._back[name]
                 node.get(name, given if j not in back else given - back[j])
                 back[j] = given
@@ -454,10 +473,12 @@ class PairingNode(GossipNode):
             both = {"mine": at.mine, "theirs": at.theirs}
             tree = [at.number, at.phase.value, at.weight, trees.dump(both), trees.dump(sent)]
             exchanges.append([j, tree])
-        return {"pair": self.node.state(), "exchanges": exchanges}
+        unmixed = {"unmixed": trees.dump(self.unmixed)} if self.unmixed else {}
+        return {"pair": self.node.state(), "exchanges": exchanges, **unmixed}
 
     def _restore_node(self, state: Mapping[str, Any]) -> None:
         self.node.restore(state["pair"])
+        self.unmixed = trees.load(None, state["unmixed"]) if "unmixed" in state else {}
         for j, (number, phase, weight, both, sent) in state["exchanges"]:
             at = self.exchanges[j] = Exchange(number)
             at.phase, at.weight = Phase(phase), weight

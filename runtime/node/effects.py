@@ -62,10 +62,11 @@ class Compute(NamedTuple):
 
 
 class RoundDone(NamedTuple):
-    """The node has done ``round`` rounds, and its model ``[d]`` is this."""
+    """The node has done ``round`` rounds, and its model ``[d]`` and its buffers are these."""
 
     round: int
     model: NDArray
+    buffers: NDArray | None = None
 
 
 Effect = Send | Compute | RoundDone

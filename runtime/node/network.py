@@ -3,6 +3,7 @@
 import math
 from bisect import bisect_right
 from collections.abc import Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from typing import Any
@@ -18,6 +19,7 @@ from offbeat.runtime.experiment.checks import dropping
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.fleet import Fleet, Timing
 from offbeat.workers.links import Links, Route
+from offbeat.workers.tasks.contract import guarded
 from offbeat.workers.traffic import Layers
 
 KEPT_ROUNDS = 64
@@ -162,7 +164,13 @@ class Network:
     def __init__(self, experiment: Experiment) -> None:
         e = self.experiment = experiment
         assert e.topology is not None
-        self.method, self.topology, self.loss = private(e.algorithm), e.topology, e.fleet.loss
+        self._rates = e.bind_method_schedule()
+        self._algorithm: Any = e.algorithm if self._rates is None else copy(e.algorithm)
+        self._lr: Any = getattr(e.algorithm, "lr", None)
+        self.method, self.topology, self.loss = private(self._algorithm), e.topology, e.fleet.loss
+        layout = guarded(e.task).buffer_layout
+        # How many numbers of its buffers a node sends with each message.
+        self.mixed_buffers = layout.floats if layout is not None and e.averages_buffers else 0
         self._links = e.fleet.links
         if self._links is not None:
             self.loss = float(self._links.lossy)
@@ -176,6 +184,11 @@ class Network:
         self._streams = Streams(e.seed, "loss", topology.n)
         self._whole = lru_cache(maxsize=min(topology.period or 1, KEPT_ROUNDS))(self._round)
         self._silent = lru_cache(maxsize=KEPT_ROUNDS)(self._nobody_speaks)
+
+    def set_learning_rate(self, k: int) -> None:
+        """Give the method the scheduled learning rate of round ``k``, before it is called."""
+        if self._rates is not None:
+            self._algorithm.lr = self._lr * self._rates.factor(k)
 
     @cached_property
     def start(self) -> NDArray:

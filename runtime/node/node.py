@@ -46,11 +46,12 @@ from offbeat.algorithms.gossip import Points
 from offbeat.runtime.base import trees
 from offbeat.runtime.base.errors import ConfigError, PeerError, not_finite
 from offbeat.runtime.base.tensors import finite
-from offbeat.runtime.node.channels import Item
+from offbeat.runtime.node.channels import Item, read
 from offbeat.runtime.node.effects import Compute, Effect, Send
 from offbeat.runtime.node.network import LocalView, Network
+from offbeat.workers.tasks.buffers import BUFFERS, mix_buffers
 from offbeat.workers.tasks.contract import guarded
-from offbeat.workers.work import updated
+from offbeat.workers.work import Kept, updated
 
 MOST_OPENINGS = 2**32  # of one link by one incarnation of a node
 KEPT_VIEWS = 64  # rounds of which a node keeps who hears whom
@@ -121,6 +122,10 @@ class GossipNode(ABC, trees.Stateful):
         self.models: dict[int, NDArray] = {}
         self.ages: dict[int, int] = {}
         self.counts: Counter[str] = Counter()
+        # Optimiser state and buffers, ``[1, ...]``. The virtual clock keeps those of all nodes.
+        self._owns_state = closes
+        self.worker_state: Kept = network.experiment.work.keep(1, network.start) if closes else {}
+        self._state_after: Kept | None = None  # what the job at hand leaves, once it counts
         self._seen = lru_cache(KEPT_VIEWS)(lambda k: LocalView.of(network.seen(k), i))
 
     # -- What a driver calls -------------------------------------------------------------------
@@ -180,6 +185,8 @@ class GossipNode(ABC, trees.Stateful):
     def accept(self, gradients: tuple[NDArray, ...]) -> list[Effect]:
         """The job at hand is done, and what came of it is finite: a gradient a point."""
         self.job = None
+        if self._state_after is not None:
+            self.worker_state, self._state_after = self._state_after, None
         return self._computed(gradients if len(gradients) > 1 else gradients[0])
 
     def repeat(self) -> list[Effect]:
@@ -225,7 +232,12 @@ class GossipNode(ABC, trees.Stateful):
         work = self.network.experiment.work
         steps = np.array([work.steps])
         rows, draws = np.array([self.i]), steps * job.number
-        updates = [updated(work, self.task, x[None], rows, draws, steps, {}) for x in job.points]
+        states = [{k: row.copy() for k, row in self.worker_state.items()} for _ in job.points]
+        updates = [
+            updated(work, self.task, x[None], rows, draws, steps, state)
+            for x, state in zip(job.points, states, strict=True)
+        ]
+        self._state_after = states[0]
         losses = [float(loss[0]) for loss, _ in updates]
         gradients = tuple(gradient[0] for _, gradient in updates)
         return losses, gradients if len(gradients) > 1 else gradients[0]
@@ -243,6 +255,11 @@ class GossipNode(ABC, trees.Stateful):
     def model(self) -> NDArray:
         """``[d]``."""
         return self.method.models(self.node)
+
+    @property
+    def buffers(self) -> NDArray | None:
+        """A copy of its buffers; None if the task has none."""
+        return self.worker_state[BUFFERS][0].copy() if BUFFERS in self.worker_state else None
 
     @property
     def reached(self) -> int:
@@ -304,6 +321,40 @@ class GossipNode(ABC, trees.Stateful):
         """Messages that may not have arrived."""
 
     # -- The method ----------------------------------------------------------------------------
+
+    def _ask(self) -> Compute:
+        self.network.set_learning_rate(self.round)
+        return self._compute(self.method.ask(self.node))
+
+    def _tell(self, gradient: Any) -> None:
+        self.network.set_learning_rate(self.round)
+        self.method.tell(self.node, gradient)
+
+    def _tell_first(self, gradient: Any) -> None:
+        self.network.set_learning_rate(self.round)
+        self.method.begin(self.node, gradient)
+
+    def _pack_buffers(self) -> list[NDArray]:
+        """Return the item that ends each message where buffers are averaged; else none."""
+        if not (floats := self.network.mixed_buffers):
+            return []
+        return [self.worker_state[BUFFERS][0, :floats].astype(self.network.start.dtype)]
+
+    def _unpack_buffers(self, items: Sequence[Item]) -> tuple[Sequence[Item], NDArray | None]:
+        """Return a message's items for the channels, and its sender's buffers.
+
+        Raises:
+            PeerError: The buffers are missing or malformed.
+        """
+        if not (floats := self.network.mixed_buffers):
+            return items, None
+        (buffers,) = read(items[-1:], [floats], self.network.start.dtype)
+        if buffers.value is None:
+            raise PeerError("a message has no buffers")
+        return items[:-1], buffers.value
+
+    def _mix_buffers(self, own_weight: float, received: list[tuple[float, NDArray]]) -> None:
+        mix_buffers(self.worker_state[BUFFERS][0], own_weight, received)
 
     def _starting(self) -> list[Effect]:
         wanted = self.method.init(self.node)
@@ -406,7 +457,9 @@ class GossipNode(ABC, trees.Stateful):
     _STATE: Sequence[str] = ("joining", "round", "jobs", "heard", "newcomer")
 
     def state(self) -> dict[str, Any]:
+        worker_state = {name: row.copy() for name, row in self.worker_state.items()}
         return {
+            **({"worker_state": worker_state} if self._owns_state and worker_state else {}),
             "node": None if self.joining else self._node_state(),
             "links": [[j, vars(k) | {"state": k.state.value}] for j, k in self.links.items()],
             "job": None if self.job is None else [self.job.number, list(self.job.points)],
@@ -421,6 +474,8 @@ class GossipNode(ABC, trees.Stateful):
             link = self.links[j] = Edge(OPEN)
             vars(link).update(fields | {"state": EdgeState(fields["state"])})
         self.counts = Counter(state["counts"])
+        if self._owns_state and self.worker_state:
+            self.worker_state = {name: row.copy() for name, row in state["worker_state"].items()}
         if (job := state["job"]) is not None:
             self.job = Compute(job[0], tuple(job[1]))
         if state["node"] is not None:

@@ -32,6 +32,7 @@ class RoundNode(GossipNode):
         self.gradient: Any = None  # the gradient, if it is there before the messages
         self.mail: dict[int, dict[int, list[Read]]] = {}  # round -> node -> what it sent
         self.kept: dict[int, dict[int, tuple[Item, ...]]] = {}  # node -> round -> may not be there
+        self.unmixed: Any = None  # its own weight, and the neighbours' weights and buffers
         # Whether whoever is heard hears this node, in the same rounds.
         self._paired = not self.network.topology.directed
         self._paired &= not (self.method.pushes and self.network.loss)
@@ -53,7 +54,7 @@ class RoundNode(GossipNode):
     def _computed(self, gradient: Any) -> list[Effect]:
         if not self.begun:
             self.node.begun()
-            self.method.begin(self.node, gradient)
+            self._tell_first(gradient)
             return self._begun()
         self.gradient = (gradient,)
         return self._step()
@@ -86,7 +87,7 @@ class RoundNode(GossipNode):
         anew = [j for j in used.shares if self.links[j].anew]
         effects: list[Effect] = []
         for j, items in self.node.outbox(used, anew).items():
-            mail = Send(j, MAIL, k, items)
+            mail = Send(j, MAIL, k, [*items, *self._pack_buffers()])
             self.counts["messages"] += 1
             self.counts["bytes"] += mail.nbytes
             if j in used.gives:
@@ -95,23 +96,35 @@ class RoundNode(GossipNode):
             else:
                 self.counts["messages_lost"] += 1
         if self.method.overlap:
-            effects.append(self._compute(self.method.ask(self.node)))
+            effects.append(self._ask())
         return effects
 
     def _mixed(self, now: LocalView, mail: Mapping[int, list[Read]]) -> list[Effect]:
         """All this round's messages are there."""
         self.node.inbox(now, mail)
+        if self.network.mixed_buffers:
+            received = [(weight, mail[j][-1].value) for j, weight in now.takes.items()]
+            self.unmixed = [now.own, received]
+            if not self.method.overlap:
+                self._mix_received()
         self.mail.pop(self.round, None)
         self.full = True
         for j in now.gives:
             self.links[j].anew = False
-        return [] if self.method.overlap else [self._compute(self.method.ask(self.node))]
+        return [] if self.method.overlap else [self._ask()]
+
+    def _mix_received(self) -> None:
+        """Average the buffers with the neighbours': before the job, or after one that overlaps."""
+        if self.unmixed is not None:
+            self._mix_buffers(*self.unmixed)
+            self.unmixed = None
 
     def _finish(self) -> RoundDone:
         (gradient,), self.gradient, self.now = self.gradient, None, None
-        self.method.tell(self.node, gradient)
+        self._tell(gradient)
+        self._mix_received()
         self.round += 1
-        return RoundDone(self.round, self.model)
+        return RoundDone(self.round, self.model, self.buffers)
 
     def _used(self, k: int) -> LocalView:
         """Who hears whom in round ``k``, over links that are in use."""
@@ -141,7 +154,9 @@ class RoundNode(GossipNode):
         held = sum(frm in mail for mail in self.mail.values())
         if held >= (MOST_EARLY if self._paired else MOST_EARLY_ONE_WAY):
             raise PeerError(f"node {frm} is in round {number} and this one in {self.round}")
-        self.mail.setdefault(number, {})[frm] = self.node.read(items)
+        items, buffers = self._unpack_buffers(items)
+        reads = self.node.read(items) + ([] if buffers is None else [Read(buffers, True)])
+        self.mail.setdefault(number, {})[frm] = reads
         kept = self.kept.get(frm, {})
         for k in [k for k in kept if k < number]:  # it has those, or had not gone on
             del kept[k]
@@ -196,10 +211,12 @@ class RoundNode(GossipNode):
 
     def _node_state(self) -> dict[str, Any]:
         own = None if self.now is None else self.now.own
-        return {"peer": self.node.state(), "own": own}
+        unmixed = {} if self.unmixed is None else {"unmixed": self.unmixed}
+        return {"peer": self.node.state(), "own": own, **unmixed}
 
     def _restore_node(self, state: dict[str, Any]) -> None:
         self.node.restore(state["peer"])
+        self.unmixed = state.get("unmixed")
         self.mail = {
             k: {j: [Read(*read) for read in reads] for j, reads in mail.items()}
             for k, mail in self.mail.items()

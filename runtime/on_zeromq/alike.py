@@ -15,6 +15,7 @@ from offbeat.workers.tasks.external import External
 COMMON = (
     *("seed", "mode", "replicas", "pace"),
     *("task", "algorithm", "fleet", "topology", "work", "stop"),
+    *("optimizer", "scheduler", "weight_decay", "buffers"),
 )
 MAX_FROZEN_LINES = 256  # frozen parameters that peers compare by name; the rest share a checksum
 

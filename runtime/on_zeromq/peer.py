@@ -24,6 +24,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+import numpy as np
 import zmq
 from threadpoolctl import threadpool_limits
 
@@ -113,7 +114,9 @@ class PeerProcess:
             raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
         self._claim = Claim(folder, "peer")
         node = gossip_node(experiment, me)
-        spoken = say.spoken(experiment.task.initial(experiment.seed))
+        x = experiment.task.initial(experiment.seed)
+        # An item of a message is a vector like the model, or the sender's buffers.
+        spoken = say.spoken(np.empty(max(x.size, node.network.mixed_buffers), x.dtype))
         self.sockets = PeerSockets(
             seats, me, self.liveness, needs(spoken), len(node.neighbours), keys_folder
         )

@@ -19,9 +19,11 @@ from offbeat.runtime.node.make import gossip_node
 from offbeat.runtime.protocol import messages as say
 from offbeat.runtime.protocol.wire import PIECE_BYTES
 from offbeat.runtime.run import checkpoint
+from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks.contract import guarded
+from offbeat.workers.tasks.scope import use_scope
 
 LEAVE_S = 10.0  # for the node's state, once the process is asked to end
 FAREWELL_S = 0.5  # for the last words to be on their way
@@ -129,7 +131,8 @@ class Keeping(Driven):
         self.folder = peer.folder
         super().__init__(peer)
         self._identity = self.experiment.identity()
-        self.limit = self.experiment.stop.steps or math.inf
+        self.limit = self.experiment.ends.steps or math.inf
+        self._evaluations = Evaluations(self.experiment)
         self._side = ThreadPoolExecutor(1)  # evaluates and saves
         self._last_report = NodeReport()
         self._spent = 0.0, 0  # seconds, jobs
@@ -138,7 +141,7 @@ class Keeping(Driven):
         self._saving: Future[None] | None = None
         self._save_s = time.monotonic()
         self._evaluating: Future[dict[str, Any]] | None = None
-        self._newest: tuple[int, int, float, Any] | None = None  # model that is to be, next
+        self._newest: tuple[int, int, float, Any, Any] | None = None  # model that is to be, next
         self._last: dict[str, Any] = {}  # metrics
 
     @staticmethod
@@ -200,8 +203,12 @@ class Keeping(Driven):
         if report.models:
             self._newest = report.models[-1]  # those before it are too many for this machine
         if self._newest is not None and self._evaluating is None:
-            (k, _, time_s, x), self._newest = self._newest, None
-            self._evaluating = self._side.submit(self._evaluate, k, time_s, x)
+            (k, _, time_s, x, buffers), self._newest = self._newest, None
+            self._evaluating = self._side.submit(self._evaluate_with, buffers, k, time_s, x)
+
+    def _evaluate_with(self, buffers: Any, k: int, time_s: float, x: Any) -> dict[str, Any]:
+        with use_scope(self._evaluations.scope(x, buffers, final=k >= self.limit)):
+            return self._evaluate(k, time_s, x)
 
     def _evaluate(self, k: int, time_s: float, x: Any) -> dict[str, Any]:
         counts = self._counts()
@@ -225,6 +232,9 @@ class Keeping(Driven):
         if node.joining:  # it has nothing yet, and an older checkpoint may
             return
         state["x"] = node.model
+        if (layout := node.task.buffer_layout) is not None:
+            buffers: Any = self._evaluations.report_buffers(node.model, node.buffers)
+            state["buffers"] = layout.unpack(buffers)
         if self.loop_model is not None:
             state |= self.loop_model.state()
         try:

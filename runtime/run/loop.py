@@ -6,7 +6,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -16,8 +16,12 @@ from offbeat.runtime.base.trees import Stateful
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.checkpoint import Attempts
+from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.records import Records
+from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import guarded
+from offbeat.workers.tasks.execution import use_cores
+from offbeat.workers.tasks.scope import EvaluationScope
 
 PROGRESS_EVERY_S = 0.1
 MOST_AT_ONCE = 1_000_000  # arrivals without virtual time going on
@@ -77,7 +81,11 @@ class Loop(ABC, Stateful):
     ) -> None:
         e = self.experiment = experiment
         self.task, self.records = guarded(e.task), records
-        self.stop, self.evaluate, self._probes = e.stop, e.evaluate, e.evaluate.probes()
+        self.stop, self.evaluate, self._probes = e.ends, e.intervals, e.evaluate.probes()
+        self.evaluations = Evaluations(e)
+        self._final = False  # whether the evaluation at hand is the run's last
+        counts_epochs = isinstance(e.task, TorchTask) or e.stop.epochs or e.evaluate.epochs
+        self._epoch_gradients = self.task.gradients_per_epoch if counts_epochs else None
         self._save, self._progress = save, progress
         self._saves = Attempts(e.record.max_failed_saves, e.record.save_every_s)
         self._started = False
@@ -111,6 +119,19 @@ class Loop(ABC, Stateful):
     def x(self) -> np.ndarray:
         """The model ``[d]``."""
 
+    @property
+    def buffers(self) -> np.ndarray | None:
+        """The mean of the workers' buffers; None if the task has none."""
+        return None
+
+    def named_buffers(self) -> dict[str, np.ndarray] | None:
+        """Return the buffers of the saved model by name; None if it has none that change."""
+        layout = self.task.buffer_layout
+        if layout is None:
+            return None
+        buffers = self.evaluations.report_buffers(self.x, self.buffers)
+        return layout.unpack(layout.initial if buffers is None else buffers)
+
     @abstractmethod
     def facts(self) -> dict[str, Any]:
         """Facts about the run for its summary."""
@@ -137,7 +158,9 @@ class Loop(ABC, Stateful):
 
     def state(self) -> dict[str, Any]:
         """The whole run as a tree; what others read of it has a name of its own."""
-        read = {"x": self.x, "step": self.step, "gradients": self.gradients}
+        read: dict[str, Any] = {"x": self.x, "step": self.step, "gradients": self.gradients}
+        if (buffers := self.named_buffers()) is not None:
+            read["buffers"] = buffers
         return {**read, "records": self.records.state(), "loop": super().state()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -161,7 +184,7 @@ class Loop(ABC, Stateful):
         """Run to the end; answers why it ended, and a row of metrics measured there."""
         # Overflow is told in one sentence, at the arrival it spoils, instead of in warnings.
         heed = nullcontext() if self._save is None else uninterrupted(self._interrupt)
-        with heed, np.errstate(over="ignore", invalid="ignore"):
+        with heed, self._use_cores(), np.errstate(over="ignore", invalid="ignore"):
             if not self._started:
                 self._started = True
                 self._start()
@@ -173,10 +196,27 @@ class Loop(ABC, Stateful):
             self._next_save_s = began_s + self._saves.wait_s
             self._moved = self.time_s, self.records.arrivals
             reason = self._loop()
-            fresh = self._measures and reason != "idle"
+            fresh = self._measures and reason != "idle" and not self.evaluations.uses_subsets
+            self._final = True
             final = dict(self.records.metrics[-1]) if fresh else self._measured()
+            self._final = False
             self._checkpoint()
-        return reason, final
+        return self._name_reason(reason), final
+
+    def _use_cores(self) -> AbstractContextManager[None]:
+        e = self.experiment
+        if not isinstance(e.task, TorchTask):
+            return nullcontext()
+        return use_cores(e.task.torch_model, e.task.execution, e.fleet.workers)
+
+    def _name_reason(self, reason: str) -> str:
+        """Return "epochs" if the steps or gradients that ended the run stood for them."""
+        given = self.experiment.stop
+        if given.epochs is None or reason not in ("steps", "gradients"):
+            return reason
+        converted = getattr(self.experiment.ends, reason)
+        reached = converted == getattr(self.stop, reason) != getattr(given, reason)
+        return "epochs" if reached else reason
 
     @abstractmethod
     def _loop(self) -> str:
@@ -270,13 +310,20 @@ class Loop(ABC, Stateful):
     def _row(self) -> dict[str, Any]:
         """The beginning of a row of metrics, once all that arrived is counted."""
         self.records.flush()
-        return {"time_s": self.time_s, "step": self.step, "gradients": self.gradients}
+        row = {"time_s": self.time_s, "step": self.step, "gradients": self.gradients}
+        if self._epoch_gradients is not None:
+            row["epoch"] = self.gradients / self._epoch_gradients
+        return row
+
+    def _scope(self, x: np.ndarray, buffers: np.ndarray | None) -> EvaluationScope:
+        """Return what the evaluation at hand measures of the model ``x [d]``."""
+        return self.evaluations.scope(x, buffers, self._final)
 
     def _look(self) -> None:
         """Evaluate, record, and set the next time to do so."""
         every, every_s = self.evaluate.steps, self.evaluate.seconds
         self.records.add(row := self._measured())
-        self.heard(dict(row))
+        self.heard(row.copy())
         if every is not None:
             self._next_step = (self.step // every + 1) * every
         if every_s is not None:

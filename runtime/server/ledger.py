@@ -21,10 +21,13 @@ from offbeat.runtime.base.errors import ComputeError
 from offbeat.runtime.compute.backend import ComputeBackend, ComputeEvent, Failed, Gone, InProcess
 from offbeat.runtime.compute.jobs import Job, JobOptions, Joined, Left, Note, Timer, TraceNote, read
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.server.buffers import BufferMean
 from offbeat.runtime.server.loads import Loads
 from offbeat.workers.availability import Absences
 from offbeat.workers.compressed import SENT, Compressed
+from offbeat.workers.configured import AVERAGE
 from offbeat.workers.personal import OWN, apart
+from offbeat.workers.tasks.buffers import BUFFERS
 from offbeat.workers.tasks.contract import guarded
 from offbeat.workers.work import Gradient, hears, width
 
@@ -47,7 +50,7 @@ class Ledger(ABC, trees.Stateful):
     def __init__(self, experiment: Experiment, backend: ComputeBackend | None = None) -> None:
         e, task, fleet, work = experiment, experiment.task, experiment.fleet, experiment.work
         x = task.initial(e.seed)
-        sized = isinstance(work, Compressed) or width(work, x.size) != x.size
+        sized = isinstance(work, Compressed) or width(work, x.size) != x.size or e.averages_buffers
         timing = fleet.timing(e.seed, int(read(work, task, x).nbytes), sized)
         n = self.n = fleet.workers
         self._model_bytes = int(x.nbytes)
@@ -61,6 +64,11 @@ class Ledger(ABC, trees.Stateful):
         self._unaware = set(range(n)) if self.backend.kept is None else set()
         self._plain = type(work) is Gradient
         self._hears = hears(work, x.size)
+        self._buffer_mean: BufferMean | None = None
+        if (layout := self.task.buffer_layout) is not None:
+            self._buffer_mean = BufferMean(layout, self.task.worker_weights, e.averages_buffers)
+        # Buffers count as traffic where they are averaged; local ones travel only to be saved.
+        self._buffer_bytes = self._hears[AVERAGE][0] * x.itemsize if AVERAGE in self._hears else 0
         # Bytes of the updates that arrived, and of all that went to workers; None: those of models.
         counted = isinstance(work, Compressed) or bool(self._hears)
         self.uploaded = self.downloaded = 0 if counted else None
@@ -193,6 +201,11 @@ class Ledger(ABC, trees.Stateful):
         """What is told belongs to the worker, and is held until a job that carries it arrives."""
         told = self._told.pop(job.worker, {})
         job.note = (told | note) or None
+        if AVERAGE in self._hears:
+            mean = self.buffers()
+            assert mean is not None
+            floats = mean[: self._hears[AVERAGE][0]].astype(job.x.dtype)
+            job.note = (job.note or {}) | {AVERAGE: floats}
         if told:
             self.carried[job.serial] = told
 
@@ -226,8 +239,17 @@ class Ledger(ABC, trees.Stateful):
         if job.order >= 0 and job.payload is not None:
             begin_s = self._sent_s(job)
             *_, sent_s = self._plan(job.worker, job.number, begin_s, job.start_s, job.steps)
-            nbytes = job.nbytes or job.payload.nbytes
-            job.time_s = max(job.time_s, sent_s + nbytes * self._byte_s)
+            job.time_s = max(job.time_s, sent_s + self._upload_bytes(job) * self._byte_s)
+
+    def _upload_bytes(self, job: Job) -> int:
+        """Return the size of a job's result."""
+        return (job.nbytes or int(job.payload.nbytes)) + self._buffer_bytes
+
+    def buffers(self) -> NDArray | None:
+        """Return the mean of the workers' buffers; None if the task has none."""
+        if self._buffer_mean is None:
+            return None
+        return self._buffer_mean.compute(self._kept[BUFFERS], self.peak, self._away)
 
     def after(self, seconds: float, token: int) -> None:
         """Answer ``Timer(token)`` when so many seconds have passed, behind results due then."""
@@ -344,7 +366,9 @@ class Ledger(ABC, trees.Stateful):
         self.extra += job.steps - 1
         self.carried.pop(job.serial, None)
         if self.uploaded is not None:
-            self.uploaded += job.nbytes or job.payload.nbytes
+            self.uploaded += self._upload_bytes(job)
+        if self._buffer_mean is not None:
+            self._buffer_mean.report(job.worker)
         if job.kept:
             for name, row in job.kept.items():
                 self._kept[name][job.worker : job.worker + 1] = row
@@ -460,7 +484,9 @@ class Ledger(ABC, trees.Stateful):
 
     def state(self) -> dict[str, Any]:
         self.backend.saving()
+        mean = self._buffer_mean
         return {
+            **({} if mean is None else {"buffer_reporters": list(mean.reporters)}),
             "counters": {key: getattr(self, key) for key in self._STATE},
             "away": sorted(self._away),
             "seen": sorted(self._seen),
@@ -481,6 +507,8 @@ class Ledger(ABC, trees.Stateful):
         vars(self).update(counters)
         self._away, self._seen = set(state["away"]), set(state["seen"])
         self._loads.changed |= self._seen
+        if self._buffer_mean is not None:
+            self._buffer_mean.reporters = dict.fromkeys(state["buffer_reporters"])
         self._changes = [(time_s, back, worker) for time_s, back, worker in state["changes"]]
         self._timers = [(time_s, order, token) for time_s, order, token in state["timers"]]
         self._await_change()

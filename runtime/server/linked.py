@@ -105,7 +105,7 @@ class Linked(Ledger):
 
     def _size(self, job: Job) -> int:
         """Bytes of its update."""
-        return job.nbytes or int(job.payload.nbytes)
+        return self._upload_bytes(job)
 
     def _through(self, line: int, key: int, now_s: float) -> None:
         """All of a message is there."""

@@ -12,7 +12,7 @@ import operator
 import sys
 import time
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
 import numpy as np
@@ -34,8 +34,10 @@ from offbeat.runtime.server.ledger import Ledger, ServerEvent
 from offbeat.runtime.server.linked import Linked
 from offbeat.runtime.server.live import LiveWorkers
 from offbeat.workers.compressed import Compressed
+from offbeat.workers.configured import innermost
 from offbeat.workers.personal import apart, evaluated
 from offbeat.workers.tasks.contract import ours
+from offbeat.workers.tasks.scope import use_scope
 from offbeat.workers.traces import UNEVEN
 from offbeat.workers.work import Gradient, LocalSteps, hears
 
@@ -109,7 +111,7 @@ class ServerState:
         if steps is not None and steps < 1:
             raise ConfigError(f"the method assigned {steps} local steps; a job has at least one")
         work = self._workers.work
-        if (steps or 1) > work.steps == 1 and type(getattr(work, "work", work)) is Gradient:
+        if (steps or 1) > work.steps == 1 and type(innermost(work)) is Gradient:
             raise ConfigError(
                 f"the method assigned {steps} local steps to workers that compute one gradient a "
                 'job; give work = "local-steps(adamw, steps=50)"'
@@ -173,14 +175,26 @@ class ServerState:
         return self._workers.task.paths or [[slice(0, self.x.size)]] * self.shards
 
     def rate(self, position: int) -> float:
-        work: Any = self._workers.work
-        work = getattr(work, "work", work)
+        work = innermost(self._workers.work)
         if not isinstance(work, LocalSteps):
             raise ConfigError(f"{work.spec} has no schedule; take local-steps")
         return work.rate(max(position, work.warmup), 0)
 
     def rng(self, purpose: str, index: int = 0) -> np.random.Generator:
         return rng(self._seed, purpose, 0, index)
+
+
+class ScheduledServerState(ServerState):
+    """A server whose every step is multiplied by the factor of a learning-rate schedule."""
+
+    __slots__ = ("lr_factor",)
+    lr_factor: Callable[[], float]
+
+    def apply(self, delta: NDArray) -> None:
+        super().apply(self.lr_factor() * delta)
+
+    def replace(self, x: NDArray) -> None:
+        super().replace(self.x + self.lr_factor() * (x - self.x))
 
 
 class ServerLoop(Loop):
@@ -202,7 +216,11 @@ class ServerLoop(Loop):
         workers.own_data, workers.regional = algorithm.own_data, algorithm.regional
         if isinstance(workers, LiveWorkers):
             workers.record = records.event
-        self.server = ServerState(self.task.initial(seed), workers, records, seed)
+        self._rates = experiment.bind_method_schedule()
+        kind = ServerState if self._rates is None else ScheduledServerState
+        self.server = kind(self.task.initial(seed), workers, records, seed)
+        if isinstance(self.server, ScheduledServerState):
+            self.server.lr_factor = self._find_lr_factor
         self.attackers = self.server.attackers = experiment.fleet.liars()
         self._own = not ours(algorithm)
         self._facade: Any = Facade(self.server) if self._own else self.server  # for the method
@@ -223,6 +241,18 @@ class ServerLoop(Loop):
     @property
     def x(self) -> NDArray:
         return self.server.x
+
+    @property
+    def buffers(self) -> NDArray | None:
+        return self.workers.buffers()
+
+    def _find_lr_factor(self) -> float:
+        """Return the schedule's factor for the next server step."""
+        assert self._rates is not None
+        assert self.experiment.scheduler is not None
+        if self.experiment.scheduler.unit == "epochs":  # the result at hand is counted already
+            return self._rates.factor(max(0, self.gradients - 1))
+        return self._rates.factor(self.step)
 
     def facts(self) -> dict[str, Any]:
         workers = self.workers
@@ -277,7 +307,7 @@ class ServerLoop(Loop):
     def _loop(self) -> str:
         server, workers, records = self.server, self.workers, self.records
         blocks: ArrivalBlocks | None = None
-        steady = ArrivalBlocks.fit(workers, self.algorithm, server.x)
+        steady = self._rates is None and ArrivalBlocks.fit(workers, self.algorithm, server.x)
         while True:
             if reason := self._reached():
                 return reason
@@ -357,12 +387,14 @@ class ServerLoop(Loop):
     def _measured(self) -> dict[str, float]:
         workers, records = self.workers, self.records
         row, models, personal = self._row(), workers.models(self.x), apart(workers.work)
-        if personal is None:
-            facts = self._evaluated(self.x)
-        else:
-            facts = self._finite(evaluated(self.task, models, personal.mine(self.task)))
-        facts |= self.algorithm.facts(self._facade)
-        facts |= self._probed(self.x, models)
+        scope = self._scope(self.x, self.buffers)
+        with use_scope(scope):
+            if personal is None:
+                facts = self._evaluated(self.x)
+            else:
+                facts = self._finite(evaluated(self.task, models, personal.mine(self.task)))
+            facts |= self.algorithm.facts(self._facade)
+            facts |= self._probed(self.x, models)
         facts |= self.attackers.facts() if self.attackers else {}
         if isinstance(workers.work, Compressed):
             facts |= workers.work.facts(int(records.done.max()))
@@ -373,7 +405,8 @@ class ServerLoop(Loop):
         rest = {"busy": busy, "outstanding": workers.outstanding}
         rest |= self._present(workers.backend.status())
         rest |= records.goodput(self.time_s, workers.lost_s)
-        return row | facts | records.staleness() | rest
+        row |= facts | records.staleness() | rest
+        return self.evaluations.defer_grad_norm(row, self.x, scope)
 
     def _outage(self, event: Left | Joined) -> None:
         workers, server = self.workers, self.server

@@ -269,12 +269,6 @@ def test_a_module_that_cannot_be_vmapped_is_looped_over(caplog):
     assert sum("cannot be vmapped" in r.message for r in caplog.records) == 1
 
 
-def test_running_statistics_are_refused():
-    module = torch.nn.Sequential(torch.nn.Linear(6, 3), torch.nn.BatchNorm1d(3))
-    with pytest.raises(offbeat.ConfigError, match="running statistics"):
-        torch_task(module)
-
-
 def test_frozen_parameters_stay_and_functional_dropout_is_addressed():
     class Net(torch.nn.Module):
         def __init__(self):

@@ -150,15 +150,6 @@ def test_accuracy_is_measured_on_what_is_held_out():
 # -- Shapes, before the run ------------------------------------------------------------------------
 
 
-def penalised(net):
-    return lambda z, y: F.cross_entropy(z, y) + 0.1 * net.weight.pow(2).sum()
-
-
-def with_penalty():
-    net = linear()
-    return {"module": net, "loss": penalised(net)}
-
-
 def regression(loss):
     return {
         "module": linear(6, 1),
@@ -186,7 +177,6 @@ WRONG = {
         r"a job of 1 samples cannot be computed \(ValueError: Expected more than 1 value",
     ),
     "width": (lambda: {"module": linear(5)}, r"cannot compute a batch of inputs float32\[8, 6\]"),
-    "penalty": (with_penalty, "the loss looks at the module's own parameters"),
     "bfloat16": (lambda: {"module": linear().bfloat16()}, "are torch.bfloat16; keep them in"),
     "parallel": (lambda: {"module": nn.DataParallel(linear())}, "give its .module: a job is comp"),
     "lazy": (lambda: {"module": nn.LazyLinear(3)}, "the module is lazy"),
@@ -444,26 +434,11 @@ class Counts(nn.Linear):
         return super().forward(a) * (1 + self.calls % 2)
 
 
-class Buffered(nn.Linear):
-    def __init__(self):
-        super().__init__(6, 3)
-        self.register_buffer("seen", torch.zeros(()))
-
-    def forward(self, a):
-        self.seen += 1
-        return super().forward(a)
-
-
 STATEFUL = {
     "counter": (lambda: {"data": Pairs(counted())}, "the same samples, asked for again, are other"),
     "generator": (lambda: {"data": Pairs(drawing())}, "the same samples, asked for again, are oth"),
     "cache": (lambda: {"data": Pairs(remembering())}, "only when it is first asked for, and remem"),
     "module": (lambda: {"module": Counts()}, "module and loss, given the same again, answer other"),
-    "buffer": (lambda: {"module": Buffered()}, 'the module changes its "seen" as it computes'),
-    "spectral norm": (
-        lambda: {"module": nn.utils.parametrizations.spectral_norm(linear())},
-        "answer otherwise|changes its",
-    ),
 }
 
 

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Registry, Spec
+from offbeat.workers.tasks.buffers import BufferLayout
 
 F = TypeVar("F", bound=Callable[..., Any])
 TASKS = Registry("task", group="offbeat.tasks")
@@ -38,6 +39,12 @@ class Task(ABC):
     """Of the linear layers in x: first entry, rows, columns."""
     paths: Sequence[Sequence[slice]] = ()
     """The modules in x that each shard is for; none: all of it."""
+    buffer_layout: BufferLayout | None = None
+    """The buffers that each worker keeps, such as BatchNorm statistics; None if there are none."""
+    worker_weights: NDArray | None = None
+    """``[n]``: the factor by which each f_i and its gradient are multiplied; None if all are 1."""
+    gradients_per_epoch: float | None = None
+    """How many gradients see as many samples as all workers have; None without a data set."""
 
     @abstractmethod
     def initial(self, seed: int) -> NDArray:
@@ -130,7 +137,7 @@ class Task(ABC):
 
 OPTIONAL = (
     *("spec", "better", "matrices", "sizes", "tensors", "tensor_names", "paths", "report"),
-    *("load", "memory"),
+    *("load", "memory", "buffer_layout", "worker_weights", "gradients_per_epoch"),
 )
 
 

@@ -71,6 +71,8 @@ class EmpiricalRisk(Task):
         self._weights = shards.weights
         c = shards.factors
         self._factors = None if c is None else c.astype(self._weights.dtype)
+        self.worker_weights = self._factors
+        self.gradients_per_epoch = shards.draws.per_epoch
         self._theirs = not ours(model)  # then it may change what it is given
         self._even: dict[int, NDArray] = {}  # batch size -> [B], all 1/B
 

@@ -101,6 +101,8 @@ class LanguageModel(TorchTask):
             partitions by class are the tenths of the text.
     """
 
+    evaluates_subsets = False
+
     def __init__(
         self,
         text: NDArray[np.uint8 | np.int16],
@@ -138,7 +140,6 @@ class LanguageModel(TorchTask):
     def to(self, device: str) -> "LanguageModel":
         """See ``TorchTask``; the text goes along."""
         super().to(device)
-        self._vmaps = self.device.type == "cuda"  # a CPU is faster in a loop
         text = self._train, self._held, self._span
         self._train, self._held, self._span = (part.to(self.device) for part in text)
         return self
@@ -154,10 +155,12 @@ class LanguageModel(TorchTask):
     @alone
     def evaluate(self, x: NDArray) -> dict[str, float]:
         """Mean loss and perplexity on the text held out."""
-        total, flat = 0.0, self.load(x)
-        with self._torch.inference_mode():
+        import torch
+
+        total, model = 0.0, self.torch_model
+        with model.loaded(self.load(x)), torch.no_grad():
             for windows in self._held.split(EVALUATED):
-                value = self._value(flat, windows[:, :-1], windows[:, 1:])
+                value = model.compute_loss(model.forward(windows[:, :-1], None), windows[:, 1:])
                 total += float(value) * len(windows)
         loss = total / len(self._held)
         return {"loss": loss, "perplexity": math.exp(min(loss, 700.0))}

@@ -1,11 +1,12 @@
-"""Any torch module as a task."""
+"""Any PyTorch model as a task."""
 
+import copy
 import logging
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cache, partial
-from itertools import zip_longest
-from typing import Any
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cache, cached_property, partial
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,17 +15,34 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import Streams, rng
 from offbeat.runtime.base.registry import Count, Fraction, Seed, validated
 from offbeat.runtime.base.tensors import fetch, load, memory
-from offbeat.workers.partition import divided, held, held_out
+from offbeat.workers.partition import PARTITIONS, divided, held, held_out
 from offbeat.workers.tasks import device as devices
+from offbeat.workers.tasks import trials
+from offbeat.workers.tasks.buffers import JOB_BUFFERS, BufferMode
 from offbeat.workers.tasks.contract import Task, alone, ours
+from offbeat.workers.tasks.execution import Execution
 from offbeat.workers.tasks.samples import Samples, generators, mapped, stacked
-from offbeat.workers.tasks.scores import Hits
+from offbeat.workers.tasks.scope import SCOPE, EvaluationScope
 from offbeat.workers.tasks.shards import BatchSize, Draws, Mean, Sampling, factors, scaled
-from offbeat.workers.tasks.trials import UNMAPPED, trainable, tried
+
+if TYPE_CHECKING:  # these import torch, which takes a second
+    from torch import Tensor, nn
+
+    from offbeat.workers.tasks.shortcuts import Shortcuts
+    from offbeat.workers.tasks.torch_evaluation import DataSplit, Evaluator
+    from offbeat.workers.tasks.torch_jobs import Seeded
+    from offbeat.workers.tasks.torch_model import TorchModel
+
+Item = TypeVar("Item")
+Value = TypeVar("Value")
+OfBatch = Callable[[Any, Any], Any]  # a function of a batch's outputs and targets
 
 log = logging.getLogger("offbeat")
-VMAP_FROM = 16  # jobs from which one vmapped call beats a loop (it costs a fixed millisecond)
-EVALUATED = 1024  # samples evaluated at a time
+DEFAULT_WORKERS = 10
+VMAP_FROM = 16  # jobs from which one vmapped call beats a loop
+EVALUATED = 1024  # samples evaluated at a time with batch="full"
+PERPLEXITY = "perplexity"
+RESERVED = ("loss", "grad_norm", "accuracy", "step", "time_s", "gradients", "epoch", "bytes")
 UNCOMPILED = (
     f"TorchTask: compile takes {VMAP_FROM} workers or more, batches of one size, and a module "
     "that can be vmapped"
@@ -32,147 +50,311 @@ UNCOMPILED = (
 
 
 class TorchTask(Task):
-    """f_i(x) = mean loss of a module with parameters x over worker i's samples.
+    """A PyTorch model, a loss and a data set that is divided among workers.
 
-    The trainable parameters, in the module's order, are one flat vector; frozen ones stay.  Many
-    jobs at once are one call of ``vmap(grad)``; a module that cannot be vmapped, for example one
-    with dropout, is looped over (said once in the log), and so are few jobs.  The two agree to
-    rounding, not to the bit.
+    f_i(x) is the mean loss over worker i's samples, where x holds the trainable parameters of the
+    model, in its order, and then those of the loss. A gradient is the one that ``backward()``
+    gives on the real module, so hooks, activation checkpointing, pruning and tied weights work.
+    Threads, ``vmap`` and channels-last memory are used where a trial shows the same gradient. The
+    model that you pass keeps its parameters and buffers; ``result.model()`` is the trained one.
 
-    Module, loss and data set are the user's: before the run they are tried on a few samples, see
-    ``offbeat.workers.tasks.trials``.  They may draw from the global generators of torch, numpy and
-    Python, which are seeded for each job and put back behind it; what keeps a state of its own is
-    refused.  A module is given a copy of x, which it may change.
+    Submodules that you left in eval mode stay in it. A model that is entirely in eval mode, as
+    ``from_pretrained`` returns it, is put in training mode.
+
+    Model, loss and data set may draw from the global generators of torch, NumPy and Python, which
+    are seeded for each job. Any other state that changes must be a buffer; each worker has its
+    own buffers.
 
     Args:
-        module: maps a batch of inputs to outputs; its present parameters are the start.  Its
-            buffers stay as they are, so BatchNorm with running statistics is refused.
-        loss: ``loss(outputs, targets)``, a scalar mean over the batch.
-        dataset: map-style, of (input, target) pairs; a ``TensorDataset`` is fastest.
-        workers: n.
-        partition: how the samples are divided; by target where those are whole numbers or one-hot.
-        mean: f is the mean over "workers", whatever they have, or over all "samples".
-        batch: samples a job, or "full".
-        sampling: "replacement" or "passes".
-        holdout: fraction held out, at random, on which accuracy is measured.
-        labels: ``[N]``, the samples' classes for the partition, where targets are none; or their
-            users, for partition="column".
-        accuracy: ``accuracy(outputs, targets)``, whether each sample is right; None: as the loss
-            says, where it is a cross-entropy or a binary one of one output.
-        target: which part of a sample is the target where samples are dicts (a key) or longer
-            than pairs (a position); the module is given the others, by name or in order.
-        collate: makes a batch of a list of samples; None: torch's ``default_collate``.
-        seed: of division, sampling and what the user's code draws.
-        device: where gradients are computed, and a ``TensorDataset`` is kept.
-        compile: whether gradients of all workers at once, as in a round of gossip, go through
-            ``torch.compile``.  The first call takes up to minutes; results agree to rounding.
-            Refused for fewer than 16 workers, or a module that cannot be vmapped.
+        module: The model. Training starts from its present parameters and buffers.
+        loss: ``loss(outputs, targets)``, the mean over a batch. If it is a module, its own
+            parameters are trained too. None if the model returns its loss, as Hugging Face
+            models do.
+        dataset: A map-style data set of (input, target) pairs, or of dicts, which are passed to
+            the model as keyword arguments. A ``TensorDataset`` is fastest.
+        test: A test set, for ``test_loss``, ``test_accuracy`` and ``test_`` plus each metric.
+        metrics: More metrics by name, each ``metric(outputs, targets)``. One that returns a value
+            per sample or token is averaged. One that returns a number is called once, with the
+            outputs for all evaluated samples. ``["perplexity"]`` adds exp(loss).
+        augment: ``augment(inputs, generator)`` changes each training batch, drawing from the
+            given ``torch.Generator``. Evaluation does not use it.
+        workers: The number of workers. By default that of the run's fleet, or else 10.
+        partition: How the samples are divided, such as "iid" or "dirichlet(0.1)".
+        mean: "workers" counts all workers alike. "samples" weights each by its number of
+            samples, as FedAvg does.
+        batch: Samples per forward pass, or "full" for all of a worker's.
+        accumulate: Batches whose mean is one gradient.
+        sampling: "replacement", or "passes" through each worker's shuffled samples.
+        holdout: The fraction that is held out at random, on which ``accuracy`` is measured.
+        labels: ``[N]``, the classes by which to partition if the targets are not classes; or
+            each sample's user, for partition="column".
+        accuracy: ``accuracy(outputs, targets)`` returns whether each sample is correct. It is
+            inferred for cross-entropy and binary cross-entropy.
+        target: The key or position of the target, if samples are dicts or longer than pairs. The
+            model is passed the other parts.
+        collate: Makes a batch from a list of samples; by default torch's ``default_collate``.
+        autocast: "bfloat16" computes the forward pass and the loss under ``torch.autocast``.
+        buffers: The default for the run's ``buffers``, "local" or "average".
+        stateful_buffers: Buffers that change only later in training. Those that change in the
+            first step are found automatically.
+        recompute_buffers: Recompute BatchNorm statistics on training samples for the evaluated
+            and the saved model, instead of averaging the workers'.
+        seed: Of the partition, the batches and the model's random draws. By default the run's.
+        device: Where gradients are computed and a ``TensorDataset`` is kept.
+        compile: Use ``torch.compile`` for the gradients of all workers at once, as in a round of
+            gossip. It needs 16 workers and a model that can be vmapped, and may take minutes.
 
     Raises:
-        ConfigError: no such device, running statistics, no data, parameters of several types; or
-            what the trial found.
+        ConfigError: A setting is invalid, or the trial on a few samples fails.
     """
+
+    evaluates_subsets = True
+    """Whether ``evaluate`` follows the run's ``evaluate.samples``."""
 
     @validated("TorchTask")
     def __init__(
         self,
         module: Any,
-        loss: Callable[[Any, Any], Any],
+        loss: OfBatch | None,
         dataset: Any,
         *,
-        workers: Count = 10,
+        test: Any = None,
+        metrics: Mapping[str, OfBatch | str] | Sequence[str] | None = None,
+        augment: Callable[[Any, Any], Any] | None = None,
+        workers: Count | None = None,
         partition: str = "iid",
         mean: Mean = "workers",
         batch: BatchSize = 32,
+        accumulate: Count | None = None,
         sampling: Sampling = "replacement",
         holdout: Fraction = 0.0,
         labels: Any = None,
-        accuracy: Callable[[Any, Any], Any] | None = None,
+        accuracy: OfBatch | None = None,
         target: int | str | None = None,
         collate: Callable[[Any], Any] | None = None,
-        seed: Seed = 0,
+        autocast: Literal["bfloat16"] | None = None,
+        buffers: BufferMode | None = None,
+        stateful_buffers: Sequence[str] | None = None,
+        recompute_buffers: bool | None = None,
+        seed: Seed | None = None,
         device: str = "cpu",
         compile: bool = False,
     ) -> None:
+        from offbeat.workers.tasks.torch_model import TorchModel
+
+        trials.check_module(module)
+        PARTITIONS.parse(partition)
+        if batch == "full" and (accumulate or 1) > 1:
+            raise ConfigError('TorchTask: accumulate needs a batch size, not batch="full".')
+        self.module = module
+        self.batch = batch
+        self.buffers = buffers
+        self.recompute_buffers = bool(recompute_buffers)
+        self.workers = workers or DEFAULT_WORKERS
+        self.seed = seed or 0
+        self.execution = Execution()
+        self._open_settings = {"workers": workers is None, "seed": seed is None}
+        self._partition, self._mean, self._sampling = partition, mean, sampling
+        self._holdout, self._given_labels = holdout, labels
+        self._accumulate, self._augment = accumulate or 1, augment
+        self._metrics, self._perplexity = _read_metrics(metrics)
+        self._compiles = compile
+        self._data = Samples(dataset, target, collate, own_loss=loss is None)
+        self._test = None if test is None else Samples(test, target, collate, loss is None)
+        # The built-in language model draws and changes nothing, so it needs no trial.
+        self._own = ours(module) and ours(loss) and isinstance(dataset, range)
+        if not any(part.training for part in module.modules()):
+            module.train()
+        self._torch_model = model = TorchModel(module, loss, self._data.arguments, autocast)
+        trials.check_parameters(model.trainable_parameters())
+        self.to(device)
+        self.tensor_names, self.tensors, self.dim = model.names, model.sizes, sum(model.sizes)
+        self.matrices = self._find_matrices()
+        self._initial: NDArray = model.read_parameters().cpu().numpy()
+        self._findings = trials.Findings(None, frozenset(), 0, False, False)
+        if workers is not None:
+            self._draws  # noqa: B018 - a partition that cannot be made is reported now
+        if not self._own:
+            self._run_trials(accuracy, stateful_buffers or ())
+        if compile and not (self.shortcuts.vmap and (workers or VMAP_FROM) >= VMAP_FROM):
+            raise ConfigError(UNCOMPILED)
+
+    def _run_trials(self, accuracy: OfBatch | None, stateful_buffers: Sequence[str]) -> None:
+        model, trial = self._torch_model, self.trial
+        found = trials.find_stateful_buffers(trial)
+        model.track_buffers(list(dict.fromkeys([*found, *stateful_buffers])))
+        self.buffer_layout = model.layout
+        self._findings = trials.check_batch(trial, accuracy, self._metrics)
+        if self._holdout and self._findings.hits is None:
+            raise ConfigError(
+                f"TorchTask: accuracy is what is measured on holdout={self._holdout}, and what is "
+                "right under this loss is not known; give accuracy=, or no holdout"
+            )
+        trials.check_repeatability(trial)
+        if self._test is not None:
+            rows, _ = trials.choose_trial_rows(len(self._test), self.batch)
+            trials.check_test_set(trial._replace(load_batch=self._test.batch, rows=rows))
+        if self._augment is not None:
+            trials.check_augmentation(trial, partial(self._augmented, number=0))
+
+    def _find_matrices(self) -> list[tuple[int, int, int]]:
+        """Return the first entry, the rows and the columns of each linear layer's weight."""
         import torch
 
-        self._torch, self.workers, self.module = torch, workers, module
-        self._loss, self._data = loss, Samples(dataset, target, collate)
-        # Of lm, whose samples are numbers, nothing is a user's; it draws and changes nothing.
-        self._own = ours(module) and ours(loss) and isinstance(dataset, range)
-        trainable(module)
-        module.train()
-        self._vmaps = self._data.stacks and batch != "full"
-        self.to(device)
-        named = trainable(module)
-        twice = sum(1 for _ in module.named_parameters(remove_duplicate=False))
-        self._tied = twice > sum(1 for _ in module.parameters())  # to look for them takes long
-        self.tensor_names, self._shapes = list(named), [p.shape for p in named.values()]
-        self.tensors = [p.numel() for p in named.values()]
-        self.dim = sum(self.tensors)
-        self.matrices = self._between()  # of linear layers: (first entry, rows, columns)
-        flat = torch.cat([p.detach().reshape(-1) for p in named.values()])
-        self._initial = flat.cpu().numpy()
-        kept, away = held_out(len(self._data), holdout, seed)
-        self._labels = partial(self._classes, labels)
-        parts = divided(partition, kept, workers, seed, self._labels)
-        self._order, self._away = np.concatenate(parts), away
-        self._draws = Draws(parts, batch=batch, sampling=sampling, seed=seed)
-        self.sizes = self._draws.sizes
-        self._factors = factors(self.sizes, mean)
-        self._streams = Streams(seed, "dropout", workers)  # what the user's code draws
-        self._grad = torch.func.grad_and_value(self._value)
-        self._hits: Hits | None = None
-        self._compiles = False  # in the trial
-        if not self._own:
-            self._hits, self._vmaps = tried(self, accuracy)
-            if holdout and self._hits is None:
-                raise ConfigError(
-                    f"TorchTask: accuracy is what is measured on holdout={holdout}, and what is "
-                    "right under this loss is not known; give accuracy=, or no holdout"
-                )
-        if compile and not (self._vmaps and workers >= VMAP_FROM):
-            raise ConfigError(UNCOMPILED)
-        self._compiles = compile
-
-    def to(self, device: str) -> "TorchTask":
-        """Compute on ``device`` from now on; answers the task itself."""
-        self.device = devices.found(device)
-        self.module = self.module.to(self.device)
-        self._data.to(self.device)
-        return self
-
-    @property
-    def shapes(self) -> list[tuple[str, tuple[int, ...]]]:
-        """Names and shapes of the parameters that x is made of, in order."""
-        return [*zip(self.tensor_names, map(tuple, self._shapes), strict=True)]
-
-    @property
-    def apart(self) -> bool:
-        """Whether models are tensors of a device, not numpy's."""
-        return str(self.device) != "cpu"
-
-    def load(self, x: NDArray) -> Any:
-        """``x`` as a tensor of the device; on the CPU the same memory, which nothing changes."""
-        return load(x, self.device)
-
-    def memory(self, nbytes: int) -> NDArray[np.uint8]:
-        """A buffer from which ``load`` is fast."""
-        buffer: NDArray[np.uint8] = memory(nbytes, self._torch.uint8, self.device).numpy()
-        return buffer
-
-    def _between(self) -> list[tuple[int, int, int]]:
         linear = {
             f"{name}.weight".removeprefix(".")
             for name, part in self.module.named_modules()
-            if isinstance(part, self._torch.nn.Linear)
+            if isinstance(part, torch.nn.Linear)
         }
         firsts = np.cumsum([0, *self.tensors]).tolist()
-        layout = zip(firsts, self.tensor_names, self._shapes, strict=False)
-        return [(first, *shape) for first, name, shape in layout if name in linear]
+        layout = zip(firsts, self.shapes, strict=False)
+        return [(first, shape[0], shape[1]) for first, (name, shape) in layout if name in linear]
+
+    # -- Settings that a run fills in ----------------------------------------------------------
+
+    def for_run(self, workers: int, seed: int | None) -> Self:
+        """Return the task with the run's workers and seed, where it was given none of its own."""
+        if list(self._torch_model.trainable_parameters()) != self.tensor_names:
+            raise ConfigError(
+                "TorchTask: parameters were frozen, unfrozen or added after the task was made. "
+                "Make a new TorchTask from the model as it is now."
+            )
+        if not self._open_settings["workers"]:
+            workers = self.workers
+        if seed is None or not self._open_settings["seed"]:
+            seed = self.seed
+        if self._compiles and workers < VMAP_FROM:
+            raise ConfigError(UNCOMPILED)
+        task = self
+        if (workers, seed) != (self.workers, self.seed):
+            task = self._copy("_division", "_draws", "sizes", "_order", "_streams", "_splits")
+            task.workers, task.seed = workers, seed
+        task._draws  # noqa: B018 - a partition that cannot be made is reported now
+        return task
+
+    @property
+    def has_own_seed(self) -> bool:
+        """Whether it was given a seed, which a run does not replace."""
+        return not self._open_settings["seed"]
+
+    def with_execution(self, given: Execution, cores: int) -> Self:
+        """Return the task with ``execution`` chosen by rule, wherever ``given`` leaves it open."""
+        if self._compiles and given.path is None:
+            given = Execution(path="vmap", channels_last=given.channels_last, threads=given.threads)
+        batch = int(self.sizes.max()) if self.batch == "full" else self.batch
+        execution = self.shortcuts.choose(given, batch, self.workers, cores, VMAP_FROM)
+        if execution == self.execution:
+            return self
+        task = self._copy("_vmaps", "_evaluator")
+        task.execution = execution
+        return task
+
+    def _copy(self, *outdated: str) -> Self:
+        """Return a copy that shares model and data, without the ``outdated`` cached values."""
+        self.shortcuts  # noqa: B018 - made first, so that the copy shares their trials
+        task = copy.copy(self)
+        for name in outdated:
+            vars(task).pop(name, None)
+        return task
+
+    @property
+    def trial(self) -> trials.Trial:
+        """The model with a few samples, for checks."""
+        rows, job_rows = trials.choose_trial_rows(len(self._data), self.batch)
+        return trials.Trial(self._torch_model, self._initial, self._samples, rows, job_rows)
+
+    @cached_property
+    def shortcuts(self) -> "Shortcuts":
+        """Which faster ways of computing give this model's true gradient."""
+        from offbeat.workers.tasks.shortcuts import Shortcuts
+
+        stacks = self._data.stacks and self.batch != "full" and self._accumulate == 1
+        return Shortcuts(self.trial, stacks, self._findings.foreign)
+
+    @cached_property
+    def _vmaps(self) -> bool:
+        """Whether many jobs are computed in one call of ``vmap``."""
+        if self.execution.path not in (None, "legacy"):
+            return self.execution.path == "vmap"
+        if self._own and self.device.type != "cuda":  # a CPU is faster in a loop
+            return False
+        if not self.shortcuts.vmap:
+            log.warning("this module cannot be vmapped; jobs are computed one at a time")
+        return self.shortcuts.vmap
+
+    # -- Devices -------------------------------------------------------------------------------
+
+    def to(self, device: str) -> "TorchTask":
+        """Compute on ``device`` from now on; returns the task itself."""
+        self.device = devices.found(device)
+        self._torch_model.to(self.device)
+        for data in (self._data, self._test):
+            if data is not None:
+                data.to(self.device)
+        return self
+
+    @property
+    def apart(self) -> bool:
+        """Whether models are tensors of a device, not NumPy arrays."""
+        return str(self.device) != "cpu"
+
+    def load(self, x: NDArray) -> Any:
+        """Return ``x`` as a tensor of the device; on the CPU it shares the memory."""
+        return load(x, self.device)
+
+    def memory(self, nbytes: int) -> NDArray[np.uint8]:
+        """Return a buffer from which ``load`` is fast."""
+        import torch
+
+        buffer: NDArray[np.uint8] = memory(nbytes, torch.uint8, self.device).numpy()
+        return buffer
+
+    # -- Data ----------------------------------------------------------------------------------
+
+    @cached_property
+    def _division(self) -> tuple[list[NDArray], NDArray]:
+        """The rows of each worker, and the rows that are held out."""
+        kept, away = held_out(len(self._data), self._holdout, self.seed)
+        return divided(self._partition, kept, self.workers, self.seed, self._labels), away
+
+    @cached_property
+    def _order(self) -> NDArray:
+        return np.concatenate(self._division[0])
+
+    @property
+    def _away(self) -> NDArray:
+        return self._division[1]
+
+    @cached_property
+    def _draws(self) -> Draws:
+        batch = self.batch if self.batch == "full" else self.batch * self._accumulate
+        return Draws(self._division[0], batch=batch, sampling=self._sampling, seed=self.seed)
+
+    @cached_property
+    def _streams(self) -> Streams:
+        """Of the seeds for what the user's code draws."""
+        return Streams(self.seed, "dropout", self.workers)
+
+    @cached_property
+    def sizes(self) -> NDArray:
+        """``[n]``: the number of samples of each worker."""
+        return self._draws.sizes
+
+    @property
+    def worker_weights(self) -> NDArray | None:  # type: ignore[override]
+        """See ``Task``."""
+        return factors(self.sizes, self._mean)
+
+    @property
+    def gradients_per_epoch(self) -> float:  # type: ignore[override]
+        """See ``Task``."""
+        return self._draws.per_epoch
+
+    def _labels(self) -> NDArray:
+        return self._classes(self._given_labels)
 
     def _classes(self, given: Any) -> NDArray:
-        """``[N]``, what partitions by class go by."""
+        """Return the classes ``[N]`` by which partitions divide."""
         if given is not None:
             array = np.asarray(given)
             if array.shape != (len(self._data),):
@@ -181,7 +363,7 @@ class TorchTask(Task):
                     f"{len(self._data)} samples is wanted"
                 )
             return array
-        with self._seeding() as seed:
+        with generators(self.device) as seed:
             seed(0)
             labels = self._data.labels()
         if labels is None:
@@ -192,45 +374,71 @@ class TorchTask(Task):
         return labels
 
     def held(self) -> NDArray[np.int64]:
-        """``[n, C]``: how many samples of each class a worker has."""
+        """Return ``[n, C]``: how many samples of each class each worker has."""
         return held(self._labels()[self._order], self.sizes)
 
     def _samples(self, rows: NDArray) -> tuple[Any, Any]:
-        """Inputs and targets of dataset rows ``[B]``, on the device."""
+        """Return the inputs and targets of the data set's ``rows [B]``, on the device."""
         return self._data.batch(rows)
 
-    def _seeding(self) -> AbstractContextManager[Callable[[int], None]]:
-        """See ``generators``; nothing, where no code is a user's."""
-        return nullcontext(lambda number: None) if self._own else generators(self.device)
+    def rows(self, worker: NDArray, draw: NDArray) -> Any:
+        """Return the data set's rows ``[k, B]`` that each job trains on."""
+        if self.batch == "full":
+            return [self._division[0][at] for at in worker.tolist()]
+        return self._order[self._draws.rows(worker, draw)]
 
-    def _private(self, x: Any) -> Any:
-        """``x [...]`` as the module is given it, which may change it: a copy."""
-        return x.detach() if self._own else x.detach().clone()
+    def numbers(self, worker: NDArray, draw: NDArray) -> list[int]:
+        """Return the seeds ``[k]`` of what the user's code draws in each job."""
+        seeds: list[int] = (self._streams.bits(worker, draw, 1)[:, 0] >> 1).tolist()
+        return seeds
 
-    def _pieces(self, flat: Any) -> list[Any]:
-        """Views of ``flat [d]``, one a parameter, in their shapes."""
-        pieces = zip(self._torch.split(flat, self.tensors), self._shapes, strict=True)
-        return [piece.view(shape) for piece, shape in pieces]
+    def load_batches(self, rows: NDArray, number: int, seeded: "Seeded") -> list[tuple[Any, Any]]:
+        """Seed the global generators with ``number``, and return the batches of one gradient."""
+        with seeded(number):
+            if self._accumulate == 1:
+                return [self._augmented(self._samples(rows), number)]
+            parts = enumerate(np.split(rows, self._accumulate))
+            return [self._augmented(self._samples(part), number + at) for at, part in parts]
 
-    def _outputs(self, pieces: list[Any], inputs: Any) -> Any:
-        """The module's answer with parameters ``pieces``."""
-        args, named = self._data.called(inputs)
-        parameters = dict(zip(self.tensor_names, pieces, strict=True))
-        call = self._torch.func.functional_call
-        return call(self.module, parameters, args, named, tie_weights=self._tied)
+    def _augmented(self, batch: tuple[Any, Any], number: int) -> tuple[Any, Any]:
+        if self._augment is None:
+            return batch
+        import torch
 
-    def _value(self, flat: Any, inputs: Any, targets: Any) -> Any:
-        return self._loss(self._outputs(self._pieces(flat), inputs), targets)
+        # Not the job's own seed: augmentation and dropout would draw the same numbers.
+        return self._augment(batch[0], torch.Generator().manual_seed(number ^ 0x5EED)), batch[1]
+
+    # -- Gradients -----------------------------------------------------------------------------
+
+    @property
+    def shapes(self) -> list[tuple[str, tuple[int, ...]]]:
+        """The names and shapes of the parameters that x is made of, in order."""
+        return [*zip(self.tensor_names, map(tuple, self._torch_model.shapes), strict=True)]
+
+    @property
+    def torch_model(self) -> "TorchModel":
+        """The module and the loss, into which jobs load their parameters."""
+        return self._torch_model
 
     def initial(self, seed: int) -> NDArray:
-        """The module's parameters as they were given, for every seed."""
+        """Return the module's parameters as they were given, for every seed."""
         return self._initial.copy()
+
+    def map_jobs(
+        self, compute: Callable[["TorchModel", "Seeded", Item], Value], items: Sequence[Item]
+    ) -> list[Value]:
+        """Return ``compute(model, seeded, item)`` for each item; see ``torch_jobs.map_jobs``."""
+        from offbeat.workers.tasks.torch_jobs import map_jobs
+
+        plain_data = (self._own or self._data.direct) and self._augment is None
+        draws = {"model_may_draw": not self._own, "data_may_draw": not plain_data}
+        return map_jobs(self._torch_model, compute, items, **draws)
 
     @alone
     def gradient(self, x: Any, worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
-        """Losses ``[k]`` and gradients ``[k, d]``; see ``Task``.
+        """Return losses ``[k]`` and gradients ``[k, d]``; see ``Task``.
 
-        Where ``x`` is a tensor of the device, they are, too.
+        If ``x`` is a tensor of the device, so are they.
         """
         if isinstance(x, np.ndarray):
             losses, gradients = self.gradient(self.load(x), worker, draw)
@@ -238,215 +446,312 @@ class TorchTask(Task):
         return self._scaled(worker, *self._computed(x, worker, draw))
 
     def _scaled(self, worker: NDArray, *parts: Any) -> Any:
-        """Tensors ``[k, ...]``, as much as f_i counts."""
-        if self._factors is None:
+        """Return tensors ``[k, ...]`` multiplied by the workers' weights."""
+        if (weights := self.worker_weights) is None:
             return parts
-        return scaled(self.load(self._factors[worker]).to(parts[0].dtype), *parts)
+        return scaled(self.load(weights[worker]).to(parts[0].dtype), *parts)
 
-    def _computed(self, x: Any, worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
-        rows = self.rows(worker, draw)
-        numbers = [] if self._own else self.numbers(worker, draw)
-        with self._seeding() as seed:
+    def _computed(self, x: "Tensor", worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
+        import torch
+
+        rows, numbers = self.rows(worker, draw), self.numbers(worker, draw)
+        if len(x) >= VMAP_FROM and self._vmaps:
+            vmapped = self._compute_vmapped(x, rows, numbers)
+            if vmapped is not None:
+                return vmapped
+        buffers = self.find_job_buffers(worker, draw)
+        gradients = torch.empty_like(x, memory_format=torch.contiguous_format)
+        channels_last = bool(self.execution.channels_last)
+
+        def differentiate(model: "TorchModel", seeded: "Seeded", job: int) -> tuple[Any, Any]:
+            batches = self.load_batches(rows[job], numbers[job], seeded)
+            with model.loaded(self.copy_for_module(x[job]), buffers[job], channels_last):
+                loss = model.backward(batches)
+                model.read_gradient(out=gradients[job])
+                return loss, model.read_buffers()
+
+        results = self.map_jobs(differentiate, range(len(x)))
+        for row, (_, after) in zip(buffers, results, strict=True):
+            if row is not None:
+                row[:] = after
+        return torch.stack([loss for loss, _ in results]).to(x.dtype), gradients
+
+    def find_job_buffers(self, worker: NDArray, draw: NDArray) -> list[NDArray | None]:
+        """Return each job's buffers; None outside a run, where all jobs have the initial ones."""
+        jobs = JOB_BUFFERS.get()
+        if jobs is None or self.buffer_layout is None:
+            return [None] * len(worker)
+        return [jobs.find_row(*job) for job in zip(worker.tolist(), draw.tolist(), strict=True)]
+
+    def copy_for_module(self, x: "Tensor") -> "Tensor":
+        """Return ``x`` for the module, which may write to it: a copy."""
+        return x.detach() if self._own else x.detach().clone()
+
+    def _compute_vmapped(self, x: "Tensor", rows: NDArray, numbers: list[int]) -> Any:
+        """Return losses and gradients from one call; None if they must be computed singly."""
+        with generators(self.device) as seed:
             if self._compiles and len(x) == self.workers:
                 try:
                     return self.together(x, rows, numbers, seed, _compiled())
                 except Exception as error:  # torch's have no common class
                     why = str(error).strip().partition("\n")[0]
                     raise ConfigError(f"TorchTask: leave compile out; it failed: {why}") from error
-            if len(x) >= VMAP_FROM and self._vmaps:
-                try:
-                    return self.together(x, rows, numbers, seed)
-                except (RuntimeError, ValueError) as error:  # a real mistake is back in the loop
-                    self._vmaps = False
-                    log.warning(UNMAPPED, error)
-            parts = []
-            for one, mine, number in zip_longest(x, rows, numbers):
-                seed(number)
-                parts.append(self._one(one, *self._samples(mine)))
-        values, each = zip(*parts, strict=True)
-        gradients = self._torch.stack(each) if len(each) > 1 else each[0][None]  # not copied
-        return self._torch.stack(values), gradients
-
-    def rows(self, worker: NDArray, draw: NDArray) -> Any:
-        """Dataset rows ``[k, B]`` of each job."""
-        if self._draws.batch == "full":
-            return [self._order[self._draws.share(at)] for at in worker.tolist()]
-        return self._order[self._draws.rows(worker, draw)]
-
-    def numbers(self, worker: NDArray, draw: NDArray) -> list[int]:
-        """Seeds ``[k]`` of what the user's code draws in each job."""
-        seeds: list[int] = (self._streams.bits(worker, draw, 1)[:, 0] >> 1).tolist()
-        return seeds
+            try:
+                losses, gradients = self.together(x, rows, numbers, seed)
+            except (RuntimeError, ValueError) as error:  # a real mistake shows again in the loop
+                log.info("these jobs cannot be vmapped and are computed singly: %s", error)
+                return None
+        if self.device.type == "cpu" and math.isnan(losses.sum()):
+            return None  # the reference tells a batch of ignored labels from divergence
+        return losses, gradients
 
     def together(
         self, x: Any, rows: NDArray, numbers: list[int], seed: Any, call: Any = None
     ) -> tuple[Any, Any]:
-        """Losses and gradients of jobs on dataset ``rows [k, B]``, in one call.
+        """Return losses and gradients of the jobs on ``rows [k, B]``, from one call of ``vmap``.
 
-        ``call`` takes the place of ``_mapped``, compiled.
+        ``call`` is the compiled form of that call, if there is one.
 
         Raises:
-            RuntimeError, ValueError: the module cannot be vmapped, or cannot be computed.
+            RuntimeError, ValueError: The module cannot be vmapped, or cannot be computed.
         """
-        if self._own or self._data.direct:
+        if (self._own or self._data.direct) and self._augment is None:
             inputs, targets = self._samples(rows)
         else:
             batches = []
             for mine, number in zip(rows, numbers, strict=True):
                 seed(number)
-                batches.append(self._samples(mine))
+                batches.append(self._augmented(self._samples(mine), number))
             inputs, targets = stacked(batches)
-        gradients, losses = (call or TorchTask._mapped)(self, self._private(x), inputs, targets)
+        gradients, losses = (call or _vmap_gradients)(
+            self._torch_model, self.copy_for_module(x), inputs, targets
+        )
         return losses.detach().reshape(len(x)).to(x.dtype), gradients.detach()
-
-    def _mapped(self, x: Any, inputs: Any, targets: Any) -> Any:
-        return self._torch.func.vmap(self._grad)(x, inputs, targets)
-
-    def _one(self, x: Any, inputs: Any, targets: Any) -> tuple[Any, Any]:
-        """A loss and a gradient ``[d]``."""
-        pieces = [piece.requires_grad_() for piece in self._pieces(self._private(x))]
-        value = self._loss(self._outputs(pieces, inputs), targets)
-        pieces_of = self._torch.autograd.grad(value, pieces, allow_unused=True)
-        return value.detach().reshape(()).to(x.dtype), self._flat(pieces, pieces_of)
-
-    def _flat(self, pieces: list[Any], slopes: Any) -> Any:
-        """Gradients ``[d]`` of the pieces; zero where the loss does not depend on one."""
-        gradients = [
-            self._torch.zeros_like(piece) if gradient is None else gradient
-            for piece, gradient in zip(pieces, slopes, strict=True)
-        ]
-        dense = (g if g.layout == self._torch.strided else g.to_dense() for g in gradients)
-        return self._torch.cat([gradient.reshape(-1) for gradient in dense])
 
     @alone
     def full(self, x: Any, worker: NDArray) -> tuple[Any, Any]:
-        """See ``Task``; in evaluation mode, as ``evaluate``."""
+        """See ``Task``. Dropout is off; in a job, BatchNorm uses and updates batch statistics."""
+        import torch
+
         if isinstance(x, np.ndarray):
             losses, gradients = self.full(self.load(x), worker)
             return fetch(losses), fetch(gradients)
-        with self.evaluating() as seed:
-            shares = [self._order[self._draws.share(at)] for at in worker.tolist()]
-            answers = [self._over(one, mine, seed) for one, mine in zip(x, shares, strict=True)]
-        values, gradients = zip(*answers, strict=True)
-        means = self._torch.tensor(values, dtype=x.dtype, device=x.device)
-        return self._scaled(worker, means, self._torch.stack(gradients))
+        evaluator, train, scope = self._evaluator, self._splits["train"], SCOPE.get()
+        rows = self.find_job_buffers(worker, np.full(len(worker), np.iinfo(np.int64).max))
 
-    def _over(
-        self, flat: Any, mine: NDArray, seed: Callable[[int], None], marks: list[Any] | None = None
-    ) -> tuple[float, Any]:
-        """Mean loss and gradient ``[d]`` over rows ``mine``; ``marks`` gets what is right."""
-        total, gradient = 0.0, self._torch.zeros_like(flat)
-        for rows in chunks(mine):
-            seed(int(rows[0]))
-            inputs, targets = self._samples(rows)
-            pieces = [piece.requires_grad_() for piece in self._pieces(self._private(flat))]
-            outputs = self._outputs(pieces, inputs)
-            value = self._loss(outputs, targets) * (len(rows) / len(mine))
-            gradients = self._torch.autograd.grad(value, pieces, allow_unused=True)
-            gradient += self._flat(pieces, gradients)
-            total += float(value.detach())
-            if self._hits is not None and marks is not None:
-                marks.append(self._hits(outputs, targets))
-        return total, gradient
+        def differentiate(model: "TorchModel", seeded: "Seeded", job: int) -> tuple[Any, ...]:
+            buffers = rows[job] if scope is None else scope.buffers
+            with evaluator.loaded(model, x[job], buffers, batch_statistics=scope is None):
+                shard = train.shards[worker[job]]
+                return *evaluator.differentiate(model, seeded, train, shard), model.read_buffers()
+
+        values, gradients, after = zip(*self.map_jobs(differentiate, range(len(x))), strict=True)
+        for row, buffers in zip(rows, after, strict=True):
+            if row is not None:
+                row[:] = buffers
+        means = torch.tensor(values, dtype=x.dtype, device=x.device)
+        return self._scaled(worker, means, torch.stack(gradients))
 
     @alone
     def hessian(self, x: Any, v: Any, worker: NDArray, draw: NDArray) -> Any:
         """See ``Task``; the gradient of <gradient, v>."""
+        import torch
         from torch.nn.attention import SDPBackend, sdpa_kernel
 
         if isinstance(x, np.ndarray):
             return fetch(self.hessian(self.load(x), self.load(v), worker, draw))
-        grad, products = self._torch.func.grad, []
-        numbers = [0] * len(x) if self._own else self.numbers(worker, draw)
-        with self._seeding() as seed, sdpa_kernel(SDPBackend.MATH):  # others know no derivative
-            for one, u, mine, number in zip(x, v, self.rows(worker, draw), numbers, strict=True):
-                seed(number)
-                inputs, targets = self._samples(mine)
-                slope = grad(partial(self._value, inputs=inputs, targets=targets))
-                along = grad(lambda at, slope=slope, u=u: slope(at) @ u)
-                products.append(along(self._private(one)))
-        return self._scaled(worker, self._torch.stack(products))[0]
+        rows, numbers = self.rows(worker, draw), self.numbers(worker, draw)
+        buffers = self.find_job_buffers(worker, draw)
+
+        def multiply(model: "TorchModel", seeded: "Seeded", job: int) -> "Tensor":
+            batches = self.load_batches(rows[job], numbers[job], seeded)
+            with model.loaded(self.copy_for_module(x[job]), buffers[job]):
+                return model.multiply_hessian(batches, v[job])
+
+        with sdpa_kernel(SDPBackend.MATH):  # the others have no second derivative
+            products = self.map_jobs(multiply, range(len(x)))
+        return self._scaled(worker, torch.stack(products))[0]
+
+    # -- Evaluation ----------------------------------------------------------------------------
+
+    @cached_property
+    def _evaluator(self) -> "Evaluator":
+        from offbeat.workers.tasks.torch_evaluation import Evaluator
+
+        findings = self._findings
+        per_sample = {name: self._metrics[name] for name in findings.per_sample}
+        if findings.hits is not None:
+            per_sample = {"accuracy": findings.hits, **dict(sorted(per_sample.items()))}
+        # A custom collate may number its targets within the batch.
+        plain_batches = self._data.stacks and not findings.whole_batch and not self._own
+        return Evaluator(
+            model=self._torch_model,
+            chunk=EVALUATED if self.batch == "full" else 2 * self.batch,
+            gradient_chunk=EVALUATED if self.batch == "full" else self.batch,
+            per_sample=per_sample,
+            whole_set={k: f for k, f in self._metrics.items() if k not in findings.per_sample},
+            perplexity=self._perplexity,
+            joins_loss=(
+                plain_batches and self._torch_model.loss is not None and self.shortcuts.pure_loss
+            ),
+            sample_bytes=findings.sample_bytes,
+            channels_last=bool(self.execution.channels_last),
+        )
+
+    @cached_property
+    def _splits(self) -> dict[str, "DataSplit"]:
+        from offbeat.workers.tasks.torch_evaluation import DataSplit
+
+        shards, away = self._division
+        weights = self.worker_weights
+        weights = np.ones(self.workers) if weights is None else weights
+        shares = (weights / self.workers).tolist()
+        splits = {"train": DataSplit(self._samples, shards, shares, self.seed)}
+        if len(away):
+            splits["holdout"] = DataSplit(self._samples, [away], [1.0], self.seed)
+        if self._test is not None:
+            rows = np.arange(len(self._test))
+            splits["test"] = DataSplit(self._test.batch, [rows], [1.0], self.seed)
+        return splits
+
+    def count_samples(self) -> dict[str, int]:
+        """Return the sizes of the "train" split, and of "holdout" and "test" if there are any."""
+        return {name: len(split) for name, split in self._splits.items()}
 
     @contextmanager
     def evaluating(self) -> Iterator[Callable[[int], None]]:
-        """The module in evaluation mode; what is drawn is seeded as told, and then forgotten."""
-        self.module.eval()
-        try:
-            with self._seeding() as seed:
-                yield seed
-        finally:
-            self.module.train()
+        """Within the block the module is in eval mode, and the generators can be seeded."""
+        with self._torch_model.evaluation_mode(), generators(self.device) as seed:
+            yield seed
 
-    def _marks(
-        self, flat: Any, mine: NDArray, seed: Callable[[int], None], shake: Any = None
-    ) -> list[Any]:
-        """Whether each of the samples ``mine`` is right, their inputs changed by ``shake``."""
-        marks = []
-        for rows in chunks(mine):
-            assert self._hits is not None
-            seed(int(rows[0]))
-            inputs, targets = self._samples(rows)
-            inputs = mapped(shake, inputs) if shake else inputs
-            with self._torch.no_grad():
-                outputs = self._outputs(self._pieces(self._private(flat)), inputs)
-                marks.append(self._hits(outputs, targets))
-        return marks
+    @alone
+    def evaluate(self, x: NDArray) -> dict[str, float]:
+        """Return the metrics of the model ``x [d]`` in eval mode.
+
+        ``loss`` and ``grad_norm`` are those of f, on the training data. ``accuracy`` is measured
+        on the held-out samples if there are any, else on the training data. The metrics of the
+        test set begin with ``test_``. A direct call uses all samples; a run may use a subset.
+        """
+        scope, splits, flat = SCOPE.get() or EvaluationScope(), self._splits, self.load(x)
+        buffers = scope.buffers
+        if self.recompute_buffers and SCOPE.get() is None:  # a run has done it
+            buffers = self.recompute_statistics(x, buffers)
+        metrics = self._evaluator.measure(splits["train"], scope.train_samples, flat, buffers)
+        if scope.grad_norm:
+            norm = self.measure_grad_norm(x, buffers, scope.train_samples)
+            metrics = {"loss": metrics["loss"], "grad_norm": norm} | metrics
+        if "holdout" in splits and scope.test_samples != 0:
+            held_out = self._evaluator.measure(splits["holdout"], scope.test_samples, flat, buffers)
+            metrics.pop("accuracy", None)
+            metrics |= {name: value for name, value in held_out.items() if name == "accuracy"}
+        if "test" in splits and scope.test_samples != 0:
+            test = self._evaluator.measure(splits["test"], scope.test_samples, flat, buffers)
+            metrics |= {f"test_{name}": value for name, value in test.items()}
+        return metrics
+
+    @alone
+    def measure_grad_norm(self, x: NDArray, buffers: NDArray | None, samples: int | None) -> float:
+        """Return the norm of the gradient of f, on a subset of ``samples`` or on all (None)."""
+        train = self._splits["train"]
+        return float(self._evaluator.compute_gradient(train, samples, self.load(x), buffers).norm())
+
+    @alone
+    def recompute_statistics(
+        self, x: NDArray, buffers: NDArray | None, samples: int | None = None
+    ) -> NDArray | None:
+        """Return ``buffers`` with BatchNorm statistics measured at ``x`` on training samples."""
+        if self.buffer_layout is None:
+            return None
+        train = self._splits["train"]
+        return self._evaluator.recompute_statistics(train, samples, self.load(x), buffers)
 
     @alone
     def right(
         self, x: NDArray, worker: int | None = None, noise: float = 0.0, draw: int = 0
     ) -> NDArray | None:
         """See ``Task``."""
-        if self._hits is None:
-            return None
-        generator = rng(draw, "inputs")
+        import torch
 
-        def shaken(part: Any) -> Any:
+        from offbeat.workers.tasks.torch_evaluation import split_rows
+
+        if (hits := self._findings.hits) is None:
+            return None
+        generator, evaluator = rng(draw, "inputs"), self._evaluator
+        rows = self._away if len(self._away) else self._order
+        if worker is not None:
+            rows = self._division[0][worker]
+        buffers = (SCOPE.get() or EvaluationScope()).buffers
+
+        def add_noise(part: "Tensor") -> "Tensor":
             if not part.is_floating_point():
                 raise ConfigError("TorchTask: noise can be added to inputs of floats alone")
             added = generator.standard_normal(part.shape, np.float32)
-            return part + noise * self._torch.from_numpy(added).to(part)
+            return part + noise * torch.from_numpy(added).to(part)
 
-        held = self._away if len(self._away) else self._order
-        rows = held if worker is None else self._order[self._draws.share(worker)]
-        with self.evaluating() as seed:
-            marks = self._marks(self.load(x), rows, seed, shaken if noise else None)
-        known = [fetch(mark.reshape(-1)) for mark in marks if mark is not None]
-        return np.concatenate(known) if len(known) == len(marks) else None
+        marks = []
+        model = self._torch_model
+        with generators(self.device) as seed, evaluator.loaded(model, self.load(x), buffers):
+            for chunk in split_rows(rows, evaluator.chunk):
+                seed(int(chunk[0]))
+                inputs, targets = self._samples(chunk)
+                inputs = mapped(add_noise, inputs) if noise else inputs
+                with torch.no_grad():
+                    marks.append(hits(model.forward(inputs, targets), targets))
+        if any(mark is None for mark in marks):
+            return None
+        return np.concatenate([fetch(mark.reshape(-1)) for mark in marks])
+
+    # -- The trained model ---------------------------------------------------------------------
+
+    def name_tensors(self, x: NDArray, buffers: NDArray | None) -> dict[str, NDArray]:
+        """Return the trained parameters and buffers by name; the loss's begin with "<loss>."."""
+        parts = self.parts
+        tensors = {name: x[parts[name]].reshape(shape) for name, shape in self.shapes}
+        if self.buffer_layout is not None:
+            layout = self.buffer_layout
+            tensors |= layout.unpack(layout.initial if buffers is None else buffers)
+        return tensors
 
     @alone
-    def evaluate(self, x: NDArray) -> dict[str, float]:
-        """Facts in evaluation mode: loss and grad_norm of f, over all workers' samples; accuracy.
-
-        accuracy, where it is known what is right, is the share of targets that are: of the
-        samples held out where there are any, else of all workers' samples.
-        """
-        flat, draws = self.load(x), self._draws
-        total, gradient, marks = 0.0, self._torch.zeros_like(flat), list[Any]()
-        with self.evaluating() as seed:
-            for worker in range(self.workers):
-                mine = self._order[draws.share(worker)]
-                seen = None if len(self._away) else marks
-                value, slope = self._over(flat, mine, seed, seen)
-                c = 1 if self._factors is None else float(self._factors[worker])
-                gradient += c * slope / self.workers
-                total += c * value / self.workers
-            marks += self._marks(flat, self._away, seed)
-        facts = {"loss": total, "grad_norm": float(gradient.norm())}
-        count = 0 if any(right is None for right in marks) else sum(r.numel() for r in marks)
-        if count:
-            facts["accuracy"] = sum(float(right.sum()) for right in marks) / count
-        return facts
+    def copy_trained(self, x: NDArray, buffers: NDArray | None, part: str = "") -> "nn.Module":
+        """Return a copy of the module, or of the loss ("<loss>."), with the trained tensors."""
+        return self._torch_model.copy_with(self.name_tensors(x, buffers), part)
 
 
 def chunks(rows: NDArray) -> list[NDArray]:
-    """``rows``, so many as are evaluated at a time."""
+    """Return ``rows`` in pieces of ``EVALUATED``."""
     return [rows[first : first + EVALUATED] for first in range(0, len(rows), EVALUATED)]
+
+
+def _read_metrics(given: Any) -> tuple[dict[str, OfBatch], bool]:
+    """Return the metric functions by name, and whether the perplexity is wanted."""
+    if isinstance(given, str):
+        given = [given]
+    named = given if isinstance(given, Mapping) else {name: name for name in given or ()}
+    for name, metric in named.items():
+        if isinstance(metric, str) and (name, metric) != (PERPLEXITY, PERPLEXITY):
+            raise ConfigError(
+                f'TorchTask: metrics has "{metric}", but only "perplexity" is built in. Pass a '
+                f'function, as in metrics={{"{name}": lambda outputs, targets: ...}}.'
+            )
+        if name in RESERVED or name.startswith("test_"):
+            raise ConfigError(
+                f'TorchTask: metrics cannot define "{name}", which the run reports itself. Choose '
+                "another name; for accuracy, pass accuracy=."
+            )
+    functions = {name: metric for name, metric in named.items() if callable(metric)}
+    return functions, len(functions) < len(named)
+
+
+def _vmap_gradients(model: "TorchModel", x: "Tensor", inputs: Any, targets: Any) -> Any:
+    import torch
+
+    return torch.func.vmap(torch.func.grad_and_value(model.functional_loss))(x, inputs, targets)
 
 
 @cache
 def _compiled() -> Any:
-    """``TorchTask._mapped``, whole or not at all: what fell back would round differently."""
+    """Compile ``_vmap_gradients`` whole or not at all: a fallback would round differently."""
     import torch
 
-    return torch.compile(TorchTask._mapped, fullgraph=True, dynamic=False)
+    return torch.compile(_vmap_gradients, fullgraph=True, dynamic=False)

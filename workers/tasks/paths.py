@@ -25,6 +25,14 @@ class Paths(Task):
 
     def __init__(self, task: Task, grid: Sequence[int]) -> None:
         self.task, self.workers, self.sizes = guarded(task), task.workers, task.sizes
+        if self.task.buffer_layout is not None:
+            raise ConfigError(
+                f'paths: the model has buffers that change in training ("'
+                f'{self.task.buffer_layout.names[0]}"), which cannot be divided among paths. Use '
+                "GroupNorm or LayerNorm."
+            )
+        self.worker_weights = self.task.worker_weights
+        self.gradients_per_epoch = self.task.gradients_per_epoch
         layers = [[*names] for names in grouped(task).values()]
         if len(layers) < len(grid):
             raise ConfigError(f"paths: {len(grid)} levels, but the model has {len(layers)} layers")

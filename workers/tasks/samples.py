@@ -14,13 +14,21 @@ from offbeat.runtime.base.tensors import load
 from offbeat.workers.tasks.scores import one_hot
 
 Part = int | str | None  # which part of a sample is its target
+LABEL_KEYS = ("labels", "label")  # the target of a dict sample that the model gets whole
+CHECKED_LABELS = 64  # samples with which a data set's list of targets is compared
+
+
+class WholeBatch(dict[str, Any]):
+    """A dict batch that is passed to the module as keyword arguments, labels included."""
 
 
 class Samples:
     """Rows of a map-style data set as batches on a device.
 
     A sample is an (input, target) pair, or ``target`` says which of its parts is the target; then
-    the module is given the others, by name where samples are dicts, else in their order.
+    the module is given the others, by name where samples are dicts, else in their order. Without
+    ``target``, a dict is passed whole as keyword arguments, as Hugging Face models expect; its
+    target is then the entry "labels", or else the dict itself.
 
     Rows are indexed at once where the data set is a ``TensorDataset``, or a ``Subset`` of one, and
     nothing derived from them; of others each sample is asked for, as torch's own loader does.
@@ -29,14 +37,18 @@ class Samples:
         dataset: with ``__getitem__`` and ``__len__``.
         target: key or position; None: samples are pairs.
         collate: makes a batch of a list of samples; None: torch's ``default_collate``.
+        own_loss: whether the module computes its own loss, and so is passed the target too.
 
     Raises:
         ConfigError: it is no such data set, or empty.
     """
 
-    def __init__(self, dataset: Any, target: Part, collate: Callable[..., Any] | None) -> None:
+    def __init__(
+        self, dataset: Any, target: Part, collate: Callable[..., Any] | None, own_loss: bool = False
+    ) -> None:
         _check(dataset)
         self._dataset, self._target = dataset, target
+        self._own_loss = own_loss
         self._collate = collate
         tensors = None if collate else _tensors(dataset)
         self.direct = tensors is not None and target is None and len(tensors[0]) == 2
@@ -65,8 +77,29 @@ class Samples:
             return inputs, targets
         from torch.utils.data import default_collate
 
-        inputs, targets = self._parted((self._collate or default_collate)(self._fetched(rows)))
-        return mapped(self._placed, inputs), mapped(self._placed, targets)
+        samples = self._fetched(rows)
+        if self._collate is not None:
+            batch = self._collate(samples)
+        elif isinstance(samples[0], Mapping) and (self._target is None or self._own_loss):
+            batch = default_collate([_convert_lists(sample) for sample in samples])
+        else:
+            batch = default_collate(samples)
+        inputs, targets = self._parted(mapped(self._placed, batch))
+        return inputs, targets
+
+    def arguments(self, inputs: Any, targets: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the positional and keyword arguments with which the module is called."""
+        if isinstance(inputs, WholeBatch):
+            return (), inputs
+        args, kwargs = self.called(inputs)
+        if not self._own_loss:
+            return args, kwargs
+        if isinstance(self._target, str):
+            return args, kwargs | {self._target: targets}
+        if self._target is None and isinstance(inputs, dict):
+            return (), inputs | {LABEL_KEYS[0]: targets}
+        at = len(args) if self._target is None else self._target % (len(args) + 1)
+        return (*args[:at], targets, *args[at:]), kwargs
 
     def called(self, inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Arguments, and named ones, with which the module is called."""
@@ -78,11 +111,35 @@ class Samples:
         """``[N]`` classes; None where targets are neither whole numbers nor one-hot."""
         rows = np.arange(len(self))
         try:
-            if self.direct:
-                return classes(self.batch(rows)[1].cpu().numpy())
+            if self.direct:  # the inputs may be larger than memory
+                targets = self._tensors[1]
+                targets = targets if self._chosen is None else targets[self._chosen]
+                return classes(targets.cpu().numpy())
+            if (listed := self._listed_targets()) is not None:
+                return classes(listed)
             return classes(np.array([self._class(int(row)) for row in rows]))
         except (TypeError, ValueError, RuntimeError):
             return None
+
+    def _listed_targets(self) -> NDArray | None:
+        """Return the data set's ``targets`` or ``labels``, if some samples confirm them.
+
+        torchvision's data sets have such a list, which saves loading every sample.
+        """
+        from torch.utils.data import Subset
+
+        dataset, indices = self._dataset, np.arange(len(self))
+        while type(dataset) is Subset:
+            dataset, indices = dataset.dataset, np.asarray(dataset.indices)[indices]
+        listed: Any = getattr(dataset, "targets", getattr(dataset, "labels", None))
+        if len(self) <= CHECKED_LABELS or not hasattr(listed, "__len__"):
+            return None
+        if len(listed) != len(dataset) or getattr(dataset, "target_transform", None) is not None:
+            return None
+        targets: NDArray = np.asarray(listed)[indices]
+        checked = np.random.default_rng(0).choice(len(self), CHECKED_LABELS, replace=False)
+        agree = all(np.array_equal(self._class(row), targets[row]) for row in checked.tolist())
+        return targets if agree else None
 
     def _class(self, row: int) -> NDArray:
         return np.asarray(self._parted(self._fetched(np.array([row]))[0])[1])
@@ -104,12 +161,14 @@ class Samples:
             )
         if target is None and not named and len(whole) == 2:
             return whole[0], whole[1]
+        if target is None and named:
+            key = next((key for key in LABEL_KEYS if key in whole), None)
+            return WholeBatch(whole), dict(whole) if key is None else whole[key]
         if target is None:
-            parts = f"dicts of {', '.join(map(str, whole))}" if named else f"of {len(whole)} parts"
-            example = repr(str([*whole][-1])) if named else len(whole) - 1
             raise ConfigError(
-                f"TorchTask: samples are {parts}, not (input, target) pairs; say which is the "
-                f"target, for example target={example}; the module is given the others"
+                f"TorchTask: samples are of {len(whole)} parts, not (input, target) pairs; say "
+                f"which is the target, for example target={len(whole) - 1}; the module is given "
+                "the others"
             )
         if named and target in whole:
             return {key: part for key, part in whole.items() if key != target}, whole[target]
@@ -124,6 +183,18 @@ class Samples:
 
     def _placed(self, tensor: Any) -> Any:
         return tensor.to(self.device, copy=self._collate is not None)  # it may answer its own
+
+
+def _convert_lists(sample: Mapping[str, Any]) -> dict[str, Any]:
+    """Turn lists of numbers, as tokenizers return them, into tensors."""
+    import torch
+
+    return {
+        key: torch.tensor(value)
+        if isinstance(value, list) and value and isinstance(value[0], int | float)
+        else value
+        for key, value in sample.items()
+    }
 
 
 def _check(dataset: Any) -> None:
@@ -162,7 +233,8 @@ def _tensors(dataset: Any) -> tuple[tuple[Any, ...], Any] | None:
 def mapped(change: Callable[[Any], Any], tree: Any) -> Any:
     """``tree`` of dicts and sequences, its tensors changed and all else as it is."""
     if isinstance(tree, Mapping):
-        return {key: mapped(change, part) for key, part in tree.items()}
+        changed = {key: mapped(change, part) for key, part in tree.items()}
+        return WholeBatch(changed) if isinstance(tree, WholeBatch) else changed
     if isinstance(tree, tuple) and hasattr(tree, "_fields"):
         return type(tree)(*(mapped(change, part) for part in tree))
     if isinstance(tree, list | tuple):

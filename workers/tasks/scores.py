@@ -1,6 +1,6 @@
 """What counts as right: a classification is one by its loss, or by what its user says."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -59,6 +59,20 @@ def known(loss: Any, outputs: Any, targets: Any) -> Hits | None:
         if _same(loss, like, z, targets):
             return hits
     return None
+
+
+def known_of_logits(outputs: Any, targets: Any) -> Hits | None:
+    """Return the rule for a classifier that returns its own loss and ``logits [B, C]``, or None."""
+    logits = outputs.get("logits") if isinstance(outputs, Mapping) else None
+    if logits is None or logits.ndim != 2 or logits.shape[1] < 2:
+        return None
+    if getattr(targets, "ndim", 0) != 1 or targets.is_floating_point():
+        return None
+    return _largest_logit
+
+
+def _largest_logit(outputs: Any, targets: Any) -> Any:
+    return _largest(-100, outputs["logits"], targets)
 
 
 def _same(loss: Hits, like: Hits, z: Any, targets: Any) -> bool:

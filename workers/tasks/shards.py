@@ -49,6 +49,11 @@ class Draws:
         self._ahead: dict[int, tuple[int, NDArray]] = {}  # worker -> first draw, [BLOCK, B] rows
         self._expected = (np.empty(0, int),) * 3  # workers and draws, and the rows of the first
 
+    @property
+    def per_epoch(self) -> float:
+        """The number of draws that see as many samples as all workers have."""
+        return len(self.sizes) if self.batch == "full" else float(self.sizes.sum()) / self.batch
+
     def share(self, worker: int) -> slice:
         """All samples of a worker."""
         return slice(self.starts[worker], self.starts[worker] + self.sizes[worker])

@@ -1,0 +1,79 @@
+"""How often, and on how many samples, a run evaluates a torch task by default."""
+
+import math
+from dataclasses import replace
+from typing import Any
+
+from offbeat.runtime.experiment.settings import EVALUATIONS, Evaluate, Stop
+from offbeat.workers.tasks import TorchTask
+
+SHARE = 0.1  # the cost of evaluation, as a share of the cost of training
+PASSES = 3  # a training sample costs about so many forward passes
+WANTED_EVALUATIONS = 10  # for which the subsets of a short run are made smaller
+MIN_SAMPLES = 128
+MAX_SAMPLES = 2048
+MAX_BATCHES = 64  # in a subset: a small batch size means that samples are expensive
+SMALL_SAMPLES = 4096  # a training set up to this size is evaluated whole at the end,
+SMALL_WORK = 1e10  # if that takes no more multiply-adds than this
+
+
+def evaluates_subsets(task: Any) -> bool:
+    """Return whether ``evaluate.samples`` and ``evaluate.grad_norm`` apply to the task."""
+    return isinstance(task, TorchTask) and task.evaluates_subsets
+
+
+def is_small(task: TorchTask) -> bool:
+    """Return whether one evaluation of the whole training set takes next to no time."""
+    samples = task.count_samples()["train"]
+    return samples <= SMALL_SAMPLES and samples * task.shortcuts.sample_work <= SMALL_WORK
+
+
+def default_samples(task: TorchTask) -> int | None:
+    """Return the subset size for a run that sets its own interval; None for all samples."""
+    if task.batch == "full":
+        return None
+    most = min(MAX_SAMPLES, max(MIN_SAMPLES, MAX_BATCHES * task.batch))
+    return max(most, task.count_samples()["train"]) if is_small(task) else most
+
+
+def plan_evaluation(
+    task: TorchTask,
+    given: Evaluate,
+    stop: Stop,
+    *,
+    gradients: float | None,
+    step_gradients: int,
+    in_steps: bool,
+    nodes: int,
+    gossip: bool,
+) -> Evaluate:
+    """Return ``given`` with an interval and a subset size that cost about a tenth of training.
+
+    Args:
+        task: The task.
+        given: Settings without an interval.
+        stop: When the run ends.
+        gradients: About how many the run computes; None if that is not known.
+        step_gradients: About how many one step takes.
+        in_steps: Whether to give the interval in steps and not in gradients.
+        nodes: How many nodes' own models each evaluation measures too.
+        gossip: Whether it measures the training loss of the farthest node too.
+    """
+    sizes = task.count_samples()
+    gradient_cost = PASSES * sizes["train"] / task.gradients_per_epoch
+    passes = dict.fromkeys(sizes, 1 + nodes)
+    passes["train"] += gossip + task.recompute_buffers + PASSES * bool(given.grad_norm)
+    samples = given.samples or default_samples(task) or "all"
+    if given.samples is None and samples != "all" and not (stop.targets and is_small(task)):
+        if gradients is None:
+            affordable = min(int(samples), MAX_SAMPLES) / 2
+        else:
+            budget = SHARE * gradient_cost * gradients
+            affordable = budget / WANTED_EVALUATIONS / sum(passes.values())
+        samples = min(int(samples), max(MIN_SAMPLES, int(affordable)))
+    limit = math.inf if samples == "all" else samples
+    cost = sum(passes[name] * min(size, limit) for name, size in sizes.items())
+    interval = max(cost / (SHARE * gradient_cost), (gradients or 0) / EVALUATIONS)
+    if in_steps:
+        return replace(given, samples=samples, steps=math.ceil(interval / step_gradients))
+    return replace(given, samples=samples, gradients=math.ceil(interval))

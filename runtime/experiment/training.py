@@ -1,0 +1,112 @@
+"""How a run's optimiser, schedule and epochs apply to its method."""
+
+import math
+from copy import copy
+from dataclasses import replace
+from inspect import signature
+from typing import Any
+
+from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
+from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.server import Algorithm, Cohorts
+from offbeat.algorithms.server.method import BarrierMean, Buffer
+from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.experiment.checks import called
+from offbeat.runtime.experiment.settings import Stop
+from offbeat.workers.tasks.contract import Task, guarded
+
+
+def find_optimizer_use(method: Algorithm | Gossip) -> OptimizerUse:
+    """Return how ``method`` treats the update of a torch optimiser; None if it takes none."""
+    return method.optimizer_use or ("outer" if "local-steps" in method.needs else None)
+
+
+def adapt_to_optimizer(method: Any) -> tuple[Any, str]:
+    """Return the method for a run with an optimiser, and a note if an option of it is ignored.
+
+    Raises:
+        ConfigError: The method is its own optimiser.
+    """
+    name, use = called(method), find_optimizer_use(method)
+    if use is None:
+        declare = "" if method.spec else ' A custom method can declare optimizer_use = "step".'
+        raise ConfigError(
+            f"optimizer: {name} is its own optimiser and cannot use another. Remove optimizer, and "
+            "set the method's lr and the run's weight_decay and scheduler; or choose a method that "
+            f"takes local steps, such as dsgd, choco, local-sgd or diloco.{declare}"
+        )
+    if use == "outer":
+        return method, ""
+    if getattr(method, "momentum", 0):
+        raise ConfigError(
+            f"optimizer: {name} has momentum={method.momentum}, which would come on top of the "
+            "optimiser's step. Set the momentum in the optimiser only."
+        )
+    spec = method.spec
+    if spec is not None and "lr" in spec.options:
+        lr, factory = spec.options["lr"], ALGORITHMS[spec.name]
+        default = signature(factory).parameters["lr"].default
+        adapted = factory(**{**spec.options, "lr": 1.0})
+    else:
+        lr = default = getattr(method, "lr", 1.0)
+        adapted = copy(method)
+        adapted.lr = 1.0
+    if lr in (default, 1.0):
+        return adapted, ""
+    return adapted, f"{name}: lr={lr} is ignored, because the optimiser sets the learning rate."
+
+
+def count_epoch_gradients(task: Task, setting: str) -> float:
+    """Return the number of gradients in an epoch.
+
+    Raises:
+        ConfigError: The task has no data set.
+    """
+    gradients = guarded(task).gradients_per_epoch
+    if gradients is None:
+        name = task.spec.name if getattr(task, "spec", None) and task.spec else type(task).__name__
+        raise ConfigError(
+            f"{setting}: the task {name} has no data set of known size, so it has no epochs. Count "
+            "steps or gradients instead."
+        )
+    return gradients
+
+
+def convert_epochs(rule: Any, task: Task, round_gradients: int | None) -> Any:
+    """Return a ``Stop`` or an ``Evaluate`` that counts gradients or rounds instead of epochs.
+
+    Args:
+        rule: Either of them.
+        task: Whose epochs.
+        round_gradients: The gradients in a round of synchronous gossip, which counts whole rounds
+            so that every engine stops at the same one; None for other runs.
+    """
+    if rule.epochs is None:
+        return rule
+    setting = f"{type(rule).__name__.lower()}.epochs"
+    count = rule.epochs * count_epoch_gradients(task, setting) / (round_gradients or 1)
+    count = max(1, math.ceil(count - 1e-9) if isinstance(rule, Stop) else round(count))
+    key = "steps" if round_gradients else "gradients"
+    return replace(rule, epochs=None, **{key: min(count, getattr(rule, key) or count)})
+
+
+def estimate_step_gradients(method: Any, workers: int, local_steps: int) -> int:
+    """Return about how many gradients one server step or one round of gossip takes."""
+    if isinstance(method, Gossip):
+        return workers * local_steps
+    if isinstance(method, Cohorts):
+        return (method.cohort or workers) * local_steps
+    for rule in getattr(method, "rules", ()):
+        if isinstance(rule, BarrierMean):
+            return workers * local_steps
+        if isinstance(rule, Buffer):
+            return rule.size * local_steps
+    return local_steps
+
+
+def estimate_gradients(stop: Stop, task: Task, step_gradients: int) -> float | None:
+    """Return about how many gradients a run computes; None if it ends by time alone."""
+    ends = [stop.gradients, stop.steps and stop.steps * step_gradients]
+    if stop.epochs is not None:
+        ends.append(stop.epochs * count_epoch_gradients(task, "stop.epochs"))  # type: ignore[arg-type]
+    return min((end for end in ends if end), default=None)

@@ -1,0 +1,105 @@
+"""What each evaluation of a run measures: which samples, with which buffers."""
+
+from collections.abc import Callable
+from typing import Any
+
+from numpy.typing import NDArray
+
+from offbeat.runtime.experiment.evaluation import default_samples, evaluates_subsets, is_small
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.workers.tasks.contract import guarded, ours
+from offbeat.workers.tasks.scope import EvaluationScope
+
+GRAD_NORM = "grad_norm"
+MAX_DEFERRED_BYTES = 2**28  # of the models that are kept in case their gradient norm is read
+
+
+class DeferredRow(dict[str, Any]):
+    """A row of metrics whose ``grad_norm`` is computed only if somebody reads it."""
+
+    def __init__(self, row: dict[str, Any], compute: Callable[[], float]) -> None:
+        super().__init__(row)
+        self._compute = compute
+
+    def __missing__(self, key: str) -> float:
+        if key != GRAD_NORM:
+            raise KeyError(key)
+        self[key] = norm = self._compute()
+        return norm
+
+    def get(self, key: str, default: Any = None) -> Any:
+        """Return the value of ``key``, or ``default`` if there is none."""
+        return self[key] if key in self or key == GRAD_NORM else default
+
+    def copy(self) -> "DeferredRow":
+        """Return a copy, which defers too."""
+        return DeferredRow(dict(self), self._compute)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)
+
+
+class Evaluations:
+    """The evaluations of one run. Only those of a torch task depend on the scope it gives."""
+
+    def __init__(self, experiment: Experiment) -> None:
+        task: Any = experiment.task
+        self._task = task
+        self._layout = guarded(experiment.task).buffer_layout
+        self._deferred_bytes = 0
+        self.uses_subsets = evaluates_subsets(self._task) and not experiment.is_legacy
+        given = experiment.evaluate
+        self._samples: int | None = None
+        if self.uses_subsets and given.samples != "all":
+            self._samples = given.samples or default_samples(task)
+        wanted = given.grad_norm or GRAD_NORM in experiment.stop.targets
+        # A user's own ``evaluate`` may read the gradient norm from that of ``TorchTask``.
+        custom = not ours(self._task) or "evaluate" in getattr(self._task, "__dict__", ())
+        self._grad_norm = bool(wanted or custom or not self.uses_subsets)
+
+    def scope(self, x: NDArray, buffers: NDArray | None, final: bool = False) -> EvaluationScope:
+        """Return the scope for the run's model ``x [d]`` with the workers' mean ``buffers``."""
+        if not self.uses_subsets:
+            return EvaluationScope(buffers=buffers)
+        if not final:
+            buffers = self.report_buffers(x, buffers, self._samples)
+            return EvaluationScope(self._samples, self._samples, self._grad_norm, buffers)
+        train_samples = None if is_small(self._task) else self._samples
+        return EvaluationScope(train_samples, None, True, self.report_buffers(x, buffers))
+
+    def report_buffers(
+        self, x: NDArray, buffers: NDArray | None, samples: int | None = None
+    ) -> NDArray | None:
+        """Return the buffers of the evaluated and saved model: the given, or recomputed ones."""
+        if self._layout is None or not getattr(self._task, "recompute_buffers", False):
+            return buffers
+        recomputed: NDArray = self._task.recompute_statistics(x, buffers, samples)
+        return recomputed
+
+    def defer_grad_norm(
+        self, row: dict[str, Any], x: NDArray, scope: EvaluationScope
+    ) -> dict[str, Any]:
+        """Return ``row`` such that a gradient norm which was left out can still be read."""
+        if scope.grad_norm or self._deferred_bytes + x.nbytes > MAX_DEFERRED_BYTES:
+            return row
+        self._deferred_bytes += x.nbytes
+        task, model = self._task, x.copy()
+        return DeferredRow(
+            row, lambda: task.measure_grad_norm(model, scope.buffers, scope.train_samples)
+        )
+
+    def describe(self) -> list[str]:
+        """Return notes that say which figures are measured on subsets."""
+        if self._samples is None:
+            return []
+        notes = []
+        for split, size in self._task.count_samples().items():
+            if size > self._samples:
+                name = {"train": "Training", "holdout": "Held-out", "test": "Test"}[split]
+                whole = split != "train" or is_small(self._task)
+                notes.append(
+                    f"{name} metrics are measured on a fixed random subset of about "
+                    f"{self._samples:,} of {size:,} samples"
+                    + ("; the final ones on all." if whole else " (evaluate.samples).")
+                )
+        return notes

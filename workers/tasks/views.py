@@ -1,0 +1,98 @@
+"""A task as a worker's update rule sees it: with weight decay, or without the worker's weight."""
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, TypeVar, cast
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.tensors import is_tensor
+from offbeat.workers.tasks.contract import Task
+
+UpdateMethod = TypeVar("UpdateMethod", bound=Callable[..., Any])
+
+
+class TaskView:
+    """Everything that a subclass does not define is the task's."""
+
+    def __init__(self, task: Any) -> None:
+        self._viewed = task
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._viewed, name)
+
+
+class WithWeightDecay(TaskView):
+    """Adds ``weight_decay * x`` to every gradient, as ``torch.optim.SGD`` does; not to the loss."""
+
+    def __init__(self, task: Any, weight_decay: float) -> None:
+        super().__init__(task)
+        self._weight_decay = weight_decay
+
+    @property
+    def task(self) -> "WithWeightDecay":
+        """The task within, of one that has paths."""
+        return WithWeightDecay(self._viewed.task, self._weight_decay)
+
+    def _decay(self, x: Any, worker: NDArray) -> Any:
+        weights = self._viewed.worker_weights
+        decay = self._weight_decay * x
+        return decay if weights is None else scale_rows(decay, weights[worker])
+
+    def gradient(self, x: Any, worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
+        losses, gradients = self._viewed.gradient(x, worker, draw)
+        return losses, gradients + self._decay(x, worker)
+
+    slopes = gradient
+
+    def full(self, x: Any, worker: NDArray) -> tuple[Any, Any]:
+        losses, gradients = self._viewed.full(x, worker)
+        return losses, gradients + self._decay(x, worker)
+
+    def hessian(self, x: Any, v: Any, worker: NDArray, draw: NDArray) -> Any:
+        return self._viewed.hessian(x, v, worker, draw) + self._decay(v, worker)
+
+    def nearest(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> Any:
+        if self._viewed.worker_weights is not None:
+            raise ConfigError(
+                'weight_decay cannot be combined with mean="samples" in a method that solves '
+                "local problems exactly. Use the task's l2 option instead."
+            )
+        both = rho + self._weight_decay  # two quadratic terms are one, around a point between
+        return self._viewed.nearest(z, y * (rho / both), both, worker)
+
+
+class Unweighted(TaskView):
+    """Gives the gradients of each worker's plain mean loss, whatever the worker's weight is."""
+
+    worker_weights = None
+
+    def gradient(self, x: Any, worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
+        inverse = 1 / self._viewed.worker_weights[worker]
+        losses, gradients = self._viewed.gradient(x, worker, draw)
+        return scale_rows(losses, inverse), scale_rows(gradients, inverse)
+
+
+def weight_updates(update: UpdateMethod) -> UpdateMethod:
+    """Decorator for local steps: a worker's weight multiplies its update, as in FedAvg.
+
+    In the gradients it would change the local learning rate, and Adam would cancel it.
+    """
+
+    @wraps(update)
+    def weighted(self: Any, task: Task, x: Any, worker: NDArray, *args: Any, **kwargs: Any) -> Any:
+        weights = getattr(task, "worker_weights", None)  # a user's task need not have it
+        if weights is None:
+            return update(self, task, x, worker, *args, **kwargs)
+        losses, updates = update(self, Unweighted(task), x, worker, *args, **kwargs)
+        return scale_rows(losses, weights[worker]), scale_rows(updates, weights[worker])
+
+    return cast(UpdateMethod, weighted)
+
+
+def scale_rows(rows: Any, factors: NDArray) -> Any:
+    """Return an array or tensor ``[k, ...]`` times ``factors [k]``, in its own dtype."""
+    column = factors.reshape(-1, *[1] * (rows.ndim - 1))
+    return rows * (rows.new_tensor(column) if is_tensor(rows) else np.asarray(column, rows.dtype))
