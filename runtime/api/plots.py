@@ -10,6 +10,8 @@ from numpy.typing import NDArray
 from offbeat.runtime.api.scenes import COMMUNICATE, COMPUTE, QUEUE, places, timeline
 from offbeat.runtime.base.errors import ConfigError, StorageError, extra
 from offbeat.runtime.base.registry import Spec, told_apart
+from offbeat.runtime.experiment.metrics import LOWER, describe
+from offbeat.runtime.experiment.splits import get_splits, merge_splits
 
 if TYPE_CHECKING:
     from offbeat.runtime.experiment.experiment import Experiment
@@ -36,6 +38,7 @@ GOSSIP_AXES = (
     ("bytes", "megabytes sent", 1e6),
     ("time_s", "virtual seconds", 1),
 )
+TEST_CURVES = ("test_loss", "test_accuracy")  # drawn below the loss, where a run has them
 TIMELINES = 6  # more are not drawn
 LANES = (  # of a timeline: name, kind, colour, and where from a worker's middle, and how high
     ("computes", COMPUTE, 0, -0.4, 0.8),
@@ -83,22 +86,27 @@ def drawn(results: Sequence[Any], labels: Sequence[str] | None = None) -> Any:
     across = GOSSIP_AXES if gossip else AXES
     lines = _lines(results)
     width = 15 if gossip else 11
-    figure = blank((width, 3.6 + 2.1 * rows))
-    parts: Any = [figure] if not rows else figure.subfigures(2, 1, height_ratios=[1.7, rows])
-    above = parts[0].add_gridspec(1, len(across))
-    for at, (key, label, unit) in enumerate(across):
-        axes = parts[0].add_subplot(above[0, at])
-        for result, name, line in zip(results, names, lines, strict=True):
-            axes.plot(result.column(key) / unit, result.column("loss"), label=name, **line)
-        losses = np.concatenate([result.column("loss") for result in results])
-        least = losses[np.isfinite(losses)].min(initial=np.inf)
-        axes.set_yscale("log" if least > 0 else "linear")
+    curves = ["loss", *(key for key in TEST_CURVES if any(key in r.final for r in results))]
+    splits = merge_splits(get_splits(result.experiment) for result in results)
+    figure = blank((width, 3.6 + 2.6 * (len(curves) - 1) + 2.1 * rows))
+    heights = [1.7 + 1.25 * (len(curves) - 1), rows]
+    parts: Any = [figure] if not rows else figure.subfigures(2, 1, height_ratios=heights)
+    panels = parts[0].subplots(len(curves), len(across), squeeze=False)
+    for (row, at), axes in np.ndenumerate(panels):
+        (key, label, unit), metric = across[at], describe(curves[row], splits)
+        values = [result.column(curves[row]) for result in results]
+        for result, y, name, line in zip(results, values, names, lines, strict=True):
+            marker = "o" if np.isfinite(y).sum() == 1 else None  # one point makes no line
+            axes.plot(result.column(key) / unit, y, label=name, marker=marker, **line)
+        every = np.concatenate(values)
+        least = every[np.isfinite(every)].min(initial=np.inf)
+        axes.set_yscale("log" if metric.better == LOWER and least > 0 else "linear")
         ends = [result.column(key)[-1] / unit for result in results]
         if max(ends) > UNLIKE * min(ends) > 0:  # else the shortest run is a stub at the edge
             axes.set_xscale("log", nonpositive="mask")  # not from the start, which is at 0
-        axes.set(xlabel=_seconds(label, results), ylabel="loss" if at == 0 else "")
+        axes.set(xlabel=_seconds(label, results), ylabel=metric.label if at == 0 else "")
         axes.grid(alpha=0.25)
-    legend(parts[0], axes)
+    legend(parts[0], panels[0, -1])
     scenes = [timeline(r.trace, r.experiment.fleet.workers, gossip) for r in shown]
     for at, (result, scene) in enumerate(zip(shown, scenes, strict=True)):
         axes = parts[1].add_subplot(rows, 2, at + 1)

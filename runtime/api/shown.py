@@ -20,8 +20,10 @@ from offbeat.runtime.api.launch import Progress
 from offbeat.runtime.api.plots import drawn
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.experiment.metrics import columns, said
+from offbeat.runtime.experiment.splits import get_splits
 
 AFTER_S = 1.0  # what is over sooner needs none
+COLUMN_GAP = 2  # characters between the columns of a sheet
 EVERY_S = 0.2  # between two pictures of it in a notebook
 
 
@@ -111,6 +113,47 @@ def sheet(
     return table
 
 
+def fit_sheets(
+    heads: Sequence[str], rows: Sequence[Sequence[str]], width: int, words: int = 1
+) -> list[Table]:
+    """Lay out a ``sheet`` so that no number is cut off in a terminal of ``width`` characters.
+
+    If it is too wide, its headings take two lines. If it still is, it continues in further tables,
+    each of which repeats the first ``words`` columns.
+    """
+
+    def measure(titles: Sequence[str]) -> list[int]:
+        texts = [
+            [*title.split("\n"), *(row[at] for row in rows)] for at, title in enumerate(titles)
+        ]
+        return [max(map(len, column)) + COLUMN_GAP for column in texts]
+
+    room = width + COLUMN_GAP  # the last column has no gap after it
+    if sum(measure(heads)) > room:
+        heads = [*heads[:words], *map(_break_heading, heads[words:])]
+    widths = measure(heads)
+    room -= min(sum(widths[:words]), width // 2)  # text columns can wrap
+    groups: list[list[int]] = [[]]
+    for at in range(words, len(heads)):
+        if groups[-1] and sum(widths[column] for column in (*groups[-1], at)) > room:
+            groups.append([])
+        groups[-1].append(at)
+    selections = [[*range(words), *group] for group in groups]
+    return [
+        sheet([heads[at] for at in chosen], [[row[at] for at in chosen] for row in rows], words)
+        for chosen in selections
+    ]
+
+
+def _break_heading(heading: str) -> str:
+    """Break a heading at the space that makes it narrowest."""
+    spaces = [at for at, character in enumerate(heading) if character == " "]
+    if not spaces:
+        return heading
+    at = min(spaces, key=lambda at: max(at, len(heading) - at - 1))
+    return f"{heading[:at]}\n{heading[at + 1 :]}"
+
+
 def grid(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """A table in HTML."""
     lines = [("th", heads), *(("td", row) for row in rows)]
@@ -120,7 +163,7 @@ def grid(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def page(result: Any) -> str:
     """A result in HTML: its final metrics as a table, and its curves."""
-    titles = columns(result.final)
+    titles = columns(result.final, splits=get_splits(result.experiment))
     table = grid([*titles.values()], [[said(key, result.final[key]) for key in titles]])
     text = f"<b>{escape(result.name)}</b> ({escape(result.reason)}){table}"
     try:

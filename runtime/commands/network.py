@@ -388,5 +388,6 @@ def shown(status: dict[str, Any]) -> Table:
         ]
         for row in status["workers"]
     ]
-    heads = ("worker", "node", "where", "state", "jobs", "jobs/s", "staleness", "loss", "MB/s")
+    heads = ["worker", "node", "where", "state"]
+    heads += ["jobs", "jobs/s", "staleness", "train loss", "MB/s"]
     return sheet(heads, rows, 4, title)

@@ -11,11 +11,12 @@ from rich.console import Console
 
 from offbeat.runtime.api import api
 from offbeat.runtime.api.plots import called
-from offbeat.runtime.api.shown import Bar, sheet
+from offbeat.runtime.api.shown import Bar, fit_sheets
 from offbeat.runtime.base.errors import ComputeError, ConfigError, Diverged, StorageError
 from offbeat.runtime.base.logs import at_terminal
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.metrics import columns, said
+from offbeat.runtime.experiment.splits import get_splits, merge_splits
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.checkpoint import write_whole
 
@@ -165,7 +166,8 @@ def _report(results: dict[str, api.Result], folder: Path) -> None:
 
     gossip = any(result.experiment.topology is not None for result in results.values())
     left_out = {"gradients"} | ({"grad_norm", "staleness_max"} if gossip else set())
-    titles = columns(*(result.final for result in results.values()))
+    splits = merge_splits(get_splits(result.experiment) for result in results.values())
+    titles = columns(*(result.final for result in results.values()), splits=splits)
     titles = {key: title for key, title in titles.items() if key not in left_out}
     titles |= {"step": "rounds"} if gossip else {}
     if not all(result.experiment.real for result in results.values()):
@@ -174,7 +176,7 @@ def _report(results: dict[str, api.Result], folder: Path) -> None:
         [label, *(said(key, r.final[key]) if key in r.final else "" for key in titles)]
         for label, r in results.items()
     ]
-    console.print(sheet(["method", *titles.values()], rows))
+    console.print(*fit_sheets(["method", *titles.values()], rows, console.width))
     for label, result in results.items():
         if result.reason == "idle":
             say(f"{label}: ended early, no job is left that will ever come back")

@@ -7,11 +7,12 @@ from typing import Annotated, Any
 
 import typer
 
-from offbeat.runtime.api.shown import sheet
+from offbeat.runtime.api.shown import fit_sheets, sheet
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.commands.runs import INTERRUPTED, console, say
 from offbeat.runtime.experiment.overrides import apply_override
-from offbeat.runtime.report import studied
+from offbeat.runtime.experiment.splits import read_splits
+from offbeat.runtime.report import recorded, studied
 from offbeat.runtime.studies import study as studies
 from offbeat.runtime.studies.lines import read_cells
 from offbeat.workers.fleet import Fleet
@@ -175,7 +176,7 @@ def whatif(
     if target is not None:
         apply_override(goal, target)
     rows = predict(folder, algorithm or [], topology or [], workers or [], goal or None, seeds)
-    console.print(shown(*rows))
+    console.print(shown(*rows, read_splits(recorded.settings(folder))))
 
 
 def export(
@@ -196,6 +197,6 @@ def _interrupt(number: int, frame: Any) -> None:
 def _print(found: studied.Studied) -> None:
     """Medians over the seeds, a line for each setting."""
     heads, names, lines = found.summary()
-    console.print(sheet(heads, lines[: studied.MOST_SHOWN], names))
+    console.print(*fit_sheets(heads, lines[: studied.MOST_SHOWN], console.width, names))
     if len(lines) > studied.MOST_SHOWN:
         say(f"... and {len(lines) - studied.MOST_SHOWN} more settings")

@@ -12,6 +12,7 @@ from offbeat.runtime.experiment.metrics import HIGHER
 
 DPI = 90
 LONGEST = 60  # settings named on one axis
+REDUNDANT = {"gradients_to_target", "epochs_to_target"}  # nearly the same panel as steps
 LEGEND = 14  # entries
 TWO_DECADES = 30.0  # from which ratio on powers of ten are ticks enough
 
@@ -20,6 +21,7 @@ def draw(data: dict[str, Any], folder: Path) -> list[Path]:
     """Draw the figures of ``data`` (see ``report.data``) into ``folder``; answers the files."""
     drawers: dict[str, Callable[..., Any]] = {
         "progress": _progress,
+        **{f"progress-{key}": partial(_progress, metric=key) for key in data["test_y"]},
         "targets": _targets,
         **{one["id"]: partial(_against, one) for one in data["against"]},
         "graphs": _graphs,
@@ -49,13 +51,13 @@ def _fixed(data: dict[str, Any]) -> str:
     return f"{words} (of the best setting): {runs} of {every} runs"
 
 
-def _progress(data: dict[str, Any]) -> Any:
-    if not data["curves"]:
+def _progress(data: dict[str, Any], metric: str | None = None) -> Any:
+    if not data["curves"] or not data["y"]:
         return None
     wide = len(data["x"])
     figure = blank((1 + 4 * wide, 3.8))
     panels = figure.subplots(1, wide, squeeze=False, sharey=True)
-    metric, columns, shown = data["y"][0], data["columns"], _shown(data)
+    metric, columns, shown = metric or data["y"][0], data["columns"], _shown(data)
     curves = [one for one in data["curves"] if metric in one["bands"] and one["s"] in shown]
     for axes, x in zip(panels[0], data["x"], strict=True):
         for curve in (curve for curve in curves if curve["x"] == x):
@@ -66,7 +68,7 @@ def _progress(data: dict[str, Any]) -> Any:
         values = [v for one in curves for v in one["bands"][metric][:2][-1] if v is not None]
         falls = columns.get(metric, {}).get("better") != HIGHER
         axes.set_yscale("log" if falls and min(values, default=0) > 0 else "linear")
-        if data["target"] is not None:
+        if data["target"] is not None and data["target"]["metric"] == metric:
             axes.axhline(data["target"]["level"], color="0.5", ls=":", lw=1)
         axes.set_xlabel(columns[x]["label"])
         axes.grid(alpha=0.25)
@@ -84,7 +86,7 @@ def _targets(data: dict[str, Any]) -> Any:
     every = len(data["settings"]) <= LONGEST
     shown = _shown(data, every)
     there = {one["key"] for one in data["reached"] if one["mid"] is not None}
-    wide = [m for m in data["measures"] if m["key"] in there - {"gradients_to_target"}]
+    wide = [m for m in data["measures"] if m["key"] in there - REDUNDANT]
     if not wide or not 2 <= len(shown) <= LONGEST:
         return None
     figure = blank((2.5 + 2.6 * len(wide), 1.1 + 0.19 * len(shown)))
@@ -184,7 +186,8 @@ def _graphs(data: dict[str, Any]) -> Any:
         at, lines = np.array(one["at"]) * [1, -1], np.array(edges, int).reshape(-1, 2)
         if "loss" in frame:
             nodes = network(axes, at, lines, c=np.log10(frame["loss"]), cmap="cividis")
-            figure.colorbar(nodes, ax=axes, shrink=0.5, label="log10 of the loss")
+            label = f"log10 of the {data['columns']['loss']['label']}"
+            figure.colorbar(nodes, ax=axes, shrink=0.5, label=label)
         else:
             network(axes, at, lines, color=COLOURS[0])
         axes.set_title(f"{one['name']}\ngap {one['gap']:.3g}", fontsize=8)

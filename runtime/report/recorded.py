@@ -11,6 +11,7 @@ from offbeat.runtime.base.errors import ConfigError, StorageError
 from offbeat.runtime.base.registry import MADE_BY_HAND, Spec, told_apart
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import make_part, read_toml
+from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.gossip.replayed import PEER
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.cell import topology
@@ -83,7 +84,8 @@ def _run(folder: Path) -> RecordedRun | None:
         histogram = final.get("histogram", histogram)  # a single peer has none
         if final.get("gradients") not in (None, table[-1]["gradients"]):
             table.append(final)
-    own = settings["task"].get("better", {})
+    own, splits = settings["task"].get("better", {}), read_splits(settings)
+    curves = metrics.kept(final, [*own, *splits])
     gossip, n = "topology" in settings, settings["fleet"]["workers"]
     its_graph = graph(settings["topology"], n, settings["seed"]) if gossip else None
     unknown = {"n": n, "gap": None} if gossip else None
@@ -92,11 +94,12 @@ def _run(folder: Path) -> RecordedRun | None:
         "settings": settings,
         "reason": final.get("reason", "still running"),
         "final": {key: v for key, v in final.items() if isinstance(v, int | float)},
-        "curve": {key: [row.get(key) for row in table] for key in metrics.kept(final, own)},
+        "curve": {key: [row.get(key) for row in table] for key in curves},
         "histogram": histogram,
         "topology": unknown if its_graph is None else topology(its_graph),
         "asynchronous": gossip and _asynchronous(settings),
         "better": own,
+        "splits": splits,
         "wall_s": None,
     }
     axes: dict[str, Any] = {"algorithm": spec(settings["algorithm"]), "topology": None}
@@ -153,7 +156,7 @@ def tell_apart(runs: Sequence[RecordedRun]) -> None:
                 run.axes.pop(key, None)
     settings: dict[str, dict[str, str]] = {}  # what it is called -> its settings -> a folder
     for run in runs:
-        same = {key: v for key, v in run.line["settings"].items() if key != "seed"}
+        same = {key: v for key, v in run.line["settings"].items() if key not in ("seed", "splits")}
         for part in same.values():
             if isinstance(part, dict):
                 part.pop("seed", None)  # filled in from the run's

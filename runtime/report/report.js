@@ -122,7 +122,6 @@ const label = (key) => DATA.columns[key]?.label ?? key;
 function curves() {
   if (!DATA.curves.length) return;
   if (!DATA.y.includes(state.y)) state.y = DATA.y[0];
-  const falls = () => DATA.columns[state.y]?.better !== "higher";
   const host = section("curves", "Progress", seeded("Lines: median over the seeds. Bands: from the least to the greatest."),
     select("of", DATA.y.map((key) => [key, label(key)]), state.y, (value) => { state.y = value; }),
     toggle("log x", "logx"), toggle("log y", "logy"));
@@ -138,34 +137,45 @@ function curves() {
     const runs = runsOf(shown()), every = runsOf(DATA.settings);
     count.textContent = runs === every ? ""
       : `Shown: ${runs} of ${every} runs; “all” above shows more. The page opens where the best setting is.`;
-    const columns = width < 700 ? 1 : DATA.x.length, rows = DATA.x.length / columns, log = state.logy && falls();
-    const layout = { grid: { rows, columns, pattern: "independent" }, height: 330 * rows, traces: [] };
-    layout.view = [state.y, state.logx, log, columns, JSON.stringify(state.filters)].join();
-    DATA.x.forEach((key, panel) => {
-      const end = panel ? panel + 1 : "", at = { xaxis: `x${end}`, yaxis: `y${end}` };
-      layout[`xaxis${end}`] = axis(label(key), state.logx);
-      layout[`yaxis${end}`] = axis(panel % columns ? "" : label(state.y), log);
-      for (const one of shown()) {
-        const curve = DATA.curves.find((c) => c.s === one.s && c.x === key), x = curve?.at;
-        if (!curve?.bands[state.y]) continue;
-        const [mid, lo, hi] = curve.bands[state.y], line = styled(one);
-        const common = { ...at, mode: "lines", name: one.short, legendgroup: one.short };
-        if (lo) {
-          const least = log ? Math.min(...mid.filter((v) => v > 0)) : -Infinity; // a logarithm has no 0
-          layout.traces.push({ ...common, showlegend: false, hoverinfo: "skip", fill: "toself", line: { width: 0 },
-            x: [...x, ...[...x].reverse()], fillcolor: `${line.color}28`,
-            y: [...hi, ...[...lo].reverse()].map((v) => Math.max(v, least)) });
-        }
-        layout.traces.push({ ...common, showlegend: !panel, line, x, y: mid,
-          text: x.map((_, i) => (lo ? ` (${num(lo[i])} to ${num(hi[i])})` : "")),
-          hovertemplate: "%{x:.4~g}: %{y:.4~g}%{text}" });
-      }
-      if (DATA.target?.metric === state.y)
-        (layout.shapes ??= []).push({ type: "line", xref: `x${end} domain`, yref: `y${end}`, x0: 0, x1: 1,
-          y0: DATA.target.level, y1: DATA.target.level, line: { color: css("--soft"), width: 1, dash: "dot" } });
-    });
-    return layout;
+    return curvePanels(state.y, width);
   });
+}
+
+function testCurves() {
+  if (!DATA.curves.length || !DATA.test_y.length) return;
+  const host = section("test", "On the test set", "Of the runs that are shown under Progress.");
+  for (const key of DATA.test_y) figure(host, key, label(key), (width) => curvePanels(key, width));
+}
+
+function curvePanels(metric, width) {
+  const columns = width < 700 ? 1 : DATA.x.length, rows = DATA.x.length / columns;
+  const log = state.logy && DATA.columns[metric]?.better !== "higher";
+  const layout = { grid: { rows, columns, pattern: "independent" }, height: 330 * rows, traces: [] };
+  layout.view = [metric, state.logx, log, columns, JSON.stringify(state.filters)].join();
+  DATA.x.forEach((key, panel) => {
+    const end = panel ? panel + 1 : "", at = { xaxis: `x${end}`, yaxis: `y${end}` };
+    layout[`xaxis${end}`] = axis(label(key), state.logx);
+    layout[`yaxis${end}`] = axis(panel % columns ? "" : label(metric), log);
+    for (const one of shown()) {
+      const curve = DATA.curves.find((c) => c.s === one.s && c.x === key), x = curve?.at;
+      if (!curve?.bands[metric]) continue;
+      const [mid, lo, hi] = curve.bands[metric], line = styled(one);
+      const common = { ...at, mode: "lines", name: one.short, legendgroup: one.short };
+      if (lo) {
+        const least = log ? Math.min(...mid.filter((v) => v > 0)) : -Infinity; // a logarithm has no 0
+        layout.traces.push({ ...common, showlegend: false, hoverinfo: "skip", fill: "toself", line: { width: 0 },
+          x: [...x, ...[...x].reverse()], fillcolor: `${line.color}28`,
+          y: [...hi, ...[...lo].reverse()].map((v) => Math.max(v, least)) });
+      }
+      layout.traces.push({ ...common, showlegend: !panel, line, x, y: mid,
+        text: x.map((_, i) => (lo ? ` (${num(lo[i])} to ${num(hi[i])})` : "")),
+        hovertemplate: "%{x:.4~g}: %{y:.4~g}%{text}" });
+    }
+    if (DATA.target?.metric === metric)
+      (layout.shapes ??= []).push({ type: "line", xref: `x${end} domain`, yref: `y${end}`, x0: 0, x1: 1,
+        y0: DATA.target.level, y1: DATA.target.level, line: { color: css("--soft"), width: 1, dash: "dot" } });
+  });
+  return layout;
 }
 
 function targets() {
@@ -300,8 +310,8 @@ function graph(host, one) {
     const marker = { size, opacity: 1, color: colour(0), line: edge };
     if (loss) Object.assign(marker, { color: loss.map(Math.log10), colorscale: "Cividis", cmin: logs[0], cmax: logs[1] });
     if (loss) marker.colorbar = { orientation: "h", thickness: 7, y: 0, yanchor: "top", tickvals: logs,
-      ticktext: ends.map((v) => num(v, 3)), title: { text: "loss at the node’s model", side: "bottom" } };
-    const text = one.names.map((name, i) => (loss ? `${name}: loss ${num(loss[i])}` : name));
+      ticktext: ends.map((v) => num(v, 3)), title: { text: `${label("loss")} at the node’s model`, side: "bottom" } };
+    const text = one.names.map((name, i) => (loss ? `${name}: ${label("loss")} ${num(loss[i])}` : name));
     return { x, y, mode: "markers", marker, text, hovertemplate: "node %{text}<extra></extra>" };
   };
   const hidden = { visible: false, fixedrange: true }, room = losses.length ? 50 : 5;
@@ -348,6 +358,7 @@ function build() {
   main.replaceChildren(...DATA.notes.map((note) => el("p", { class: "note" }, note)));
   for (const id of ["about", "made"]) said(id, DATA[id]);
   curves();
+  testCurves();
   targets();
   DATA.against.forEach(against);
   for (const part of [graphs, timelines, staleness, summary]) part();

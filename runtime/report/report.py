@@ -20,7 +20,16 @@ from offbeat.runtime.api.plots import styles
 from offbeat.runtime.api.scenes import graphs, timeline
 from offbeat.runtime.base.errors import ConfigError, StorageError
 from offbeat.runtime.base.registry import Spec
-from offbeat.runtime.experiment.metrics import LOWER, METRICS, QUALITIES
+from offbeat.runtime.experiment.metrics import (
+    COSTS,
+    LOWER,
+    METRICS,
+    QUALITIES,
+    TEST_METRICS,
+    better,
+    describe,
+    directed,
+)
 from offbeat.runtime.report import recorded
 from offbeat.runtime.report.recorded import RecordedRun, graph
 from offbeat.runtime.run.checkpoint import write_whole
@@ -29,7 +38,7 @@ from offbeat.runtime.studies import judge
 from offbeat.runtime.studies import study as studies
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.cell import VERSION
-from offbeat.runtime.studies.fits import MOST_LINES, against, word
+from offbeat.runtime.studies.fits import MOST_LINES, against
 from offbeat.runtime.studies.lines import read_cells
 from offbeat.topologies import TOPOLOGIES
 from offbeat.topologies.saved import SAVED
@@ -108,15 +117,17 @@ def data(folders: Sequence[Path], live_s: float = 0.0) -> dict[str, Any]:
     marks = {setting: judged.mark(mine, own) for setting, mine in table.items()}
     _first_filters(axes, settings, colour, marks)
     _style(axes, settings, colour)
-    falls = judged.metric if judged.better("floor", own) == LOWER else None
-    columns = _columns(steps, own)
-    present = {key for run in runs for key in run.line["curve"]}
+    present = dict.fromkeys(key for run in runs for key in run.line["curve"])
+    splits = tables.collect_splits(run.line for run in runs)
+    columns = _columns(steps, [judged.metric, *present], own, splits)
+    falls = columns[judged.metric]["label"] if judged.better("floor", own) == LOWER else None
     ends = [key for key in QUALITIES if key not in present and any(key in r.row for r in runs)]
     # What only the end of a run has, as of [between], is what a study was made for.
     measures = [{"key": key, **columns[key]} for key in ends] + _measures(judged, columns, own)
     across = [key for key in ACROSS if key in present]
-    metrics = dict.fromkeys((judged.metric, *QUALITIES, *own))
-    up = [key for key in metrics if key in present]
+    metrics = dict.fromkeys((judged.metric, *QUALITIES, *present))
+    up = [key for key in metrics if key not in COSTS and _has_curve(runs, key)]
+    tested = [key for key in TEST_METRICS if key in up[1:]]
     return {
         "title": ", ".join(folder.resolve().name for folder in folders),
         "about": " ".join(filter(None, (study.about for study in there))),
@@ -129,6 +140,7 @@ def data(folders: Sequence[Path], live_s: float = 0.0) -> dict[str, Any]:
         "columns": columns,
         "x": across,
         "y": up,
+        "test_y": tested,
         "curves": _curves(groups, across, up, columns),
         "reached": _reached(table, measures),
         "target": None if target is None else {"metric": target.metric, "level": target.level},
@@ -138,7 +150,7 @@ def data(folders: Sequence[Path], live_s: float = 0.0) -> dict[str, Any]:
         "timelines": _timelines(runs),
         "timelines_of": sum(_traced(run) for run in runs),
         "graphs": _graphs(runs),
-        "table": _table(groups, axes, tuned, steps),
+        "table": _table(groups, axes, tuned, steps, judged.metric, splits),
     }
 
 
@@ -276,11 +288,23 @@ def _style(axes: Sequence[dict[str, Any]], settings: Sequence[dict[str, Any]], c
         one["line"] = line
 
 
-def _columns(steps: str, own: dict[str, str]) -> dict[str, dict[str, Any]]:
-    known = {key: one for key, one in METRICS.items() if key != "step"}
-    rows = {key: {"label": m.label, "unit": m.unit, "better": m.better} for key, m in known.items()}
-    measured = {key: {"label": key, "unit": 1, "better": way} for key, way in own.items()}
-    return {"step": {"label": steps, "unit": 1, "better": None}, **rows, **measured}
+def _columns(
+    steps: str, names: Sequence[str], own: dict[str, str], splits: dict[str, str]
+) -> dict[str, dict[str, Any]]:
+    """Return the label, unit and direction of the built-in metrics and of ``names``."""
+    columns: dict[str, dict[str, Any]] = {}
+    for key in dict.fromkeys((*METRICS, *own, *names)):
+        metric = describe(key, splits)
+        way = better(key, own) if directed([key], own) else None
+        label = steps if key == "step" else metric.label
+        columns[key] = {"label": label, "unit": metric.unit, "better": way}
+    return columns
+
+
+def _has_curve(runs: Sequence[RecordedRun], metric: str) -> bool:
+    """Return whether some run has ``metric`` before its last evaluation, or has only that one."""
+    curves = (run.line["curve"].get(metric, ()) for run in runs)
+    return any(value is not None for curve in curves for value in curve[:-1] or curve)
 
 
 def _measures(
@@ -293,7 +317,7 @@ def _measures(
             {"key": f"{name}_to_target", **columns[of], "better": LOWER}
             for name, of in tables.REACHED.items()
         ]
-    label = f"{word(judged.metric)}, mean of the last fifth"
+    label = f"{columns[judged.metric]['label']}, mean of the last fifth"
     return [*measures, {"key": "floor", "label": label, "better": judged.better("floor", own)}]
 
 
@@ -446,16 +470,17 @@ def _table(
     axes: Sequence[dict[str, Any]],
     tuned: Sequence[str],
     steps: str,
+    judged: str,
+    splits: dict[str, str],
 ) -> dict[str, Any]:
     """Medians over the seeds, a row for each setting."""
     runs = [run for mine in groups.values() for run in mine]
-    own = dict.fromkeys(key for run in runs for key in run.line.get("better", {}))
-    known = dict.fromkeys((*TOLD, *tables.final_columns(own)))
+    known = dict.fromkeys((*TOLD, *tables.final_columns(run.line for run in runs)))
     keys = [key for key in known if any(key in run.row for run in runs)]
     columns: list[tuple[str, int]] = [(axis["label"], 0) for axis in axes]
     columns += [(key, 1) for key in tuned] + [("seeds", 1)]
-    labels = {key: one.column for key, one in METRICS.items()} | _LABELS | {"step": steps}
-    columns += [(labels.get(key, key), 1) for key in keys]
+    labels = _LABELS | {"step": steps, "floor": tables.label_floor(judged, splits)}
+    columns += [(labels.get(key, describe(key, splits).column), 1) for key in keys]
     rows = []
     for mine in groups.values():
         medians: list[float | None] = []
@@ -475,7 +500,7 @@ _LABELS = {
     "steps_to_target": "steps to target",
     "seconds_to_target": "s to target",
     "gradients_to_target": "gradients to target",
+    "epochs_to_target": "epochs to target",
     "bytes_to_target": "MB to target",
     "epsilon_to_target": "epsilon to target",
-    "floor": "last fifth",
 }

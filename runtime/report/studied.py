@@ -1,13 +1,14 @@
 """A study from its file or table to what it found: the runs, a table of them, a page."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from offbeat.runtime.api.shown import Bar, grid
 from offbeat.runtime.base.errors import ConfigError, extra
 from offbeat.runtime.base.registry import plain
+from offbeat.runtime.experiment.metrics import TEST_METRICS, describe
 from offbeat.runtime.report import report
 from offbeat.runtime.studies import study as studies
 from offbeat.runtime.studies import table as tables
@@ -19,6 +20,7 @@ SHOWN = {
     "bytes_to_target": "MB to target",
     "floor": "last fifth",
     "loss": "loss",
+    **{key: describe(key).column for key in TEST_METRICS},
     "barrier": "barrier",
     "certified": "certified",
     "bad_majorities": "bad majorities",
@@ -38,11 +40,13 @@ class Studied:
         study: what was run.
         rows: one a cell: its axes, its seed, and what came of it.
         folder: of the runs and the table.
+        splits: the data that each metric is measured on, as ``{"loss": "train"}``.
     """
 
     study: studies.Study
     rows: list[dict[str, Any]]
     folder: Path
+    splits: Mapping[str, str] = field(default_factory=dict)
 
     def frame(self) -> Any:
         """The rows as a pandas ``DataFrame``."""
@@ -72,7 +76,9 @@ class Studied:
                 medians.append("" if value is None else f"{value / unit:{form}}")
             best = [str(group[0].get(key, "")) for key in tuned]
             lines.append([*(column[at] for column in cells), *best, *medians])
-        heads = [*names, *tuned, *(SHOWN[key] for key in columns)]
+        labels = {key: f"{self.splits[key]} {SHOWN[key]}" for key in SHOWN if key in self.splits}
+        labels["floor"] = tables.label_floor(study.judge.metric, self.splits)
+        heads = [*names, *tuned, *(labels.get(key, SHOWN[key]) for key in columns)]
         return heads, len(names) + len(tuned), lines
 
     def _repr_html_(self) -> str:
@@ -139,4 +145,4 @@ def study(
     rows = tables.rows(made, cells)
     for kind in ("csv", "parquet"):
         tables.write(rows, folder / f"results.{kind}")
-    return Studied(made, rows, folder)
+    return Studied(made, rows, folder, tables.collect_splits(line for _, line in cells))

@@ -12,10 +12,11 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
-from offbeat.runtime.api.shown import sheet
+from offbeat.runtime.api.shown import fit_sheets
 from offbeat.runtime.base.errors import ConfigError, OffbeatError
 from offbeat.runtime.experiment.experiment import read_toml
-from offbeat.runtime.experiment.metrics import METRICS, said
+from offbeat.runtime.experiment.metrics import TEST_METRICS, describe, said
+from offbeat.runtime.experiment.splits import merge_splits, read_splits
 from offbeat.runtime.report import recorded, report
 from offbeat.runtime.studies import study as studies
 from offbeat.runtime.studies.lines import read_cells
@@ -24,7 +25,11 @@ from offbeat.runtime.studies.table import REACHED
 BARS = "▁▂▃▄▅▆▇█"
 SPARKS = 40  # evaluations in a sparkline
 HOST = "127.0.0.1"  # who is on this machine, and nobody else
-SHOWN = ("time_s", "step", "loss", "accuracy", "consensus", "bytes", "staleness_mean", "busy")
+SHOWN = (
+    *("time_s", "step", "epoch", "loss", "accuracy", *TEST_METRICS),
+    *("consensus", "bytes", "staleness_mean", "busy"),
+)
+DEFAULT_WIDTH = 140  # characters per line
 
 
 def follow(folder: Path, every_s: float, console: Console) -> None:
@@ -32,7 +37,7 @@ def follow(folder: Path, every_s: float, console: Console) -> None:
     try:
         with Live(console=console, refresh_per_second=4) as live:
             while True:
-                shown, ended = look(folder)
+                shown, ended = look(folder, console.width)
                 live.update(shown)
                 if ended:
                     return
@@ -41,7 +46,7 @@ def follow(folder: Path, every_s: float, console: Console) -> None:
         return
 
 
-def look(folder: Path) -> tuple[Group, bool]:
+def look(folder: Path, width: int = DEFAULT_WIDTH) -> tuple[Group, bool]:
     """What there is to see, and whether it has ended.
 
     Raises:
@@ -62,8 +67,10 @@ def look(folder: Path) -> tuple[Group, bool]:
         done = f"{1.0 if ended else _fraction(part, last):.0%}"
         line = sparkline([row["loss"] for row in rows if "loss" in row])
         lines.append([part.name, done, *cells, line])
-    heads = ["run", "done", *(METRICS[key].column for key in keys), "loss so far"]
-    return Group(sheet(heads, lines)), all(ends)
+    splits = merge_splits(read_splits(read_toml(part / "experiment.toml")) for part in parts)
+    labels = [describe(key, splits).column for key in keys]
+    heads = ["run", "done", *labels, f"{describe('loss', splits).column} so far"]
+    return Group(*fit_sheets(heads, lines, width)), all(ends)
 
 
 def _fraction(folder: Path, last: dict[str, Any]) -> float:

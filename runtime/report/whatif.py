@@ -242,9 +242,14 @@ def _seconds(experiment: Experiment, goal: Target) -> float:
         return math.inf
 
 
-def shown(goal: Target, recorded_s: float, predictions: Sequence[Prediction]) -> Table:
-    """The predictions beside what was recorded."""
-    seconds = f"seconds to {goal.metric} {goal.level:.4g}"
+def shown(
+    goal: Target,
+    recorded_s: float,
+    predictions: Sequence[Prediction],
+    splits: Mapping[str, str] | None = None,
+) -> Table:
+    """The predictions beside what was recorded; ``splits`` as for ``metrics.describe``."""
+    seconds = f"seconds to {metrics.describe(goal.metric, splits).column} {goal.level:.4g}"
     rows = [["recorded", "", f"{recorded_s:,.4g}", "", "", "100%"]]
     for one in predictions:
         row = [f"{one.name} (as recorded)" if one.recorded else one.name, str(one.workers)]

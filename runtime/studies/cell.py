@@ -44,6 +44,7 @@ from offbeat.runtime.experiment.experiment import (
     make_part,
     make_settings,
 )
+from offbeat.runtime.experiment.splits import get_splits
 from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.topologies.spectral import WINDOW, effective_gap
 from offbeat.workers.probes.landscape import between, hill
@@ -144,7 +145,8 @@ def _kept(result: Result) -> dict[str, Any]:
     """What a line says of a run."""
     experiment = result.experiment
     own = dict(metrics.own(experiment.task))
-    kept = metrics.kept(result.final, own)
+    splits = get_splits(experiment)
+    kept = metrics.kept(result.final, [*own, *splits])
     curves = {key: [float(f"{v:.6g}") for v in result.column(key).tolist()] for key in kept}
     taus = result.histogram.tolist()
     if len(taus) > MOST_TAUS:
@@ -156,6 +158,7 @@ def _kept(result: Result) -> dict[str, Any]:
         "histogram": taus,
         "topology": None if experiment.topology is None else topology(experiment.topology),
         "better": own,
+        "splits": splits,
     }
 
 

@@ -9,7 +9,6 @@ import numpy as np
 
 from offbeat.runtime.api.plots import MARKS, styles
 from offbeat.runtime.base.registry import Positive, settings
-from offbeat.runtime.experiment.metrics import METRICS
 from offbeat.runtime.studies import table as tables
 
 MOST_LINES = 12  # shown together at first
@@ -41,11 +40,6 @@ class Bound:
         return {**drawn, "fit": ends, "name": self.name, "mark": 0, "line": look}
 
 
-def word(metric: str) -> str:
-    """What an axis calls a metric."""
-    return METRICS[metric].label if metric in METRICS else metric
-
-
 def against(
     rows: dict[int, list[dict[str, Any]]],
     axes: Sequence[dict[str, Any]],
@@ -59,7 +53,7 @@ def against(
     Args:
         rows: of the table, by setting.
         axes, settings, colour: see ``data``.
-        metric: what the floor is of, if it is one that falls.
+        metric: the label of what the floor is of, if it is one that falls.
         bounds: lines to compare with.
     """
 
@@ -84,7 +78,7 @@ def against(
         x_of = partial(lambda at, numbers, s: numbers[settings[s]["at"][at]], at, numbers)
         label = axis["label"]
         sent = f"What is sent until the target against {label}", label, SENT, {at}, x_of, COST
-        y = f"{word(metric)}, mean of the last fifth"
+        y = f"{metric}, mean of the last fifth"
         left = f"What is left against {label}", label, y, {at}, x_of, "floor"
         reached = _series(rows, axes, settings, colour, {at}, x_of, COST)
         wanted.append((f"bytes-{at}", *sent) if reached else (f"floor-{at}", *left))

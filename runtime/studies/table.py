@@ -10,11 +10,13 @@ import numpy as np
 from offbeat.runtime.base.errors import ConfigError, StorageError, extra, nearest
 from offbeat.runtime.base.registry import Spec
 from offbeat.runtime.experiment import metrics
+from offbeat.runtime.experiment.splits import merge_splits, read_splits
 
 REACHED = {
     "steps": "step",
     "seconds": "time_s",
     "gradients": "gradients",
+    "epochs": "epoch",
     "bytes": "bytes",
     "epsilon": "epsilon",
 }
@@ -39,15 +41,32 @@ def row(line: dict[str, Any], target: Any) -> dict[str, Any]:
     if target is not None:
         reach = metrics.reached(curve, metric, target.level, metrics.better(metric, own))
         cells |= {f"{name}_to_target": reach.get(of) for name, of in REACHED.items() if of in curve}
-    cells |= {key: final[key] for key in final_columns(own) if key in final}
+    cells |= {key: final[key] for key in final_columns([line]) if key in final}
     floor = metrics.tail(curve[metric]) if metric in curve else math.nan
     cells["floor"] = floor if math.isfinite(floor) else None
     return cells | {"reason": line["reason"], "wall_s": line["wall_s"]}
 
 
-def final_columns(own: Iterable[str]) -> list[str]:
-    """What a row has of the end of a run, where it is known; ``own``: metrics of its task."""
-    return [*metrics.COSTS, *metrics.QUALITIES, *own, *metrics.LOADS]
+def final_columns(lines: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return the final metrics that the rows of these runs have, where they are known."""
+    custom = [key for line in lines for key in (*line.get("better", ()), *line["curve"])]
+    return list(dict.fromkeys([*metrics.COSTS, *metrics.QUALITIES, *custom, *metrics.LOADS]))
+
+
+def collect_splits(lines: Iterable[Mapping[str, Any]]) -> dict[str, str]:
+    """Return the split of each metric over the runs that did not fail; see ``merge_splits``."""
+    return merge_splits(
+        line["splits"] if "splits" in line else read_splits(line["settings"])
+        for line in lines
+        if not line.get("error")
+    )
+
+
+def label_floor(metric: str, splits: Mapping[str, str]) -> str:
+    """Return the heading of ``floor``, with the name of its metric if that has a split."""
+    label = metrics.describe(metric, splits).column
+    prefix, base, _ = metrics.parse_name(metric)
+    return f"{label}, last fifth" if prefix or base in splits else "last fifth"
 
 
 def text(key: str, value: Any) -> Any:

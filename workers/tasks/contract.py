@@ -19,6 +19,7 @@ from offbeat.workers.tasks.buffers import BufferLayout
 
 F = TypeVar("F", bound=Callable[..., Any])
 TASKS = Registry("task", group="offbeat.tasks")
+TRAIN, HELD_OUT, TEST = "train", "held-out", "test"  # values of Task.splits
 
 
 class Task(ABC):
@@ -33,6 +34,9 @@ class Task(ABC):
     dim: int
     better: Mapping[str, str] = MappingProxyType({})
     """Which way metrics of its own are better: ``{"auc": "higher"}``."""
+    splits: Mapping[str, str] = MappingProxyType({})
+    """The data that each metric is measured on, "train", "held-out" or "test", for the labels of
+    tables and plots: ``{"loss": "train"}``. Metrics named ``test_*`` need no entry."""
     tensor_names: Sequence[str] = ()
     """Of the tensors that x is made of, as "head.weight"; where there are none, numbers."""
     matrices: Sequence[tuple[int, int, int]] = ()
@@ -138,6 +142,7 @@ class Task(ABC):
 OPTIONAL = (
     *("spec", "better", "matrices", "sizes", "tensors", "tensor_names", "paths", "report"),
     *("load", "memory", "buffer_layout", "worker_weights", "gradients_per_epoch"),
+    "splits",
 )
 
 

@@ -12,7 +12,7 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import rng
 from offbeat.workers.partition import held
 from offbeat.workers.tasks import newton
-from offbeat.workers.tasks.contract import Task, ours
+from offbeat.workers.tasks.contract import HELD_OUT, TRAIN, Task, ours
 from offbeat.workers.tasks.shards import Features, Inputs, Shards, scaled, stretch
 
 
@@ -75,6 +75,8 @@ class EmpiricalRisk(Task):
         self.gradients_per_epoch = shards.draws.per_epoch
         self._theirs = not ours(model)  # then it may change what it is given
         self._even: dict[int, NDArray] = {}  # batch size -> [B], all 1/B
+        accuracy = TRAIN if shards.test is None else HELD_OUT
+        self.splits = {"loss": TRAIN, "grad_norm": TRAIN, "accuracy": accuracy}
 
     def held(self) -> NDArray[np.int64]:
         """``[n, C]``: how many samples of each class a worker has."""

@@ -13,7 +13,7 @@ from safetensors import SafetensorError, safe_open
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, File
 from offbeat.runtime.base.shapes import stripped
-from offbeat.workers.tasks.contract import TASKS, Task
+from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
 from offbeat.workers.tasks.shards import DType
 
 ELSEWHERE = (
@@ -49,6 +49,7 @@ class External(Task):
         self.dim, self.workers, self.start = dim, workers, start
         self.shapes: Shapes = ()
         self.frozen: dict[str, str] = {}  # checksums of the loops' frozen parameters, by name
+        self.splits = {"loss": TRAIN}
         self.tensors = [dim]
         self.arrange(shapes)
         self._zeros = np.zeros(dim, dtype)

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Holds, Seed
-from offbeat.workers.tasks.contract import TASKS, Task, guarded
+from offbeat.workers.tasks.contract import TASKS, TRAIN, Task, guarded
 
 
 class Paths(Task):
@@ -33,6 +33,8 @@ class Paths(Task):
             )
         self.worker_weights = self.task.worker_weights
         self.gradients_per_epoch = self.task.gradients_per_epoch
+        # Evaluation uses the workers' shards, whatever the inner task evaluates on.
+        self.splits = {"loss": TRAIN, "grad_norm": TRAIN} if self.task.splits else {}
         layers = [[*names] for names in grouped(task).values()]
         if len(layers) < len(grid):
             raise ConfigError(f"paths: {len(grid)} levels, but the model has {len(layers)} layers")

@@ -26,7 +26,7 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import Count, Positive, Seed
 from offbeat.workers.data import Data
-from offbeat.workers.tasks.contract import TASKS, Task
+from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
 from offbeat.workers.tasks.shards import Shards
 
 MOST = 500  # steps to a minimiser; some 20 to 40 are usual
@@ -58,6 +58,7 @@ class ReLUConvex(Task):
     def __init__(self, a: list[NDArray], y: list[NDArray], gates: NDArray, beta: float) -> None:
         self.a, self.y, self.gates, self.beta = a, y, gates, beta
         self.workers, self.dim = len(a), 2 * gates.size
+        self.splits = {"loss": TRAIN, "accuracy": TRAIN}
         self.sizes = np.array([len(mine) for mine in a])
         self.tensors = [gates.shape[1]] * (2 * len(gates))
         self._answers = [self._linear(mine) for mine in a]
