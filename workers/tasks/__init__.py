@@ -20,6 +20,7 @@ from offbeat.workers.tasks.saddle import Saddle, saddle
 from offbeat.workers.tasks.sampled import sampled
 from offbeat.workers.tasks.target_projection import target_projection
 from offbeat.workers.tasks.torch_file import OWN_FILE
+from offbeat.workers.tasks.vision import cnn, resnet
 from offbeat.workers.tasks.wasserstein import wasserstein
 
 __all__ = [
@@ -37,6 +38,7 @@ __all__ = [
     "Task",
     "TorchTask",
     "bilinear",
+    "cnn",
     "external",
     "leading_eigenvectors",
     "least_squares",
@@ -49,6 +51,7 @@ __all__ = [
     "paths",
     "quadratic",
     "relu_convex",
+    "resnet",
     "saddle",
     "sampled",
     "target_projection",

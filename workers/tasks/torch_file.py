@@ -1,11 +1,12 @@
 """A torch task that a Python file of the user's makes."""
 
+import inspect
 import runpy
 from contextlib import suppress
 from importlib.machinery import PathFinder
 from modulefinder import ModuleFinder
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from offbeat.runtime.base.errors import ConfigError, check_code, nearest
 from offbeat.runtime.base.registry import Count, Fraction, Reads, Seed
@@ -17,7 +18,11 @@ from offbeat.workers.tasks.samples import generators
 from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
 
 OWN_FILE = "torch"  # the task that runs a file of the user's
-MADE = {"labels", "accuracy", "target", "collate", "compile"}  # what it may say besides
+# Arguments of TorchTask that the file's function may return in a dict.
+MADE = {
+    *("test", "metrics", "augment", "labels", "accuracy", "target", "collate"),
+    *("buffers", "stateful_buffers", "compile"),
+}
 
 
 class _ImportScanner(ModuleFinder):
@@ -54,8 +59,11 @@ def torch_file(
     partition: str = "iid",
     mean: Mean = "workers",
     batch: BatchSize = 32,
+    accumulate: Count | None = None,
     sampling: Sampling = "replacement",
     holdout: Fraction = 0.0,
+    autocast: Literal["bfloat16"] | None = None,
+    recompute_buffers: bool | None = None,
     seed: Seed = 0,
     device: str = "cpu",
 ) -> TorchTask:
@@ -65,9 +73,11 @@ def torch_file(
         file: of Python, which is run; its imports are looked for beside it, too. They are part of
             what a run is known by, and deployed with it; data that it opens by itself is not.
         make: a function there, called without arguments when torch, numpy and Python's random
-            are seeded with ``seed``; it answers (module, loss, dataset), and behind them, if need
-            be, a dict of labels, accuracy, target, collate or compile.
-        workers, partition, mean, batch, sampling, holdout, seed, device: see ``TorchTask``.
+            are seeded with ``seed``; it returns (module, loss, dataset), optionally followed by a
+            dict with any of test, metrics, augment, labels, accuracy, target, collate, buffers,
+            stateful_buffers and compile.
+        workers, partition, mean, batch, accumulate, sampling, holdout, autocast,
+            recompute_buffers, seed, device: see ``TorchTask``.
     """
     path = Path(file).expanduser()
     check_code(path)
@@ -89,6 +99,12 @@ def torch_file(
             f'task "{OWN_FILE}": {make}() in {path} answered {type(parts).__name__}, not '
             "(module, loss, dataset)"
         )
+    if misplaced := (options.keys() - MADE) & inspect.signature(torch_file).parameters.keys():
+        name = min(misplaced)
+        raise ConfigError(
+            f'task "{OWN_FILE}": {make}() in {path} returned "{name}", which is an option of the '
+            f'task. Set it there instead: {OWN_FILE}("{file}", {name}={options[name]!r}).'
+        )
     if unknown := options.keys() - MADE:
         raise ConfigError(
             f'task "{OWN_FILE}": {make}() in {path} answered the unknown "{min(unknown)}"'
@@ -101,8 +117,11 @@ def torch_file(
         partition=partition,
         mean=mean,
         batch=batch,
+        accumulate=accumulate,
         sampling=sampling,
         holdout=holdout,
+        autocast=autocast,
+        recompute_buffers=recompute_buffers,
         seed=seed,
         device=device,
     )
