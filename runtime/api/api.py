@@ -36,6 +36,7 @@ from offbeat.runtime.experiment.experiment import (
     with_more,
 )
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
+from offbeat.runtime.experiment.splits import get_splits
 from offbeat.runtime.gossip.replayed import Replayed, of_peers, peers, read_inputs
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.callbacks import Callback, Callbacks
@@ -225,6 +226,8 @@ def _record(experiment: Experiment, folder: Path) -> None:
     if topology is not None and saved.own(topology):
         table["topology"] = {"name": SAVED, "path": GRAPH}
         _write(folder / GRAPH, saved.text(topology))
+    if splits := get_splits(experiment):  # labels for reports, which do not build the task
+        table["splits"] = splits
     _write(folder / "experiment.toml", tomli_w.dumps(table))
 
 

@@ -14,6 +14,7 @@ from offbeat.runtime.base.errors import ConfigError, extra, nearest
 from offbeat.runtime.compute.flat import filled
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.splits import get_splits
 from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace
 from offbeat.workers.tasks import TorchTask
 
@@ -185,7 +186,13 @@ class Result:
 
     def __str__(self) -> str:
         numbers = {k: v for k, v in self.final.items() if not isinstance(v, list)}
-        shown = ", ".join(f"{key} {value:.4g}" for key, value in numbers.items())
+        splits = get_splits(self.experiment)
+        texts = []
+        for key, value in numbers.items():
+            test_prefix, base, _ = metrics.parse_name(key)
+            split = f"{splits[base]} " if base in splits and not test_prefix else ""
+            texts.append(f"{split}{key} {value:.4g}")
+        shown = ", ".join(texts)
         return f"{self.name}: {shown} ({self.reason})"
 
     def __repr__(self) -> str:

@@ -38,6 +38,7 @@ from offbeat.runtime.experiment.engines import ENGINES, Engine, Virtual, virtual
 from offbeat.runtime.experiment.evaluation import evaluates_subsets, plan_evaluation
 from offbeat.runtime.experiment.overrides import change
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
+from offbeat.runtime.experiment.splits import get_splits
 from offbeat.topologies import TOPOLOGIES, Topology, saved
 from offbeat.topologies.saved import SAVED
 from offbeat.workers.configured import WorkSettings, configure_work, has_learning_rate
@@ -135,6 +136,7 @@ class Experiment:
             self.notes.extend([note] if note else [])
         checks.refuse(checks.of_experiment(self))
         self.algorithm.check(self.fleet.workers)
+        get_splits(self)  # an invalid declaration is reported before the run
         self._choose_execution()
         if guarded(self.task).buffer_layout is not None and self.buffers is None:
             default = "local" if isinstance(self.algorithm, Gossip) else "average"
@@ -347,7 +349,7 @@ WHOLE = {
     "work": ("steps", "keep", "update"),
 }
 SEVERAL = "algorithm", "topology", "mode"  # of which a file may list some
-KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files"]
+KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files", "splits"]
 
 
 def read(

@@ -204,6 +204,11 @@ def kept(names: Iterable[str], own: Iterable[str] | None = None) -> list[str]:
     return list(dict.fromkeys((*listed, *variants)))
 
 
+def is_final_only(values: Sequence[float | None]) -> bool:
+    """Return whether a curve of several evaluations has no value before its last."""
+    return len(values) > 1 and bool(np.isnan(np.array(values[:-1], float)).all())
+
+
 def at(value: Any, level: float, way: str) -> Any:
     """Whether ``value`` (a number or an array) is at ``level`` or better."""
     return value >= level if way == HIGHER else value <= level

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Positive, Reads, Seed
 from offbeat.runtime.base.tables import read_bytes
-from offbeat.workers.tasks.contract import TASKS, alone
+from offbeat.workers.tasks.contract import HELD_OUT, TASKS, alone
 from offbeat.workers.tasks.module import TorchTask
 from offbeat.workers.tasks.shards import Sampling
 
@@ -127,6 +127,7 @@ class LanguageModel(TorchTask):
                 f"lm: {len(text)} tokens of text are too few for {options['workers']} workers and "
                 f"windows of {length} tokens with holdout={holdout}; give more text"
             )
+        self.splits = {"loss": HELD_OUT, "perplexity": HELD_OUT}
         self._span = torch.arange(length + 1)
         starts = torch.arange(0, len(held) - length, length)
         few = torch.linspace(0, len(starts) - 1, min(evaluated, len(starts))).long()

@@ -19,7 +19,7 @@ from offbeat.workers.partition import PARTITIONS, divided, held, held_out
 from offbeat.workers.tasks import device as devices
 from offbeat.workers.tasks import trials
 from offbeat.workers.tasks.buffers import JOB_BUFFERS, BufferMode
-from offbeat.workers.tasks.contract import Task, alone, ours
+from offbeat.workers.tasks.contract import HELD_OUT, TRAIN, Task, alone, ours
 from offbeat.workers.tasks.execution import Execution
 from offbeat.workers.tasks.samples import Samples, generators, mapped, stacked
 from offbeat.workers.tasks.scope import SCOPE, EvaluationScope
@@ -613,6 +613,14 @@ class TorchTask(Task):
             rows = np.arange(len(self._test))
             splits["test"] = DataSplit(self._test.batch, [rows], [1.0], self.seed)
         return splits
+
+    @cached_property
+    def splits(self) -> Mapping[str, str]:  # type: ignore[override]
+        """See ``Task``. A subclass with its own ``evaluate`` declares its own."""
+        if type(self).evaluate is not TorchTask.evaluate:
+            return {}
+        names = ["loss", "grad_norm", *self._metrics, *([PERPLEXITY] if self._perplexity else [])]
+        return dict.fromkeys(names, TRAIN) | {"accuracy": HELD_OUT if self._holdout else TRAIN}
 
     def count_samples(self) -> dict[str, int]:
         """Return the sizes of the "train" split, and of "holdout" and "test" if there are any."""

@@ -1,6 +1,7 @@
 """Tables and plots state whether a figure is measured on training, held-out or test data."""
 
 import io
+import tomllib
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from offbeat import ConfigError
 from offbeat.runtime.api.plots import drawn
 from offbeat.runtime.api.shown import fit_sheets
 from offbeat.runtime.experiment import metrics
+from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.report import figures, report, watch
 
 TASK_FILE = '''
@@ -58,6 +60,8 @@ def get_headings(content):
     [
         ("logistic(iris)", "train loss", "train accuracy"),
         ("logistic(iris, holdout=0.2)", "train loss", "held-out accuracy"),
+        ("noisy('logistic(iris, holdout=0.2)')", "train loss", "held-out accuracy"),
+        ("lm(length=8, evaluated=2)", "held-out loss", "held-out perplexity"),
         ("quadratic(3)", "loss", None),
     ],
 )
@@ -67,8 +71,22 @@ def test_every_view_of_a_run_names_the_split(tmp_path, task, loss, accuracy):
     assert drawn([result]).axes[0].get_ylabel() == loss == content["columns"]["loss"]["label"]
     for label in filter(None, (loss, accuracy)):
         assert label in get_headings(content)
+        assert f", {label} " in str(result)
         assert f"<th>{label}</th>" in result._repr_html_()
         assert f"  {label} " in render(watch.look(tmp_path / "run")[0])
+
+
+def test_a_folder_without_recorded_splits_is_labelled_by_its_task(tmp_path):
+    offbeat.run("logistic(iris, holdout=0.2)", **RUN, folder=tmp_path / "run")
+    table = tomllib.loads((tmp_path / "run" / "experiment.toml").read_text())
+    recorded = table.pop("splits")
+    assert read_splits(table) == recorded
+
+
+def test_an_unknown_split_is_rejected(tmp_path, bowl):
+    (tmp_path / "bowl.py").write_text(TASK_FILE.replace('"f1": "train"', '"f1": "dev"'))
+    with pytest.raises(ConfigError, match=r"splits..f1.. is 'dev'"):
+        offbeat.run(bowl, **RUN)
 
 
 def test_runs_that_differ_in_their_split_do_not_share_one_label(tmp_path):
@@ -85,6 +103,7 @@ def test_pictures_and_reports_draw_the_test_curves(tmp_path, bowl):
     drawn_accuracy = panels["test accuracy"].lines[0].get_ydata()
     np.testing.assert_array_equal(drawn_accuracy, result.column("test_accuracy"))
     content = report.data([tmp_path / "run"])
+    assert content["columns"]["loss"]["label"] == "train loss"
     assert content["test_y"] == ["test_loss", "test_accuracy"]
     assert {"test loss", "test accuracy", "test f1"} <= set(get_headings(content))
     written = {path.name for path in figures.draw(content, tmp_path / "figures")}
