@@ -126,11 +126,13 @@ def called(experiments: Sequence["Experiment"]) -> list[str]:
     columns = [told_apart([_spec(e.algorithm) for e in experiments])]
     if all(e.topology is not None for e in experiments):
         columns.append(told_apart([_spec(e.topology) for e in experiments]))
+    columns.append(told_apart([_describe_factory(e.optimizer) for e in experiments]))
+    columns.append(told_apart([_describe_factory(e.scheduler) for e in experiments]))
     columns.append(["asynchronous" if e.asynchronous else "synchronous" for e in experiments])
     telling = columns[:1] + [column for column in columns[1:] if len(set(column)) > 1]
     labels: list[str] = []
     for words in zip(*telling, strict=True):
-        label = " ".join(words)
+        label = " ".join(filter(None, words))
         while label in labels:
             label += "'"
         labels.append(label)
@@ -140,6 +142,12 @@ def called(experiments: Sequence["Experiment"]) -> list[str]:
 def _spec(part: Any) -> Spec:
     spec: Spec | None = getattr(part, "spec", None)
     return spec or Spec(type(part).__name__, {})
+
+
+def _describe_factory(factory: Any) -> Spec:
+    """Return the name and options of a run's optimiser or scheduler; no name if it has none."""
+    options = {} if factory is None else dict(factory.table())
+    return Spec(options.pop("name", ""), options)
 
 
 def legend(figure: Any, axes: Any) -> None:
@@ -155,7 +163,11 @@ def legend(figure: Any, axes: Any) -> None:
 
 def _lines(results: Sequence[Any]) -> list[dict[str, Any]]:
     """A colour for each method, a dash for each topology and mode."""
-    methods = [str(result.experiment.algorithm.spec or id(result)) for result in results]
+    methods = [
+        f"{r.experiment.algorithm.spec or id(r)} {_describe_factory(r.experiment.optimizer)} "
+        f"{_describe_factory(r.experiment.scheduler)}"
+        for r in results
+    ]
     places = [
         f"{r.experiment.topology and r.experiment.topology.spec} {r.experiment.mode}"
         for r in results

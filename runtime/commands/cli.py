@@ -12,7 +12,6 @@ import typer
 from rich.console import Console
 from rich.logging import RichHandler
 from rich.table import Table
-from threadpoolctl import threadpool_limits
 
 from offbeat.algorithms.attacks import ATTACKS
 from offbeat.algorithms.compression import COMPRESSORS
@@ -39,10 +38,12 @@ from offbeat.runtime.commands.runs import (
 from offbeat.runtime.commands.scale import scale
 from offbeat.runtime.commands.strict import StrictGroup
 from offbeat.runtime.commands.studies import mount
+from offbeat.runtime.commands.threads import limit_threads, release_torch_threads
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.experiment.experiment import from_table, read
+from offbeat.runtime.experiment.experiment import from_table, read, read_toml
 from offbeat.runtime.experiment.overrides import change
 from offbeat.topologies import TOPOLOGIES, WEIGHTS, facts
+from offbeat.workers import images
 from offbeat.workers.availability import AVAILABILITY
 from offbeat.workers.data import BUNDLED, TAKEN
 from offbeat.workers.feedback import FEEDBACK
@@ -50,16 +51,17 @@ from offbeat.workers.hub import KNOWN
 from offbeat.workers.links import LINKS
 from offbeat.workers.partition import PARTITIONS
 from offbeat.workers.probes import PROBES
+from offbeat.workers.schedules import SCHEDULES
 from offbeat.workers.speeds import SPEEDS
 from offbeat.workers.tasks import TASKS
 from offbeat.workers.work import INNERS, WORK
 
-THREADS = {"OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"}  # the user's word on it
 LISTS = {
     "algorithms": ALGORITHMS,
     "tasks": TASKS,
     "work": WORK,
     "inners": INNERS,
+    "schedulers": SCHEDULES,
     "speeds": SPEEDS,
     "availability": AVAILABILITY,
     "links": LINKS,
@@ -85,6 +87,12 @@ ALGORITHM = 'A method, as shuffled or "pure(lr=0.5)"; several are compared.'
 TOPOLOGY = "Of gossip, as ring:16; several are compared."
 MODE = "Of gossip: synchronous, asynchronous, or both."
 JOB = 'What a job is: gradient, "local-steps(adamw, steps=50)".'
+OPTIMIZER = 'A torch.optim class for the local steps, as "SGD(lr=0.1, momentum=0.9)".'
+SCHEDULER = (
+    'A learning-rate schedule, as "cosine(warmup=0.5, unit=epochs)" or '
+    '"MultiStepLR(milestones=[300, 400])".'
+)
+BUFFERS = "Whether BatchNorm statistics and other buffers stay with each worker: local or average."
 PACE = "Real seconds a second of the fleet's, on a real clock."
 OUT = "A new folder for records and picture (else runs/NAME-NNN)."
 EngineOption = Annotated[
@@ -108,7 +116,12 @@ def run(
     speeds: Annotated[str | None, option('Seconds a job: "lognormal(1.0)", 1..10, ...')] = None,
     stragglers: Annotated[str | None, option("2x10: two workers ten times slower.")] = None,
     work: Annotated[str | None, option(JOB)] = None,
+    optimizer: Annotated[str | None, option(OPTIMIZER)] = None,
+    scheduler: Annotated[str | None, option(SCHEDULER)] = None,
+    weight_decay: Annotated[float | None, option("L2 weight decay, for any method.")] = None,
+    buffers: Annotated[str | None, option(BUFFERS)] = None,
     steps: Annotated[int | None, option("Stop after so many server steps, or rounds.")] = None,
+    epochs: Annotated[float | None, option("Stop after so many passes over the data.")] = None,
     seconds: Annotated[float | None, option("Stop after virtual seconds.")] = None,
     seed: Annotated[int | None, option("Of everything that is drawn.")] = None,
     engine: EngineOption = None,
@@ -120,6 +133,7 @@ def run(
     metrics: net.Metrics = "",
 ) -> None:
     """Run an experiment, from a file or from options, and draw it."""
+    release_torch_threads()
     named: dict[str, Any] = {
         "task": task,
         "algorithm": algorithm,
@@ -129,7 +143,9 @@ def run(
     }
     named |= {"engine": engine, "clock": clock, "pace": pace, "seed": seed}
     named |= {"fleet.workers": workers, "fleet.speeds": speeds, "fleet.stragglers": stragglers}
-    named |= {"stop.steps": steps, "stop.seconds": seconds}
+    named |= {"stop.steps": steps, "stop.epochs": epochs, "stop.seconds": seconds}
+    named |= {"optimizer": optimizer, "scheduler": scheduler}
+    named |= {"weight_decay": weight_decay, "buffers": buffers}
     given = {key: value for key, value in named.items() if value is not None}
     if file is None:
         table: dict[str, Any] = {}
@@ -166,6 +182,7 @@ def resume(
 ) -> None:
     """Go on with a run that was stopped; it ends as if it had not been."""
     parts = parts_of(folder)
+    _restore_threads(parts or [folder])
     labels = {part.name: part for part in parts} or {folder.name: folder}
     served = net.own_engine(folder / "experiment.toml") and engine is None
     with telling("text") if served else nullcontext():  # it may wait for others
@@ -175,13 +192,25 @@ def resume(
 @app.command()
 def replay(folder: Annotated[Path, typer.Argument(help="The folder of a run.")]) -> None:
     """Run a recorded run again from its trace and compare the models bit for bit."""
-    for part in parts_of(folder) or [folder]:
+    parts = parts_of(folder) or [folder]
+    _restore_threads(parts)
+    for part in parts:
         replayed = api.replay(part).x
         recorded = api.recorded(part)
         if not np.array_equal(recorded, replayed):
             apart = float(np.abs(recorded - replayed).max())
             raise StorageError(f"{part}: the replay differs from the run (by up to {apart:.3g})")
         say(f"{part}: the replay ends at the same bits ({len(replayed)} parameters)")
+
+
+def _restore_threads(folders: list[Path]) -> None:
+    """Give torch all cores if the runs record how they compute, so that the results are the same.
+
+    Folders without that record were written by a command line that used one thread.
+    """
+    paths = [folder / "experiment.toml" for folder in folders]
+    if all(path.is_file() and "execution" in read_toml(path) for path in paths):
+        release_torch_threads()
 
 
 @app.command()
@@ -252,6 +281,7 @@ def list_(what: Annotated[str, typer.Argument(help=", ".join(LISTS) + " or data"
         for name, about in {**BUNDLED, **known}.items():
             console.print(f"[bold]{name}[/]  {about}", highlight=False)
         say(f"or {TAKEN}")
+        say(f"cnn and resnet take {', '.join(images.NAMES)}, or {images.ACCEPTED}")
         return
     if what not in LISTS:
         raise ConfigError(f'cannot list "{what}"{nearest(what, [*LISTS, "data"])}')
@@ -278,9 +308,7 @@ def main() -> None:
             os.fstat(number)
         except OSError:
             os.open(os.devnull, os.O_RDWR)
-    if not THREADS & os.environ.keys():  # small products gain nothing from threads, and spin
-        threadpool_limits(1)
-        os.environ["OMP_NUM_THREADS"] = "1"  # for torch, which is not loaded yet
+    limit_threads()
     logging.basicConfig(
         level="WARNING",
         format="%(message)s",

@@ -10,6 +10,7 @@ import typer
 from offbeat.runtime.api.shown import fit_sheets, sheet
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.commands.runs import INTERRUPTED, console, say
+from offbeat.runtime.commands.threads import release_torch_threads
 from offbeat.runtime.experiment.overrides import apply_override
 from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.report import recorded, studied
@@ -172,6 +173,7 @@ def whatif(
     """Predict the time to a target with other methods, graphs or workers from a recorded trace."""
     from offbeat.runtime.report.whatif import predict, shown
 
+    release_torch_threads()
     goal: dict[str, Any] = {}
     if target is not None:
         apply_override(goal, target)

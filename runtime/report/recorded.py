@@ -15,6 +15,7 @@ from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.gossip.replayed import PEER
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.cell import topology
+from offbeat.runtime.studies.study import FACTORIES
 from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.topologies.saved import SAVED
 
@@ -75,15 +76,13 @@ def runs(folder: Path) -> list[RecordedRun]:
 
 def _run(folder: Path) -> RecordedRun | None:
     settings = read_toml(folder / "experiment.toml")
-    table = rows(folder / "metrics.jsonl")
+    table = read_evaluations(folder)
     if not table:
         return None
     final, histogram = table[-1], [1]
     if (folder / "summary.json").exists():
         final = json.loads((folder / "summary.json").read_text())
         histogram = final.get("histogram", histogram)  # a single peer has none
-        if final.get("gradients") not in (None, table[-1]["gradients"]):
-            table.append(final)
     own, splits = settings["task"].get("better", {}), read_splits(settings)
     curves = metrics.kept(final, [*own, *splits])
     gossip, n = "topology" in settings, settings["fleet"]["workers"]
@@ -103,10 +102,23 @@ def _run(folder: Path) -> RecordedRun | None:
         "wall_s": None,
     }
     axes: dict[str, Any] = {"algorithm": spec(settings["algorithm"]), "topology": None}
+    axes |= {key: spec(settings[key]) if key in settings else None for key in FACTORIES}
     if gossip:
         axes["topology"] = spec(settings["topology"])
         axes["mode"] = "asynchronous" if line["asynchronous"] else "synchronous"
     return RecordedRun(axes, settings["seed"], line, tables.row(line, None), folder)
+
+
+def read_evaluations(folder: Path) -> list[dict[str, Any]]:
+    """Return a run's rows of metrics, with its final evaluation if it has ended."""
+    table = rows(folder / "metrics.jsonl")
+    if not table or not (folder / "summary.json").exists():
+        return table
+    final = json.loads((folder / "summary.json").read_text())
+    if final.get("gradients") in (None, table[-1].get("gradients")):
+        # It may use more samples than the row of the same step, so it takes precedence.
+        return [*table[:-1], table[-1] | final]
+    return [*table, final]
 
 
 def graph(given: Any, n: int, seed: int) -> Topology | None:
@@ -146,11 +158,11 @@ def tell_apart(runs: Sequence[RecordedRun]) -> None:
     Runs of the same settings but for the seed stay together, unless a part was made in Python: its
     settings are not known.
     """
-    for key in ("algorithm", "topology"):
+    for key in ("algorithm", "topology", *FACTORIES):
         specs = [run.axes[key] or Spec("", {}) for run in runs]
         for run, text in zip(runs, told_apart(specs), strict=True):
             run.axes[key] = text
-    for key in ("topology", "mode"):  # what is the same everywhere tells nothing
+    for key in ("topology", "mode", *FACTORIES):  # what is the same everywhere tells nothing
         if len({run.axes.get(key, "") for run in runs}) == 1:
             for run in runs:
                 run.axes.pop(key, None)

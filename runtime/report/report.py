@@ -29,6 +29,7 @@ from offbeat.runtime.experiment.metrics import (
     better,
     describe,
     directed,
+    is_final_only,
 )
 from offbeat.runtime.report import recorded
 from offbeat.runtime.report.recorded import RecordedRun, graph
@@ -303,8 +304,8 @@ def _columns(
 
 def _has_curve(runs: Sequence[RecordedRun], metric: str) -> bool:
     """Return whether some run has ``metric`` before its last evaluation, or has only that one."""
-    curves = (run.line["curve"].get(metric, ()) for run in runs)
-    return any(value is not None for curve in curves for value in curve[:-1] or curve)
+    curves = (run.line["curve"][metric] for run in runs if metric in run.line["curve"])
+    return not all(map(is_final_only, curves))
 
 
 def _measures(

@@ -26,7 +26,7 @@ BARS = "▁▂▃▄▅▆▇█"
 SPARKS = 40  # evaluations in a sparkline
 HOST = "127.0.0.1"  # who is on this machine, and nobody else
 SHOWN = (
-    *("time_s", "step", "epoch", "loss", "accuracy", *TEST_METRICS),
+    *("time_s", "step", "epoch", "loss", "accuracy", "perplexity", *TEST_METRICS),
     *("consensus", "bytes", "staleness_mean", "busy"),
 )
 DEFAULT_WIDTH = 140  # characters per line
@@ -56,7 +56,8 @@ def look(folder: Path, width: int = DEFAULT_WIDTH) -> tuple[Group, bool]:
         return _study(folder)
     parts = recorded.parts(folder)
     metrics = [
-        recorded.rows(path) if (path := part / "metrics.jsonl").exists() else [] for part in parts
+        recorded.read_evaluations(part) if (part / "metrics.jsonl").exists() else []
+        for part in parts
     ]
     keys = [key for key in SHOWN if any(rows and key in rows[-1] for rows in metrics)]
     ends = [(part / "summary.json").exists() for part in parts]

@@ -94,7 +94,7 @@ def predict(
         raise ConfigError(f"{folder}: has no trace; run with record.trace = true")
     if checkpoint.exist(folder / "checkpoint"):
         _check(folder, table, task)
-    rows = recorded.rows(folder / "metrics.jsonl")
+    rows = recorded.read_evaluations(folder)
     goal, better = _goal(folder, rows, target, task or table["task"])
     came_s = _came(folder, rows, goal, better)
     if task is not None:
@@ -122,7 +122,7 @@ def predict(
         fleet = replace(fleet, outages=[], availability="")
     predictions = []
     for method, topology, size in dict.fromkeys(candidates):
-        changed = _changed(table, method, topology, size, goal, rows[-1]["time_s"])
+        changed = _changed(table, method, topology, size, goal, rows)
         seconds = []
         for seed in range(seeds):
             outages = [outage for outage in fleet.outages if outage.worker < size]
@@ -171,6 +171,11 @@ def _goal(
     goal = judge.target(target)
     own = task.get("better", {}) if isinstance(task, Mapping) else metrics.own(task)
     better = metrics.better(goal.metric, own)
+    if goal.metric == "grad_norm" and not any(goal.metric in row for row in rows[:-1]):
+        raise ConfigError(
+            f"{folder}: has no curve of grad_norm. Record the run with evaluate.grad_norm = true, "
+            "or choose another target."
+        )
     if not any(goal.metric in row for row in rows):
         meant = nearest(goal.metric, metrics.directed(rows[-1] if rows else (), own))
         raise ConfigError(f'{folder}: has no metric "{goal.metric}"{meant}')
@@ -194,7 +199,12 @@ def _size(text: str, recorded: int) -> int:
 
 
 def _changed(
-    table: dict[str, Any], method: Any, topology: Any, size: int, goal: Target, length_s: float
+    table: dict[str, Any],
+    method: Any,
+    topology: Any,
+    size: int,
+    goal: Target,
+    rows: Sequence[dict[str, Any]],
 ) -> dict[str, Any]:
     """The settings of a candidate, without its fleet and seed."""
     changed = {k: v for k, v in table.items() if k not in ("engine", "clock", "pace", "fleet")}
@@ -206,9 +216,13 @@ def _changed(
         changed["topology"] = topology
     elif "topology" in table:
         changed["topology"] = {k: v for k, v in table["topology"].items() if k != "n"}
+    length_s = rows[-1]["time_s"]
     changed["stop"] = {"seconds": LONGEST * length_s, goal.metric: goal.level}
-    changed["evaluate"] = {"seconds": length_s / LOOKS}
-    changed["record"] = {"trace": False}
+    # A network is evaluated on the recorded subset and no more often than it was: it is expensive.
+    subset = {key: value for key, value in table.get("evaluate", {}).items() if key == "samples"}
+    looks = min(LOOKS, len(rows)) if subset else LOOKS
+    changed["evaluate"] = {"seconds": length_s / looks, **subset}
+    changed["record"] = {"trace": False, "nodes": bool(metrics.parse_name(goal.metric)[2])}
     return changed
 
 

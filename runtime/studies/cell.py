@@ -45,17 +45,20 @@ from offbeat.runtime.experiment.experiment import (
     make_settings,
 )
 from offbeat.runtime.experiment.splits import get_splits
+from offbeat.runtime.gossip.loop import summarise_nodes
 from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.topologies.spectral import WINDOW, effective_gap
 from offbeat.workers.probes.landscape import between, hill
 from offbeat.workers.tasks.contract import ours
 from offbeat.workers.tasks.empirical import EmpiricalRisk
+from offbeat.workers.tasks.scope import EvaluationScope, use_scope
 from offbeat.workers.tasks.shards import nbytes
 from offbeat.workers.tasks.side_by_side import SideBySide
 
 MOST_TAUS = 1000  # of the staleness histogram; the last one stands for all beyond
 VERSION = version("offbeat")  # what the same settings give may change with it
 POINTS = 17  # of a line between two models
+PROBED_SAMPLES = 128  # on which a torch task is evaluated to learn which metrics it has
 MOST_GAP = 2000  # nodes up to which gaps are computed in passing
 MOST_STACKED = 8  # cells
 STACK_NUMBERS = 2**15  # of their models together; of more, arithmetic is all that takes time
@@ -65,7 +68,8 @@ STACKED_KEYS = {"task", "algorithm", "fleet", "stop", "evaluate", "record", "see
 STACKED_TASKS = "logistic", "mlp", "quadratic"  # whose memory does not grow with a batch's data
 STACKED_RULES = Buffer, DelayAdaptive, DiscardStale, StalenessWeight
 UNDRAWN_SPEEDS = "constant", "list", "periodic", "trace"
-BUDGETS = ("steps", "seconds", "gradients")  # in which a run's length is known before it
+STACKED_BUDGETS = ("steps", "seconds", "gradients")
+BUDGETS = (*STACKED_BUDGETS, "epochs")  # in which a run's length is known before it
 
 
 @settings
@@ -87,6 +91,8 @@ class CellJob(NamedTuple):
     cell: str
     table: dict[str, Any]
     folder: str | None
+    metric: str = "loss"
+    """What the study judges by; its curve is kept even if it costs further computation."""
 
 
 def run(job: CellJob) -> bytes:
@@ -133,7 +139,7 @@ def _run(job: CellJob) -> dict[str, Any]:
         result = api.resume(folder, progress=False)  # the study was interrupted in its midst
     else:
         result = api.execute(experiment, folder)
-    line = _kept(result)
+    line = _kept(result, job.metric)
     if (across := other(job.table)) is not None:
         found = api.execute(across, None).x
         way = between(experiment.task, result.x, found, POINTS)
@@ -141,13 +147,18 @@ def _run(job: CellJob) -> dict[str, Any]:
     return line
 
 
-def _kept(result: Result) -> dict[str, Any]:
+def _kept(result: Result, judged: str = "loss") -> dict[str, Any]:
     """What a line says of a run."""
     experiment = result.experiment
     own = dict(metrics.own(experiment.task))
     splits = get_splits(experiment)
     kept = metrics.kept(result.final, [*own, *splits])
-    curves = {key: [float(f"{v:.6g}") for v in result.column(key).tolist()] for key in kept}
+    # A plain copy of a torch task's row does not compute the gradient norm when it is read.
+    rows = [dict(row) for row in result.rows]
+    columns = {key: [row.get(key, math.nan) for row in rows] for key in kept}
+    if judged in columns:
+        columns[judged] = result.column(judged).tolist()
+    curves = {key: [float(f"{v:.6g}") for v in values] for key, values in columns.items()}
     taus = result.histogram.tolist()
     if len(taus) > MOST_TAUS:
         taus = [*taus[: MOST_TAUS - 1], sum(taus[MOST_TAUS - 1 :])]
@@ -193,9 +204,16 @@ def measures(experiment: Experiment) -> list[str]:
     gossip = [] if experiment.topology is None else ["consensus", "loss_worst"]
     away, x = metrics.AWAY if experiment.fleet.unsteady else (), task.initial(experiment.seed)
     models = np.tile(x, (min(2, task.workers) if gossip else 1, 1))
-    probes = (probe.measure(task, x, models) for probe in experiment.evaluate.probes())
-    probed = [name for facts in probes for name in facts]
-    return [*task.evaluate(x), *probed, *gossip, *metrics.LOADS, *away]
+    with use_scope(EvaluationScope(PROBED_SAMPLES, PROBED_SAMPLES)):  # only the names matter
+        probes = (probe.measure(task, x, models) for probe in experiment.evaluate.probes())
+        probed = [name for facts in probes for name in facts]
+        evaluated = task.evaluate(x)
+    nodes = (
+        summarise_nodes([evaluated], metrics.own(task))
+        if gossip and experiment.record.nodes
+        else {}
+    )
+    return [*evaluated, *nodes, *probed, *gossip, *metrics.LOADS, *away]
 
 
 @lru_cache(maxsize=256)
@@ -256,7 +274,7 @@ def _stackable(table: dict[str, Any]) -> bool:
         return False
     return (
         table["task"]["name"] in STACKED_TASKS
-        and {*table.get("stop", ()), *table.get("evaluate", ())} <= {*BUDGETS}
+        and {*table.get("stop", ()), *table.get("evaluate", ())} <= {*STACKED_BUDGETS}
         and not (fleet.bandwidth or fleet.links or fleet.attackers)
         and type(method) is Method
         and ours(ALGORITHMS[table["algorithm"]["name"]])

@@ -57,6 +57,7 @@ from offbeat.workers.work import WORK
 
 FILE, FOLDERS = "study.toml", "runs"
 PARTS = {"task": TASKS, "algorithm": ALGORITHMS, "topology": TOPOLOGIES, "work": WORK}
+FACTORIES = ("optimizer", "scheduler")  # parts whose options are torch's, not a registry's
 SECTIONS = (
     "name",
     "about",
@@ -139,7 +140,7 @@ class Study:
         for key in ("algorithm", "topology", "mode"):  # lists, as in any experiment file
             if isinstance(self.base.get(key), list):
                 self.axes.setdefault(key, self.base.pop(key))
-        for part in PARTS.keys() & self.base.keys():
+        for part in {*PARTS, *FACTORIES} & self.base.keys():
             self.base[part] = _written_out(part, self.base[part])
         if not isinstance(groups := table.get("zip", []), list):
             raise ConfigError(f"zip must be tables, as [[zip]], not {groups!r}")
@@ -255,7 +256,11 @@ class Study:
         """Return the experiment of that cell."""
         table = deepcopy(self.base)
         for key in sorted(axes, key=lambda key: key.count(".")):  # algorithm before algorithm.lr
-            put(table, key, _written_out(key, axes[key]) if key in PARTS else deepcopy(axes[key]))
+            is_part = key in PARTS or key in FACTORIES
+            put(table, key, _written_out(key, axes[key]) if is_part else deepcopy(axes[key]))
+        for key in FACTORIES:
+            if table.get(key) == "":  # TOML has no null; a grid says "none" in this way
+                del table[key]
         table["seed"] = seed
         if share < 1:
             stop = table.get("stop", {})
@@ -263,7 +268,7 @@ class Study:
                 raise ConfigError(f"halving: [experiment.stop] needs one of {', '.join(BUDGETS)}")
             for key in BUDGETS & stop.keys():
                 part = stop[key] * share
-                stop[key] = part if key == "seconds" else max(1, math.ceil(part))
+                stop[key] = part if key in ("seconds", "epochs") else max(1, math.ceil(part))
         return table
 
     def _content(self, text: str, reads: Reads) -> str:
@@ -386,6 +391,11 @@ def _merged(tables: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 def _written_out(part: str, given: Any) -> Any:
     """A part as a table with all its options, so that keys can be set and nothing is implied."""
+    if part in FACTORIES:
+        if not isinstance(given, str) or not given:
+            return deepcopy(given)
+        name, args, options = parse_call(given, part)
+        return given if args else {"name": name, **options}  # building it rejects such arguments
     registry: Registry = PARTS[part]
     if isinstance(given, str):
         name, args, options = parse_call(given, registry.kind)
@@ -486,7 +496,7 @@ def _lines(
     if work := [*left.values()]:
         with closing(runner(cell.run, work, jobs, limit_s)) as runs:
             for index, (text, error) in runs:
-                key, table, _ = work[index]
+                key, table = work[index].cell, work[index].table
                 yield text or cell.encode(cell.begun(key, table) | {"error": error})
 
 
@@ -494,6 +504,6 @@ def _job(study: Study, one: Cell, folder: Path, folders: bool) -> cell.CellJob:
     read = {text: study.files[text] for text in files.named(one.table)} if study.files else {}
     table = one.table | ({"files": read} if read else {})  # so that no cell is of others
     if not folders:
-        return cell.CellJob(one.key, table, None)
+        return cell.CellJob(one.key, table, None, study.judge.metric)
     table |= {"record": table["record"] | {"trace": True}}
-    return cell.CellJob(one.key, table, str(folder / FOLDERS / one.key))
+    return cell.CellJob(one.key, table, str(folder / FOLDERS / one.key), study.judge.metric)

@@ -36,6 +36,11 @@ def row(line: dict[str, Any], target: Any) -> dict[str, Any]:
     curve, final, own = line["curve"], line["final"], line.get("better", {})
     if target is not None and metric not in curve:
         raise ConfigError(f'target: runs have no metric "{metric}"{nearest(metric, curve)}')
+    if metric == "grad_norm" and metrics.is_final_only(curve[metric]):
+        raise ConfigError(
+            "target: these runs recorded grad_norm only at their end. Set evaluate.grad_norm = "
+            "true in [experiment] to run them again with it."
+        )
     if line["topology"] is not None:
         cells |= {"n": line["topology"]["n"], "gap": line["topology"]["gap"]}
     if target is not None:
