@@ -21,7 +21,7 @@ from offbeat.runtime.api.launch import Progress, loop
 from offbeat.runtime.api.plots import called
 from offbeat.runtime.api.result import Result
 from offbeat.runtime.api.shown import shown
-from offbeat.runtime.base.errors import ConfigError, StorageError, nearest
+from offbeat.runtime.base.errors import ConfigError, Diverged, StorageError, nearest
 from offbeat.runtime.base.logs import log, tell
 from offbeat.runtime.base.registry import plain
 from offbeat.runtime.experiment.engines import ENGINES, Engine
@@ -42,14 +42,14 @@ from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.callbacks import Callback, Callbacks
 from offbeat.runtime.run.folders import begun, check_same, check_trace, check_whole
 from offbeat.runtime.run.loop import Loop, uninterrupted
-from offbeat.runtime.run.model_files import CONSTANTS, write_model_files
+from offbeat.runtime.run.model_files import CONSTANTS, write_task_files
 from offbeat.runtime.run.records import Records, Trace, read_timers, read_trace
 from offbeat.runtime.run.trackers import EVENTS, TRACKERS
 from offbeat.topologies import Topology, from_matrix, from_networkx, saved
 from offbeat.topologies.saved import SAVED
 from offbeat.workers.fleet import Fleet
 from offbeat.workers.schedules import LRSchedule
-from offbeat.workers.tasks import Task, TorchTask
+from offbeat.workers.tasks import Task
 from offbeat.workers.tasks.execution import Execution
 from offbeat.workers.work import Work
 
@@ -214,9 +214,7 @@ def prepare(experiment: Experiment, folder: Path) -> None:
             raise ConfigError(f"{folder}: is not empty; give a new folder, or resume the run")
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
-    if isinstance(task := experiment.task, TorchTask):
-        changing = task.buffer_layout.names if task.buffer_layout else []
-        write_model_files(folder, task.module, task.shapes, changing)
+    write_task_files(folder, experiment.task)
     _record(experiment, folder)
 
 
@@ -434,6 +432,9 @@ def _result(
             tell("ended", text, WARNING, reason=reason)
         else:
             tell("ended", f"the run has ended ({reason})", reason=reason)
+    except Diverged as error:
+        engine.on_diverged(str(error))
+        raise
     finally:
         with uninterrupted():
             records.close()
@@ -444,6 +445,7 @@ def _result(
         reason=reason,
         x=engine.x,
         _buffers=engine.buffers,
+        _loop_model=engine.loop_model,
         metrics=records.metrics,
         final=final,
         histogram=records.histogram,

@@ -78,17 +78,28 @@ def _launched(
 ) -> Loop:
     """The loop of ``e`` on the engine it names; what that has begun is closed with ``begun``."""
     _try_out(e)
-    gossip = isinstance(e.algorithm, Gossip)
-    if gossip:
+    if isinstance(e.algorithm, Gossip):
         made: Loop | None = e.engine.gossip(e, records, **around)
         if made is not None:
             return made
-        if e.real and (carrier := _carrier(e)) is not None:
+        if e.real and (carrier := _carrier(e, folder)) is not None:
             begun.enter_context(closing(carrier))
-            return GossipDriver(e, carrier, records, **around)
+            made = GossipDriver(e, carrier, records, **around)
+            made.loop_model = carrier.loop_model
+            return made
     if (backend := _backend(e, folder)) is not None:
         begun.enter_context(closing(backend))
-    if gossip:
+    made = _build_loop(e, backend, records, **around)
+    if isinstance(backend, ComputeBackend):  # a custom engine's need not derive from it
+        made.loop_model, made.on_diverged = backend.loop_model, backend.diverged
+    return made
+
+
+def _build_loop(
+    e: Experiment, backend: ComputeBackend | None, records: Records, **around: Any
+) -> Loop:
+    """Return the loop of ``e`` whose jobs ``backend`` computes, or this process if it is None."""
+    if isinstance(e.algorithm, Gossip):
         return (planned if e.asynchronous else Rounds)(e, records, backend, **around)
     if e.real and backend is not None:
         live = LiveWorkers if e.fleet.links is None else LinkedLive
@@ -111,13 +122,13 @@ def _backend(e: Experiment, folder: Path | None) -> ComputeBackend | None:
     return backend
 
 
-def _carrier(e: Experiment) -> Carrier | None:
+def _carrier(e: Experiment, folder: Path | None) -> Carrier | None:
     """Of the processes that have the live nodes of ``e``; None: its engine has none."""
     gossip_node(e, 0)  # what only virtual time can do is refused before anything begins
     if isinstance(e.engine, Ray):
         from offbeat.runtime.on_ray.gossip import RayGossip
 
-        return RayGossip(e, e.engine)
+        return RayGossip(e, e.engine, folder)
     if isinstance(e.engine, Zmq):
         from offbeat.runtime.on_zeromq.gossip import ZmqGossip
 

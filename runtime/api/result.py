@@ -11,11 +11,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import ConfigError, extra, nearest
+from offbeat.runtime.base.shapes import bare
 from offbeat.runtime.compute.flat import filled
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.splits import get_splits
+from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace
+from offbeat.runtime.run.weights import load_loop_model
 from offbeat.workers.tasks import TorchTask
 
 
@@ -51,6 +54,7 @@ class Result:
     folder: Path | None
     _trace: NDArray | None
     _buffers: NDArray | None = None  # the mean of the workers'
+    _loop_model: LoopModel | None = None  # if the workers were users' training loops
 
     @property
     def name(self) -> str:
@@ -143,11 +147,18 @@ class Result:
                     "recompute_buffers needs the training data, which only a TorchTask has. Call "
                     "torch.optim.swa_utils.update_bn(loader, result.model(module)) instead."
                 )
+            if self._loop_model is not None and module is not None:
+                return load_loop_model(module, self._loop_model, self.x)
             return filled(task, self.x, module)
         buffers = self._buffers
-        if task.recompute_buffers if recompute_buffers is None else recompute_buffers:
+        if recompute_buffers is None:
+            recompute_buffers = task.recompute_buffers
+        if recompute_buffers:
             buffers = task.recompute_statistics(self.x, buffers)
         trained = task.copy_trained(self.x, buffers)
+        loops = self._loop_model
+        if loops is not None and not recompute_buffers and loops.layout == bare(list(task.shapes)):
+            load_loop_model(trained, loops, self.x)  # the loops trained this very module
         if module is None:
             return trained
         shapes = task.shapes[: sum(p.requires_grad for p in trained.parameters())]  # not the loss's

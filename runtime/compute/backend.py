@@ -70,6 +70,9 @@ class ComputeBackend(ABC):
     """Rows ``[n, ...]`` of what all workers keep, where it computes in this process; see ``Work``.
     The run writes into them what a job leaves when it arrives."""
 
+    loop_model: Any = None
+    """The ``LoopModel`` that it keeps up to date, if its workers are users' training loops."""
+
     @abstractmethod
     def submit(self, job: Job) -> None:
         """Have it computed; does not block."""
@@ -107,6 +110,9 @@ class ComputeBackend(ABC):
 
     def ended(self, reason: str) -> None:  # noqa: B027 - most need not know
         """The run has ended, as ``Result.reason`` says; ``close`` follows."""
+
+    def diverged(self, why: str) -> None:  # noqa: B027 - most have nobody to tell
+        """Called in place of ``ended`` if the run has diverged; ``close`` follows."""
 
     @abstractmethod
     def close(self) -> None:

@@ -28,6 +28,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.hosted import NodeReport
 from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
 from offbeat.runtime.node.make import gossip_node
+from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import ROWS_HELD, Records
 from offbeat.workers.traffic import Traffic
 
@@ -54,6 +55,9 @@ class Carrier(ABC):
 
     nodes: Sequence[list[int]]
     """The nodes of each process."""
+
+    loop_model: LoopModel | None = None
+    """What it keeps up to date, if the nodes are users' training loops."""
 
     @abstractmethod
     def start(self, states: States | None, incarnations: Sequence[int]) -> None:

@@ -58,6 +58,7 @@ class NodeReport:
         # Round, node, time, model ``[d]``, buffers.
         self.models: list[tuple[int, int, float, NDArray, NDArray | None]] = []
         self.losses: list[float] = []  # of loops, that nobody else can say
+        self.loop_buffers: dict[int, dict[str, NDArray]] = {}  # of loops, the latest by node
         self.inputs: dict[int, list[Input]] = {}
         # Onto links that are shared: from, to, serial, bytes, when; a driver says what is through.
         self.sent: list[tuple[int, int, int, int, float]] = []

@@ -7,11 +7,13 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from threadpoolctl import threadpool_limits
 
 from offbeat.runtime.base.errors import ComputeError, ConfigError
+from offbeat.runtime.base.model_state import Arrays
 from offbeat.runtime.base.tensors import keep_freed
 from offbeat.runtime.compute.backend import Back, Gone
 from offbeat.runtime.compute.jobs import Job
@@ -55,8 +57,9 @@ class GossipActor:
         self._ray = load()
         self._posts: dict[int, Any] = {}  # node -> how its actor is called
         self._loops: Loops | None = None
+        self._buffers: dict[int, Arrays] = {}  # of loops, by node, that are not reported yet
         if isinstance(experiment.work, OwnLoop):
-            self._loops = Loops(experiment.work, self._came)
+            self._loops = Loops(experiment.work, self._came, experiment.task)
             options |= {"elsewhere": self._give}
         self._steps = experiment.work.steps
         self._node_loop = NodeLoop(experiment, nodes, self._carry, **options)
@@ -81,7 +84,9 @@ class GossipActor:
         self._node_loop.bring(parcels)
 
     def report(self, wait_s: float) -> NodeReport:
-        return self._node_loop.report(wait_s)
+        report = self._node_loop.report(wait_s)
+        report.loop_buffers = {i: self._buffers.pop(i) for i in list(self._buffers)}
+        return report
 
     def _give(self, i: int, wanted: Compute) -> None:
         """A job for a loop."""
@@ -94,6 +99,8 @@ class GossipActor:
             self._node_loop.failed(came)
         else:
             losses = [] if came.loss is None else [came.loss]
+            if came.buffers:
+                self._buffers[i] = came.buffers
             self._node_loop.computed(i, came.serial, losses, came.payload)
 
     def end(self) -> None:
@@ -138,12 +145,15 @@ class RayGossip(Carrier):
     Args:
         experiment: what to run.
         options: see ``engines.ray``.
+        folder: of the run.
 
     Raises:
         ConfigError: no Ray; no room; what cannot be sent to an actor.
     """
 
-    def __init__(self, experiment: "Experiment", options: "Ray") -> None:
+    def __init__(
+        self, experiment: "Experiment", options: "Ray", folder: Path | None = None
+    ) -> None:
         devices.check(experiment.task, options.device, here=options.address == "local")
         self._options, self._ray = options, load()
         n = experiment.task.workers
@@ -156,7 +166,7 @@ class RayGossip(Carrier):
         self._session = start(options.address)
         try:
             self._where = places(self._ray, count, options)
-            meet(self._ray, experiment, options)
+            self.loop_model = meet(self._ray, experiment, options, folder)
             self._make = self._ray.remote(concurrency_groups={"watch": 1})(GossipActor)
             try:
                 travels = copy.copy(experiment)
@@ -219,6 +229,9 @@ class RayGossip(Carrier):
             return Gone(process, why(error))
         if answer is not slot.ready:
             slot.report = None
+            if self.loop_model is not None:
+                for i, buffers in report.loop_buffers.items():
+                    self.loop_model.update(i, buffers)
             return report
         slot.ready = None
         self._introduce(slot)

@@ -112,7 +112,7 @@ class LoopRunner(Runner):
             raise came
         assert not isinstance(came.payload, bytes)
         if not (finite(came.payload) and math.isfinite(came.loss or 0.0)):
-            came.loss = np.nan
+            came.loss, came.buffers = np.nan, None
         return came
 
 

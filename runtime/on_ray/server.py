@@ -59,6 +59,7 @@ class Reply(NamedTuple):
     payloads: Any  # [k, d] or k frames; of a single order [d] or a frame
     kept: Kept  # rows [k, ...]
     failed: dict[int, str]  # order -> traceback
+    buffers: list[dict[str, NDArray] | None] | None = None  # of users' training loops
 
 
 Row = tuple[int, int, int, int, int, Kept | None, Note | None]  # worker, shard, draw, steps, model
@@ -110,6 +111,7 @@ class ServerActor:
                 for name in ((done[0].kept or {}) if done else ())
             },
             failed,
+            [job.buffers for job in done] if isinstance(self._runner, LoopRunner) else None,
         )
 
     def _attempt(self, jobs: list[Job]) -> tuple[list[Job], dict[int, str]]:
@@ -171,7 +173,7 @@ class RayBackend(ComputeBackend):
         self._session = start(options.address)
         try:
             self._where = places(self._ray, count, options)
-            meet(self._ray, experiment, options, folder)
+            self.loop_model = meet(self._ray, experiment, options, folder)
             groups = {"concurrency_groups": AT_END} if self._loops else {}
             self._make = (
                 self._ray.remote(**groups)(ServerActor) if groups else self._ray.remote(ServerActor)
@@ -300,6 +302,8 @@ class RayBackend(ComputeBackend):
                 name: held if alone else held[j : j + 1].copy() for name, held in reply.kept.items()
             }
             job = jobs[place].answered(reply.losses[j], payload, kept, reply.spent_s[j])
+            if reply.buffers is not None:
+                self.loop_model.update(job.worker, reply.buffers[j])
             self._events.append(job)
         self._events += [Failed(jobs[at], text) for at, text in reply.failed.items()]
 

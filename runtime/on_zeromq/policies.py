@@ -21,6 +21,7 @@ from offbeat.runtime.protocol.wire import PIECE_BYTES
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
+from offbeat.runtime.run.model_files import write_task_files
 from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks.contract import guarded
 from offbeat.workers.tasks.scope import use_scope
@@ -161,6 +162,8 @@ class Keeping(Driven):
 
     def begun(self) -> None:
         self.peer.write_text("experiment.toml", self.experiment.toml())
+        if self.loop_model is None:
+            write_task_files(self.folder, self.experiment.task)
         self._save_s = time.monotonic()
 
     def watched(self, address: bytes, node: str, body: say.Watch) -> None:

@@ -222,6 +222,10 @@ class ZmqBackend(ComputeBackend):
             if hub.events:
                 self._send()
                 events = self._batch()
+                if self.loop_model is not None:
+                    for event in events:
+                        if isinstance(event, Job):
+                            self.loop_model.update(event.worker, event.buffers)
                 self._unanswered, self._answer_s = len(events), now_s + BATCH_S
                 return events
             if now_s >= end_s:

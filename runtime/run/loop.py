@@ -17,6 +17,7 @@ from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.checkpoint import Attempts
 from offbeat.runtime.run.evaluations import Evaluations
+from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import guarded
@@ -97,6 +98,8 @@ class Loop(ABC, Stateful):
         self._in_vain = 0, 0  # arrivals, and jobs that were lost since the last of them
         self.heard: Callable[[dict[str, float]], None] = lambda row: None  # of each evaluation
         self.shown: Callable[[dict[str, Any]], None] = lambda status: None  # now and then
+        self.on_diverged: Callable[[str], None] = lambda why: None  # before ``close``
+        self.loop_model: LoopModel | None = None  # set if the workers are users' training loops
         self._judged: dict[str, float] = {}  # the last row that was compared with the targets
 
     @property
@@ -161,12 +164,16 @@ class Loop(ABC, Stateful):
         read: dict[str, Any] = {"x": self.x, "step": self.step, "gradients": self.gradients}
         if (buffers := self.named_buffers()) is not None:
             read["buffers"] = buffers
+        if self.loop_model is not None:
+            read |= self.loop_model.state()
         return {**read, "records": self.records.state(), "loop": super().state()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self._started = True
         self.records.restore(state["records"])
         super().restore(state["loop"])
+        if self.loop_model is not None:
+            self.loop_model.restore(state)
 
     @abstractmethod
     def _start(self) -> None:

@@ -60,7 +60,8 @@ class LoopModel:
     def update(self, worker: int, buffers: Arrays | None) -> None:
         """Record the buffers that came with a worker's result, if any did."""
         if buffers:
-            self._buffers = self._buffers | {worker: buffers}  # another thread may be saving
+            copies = {name: value.copy() for name, value in buffers.items()}  # out of Ray's store
+            self._buffers = self._buffers | {worker: copies}  # another thread may be saving
 
     def average(self) -> Arrays:
         """Return the buffers of the saved model."""

@@ -20,11 +20,23 @@ from offbeat.runtime.base.errors import BadHeader, StorageError
 from offbeat.runtime.base.model_state import Digests, encode_constants
 from offbeat.runtime.base.shapes import Shapes
 from offbeat.runtime.run import checkpoint
+from offbeat.workers.tasks import Task, TorchTask
 
 if TYPE_CHECKING:
     from torch import nn
 
 CONSTANTS = "constants.safetensors"
+
+
+def write_task_files(folder: Path, task: Task) -> None:
+    """Write the model files of a ``TorchTask``; other tasks have no module to describe.
+
+    Raises:
+        StorageError: A file cannot be written.
+    """
+    if isinstance(task, TorchTask):
+        changing = task.buffer_layout.names if task.buffer_layout else []
+        write_model_files(folder, task.module, task.shapes, changing)
 
 
 def write_model_files(
@@ -70,6 +82,11 @@ def read_layout(folder: Path) -> Shapes:
     Raises:
         StorageError: The file is missing or damaged.
     """
+    if checkpoint.exist(folder / "checkpoint") and not (folder / shapes.FILE).exists():
+        raise StorageError(
+            f"{folder / shapes.FILE}: cannot be read (no such file), so the run's parameters have "
+            "no names. For an older run of a TorchTask, use offbeat.resume(folder).model()."
+        )
     with _reading(folder / shapes.FILE) as path:
         return shapes.read(path.read_text())
 

@@ -11,11 +11,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.runtime.base import model_state
+from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.model_state import Arrays
 from offbeat.runtime.base.modules import unwrap_names
 from offbeat.runtime.base.shapes import Shapes
 from offbeat.runtime.compute.flat import match_parameters, named
 from offbeat.runtime.run import checkpoint, model_files
+from offbeat.runtime.run.loop_model import LoopModel
 
 if TYPE_CHECKING:
     from torch import nn
@@ -34,8 +36,7 @@ class StateArray(np.ndarray):
         args: tuple[Any, ...] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
-        options = {name: _to_tensors(value) for name, value in (kwargs or {}).items()}
-        return function(*_to_tensors(args), **options)
+        return function(*_to_tensors(args), **_to_tensors(dict(kwargs or {})))
 
     def __array_wrap__(self, array: Any, context: Any = None, return_scalar: bool = False) -> Any:
         return array[()] if array.ndim == 0 else array.view(StateArray)  # as for a plain array
@@ -49,6 +50,8 @@ def _to_tensors(value: Any) -> Any:
 
     if isinstance(value, StateArray):
         return torch.from_numpy(value)
+    if type(value) is dict:
+        return {name: _to_tensors(item) for name, item in value.items()}
     if type(value) in (list, tuple):
         return type(value)(_to_tensors(item) for item in value)
     return value
@@ -83,6 +86,21 @@ def weights(folder: str | Path, model: nn.Module | None = None) -> dict[str, NDA
     layout, constants = model_files.read_layout(folder), model_files.read_constants(folder)
     state = checkpoint.read(folder / "checkpoint")[0]
     return assemble_state(layout, state["x"], state.get("buffers") or {}, constants, model)
+
+
+def load_loop_model(module: nn.Module, loop_model: LoopModel, x: NDArray) -> nn.Module:
+    """Load the model of a run of training loops, at the vector ``x [d]``, and return ``module``.
+
+    Raises:
+        ConfigError: The module has other parameters than the run's.
+    """
+    buffers, constants = loop_model.average(), loop_model.read_constants()
+    state = assemble_state(loop_model.layout, x.copy(), buffers, constants, module)
+    try:
+        module.load_state_dict(_to_tensors(state), strict=False)  # what is missing was warned of
+    except RuntimeError as error:
+        raise ConfigError(f"the model is another than the run's: {error}") from None
+    return module
 
 
 def assemble_state(

@@ -12,6 +12,7 @@ from pathlib import Path
 import loops
 import numpy as np
 import pytest
+import saved_loops
 import torch
 from loops import digits_loop, little
 from processes import command
@@ -24,6 +25,7 @@ from offbeat.workers.work import OwnLoop
 
 register_pickle_by_value(sys.modules[__name__])  # actors cannot import from here
 register_pickle_by_value(loops)
+register_pickle_by_value(saved_loops)
 EXAMPLES = Path(__file__).parents[2] / "examples"
 LIMIT_S = 120.0  # for an actor to be there again
 DIGITS = "mlp(digits, hidden=[16], batch=16, dtype=float64)"
@@ -144,8 +146,37 @@ def test_an_actor_is_killed_in_its_loop(tmp_path, method, topology):
     jobs = [json.loads(path.read_text()) for path in tmp_path.glob("*.json")]
     assert len(jobs) == 3  # the loops went on after the block, and ended by themselves
     assert sum(jobs) >= 28  # the one that was killed had answered two
-    if topology is None:
-        little().load_state_dict(offbeat.weights(tmp_path / "run"), strict=True)
+    little().load_state_dict(offbeat.weights(tmp_path / "run"), strict=True)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("method", "topology", "clock"),
+    [
+        ("local-sgd", None, "real"),
+        ("dsgd(lr=1.0)", "complete", "real"),
+        pytest.param("dsgd(lr=1.0)", "complete", "virtual", marks=pytest.mark.soak),
+    ],
+)
+def test_the_saved_model_has_the_average_of_the_loops_buffers(tmp_path, method, topology, clock):
+    options = {"topology": topology, "stop": {"steps": 3}, "engine": "ray", "clock": clock}
+    fleet, work = "2 real" if clock == "real" else "2", OwnLoop(5, saved_loops.train)
+    result = offbeat.run(saved_loops.TASK, method, fleet, work=work, folder=tmp_path, **options)
+    saved_loops.assert_complete(offbeat.weights(tmp_path), [0, 1], result.x)
+    loaded = result.model(saved_loops.make_model(seed=2))
+    saved_loops.assert_complete(loaded.state_dict(), [0, 1], result.x)
+
+
+def unseeded(address):
+    net = saved_loops.make_model()
+    net[1].bias.copy_(torch.from_numpy(np.random.default_rng().random(3)))
+    saved_loops.train(address, net)
+
+
+@pytest.mark.wide
+def test_loops_whose_frozen_weights_differ_are_refused_by_name():
+    with pytest.raises(offbeat.OffbeatError, match=r"parameters differ from the run's: 1\.bias\."):
+        offbeat.run(saved_loops.TASK, "local-sgd", "1", work=OwnLoop(5, unseeded), engine="ray")
 
 
 def fails(address):

@@ -105,6 +105,19 @@ def test_the_saved_model_loads_strictly(kind, saved_wrapped, tmp_path):
         assert_same_state(loaded, net)
 
 
+@pytest.mark.parametrize("make", [frozen, tied, reused_batchnorm, odd_buffers, reparametrised])
+@pytest.mark.parametrize(("method", "topology"), [("pure(lr=0.05)", None), ("dsgd", "ring")])
+def test_a_torch_tasks_folder_has_the_results_model(make, method, topology, tmp_path):
+    torch.manual_seed(0)
+    data = torch.utils.data.TensorDataset(torch.randn(48, 3) + 2, torch.arange(48) % 3)
+    task = offbeat.TorchTask(make(), nn.functional.cross_entropy, data, batch=8)
+    result = offbeat.run(task, method, 3, topology, stop={"steps": 6}, folder=tmp_path)
+    loaded = make()
+    loaded.load_state_dict(offbeat.weights(tmp_path), strict=True)
+    assert_same_state(loaded, result.model())
+    assert loaded[1].running_mean.any()
+
+
 def test_parameters_of_the_loss_are_left_out(tmp_path):
     save_run(tmp_path, net := stack(), extra=[("<loss>.scale", torch.ones(2))])
     assert set(offbeat.weights(tmp_path)) == set(offbeat.weights(tmp_path, net))
