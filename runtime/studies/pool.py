@@ -3,6 +3,7 @@
 import functools
 import math
 import multiprocessing
+import os
 import pickle
 import signal
 import sys
@@ -143,6 +144,7 @@ def attempt(function: Function, item: Any) -> Outcome:
 def one_thread() -> None:
     """Keep this process to one core."""
     threadpool_limits(1)
+    os.environ["OMP_NUM_THREADS"] = "1"  # for torch, if a cell is the first to import it
     if "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(1)
 
