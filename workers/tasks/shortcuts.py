@@ -4,6 +4,7 @@ Each shortcut is tried at perturbed parameters against the reference: the real m
 ordinary autograd. The choice is a rule, never a timing, so it is the same on every run.
 """
 
+import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -72,6 +73,7 @@ class Shortcuts:
         self._model: TorchModel = trial.model
         self._stacks = stacks
         self._foreign = foreign
+        self._vmap_loops = False  # whether vmap has no batched form of some operation
 
     def _batches(self) -> list[tuple[Any, Any]]:
         trial = self._trial
@@ -160,9 +162,11 @@ class Shortcuts:
             inputs, targets = stacked(self._batches())
             # vmap refuses torch's random draws by itself, but not those of NumPy or Python.
             before = drawn()
-            gradients, _ = torch.func.vmap(torch.func.grad_and_value(model.functional_loss))(
-                points.clone(), inputs, targets
-            )
+            differentiate = torch.func.vmap(torch.func.grad_and_value(model.functional_loss))
+            with warnings.catch_warnings(record=True) as caught:
+                warnings.simplefilter("always")
+                gradients, _ = differentiate(points.clone(), inputs, targets)
+            self._vmap_loops = any("performance drop" in str(one.message) for one in caught)
             if drawn() != before:
                 return False
             seed(0)
@@ -283,7 +287,7 @@ class Shortcuts:
         elif path is None:
             small = work <= MAX_VMAP_WORK and not convolves
             parallel = (convolves or work >= MIN_THREAD_WORK) and workers > 1
-            if small and workers >= vmap_from and self.vmap:
+            if small and workers >= vmap_from and self.vmap and not self._vmap_loops:
                 path = "vmap"
             elif parallel and self._trial.x.nbytes <= MAX_THREAD_BYTES and self.threads:
                 path = "threads"
