@@ -110,7 +110,7 @@ def test_the_run_hears_of_who_leaves_right_after_the_first_model(answered):
     results = backend.collect(1.0)
 
     def drain(*_):
-        hub.shapes, hub.events = "known", [*results, gone]
+        hub.shapes, hub.events = '[["x",[2]]]', [*results, gone]
 
     with patch.object(backend._ears, "drain", drain):
         backend._meet(from_table(TABLE)[0], None)
