@@ -105,7 +105,11 @@ class ScaledLoss(nn.Module):
 
 def penalised():
     model = mlp()
-    return model, lambda z, y: F.cross_entropy(z, y) + 1e-4 * model[0].weight.pow(2).sum(), vectors()
+    return (
+        model,
+        lambda z, y: F.cross_entropy(z, y) + 1e-4 * model[0].weight.pow(2).sum(),
+        vectors(),
+    )
 
 
 class Experts(nn.Module):

@@ -39,6 +39,7 @@ class Accelerated(Gossip):
     """
 
     asynchronous = False
+    schedulable = False  # its step sizes follow from these constants
 
     def __init__(
         self, smooth: float | None, mu: float | None, low: float | None, high: float | None
@@ -83,7 +84,6 @@ class Adom(Accelerated):
     """
 
     needs = ("dual()",)
-    schedulable = False
 
     def __init__(
         self,

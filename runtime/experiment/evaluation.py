@@ -10,6 +10,7 @@ from offbeat.workers.tasks import TorchTask
 SHARE = 0.1  # the cost of evaluation, as a share of the cost of training
 PASSES = 3  # a training sample costs about so many forward passes
 WANTED_EVALUATIONS = 10  # for which the subsets of a short run are made smaller
+ENDS = 2  # further evaluations: the first, and the final one with its backward pass
 MIN_SAMPLES = 128
 MAX_SAMPLES = 2048
 MAX_BATCHES = 64  # in a subset: a small batch size means that samples are expensive
@@ -63,17 +64,22 @@ def plan_evaluation(
     gradient_cost = PASSES * sizes["train"] / task.gradients_per_epoch
     passes = dict.fromkeys(sizes, 1 + nodes)
     passes["train"] += gossip + task.recompute_buffers + PASSES * bool(given.grad_norm)
+    budget = None if gradients is None else SHARE * gradient_cost * gradients
     samples = given.samples or default_samples(task) or "all"
     if given.samples is None and samples != "all" and not (stop.targets and is_small(task)):
-        if gradients is None:
-            affordable = min(int(samples), MAX_SAMPLES) / 2
-        else:
-            budget = SHARE * gradient_cost * gradients
-            affordable = budget / WANTED_EVALUATIONS / sum(passes.values())
+        affordable = min(int(samples), MAX_SAMPLES) / 2
+        if budget is not None:
+            affordable = budget / ((WANTED_EVALUATIONS + ENDS) * sum(passes.values()) + PASSES)
         samples = min(int(samples), max(MIN_SAMPLES, int(affordable)))
-    limit = math.inf if samples == "all" else samples
-    cost = sum(passes[name] * min(size, limit) for name, size in sizes.items())
-    interval = max(cost / (SHARE * gradient_cost), (gradients or 0) / EVALUATIONS)
+    counts = {
+        name: size if samples == "all" else min(size, samples) for name, size in sizes.items()
+    }
+    cost = sum(passes[name] * count for name, count in counts.items())
+    if gradients is None or budget is None:
+        interval = cost / (SHARE * gradient_cost)
+    else:
+        between = (budget - PASSES * counts["train"]) // cost - ENDS
+        interval = gradients / min(max(between, 1), EVALUATIONS)
     if in_steps:
         return replace(given, samples=samples, steps=math.ceil(interval / step_gradients))
     return replace(given, samples=samples, gradients=math.ceil(interval))

@@ -42,6 +42,8 @@ from offbeat.workers.traces import UNEVEN
 from offbeat.workers.work import Gradient, LocalSteps, hears
 
 IN_PLACE_BYTES = 2**20  # of a model whose memory the next one takes, where nobody else holds it
+MAX_SCHEDULED_STEPS = 2**40
+MAX_WARMUP_STEPS = 10**5  # that are searched for a schedule's peak
 
 
 class ServerState:
@@ -178,7 +180,14 @@ class ServerState:
         work = innermost(self._workers.work)
         if not isinstance(work, LocalSteps):
             raise ConfigError(f"{work.spec} has no schedule; take local-steps")
-        return work.rate(max(position, work.warmup), 0)
+        position = max(position, work.warmup)
+        if work.lr_schedule is not None:
+            if position > MAX_SCHEDULED_STEPS:  # a scheduler cannot be asked where it ends
+                return 0.0
+            last = position + MAX_WARMUP_STEPS
+            while position < last and work.rate(position + 1, 0) > work.rate(position, 0):
+                position += 1
+        return work.rate(position, 0)
 
     def rng(self, purpose: str, index: int = 0) -> np.random.Generator:
         return rng(self._seed, purpose, 0, index)
