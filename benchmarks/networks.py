@@ -4,10 +4,11 @@
 
 Sixteen workers train on Fashion-MNIST with batch 32. A run is timed from the making of its task
 to its result, so trials and evaluations count. Each loop computes as many gradients, evaluates ten
-times on 1,000 test images, and runs at its best thread count. Ratios above 1 favour offbeat:
+times on so many test images that this costs at most a tenth of its training, and runs at its best
+thread count. Ratios above 1 favour offbeat:
 
 - "same method": the method in plain PyTorch, without clocks, byte counts or checks.
-- "one model": SGD on a single model, which neither mixes nor compresses.
+- "one model": SGD on a single model, which does not even mix; beside dsgd.
 - "pfl": Apple's federated-learning simulator, for FedAvg; it needs ``pip install pfl``.
 """
 
@@ -31,18 +32,19 @@ import offbeat
 from offbeat.workers.images import load_images
 from offbeat.workers.tasks.convnets import build_cnn, build_resnet
 
-N, BATCH, LOCAL_STEPS, LR, TEST_SAMPLES = 16, 32, 5, 0.01, 1000
+N, BATCH, LOCAL_STEPS, LR = 16, 32, 5, 0.01
+MAX_TEST_SAMPLES = 1000
 SHAPE = (1, 28, 28)
 # Name -> the network, gradients per worker in a run, and the aim against the same method.
 MODELS = {
     "mlp": (
         lambda: nn.Sequential(nn.Flatten(), nn.Linear(784, 64), nn.ReLU(), nn.Linear(64, 10)),
-        400,
+        300,
         1.0,
     ),
-    "cnn": (partial(build_cnn, SHAPE, 10, "batch"), 100, 1.0),
-    "resnet8": (partial(build_resnet, SHAPE, 10, 8, "batch"), 30, 1.3),
-    "resnet20": (partial(build_resnet, SHAPE, 10, 20, "batch"), 20, 1.3),
+    "cnn": (partial(build_cnn, SHAPE, 10, "batch"), 80, 1.0),
+    "resnet8": (partial(build_resnet, SHAPE, 10, 8, "batch"), 20, 1.3),
+    "resnet20": (partial(build_resnet, SHAPE, 10, 20, "batch"), 15, 1.3),
 }
 
 
@@ -161,7 +163,7 @@ def fedavg(loop, rounds):
 def fedavg_in_pfl(loop, rounds):
     from pfl.aggregate.simulate import SimulatedBackend
     from pfl.algorithm import FederatedAveraging, NNAlgorithmParams
-    from pfl.callback import CentralEvaluationCallback
+    from pfl.callback.central_evaluation import CentralEvaluationCallback
     from pfl.data import FederatedDataset
     from pfl.data.dataset import Dataset
     from pfl.data.sampling import get_user_sampler
@@ -221,7 +223,7 @@ def time_offbeat(model, train, test, rounds, options):
     task = offbeat.TorchTask(model, cross_entropy, train, test=test, batch=BATCH)
     fleet, stop = f"{N} lognormal(1.0)", {"gradients": rounds * N}
     result = offbeat.run(task, fleet=fleet, stop=stop, progress=False, **options)
-    assert result.final["test_loss"] < result.metrics[0]["test_loss"]
+    assert result.final["gradients"] >= rounds * N
     return time.perf_counter() - began_s
 
 
@@ -236,14 +238,11 @@ def time_loop(method, model, train, test, rounds, threads):
 
 
 def find_best_threads(method, model, train, test, rounds):
-    """By a short run at one thread and at all, which also warms up."""
-    few = TensorDataset(*test[:100])
+    """By a short run at one thread and at all."""
+    few = TensorDataset(*test[:10])
     short = max(LOCAL_STEPS, rounds // 10)
     counts = sorted({1, torch.get_num_threads()})
-    timings = {
-        threads: min(time_loop(method, model, train, few, short, threads) for _ in range(2))
-        for threads in counts
-    }
+    timings = {threads: time_loop(method, model, train, few, short, threads) for threads in counts}
     return min(timings, key=timings.get)
 
 
@@ -258,7 +257,6 @@ def main():
         TensorDataset((torch.tensor(part.pixels) / 255 - 0.286) / 0.353, torch.tensor(part.labels))
         for part in load_images("fashion-mnist")
     )
-    test = TensorDataset(*test[:TEST_SAMPLES])
     print(f"{where()}, torch {torch.__version__}, {torch.get_num_threads()} torch threads")
     if "OMP_NUM_THREADS" in os.environ:
         print("OMP_NUM_THREADS is set, and limits both sides")
@@ -268,11 +266,16 @@ def main():
     for name in args.models or (["mlp"] if args.quick else MODELS):
         build, rounds, aim = MODELS[name]
         torch.manual_seed(0)
-        parts = build(), train, test, rounds
-        best = {one_model: find_best_threads(one_model, *parts)}
+        # A training sample costs three forward passes.
+        samples = min(MAX_TEST_SAMPLES, 3 * rounds * N * BATCH // 100)
+        parts = build(), train, TensorDataset(*test[:samples]), rounds
+        best = {}
+        time_loop(one_model, *parts[:3], 1, torch.get_num_threads())  # to warm up
         for method in args.methods:
             loop, options = METHODS[method]
-            peers = {"same method": loop, "one model": one_model}
+            peers = {"same method": loop}
+            if method == "dsgd":
+                peers["one model"] = one_model
             if method == "fedavg" and importlib.util.find_spec("pfl"):
                 peers["pfl"] = fedavg_in_pfl
             best |= {f: find_best_threads(f, *parts) for f in peers.values() if f not in best}

@@ -60,9 +60,12 @@ def load(x: NDArray, device: Any) -> Any:
     """
     import torch
 
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", message="The given NumPy array is not writable")
+    if x.flags.writeable:  # catching warnings is slow, and not safe in the threads of jobs
         here = torch.from_numpy(x)
+    else:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", message="The given NumPy array is not writable")
+            here = torch.from_numpy(x)
     if device.type == "cuda":
         here = here.pin_memory()  # itself, where it is so already
     return here.to(device, non_blocking=True)

@@ -24,7 +24,7 @@ from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.moments import LOST, STAMP
 from offbeat.workers.compressed import SENT, Compressed
 from offbeat.workers.tasks.contract import Task, guarded
-from offbeat.workers.tasks.execution import computes_in_threads
+from offbeat.workers.tasks.execution import POOL, computes_in_threads
 from offbeat.workers.work import Gradient, Kept, Work, hears, updated
 
 ALONE_BYTES = 2**20  # models this large are computed one by one
@@ -250,6 +250,12 @@ class InProcess(ComputeBackend):
             return
         jobs = self.missing.copy()
         self.missing.clear()
+        if (pool := POOL.get()) is not None and len(jobs) > pool.size:
+            # A core would be idle during the remainder, which can wait for the next batch.
+            jobs.sort(key=lambda other: other is not job)
+            whole = len(jobs) - len(jobs) % pool.size
+            self.missing += jobs[whole:]
+            del jobs[whole:]
         most = max(1, self._stack // job.x.nbytes)
         for first in range(0, len(jobs), most):
             self._batch(jobs[first : first + most])

@@ -164,9 +164,12 @@ class Experiment:
         if not isinstance(self.task, TorchTask):
             self._set("execution", None)
             return
-        # On Ray and ZeroMQ each worker's process has one thread.
-        cores = count_cores() if isinstance(self.engine, Virtual) else 1
-        task = self.task.with_execution(self.execution or Execution(), cores)
+        # On Ray and ZeroMQ each worker's process has one thread. It does not use vmap, whose
+        # rounding depends on which jobs are computed together, so a replay would differ.
+        in_process = isinstance(self.engine, Virtual)
+        cores = count_cores() if in_process else 1
+        batched = in_process and self.optimizer is None
+        task = self.task.with_execution(self.execution or Execution(), cores, batched)
         self._set("task", task)
         self._set("execution", task.execution)
 

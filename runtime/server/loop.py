@@ -36,6 +36,7 @@ from offbeat.runtime.server.live import LiveWorkers
 from offbeat.workers.compressed import Compressed
 from offbeat.workers.configured import innermost
 from offbeat.workers.personal import apart, evaluated
+from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import ours
 from offbeat.workers.tasks.scope import use_scope
 from offbeat.workers.traces import UNEVEN
@@ -316,7 +317,9 @@ class ServerLoop(Loop):
     def _loop(self) -> str:
         server, workers, records = self.server, self.workers, self.records
         blocks: ArrivalBlocks | None = None
-        steady = self._rates is None and ArrivalBlocks.fit(workers, self.algorithm, server.x)
+        # Beside a network's gradients, blocks save nothing and copy every model.
+        steady = self._rates is None and not isinstance(self.experiment.task, TorchTask)
+        steady = steady and ArrivalBlocks.fit(workers, self.algorithm, server.x)
         while True:
             if reason := self._reached():
                 return reason

@@ -276,15 +276,12 @@ def run_method(name, l2=0.01, **options):
 
 
 @pytest.mark.each(3)
-@pytest.mark.parametrize("name", sorted(set(ALGORITHMS) - NEEDS_MORE))
+@pytest.mark.parametrize("name", sorted(set(ALGORITHMS) - NEEDS_MORE - {"qsr"}))
 def test_every_method_takes_weight_decay_and_a_schedule(name):
     """Weight decay is the gradient of the task's own L2 penalty, which has no factor 1/2."""
     plain = run_method(name)
-    if name not in (
-        "adom",
-        "adom-plus",
-        "curriculum",
-    ):  # these read the task's curvature, or its losses
+    # These read the task's curvature or its losses, which weight decay leaves as they are.
+    if name not in ("adom", "adom-plus", "curriculum", "ranked"):
         np.testing.assert_allclose(
             run_method(name, weight_decay=0.2).x, run_method(name, l2=0.11).x, rtol=0, atol=1e-7
         )
@@ -296,6 +293,15 @@ def test_every_method_takes_weight_decay_and_a_schedule(name):
     start = plain.experiment.task.initial(0)
     slower = run_method(name, scheduler=lambda step: 0.01)
     assert np.linalg.norm(slower.x - start) < 0.2 * np.linalg.norm(plain.x - start)
+
+
+def test_qsr_lengthens_its_rounds_as_a_torch_scheduler_lowers_the_learning_rate():
+    options = {"optimizer": "SGD(lr=0.1)", "stop": {"steps": 4}, "evaluate": {"steps": 1}}
+    options["scheduler"] = factors(lambda t: (t + 1) / 4 if t < 4 else 1 if t < 8 else 0.5)
+    result = offbeat.run("logistic:iris", "qsr(base=2, alpha=0.21, total=100)", 2, **options)
+    assert result.column("gradients").tolist() == [0, 8, 16, 50, 84]
+    with pytest.raises(ConfigError, match="give the total steps"):
+        offbeat.run("logistic:iris", "qsr", 2, **options)
 
 
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])

@@ -39,7 +39,8 @@ OfBatch = Callable[[Any, Any], Any]  # a function of a batch's outputs and targe
 
 log = logging.getLogger("offbeat")
 DEFAULT_WORKERS = 10
-VMAP_FROM = 16  # jobs from which one vmapped call beats a loop
+VMAP_FROM = 16  # workers from which a run considers vmap
+MIN_VMAP_JOBS = 5  # from which one vmapped call beats a loop
 EVALUATED = 1024  # samples evaluated at a time with batch="full"
 PERPLEXITY = "perplexity"
 RESERVED = ("loss", "grad_norm", "accuracy", "step", "time_s", "gradients", "epoch", "bytes")
@@ -237,12 +238,19 @@ class TorchTask(Task):
         """Whether it was given a seed, which a run does not replace."""
         return not self._open_settings["seed"]
 
-    def with_execution(self, given: Execution, cores: int) -> Self:
-        """Return the task with ``execution`` chosen by rule, wherever ``given`` leaves it open."""
+    def with_execution(self, given: Execution, cores: int, batched: bool = False) -> Self:
+        """Return the task with ``execution`` chosen by rule, wherever ``given`` leaves it open.
+
+        Args:
+            given: What the user or the run folder specifies.
+            cores: The cores that the computing process may use.
+            batched: Whether the run asks for the gradients of several workers in one call.
+        """
         if self._compiles and given.path is None:
             given = Execution(path="vmap", channels_last=given.channels_last, threads=given.threads)
         batch = int(self.sizes.max()) if self.batch == "full" else self.batch
-        execution = self.shortcuts.choose(given, batch, self.workers, cores, VMAP_FROM)
+        may_vmap = batched and self.workers >= VMAP_FROM
+        execution = self.shortcuts.choose(given, batch, self.workers, cores, may_vmap)
         if execution == self.execution:
             return self
         task = self._copy("_vmaps", "_evaluator")
@@ -455,7 +463,8 @@ class TorchTask(Task):
         import torch
 
         rows, numbers = self.rows(worker, draw), self.numbers(worker, draw)
-        if len(x) >= VMAP_FROM and self._vmaps:
+        fewest = MIN_VMAP_JOBS if self.execution.path == "vmap" else VMAP_FROM
+        if len(x) >= fewest and self._vmaps:
             vmapped = self._compute_vmapped(x, rows, numbers)
             if vmapped is not None:
                 return vmapped

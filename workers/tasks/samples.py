@@ -73,7 +73,10 @@ class Samples:
         if self.direct:
             at = load(rows, self.device)
             at = at if self._chosen is None else self._chosen[at]
-            inputs, targets = (tensor[at] for tensor in self._tensors)
+            inputs, targets = (  # several times as fast as indexing
+                tensor.index_select(0, at.reshape(-1)).unflatten(0, at.shape)
+                for tensor in self._tensors
+            )
             return inputs, targets
         from torch.utils.data import default_collate
 

@@ -262,7 +262,7 @@ class Shortcuts:
         return self._passes("channels-last memory", trial)
 
     def choose(
-        self, given: Execution, batch: int, workers: int, cores: int, vmap_from: int
+        self, given: Execution, batch: int, workers: int, cores: int, may_vmap: bool
     ) -> Execution:
         """Return ``given`` with every setting filled in.
 
@@ -271,7 +271,7 @@ class Shortcuts:
             batch: Samples per gradient.
             workers: The number of workers.
             cores: The cores that the computing process may use.
-            vmap_from: The fewest jobs that are worth one call of ``vmap``.
+            may_vmap: Whether the run computes enough gradients at a time for ``vmap``.
 
         Raises:
             ConfigError: A setting is given that this model cannot use.
@@ -283,11 +283,11 @@ class Shortcuts:
         convolves = self._operations.convolves
         path = given.path
         if path is None and self._model.device.type != "cpu":
-            path = "vmap" if workers >= vmap_from and self.vmap else "serial"
+            path = "vmap" if may_vmap and self.vmap else "serial"
         elif path is None:
             small = work <= MAX_VMAP_WORK and not convolves
             parallel = (convolves or work >= MIN_THREAD_WORK) and workers > 1
-            if small and workers >= vmap_from and self.vmap and not self._vmap_loops:
+            if small and may_vmap and self.vmap and not self._vmap_loops:
                 path = "vmap"
             elif parallel and self._trial.x.nbytes <= MAX_THREAD_BYTES and self.threads:
                 path = "threads"
