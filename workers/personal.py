@@ -23,6 +23,8 @@ from offbeat.workers.corrected import walked
 from offbeat.workers.parts import positions
 from offbeat.workers.tasks import newton
 from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.module import TorchTask
+from offbeat.workers.tasks.scope import SCOPE, EvaluationScope, use_scope
 from offbeat.workers.work import WORK, Gradient, Kept, OwnLoop, Work, hears, updated, width
 
 NUDGE = 1e-4  # of a difference of gradients that stands for a Hessian's product
@@ -109,7 +111,7 @@ def evaluated(task: Task, models: NDArray, mine: NDArray[np.intp]) -> dict[str, 
     """Facts of f = (1/n) sum_i f_i(x_i), of whose n models the entries ``mine`` are their own.
 
     grad_norm is that of f in the shared part and all own ones; accuracy, where there is one, is of
-    every worker's samples under its model.
+    every worker's samples under its model. Test metrics are means over the n models.
     """
     shared, own2, losses, right = np.zeros(task.dim), 0.0, [], []
     for worker, x in enumerate(models):
@@ -122,7 +124,14 @@ def evaluated(task: Task, models: NDArray, mine: NDArray[np.intp]) -> dict[str, 
     shared[mine] = 0
     facts = {"loss": float(np.mean(losses)), "grad_norm": float(shared @ shared + own2) ** 0.5}
     known = [marks for marks in right if marks is not None]
-    return facts | ({"accuracy": float(np.concatenate(known).mean())} if known else {})
+    if known:
+        facts["accuracy"] = float(np.concatenate(known).mean())
+    if isinstance(task, TorchTask) and "test" in task.count_samples():
+        with use_scope((SCOPE.get() or EvaluationScope())._replace(grad_norm=False)):
+            rows = [task.evaluate(x) for x in models]
+        tested = [name for name in rows[0] if name.startswith("test_")]
+        facts |= {name: float(np.mean([row[name] for row in rows])) for name in tested}
+    return facts
 
 
 @WORK.register("personal")

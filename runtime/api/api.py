@@ -138,7 +138,8 @@ def run(
     offbeat.ConfigError: no algorithm is called "shufled"; did you mean "shuffled"?
     """
     if fleet is None:
-        fleet = {"workers": task.workers} if hasattr(task, "workers") else {}
+        workers = getattr(task, "workers", None) if getattr(task, "has_own_workers", True) else None
+        fleet = {} if workers is None else {"workers": workers}
     table = {
         "task": task,
         "algorithm": algorithm,

@@ -25,6 +25,12 @@ def dump_with_folders(value: object, cloudpickle: ModuleType) -> bytes:
     class FolderPickler(cloudpickle.CloudPickler):  # type: ignore[name-defined]
         def reducer_override(self, part: Any) -> Any:
             """Name a folder's modules, classes and functions by folder; leave the rest as usual."""
+            if type(part).__module__ == "torch.nn.utils.parametrize" and hasattr(
+                part, "parametrizations"
+            ):
+                # A torch module with weight_norm or the like refuses to be pickled, because its
+                # class is made at run time. cloudpickle sends such a class by value.
+                return object.__new__, (type(part),), vars(part)
             if not isinstance(part, ModuleType | type | FunctionType):
                 return super().reducer_override(part)
             if (reference := _find_reference(part)) is not None:

@@ -30,6 +30,7 @@ from offbeat.workers.work import Gradient, Kept, Work, hears, updated
 ALONE_BYTES = 2**20  # models this large are computed one by one
 STACK_BYTES = 2**22  # models stacked for one batched call
 THERE = 2**6  # times as much of both on a device, whose kernels take as long for one model
+JOBS_PER_THREAD = 2  # in one batch of a torch task that computes in threads
 
 
 class Gone(NamedTuple):
@@ -251,11 +252,11 @@ class InProcess(ComputeBackend):
         jobs = self.missing.copy()
         self.missing.clear()
         if (pool := POOL.get()) is not None and len(jobs) > pool.size:
-            # A core would be idle during the remainder, which can wait for the next batch.
-            jobs.sort(key=lambda other: other is not job)
-            whole = len(jobs) - len(jobs) % pool.size
-            self.missing += jobs[whole:]
-            del jobs[whole:]
+            # Those that arrive next, and so many that no core is idle. The last may never arrive.
+            jobs.sort(key=lambda other: (other is not job, getattr(other, "time_s", math.inf)))
+            count = min(JOBS_PER_THREAD, len(jobs) // pool.size) * pool.size
+            self.missing += sorted(jobs[count:], key=lambda other: other.serial)
+            del jobs[count:]
         most = max(1, self._stack // job.x.nbytes)
         for first in range(0, len(jobs), most):
             self._batch(jobs[first : first + most])

@@ -77,7 +77,8 @@ class Evaluate:
         samples: of a torch task, the size of the fixed random subset of the training set, and of
             the test set, that is evaluated; or "all". The final evaluation uses the whole test set.
         grad_norm: of a torch task, whether every evaluation records the gradient norm, which takes
-            a backward pass. The final one always does.
+            a backward pass. The final one always does. By default all do only in the run folder
+            of a task without a test set.
         probe: what is measured beside the task's own facts, as ``["certify(0.25)"]``; see
             ``offbeat.workers.probes``.
     """

@@ -133,7 +133,7 @@ class Keeping(Driven):
         super().__init__(peer)
         self._identity = self.experiment.identity()
         self.limit = self.experiment.ends.steps or math.inf
-        self._evaluations = Evaluations(self.experiment)
+        self._evaluations = Evaluations(self.experiment, recorded=True)
         self._side = ThreadPoolExecutor(1)  # evaluates and saves
         self._last_report = NodeReport()
         self._spent = 0.0, 0  # seconds, jobs

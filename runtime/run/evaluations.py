@@ -35,14 +35,30 @@ class DeferredRow(dict[str, Any]):
         """Return a copy, which defers too."""
         return DeferredRow(dict(self), self._compute)
 
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, dict):
+            return NotImplemented
+        if GRAD_NORM in self or GRAD_NORM in other:  # so both must have it
+            self.get(GRAD_NORM)
+            other.get(GRAD_NORM)
+        return dict(self) == dict(other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
     def __reduce__(self) -> tuple[Any, ...]:
         return dict, (dict(self),)
 
 
 class Evaluations:
-    """The evaluations of one run. Only those of a torch task depend on the scope it gives."""
+    """The evaluations of one run. Only those of a torch task depend on the scope it gives.
 
-    def __init__(self, experiment: Experiment) -> None:
+    Args:
+        experiment: What is run.
+        recorded: Whether the rows are written to a run folder.
+    """
+
+    def __init__(self, experiment: Experiment, recorded: bool) -> None:
         task: Any = experiment.task
         self._task = task
         self._layout = guarded(experiment.task).buffer_layout
@@ -53,6 +69,9 @@ class Evaluations:
         if self.uses_subsets and given.samples != "all":
             self._samples = given.samples or default_samples(task)
         wanted = given.grad_norm or GRAD_NORM in experiment.stop.targets
+        if given.grad_norm is None and recorded and self.uses_subsets:
+            # A file cannot defer it, and programs from before test sets read it from every line.
+            wanted = wanted or "test" not in task.count_samples()
         # A user's own ``evaluate`` may read the gradient norm from that of ``TorchTask``.
         custom = not ours(self._task) or "evaluate" in getattr(self._task, "__dict__", ())
         self._grad_norm = bool(wanted or custom or not self.uses_subsets)

@@ -83,7 +83,7 @@ class Loop(ABC, Stateful):
         e = self.experiment = experiment
         self.task, self.records = guarded(e.task), records
         self.stop, self.evaluate, self._probes = e.ends, e.intervals, e.evaluate.probes()
-        self.evaluations = Evaluations(e)
+        self.evaluations = Evaluations(e, recorded=save is not None)
         self._final = False  # whether the evaluation at hand is the run's last
         counts_epochs = isinstance(e.task, TorchTask) or e.stop.epochs or e.evaluate.epochs
         self._epoch_gradients = self.task.gradients_per_epoch if counts_epochs else None

@@ -142,12 +142,12 @@ def test_grad_norm_is_there_for_whoever_reads_it(tmp_path):
     heard = []
     callback = type("Reader", (), {"on_evaluation": lambda _, row: heard.append(row["grad_norm"])})
     lazy = offbeat.run(task, **options, evaluate={"steps": 5}, callbacks=[callback()])
-    eager = offbeat.run(task, **options, evaluate={"steps": 5, "grad_norm": True}, folder=tmp_path)
+    eager = offbeat.run(task, **options, evaluate={"steps": 5}, folder=tmp_path)
     lines = (tmp_path / "metrics.jsonl").read_text().splitlines()
     expected = [json.loads(line)["grad_norm"] for line in lines]
     assert heard == lazy.column("grad_norm").tolist() == lazy.frame()["grad_norm"].tolist()
     assert heard == expected == [row["grad_norm"] for row in lazy.metrics]
-    assert lazy.final == eager.final
+    assert (lazy.final, lazy.metrics) == (eager.final, eager.metrics)
     stop = {"steps": 500, "grad_norm": 0.9 * expected[0]}
     assert offbeat.run(task, "pure", 2, stop=stop).reason == "target grad_norm"
 
@@ -186,6 +186,24 @@ def test_recomputed_statistics_are_reported_returned_and_saved(tmp_path):
         torch.testing.assert_close(found[1].running_var, expected[1].running_var)
     test_loss = loss(expected.eval()(data.tensors[0]), data.tensors[1]).item()
     assert result.final["test_loss"] == pytest.approx(test_loss)
+
+
+def test_models_with_personal_parts_are_tested_each_with_its_own():
+    test = vectors(40, seed=1)
+    task = offbeat.TorchTask(*build("plain"), test=test, batch="full")
+    work = "personal('2.bias', fit=1, lr=0.5)"
+    result = offbeat.run(task, "pure(lr=1e-12)", 1, work=work, stop={"steps": 1})
+    model, loss, data = build("plain")
+    loss(model(data.tensors[0]), data.tensors[1]).backward()
+    torch.optim.SGD([model[2].bias], 0.5).step()
+    expected = loss(model(test.tensors[0]), test.tensors[1]).item()
+    assert result.final["test_loss"] == pytest.approx(expected)
+
+
+def test_a_graph_gives_the_number_of_workers_where_nothing_else_does():
+    task = offbeat.TorchTask(*build("plain"))
+    result = offbeat.run(task, "dsgd", topology=np.full((3, 3), 1 / 3), stop={"steps": 1})
+    assert result.experiment.task.sizes.tolist() == [32, 32, 32]
 
 
 def test_epochs_set_the_end_and_the_evaluations_also_of_a_numpy_task():

@@ -1,4 +1,4 @@
-"""Which shortcut a model gets, that it changes no result, and buffers beyond the reference table."""
+"""Which shortcut a model gets, that it changes no result, and more cases of buffers."""
 
 import numpy as np
 import pytest
@@ -15,6 +15,7 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression.contract import HEADER
 from offbeat.algorithms.gossip import Gossip
 from offbeat.runtime.compute import backend
+from offbeat.workers.tasks.convnets import build_resnet
 
 
 @pytest.fixture(autouse=True)
@@ -47,6 +48,15 @@ def test_the_path_follows_a_rule_and_is_recorded(kind, path, channels_last):
     table = run(build(kind)).experiment.table()
     assert table["execution"] == {"path": path, "channels_last": channels_last, "threads": 1}
     assert torch.get_num_threads() == 2
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("seed", range(3))
+def test_a_deep_resnet_gets_channels_last_although_rounding_moves_its_gradient(seed):
+    torch.manual_seed(seed)
+    data = torch.utils.data.TensorDataset(torch.randn(32, 1, 28, 28), torch.arange(32) % 10)
+    task = offbeat.TorchTask(build_resnet((1, 28, 28), 10, 20, "batch"), F.cross_entropy, data)
+    assert task.shortcuts.channels_last
 
 
 @pytest.mark.parametrize("path", ["vmap", "threads"])

@@ -220,9 +220,9 @@ class TorchTask(Task):
                 "TorchTask: parameters were frozen, unfrozen or added after the task was made. "
                 "Make a new TorchTask from the model as it is now."
             )
-        if not self._open_settings["workers"]:
+        if self.has_own_workers:
             workers = self.workers
-        if seed is None or not self._open_settings["seed"]:
+        if seed is None or self.has_own_seed:
             seed = self.seed
         if self._compiles and workers < VMAP_FROM:
             raise ConfigError(UNCOMPILED)
@@ -232,6 +232,11 @@ class TorchTask(Task):
             task.workers, task.seed = workers, seed
         task._draws  # noqa: B018 - a partition that cannot be made is reported now
         return task
+
+    @property
+    def has_own_workers(self) -> bool:
+        """Whether it was given a number of workers, which a run does not replace."""
+        return not self._open_settings["workers"]
 
     @property
     def has_own_seed(self) -> bool:

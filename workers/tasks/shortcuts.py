@@ -29,6 +29,9 @@ MIN_THREAD_WORK = 5e6  # below, threads mostly wait for the interpreter lock
 MIN_SPLIT_WORK = 2e7  # below, one job gains nothing from several cores
 MAX_THREAD_BYTES = 2**26  # of a model of which several are trained at a time
 ROUNDING = 1e-5  # relative difference of the same kernels with other threads, or on a GPU
+# Rounding puts a few activations on the other side of a ReLU's kink, which moves the gradient of
+# a ResNet-20 on 8 samples by up to 2%. Mistaking the memory format would move it by about 100%.
+ACROSS_KINKS = 0.2
 CHECKPOINTING = "activation checkpointing is in use"
 
 
@@ -247,17 +250,19 @@ class Shortcuts:
             return False
 
         def compute(seed: Callable[[int], None], channels_last: bool) -> list[Tensor]:
-            x = self._trial.perturb()
             seed(0)
             first, second = self._batches()
-            gradient = self._compute_gradient(model, x, first, channels_last)
-            with model.loaded(x, None, channels_last), model.evaluation_mode(), torch.no_grad():
-                return [gradient, *leaves(model.forward(*second))]
+            with model.loaded(self._trial.perturb(), None, channels_last):
+                outputs = model.forward(*first)
+                model.compute_loss(outputs, first[1]).backward()
+                with model.evaluation_mode(), torch.no_grad():
+                    results = leaves([outputs, model.forward(*second)])
+                return [model.read_gradient(), *(result.detach() for result in results)]
 
         def trial(seed: Callable[[int], None]) -> bool:
-            pairs = zip(compute(seed, True), compute(seed, False), strict=True)
-            # An activation within rounding of a ReLU's kink moves the gradient by more than that.
-            return all(_is_close(found, expected, 10 * CLOSE) for found, expected in pairs)
+            gradients, *outputs = zip(compute(seed, True), compute(seed, False), strict=True)
+            same_outputs = all(_is_close(found, expected, CLOSE) for found, expected in outputs)
+            return same_outputs and _is_close(gradients[0], gradients[1], ACROSS_KINKS)
 
         return self._passes("channels-last memory", trial)
 

@@ -55,6 +55,26 @@ class TorchModel:
         self.layout: BufferLayout | None = None
         self._locate_tensors()
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickling a parameter drops its gradient hooks, so they travel beside it."""
+        hooks = [
+            (
+                list((p._backward_hooks or {}).values()),
+                list((p._post_accumulate_grad_hooks or {}).values()),
+            )
+            for p in self.parameters()
+        ]
+        return vars(self) | {"_hooks": hooks}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        hooks = state.pop("_hooks")
+        vars(self).update(state)
+        for parameter, (before, after) in zip(self.parameters(), hooks, strict=True):
+            for hook in () if parameter._backward_hooks else before:
+                parameter.register_hook(hook)
+            for hook in () if parameter._post_accumulate_grad_hooks else after:
+                parameter.register_post_accumulate_grad_hook(hook)
+
     # -- What it consists of -------------------------------------------------------------------
 
     def roots(self) -> dict[str, nn.Module]:

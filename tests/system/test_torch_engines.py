@@ -1,0 +1,107 @@
+"""Buffers and optimiser state on Ray and ZeroMQ: the virtual run's model, replayed and resumed."""
+
+from functools import partial
+
+import pytest
+import ray
+import torch
+import torch_models
+from image_files import write_idx
+
+import offbeat
+from offbeat.runtime.on_ray.start import start
+
+ADAMW = partial(torch.optim.AdamW, lr=0.01, eps=1e-3)
+COMMON = {"fleet": "3 1..2", "optimizer": ADAMW, "scheduler": "cosine(total=20)", "pace": 0.002}
+GOSSIP = {"algorithm": "dsgd", "topology": "ring"}
+CASES = {
+    "gossip, averaged": GOSSIP | {"buffers": "average"},
+    "server, averaged": {"algorithm": "diloco", "work": "local-steps(steps=2)"},
+    "gossip, local": GOSSIP,
+    "overlapped gossip": GOSSIP | {"algorithm": "choco(order=overlapped)", "buffers": "average"},
+    "compressed, local": {"algorithm": "local-sgd", "buffers": "local"}
+    | {"work": "compressed(bf16, local-steps(steps=2))"},
+}
+ASYNCHRONOUS = {
+    "server": {"algorithm": "delayed-nesterov", "work": "local-steps(steps=2)"},
+    "gossip": GOSSIP | {"algorithm": "ad-psgd", "buffers": "average"},
+    "push": GOSSIP | {"algorithm": "gradient-push", "mode": "asynchronous", "buffers": "average"},
+}
+ENGINES = ["zmq", pytest.param("ray", marks=pytest.mark.soak)]
+
+
+@pytest.fixture(scope="module")
+def one_ray():
+    session = start()
+    ray.cloudpickle.register_pickle_by_value(torch_models)
+    yield
+    ray.cloudpickle.unregister_pickle_by_value(torch_models)
+    session.stop()
+
+
+@pytest.fixture
+def engine(request):
+    if request.param == "ray":
+        request.getfixturevalue("one_ray")
+    return request.param
+
+
+@pytest.fixture
+def task(tmp_path):
+    return f"cnn('{write_idx(tmp_path / 'data')}', batch=8)"
+
+
+def assert_same_model(found, expected, tolerance):
+    states = found.model().state_dict(), expected.model().state_dict()
+    torch.testing.assert_close(*states, rtol=0, atol=tolerance)
+
+
+@pytest.mark.each(5)
+@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("engine", ENGINES, indirect=True)
+def test_a_synchronous_run_is_the_virtual_one_also_after_a_resume(engine, case, task, tmp_path):
+    options = COMMON | CASES[case] | {"evaluate": {"steps": 2}}
+    virtual = offbeat.run(task, **options, stop={"steps": 6})
+    folder, record = tmp_path / "run", {"moments": True}
+    first = offbeat.run(
+        task, **options, engine=engine, stop={"steps": 4}, folder=folder, record=record
+    )
+    assert_same_model(offbeat.replay(folder), first, 0)
+    assert first.metrics[1]["test_loss"] == pytest.approx(virtual.metrics[1]["test_loss"], rel=1e-4)
+    resumed = offbeat.resume(folder, overrides=["stop.steps=6"])
+    assert_same_model(resumed, virtual, 1e-4)
+    assert resumed.final["bytes"] == virtual.final["bytes"]
+    loaded = virtual.model()
+    loaded.load_state_dict(offbeat.weights(folder), strict=True)
+    torch.testing.assert_close(loaded.state_dict(), resumed.model().state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.each(3)
+@pytest.mark.parametrize("case", ASYNCHRONOUS)
+@pytest.mark.parametrize("engine", ENGINES, indirect=True)
+def test_an_asynchronous_run_is_replayed_bitwise(engine, case, task, tmp_path):
+    options = COMMON | ASYNCHRONOUS[case]
+    result = offbeat.run(task, **options, engine=engine, stop={"steps": 9}, folder=tmp_path / "run")
+    assert result.model()[2].num_batches_tracked > 1
+    assert_same_model(offbeat.replay(tmp_path / "run"), result, 0)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("case", ["gossip, averaged", "server, averaged"])
+@pytest.mark.parametrize("engine", ENGINES, indirect=True)
+def test_under_the_virtual_clock_workers_elsewhere_give_the_same_bits(engine, case, task):
+    options = COMMON | CASES[case] | {"stop": {"epochs": 2}}
+    elsewhere = offbeat.run(task, **options, engine=engine, clock="virtual")
+    assert_same_model(elsewhere, offbeat.run(task, **options), 0)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("kind", ["gradient hooks", "weight norm", "pruning", "learnable loss"])
+def test_a_users_model_reaches_rays_actors_whole(kind, one_ray):
+    options = COMMON | GOSSIP | {"stop": {"steps": 4}, "scheduler": lambda step: 0.9**step}
+    options["optimizer"] = lambda parameters: ADAMW(parameters)
+    results = [
+        offbeat.run(offbeat.TorchTask(*torch_models.build(kind), batch=8), **options, engine=engine)
+        for engine in ("virtual", "ray")
+    ]
+    assert_same_model(*results, 1e-10)
