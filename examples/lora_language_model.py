@@ -28,7 +28,7 @@ split = len(samples) * 9 // 10
 
 torch.manual_seed(0)
 model = AutoModelForCausalLM.from_pretrained(NAME, use_cache=False).train()
-model.gradient_checkpointing_enable({"use_reentrant": False})
+model.activation_checkpointing_enable()  # gradient_checkpointing_enable() in older versions
 model = get_peft_model(model, LoraConfig(r=8, target_modules=["c_attn"], fan_in_fan_out=True))
 
 # With loss=None, the model gets each batch as keyword arguments and returns its own loss.

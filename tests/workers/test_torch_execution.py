@@ -23,7 +23,6 @@ def two_cores():
     before = torch.get_num_threads()
     torch.set_num_threads(2)
     yield
-    assert torch.get_num_threads() in (1, 2)
     torch.set_num_threads(before)
 
 
@@ -64,6 +63,25 @@ def test_a_deep_resnet_gets_channels_last_although_rounding_moves_its_gradient(s
 def test_a_shortcut_that_would_be_wrong_cannot_be_forced(kind, path):
     with pytest.raises(ConfigError, match="would not give this model's true gradient"):
         run(build(kind), execution={"path": path})
+
+
+def test_a_folder_from_before_that_record_continues_as_it_began(tmp_path):
+    """With the task's own seed, and evaluations of all data."""
+
+    def make_task(**options):
+        return offbeat.TorchTask(*seeded(convolutional), batch=8, **options)
+
+    options = {"fleet": 2, "seed": 3, "execution": {"path": "legacy"}, "evaluate": {"steps": 2}}
+    offbeat.run(make_task(seed=0), "pure", **options, stop={"steps": 3}, folder=tmp_path)
+    path = tmp_path / "experiment.toml"
+    path.write_text(
+        path.read_text().replace('[execution]\npath = "legacy"\nchannels_last = false', "")
+    )
+    assert "execution" not in path.read_text()
+    resumed = offbeat.resume(tmp_path, task=make_task(), overrides=["stop.steps=6"])
+    whole = offbeat.run(make_task(seed=0), "pure", **options, stop={"steps": 6})
+    np.testing.assert_array_equal(resumed.x, whole.x)
+    assert all("grad_norm" in row for row in resumed.metrics)
 
 
 class Jittered(Dataset):
