@@ -129,7 +129,7 @@ class Gossip(ABC):
     optimizer_use: OptimizerUse = None
     """Whether and how it takes a run's ``optimizer``; see ``OptimizerUse``."""
     schedulable = True
-    """Whether a run's ``scheduler`` may set its attribute ``lr`` anew in each round."""
+    """Whether a run's ``scheduler`` may set its attribute ``lr`` in each round."""
     points = 1
     """At how many points it wants gradients in a round, on one sample."""
     partners = "all"

@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.experiment.evaluation import default_samples, evaluates_subsets, is_small
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.workers.tasks.contract import guarded, ours
+from offbeat.workers.tasks.contract import guarded
 from offbeat.workers.tasks.scope import EvaluationScope
 
 GRAD_NORM = "grad_norm"
@@ -72,9 +72,7 @@ class Evaluations:
         if given.grad_norm is None and recorded and self.uses_subsets:
             # A file cannot defer it, and programs from before test sets read it from every line.
             wanted = wanted or "test" not in task.count_samples()
-        # A user's own ``evaluate`` may read the gradient norm from that of ``TorchTask``.
-        custom = not ours(self._task) or "evaluate" in getattr(self._task, "__dict__", ())
-        self._grad_norm = bool(wanted or custom or not self.uses_subsets)
+        self._grad_norm = bool(wanted or not self.uses_subsets or task.is_customised)
 
     def scope(self, x: NDArray, buffers: NDArray | None, final: bool = False) -> EvaluationScope:
         """Return the scope for the run's model ``x [d]`` with the workers' mean ``buffers``."""

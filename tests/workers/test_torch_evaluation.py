@@ -206,6 +206,29 @@ def test_a_graph_gives_the_number_of_workers_where_nothing_else_does():
     assert result.experiment.task.sizes.tolist() == [32, 32, 32]
 
 
+def test_a_subclass_keeps_its_own_evaluation_gradient_and_records():
+    class Custom(offbeat.TorchTask):
+        evaluations = 0
+
+        def gradient(self, x, worker, draw):
+            losses, gradients = super().gradient(x, worker, draw)
+            return losses, 2 * gradients
+
+        def evaluate(self, x):
+            self.evaluations += 1
+            metrics = super().evaluate(x)
+            return metrics | {"squared": metrics["grad_norm"] ** 2}
+
+    options = {"algorithm": "dsgd", "fleet": 3, "topology": "ring", "stop": {"steps": 4}}
+    task = Custom(*build("batch norm"), batch=8)
+    result = offbeat.run(task, optimizer="SGD(lr=0.05)", **options)
+    plain = offbeat.TorchTask(*build("batch norm"), batch=8)
+    expected = offbeat.run(plain, optimizer="SGD(lr=0.1)", **options)
+    torch.testing.assert_close(result.model().state_dict(), expected.model().state_dict())
+    assert result.final["squared"] == pytest.approx(expected.final["grad_norm"] ** 2)
+    assert task.evaluations > len(result.metrics)
+
+
 def test_epochs_set_the_end_and_the_evaluations_also_of_a_numpy_task():
     options = {"stop": {"epochs": 6}, "evaluate": {"epochs": 2}}
     result = offbeat.run("logistic(iris, batch=10)", "shuffled", 3, **options)

@@ -234,6 +234,11 @@ class TorchTask(Task):
         return task
 
     @property
+    def is_customised(self) -> bool:
+        """Whether it is of a user's subclass, or has had one of its methods replaced."""
+        return not ours(self) or "evaluate" in vars(self) or "gradient" in vars(self)
+
+    @property
     def has_own_workers(self) -> bool:
         """Whether it was given a number of workers, which a run does not replace."""
         return not self._open_settings["workers"]
@@ -263,9 +268,12 @@ class TorchTask(Task):
         return task
 
     def _copy(self, *outdated: str) -> Self:
-        """Return a copy that shares model and data, without the ``outdated`` cached values."""
+        """Return a copy that shares model and data, without the ``outdated`` cached values.
+
+        A customised task is not copied, since it may record things in its own attributes.
+        """
         self.shortcuts  # noqa: B018 - made first, so that the copy shares their trials
-        task = copy.copy(self)
+        task = self if self.is_customised else copy.copy(self)
         for name in outdated:
             vars(task).pop(name, None)
         return task
@@ -655,6 +663,9 @@ class TorchTask(Task):
         test set begin with ``test_``. A direct call uses all samples; a run may use a subset.
         """
         scope, splits, flat = SCOPE.get() or EvaluationScope(), self._splits, self.load(x)
+        if self.is_customised:  # the user's own ``evaluate`` may read any metric from this one
+            test_samples = scope.train_samples if scope.test_samples == 0 else scope.test_samples
+            scope = scope._replace(grad_norm=True, test_samples=test_samples)
         buffers = scope.buffers
         if self.recompute_buffers and SCOPE.get() is None:  # a run has done it
             buffers = self.recompute_statistics(x, buffers)

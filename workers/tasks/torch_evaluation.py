@@ -17,7 +17,7 @@ from offbeat.workers.tasks.torch_metrics import Chunk, MetricFunction
 from offbeat.workers.tasks.torch_model import TorchModel
 
 JOINED_BYTES = 2**26  # of outputs that are kept to compute the loss on all of them at once
-METRIC_BYTES = 2**30  # the same for a custom metric, which has no other way
+METRIC_BYTES = 2**29  # the same for a custom metric, which has no other way
 PIECES = 16  # into which a forward pass is divided for threads
 GRADIENT_PIECES = 4  # the same for a gradient; each piece needs a vector of its own
 STATISTICS_SAMPLES = 2048  # on which BatchNorm statistics are recomputed
