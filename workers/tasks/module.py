@@ -461,8 +461,8 @@ class TorchTask(Task):
 
         If ``x`` is a tensor of the device, so are they.
         """
-        if isinstance(x, np.ndarray):
-            losses, gradients = self.gradient(self.load(x), worker, draw)
+        if isinstance(x, np.ndarray):  # not self.gradient: a subclass's would be applied twice
+            losses, gradients = TorchTask.gradient(self, self.load(x), worker, draw)
             return fetch(losses), fetch(gradients)
         return self._scaled(worker, *self._computed(x, worker, draw))
 
@@ -556,7 +556,7 @@ class TorchTask(Task):
         import torch
 
         if isinstance(x, np.ndarray):
-            losses, gradients = self.full(self.load(x), worker)
+            losses, gradients = TorchTask.full(self, self.load(x), worker)
             return fetch(losses), fetch(gradients)
         evaluator, train, scope = self._evaluator, self._splits["train"], SCOPE.get()
         rows = self.find_job_buffers(worker, np.full(len(worker), np.iinfo(np.int64).max))
@@ -581,7 +581,7 @@ class TorchTask(Task):
         from torch.nn.attention import SDPBackend, sdpa_kernel
 
         if isinstance(x, np.ndarray):
-            return fetch(self.hessian(self.load(x), self.load(v), worker, draw))
+            return fetch(TorchTask.hessian(self, self.load(x), self.load(v), worker, draw))
         rows, numbers = self.rows(worker, draw), self.numbers(worker, draw)
         buffers = self.find_job_buffers(worker, draw)
 
