@@ -13,6 +13,9 @@ from hypothesis import HealthCheck, settings
 for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ.setdefault(name, "1")
 
+# Some tests give torch two threads, which must not spin on cores that other tests need.
+os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+
 # Ray runs actors at niceness 15: beside busy processes they would take a minute to start.
 os.environ.setdefault("RAY_worker_niceness", "0")
 

@@ -76,7 +76,7 @@ def test_a_synchronous_run_is_the_virtual_one_also_after_a_resume(engine, case, 
     torch.testing.assert_close(loaded.state_dict(), resumed.model().state_dict(), rtol=0, atol=0)
 
 
-@pytest.mark.each(3)
+@pytest.mark.wide
 @pytest.mark.parametrize("case", ASYNCHRONOUS)
 @pytest.mark.parametrize("engine", ENGINES, indirect=True)
 def test_an_asynchronous_run_is_replayed_bitwise(engine, case, task, tmp_path):

@@ -93,7 +93,7 @@ def assert_same_model(result, workers, expected):
         torch.testing.assert_close(buffers[name], mean, rtol=0, atol=tolerance)
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(4)
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_run_equals_a_plain_pytorch_loop(kind, family):
@@ -106,7 +106,7 @@ def test_a_run_equals_a_plain_pytorch_loop(kind, family):
     torch.testing.assert_close(task.module.state_dict(), before, rtol=0, atol=0)
 
 
-@pytest.mark.each(4)
+@pytest.mark.each(9)
 @pytest.mark.parametrize("kind", KINDS)
 def test_many_workers_get_the_same_gradients_whichever_path_is_chosen(kind):
     """From 16 workers on, vmap is a candidate."""
@@ -143,6 +143,7 @@ RESUMED = {name: options for name, (options, _) in FAMILIES.items()} | {
 }
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("case", RESUMED)
 @pytest.mark.parametrize(
     "kind", ["convolutions", pytest.param("checkpoint", marks=pytest.mark.wide)]
@@ -163,7 +164,7 @@ def test_resume_and_replay_restore_buffers_and_optimiser_state(kind, case, tmp_p
     torch.testing.assert_close(loaded.state_dict(), expected, rtol=0, atol=0)
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(7)
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_trained_model_is_complete_and_has_the_reported_loss(kind, tmp_path):
     task = make_task(kind, workers=1)
