@@ -10,6 +10,7 @@ import psutil
 import pytest
 import torch
 from faulty import Faulty
+from image_files import write_idx
 from ray.cloudpickle import register_pickle_by_value
 from servers import METHODS, WORKS, N, make
 
@@ -125,10 +126,13 @@ ELSEWHERE = {"external", "torch", "paths"}  # a loop's, of a file, for ``dipaco`
 
 @pytest.mark.each(9)
 @pytest.mark.parametrize("name", sorted({*TASKS} - ELSEWHERE))
-def test_every_task_travels(name):
+def test_every_task_travels(name, tmp_path):
+    data = [str(write_idx(tmp_path))] if name in ("cnn", "resnet") else []  # not downloaded
     options = {"stop": {"steps": 12}, "evaluate": {"steps": 12}, "clock": "virtual"}
     runs = [
-        offbeat.run(TASKS[name](workers=4), "pure(lr=1e-5)", "4 1..4", engine=engine, **options)
+        offbeat.run(
+            TASKS[name](*data, workers=4), "pure(lr=1e-5)", "4 1..4", engine=engine, **options
+        )
         for engine in (Borrowed(2), "virtual")
     ]
     same(*runs)
