@@ -113,7 +113,7 @@ def sheet(
     return table
 
 
-def fit_sheets(
+def split_table_to_width(
     heads: Sequence[str], rows: Sequence[Sequence[str]], width: int, words: int = 1
 ) -> list[Table]:
     """Lay out a ``sheet`` so that no number is cut off in a terminal of ``width`` characters.

@@ -11,7 +11,7 @@ from rich.console import Console
 
 from offbeat.runtime.api import api
 from offbeat.runtime.api.plots import called
-from offbeat.runtime.api.shown import Bar, fit_sheets
+from offbeat.runtime.api.shown import Bar, split_table_to_width
 from offbeat.runtime.base.errors import ComputeError, ConfigError, Diverged, StorageError
 from offbeat.runtime.base.logs import at_terminal
 from offbeat.runtime.experiment.experiment import Experiment
@@ -176,7 +176,7 @@ def _report(results: dict[str, api.Result], folder: Path) -> None:
         [label, *(said(key, r.final[key]) if key in r.final else "" for key in titles)]
         for label, r in results.items()
     ]
-    console.print(*fit_sheets(["method", *titles.values()], rows, console.width))
+    console.print(*split_table_to_width(["method", *titles.values()], rows, console.width))
     for label, result in results.items():
         if result.reason == "idle":
             say(f"{label}: ended early, no job is left that will ever come back")

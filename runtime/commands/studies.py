@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from offbeat.runtime.api.shown import fit_sheets, sheet
+from offbeat.runtime.api.shown import sheet, split_table_to_width
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.commands.runs import INTERRUPTED, console, say
 from offbeat.runtime.commands.threads import release_torch_threads
@@ -199,6 +199,6 @@ def _interrupt(number: int, frame: Any) -> None:
 def _print(found: studied.Studied) -> None:
     """Medians over the seeds, a line for each setting."""
     heads, names, lines = found.summary()
-    console.print(*fit_sheets(heads, lines[: studied.MOST_SHOWN], console.width, names))
+    console.print(*split_table_to_width(heads, lines[: studied.MOST_SHOWN], console.width, names))
     if len(lines) > studied.MOST_SHOWN:
         say(f"... and {len(lines) - studied.MOST_SHOWN} more settings")

@@ -12,7 +12,7 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
-from offbeat.runtime.api.shown import fit_sheets
+from offbeat.runtime.api.shown import split_table_to_width
 from offbeat.runtime.base.errors import ConfigError, OffbeatError
 from offbeat.runtime.experiment.experiment import read_toml
 from offbeat.runtime.experiment.metrics import TEST_METRICS, describe, said
@@ -71,7 +71,7 @@ def look(folder: Path, width: int = DEFAULT_WIDTH) -> tuple[Group, bool]:
     splits = merge_splits(read_splits(read_toml(part / "experiment.toml")) for part in parts)
     labels = [describe(key, splits).column for key in keys]
     heads = ["run", "done", *labels, f"{describe('loss', splits).column} so far"]
-    return Group(*fit_sheets(heads, lines, width)), all(ends)
+    return Group(*split_table_to_width(heads, lines, width)), all(ends)
 
 
 def _fraction(folder: Path, last: dict[str, Any]) -> float:

@@ -107,7 +107,7 @@ def read_frozen(folder: Path) -> tuple[Digests | None, set[str]]:
     """Return what loops that resume a run are compared with.
 
     Returns:
-        The checksums of the frozen parameters, or None if the run has not begun or has none on
+        The checksums of the frozen parameters, or None if the run has not started or has none on
         record; and the names of those that the loops update themselves.
 
     Raises:

@@ -97,9 +97,9 @@ def test_frozen_parameters_can_be_left_out(too_large, tmp_path, monkeypatch, cap
 def test_an_island_saves_whole_tensors(wrap, tmp_path):
     with (
         serving(TASK, "local-sgd", "1 real", folder=tmp_path / "run") as (at, ended),
-        island(2, train_saved_loop, at, wrap) as answers,
+        island(2, train_saved_loop, at, wrap) as collect_results,
     ):
-        assert all(jobs >= 3 for jobs in answers())
+        assert all(jobs >= 3 for jobs in collect_results())
     assert_complete(offbeat.weights(tmp_path / "run"), [0], ended["result"].x)
 
 

@@ -10,7 +10,7 @@ from rich.console import Console
 import offbeat
 from offbeat import ConfigError
 from offbeat.runtime.api.plots import drawn
-from offbeat.runtime.api.shown import fit_sheets
+from offbeat.runtime.api.shown import split_table_to_width
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.report import figures, report, watch
@@ -146,7 +146,7 @@ def test_test_and_node_forms_follow_their_base_metric(bowl):
 def test_a_wide_table_loses_no_number(width):
     heads = ["method", *(f"test accuracy {at} (worst node)" for at in range(8))]
     row = ["dsgd", *(f"0.1234{at}" for at in range(8))]
-    tables = fit_sheets(heads, [row], width)
+    tables = split_table_to_width(heads, [row], width)
     text = render(*tables, width=width)
     assert "…" not in text
     assert all(cell in text for cell in row)
