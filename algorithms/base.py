@@ -16,25 +16,43 @@ method's ``lr`` is that of an outer optimiser, and stays. None: the method is it
 ALGORITHMS = Registry(
     "algorithm",
     group="offbeat.algorithms",
-    elsewhere={
+    aliases={
         "asynchronous-sgd": "pure",
         "asgd": "pure",
-        "fedavg": "local-sgd",
+        "d-psgd": "dsgd",
+        "gossip-sgd": "dsgd",
+        "gradient-tracking": "dsgt",
+        "sgp": "gradient-push",
+        "choco-sgd": "choco",
+        "proxskip": "scaffnew",
+    },
+    # Related methods, which differ in a detail or need an option: suggested, never substituted.
+    elsewhere={
         "clipped-differences": "robust",
         "byz-vr-marina-pp": "byz-marina",
         "marina": "page",
         "svrg": "l-svrg",
-        "d-psgd": "dsgd",
-        "gossip-sgd": "dsgd",
-        "gradient-tracking": "dsgt",
         "diging": "dsgt",
         "push-sum": "gradient-push",
-        "sgp": "gradient-push",
-        "choco-sgd": "choco",
         "d2": "exact-diffusion",
         "lead": "cedas",
+        "adam": "fedadam",
     },
 )
+
+
+def find_default_work(method: object, takes_outer_optimizer: bool = False) -> str:
+    """Return the spec string of the work that ``method`` gets when the run names none.
+
+    Args:
+        method: A server or gossip method. The first entry of its ``needs`` is its default.
+        takes_outer_optimizer: Whether the run has an ``optimizer`` and the method applies an outer
+            step to what it moves. The work then leaves the choice of the inner optimiser open.
+    """
+    if takes_outer_optimizer:
+        return getattr(method, "work_with_optimizer", "local-steps")
+    needs = getattr(method, "needs", ())
+    return needs[0] if needs else "gradient"
 
 
 def completed(given: Any, base: type) -> Any:

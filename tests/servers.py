@@ -21,6 +21,9 @@ METHODS = {
     "fedbuff": {"buffer": 3},
     "fedasync": {"weight": "hinge"},
     "local-sgd": {},
+    "fedavg": {},
+    "fedavgm": {"momentum": 0.5},
+    "fedadam": {"eps": 1.0, "beta1": 0.5},
     "diloco": {"momentum": 0.5, "dylu": True},
     "async-local-sgd": {
         "momentum": 0.5, "power": 0.5, "discard": 30, "buffer": 2, "sample_shards": True
@@ -73,7 +76,7 @@ WORKS = {
     for name in (
         *("local-sgd", "diloco", "async-local-sgd", "delayed-nesterov"),
         *("look-ahead", "decoupled-diloco", "halos", "streaming-diloco", "eager-diloco"),
-        *("heloco", "qsr"),
+        *("heloco", "qsr", "fedavg", "fedavgm", "fedadam"),
     )
 }
 WORKS["dipaco"] = f"path-steps('{WORKS['diloco'][:-1]}, fresh=true)')"

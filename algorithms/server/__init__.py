@@ -21,6 +21,7 @@ from offbeat.algorithms.server.demo import demo
 from offbeat.algorithms.server.dipaco import dipaco
 from offbeat.algorithms.server.eager import eager_diloco
 from offbeat.algorithms.server.fedasync import fedasync
+from offbeat.algorithms.server.fedavg import fedadam, fedavg, fedavgm
 from offbeat.algorithms.server.fedbuff import fedbuff
 from offbeat.algorithms.server.fivegcs import fivegcs
 from offbeat.algorithms.server.halos import halos
@@ -72,7 +73,10 @@ __all__ = [
     "diloco",
     "dipaco",
     "eager_diloco",
+    "fedadam",
     "fedasync",
+    "fedavg",
+    "fedavgm",
     "fedbuff",
     "fivegcs",
     "halos",

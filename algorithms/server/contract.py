@@ -168,8 +168,10 @@ class Algorithm(ABC):
     """Whether its jobs can be on any shard; only then may there be more shards than workers."""
 
     needs: Sequence[str] = ()
-    """Names of works that it makes sense with, all if empty; or one in full, as
-    "scaffnew(lr=0.1, p=0.1)", which is then what workers do if nothing else is said."""
+    """The works that it accepts, by name or in full, as "scaffnew(lr=0.1, p=0.1)"; all if empty.
+    The first is what workers do if the run names no work."""
+    work_with_optimizer = "local-steps"
+    """The default work of a run with an ``optimizer``, if ``optimizer_use`` is "outer"."""
     optimizer_use: OptimizerUse = None
     """Whether and how it takes a run's ``optimizer``; one that needs "local-steps" does anyway."""
     schedulable = True

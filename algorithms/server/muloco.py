@@ -18,12 +18,22 @@ from offbeat.algorithms.server.outer import Momentum
 from offbeat.runtime.base.registry import Fraction, Positive
 
 
+def _compress(work: str) -> str:
+    return f'compressed("quantile(2)", "{work}", feedback="ef14(decay=0.9)")'
+
+
+class MuLoCo(Method):
+    """DiLoCo whose workers compress their updates, also when a torch optimiser replaces Muon."""
+
+    work_with_optimizer = _compress("local-steps(steps=30)")
+
+
 @ALGORITHMS.register("muloco")
 def muloco(*, lr: Positive = 0.7, momentum: Fraction = 0.9, sample_shards: bool = False) -> Method:
     """MuLoCo: DiLoCo of updates that workers compress with error feedback."""
     plan = windows(math.inf, sample_shards=sample_shards)
     outer = Momentum(momentum, nesterov=True)
-    method = Method(plan, [BarrierMean(), outer, StepSize(lr)])
-    method.needs = ("compressed",)
+    method = MuLoCo(plan, [BarrierMean(), outer, StepSize(lr)])
+    method.needs = (_compress("local-steps(muon(fallback=true), steps=30)"), "compressed")
     method.optimizer_use = "outer"
     return method

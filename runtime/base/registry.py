@@ -235,11 +235,19 @@ class Registry:
         kind: what they make.
         elsewhere: name in the literature -> name here, to be proposed.
         group: of entry points, under which other packages have parts of this kind.
+        aliases: other name -> registered name with the same meaning. An object built from an
+            alias carries the registered name. A registry with aliases also accepts the
+            capitals and underscores that papers use.
     """
 
     def __init__(
-        self, kind: str, elsewhere: Mapping[str, str] | None = None, group: str = ""
+        self,
+        kind: str,
+        elsewhere: Mapping[str, str] | None = None,
+        group: str = "",
+        aliases: Mapping[str, str] | None = None,
     ) -> None:
+        self.aliases = dict(aliases or {})
         self.kind, self._elsewhere, self._group = kind, dict(elsewhere or {}), group
         self._factories: dict[str, Callable[..., Any]] = {}
         self._marks: dict[str, dict[str, Reads | Holds]] = {}  # options that name files, or parts
@@ -283,6 +291,7 @@ class Registry:
         return iter(sorted(self._factories.keys() | self._installed.keys()))
 
     def __getitem__(self, name: str) -> Callable[..., Any]:
+        name = self._find_registered_name(name)
         if name not in self._factories and (own := OWN_ALONE.fullmatch(name)):
             return self._checked(name, defined(Path(own[1]).expanduser(), own[2]))
         if name not in self._factories and (point := self._installed.get(name)):
@@ -297,6 +306,14 @@ class Registry:
             meant = f'; did you mean "{here}"?' if here else nearest(name, self)
             raise ConfigError(f'no {self.kind} is called "{name}"{meant}')
         return self._factories[name]
+
+    def _find_registered_name(self, name: str) -> str:
+        """Return the name that ``name`` is an alias or another spelling of, or else ``name``."""
+        if not self.aliases or name in self._factories or name in self._installed:
+            return name
+        usual = name.lower().replace("_", "-")  # papers write FedAvg and D-PSGD
+        registered = self.aliases.get(usual, usual)
+        return registered if registered in self._factories else name
 
     def parse(self, text: str, **extra: Any) -> Any:
         """Build from the text form, ``name``, ``name(arguments)`` or ``name:argument``.
@@ -342,7 +359,7 @@ class Registry:
             name, options = str(given.get("name")), dict(given)
         else:
             return given
-        if not (marks := self._marks.get(name, {})):
+        if not (marks := self._marks.get(self._find_registered_name(name), {})):
             return given
         options = dict(zip(inspect.signature(self[name]).parameters, args, strict=False)) | options
         named = {key: options[key] for key in marks if key in options}

@@ -164,9 +164,7 @@ def of_work(e: Any) -> Sentences:
     needs, spec, name = e.algorithm.needs, getattr(e.work, "spec", None), called(e.algorithm)
     if needs and spec is not None and not fits(needs, e.work, e.seed):
         wanted = " or ".join(f'"{need}"' for need in needs)
-        yield f'{name}: its workers are to do {wanted}, not "{spec}"; give that as work' + (
-            ", or no work" if "(" in needs[0] else ""
-        )
+        yield f'{name}: its workers are to do {wanted}, not "{spec}"; give that as work, or no work'
     elif spec is not None and half(e) and not needs:
         yield f'work "{spec.name}" is the workers\' half of a method, and {name} is not that one'
 

@@ -809,7 +809,7 @@ def test_muloco_is_near_diloco_at_two_bits_and_is_diloco_uncompressed():
     assert few.final["loss"] == pytest.approx(whole.final["loss"], rel=0.05)
     assert few.final["bytes"] < same.final["bytes"] / 10  # what workers send is what is billed
     with pytest.raises(
-        offbeat.ConfigError, match='muloco: its workers are to do "compressed", not "local'
+        offbeat.ConfigError, match='muloco: its workers are to do .* or "compressed", not "local'
     ):
         offbeat.run(task, "muloco", "4 1.0", work=H20)
 

@@ -187,8 +187,7 @@ def test_a_graph_of_networkx_and_a_matrix_are_topologies():
 
 
 @pytest.mark.parametrize(
-    ("written", "here"),
-    [("gradient-tracking", "dsgt"), ("push_sum", "gradient-push"), ("FedAvg", "local-sgd")],
+    ("written", "here"), [("DIGing", "dsgt"), ("push_sum", "gradient-push"), ("svrg", "l-svrg")]
 )
 def test_a_name_of_the_literature_finds_its_method(written, here):
     with pytest.raises(ConfigError, match=f'"{written}"; did you mean "{here}"'):
