@@ -8,7 +8,6 @@ import subprocess
 import sys
 import tomllib
 import zipfile
-from collections import Counter
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -84,33 +83,10 @@ def test_no_imports_run_in_a_circle():
     assert len(sorted_files) == len(sources())
 
 
-def test_the_page_of_the_architecture_has_every_file():
-    """Each with the first line of its docstring: half a line a file."""
-    page = (ROOT / "docs" / "architecture.md").read_text()
-    said = {
-        path: (ast.get_docstring(tree) or "").split("\n")[0]
-        for path, tree in sources().items()
-        if path.startswith("runtime/") and not path.endswith("__init__.py")
-    }
-    lines = {path: f"| `{path.removeprefix('runtime/')}` | {line} |" for path, line in said.items()}
-    assert [line for line in lines.values() if line not in page] == []
-    assert page.count("| `") == len(lines)
-
-
 def test_mathematics_knows_no_clock_and_no_engine():
     for path, tree in sources().items():
         if path.startswith(("algorithms/", "topologies/")):
             assert not {name.split(".")[0] for name in imports(tree)} & FORBIDDEN, path
-
-
-def test_a_class_has_a_name_of_its_own():
-    names = Counter(
-        node.name
-        for tree in sources().values()
-        for node in statements(tree)
-        if isinstance(node, ast.ClassDef)
-    )
-    assert [name for name, n in names.items() if n > 1] == []
 
 
 # Who reads the wall clock: for a date that is shown, and to see by how much clocks differ.

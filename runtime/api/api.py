@@ -31,12 +31,12 @@ from offbeat.runtime.experiment.experiment import (
     Record,
     from_table,
     make_part,
-    read,
     read_toml,
     with_more,
 )
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
 from offbeat.runtime.experiment.splits import get_splits
+from offbeat.runtime.formats.settings import stamp_settings, upgrade_settings
 from offbeat.runtime.gossip.replayed import Replayed, of_peers, peers, read_inputs
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.callbacks import Callback, Callbacks
@@ -227,7 +227,7 @@ def _record(experiment: Experiment, folder: Path) -> None:
         _write(folder / GRAPH, saved.text(topology))
     if splits := get_splits(experiment):  # labels for reports, which do not build the task
         table["splits"] = splits
-    _write(folder / "experiment.toml", tomli_w.dumps(table))
+    _write(folder / "experiment.toml", stamp_settings(tomli_w.dumps(table)))
 
 
 class Objects(TypedDict, total=False):
@@ -370,12 +370,12 @@ def load_experiment(folder: Path, *, changed: bool = False, **parts: Any) -> Exp
         raise ConfigError(f"{folder}: is no run folder (it has no experiment.toml)")
     check_whole(path)
     parts |= {"topology": _graph(parts.get("topology")), "files": {} if changed else None}
-    stored = read_toml(path)
-    if "execution" not in stored:  # a torch task then computes and evaluates as it used to
-        parts["execution"] = {"path": "legacy"}
-    if "moments" not in stored["record"]:  # of a time when they always travelled
-        parts["record.moments"] = True
-    return read(path, {key: value for key, value in parts.items() if value is not None})[0]
+    table = upgrade_settings(path, read_toml(path))
+    table |= {key: value for key, value in parts.items() if value is not None}
+    try:
+        return from_table(table)[0]
+    except ConfigError as error:
+        raise ConfigError(f"{path}: {error}") from None
 
 
 def _write(path: Path, text: str) -> None:

@@ -352,7 +352,7 @@ WHOLE = {
     "work": ("steps", "keep", "update"),
 }
 SEVERAL = "algorithm", "topology", "mode"  # of which a file may list some
-KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files", "splits"]
+KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files", "splits", "format"]
 
 
 def read(

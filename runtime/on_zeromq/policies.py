@@ -14,6 +14,7 @@ from offbeat.runtime.base.errors import StorageError
 from offbeat.runtime.base.logs import Note, tell
 from offbeat.runtime.experiment.checks import of_peers, refuse
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.formats.settings import stamp_settings
 from offbeat.runtime.gossip.hosted import NodeLoop, NodeReport
 from offbeat.runtime.node.make import gossip_node
 from offbeat.runtime.protocol import messages as say
@@ -161,7 +162,7 @@ class Keeping(Driven):
             self.records.begin()
 
     def begun(self) -> None:
-        self.peer.write_text("experiment.toml", self.experiment.toml())
+        self.peer.write_text("experiment.toml", stamp_settings(self.experiment.toml()))
         if self.loop_model is None:
             write_task_files(self.folder, self.experiment.task)
         self._save_s = time.monotonic()

@@ -8,6 +8,7 @@ from typing import Any
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment, Record
+from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.run.records import checked
 
 LAST = [*vars(Record())][-1]  # key of an experiment.toml: with its line's end, all is there
@@ -17,7 +18,9 @@ def check_whole(path: Path) -> None:
     """Raise ConfigError where a run folder's experiment.toml is not all that was written."""
     try:
         text = path.read_text()
-        ends = tomllib.loads(text)["record"].keys() | {text[-1:]}
+        table = tomllib.loads(text)
+        read_format(path, table, "run folder", RUN_FORMAT)  # a later release may end it otherwise
+        ends = table["record"].keys() | {text[-1:]}
     except (OSError, ValueError, KeyError, AttributeError):
         ends = set()
     if not {"\n", LAST} <= ends:

@@ -1,0 +1,51 @@
+"""Migrations of a run folder's experiment.toml.
+
+A migration states explicitly what an earlier release implied, so that the experiment is built as
+it was then, and stays so when the file is written again in the current format.
+"""
+
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+from offbeat.runtime.formats.versions import FORMAT_KEY, RUN_FORMAT, read_format
+
+Table = dict[str, Any]
+
+
+def upgrade_settings(path: Path, stored: Table) -> Table:
+    """Return the table of the experiment.toml at ``path`` in the current format.
+
+    Raises:
+        StorageError: A later release wrote it.
+    """
+    found = read_format(path, stored, "run folder", RUN_FORMAT)
+    table = deepcopy(stored)
+    table.pop(FORMAT_KEY, None)
+    for version in range(found, RUN_FORMAT):
+        MIGRATIONS[version](table)
+    return table
+
+
+def stamp_settings(text: str) -> str:
+    """Return an experiment's TOML text as a run folder stores it, with the format version."""
+    return f"{FORMAT_KEY} = {RUN_FORMAT}\n{text}"
+
+
+def _upgrade_1_to_2(table: Table) -> None:
+    """Format 1 is that of both 0.1 releases."""
+    # A torch task computed on one thread and evaluated on all its data.
+    table.setdefault("execution", {"path": "legacy"})
+    # Optimiser moments always travelled with each result.
+    table["record"].setdefault("moments", True)
+    # The engine's deprecated ``metrics`` option was written even when it was empty.
+    if isinstance(engine := table.get("engine"), dict) and engine.get("metrics") == "":
+        del engine["metrics"]
+    # ``stop.loss`` was the level of whichever metric ``stop.metric`` named.
+    stop = table.get("stop", {})
+    metric = stop.pop("metric", "loss")
+    if "loss" in stop:
+        stop[metric] = stop.pop("loss")
+
+
+MIGRATIONS = {1: _upgrade_1_to_2}
