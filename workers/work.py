@@ -265,15 +265,16 @@ class Muon(AdamW):
     learning rate serves both, and in full precision.
     """
 
-    def __init__(self, lr: float, beta: float, weight_decay: float) -> None:
+    def __init__(self, lr: float, beta: float, weight_decay: float, fallback: bool = False) -> None:
         super().__init__(lr, 0.9, 0.999, 1e-8, weight_decay)
         self.beta = beta
+        self.fallback = fallback
 
     def rows(
         self, task: Task, y: NDArray, g: NDArray, rate: NDArray, t: list[int], *m: NDArray
     ) -> None:
         """See ``Inner``; ``task.matrices`` says where (first entry, rows, columns) they are."""
-        if not task.matrices:
+        if not task.matrices and not self.fallback:
             raise ConfigError("muon needs a task with matrices, such as lm or mlp; take adamw")
         at = 0
         for first, a, b in [*task.matrices, (y.shape[1], 0, 0)]:
@@ -336,10 +337,27 @@ def adamw(
     return AdamW(lr, beta1, beta2, eps, weight_decay)
 
 
+@INNERS.register("adam")
+def adam(
+    lr: Positive = 1e-3, *, beta1: Fraction = 0.9, beta2: Fraction = 0.999, eps: Positive = 1e-8
+) -> AdamW:
+    """Adam. For its L2 penalty, set the run's ``weight_decay``; ``adamw`` decouples the decay."""
+    return AdamW(lr, beta1, beta2, eps, 0.0)
+
+
 @INNERS.register("muon")
-def muon(lr: Positive = 1e-3, *, beta: Fraction = 0.95, weight_decay: NonNegative = 0.0) -> Muon:
-    """Muon, MuLoCo's inner optimiser (arXiv:2505.23725); for tasks with torch's linear layers."""
-    return Muon(lr, beta, weight_decay)
+def muon(
+    lr: Positive = 1e-3,
+    *,
+    beta: Fraction = 0.95,
+    weight_decay: NonNegative = 0.0,
+    fallback: bool = False,
+) -> Muon:
+    """Muon, MuLoCo's inner optimiser (arXiv:2505.23725); for tasks with torch's linear layers.
+
+    With ``fallback``, a model without linear layers is trained by AdamW instead of being refused.
+    """
+    return Muon(lr, beta, weight_decay, fallback)
 
 
 def column(values: list[float], like: NDArray) -> NDArray:
@@ -494,10 +512,10 @@ def local_steps(
 
     >>> str(WORK.parse("local-steps(adamw(lr=1e-3), steps=20)").inner.spec)
     'adamw(lr=0.001, beta1=0.9, beta2=0.999, eps=1e-08, weight_decay=0.0)'
-    >>> WORK.parse("local-steps(adam)")
+    >>> WORK.parse("local-steps(adamv)")
     Traceback (most recent call last):
     ...
-    offbeat.ConfigError: no inner optimiser is called "adam"; did you mean "adamw"?
+    offbeat.ConfigError: no inner optimiser is called "adamv"; did you mean "adam"?
     """
     rule = INNERS.parse(inner) if isinstance(inner, str) else inner
     if total is not None and total <= warmup:

@@ -24,6 +24,7 @@ from offbeat.runtime.api.shown import shown
 from offbeat.runtime.base.errors import ConfigError, Diverged, StorageError, nearest
 from offbeat.runtime.base.logs import log, tell
 from offbeat.runtime.base.registry import plain
+from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.engines import ENGINES, Engine
 from offbeat.runtime.experiment.experiment import (
     SEVERAL,
@@ -457,7 +458,11 @@ def _result(
         folder=folder,
         _trace=records.trace() if folder is None else None,
     )
+    if warning := describe_divergence(row.get("loss") for row in result.rows):
+        result.notes.append(warning)
+        log.warning("%s", warning)
     if folder is not None:
         summary = {"reason": reason, **final, **facts, "histogram": records.histogram.tolist()}
+        summary |= {DIVERGING: True} if warning else {}
         _write(folder / "summary.json", json.dumps(summary, indent=1) + "\n")
     return result

@@ -14,6 +14,7 @@ from offbeat.runtime.base.errors import ConfigError, extra, nearest
 from offbeat.runtime.base.shapes import bare
 from offbeat.runtime.compute.flat import filled
 from offbeat.runtime.experiment import metrics
+from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.splits import get_splits
 from offbeat.runtime.run.loop_model import LoopModel
@@ -61,6 +62,11 @@ class Result:
         """The method's name."""
         spec = self.experiment.algorithm.spec
         return spec.called if spec is not None else type(self.experiment.algorithm).__name__
+
+    @property
+    def diverging(self) -> bool:
+        """Whether the loss ended far above its start; ``notes`` then has the figures."""
+        return describe_divergence(row.get("loss") for row in self.rows) is not None
 
     @cached_property
     def trace(self) -> NDArray:
@@ -204,7 +210,8 @@ class Result:
             split = f"{splits[base]} " if base in splits and not test_prefix else ""
             texts.append(f"{split}{key} {value:.4g}")
         shown = ", ".join(texts)
-        return f"{self.name}: {shown} ({self.reason})"
+        status = f"{self.reason}, {DIVERGING}" if self.diverging else self.reason
+        return f"{self.name}: {shown} ({status})"
 
     def __repr__(self) -> str:
         return f"<Result {self}>"

@@ -19,6 +19,7 @@ from rich.table import Table
 from offbeat.runtime.api.launch import Progress
 from offbeat.runtime.api.plots import drawn
 from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.experiment.metrics import columns, said
 from offbeat.runtime.experiment.splits import get_splits
 
@@ -165,7 +166,8 @@ def page(result: Any) -> str:
     """A result in HTML: its final metrics as a table, and its curves."""
     titles = columns(result.final, splits=get_splits(result.experiment))
     table = grid([*titles.values()], [[said(key, result.final[key]) for key in titles]])
-    text = f"<b>{escape(result.name)}</b> ({escape(result.reason)}){table}"
+    status = f"{result.reason}, {DIVERGING}" if result.diverging else result.reason
+    text = f"<b>{escape(result.name)}</b> ({escape(status)}){table}"
     try:
         figure = drawn([result])
     except ConfigError:  # without matplotlib there is the table

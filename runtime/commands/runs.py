@@ -14,6 +14,7 @@ from offbeat.runtime.api.plots import called
 from offbeat.runtime.api.shown import Bar, split_table_to_width
 from offbeat.runtime.base.errors import ComputeError, ConfigError, Diverged, StorageError
 from offbeat.runtime.base.logs import at_terminal
+from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.metrics import columns, said
 from offbeat.runtime.experiment.splits import get_splits, merge_splits
@@ -176,6 +177,9 @@ def _report(results: dict[str, api.Result], folder: Path) -> None:
         [label, *(said(key, r.final[key]) if key in r.final else "" for key in titles)]
         for label, r in results.items()
     ]
+    for row, result in zip(rows, results.values(), strict=True):
+        if result.diverging:
+            row[0] += f" ({DIVERGING})"
     console.print(*split_table_to_width(["method", *titles.values()], rows, console.width))
     for label, result in results.items():
         if result.reason == "idle":

@@ -25,7 +25,7 @@ import offbeat.workers.extragradient
 import offbeat.workers.fedbr
 import offbeat.workers.microadam
 import offbeat.workers.sketched  # noqa: F401
-from offbeat.algorithms.base import completed
+from offbeat.algorithms.base import completed, find_default_work
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.gossip.contract import own_gossip
 from offbeat.algorithms.server import ALGORITHMS, Algorithm
@@ -434,6 +434,12 @@ def from_table(table: Mapping[str, Any]) -> list[Experiment]:
         task = attempt(make_part, TASKS, table["task"], workers=fleet.workers, seed=seed)
     if mistakes:
         raise ConfigError("\n".join(mistakes))
+    if isinstance(given, Mapping) and "workers" not in given and task.workers != fleet.workers:
+        # The task names its workers and the fleet does not. Extra shards may also be sampled.
+        samples_shards = all(getattr(one, "any_shard", False) for one in algorithms)
+        if task.workers < fleet.workers or not samples_shards:
+            sized = {**table.get("fleet", {}), "workers": task.workers}
+            return from_table({**table, "task": task, "fleet": sized})
     # An empty table means the start and the end; one with other settings leaves the interval open.
     open_interval = evaluate is None or (evaluate.never and evaluate != Evaluate())
     given_evaluate = evaluate or Evaluate()
@@ -578,11 +584,10 @@ def make_work(given: Any, algorithm: Any, seed: int, optimizer: bool = False) ->
 
     With an ``optimizer``, a method that has an outer one gets local steps.
     """
-    needs = getattr(algorithm, "needs", ())
-    default = needs[0] if needs and "(" in needs[0] else "gradient"
-    if optimizer and algorithm is not None and training.find_optimizer_use(algorithm) == "outer":
-        default = "local-steps"
-    return make_part(WORK, default if given is None else given, seed=seed)
+    if given is None:
+        use = training.find_optimizer_use(algorithm) if optimizer and algorithm else None
+        given = find_default_work(algorithm, use == "outer")
+    return make_part(WORK, given, seed=seed)
 
 
 def make_fleet(given: Any) -> Fleet:

@@ -20,6 +20,7 @@ from offbeat.runtime.api.plots import styles
 from offbeat.runtime.api.scenes import graphs, timeline
 from offbeat.runtime.base.errors import ConfigError, StorageError
 from offbeat.runtime.base.registry import Spec
+from offbeat.runtime.experiment.divergence import DIVERGING, mark_diverging
 from offbeat.runtime.experiment.metrics import (
     COSTS,
     LOWER,
@@ -174,6 +175,9 @@ def _gathered(folders: Sequence[Path]) -> tuple[list[RecordedRun], list[str], li
             records += recorded.runs(folder)
     recorded.tell_apart(records)
     runs += records
+    if diverging := list(dict.fromkeys(tables.name(r.axes) for r in runs if r.row[DIVERGING])):
+        names = ", ".join(diverging[:MOST_NAMES]) + (", ..." if diverging[MOST_NAMES:] else "")
+        notes.append(f"Marked as {DIVERGING}, with a loss far above its start: {names}.")
     if not runs and not notes:
         raise ConfigError(f"{folders[0]}: nothing has been recorded yet")
     return runs, notes, there
@@ -492,6 +496,10 @@ def _table(
         first = mine[0]
         values = [first.axes.get(axis["key"], "") for axis in axes]
         rows.append([*values, *(first.row.get(key) for key in tuned), len(mine), *medians])
+    marks = [mark_diverging(run.row for run in mine) for mine in groups.values()]
+    if any(marks):
+        columns.append(("status", 0))
+        rows = [[*row, mark] for row, mark in zip(rows, marks, strict=True)]
     note = "Medians over the seeds, at the end of the runs." if len(runs) > len(groups) else ""
     return {"columns": columns, "rows": rows, "note": note}
 

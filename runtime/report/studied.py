@@ -8,6 +8,7 @@ from typing import Any
 from offbeat.runtime.api.shown import Bar, grid
 from offbeat.runtime.base.errors import ConfigError, extra
 from offbeat.runtime.base.registry import plain
+from offbeat.runtime.experiment.divergence import mark_diverging
 from offbeat.runtime.experiment.metrics import TEST_METRICS, describe
 from offbeat.runtime.report import report
 from offbeat.runtime.studies import study as studies
@@ -79,6 +80,10 @@ class Studied:
         labels = {key: f"{self.splits[key]} {SHOWN[key]}" for key in SHOWN if key in self.splits}
         labels["floor"] = tables.label_floor(study.judge.metric, self.splits)
         heads = [*names, *tuned, *(labels.get(key, SHOWN[key]) for key in columns)]
+        marks = [mark_diverging(group) for group in groups.values()]
+        if any(marks):
+            heads.append("status")
+            lines = [[*line, mark] for line, mark in zip(lines, marks, strict=True)]
         return heads, len(names) + len(tuned), lines
 
     def _repr_html_(self) -> str:

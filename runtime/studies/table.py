@@ -10,6 +10,7 @@ import numpy as np
 from offbeat.runtime.base.errors import ConfigError, StorageError, extra, nearest
 from offbeat.runtime.base.registry import Spec
 from offbeat.runtime.experiment import metrics
+from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.splits import merge_splits, read_splits
 
 REACHED = {
@@ -49,6 +50,7 @@ def row(line: dict[str, Any], target: Any) -> dict[str, Any]:
     cells |= {key: final[key] for key in final_columns([line]) if key in final}
     floor = metrics.tail(curve[metric]) if metric in curve else math.nan
     cells["floor"] = floor if math.isfinite(floor) else None
+    cells[DIVERGING] = describe_divergence([*curve.get("loss", ()), final.get("loss")]) is not None
     return cells | {"reason": line["reason"], "wall_s": line["wall_s"]}
 
 

@@ -307,7 +307,7 @@ def test_evaluations_are_at_their_gradients():
     ("work", "message"),
     [
         ("local-step", 'no work is called "local-step"; did you mean "local-steps"?'),
-        ("local-steps(adam)", 'no inner optimiser is called "adam"; did you mean "adamw"?'),
+        ("local-steps(adamv)", 'no inner optimiser is called "adamv"; did you mean "adam"?'),
         ("local-steps(sgd(lr=-1.0))", 'inner optimiser "sgd": "lr" should be greater than 0'),
         ("local-steps(muon)", "muon needs a task with matrices, such as lm or mlp; take adamw"),
         ("local-steps(steps=0)", 'work "local-steps": "steps" should be greater than or equal'),
