@@ -197,7 +197,7 @@ def _experiment(notes: Found, experiment: Path, hosts: Hosts) -> None:
         known = digest(fingerprint(experiment))
         one = as_run(experiment)[1][0]
         if isinstance(one.algorithm, Gossip) and one.topology is not None:
-            one.topology.seated({node.name: node for node in hosts.nodes()})
+            one.seat_hosts({node.name: node for node in hosts.nodes()})
         notes.good("experiment", f"{experiment} is {known}")
         if read := one.files():
             size = sum(path.stat().st_size for path in read) / 1e6

@@ -2,7 +2,6 @@
 
 import ipaddress
 import re
-import tomllib
 from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,6 +12,7 @@ from pydantic import AfterValidator, Field
 
 from offbeat.runtime.base.errors import ConfigError, nearest
 from offbeat.runtime.base.registry import settings
+from offbeat.runtime.base.toml_files import load_toml
 from offbeat.runtime.protocol.wire import MOST_STREAMS
 from offbeat.runtime.ways.plain import STREAMS
 
@@ -218,12 +218,9 @@ def read_hosts(path: Path) -> Hosts:
     Raises:
         ConfigError: naming the file, and every mistake in it.
     """
+    table = load_toml(path)
     try:
-        return from_table(tomllib.loads(path.read_text()))
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path}: cannot be read ({error})") from None
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path}: is not TOML: {error}") from None
+        return from_table(table)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
 

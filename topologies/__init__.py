@@ -2,7 +2,7 @@
 
 from offbeat.topologies import files, graphs, saved, sequences
 from offbeat.topologies.contract import TOPOLOGIES, Topology
-from offbeat.topologies.graphs import from_matrix, from_networkx
+from offbeat.topologies.convert import from_matrix, from_networkx
 from offbeat.topologies.spectral import consensus_length, effective_gap, facts, slem, spectral_gap
 from offbeat.topologies.weights import WEIGHTS, check, weigh
 

@@ -1,7 +1,8 @@
 """What a topology is: for every round, who listens to whom and with what weight."""
 
+import inspect
 from collections.abc import Callable, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, wraps
 from typing import Any, TypeVar
 
 import networkx as nx
@@ -9,12 +10,43 @@ import numpy as np
 from scipy import sparse
 
 from offbeat.runtime.base.errors import ConfigError, nearest
+from offbeat.runtime.base.input_rules import is_legacy
+from offbeat.runtime.base.names import normalize_name
 from offbeat.runtime.base.registry import Registry, Spec
 from offbeat.runtime.base.tables import wholes
+from offbeat.topologies.sizes import check_size
 
-TOPOLOGIES = Registry("topology", group="offbeat.topologies")
 T = TypeVar("T")
 KEPT_ROUNDS = 64  # matrices of a cyclic sequence that are kept; of a random one, the last
+
+
+class TopologyRegistry(Registry):
+    """Factories of topologies. A user's factory may return whatever ``offbeat.run`` accepts."""
+
+    convert: Callable[[object], object]  # set by the module convert, which builds on this one
+
+    def is_factory(self, function: object) -> bool:
+        """Return whether ``function`` is a registered factory, as opposed to its result."""
+        return any(function is factory for factory in self._factories.values())
+
+    def _checked(self, name: str, factory: Callable[..., Any]) -> Callable[..., Any]:
+        if isinstance(factory, type):
+            return super()._checked(name, factory)
+        signature = inspect.signature(factory)
+
+        @wraps(factory)
+        def build(*args: Any, **kwargs: Any) -> object:
+            if not factory.__module__.startswith("offbeat."):
+                return self.convert(factory(*args, **kwargs))
+            options = signature.bind(*args, **kwargs)
+            options.apply_defaults()
+            check_size(name, options.arguments)
+            return factory(*args, **kwargs)
+
+        return super()._checked(name, build)
+
+
+TOPOLOGIES = TopologyRegistry("topology", group="offbeat.topologies")
 
 
 class Topology:
@@ -33,6 +65,8 @@ class Topology:
     """
 
     spec: Spec | None = None
+    rebuild: "Callable[[], Topology] | None" = None
+    """Converts its source again, if older input rules would number or weigh it otherwise."""
 
     def __init__(
         self,
@@ -56,7 +90,7 @@ class Topology:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         n, period, directed = state["n"], state["period"], state["directed"]
-        self.__init__(n, state["_made"], period=period, directed=directed)  # type: ignore[misc]
+        Topology.__init__(self, n, state["_made"], period=period, directed=directed)
         vars(self).update(state)
 
     def matrix(self, k: int = 0) -> sparse.csr_array:
@@ -73,10 +107,36 @@ class Topology:
             return self._graph(self._place(k))
         return graph_of(self.matrix(k), self.directed)
 
+    def reorder(self, order: Sequence[int]) -> "Topology":
+        """Return the same topology with other numbers: the new node i is the old ``order[i]``."""
+        if list(order) == list(range(self.n)):
+            return self
+        index = np.array(order)
+        number = {old: new for new, old in enumerate(order)}
+
+        def graph(k: int) -> nx.Graph:
+            old = self.graph(k)
+            new = old.__class__()
+            new.add_nodes_from((i, old.nodes[node]) for i, node in enumerate(order))
+            new.add_edges_from((number[u], number[v], facts) for u, v, facts in old.edges.data())
+            return new
+
+        reordered = Topology(
+            self.n,
+            lambda k: self.matrix(k)[index][:, index],
+            graph=graph,
+            period=self.period,
+            directed=self.directed,
+            names=[str(node) if self.names is None else self.names[node] for node in order],
+        )
+        reordered.spec = self.spec
+        return reordered
+
     def seated(self, hosts: Mapping[str, T]) -> list[T]:
         """What each node has in ``hosts``: by name, whatever their order.
 
-        Where the nodes' names are numbers, or the hosts are counted (n0, n1, ...), it is by order.
+        Where the nodes' names are numbers, or the hosts are counted (n0, n1, ...) and the nodes
+        have other names, it is by order.
 
         Raises:
             ConfigError: the names of nodes and hosts are not the same.
@@ -86,10 +146,12 @@ class Topology:
         """
         stem = next(iter(hosts), "").removesuffix("0")
         counted = [*hosts] == [f"{stem}{i}" for i in range(len(hosts))]
+        if self.names is not None and not is_legacy():
+            counted &= {name.casefold() for name in self.names}.isdisjoint(map(str.casefold, hosts))
         if self.names is None or counted or wholes(self.names) is not None:
             return list(hosts.values())
-        of = {host.casefold(): value for host, value in hosts.items()}
-        nodes = [name.casefold() for name in self.names]
+        of = {normalize_name(host).casefold(): value for host, value in hosts.items()}
+        nodes = [normalize_name(name).casefold() for name in self.names]
         for ours, theirs, text in (
             (nodes, of, 'no host is called "{}", as a node of the graph is'),
             (of, nodes, 'no node of the graph is called "{}", as a host is'),

@@ -34,7 +34,7 @@ from offbeat.runtime.base.tables import (
     wholes,
 )
 from offbeat.topologies.contract import TOPOLOGIES, Topology
-from offbeat.topologies.graphs import from_matrix, from_networkx
+from offbeat.topologies.convert import from_matrix, from_networkx
 from offbeat.topologies.weights import TOLERANCE, Weights
 
 COLUMNS = {

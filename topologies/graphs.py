@@ -4,20 +4,22 @@ Whatever networkx can make, ``from_networkx`` takes.
 """
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Annotated, TypeVar
 
 import networkx as nx
 import numpy as np
-from numpy.typing import NDArray
 from pydantic import Field
 from scipy import sparse
 
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import Count, Natural, Positive, Seed
-from offbeat.topologies.contract import TOPOLOGIES, Topology, finished
-from offbeat.topologies.weights import TOLERANCE, Edges, Parallel, Weights, check, weigh
+from offbeat.topologies.contract import TOPOLOGIES, Topology
+from offbeat.topologies.convert import build_fixed
+from offbeat.topologies.convert import from_matrix as from_matrix
+from offbeat.topologies.convert import from_networkx as from_networkx
+from offbeat.topologies.weights import Edges, Weights
 
 MAX_DRAWS = 100  # of a random graph, until one is connected
 LARGE = 10_000  # nodes from which on networkx takes seconds to minutes for a regular graph
@@ -26,120 +28,29 @@ T = TypeVar("T")
 Probability = Annotated[float, Field(ge=0, le=1)]
 
 
-def from_networkx(
-    graph: nx.Graph, weights: Weights = "metropolis", *, allow_disconnected: bool = False
-) -> Topology:
-    """A fixed topology from any networkx graph.
-
-    Nodes become 0..n-1 in the graph's order (and keep their names, ``Topology.names``), loops are
-    dropped, and of parallel edges all but one, which must agree in what is their weight.
-
-    Args:
-        graph: undirected or directed.
-        weights: a rule's text, such as ``"lazy(best-constant)"`` or ``"attribute(weight)"``, or W
-            ``[n, n]`` itself.
-        allow_disconnected: else a graph in several pieces is an error.
-
-    Raises:
-        ConfigError: no nodes, pieces, or weights that do not suit the graph.
-
-    >>> import networkx as nx
-    >>> from_networkx(nx.path_graph(2)).matrix().toarray().tolist()
-    [[0.5, 0.5], [0.5, 0.5]]
-    >>> from_networkx(nx.empty_graph(2))
-    Traceback (most recent call last):
-    ...
-    offbeat.ConfigError: the graph is in 2 components, of 1, 1 nodes; cut off from \
-the largest: 1; add edges, or pass allow_disconnected=True
-    """
-    if not len(graph):
-        raise ConfigError("the graph has no nodes")
-    written = [str(node) for node in graph]
-    names = None if written == [str(i) for i in range(len(graph))] else written
-    if not _plain(graph):
-        graph = _single(graph)
-    own = None if _plain(graph) else lambda k: graph
-    return _fixed(Edges.of(graph, names), weights, own, allow_disconnected, names)
-
-
-def _single(graph: nx.Graph) -> nx.Graph:
-    """``graph`` on 0..n-1, without loops and parallel edges."""
-    number = {node: at for at, node in enumerate(graph)}
-    single: nx.Graph = nx.DiGraph() if graph.is_directed() else nx.Graph()
-    for node, facts in graph.nodes.items():
-        single.add_node(number[node], **{"label": node, **facts})
-    for u, v, facts in graph.edges(data=True):
-        i, j = number[u], number[v]
-        if i != j and single.has_edge(i, j):
-            one = single.edges[i, j]
-            for key in one.keys() | facts.keys():
-                if not np.array_equal(one.get(key), facts.get(key)):
-                    first = one[key] if isinstance(one.get(key), Parallel) else (one.get(key),)
-                    one[key] = Parallel((*first, facts.get(key)))
-        elif i != j:
-            single.add_edge(i, j, **facts)
-    return single
-
-
-def _fixed(
-    edges: Edges,
-    weights: Weights,
-    graph: Callable[[int], nx.Graph] | None = None,
-    allow_disconnected: bool = False,
-    names: Sequence[str] | None = None,
-) -> Topology:
-    """The topology of ``edges``; ``graph`` where a graph says more than they do."""
-    matrix = finished(weigh(edges, weights, allow_disconnected=allow_disconnected))
-    if graph is None and matrix.nnz - np.count_nonzero(matrix.diagonal()) < edges.hears.nnz:
-        graph = lambda k: edges.graph  # noqa: E731 - which has edges without weight
-    return Topology(edges.n, lambda k: matrix, graph=graph, directed=edges.directed, names=names)
-
-
-def _plain(graph: nx.Graph) -> bool:
-    """Whether the graph is its edges between 0..n-1, and nothing more."""
-    return (
-        not graph.is_multigraph()
-        and all(node == i and not facts for i, (node, facts) in enumerate(graph.nodes.items()))
-        and not any(facts for *_, facts in graph.edges(data=True))
-        and not nx.number_of_selfloops(graph)
-    )
-
-
-def from_matrix(matrix: NDArray | sparse.sparray, names: Sequence[str] | None = None) -> Topology:
-    """A fixed topology from a doubly stochastic W ``[n, n]``, symmetric or not, of ``names [n]``.
-
-    Raises:
-        ConfigError: W is not doubly stochastic; names the worst row.
-    """
-    check(matrix, names=names)
-    w = sparse.csr_array(matrix, dtype=np.float64, copy=True)
-    directed = abs(w - w.T).max() > TOLERANCE
-    return Topology(w.shape[0], lambda k: w, directed=directed, names=names)
-
-
 @TOPOLOGIES.register("ring")
 def ring(n: Count, weights: Weights = "metropolis") -> Topology:
     """A circle."""
-    return _fixed(_circulant(n, [1]), weights)
+    return build_fixed(_circulant(n, [1]), weights)
 
 
 @TOPOLOGIES.register("path")
 def path(n: Count, weights: Weights = "metropolis") -> Topology:
     """A line."""
-    return _fixed(Edges(n, np.arange(n - 1), np.arange(1, n)), weights)
+    return build_fixed(Edges(n, np.arange(n - 1), np.arange(1, n)), weights)
 
 
 @TOPOLOGIES.register("star")
 def star(n: Count, weights: Weights = "metropolis") -> Topology:
     """Node 0 in the middle of all others."""
     edges = Edges(n, np.zeros(n - 1, int), np.arange(1, n))
-    return _fixed(edges, weights, lambda k: _placed(edges, {0: (0, 0)}))
+    return build_fixed(edges, weights, lambda k: _placed(edges, {0: (0, 0)}))
 
 
 @TOPOLOGIES.register("complete")
 def complete(n: Count, weights: Weights = "metropolis") -> Topology:
     """Everyone with everyone: W = J."""
-    return _fixed(Edges(n, *np.triu_indices(n, 1)), weights)
+    return build_fixed(Edges(n, *np.triu_indices(n, 1)), weights)
 
 
 @TOPOLOGIES.register("grid")
@@ -151,14 +62,14 @@ def grid(rows: Count, columns: Count, weights: Weights = "metropolis") -> Topolo
     def graph(k: int) -> nx.Graph:
         return _placed(edges, {i: (i % columns, -(i // columns)) for i in range(edges.n)})
 
-    return _fixed(edges, weights, graph)
+    return build_fixed(edges, weights, graph)
 
 
 @TOPOLOGIES.register("torus")
 def torus(rows: Count, columns: Count, weights: Weights = "metropolis") -> Topology:
     """A rectangle whose opposite sides are joined."""
     at = np.arange(rows * columns).reshape(rows, columns)
-    return _fixed(Edges(at.size, [at, at], [np.roll(at, -1, 0), np.roll(at, -1, 1)]), weights)
+    return build_fixed(Edges(at.size, [at, at], [np.roll(at, -1, 0), np.roll(at, -1, 1)]), weights)
 
 
 @TOPOLOGIES.register("hypercube")
@@ -170,19 +81,19 @@ def hypercube(n: Count, weights: Weights = "metropolis") -> Topology:
             f"a hypercube has 2^d nodes, not {n}; take {2**dimension} or {2 ** (dimension + 1)}"
         )
     i = np.tile(np.arange(n), (dimension, 1))
-    return _fixed(Edges(n, i, i ^ 2 ** np.arange(dimension)[:, None]), weights)
+    return build_fixed(Edges(n, i, i ^ 2 ** np.arange(dimension)[:, None]), weights)
 
 
 @TOPOLOGIES.register("exponential")
 def exponential(n: Count, weights: Weights = "uniform") -> Topology:
     """Directed: i sends to i + 1, i + 2, i + 4, ... (Ying et al., NeurIPS 2021)."""
-    return _fixed(_circulant(n, (2**b for b in range(levels(n))), directed=True), weights)
+    return build_fixed(_circulant(n, (2**b for b in range(levels(n))), directed=True), weights)
 
 
 @TOPOLOGIES.register("undirected-exponential")
 def undirected_exponential(n: Count, weights: Weights = "metropolis") -> Topology:
     """Neighbours at the distances 1, 2, 4, ... on a circle."""
-    return _fixed(_circulant(n, (2**b for b in range(levels(n)))), weights)
+    return build_fixed(_circulant(n, (2**b for b in range(levels(n)))), weights)
 
 
 def _circulant(n: int, shifts: Iterable[int], *, directed: bool = False) -> Edges:
@@ -237,7 +148,7 @@ def random_regular(
             edges = Edges(n, *np.triu(1 - edges.hears.toarray(), k=1).nonzero())
         return edges if edges.pieces()[0] == 1 else None
 
-    return _fixed(_redraw(attempt, "random-regular", seed), weights)
+    return build_fixed(_redraw(attempt, "random-regular", seed), weights)
 
 
 def _paired(n: int, degree: int, g: np.random.Generator) -> Edges | None:

@@ -1,42 +1,75 @@
-"""Graphs that were made in Python, as a run leaves them in its folder: W, edges, names, places."""
+"""Topologies that were made in Python, as a run stores them in its folder.
+
+The JSON file holds W, the edges, names and positions of every round of a period. Of a sequence
+without a period it holds the first rounds, which is all that reports use. The function behind such
+a sequence is pickled beside it, and is loaded only to run the experiment.
+"""
 
 import hashlib
 import json
+import pickle
+from collections.abc import Mapping
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import cloudpickle
 import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.errors import ConfigError, check_code
+from offbeat.runtime.base.input_rules import is_legacy
+from offbeat.runtime.base.limits import MAX_WORKERS, check_limit
+from offbeat.runtime.base.logs import log
+from offbeat.runtime.base.user_pickle import dump_with_folders
 from offbeat.topologies.contract import TOPOLOGIES, Topology, graph_of
+from offbeat.topologies.spectral import WINDOW
 
 SAVED = "saved"
+PICKLE_SUFFIX = ".pickle"
+MAX_SAVED_ROUNDS = 4096  # a longer period is stored like a function
+PASS_AGAIN = "Pass it again in Python, as in offbeat.resume(folder, topology=...)."
 
 
 def own(topology: Topology) -> bool:
-    """Whether it is fixed, and made in Python: a run leaves it in its folder."""
+    """Return whether it was made in Python, so that a run stores it in its folder."""
     spec = topology.spec
-    return topology.period == 1 and (spec is None or spec.name == SAVED)
+    if spec is not None and spec.name == SAVED:
+        return True
+    if is_legacy():
+        return topology.period == 1 and spec is None
+    return spec is None or not spec.portable()
+
+
+def count_rounds(topology: Topology) -> int:
+    """Return how many rounds of a topology are stored."""
+    period = topology.period
+    return period if period is not None and period <= MAX_SAVED_ROUNDS else WINDOW
 
 
 def digest(topology: Topology) -> str:
-    """What tells a fixed topology from others: of its W."""
-    w = topology.matrix().sorted_indices()
+    """Return a digest of W in the rounds that are stored."""
     hashed = hashlib.blake2b(digest_size=16)
-    for part in (w.indptr, w.indices, w.data):
-        hashed.update(part.astype("<f8").data)
+    for k in range(count_rounds(topology)):
+        w = topology.matrix(k).sorted_indices()
+        for part in (w.indptr, w.indices, w.data):
+            hashed.update(part.astype("<f8").data)
     return hashed.hexdigest()
 
 
 def text(topology: Topology) -> str:
-    """A fixed topology as JSON, from which ``saved`` makes one with the same W to the last bit."""
-    graph, w = topology.graph(), topology.matrix().tocoo()
+    """Return the JSON from which ``saved`` builds a topology with bitwise identical weights."""
+    first, *later = (_describe_round(topology, k) for k in range(count_rounds(topology)))
+    table = {"n": topology.n, "directed": bool(topology.directed), "names": topology.names, **first}
+    if topology.period != 1:
+        table |= {"period": topology.period, "later_rounds": later}
+    return json.dumps(table) + "\n"
+
+
+def _describe_round(topology: Topology, k: int) -> dict[str, Any]:
+    graph, w = topology.graph(k), topology.matrix(k).tocoo()
     table: dict[str, Any] = {
-        "n": topology.n,
-        "directed": bool(topology.directed),
-        "names": topology.names,
         "w": list(zip(w.row.tolist(), w.col.tolist(), w.data.tolist(), strict=True)),
         "edges": [[int(i), int(j)] for i, j in graph.edges],
     }
@@ -45,22 +78,97 @@ def text(topology: Topology) -> str:
         table["label"] = [str(node.get("label", i)) for i, node in enumerate(nodes)]
     if all(np.shape(node.get("pos")) == (2,) for node in nodes):
         table["pos"] = [np.asarray(node["pos"], float).tolist() for node in nodes]
-    return json.dumps(table) + "\n"
+    return table
+
+
+def serialize(topology: Topology, name: str) -> dict[str, bytes]:
+    """Return the files that store ``topology``, by name; ``name`` is that of the JSON file."""
+    contents = {name: text(topology).encode()}
+    if count_rounds(topology) != topology.period:
+        whole = topology.function if isinstance(topology, SavedTopology) else topology
+        try:
+            pickled = dump_with_folders(whole, cloudpickle)
+        except (pickle.PicklingError, TypeError, AttributeError) as error:
+            log.warning("The topology's function cannot be stored (%s). %s", error, PASS_AGAIN)
+        else:
+            contents[str(Path(name).with_suffix(PICKLE_SUFFIX))] = pickled
+    return contents
+
+
+class SavedTopology(Topology):
+    """A topology that was read from a run folder.
+
+    Args:
+        path: The JSON file.
+        table: Its contents.
+
+    Attributes:
+        stored_rounds: How many rounds the JSON file holds.
+    """
+
+    def __init__(self, path: Path, table: Mapping[str, Any]) -> None:
+        n, directed = int(table["n"]), bool(table["directed"])
+        check_limit("n", n, MAX_WORKERS, "nodes")
+        rounds = [_read_round(one, n, directed) for one in (table, *table.get("later_rounds", ()))]
+        self._path, self._rounds, self.stored_rounds = path, rounds, len(rounds)
+        super().__init__(
+            n,
+            self._find_matrix,
+            graph=self._find_graph,
+            period=table.get("period", 1),
+            directed=directed,
+            names=table.get("names"),
+        )
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all rounds are known without running code."""
+        return self.period == self.stored_rounds
+
+    @cached_property
+    def function(self) -> Topology:
+        """The pickled topology, which has the later rounds. Loading it runs code."""
+        path = self._path.with_suffix(PICKLE_SUFFIX)
+        if not path.is_file():
+            raise ConfigError(f"{path}: the topology's function was not stored. {PASS_AGAIN}")
+        check_code(path)
+        try:
+            topology: Topology = pickle.loads(path.read_bytes())
+            same = digest(topology) == digest(self)
+        except Exception as error:  # of the user's code
+            why = f"{type(error).__name__}: {error}"
+            raise ConfigError(f"{path}: cannot be loaded ({why}). {PASS_AGAIN}") from error
+        if not same:
+            raise ConfigError(
+                f"{path}: the function now returns other graphs than it did. {PASS_AGAIN}"
+            )
+        return topology
+
+    def _find_matrix(self, k: int) -> sparse.csr_array:
+        return self._rounds[k][0] if k < self.stored_rounds else self.function.matrix(k)
+
+    def _find_graph(self, k: int) -> nx.Graph:
+        return self._rounds[k][1] if k < self.stored_rounds else self.function.graph(k)
+
+
+def _read_round(
+    table: Mapping[str, Any], n: int, directed: bool
+) -> tuple[sparse.csr_array, nx.Graph]:
+    i, j, w = zip(*table["w"], strict=True)
+    if len(w) < n:
+        raise ValueError(f"{len(w)} weights for {n} nodes")
+    matrix = sparse.csr_array((w, (i, j)), shape=(n, n))
+    graph = graph_of(sparse.csr_array((n, n)), directed)
+    graph.add_edges_from(table["edges"])
+    for key in ("label", "pos"):
+        nx.set_node_attributes(graph, dict(enumerate(table.get(key, []))), key)
+    return matrix, graph
 
 
 @TOPOLOGIES.register(SAVED)
 def saved(path: str) -> Topology:
-    """A networkx graph or W that a run from Python left in its folder; made by no hand."""
+    """A graph, matrix or sequence of these that a run from Python stored in its folder."""
     try:
-        table = json.loads(Path(path).read_text())
-        i, j, w = zip(*table["w"], strict=True)
-        n, directed = int(table["n"]), bool(table["directed"])
-        matrix = sparse.csr_array((w, (i, j)), shape=(n, n))
-        graph = graph_of(sparse.csr_array((n, n)), directed)
-        graph.add_edges_from(table["edges"])
-        for key in ("label", "pos"):
-            nx.set_node_attributes(graph, dict(enumerate(table.get(key, []))), key)
-    except (OSError, ValueError, KeyError, TypeError) as error:
+        return SavedTopology(Path(path), json.loads(Path(path).read_text()))
+    except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise ConfigError(f"{path}: is no graph that a run has left ({error})") from None
-    names = table.get("names")
-    return Topology(n, lambda k: matrix, graph=lambda k: graph, directed=directed, names=names)

@@ -1,9 +1,9 @@
 """Graphs that change from round to round: cyclic sequences, and random ones."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from operator import itemgetter
-from typing import Annotated
+from typing import Annotated, Any
 
 import networkx as nx
 import numpy as np
@@ -16,12 +16,13 @@ from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import Count, File, Holds, Positive, Seed
 from offbeat.runtime.base.tables import read_table, whole, wholes
 from offbeat.topologies.contract import TOPOLOGIES, Topology
+from offbeat.topologies.convert import alternate, as_topology, convert_rounds
 from offbeat.topologies.files import COLUMNS, ends
 from offbeat.topologies.graphs import Probability, cyclic, drawn_shifts, levels
 from offbeat.topologies.weights import Edges, check_connected, metropolis_pairs, pairwise
 
 Nodes = Sequence[int]
-Part = Annotated[str | Topology, Holds(TOPOLOGIES)]
+Part = Annotated[Any, Holds(TOPOLOGIES)]  # a spec string, or whatever ``as_topology`` converts
 Pairs = list[tuple[int, int, float]]  # (i, j, w_ij = w_ji) of one round
 
 MOST_ROUNDS = 100_000  # that a file of timed edges has
@@ -320,34 +321,8 @@ def b_connected(of: Part, parts: Count = 2, seed: Seed = 0) -> Topology:
 @TOPOLOGIES.register("cycle")
 def cycle(of: list[Part], seed: Seed = 0) -> Topology:
     """Several topologies in turn; each goes on, on its next turn, with its own next round."""
-    turns = [_made(one, seed) for one in of]
-    if len(sizes := {one.n for one in turns}) != 1:
-        raise ConfigError(f"a cycle needs topologies of one size, not of {sorted(sizes) or 'none'}")
-    if len(called := {one.names for one in turns} - {None}) > 1:
-        raise ConfigError("a cycle needs the same nodes, in the same order, in all its topologies")
-    periods = [one.period for one in turns]
-    period = None if None in periods else len(turns) * math.lcm(*(p or 1 for p in periods))
-
-    def turn(k: int) -> tuple[Topology, int]:
-        return turns[k % len(turns)], k // len(turns)
-
-    def matrix(k: int) -> sparse.csr_array:
-        one, own = turn(k)
-        return one.matrix(own)
-
-    def graph(k: int) -> nx.Graph:
-        one, own = turn(k)
-        return one.graph(own)
-
-    directed = any(one.directed for one in turns)
-    return Topology(
-        turns[0].n,
-        matrix,
-        graph=graph,
-        period=period,
-        directed=directed,
-        names=next(iter(called), None),
-    )
+    turns = [one if isinstance(one, nx.Graph) else _made(one, seed) for one in of]
+    return alternate(convert_rounds(turns))
 
 
 TIMED = "a line is round,i,j, or what a header says: time, source, target in any order"
@@ -403,12 +378,19 @@ def _timed_edges(file: str, n: int | None) -> tuple[NDArray, list[str]]:
     return np.array(sorted(set(rows))), names
 
 
-def _made(of: str | Topology, seed: int) -> Topology:
+def _made(of: object, seed: int) -> Topology:
     """A topology, from its text if need be; ``seed`` where the text has none."""
-    return TOPOLOGIES.parse(of, seed=seed) if isinstance(of, str) else of
+    given = as_topology(of)
+    if isinstance(given, str):
+        given = TOPOLOGIES.parse(given, seed=seed)
+    elif isinstance(given, Mapping):
+        given = TOPOLOGIES.table(given, seed=seed)
+    if not isinstance(given, Topology):
+        raise ConfigError(f'"of" must be a topology, its spec string or a graph, not {of!r}.')
+    return given
 
 
-def _undirected(of: str | Topology, seed: int, name: str) -> Topology:
+def _undirected(of: object, seed: int, name: str) -> Topology:
     whole = _made(of, seed)
     if whole.directed:
         raise ConfigError(

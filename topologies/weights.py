@@ -6,6 +6,7 @@ W[i, j] is the weight with which node i takes node j's vector: x_i <- sum_j W[i,
 import math
 from collections.abc import Callable, Sequence
 from functools import cached_property
+from numbers import Real
 from typing import Any, TypeAlias
 
 import networkx as nx
@@ -20,6 +21,8 @@ from offbeat.topologies.spectral import laplacian_ends
 
 WEIGHTS = Registry("weights")
 TOLERANCE = 1e-9  # of sums of rows and columns, and of symmetry
+ROUNDING = 1e-5  # by which sums may miss 1 because weights are float32, or printed to six digits
+MAX_SCALINGS = 10_000  # Sinkhorn iterations that remove such an error
 NAMED = 5  # members of a component that an error names
 
 Weights: TypeAlias = str | np.ndarray | sparse.sparray  # a rule's text, or a matrix
@@ -61,6 +64,8 @@ class Edges:
         hears.data[:] = 1  # parallel edges are not two
         self.hears = hears
         """``[n, n]``: 1 at (i, j) where i hears j."""
+        self.loops: list[tuple[int, dict[str, Any]]] = []
+        """The node and the attributes of each self-loop that the graph was given with."""
 
     @staticmethod
     def of(graph: nx.Graph, names: Sequence[str] | None = None) -> "Edges":
@@ -100,8 +105,36 @@ def weigh(
         check_connected(edges)
     if isinstance(weights, str):
         return WEIGHTS.parse(weights)(edges)
+    weights = remove_rounding(weights)
     check(weights, symmetric=not edges.directed, graph=edges)
     return sparse.csr_array(weights, copy=True)
+
+
+def remove_rounding(matrix: Any) -> Any:
+    """Return W with exact sums if they miss 1 by at most ``ROUNDING``; else ``matrix`` itself.
+
+    Uncorrected, an error of 3e-8 in a float32 matrix would shift the nodes' mean in every round.
+    """
+    w: Any = matrix if sparse.issparse(matrix) else np.asarray(matrix)
+    if w.dtype.kind != "f" or w.ndim != 2 or w.shape[0] != w.shape[1] or not w.shape[0]:
+        return matrix
+    w = sparse.csr_array(w.astype(np.float64))
+
+    def measure_error() -> float:
+        return float(np.abs(np.concatenate([w.sum(axis=0), w.sum(axis=1)]) - 1).max())
+
+    if not TOLERANCE < measure_error() <= ROUNDING or w.min() < 0:
+        return matrix
+    symmetric = abs(w - w.T).max() <= ROUNDING
+    if symmetric and w.diagonal().min() > 2 * ROUNDING:
+        return with_diagonal((w + w.T) / 2 - sparse.diags_array(w.diagonal()))
+    for _ in range(MAX_SCALINGS):
+        w = sparse.diags_array(1 / w.sum(axis=1)) @ w
+        w = w @ sparse.diags_array(1 / w.sum(axis=0))
+        w = (w + w.T) / 2 if symmetric else w
+        if measure_error() <= TOLERANCE / 1000:
+            break
+    return sparse.csr_array(w)
 
 
 def check_connected(edges: Edges) -> None:
@@ -155,7 +188,7 @@ column must sum to 1
     w: Any = matrix if sparse.issparse(matrix) else np.asarray(matrix)
     if not np.can_cast(w.dtype, np.float64, "same_kind"):
         raise ConfigError(f"mixing matrix: it must be of numbers, not of {w.dtype}")
-    w = w.astype(np.float64)
+    w = (remove_rounding(w) if w.dtype == np.float32 else w).astype(np.float64)
     if w.ndim != 2 or w.shape[0] != w.shape[1] or not w.shape[0]:
         raise ConfigError(f"mixing matrix: it must be n x n, not {list(w.shape)}")
     edges = Edges.of(graph) if isinstance(graph, nx.Graph) else graph
@@ -270,7 +303,7 @@ def uniform() -> Rule:
 
 @WEIGHTS.register("attribute")
 def attribute(name: str = "weight") -> Rule:
-    """The edges' attribute of this name; the diagonal takes what is missing to 1."""
+    """The edges' attribute of this name; a node without a self-loop keeps what is missing to 1."""
 
     def rule(edges: Edges) -> sparse.csr_array:
         graph = edges.graph
@@ -279,16 +312,43 @@ def attribute(name: str = "weight") -> Rule:
             if isinstance(value, Parallel):
                 names = " and ".join(map(str, value[:NAMED]))
                 raise ConfigError(f'{edge} {names} as its "{name}"; give one weight an edge')
-            number = isinstance(value, int | float) and not isinstance(value, bool)
-            if not number or not math.isfinite(value):
+            if not _is_number(value):
                 raise ConfigError(f'{edge} {value!r} as its "{name}", which is no number')
         nodes = range(edges.n)
         given = nx.to_scipy_sparse_array(graph, nodelist=nodes, weight=name, dtype=float)
         matrix = with_diagonal(sparse.csr_array(given.T))
+        _check_loops(edges, name, matrix.diagonal())
+        if -ROUNDING <= matrix.diagonal().min() < 0:  # rounded weights that sum to just above 1
+            matrix = _clip_diagonal(matrix)
+        matrix = remove_rounding(matrix)
         check(matrix, symmetric=not edges.directed, names=edges.names)
         return matrix
 
     return rule
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, Real) and not isinstance(value, bool) and math.isfinite(value)
+
+
+def _clip_diagonal(matrix: sparse.csr_array) -> sparse.csr_array:
+    return sparse.csr_array(matrix - sparse.diags_array(np.minimum(matrix.diagonal(), 0)))
+
+
+def _check_loops(edges: Edges, name: str, diagonal: NDArray) -> None:
+    """Refuse self-loop weights other than ``diagonal``, with which the rows sum to 1."""
+    for node, facts in edges.loops:
+        if name not in facts:
+            continue
+        loop = f"weights: the self-loop of node {edges.names[node]} has"
+        if not _is_number(weight := facts[name]):
+            raise ConfigError(f'{loop} {weight!r} as its "{name}", which is no number')
+        if abs(weight - diagonal[node]) > ROUNDING:
+            raise ConfigError(
+                f"{loop} the weight {weight:.6g}, so its row sums to "
+                f"{1 + weight - diagonal[node]:.6g}; every row must sum to 1. Correct the weights, "
+                "or remove the self-loops to have them filled in"
+            )
 
 
 @WEIGHTS.register("lazy")

@@ -307,16 +307,20 @@ def _traced(path: Path) -> Iterator[Path]:
 
 
 @SPEEDS.register("trace")
-def trace(file: Annotated[str, Reads(files=_traced)]) -> Law:
+def trace(file: Annotated[str, Reads(files=_traced)], workers: list[str] | None = None) -> Law:
     """Times from a run's folder, a table, or what Slurm, Ray, torch or Prometheus wrote.
 
     A table's header names its columns, in any order: ``worker``, and ``seconds``, or ``start`` and
     ``end`` or ``duration``.  A worker's jobs are in the order of their starts, where these are
-    given, else of the rows; workers are in the order of their names or numbers.
-    ``offbeat.workers.traces`` says what else is taken.
+    given, else of the rows. ``offbeat.workers.traces`` says what else is taken.
+
+    Args:
+        file: The trace.
+        workers: The name in the trace of each worker. By default the names are joined with those
+            of the data or the topology, or else sorted.
     """
     path = Path(file).expanduser()
-    return Law(1.0, lambda means, seed: Recorded(recorded_times(path, len(means))))
+    return Law(1.0, lambda means, seed: Recorded(recorded_times(path, len(means), workers)))
 
 
 class Recorded(Clock):

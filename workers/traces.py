@@ -15,15 +15,16 @@ seconds, ``1-02:03:04`` or ISO 8601, all of a file in one way.
 
 import json
 import re
-import tomllib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from itertools import pairwise, product
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.errors import ConfigError, forbid_code
+from offbeat.runtime.base.names import list_names, match_names
 from offbeat.runtime.base.tables import NUMBER, Table, natural, read_table, read_text, whole, wholes
+from offbeat.runtime.base.toml_files import load_toml
 from offbeat.workers.work import WORK
 
 JSONL = ".jsonl"
@@ -58,8 +59,16 @@ class TracedJob(NamedTuple):
     seconds: float
 
 
-def recorded_times(path: Path, workers: int) -> list[list[float]]:
-    """The seconds of a gradient in each worker's jobs, in the order of their starts."""
+def recorded_times(
+    path: Path, workers: int, order: Sequence[str] | None = None
+) -> list[list[float]]:
+    """The seconds of a gradient in each worker's jobs, in the order of their starts.
+
+    Args:
+        path: The trace.
+        workers: How many workers it must have.
+        order: The name of each worker; by default the trace's names in natural order.
+    """
     path = trace_file(path)
     times: dict[str | int, list[float]] = {}
     for job in _jobs(path):
@@ -67,6 +76,11 @@ def recorded_times(path: Path, workers: int) -> list[list[float]]:
             raise ConfigError(f"{job.at}: {job.seconds:g} is not a time")
         times.setdefault(job.worker, []).append(job.seconds)
     names = sorted(times, key=lambda name: natural(str(name)))
+    if order is not None:
+        found = match_names(order, "workers", [*map(str, names)], str(path))
+        if found is None:
+            raise ConfigError(f"{path}: its workers are not {list_names(order)}.")
+        names = [names[at] for at in found]
     if len(names) != workers:
         raise ConfigError(
             f"{path}: has times of the {len(names)} workers {', '.join(map(str, names[:8]))}"
@@ -83,6 +97,11 @@ def recorded_workers(path: Path) -> int:
     path = trace_file(path)
     names = {job.worker for job in _jobs(path)}
     return 1 + max(int(name) for name in names) if path.suffix == JSONL else len(names)
+
+
+def read_worker_names(path: Path) -> list[str]:
+    """Return the names of a trace's workers in natural order, in which w2 precedes w10."""
+    return sorted({str(job.worker) for job in _jobs(trace_file(path))}, key=natural)
 
 
 def trace_file(path: Path) -> Path:
@@ -327,10 +346,8 @@ def local_steps(folder: Path) -> int:
     path = folder / "experiment.toml"
     if not path.exists():
         return 1
-    try:
-        run = tomllib.loads(path.read_text())
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-        raise ConfigError(f"{path}: cannot be read ({error})") from None
+    run = load_toml(path)
     if not isinstance(run.get("algorithm"), dict) or not isinstance(run.get("work"), dict):
         raise ConfigError(f"{path}: is beside a trace, but was not written by the run that made it")
-    return int(WORK.table(run["work"]).steps)
+    with forbid_code():  # the folder may be someone else's
+        return int(WORK.table(run["work"]).steps)

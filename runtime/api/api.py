@@ -5,15 +5,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from logging import WARNING
-from os import PathLike
 from pathlib import Path
 from typing import Any, TypedDict, Unpack
 
-import networkx as nx
-import numpy as np
 import tomli_w
 from numpy.typing import NDArray
-from scipy import sparse
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
@@ -21,12 +17,14 @@ from offbeat.runtime.api.launch import Progress, loop
 from offbeat.runtime.api.plots import called
 from offbeat.runtime.api.result import Result
 from offbeat.runtime.api.shown import shown
+from offbeat.runtime.base import input_rules
 from offbeat.runtime.base.errors import ConfigError, Diverged, StorageError, nearest
 from offbeat.runtime.base.logs import log, tell
 from offbeat.runtime.base.registry import plain
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.engines import ENGINES, Engine
 from offbeat.runtime.experiment.experiment import (
+    GRAPH,
     SEVERAL,
     Experiment,
     Record,
@@ -46,20 +44,20 @@ from offbeat.runtime.run.loop import Loop, uninterrupted
 from offbeat.runtime.run.model_files import CONSTANTS, write_task_files
 from offbeat.runtime.run.records import Records, Trace, read_timers, read_trace
 from offbeat.runtime.run.trackers import EVENTS, TRACKERS
-from offbeat.topologies import Topology, from_matrix, from_networkx, saved
-from offbeat.topologies.saved import SAVED
+from offbeat.topologies import Topology, saved
+from offbeat.topologies.convert import TopologyLike, with_legacy_numbering
 from offbeat.workers.fleet import Fleet
 from offbeat.workers.schedules import LRSchedule
 from offbeat.workers.tasks import Task
 from offbeat.workers.tasks.execution import Execution
 from offbeat.workers.work import Work
 
-GRAPH = "graph.json"  # of a graph made in Python
 DRAWN = {"picture.png", "report.html", "report-figures"}
 # What a run folder holds.
 WRITTEN = {
     *("experiment.toml", "metrics.jsonl", "trace.jsonl", "checkpoint", "summary.json"),
-    *("server.json", "server.lock", "shapes.json", CONSTANTS, GRAPH, EVENTS),
+    *("server.json", "server.lock", "shapes.json", CONSTANTS, EVENTS),
+    *(GRAPH, str(Path(GRAPH).with_suffix(saved.PICKLE_SUFFIX))),
     *DRAWN,
 }
 
@@ -68,7 +66,7 @@ def run(
     task: Task | str | Mapping[str, Any],
     algorithm: Algorithm | Gossip | str | Mapping[str, Any],
     fleet: Fleet | str | int | Mapping[str, Any] | None = None,
-    topology: Topology | nx.Graph | NDArray | Path | str | Mapping[str, Any] | None = None,
+    topology: TopologyLike | Path | str | Mapping[str, Any] | None = None,
     *,
     mode: str | None = None,
     replicas: str = "links",
@@ -97,7 +95,8 @@ def run(
         fleet: a fleet, its text ("16 lognormal(1.0)"), its table or its number of workers; one
             worker a share of the task, all equally fast, if absent.
         topology: of a gossip method, its text ("ring"), its table, a networkx graph, the path of
-            a file, or W ``[n, n]``: an array, scipy's matrix, a tensor, a list of rows.
+            a file, or W ``[n, n]``: an array, scipy's matrix, a tensor, a list of rows. A list of
+            graphs or matrices is used in turn, one per round; a function returns that of round k.
         mode, replicas: of gossip; see ``Experiment``.
         work: what a worker does with a job: "gradient", or
             "local-steps(adamw(lr=1e-3), steps=50)"; what the method needs, or else a gradient, if
@@ -145,7 +144,7 @@ def run(
         "task": task,
         "algorithm": algorithm,
         "fleet": fleet,
-        "topology": _graph(topology),
+        "topology": topology,
         "mode": mode,
         "replicas": replicas,
         "work": work,
@@ -168,25 +167,6 @@ def run(
     place = None if folder is None else Path(folder)
     with shown(progress, called([experiment])[0]) as told:
         return execute(experiment, place, callbacks=callbacks, progress=told)
-
-
-def _graph(given: Any) -> Any:
-    """A topology of a networkx graph, a file, or W ``[n, n]`` however held; else as it is."""
-    if isinstance(given, nx.Graph):
-        return from_networkx(given)
-    if isinstance(given, PathLike):
-        return {"name": "file", "path": given}
-    if sparse.issparse(given):
-        return from_matrix(given)
-    rows = plain(given)  # of an array, a tensor, a list
-    if not isinstance(rows, list) or not any(isinstance(row, list) for row in rows):
-        return given
-    try:
-        return from_matrix(np.array(rows, float))
-    except ConfigError:
-        raise
-    except (TypeError, ValueError):  # rows of several lengths, or of text
-        raise ConfigError("topology: W [n, n] is n rows of n numbers") from None
 
 
 def trackers(experiment: Experiment) -> list[Callback]:
@@ -222,21 +202,20 @@ def prepare(experiment: Experiment, folder: Path) -> None:
 
 def _record(experiment: Experiment, folder: Path) -> None:
     """Write experiment.toml, and beside it a graph that no text makes."""
-    table, topology = experiment.table(), experiment.topology
-    if topology is not None and saved.own(topology):
-        table["topology"] = {"name": SAVED, "path": GRAPH}
-        _write(folder / GRAPH, saved.text(topology))
+    table, graph_files = experiment.serialize()
+    for name, data in graph_files.items():
+        _write(folder / name, data)
     if splits := get_splits(experiment):  # labels for reports, which do not build the task
         table["splits"] = splits
     _write(folder / "experiment.toml", stamp_settings(tomli_w.dumps(table)))
 
 
 class Objects(TypedDict, total=False):
-    """What a run was made with that no file can hold; a fixed graph is in its folder."""
+    """What a run was made with that no file can hold; graphs are stored in its folder."""
 
     task: Task | None
     algorithm: Algorithm | Gossip | None
-    topology: Topology | nx.Graph | NDArray | None
+    topology: TopologyLike | None
     work: Work | None
     fleet: Fleet | None
     optimizer: Callable[..., Any] | None
@@ -370,8 +349,12 @@ def load_experiment(folder: Path, *, changed: bool = False, **parts: Any) -> Exp
     if not path.exists():
         raise ConfigError(f"{folder}: is no run folder (it has no experiment.toml)")
     check_whole(path)
-    parts |= {"topology": _graph(parts.get("topology")), "files": {} if changed else None}
     table = upgrade_settings(path, read_toml(path))
+    if table.get(input_rules.KEY) == input_rules.LEGACY:
+        parts = _apply_legacy_rules(parts)
+    parts["files"] = {} if changed else None
+    if parts.get("topology") is not None:
+        parts["topology"] = [parts["topology"]]  # one topology, even if it is a list of graphs
     table |= {key: value for key, value in parts.items() if value is not None}
     try:
         return from_table(table)[0]
@@ -379,9 +362,20 @@ def load_experiment(folder: Path, *, changed: bool = False, **parts: Any) -> Exp
         raise ConfigError(f"{path}: {error}") from None
 
 
-def _write(path: Path, text: str) -> None:
+def _apply_legacy_rules(parts: dict[str, Any]) -> dict[str, Any]:
+    """Return the objects that the caller has just built, numbered as the stored run was."""
+    rebuilt = dict(parts)
+    if isinstance(parts.get("topology"), Topology):
+        rebuilt["topology"] = with_legacy_numbering(parts["topology"])
+    spec = getattr(parts.get("task"), "spec", None)
+    if spec is not None and spec.portable() and hasattr(parts["task"], "shards"):
+        rebuilt["task"] = spec.table()
+    return rebuilt
+
+
+def _write(path: Path, data: str | bytes) -> None:
     try:
-        checkpoint.write_whole(path, text.encode())
+        checkpoint.write_whole(path, data.encode() if isinstance(data, str) else data)
     except OSError as error:
         raise StorageError(f"{path}: cannot be written ({error.strerror})") from None
 

@@ -5,7 +5,8 @@ import errno
 import re
 import sys
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
 from importlib import import_module
 from importlib.util import module_from_spec, spec_from_file_location
@@ -174,6 +175,16 @@ pip install "offbeat[ray]"
 
 RUN = "own_"  # before the names of modules that are files of a user's own
 FOREIGN = ContextVar("FOREIGN", default=False)  # whether what is built was written elsewhere
+
+
+@contextmanager
+def forbid_code() -> Iterator[None]:
+    """Within the block, building a part that names a Python file raises ConfigError."""
+    token = FOREIGN.set(True)
+    try:
+        yield
+    finally:
+        FOREIGN.reset(token)
 
 
 def check_code(path: Path) -> None:

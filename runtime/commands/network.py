@@ -2,7 +2,6 @@
 
 import json
 import time
-import tomllib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any
@@ -19,6 +18,7 @@ from offbeat.deploy.hosts import read_hosts
 from offbeat.runtime.api.shown import sheet
 from offbeat.runtime.base.errors import ComputeError, ConfigError
 from offbeat.runtime.base.logs import FORM, telling
+from offbeat.runtime.base.toml_files import load_toml
 from offbeat.runtime.commands.runs import INTERRUPTED, fresh, go_on
 from offbeat.runtime.experiment.engines import ENGINES, Liveness
 from offbeat.runtime.protocol import messages as say
@@ -79,7 +79,7 @@ def own_engine(file: Path) -> dict[str, Any]:
     from offbeat.runtime.experiment.experiment import make_part
 
     try:
-        own = tomllib.loads(file.read_text()).get("engine", "")
+        own = load_toml(file).get("engine", "")
     except (OSError, ValueError):  # read says what is wrong with the file
         return {}
     try:
@@ -228,10 +228,10 @@ def peer(
         listed = read_hosts(hosts)
         listed = listed._replace(through=through.rstrip("/") or listed.through)
         own = listed.node(node)
-        experiment = _gossip(file, (overrides or []) + _saves(max_failed_saves))
+        place = out or Path("runs") / f"{file.stem}-{node}"
+        experiment = _gossip(file, (overrides or []) + _saves(max_failed_saves), place)
         seats = {one.name: PeerAddress(one.name, one.endpoint) for one in listed.nodes()}
-        topology = experiment.topology
-        placed = topology.seated(seats) if topology else [*seats.values()]
+        placed = experiment.seat_hosts(seats)
         if suspect_after_s is None:
             usual = Liveness.suspect_after_s
             suspect_after_s = getattr(experiment.engine, "suspect_after_s", usual)
@@ -241,7 +241,7 @@ def peer(
             alone(experiment),
             placed,
             placed.index(seats[node]),
-            out or Path("runs") / f"{file.stem}-{node}",
+            place,
             bind=bind,
             keys_folder=folder,
             device=device or own.device,
@@ -253,12 +253,14 @@ def peer(
         raise typer.Exit(INTERRUPTED)
 
 
-def _gossip(file: Path, overrides: list[str]) -> Any:
-    """The one experiment of ``file``, under a real clock."""
+def _gossip(file: Path, overrides: list[str], folder: Path) -> Any:
+    """The one experiment of ``file``, under a real clock, for the peer that has ``folder``."""
     from offbeat.runtime.experiment.experiment import read
+    from offbeat.runtime.run.folders import read_input_rules
 
     engine = own_engine(file) or "zmq"
-    experiments = read(file, {"engine": engine, "clock": "real"}, overrides)
+    given = {"engine": engine, "clock": "real", **read_input_rules(folder)}
+    experiments = read(file, given, overrides)
     if len(experiments) > 1:
         raise ConfigError(f"{file}: is a comparison of {len(experiments)} runs; take one at a time")
     return experiments[0]

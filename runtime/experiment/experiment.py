@@ -1,7 +1,6 @@
 """An experiment: a value that a TOML file, a command line or Python describes alike."""
 
 import json
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import copy_context
@@ -29,18 +28,24 @@ from offbeat.algorithms.base import completed, find_default_work
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.gossip.contract import own_gossip
 from offbeat.algorithms.server import ALGORITHMS, Algorithm
+from offbeat.runtime.base import input_rules as rules
 from offbeat.runtime.base import trees
 from offbeat.runtime.base.errors import FOREIGN, ConfigError, nearest
+from offbeat.runtime.base.limits import check_nesting
+from offbeat.runtime.base.names import match_names
 from offbeat.runtime.base.registry import MADE_BY_HAND, Count, Positive, Registry, Spec, settings
+from offbeat.runtime.base.toml_files import load_toml
 from offbeat.runtime.experiment import checks, files, metrics, training
 from offbeat.runtime.experiment.checks import MODES
 from offbeat.runtime.experiment.engines import ENGINES, Engine, Virtual, virtual
 from offbeat.runtime.experiment.evaluation import evaluates_subsets, plan_evaluation
 from offbeat.runtime.experiment.overrides import change
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
+from offbeat.runtime.experiment.sites import join_sites
 from offbeat.runtime.experiment.splits import get_splits
 from offbeat.topologies import TOPOLOGIES, Topology, saved
-from offbeat.topologies.saved import SAVED
+from offbeat.topologies.convert import as_topology
+from offbeat.topologies.saved import SAVED, SavedTopology
 from offbeat.workers.configured import WorkSettings, configure_work, has_learning_rate
 from offbeat.workers.fleet import Fleet, Outage
 from offbeat.workers.optimizers import OptimizerFactory
@@ -53,6 +58,8 @@ from offbeat.workers.work import WORK, OwnLoop, Work, gradient
 T = TypeVar("T")
 
 EMULATED = {"speeds", "stragglers"}  # how fast workers are to seem
+GRAPH = "graph.json"  # in a run folder, of a topology made in Python
+MAX_COPIED_NODES = 2000  # reports neither draw larger graphs nor compute their gaps
 SAVING = "record.track", "record.moments", "record.save_every_s", "record.max_failed_saves"
 
 
@@ -98,6 +105,7 @@ class Experiment:
         clock: what orders arrivals, "virtual" or "real"; None: as is natural to the engine.
         pace: real seconds a second of the fleet's, under a real clock.
         optimizer, scheduler, weight_decay, buffers, execution: see ``offbeat.run``.
+        input_rules: the version of the rules by which nodes are numbered and files are read.
     """
 
     task: Task
@@ -119,8 +127,11 @@ class Experiment:
     weight_decay: float = 0.0
     buffers: str | None = None
     execution: Execution | None = None
+    input_rules: int = rules.CURRENT
     notes: list[str] = field(default_factory=list, init=False)
     """Warnings about settings that have no effect."""
+    worker_names: tuple[str, ...] | None = field(default=None, init=False)
+    """The site of each worker, if the data, the topology or the trace name the sites."""
 
     def __post_init__(self) -> None:
         """Check what no part can see alone, and fill in what follows from the other parts.
@@ -128,6 +139,8 @@ class Experiment:
         ``work`` becomes the work with optimiser, schedule, weight decay and buffers applied.
         """
         self._set("work", self.given_work)
+        with rules.use(self.input_rules):
+            self._arrange_nodes()
         if isinstance(self.task, TorchTask):
             self._set("task", self._adopt_torch_task(self.task))
         if self.optimizer is not None and not self.own_loops:
@@ -148,6 +161,54 @@ class Experiment:
 
     def _set(self, name: str, value: Any) -> None:
         object.__setattr__(self, name, value)
+
+    def _arrange_nodes(self) -> None:
+        """Convert the topology, and join it with the data and the trace by the sites' names."""
+        if self.topology is not None:
+            self._set("topology", make_part(TOPOLOGIES, self.topology, n=self.fleet.workers))
+        if isinstance(self.topology, SavedTopology) and not self.topology.is_complete:
+            self.topology.matrix(self.topology.stored_rounds)  # fails now, not in mid-run
+        if not rules.is_legacy():
+            sites = join_sites(self.task, self.fleet, self.topology)
+            self._set("fleet", sites.fleet)
+            self._set("topology", sites.topology)
+            self._set("worker_names", sites.names)
+            self.notes.extend(sites.notes)
+
+    def seat_hosts(self, hosts: Mapping[str, T]) -> list[T]:
+        """Return the values of ``hosts`` in the order of the workers: by name, else as listed.
+
+        Raises:
+            ConfigError: Only some of the hosts have the names of sites.
+        """
+        with rules.use(self.input_rules):
+            if self.topology is not None and self.topology.names == self.worker_names:
+                return self.topology.seated(hosts)
+            values = list(hosts.values())
+            order = match_names(self.worker_names or (), "the run", list(hosts), "the host file")
+            if order:
+                return [values[at] for at in order]
+            return values if self.topology is None else self.topology.seated(hosts)
+
+    @property
+    def stores_topology(self) -> bool:
+        """Whether the topology was made in Python, so that a run folder holds it as a file."""
+        with rules.use(self.input_rules):
+            return self.topology is not None and saved.own(self.topology)
+
+    def serialize(self) -> tuple[dict[str, Any], dict[str, bytes]]:
+        """Return the table of a folder's experiment.toml, and the graph's files beside it."""
+        table = self.table()
+        if self.topology is None:
+            return table, {}
+        if self.stores_topology:
+            table["topology"] = {"name": SAVED, "path": GRAPH}
+            return table, saved.serialize(self.topology, GRAPH)
+        # Reports do not run a user's file, so they need a copy of the graphs that it returns.
+        named = files.named({"topology": table["topology"]})
+        if files.CODE in named.values() and self.topology.n <= MAX_COPIED_NODES:
+            return table, {GRAPH: saved.text(self.topology).encode()}
+        return table, {}
 
     def _adopt_torch_task(self, task: TorchTask) -> TorchTask:
         """Return the task with this run's workers and seed, where it has none of its own."""
@@ -288,6 +349,7 @@ class Experiment:
             mode = MODES[self.asynchronous]
         known = {
             "seed": self.seed,
+            rules.KEY: self.input_rules if self.input_rules != rules.CURRENT else None,
             "engine": _short(self.engine),
             "clock": self.clock,
             "pace": self.pace if self.pace != 1.0 else None,
@@ -312,9 +374,9 @@ class Experiment:
 
     def identity(self) -> dict[str, Any]:
         """Dotted key -> value of what makes it this run: not its ends, its saves, its engine."""
-        apart = ("stop.", "engine", "execution.", "files.", *SAVING)
+        apart = ("stop.", "engine", "execution.", "files.", rules.KEY, *SAVING)
         table = files.rewritten(self.table(), files.content)
-        if self.topology is not None and saved.own(self.topology):
+        if self.topology is not None and self.stores_topology:
             table["topology"] = saved.digest(self.topology)
         flat = files.flat(table)
         facts = {key: value for key, value in flat if not key.startswith(apart)}
@@ -351,6 +413,7 @@ WHOLE = {
     "task": ("workers", "dim", "initial", "gradient", "evaluate"),
     "work": ("steps", "keep", "update"),
 }
+PLAIN_KEYS = "replicas", "seed", "clock", "pace", rules.KEY
 SEVERAL = "algorithm", "topology", "mode"  # of which a file may list some
 KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files", "splits", "format"]
 
@@ -372,6 +435,7 @@ def read(
     if "experiment" in table:
         raise ConfigError(f"{path}: is a study; begin it with: offbeat study {path}")
     try:
+        table = files.locate(table, path.parent)
         change(table, given or {}, overrides)
         return from_table(table)
     except ConfigError as error:
@@ -380,12 +444,7 @@ def read(
 
 def read_toml(path: Path) -> dict[str, Any]:
     """What a TOML file says; a graph that lies beside it is named by its whole path."""
-    try:
-        table = tomllib.loads(path.read_text())
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path}: cannot be read ({error})") from None
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path}: is not TOML: {error}") from None
+    table = load_toml(path)
     topology = table.get("topology")
     if isinstance(topology, dict) and topology.get("name") == SAVED:
         there = Path(str(topology.get("path", ""))).expanduser()
@@ -395,6 +454,12 @@ def read_toml(path: Path) -> dict[str, Any]:
 
 def from_table(table: Mapping[str, Any]) -> list[Experiment]:
     """The experiments a table describes; all its mistakes are told at once."""
+    check_nesting("", table)
+    with rules.use(table.get(rules.KEY, rules.CURRENT)):
+        return _build_experiments(table)
+
+
+def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
     mistakes = [*_mistaken_keys(table)]
     files.check(table)
 
@@ -425,7 +490,12 @@ def from_table(table: Mapping[str, Any]) -> list[Experiment]:
     topologies: list[Any] = [None]
     if "topology" in table and fleet is not None:
         make = partial(attempt, make_part, TOPOLOGIES, n=fleet.workers, seed=seed)
-        topologies = [make(one) for one in _several(table, "topology", [])]
+        specified = not isinstance(given, Mapping) or "workers" in given
+        converted = (
+            attempt(as_topology, one, fleet.workers if specified else None)
+            for one in _several(table, "topology", [])
+        )
+        topologies = [None if one is None else make(one) for one in converted]
         sizes = {topology.n for topology in topologies if topology is not None}
         if isinstance(given, Mapping) and "workers" not in given and len(sizes) == 1:
             fleet = attempt(make_fleet, {**given, "workers": sizes.pop()})
@@ -459,7 +529,7 @@ def from_table(table: Mapping[str, Any]) -> list[Experiment]:
             record=record,
             engine=engine,
             **training_settings,
-            **{key: table[key] for key in ("replicas", "seed", "clock", "pace") if key in table},
+            **{key: table[key] for key in PLAIN_KEYS if key in table},
         )
         for topology, (algorithm, work), mode in product(
             topologies, zip(algorithms, works, strict=True), _several(table, "mode", None)
@@ -530,7 +600,9 @@ def for_worker(table: Mapping[str, Any]) -> tuple[Task, Work]:
         )
         return task, configure_work(make_part(WORK, table["work"], seed=seed), task, applied)
 
-    return copy_context().run(build)
+    check_nesting("", table)
+    with rules.use(table.get(rules.KEY, rules.CURRENT)):
+        return copy_context().run(build)
 
 
 def _mistaken_keys(table: Mapping[str, Any]) -> Iterator[str]:
@@ -555,6 +627,8 @@ def _several(table: Mapping[str, Any], key: str, default: Any) -> list[Any]:
 
 def make_part(registry: Registry, given: Any, **extra: Any) -> Any:
     """A task, algorithm or topology from its text or table; else it is taken as it is."""
+    if registry is TOPOLOGIES:
+        given = as_topology(given)
     if isinstance(given, str):
         given = registry.parse(given, **extra)
     elif isinstance(given, Mapping):

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.runtime.base.errors import ConfigError, StorageError
+from offbeat.runtime.base.logs import log
 from offbeat.runtime.base.registry import OWN, OWN_ALONE, Change, Reads
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet import Fleet
@@ -79,6 +80,33 @@ def absolute(text: str, reads: Reads) -> str:
     """``text`` with the whole path; one from a home folder stays, for there are several homes."""
     prefix, path = reads.parts(text)
     return text if path.startswith("~") else f"{prefix}{Path(path).resolve()}"
+
+
+def locate(table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+    """Return the table of a file in ``folder``, with the paths that are relative to it made whole.
+
+    A path that exists in the working directory still means that file.
+    """
+
+    def change(text: str, reads: Reads) -> str:
+        prefix, path = reads.parts(text)
+        if path.startswith(("/", "~")) or folder.resolve() == Path.cwd():
+            return text
+        beside = f"{prefix}{folder.resolve() / path}"
+        if not reads.found(beside):
+            return text
+        if not reads.found(text):
+            return beside
+        if content(text, reads) != content(beside, reads):
+            log.warning(
+                '"%s" is read from the working directory, but %s has a different one. Write the '
+                "whole path to use that.",
+                path,
+                folder,
+            )
+        return text
+
+    return rewritten(table, change)
 
 
 def content(text: str, reads: Reads) -> str:

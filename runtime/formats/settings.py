@@ -8,6 +8,7 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
+from offbeat.runtime.base import input_rules
 from offbeat.runtime.formats.versions import FORMAT_KEY, RUN_FORMAT, read_format
 
 Table = dict[str, Any]
@@ -36,6 +37,8 @@ def _upgrade_1_to_2(table: Table) -> None:
     """Format 1 is that of both 0.1 releases."""
     # A torch task computed on one thread and evaluated on all its data.
     table.setdefault("execution", {"path": "legacy"})
+    # Nodes were numbered in insertion order, and sites were paired by position.
+    table.setdefault(input_rules.KEY, input_rules.LEGACY)
     # Optimiser moments always travelled with each result.
     table["record"].setdefault("moments", True)
     # The engine's deprecated ``metrics`` option was written even when it was empty.

@@ -37,6 +37,7 @@ from offbeat.runtime.join.courier import Courier
 from offbeat.runtime.join.island import seated
 from offbeat.runtime.join.spread import Spread
 from offbeat.runtime.protocol.messages import MOST_TEXT
+from offbeat.runtime.run.folders import read_input_rules
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -338,13 +339,12 @@ def _peering(
         raise ConfigError(f'no node is called "{name}"{nearest(name, hosts)}')
     if options["keys_folder"] is not None and not options["bind"] and plain(hosts[name]):
         options |= {"bind": f"tcp://*:{hosts[name].rpartition(':')[2]}"}
-    experiments = read(file, {"engine": "zmq", "clock": "real"})
+    place = Path("runs") / f"{file.stem}-{name}" if folder is None else Path(folder)
+    experiments = read(file, {"engine": "zmq", "clock": "real", **read_input_rules(place)})
     if len(experiments) > 1:
         raise ConfigError(f"{file}: is a comparison of {len(experiments)} runs; take one at a time")
-    place = Path("runs") / f"{file.stem}-{name}" if folder is None else Path(folder)
     listed = {node: PeerAddress(node, endpoint) for node, endpoint in hosts.items()}
-    topology = experiments[0].topology
-    seats = topology.seated(listed) if topology else [*listed.values()]
+    seats = experiments[0].seat_hosts(listed)
     number = seats.index(listed[name])
     return partial(LoopSource, alone(experiments[0]), seats, number, place, **options)
 

@@ -13,7 +13,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.tasks.external import External
 
 COMMON = (
-    *("seed", "mode", "replicas", "pace"),
+    *("seed", "mode", "replicas", "pace", "input_rules"),
     *("task", "algorithm", "fleet", "topology", "work", "stop"),
     *("optimizer", "scheduler", "weight_decay", "buffers"),
 )

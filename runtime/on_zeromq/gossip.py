@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import tomli_w
 import zmq
 
 from offbeat.runtime.base import trees
@@ -120,7 +121,10 @@ class ZmqGossip(Carrier):
             lines(experiment, seats)
             plan = {"seats": seats, "suspect_after_s": options.suspect_after_s}
             (self._folder / PLAN).write_text(json.dumps(plan))
-            (self._folder / "experiment.toml").write_text(experiment.toml())
+            table, graph_files = experiment.serialize()
+            for name, data in graph_files.items():
+                (self._folder / name).write_bytes(data)
+            (self._folder / "experiment.toml").write_text(tomli_w.dumps(table))
             self._slots = [PeerSlot(s.name, self._connected(s.endpoint)) for s in seats]
         except BaseException:
             self.close()

@@ -5,10 +5,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from offbeat.runtime.base import input_rules
 from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.toml_files import load_toml
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment, Record
+from offbeat.runtime.formats.settings import upgrade_settings
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
+from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.records import checked
 
 LAST = [*vars(Record())][-1]  # key of an experiment.toml: with its line's end, all is there
@@ -28,6 +32,15 @@ def check_whole(path: Path) -> None:
             f"{path}: was cut, or written by hand: it does not end as that of a run does; put it "
             "back, or begin a run with it"
         )
+
+
+def read_input_rules(folder: Path) -> dict[str, int]:
+    """Return the setting with which a peer that restarts in ``folder`` keeps its numbering."""
+    path = folder / "experiment.toml"
+    if not path.is_file() or not checkpoint.exist(folder / "checkpoint"):
+        return {}
+    table = upgrade_settings(path, load_toml(path))
+    return {input_rules.KEY: table[input_rules.KEY]} if input_rules.KEY in table else {}
 
 
 def check_same(

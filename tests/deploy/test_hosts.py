@@ -119,7 +119,7 @@ def test_all_mistakes_at_once(hosts):
 def test_files_that_cannot_be_read(tmp_path):
     with pytest.raises(ConfigError, match="cannot be read"):
         read_hosts(tmp_path / "absent.toml")
-    (tmp_path / "latin.toml").write_bytes(b"\xff\xfe")
+    (tmp_path / "latin.toml").write_bytes(b"# caf\xe9")
     with pytest.raises(ConfigError, match="cannot be read"):
         read_hosts(tmp_path / "latin.toml")
 

@@ -319,7 +319,12 @@ def test_names_go_with_the_graph():
     ):
         assert parse(text).names == ("oslo", "bern", "rome")
     written("others.csv", "bern,oslo\noslo,rome\n")
-    with pytest.raises(ConfigError, match="a cycle needs the same nodes, in the same order"):
+    both = parse("cycle(['file:cities.csv', 'file:others.csv'])")
+    assert sorted(both.graph(1).edges) == [(0, 1), (0, 2)]  # oslo is in the middle
+    written("others.csv", "bern,oslo\noslo,riga\n")
+    with pytest.raises(
+        ConfigError, match='only in the first graph: "rome"; only in graph 1: "riga"'
+    ):
         parse("cycle(['file:cities.csv', 'file:others.csv'])")
 
 

@@ -153,7 +153,12 @@ class Shards:
         test: features and labels held out, for accuracy only.
         classes: C; as many as ``labels`` show if absent.
         mean: see ``factors``.
+
+    Attributes:
+        site_names: The values of the column that divides the rows, in the order of the workers.
     """
+
+    site_names: list[str] | None = None
 
     def __init__(
         self,
@@ -217,7 +222,7 @@ class Shards:
             if len(np.unique(labels)) < 2:
                 raise ConfigError(f"holdout={holdout} leaves one class only; hold out less")
         parts = division(labels, workers, seed, features if division.inputs else by)
-        return cls(
+        shards = cls(
             features,
             labels,
             parts,
@@ -228,6 +233,9 @@ class Shards:
             classes=classes,
             mean=mean,
         )
+        if division.column is not None and by is not None:
+            shards.site_names = [str(name) for name in np.unique(by).tolist()]
+        return shards
 
     @property
     def weights(self) -> NDArray:
