@@ -31,6 +31,7 @@ METHODS = {
     "delayed-nesterov": {
         "buffer": 4, "c": 0.1, "momentum": 0.5, "grace_s": 0.3, "charged": False, "dylu": True,
     },
+    "dylu": {"momentum": 0.5},
     "look-ahead": {"momentum": 0.5, "grace_s": 0.2},
     "decoupled-diloco": {
         "momentum": 0.5, "quorum": 3, "fragments": 2, "overlap": 1, "alpha": 0.3,
@@ -76,7 +77,7 @@ WORKS = {
     for name in (
         *("local-sgd", "diloco", "async-local-sgd", "delayed-nesterov"),
         *("look-ahead", "decoupled-diloco", "halos", "streaming-diloco", "eager-diloco"),
-        *("heloco", "qsr", "fedavg", "fedavgm", "fedadam"),
+        *("heloco", "qsr", "fedavg", "fedavgm", "fedadam", "dylu"),
     )
 }
 WORKS["dipaco"] = f"path-steps('{WORKS['diloco'][:-1]}, fresh=true)')"

@@ -12,7 +12,8 @@ gradients, through the linear map that a test writes down; it contracts for gamm
 
 Kolehmainen, Blagoev, Donaghy, Ersoy, Nies, 2025 (arXiv:2506.10911).  Read from the authors' code
 (jkolehm/noloco, SparseOptimizerC), which has gamma = lr; as in the code, the momentum is heavy
-ball.  The routing of activations between pipelines, which the paper adds, is not here.
+ball, and its default is that of their configurations (gensyn-ai/noloco).
+The routing of activations between pipelines, which the paper adds, is not here.
 """
 
 from numpy.typing import NDArray
@@ -48,6 +49,6 @@ class NoLoCo(Gossip):
 
 
 @ALGORITHMS.register("noloco")
-def noloco(lr: Positive = 0.7, momentum: Fraction = 0.3, gamma: Positive = 0.7) -> NoLoCo:
+def noloco(lr: Positive = 0.7, momentum: Fraction = 0.5, gamma: Positive = 0.7) -> NoLoCo:
     """DiLoCo without all-reduce: in each round, random pairs average what they moved and are."""
     return NoLoCo(lr, momentum, gamma)

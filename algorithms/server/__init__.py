@@ -30,6 +30,7 @@ from offbeat.algorithms.server.ist import ist
 from offbeat.algorithms.server.local_sgd import (
     async_local_sgd,
     delayed_nesterov,
+    delayed_nesterov_dylu,
     diloco,
     local_sgd,
     look_ahead,
@@ -69,6 +70,7 @@ __all__ = [
     "decoupled_diloco",
     "delay_adaptive",
     "delayed_nesterov",
+    "delayed_nesterov_dylu",
     "demo",
     "diloco",
     "dipaco",

@@ -65,6 +65,11 @@ class Server(Protocol):
         ...
 
     @property
+    def embeddings(self) -> list[bool]:
+        """For each of ``tensors``, whether it is an embedding table."""
+        ...
+
+    @property
     def paths(self) -> Sequence[Sequence[slice]]:
         """The modules in ``x`` that each shard is for; all of it, where the task does not say."""
         ...

@@ -9,13 +9,15 @@ global model in the merge, and a region's next push counts from the merged model
 learns while its push is on its way there and back stays in its own model.
 
 Regions are those of the fleet's links, over which a push takes its time.  Where a fleet has none,
-workers are divided in equal runs, and a push is there at once: the worker whose update is the last
-of it starts from the merged model.
+workers are divided in equal runs, and a push is there at once. Either way, the worker whose update
+triggers a push restarts from the model before the merge, as in the released code. The authors'
+experiment gives slower workers fewer local steps, which is ``dylu=true`` here.
 """
 
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update, of_local_steps
+from offbeat.algorithms.server.local_sgd import LocalUpdates, make_local_updates
 from offbeat.algorithms.server.outer import DelayedNesterov
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Fraction, Positive
@@ -33,7 +35,9 @@ class Halos(Algorithm):
         alpha: float,
         outer: DelayedNesterov,
         inner: list[DelayedNesterov],
+        local: LocalUpdates | None = None,
     ) -> None:
+        self.local = local
         self.lr, self.region_lr, self.push, self.alpha = lr, region_lr, push, alpha
         self.regions, self.outer, self.inner = regions, outer, inner
         self.models: list[NDArray] = []  # [d] each, of the regions' servers
@@ -47,6 +51,8 @@ class Halos(Algorithm):
         """A region has a worker."""
         if self.regions > n:
             raise ConfigError(f"halos: {self.regions} regions, but there are {n} workers")
+        if self.local is not None:
+            self.local.check(n)
 
     def start(self, server: Server) -> None:
         self.models = [server.x] * self.regions
@@ -55,16 +61,25 @@ class Halos(Algorithm):
         for r, workers in enumerate(server.regions if self.regional else ()):
             for worker in workers:
                 self.home[worker] = r
-        super().start(server)
+        for worker in range(server.n):
+            server.assign(worker, steps=self._count_steps(server, worker))
 
     def arrive(self, server: Server, update: Update) -> None:
         """A step of the region's server, and a push if it is time for one."""
         r = self.home[update.worker]
         self.models[r] = self.models[r] - self.region_lr * self.inner[r].step(update.payload)
         self.counts[r] += 1
+        if self.local is not None:
+            self.local.observe(update)
+        before_merge = self.models[r]
         if self.counts[r] == self.push:
             self._carry(server, r, self.bases[r] - self.models[r], back=False)
-        server.assign(update.worker, at=self.models[r])
+        server.assign(
+            update.worker, at=before_merge, steps=self._count_steps(server, update.worker)
+        )
+
+    def _count_steps(self, server: Server, worker: int) -> int | None:
+        return None if self.local is None else self.local.steps(server, worker)
 
     def _carry(self, server: Server, r: int, what: NDArray, back: bool) -> None:
         """Send the global server what region ``r`` moved, or its model back."""
@@ -87,7 +102,8 @@ class Halos(Algorithm):
 
     def joined(self, server: Server, worker: int, lost: int) -> None:
         for _ in range(lost):
-            server.assign(worker, at=self.models[self.home[worker]])
+            steps = self._count_steps(server, worker)
+            server.assign(worker, at=self.models[self.home[worker]], steps=steps)
 
 
 @ALGORITHMS.register("halos")
@@ -102,10 +118,13 @@ def halos(
     regions: Count = 2,
     push: Count = 32,
     alpha: Positive = 0.25,
+    dylu: bool = False,
+    seconds: list[Positive] | None = None,
 ) -> Halos:
     """HALoS: Delayed Nesterov at the servers of regions and at a global one above them."""
     if alpha > 1:
         raise ConfigError(f"halos: alpha={alpha} is a weight; give at most 1")
     inner = [DelayedNesterov(region_momentum, region_buffer) for _ in range(regions)]
     outer = DelayedNesterov(momentum, buffer)
-    return of_local_steps(Halos(lr, region_lr, regions, push, alpha, outer, inner))
+    local = make_local_updates(dylu, seconds)
+    return of_local_steps(Halos(lr, region_lr, regions, push, alpha, outer, inner, local))

@@ -9,8 +9,9 @@ confidence w = |g| / (|g| + KAPPA |m|), g becomes
     g - b c |g| v,  b = min(-SHRINK c w, MOST)             c < 0: less of what points backwards
     |g| y/|y|,  y = (1 - l) u + l v,  l = TURN (1 - c) w   between: turned, of the same length
 
-Formulas and constants after public summaries and a re-implementation of the paper's algorithm 1 and
-table 3, whose text was not at hand; outer step and look-ahead are those of ``look-ahead``.
+With G = weight g, the outer step is m <- beta m + (1 - beta) G, x <- x - lr (G + beta m), as in
+``look-ahead``. UNVERIFIED: the paper was not available. The formulas and constants follow two
+second-hand accounts of it, which agree.
 """
 
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update, of_local_steps
 from offbeat.algorithms.server.local_sgd import Grace, LookAhead, windows
 from offbeat.algorithms.server.method import Method, Rule, StepSize
-from offbeat.algorithms.server.outer import Momentum
+from offbeat.algorithms.server.outer import AveragedMomentum, Momentum
 from offbeat.runtime.base.registry import Fraction, Positive
 
 KEEP = 0.2
@@ -65,17 +66,21 @@ def heloco(
     *,
     lr: Positive = 0.1,
     momentum: Fraction = 0.9,
-    grace_s: Grace = 0.0,
+    grace_s: Grace | None = None,
     charged: bool = True,
     dylu: bool = False,
     seconds: list[Positive] | None = None,
     sample_shards: bool = False,
+    weight: Positive | None = None,
 ) -> Method:
     """HeLoCo: look-ahead, and updates turned towards the outer momentum, tensor by tensor.
 
     The other arguments are those of ``async-local-sgd``.
+
+    Args:
+        weight: The factor of each corrected update; None: 1 / sqrt(n), for n workers.
     """
-    outer = Momentum(momentum)
+    outer = AveragedMomentum(momentum, weight=weight)
     plan = windows(
         grace_s, charged=charged, dylu=dylu, seconds=seconds, sample_shards=sample_shards
     )

@@ -11,8 +11,13 @@ synchronous round.  *DyLU*: slower workers make fewer local steps.  *Delayed Nes
 (``outer.py``): momentum once in N updates, since momentum at every one overshoots: four like
 updates in turn move 12.1 times as far as one, at beta 0.9, where one step on their mean moves 1.9.
 
-The paper says neither how speeds are estimated nor what the window was; our choices are said
-where they are made.
+The paper specifies neither how speeds are estimated nor how long the window is. DyLU matches
+DiLoCo per local step only if all workers meet in every window, so with ``dylu=true`` the window
+defaults to the slowest worker's seconds per step, and a worker of unknown speed first gets a job of
+one step. Both choices are ours.
+
+Departure: ``async-local-sgd`` is the paper's failing baseline, and diverges at DiLoCo's outer
+learning rate. Its default rate is therefore scaled down with the number of workers.
 """
 
 import math
@@ -35,12 +40,19 @@ from offbeat.algorithms.server.method import (
     StalenessWeight,
     StepSize,
 )
-from offbeat.algorithms.server.outer import Adam, Compensate, DelayedNesterov, Momentum
+from offbeat.algorithms.server.outer import (
+    Adam,
+    AveragedMomentum,
+    Compensate,
+    DelayedNesterov,
+    Momentum,
+)
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Fraction, NonNegative, Positive
 
 Grace = Annotated[float, Field(ge=0)]  # inf: until everybody is there
 Outer = Literal["sgd", "momentum", "nesterov", "adam"]
+DILOCO_LR = 0.7
 
 
 @dataclass
@@ -49,7 +61,8 @@ class LocalUpdates:
 
     Speeds are known, or estimated: the estimate of a worker's seconds a step is renewed at each
     of its results as the mean of the old estimate and the new observation, so that three quarters
-    of a lasting change are in it after two rounds.  A worker not heard of makes H steps.
+    of a lasting change are in it after two rounds.  A worker of unknown speed makes one step:
+    H steps would put a slow worker out of phase with the others for the rest of the run.
     """
 
     known: Sequence[float] | None = None  # seconds a step
@@ -67,11 +80,30 @@ class LocalUpdates:
 
     def steps(self, server: Server, worker: int) -> int:
         """Local steps of the worker's next job."""
-        seconds = self.seconds if self.known is None else dict(enumerate(self.known))
+        seconds = self._step_seconds()
         if worker not in seconds:
-            return server.steps
+            return 1
         share = min(seconds.values()) / seconds[worker]
         return max(1, math.floor(share * server.steps + 1e-9))  # rounding costs nobody a step
+
+    def find_window_s(self, server: Server, first: bool) -> float:
+        """Return the length of a window in which all workers that can keep pace meet.
+
+        Rounding the steps down ends a job less than one of its worker's steps early. A worker whose
+        single step outlasts a whole job of the fastest cannot keep pace and is not waited for.
+
+        Args:
+            server: The server of the run.
+            first: Whether this is the run's first window, in which speeds are measured.
+        """
+        seconds = self._step_seconds().values()
+        job_s = server.steps * min(seconds)
+        if first and len(seconds) < server.n:
+            return job_s
+        return max(step_s for step_s in seconds if step_s <= job_s)
+
+    def _step_seconds(self) -> dict[int, float]:
+        return self.seconds if self.known is None else dict(enumerate(self.known))
 
 
 @dataclass
@@ -121,7 +153,8 @@ class Windows(Plan):
     """The first result opens a window; when it is over, those that came start again together.
 
     Args:
-        grace_s: how long it is, from the first result; it does not slide.
+        grace_s: how long it is, from the first result; it does not slide. None: with DyLU the
+            slowest worker's seconds per step, and otherwise 0.
         charged: whether workers wait the window out.  In the authors' simulator they do not: they
             start again as if at the last result in it, which no real server could know.
         local: DyLU, or None: H steps for all.
@@ -129,7 +162,7 @@ class Windows(Plan):
         ahead: where jobs begin, if not at the server's model.
     """
 
-    grace_s: float = 0.0
+    grace_s: float | None = 0.0
     charged: bool = True
     local: LocalUpdates | None = None
     shards: ShardSampling | None = None
@@ -156,7 +189,7 @@ class Windows(Plan):
         if not self.done:
             self.opened += 1
             if server.outstanding:
-                server.after(self.grace_s, self.opened)
+                server.after(self._find_window_s(server), self.opened)
         self.done.append(update.worker)
         self.last_s = update.time_s
         if not server.outstanding:  # nobody is left to come
@@ -175,6 +208,11 @@ class Windows(Plan):
         for _ in range(lost):
             self._assign(server, worker)
 
+    def _find_window_s(self, server: Server) -> float:
+        if self.grace_s is not None:
+            return self.grace_s
+        return 0.0 if self.local is None else self.local.find_window_s(server, self.opened == 1)
+
     def _close(self, server: Server, since_s: float | None) -> None:
         done, self.done = self.done, []
         if not server.outstanding:  # who stood in for another gives the job back
@@ -192,8 +230,17 @@ class Windows(Plan):
         server.assign(worker, steps=steps, shard=shard, at=at, since_s=since_s)
 
 
+def make_local_updates(dylu: bool, seconds: list[float] | None) -> LocalUpdates | None:
+    """Return the DyLU rule that a method's options ask for, if any."""
+    if seconds is not None and not dylu:
+        raise ConfigError(
+            "seconds are for dylu=true: the known seconds a local step of each worker"
+        )
+    return LocalUpdates(seconds) if dylu else None
+
+
 def windows(
-    grace_s: float,
+    grace_s: float | None,
     *,
     charged: bool = True,
     dylu: bool = False,
@@ -201,14 +248,10 @@ def windows(
     sample_shards: bool = False,
 ) -> Windows:
     """The plan that a method's options ask for."""
-    if seconds is not None and not dylu:
-        raise ConfigError(
-            "seconds are for dylu=true: the known seconds a local step of each worker"
-        )
     return Windows(
         grace_s,
         charged,
-        LocalUpdates(seconds) if dylu else None,
+        make_local_updates(dylu, seconds),
         ShardSampling() if sample_shards else None,
     )
 
@@ -245,10 +288,20 @@ def diloco(
     return of_local_steps(Method(plan, rules))
 
 
+@dataclass
+class StepSizePerWorker(Rule):
+    """min(DILOCO_LR, lr / n) g, for n workers."""
+
+    lr: float
+
+    def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
+        return min(DILOCO_LR, self.lr / server.n) * g
+
+
 @ALGORITHMS.register("async-local-sgd")
 def async_local_sgd(
     *,
-    lr: Positive = 0.7,
+    lr: Positive | None = None,
     outer: Outer = "nesterov",
     momentum: Fraction = 0.9,
     weight: Positive = 1.0,
@@ -256,7 +309,7 @@ def async_local_sgd(
     discard: Count | None = None,
     compensation: NonNegative = 0.0,
     buffer: Count = 1,
-    grace_s: Grace = 0.0,
+    grace_s: Grace | None = None,
     charged: bool = True,
     dylu: bool = False,
     seconds: list[Positive] | None = None,
@@ -265,7 +318,9 @@ def async_local_sgd(
     """Asynchronous Local-SGD with an outer optimiser at every update (or every ``buffer``).
 
     Args:
-        lr, outer, momentum: the outer optimiser.
+        lr: the outer learning rate. None: (1 - momentum) buffer / n, at most 0.7, with which n
+            updates move the model as far as their mean would.
+        outer, momentum: the outer optimiser.
         weight: updates are multiplied by it.
         power: and by (1 + tau)^-power.
         discard: updates of this staleness or more are dropped.
@@ -286,7 +341,11 @@ def async_local_sgd(
         rules.append(StalenessWeight(power))
     if buffer > 1:
         rules.append(Buffer(buffer))
-    rules += [*optimiser(outer, momentum), StepSize(lr)]
+    rules += optimiser(outer, momentum)
+    if lr is None:
+        rules.append(StepSizePerWorker(buffer * (1.0 if outer == "sgd" else 1 - momentum)))
+    else:
+        rules.append(StepSize(lr))
     plan = windows(
         grace_s, charged=charged, dylu=dylu, seconds=seconds, sample_shards=sample_shards
     )
@@ -317,7 +376,7 @@ def delayed_nesterov(
     momentum: Fraction = 0.9,
     buffer: Count | None = None,
     c: NonNegative = 0.0,
-    grace_s: Grace = 0.0,
+    grace_s: Grace | None = None,
     charged: bool = True,
     dylu: bool = False,
     seconds: list[Positive] | None = None,
@@ -334,24 +393,46 @@ def delayed_nesterov(
     return of_local_steps(Delayed(plan, DelayedNesterov(momentum, buffer, c), lr))
 
 
+@ALGORITHMS.register("dylu")
+def delayed_nesterov_dylu(
+    *,
+    lr: Positive = 0.7,
+    momentum: Fraction = 0.9,
+    grace_s: Grace | None = None,
+    seconds: list[Positive] | None = None,
+    sample_shards: bool = False,
+) -> Method:
+    """Delayed Nesterov with dynamic local updates: ``delayed-nesterov(dylu=true)``.
+
+    This is the method that the paper recommends. The arguments are those of ``async-local-sgd``.
+    """
+    plan = windows(grace_s, dylu=True, seconds=seconds, sample_shards=sample_shards)
+    return of_local_steps(Delayed(plan, DelayedNesterov(momentum, None), lr))
+
+
 @ALGORITHMS.register("look-ahead")
 def look_ahead(
     *,
     lr: Positive = 0.1,
     momentum: Fraction = 0.9,
-    grace_s: Grace = 0.0,
+    grace_s: Grace | None = None,
     charged: bool = True,
     dylu: bool = False,
     seconds: list[Positive] | None = None,
     sample_shards: bool = False,
+    weight: Positive | None = None,
 ) -> Method:
     """Asynchronous DiLoCo with momentum look-ahead (MLA): workers start from x - lr beta m.
 
-    Pluralis, ICLR 2025 workshop on collaborative and decentralised learning.  Read from a summary,
-    UNVERIFIED: that the outer step is then m = beta m + g, x - lr m is our reading, since the
-    look-ahead is what Nesterov's adds to it.  The other arguments are those of ``async-local-sgd``.
+    With G = ``weight`` times an update, m <- beta m + (1 - beta) G and x <- x - lr (G + beta m).
+    Pluralis, ICLR 2025 workshop on collaborative and decentralised learning. UNVERIFIED: the paper
+    was not available, and the rule follows two second-hand accounts of HeLoCo (arXiv:2606.00271),
+    which uses it. The other arguments are those of ``async-local-sgd``.
+
+    Args:
+        weight: The factor of each update; None: 1 / sqrt(n), for n workers.
     """
-    outer = Momentum(momentum)
+    outer = AveragedMomentum(momentum, weight=weight)
     plan = windows(
         grace_s, charged=charged, dylu=dylu, seconds=seconds, sample_shards=sample_shards
     )

@@ -38,6 +38,21 @@ class Momentum(Rule):
 
 
 @dataclass
+class AveragedMomentum(Momentum):
+    """m = beta m + (1 - beta) G; G + beta m, where G = weight g."""
+
+    weight: float | None = 1.0  # None: 1 / sqrt(n), for n workers
+
+    def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
+        return self.step((self.weight or server.n**-0.5) * g)
+
+    def _moved(self, g: NDArray, m: NDArray) -> NDArray:
+        m *= self.beta
+        m += (1 - self.beta) * g
+        return g + self.beta * m
+
+
+@dataclass
 class Adam(Rule):
     """m / (1 - beta1^t) / (sqrt(v / (1 - beta2^t)) + eps): Kingma and Ba, ICLR 2015."""
 

@@ -2,8 +2,8 @@
 
 Gu, Lyu, Arora, Zhang, Huang, A Quadratic Synchronization Rule for Distributed Deep Learning, ICLR
 2024 (arXiv:2310.14423): H = max(base, floor((alpha / eta)^2)), eta at a round's beginning (in
-warm-up its peak), and the last round ends with the schedule.  The default alpha, that of their
-ViT-B, is UNVERIFIED.
+warm-up its peak), and the last round ends with the schedule.  The default alpha and base are those
+of the authors' ViT-B script (hmgxr128/QSR).
 """
 
 import math

@@ -35,6 +35,7 @@ from offbeat.runtime.server.linked import Linked
 from offbeat.runtime.server.live import LiveWorkers
 from offbeat.workers.compressed import Compressed
 from offbeat.workers.configured import innermost
+from offbeat.workers.layout import find_embeddings
 from offbeat.workers.personal import apart, evaluated
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import ours
@@ -52,7 +53,7 @@ class ServerState:
 
     __slots__ = (
         *("_reads", "_seed", "_workers", "attackers", "cancel", "carry", "n", "regions", "shards"),
-        *("speed", "step", "steps", "x"),
+        *("_embeddings", "speed", "step", "steps", "x"),
     )
 
     def __init__(self, x: NDArray, workers: Ledger, records: Records, seed: int) -> None:
@@ -65,6 +66,7 @@ class ServerState:
         self.steps = workers.work.steps
         self._reads = hasattr(workers.work, "reads")
         self.attackers: Attackers | None = None
+        self._embeddings: list[bool] | None = None
 
     @property
     def outstanding(self) -> int:
@@ -172,6 +174,12 @@ class ServerState:
     @property
     def tensors(self) -> list[slice]:
         return [*self._workers.task.parts.values()]
+
+    @property
+    def embeddings(self) -> list[bool]:
+        if self._embeddings is None:
+            self._embeddings = find_embeddings(self._workers.task)
+        return self._embeddings
 
     @property
     def paths(self) -> Sequence[Sequence[slice]]:

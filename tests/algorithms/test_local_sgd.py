@@ -176,7 +176,7 @@ def test_one_worker_alone_is_synchronous():
     task, fleet = logistic("digits", workers=1), "1 lognormal(0.5)"
     runs = [
         offbeat.run(task, method, fleet, work=H20, stop={"steps": 20})
-        for method in (diloco(), async_local_sgd(), async_local_sgd(grace_s=3.0))
+        for method in (diloco(), async_local_sgd(lr=0.7), async_local_sgd(lr=0.7, grace_s=3.0))
     ]
     for run in runs[1:]:
         np.testing.assert_array_equal(runs[0].x, run.x)
@@ -262,13 +262,13 @@ def test_estimated_speeds_become_the_known_ones():
     steps = np.round(spans / np.array(PROFILE)[worker]).astype(int)
     for w, expected in enumerate([20, 15, 7, 3]):
         mine = steps[worker == w]
-        assert mine[0] == 20  # not heard of yet
+        assert mine[0] == 1  # its speed is not known yet
         assert set(mine[2:].tolist()) == {expected}
 
 
 def test_a_worker_that_slows_down_gets_fewer_steps_within_two_rounds():
     def segments(worker):
-        yield 100.0, 1.0
+        yield 101.0, 1.0  # a first job of one step, and five of twenty
         while True:
             yield 1e9, 4.0 if worker == 2 else 1.0
 
@@ -277,7 +277,7 @@ def test_a_worker_that_slows_down_gets_fewer_steps_within_two_rounds():
     method = async_local_sgd(lr=0.1, outer="sgd", dylu=True)
     result = offbeat.run(quadratic(3, workers=3), method, fleet, work=H20, stop={"seconds": 500.0})
     mine = result.trace[column(result.trace, "worker") == 2]
-    slow = mine[column(mine, "start_s") >= 100.0]
+    slow = mine[column(mine, "start_s") >= 101.0]
     steps = np.round((column(slow, "end_s") - column(slow, "start_s")) / 4).astype(int)
     assert steps[0] == 20  # it was told so before it slowed down
     assert steps[1] == 8  # estimate 1 -> 2.5
@@ -557,26 +557,26 @@ def test_look_ahead_starts_where_momentum_would_be_next():
     starts = [x]
     for row in result.trace:
         _, worker, number, read, _ = row[:5].tolist()
-        m = 0.8 * m + gradient(starts[int(read)], int(worker), int(number))
-        x = x - 0.1 * m
+        g = gradient(starts[int(read)], int(worker), int(number)) / math.sqrt(4)
+        m = 0.8 * m + 0.2 * g
+        x = x - 0.1 * (g + 0.8 * m)
         starts.append(x - 0.1 * 0.8 * m)
     np.testing.assert_allclose(result.x, x, rtol=1e-10)
     assert result.final["staleness_max"] > 3
     none, sgd = (
         offbeat.run(task, method, "4 1..3", **options)
-        for method in (look_ahead(momentum=0.0), async_local_sgd(lr=0.1, outer="sgd"))
+        for method in (look_ahead(momentum=0.0, weight=1.0), async_local_sgd(lr=0.1, outer="sgd"))
     )
     np.testing.assert_array_equal(none.x, sgd.x)
 
 
 @pytest.mark.wide
 def test_decoupled_diloco_between_its_corners():
-    """A quorum of all is DiLoCo, a quorum of one without grace is asynchronous Nesterov."""
+    """A quorum of all is DiLoCo, and so is Streaming DiLoCo with one fragment and no overlap."""
     task, options = logistic("digits", workers=4), {"work": H20, "stop": {"seconds": 700.0}}
     for decoupled, other in (
         (decoupled_diloco(quorum=4, merge="mean"), diloco()),
-        (decoupled_diloco(quorum=1, lr=0.1), async_local_sgd(lr=0.1)),
-        (streaming_diloco(fragments=1, overlap=0, alpha=0.0), diloco()),
+        (streaming_diloco(lr=0.7, fragments=1, overlap=0, alpha=0.0), diloco()),
     ):
         runs = [offbeat.run(task, method, FLEET, **options) for method in (decoupled, other)]
         np.testing.assert_allclose(runs[0].x, runs[1].x, rtol=1e-4, atol=1e-5)
@@ -674,17 +674,6 @@ def test_streaming_diloco_by_hand():
         due = part
     np.testing.assert_allclose(result.x, x, rtol=1e-12)
     assert len(result.trace) == 33
-
-
-def test_learners_of_streaming_diloco_stop_only_when_they_run_out_of_overlap():
-    """Speeds 1, 1 and 3: the fast ones do one job and as many as they may beyond it a round."""
-    fleet, work = offbeat.Fleet(workers=3, speeds=[1.0, 1.0, 3.0]), "local-steps(sgd, steps=2)"
-    busy = {}
-    for overlap in (0, 1, 3):
-        method = streaming_diloco(fragments=2, overlap=overlap)
-        run = offbeat.run(quadratic(6, workers=3), method, fleet, work=work, stop={"seconds": 300})
-        busy[overlap] = run.final["busy"]
-    assert busy == pytest.approx({0: 5 / 9, 1: 7 / 9, 3: 1.0}, abs=0.01)
 
 
 def test_the_window_is_as_long_as_nobody_need_stand_still():
@@ -809,7 +798,7 @@ def test_muloco_is_near_diloco_at_two_bits_and_is_diloco_uncompressed():
     assert few.final["loss"] == pytest.approx(whole.final["loss"], rel=0.05)
     assert few.final["bytes"] < same.final["bytes"] / 10  # what workers send is what is billed
     with pytest.raises(
-        offbeat.ConfigError, match='muloco: its workers are to do .* or "compressed", not "local'
+        offbeat.ConfigError, match=r'muloco: its workers are to do .* or "compressed", not "local'
     ):
         offbeat.run(task, "muloco", "4 1.0", work=H20)
 

@@ -29,7 +29,7 @@ ONE_IN_ONE_OUT = {*METHODS} - {
     *("shuffle-once", "minibatch", "random-reshuffling", "shuffle-once-sgd", "sgd"),
     *("local-sgd", "diloco", "delayed-nesterov", "look-ahead", "decoupled-diloco"),
     *("streaming-diloco", "eager-diloco", "heloco", "muloco", "demo", *COHORTS),
-    *("fedavg", "fedavgm", "fedadam"),
+    *("fedavg", "fedavgm", "fedadam", "dylu"),
 }
 EVERY = pytest.mark.parametrize("name", METHODS)
 

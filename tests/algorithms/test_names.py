@@ -11,6 +11,7 @@ from offbeat.workers.tasks import quadratic
 LOCAL_METHODS = [
     *("async-local-sgd", "decoupled-diloco", "delayed-nesterov", "diloco", "eager-diloco"),
     *("halos", "heloco", "look-ahead", "qsr", "streaming-diloco", "fedavg", "fedavgm", "fedadam"),
+    "dylu",
 ]
 
 
