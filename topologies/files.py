@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from scipy import sparse
 
 from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.names import normalize_name, warn_of_similar_names
 from offbeat.runtime.base.registry import File
 from offbeat.runtime.base.tables import (
     BROKEN,
@@ -35,6 +36,7 @@ from offbeat.runtime.base.tables import (
 )
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.topologies.convert import from_matrix, from_networkx
+from offbeat.topologies.counted import complete_nodes, read_adjacency, split_count
 from offbeat.topologies.weights import TOLERANCE, Weights
 
 COLUMNS = {
@@ -62,7 +64,8 @@ def file(path: File, weights: Weights | None = None, allow_disconnected: bool = 
 
     Where all edges have weights, W[i, j] = W[j, i] are these, ``"attribute(weight)"``, unless
     ``weights`` names another rule; else the rule is Metropolis-Hastings'.  Formats are told by
-    what is in the file: GraphML, GML, GEXF, Pajek, METIS, Matrix Market, node-link JSON.
+    what is in the file: GraphML, GML, GEXF, Pajek, METIS, Matrix Market, node-link JSON. A list of
+    edges or of neighbours may begin with the number of nodes.
     """
     advice = ""
     try:
@@ -92,7 +95,7 @@ def _npy(path: str) -> Found:
 
 
 def _read(path: str, weights: Weights | None) -> Found:
-    text = read_text(path)
+    text = read_text(path).replace("\r\n", "\n").replace("\r", "\n")
     name = next((name for name, (sign, *_) in FORMATS.items() if sign.search(text)), None)
     meant = next((name for name, (_, end, _) in FORMATS.items() if end == ending(path)), None)
     if meant is not None and name != meant:
@@ -100,6 +103,10 @@ def _read(path: str, weights: Weights | None) -> Found:
     if name is None:
         if text.lstrip().startswith(("<", "[")):
             raise ConfigError(f"is no format that is known; {TAKEN}")
+        count, below = split_count(text)
+        if count is not None:
+            graph = read_adjacency(below, count, ending(path) in (".edges", ".edgelist"))
+            return _table(path, below, weights, count) if graph is None else graph
         if (graph := _metis(text)) is None and ending(path) in (".graph", ".metis"):
             raise ConfigError(f"cannot be read as METIS without weights; {TAKEN}")
         return _table(path, text, weights) if graph is None else graph
@@ -141,6 +148,7 @@ def _called(graph: nx.Graph) -> nx.Graph:
         labels = [facts.get(key) for _, facts in graph.nodes(data=True)]
         if None not in labels and len({*map(str, labels)}) == len(labels):
             names = [str(name) for name in labels]
+    names = [normalize_name(name) for name in names]
     if len({*names}) < len(names):
         raise ConfigError(f'two nodes are called "{Counter(names).most_common(1)[0][0]}"')
     order: Iterable[int] = range(len(names))
@@ -285,10 +293,10 @@ def _json(text: str) -> nx.Graph:
     return _called(graph)
 
 
-def _table(path: str, text: str, weights: Weights | None) -> Found:
-    """The graph of a list of edges, or W."""
+def _table(path: str, text: str, weights: Weights | None, count: int | None = None) -> Found:
+    """The graph of a list of edges, or W; ``count`` is the number of nodes, if the file has it."""
     text, facts = _dicts(text)
-    table = read_table(path, text)
+    table = read_table(path, text, COLUMNS)
     if not table.rows:
         raise ConfigError(f"has no nodes; {TAKEN}")
     if any(re.match(r"(asym|bip)\b", remark) for remark in table.remarks):  # of KONECT
@@ -296,7 +304,8 @@ def _table(path: str, text: str, weights: Weights | None) -> Found:
             "says that its edges are directed (asym) or between nodes of two kinds (bip), each "
             "with its own numbers; give undirected edges of one kind (sym)"
         )
-    if not facts and (matrix := _w(table)):
+    has_edges = count is not None and table.columns == 2 and wholes(table.rows[0]) is not None
+    if not facts and not has_edges and (matrix := _w(table)):
         return matrix
     words, _ = table.titles(COLUMNS)
     table = table.named(COLUMNS, TAKEN, ("source", "target"), ("source", "target", "weight"))
@@ -308,10 +317,10 @@ def _table(path: str, text: str, weights: Weights | None) -> Found:
     if not words and "weight" in have:
         _check_third(table, weights)
     names, src, dst = ends(table)
-    if not words and len(src) > 1:
+    if not words and len(src) > 1 and count is None:
         _check_first(table, names, {*src[1:], *dst[1:]}, {src[0], dst[0]})
     graph = nx.MultiGraph()
-    graph.add_nodes_from(names)
+    graph.add_nodes_from(names if count is None else complete_nodes(names, count))
     if "weight" in have:
         facts = [{"weight": number} for number in table.numbers("weight")]
     for i, j, facts_of in zip(src, dst, facts or repeat({}), strict=False):
@@ -375,6 +384,7 @@ def ends(table: Table) -> tuple[list[str], list[int], list[int]]:
                 raise ConfigError(f'{table.path}: "{spelt[n]}" and "{name}" may be one node or two')
         names = [spelt[n] for n in sorted(spelt)]
         called = {word: spelt[n] for n, word in zip(numbers, words, strict=True)}
+    warn_of_similar_names(table.path, names)
     place = {name: at for at, name in enumerate(names)}
     return names, [place[called[i]] for i, _ in pairs], [place[called[j]] for _, j in pairs]
 

@@ -349,7 +349,7 @@ def timed(file: File, n: Count | None = None, allow_disconnected: bool = False) 
 
 def _timed_edges(file: str, n: int | None) -> tuple[NDArray, list[str]]:
     """(round, i, j) of each edge, ``[m, 3]``, and the names of the file's nodes."""
-    table = read_table(file)
+    table = read_table(file, roles=COLUMNS)
     words, below = table.titles(COLUMNS)
     if not below.rows:
         raise ConfigError(f"{file}: has no edges; {TIMED}")

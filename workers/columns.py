@@ -1,16 +1,21 @@
 """Tables with a header: which columns are features, which the label, which divides the rows."""
 
 import io
-import warnings
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import ConfigError, extra, nearest
-from offbeat.runtime.base.tables import read_text
+from offbeat.runtime.base.input_rules import is_legacy
+from offbeat.runtime.base.logs import log
+from offbeat.runtime.base.names import list_names, normalize_name
+from offbeat.workers.csv_files import read_frame
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 Columns = tuple[NDArray, NDArray, NDArray | None]  # features, labels, what a partition goes by
 
@@ -19,30 +24,8 @@ def read_csv(
     path: Path, separators: tuple[str, ...], target: str | None, column: str | None
 ) -> Columns:
     """The columns of a text table; see ``_parted``."""
-    pandas = extra("pandas", "data", f"{path}")
-    text = read_text(path)
-
-    def read(separator: str, **how: Any) -> Any:
-        return pandas.read_csv(io.StringIO(text), sep=separator, skipinitialspace=True, **how)
-
-    try:
-        heads = {sep: read(sep, header=None, nrows=1, dtype=str).iloc[0] for sep in separators}
-        if len(several := [sep for sep in separators if len(heads[sep]) > 1]) > 1:
-            marks = " and ".join(several).replace("\t", "tab")
-            raise ConfigError(f"{path}: its header has both {marks}; keep one")
-        separator = several[0] if several else separators[0]
-        with warnings.catch_warnings(action="error", category=pandas.errors.ParserWarning):
-            frame = read(separator, index_col=False, low_memory=False)
-    except ConfigError:
-        raise
-    except pandas.errors.ParserWarning:
-        raise ConfigError(f"{path}: its rows have more values than its header has names") from None
-    except ValueError as error:  # pandas' own are
-        raise ConfigError(f"{path}: cannot be read: {str(error).strip()}") from None
-    frame.columns = pandas.Index(
-        [name if isinstance(name, str) else "" for name in heads[separator]]
-    )
-    return _parted(path, frame, target, column)
+    target, column = (name and normalize_name(name) for name in (target, column))
+    return _parted(path, read_frame(path, separators, target), target, column)
 
 
 def read_parquet(
@@ -50,16 +33,27 @@ def read_parquet(
 ) -> Columns:
     """The columns of a table in parquet files, one below the other; see ``_parted``.
 
-    Where one holds images, or lists of numbers, that one alone is the features.  With ``texts``
-    the features are one column of texts, answered as they are.
+    A column of images is the only feature. A column of lists of numbers is joined with the numeric
+    columns. Columns that are left out are named in a warning, unless ``texts`` is set: then it is
+    a known data set, whose features may be one column of texts, which are returned as they are.
     """
     pandas = extra("pandas", "data", f"{paths[0]}")
     extra("pyarrow", "data", f"{paths[0]}")
     try:
-        frame = pandas.concat([pandas.read_parquet(path) for path in paths], ignore_index=True)
+        frame = pandas.concat([pandas.read_parquet(path) for path in paths])
     except (OSError, ValueError) as error:  # pyarrow's are
         raise ConfigError(f"{paths[0]}: cannot be read: {error}") from None
-    return _parted(paths[0], frame, target, column, texts)
+    # pandas turns the columns that were its index into an index again.
+    indexed = [name for name in frame.index.names if name is not None and name not in frame]
+    if wanted := [name for name in indexed if name in (target, column)]:
+        frame = frame.reset_index(wanted)
+    _warn_unused(paths[0], [name for name in indexed if name not in wanted], "the table's index")
+    return _parted(paths[0], frame.reset_index(drop=True), target, column, texts)
+
+
+def _warn_unused(path: Path, names: Sequence[str], reason: str) -> None:
+    if names:
+        log.warning("%s: not used as features: %s (%s).", path, list_names(names), reason)
 
 
 def _parted(
@@ -75,14 +69,17 @@ def _parted(
         row, at = np.argwhere(missing)[0]
         raise ConfigError(
             f'{path}: row {row + 1}, column "{head[at]}": there is no value '
-            f"({int(missing.any(axis=1).sum())} such rows); remove or fill them"
+            f"({int(missing.any(axis=1).sum())} such rows); remove or fill them. Empty cells and "
+            "NA, N/A, NaN and null count as missing."
         )
     labels, by = _values(frame[target]), None if column is None else _values(frame[column])
     frame = frame.drop(columns={target, column} - {None})
     if wide := [name for name in frame if isinstance(frame[name].iloc[0], dict | np.ndarray)]:
         if len(wide) > 1:
             raise ConfigError(f"{path}: {' and '.join(wide)} both hold arrays; leave one")
-        return _arrays(path, frame[wide[0]]), labels, by
+        arrays = _arrays(path, frame[wide[0]])
+        known = texts or is_legacy()
+        return arrays if known else _join_columns(path, frame, wide[0], arrays), labels, by
     if texts:
         return _values(frame.iloc[:, 0]), labels, by
     for name, values in frame.items():
@@ -91,13 +88,32 @@ def _parted(
     return frame.to_numpy(float), labels, by
 
 
+def _join_columns(path: Path, frame: "pd.DataFrame", wide: str, arrays: NDArray) -> NDArray:
+    """Return ``arrays``, of the column ``wide``, with the numeric columns in the table's order."""
+    others = [name for name in frame if name != wide]
+    if isinstance(frame[wide].iloc[0], dict):
+        _warn_unused(path, others, f'the images in "{wide}" are the features')
+        return arrays
+    numeric = [name for name in others if frame[name].dtype.kind in "biuf"]
+    _warn_unused(path, [name for name in others if name not in numeric], "not numbers")
+    if not numeric or arrays.dtype.kind not in "biuf":
+        return arrays
+    used = (name for name in frame if name == wide or name in numeric)
+    return np.column_stack(
+        [arrays if name == wide else frame[name].to_numpy(float) for name in used]
+    )
+
+
 def _values(column: Any) -> NDArray:
-    """Numbers, or text."""
+    """Numbers, or text. Lists of one value are that value."""
+    if not is_legacy() and all(isinstance(cell, np.ndarray) and len(cell) == 1 for cell in column):
+        return np.array([cell.tolist()[0] for cell in column])
     return np.array((column if column.dtype.kind in "biuf" else column.astype(str)).tolist())
 
 
 def _refuse_text(path: Path, name: str, values: Any) -> None:
-    row = next(row for row, value in enumerate(values) if not is_number(value))
+    cells = (str(value).replace(",", ".", 1) for value in values)  # a decimal comma is no fault
+    row = next((row for row, cell in enumerate(cells) if not is_number(cell)), 0)
     raise ConfigError(
         f'{path}: column "{name}" is text ("{values.iloc[row]}" in row {row + 1}), and features '
         "must be numbers; make a column of 0 and 1 for each of its values, or leave it out"

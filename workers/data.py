@@ -16,8 +16,11 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
 from offbeat.runtime.base.errors import ConfigError, extra, nearest
+from offbeat.runtime.base.input_rules import is_legacy
+from offbeat.runtime.base.limits import check_memory
+from offbeat.runtime.base.names import normalize_name, warn_of_similar_names
 from offbeat.runtime.base.registry import Reads
-from offbeat.runtime.base.tables import BROKEN, ending, unpacked
+from offbeat.runtime.base.tables import BROKEN, ending, open_utf8, wholes
 from offbeat.workers import hub, idx, images, leaf
 from offbeat.workers.columns import is_number, read_csv, read_parquet
 
@@ -63,8 +66,8 @@ ELSEWHERE = {  # endings of other formats; LibSVM's own files have any, or none
 MAX_DENSE_BYTES = 4 * 2**30
 SPARSE_BYTES = 2**26  # smaller data are faster as dense rows,
 SPARSE_SHARE = 0.1  # and so are those of which more than this is not zero
-_FEATURE_KEYS = ("X", "x", "Xtr", "X_train", "x_train", "data", "features")
-_LABEL_KEYS = ("y", "Y", "ytr", "y_train", "target", "labels")
+_FEATURE_KEYS = ("X", "x", "Xtr", "X_train", "x_train", "data", "features", "train_images")
+_LABEL_KEYS = ("y", "Y", "ytr", "y_train", "target", "labels", "train_labels")
 
 
 class Rows(NamedTuple):
@@ -204,7 +207,7 @@ def _numbers(path: Path, skip: int) -> NDArray:
 def _libsvm(path: Path, dtype: np.dtype, sparse: bool) -> tuple[NDArray | csr_array, NDArray]:
     load_svmlight_file = extra("sklearn.datasets", "data", f"{path}").load_svmlight_file
     try:
-        with unpacked(path) as file, np.errstate(over="ignore"):
+        with open_utf8(path) as file, np.errstate(over="ignore"):
             # Too large a value is infinite in float32, and told below.
             features, labels = load_svmlight_file(file, dtype=dtype)
     except (*BROKEN, OverflowError) as error:
@@ -218,6 +221,8 @@ def _spread(path: Path, features: Any, sparse: bool) -> NDArray | csr_array:
     rows, columns = features.shape
     size = rows * columns * features.dtype.itemsize
     if sparse and size > SPARSE_BYTES and features.nnz < SPARSE_SHARE * rows * columns:
+        model_bytes = columns * features.dtype.itemsize
+        check_memory(str(path), f"a model and a gradient of {columns:,} features", 2 * model_bytes)
         return csr_array(features)
     if size > MAX_DENSE_BYTES:
         kept = "" if sparse else "; logistic keeps sparse data as they are"
@@ -233,7 +238,7 @@ def _spread(path: Path, features: Any, sparse: bool) -> NDArray | csr_array:
 def _first_wrong(path: Path) -> str:
     """What is wrong in the first line of a LibSVM file that cannot be right; "" if none is."""
     try:
-        with io.TextIOWrapper(unpacked(path), encoding="utf-8") as file:
+        with io.TextIOWrapper(open_utf8(path), encoding="utf-8") as file:
             for number, line in enumerate(file, 1):
                 label, *pairs = line.partition("#")[0].split() or ["0"]
                 if why := _wrong(label, pairs):
@@ -299,8 +304,13 @@ def _checked(
     count = features.shape[0]
     if not count * features.shape[1]:
         raise ConfigError(f"{source}: has no values")
+    if labels.ndim == 2 and (labels.shape[1] == 1 or labels.shape == (1, count)):
+        labels = labels.ravel()
     if labels.ndim != 1:
-        raise ConfigError(f"{source}: labels must be one number a row, not of shape {labels.shape}")
+        raise ConfigError(
+            f"{source}: labels must be one number a row, not of shape {labels.shape}; of one-hot "
+            "labels, save y.argmax(axis=1)"
+        )
     if count != len(labels):
         raise ConfigError(f"{source}: {count} rows of features but {len(labels)} labels")
     if features.dtype.kind not in "biuf":
@@ -319,12 +329,37 @@ def _checked(
         _all_finite(source, "labels", labels)
         if (labels != np.round(labels)).any():
             raise ConfigError(f"{source}: labels must be classes, whole numbers, not measurements")
-    values, classes = np.unique(labels, return_inverse=True)
+    values, classes = np.unique(_normalize_names(labels), return_inverse=True)
     if len(values) < 2:
         raise ConfigError(f"{source}: all {len(labels)} labels are equal; two classes are needed")
     if isinstance(features, np.ndarray):
         features = np.ascontiguousarray(features)
+    by = None if by is None else _normalize_sites(by)
+    for names in (values, by):
+        if names is not None and names.dtype.kind == "U":
+            warn_of_similar_names(source, np.unique(names).tolist())
     return Rows(features, classes.astype(np.int64), by)
+
+
+def _normalize_names(names: NDArray) -> NDArray:
+    """Return text in one Unicode form and without surrounding spaces, and numbers as they are."""
+    if names.dtype.kind != "U":
+        return names
+    known, which = np.unique(names, return_inverse=True)
+    # In next-character prediction, a space is a class.
+    return np.array([normalize_name(name) or name for name in known.tolist()])[which]
+
+
+def _normalize_sites(names: NDArray) -> NDArray:
+    """Like ``_normalize_names``, but "2" and "10" become numbers, so that they sort as such."""
+    names = _normalize_names(names)
+    if names.dtype.kind != "U" or is_legacy():
+        return names
+    known, which = np.unique(names, return_inverse=True)
+    numbers = wholes(known.tolist())
+    if numbers is None or len(set(numbers)) < len(known):
+        return names
+    return np.array(numbers)[which]
 
 
 def _all_finite(source: str, name: str, array: Any) -> None:

@@ -11,6 +11,7 @@ from pydantic import BeforeValidator, Field
 
 from offbeat.algorithms.attacks import ATTACKS, Attackers
 from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.limits import MAX_WORKERS, check_limit, check_memory, check_nesting
 from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import (
     Count,
@@ -28,6 +29,7 @@ from offbeat.workers.traces import recorded_workers
 
 QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
 TRACED = "trace:"  # what a fleet from records begins with
+WORKER_BYTES = 48  # of its speed and its counters, at least
 ALIKE = "latency_s", "bandwidth", "jitter_s", "loss"  # what one number says of every link
 
 
@@ -80,6 +82,9 @@ class Fleet:
 
     def __post_init__(self) -> None:
         """Read everything once, so that mistakes surface here."""
+        check_limit("fleet.workers", self.workers, MAX_WORKERS, "workers")
+        check_memory("fleet.workers", f"{self.workers:,} workers", self.workers * WORKER_BYTES)
+        check_nesting("fleet", {"speeds": self.speeds, "availability": self.availability})
         self.law().clock(self.workers, 0, self.factors())
         self.windows()
         for law in self.laws():
@@ -195,6 +200,11 @@ class Fleet:
         if text.startswith(TRACED):
             path = Path(text.removeprefix(TRACED).strip()).expanduser().resolve()
             return Fleet(workers=recorded_workers(path), speeds=f"trace({str(path)!r})")
+        return Fleet(**Fleet.parse_options(text))
+
+    @staticmethod
+    def parse_options(text: str) -> dict[str, Any]:
+        """Return the arguments in a fleet's short text, without reading the files they name."""
         first, *rest = outside(r"\s+(?=[a-z_]+=)", text)
         workers, _, law = first.partition(" ")
         try:
@@ -211,7 +221,7 @@ class Fleet:
             options[key.strip()] = float(value) if number else value.strip()
             if key.strip() == "attackers":
                 options["attackers"] = [int(one) for one in re.findall(r"\d+", value)]
-        return Fleet(**options)
+        return options
 
     def __str__(self) -> str:
         law = self.law()

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
 from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.tables import read_bytes
+from offbeat.runtime.base.tables import read_utf8
 
 USER = "user"  # what a partition calls the column
 
@@ -18,14 +18,14 @@ class OfUser(msgspec.Struct):
     """A user's samples: numbers, or text of one length."""
 
     x: list[list[float] | str]
-    y: list[int | str]
+    y: list[int | float | str | list[int | float | str]]
 
 
 class Leaf(msgspec.Struct):
     """A file."""
 
-    users: list[str]
-    num_samples: list[int]
+    users: list[str | int]
+    num_samples: list[int | float]
     user_data: dict[str, OfUser]
 
 
@@ -35,11 +35,11 @@ def read_leaf(paths: Sequence[Path]) -> tuple[NDArray, NDArray, NDArray]:
     Raises:
         ConfigError: a file is none of LEAF's, or says two things of one user.
     """
-    x, y, users = list[NDArray](), list[int | str](), list[str]()
+    x, y, users = list[NDArray](), list[object](), list[str]()
     for path in paths:
         try:
-            file = msgspec.json.decode(read_bytes(path), type=Leaf)
-            counts = dict(zip(file.users, file.num_samples, strict=False))
+            file = msgspec.json.decode(read_utf8(path), type=Leaf)
+            counts = dict(zip(map(str, file.users), file.num_samples, strict=False))
             if counts.keys() != file.user_data.keys():
                 raise ValueError("users, num_samples and user_data are not of the same")
             for user, count in counts.items():
@@ -48,16 +48,16 @@ def read_leaf(paths: Sequence[Path]) -> tuple[NDArray, NDArray, NDArray]:
                     raise ValueError(f"{user} has {len(mine.x)} x, {len(mine.y)} y, not {count}")
                 x += [np.array(mine.x)] if count else []
                 y += mine.y
-                users += [user] * count
+                users += [user] * len(mine.y)
         except ValueError as error:  # msgspec's are
             raise ConfigError(f"{path}: not one of LEAF's files ({error})") from None
     try:
-        samples = np.concatenate(x)
+        samples, labels = np.concatenate(x), np.array(y)
         if samples.dtype.kind == "U":
             _check_texts(samples)
     except ValueError as error:
         raise ConfigError(f"{paths[0]}: not one of LEAF's files that are read ({error})") from None
-    return samples, np.array(y), np.array(users)
+    return samples, labels, np.array(users)
 
 
 def _check_texts(texts: NDArray) -> None:

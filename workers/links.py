@@ -14,6 +14,8 @@ from typing import Annotated, Any, NamedTuple, TypeVar
 from pydantic import Discriminator, Field, Tag
 
 from offbeat.runtime.base.errors import ConfigError, nearest
+from offbeat.runtime.base.input_rules import is_legacy
+from offbeat.runtime.base.names import normalize_name, warn_of_similar_names
 from offbeat.runtime.base.registry import File, Fraction, Natural, Registry, Spec
 from offbeat.runtime.base.tables import read_table
 from offbeat.workers.availability import Members, named
@@ -216,7 +218,7 @@ class Routed(Links):
     """See ``graph``."""
 
     def __init__(self, path: str, workers: list[str] | None, server: str, loss: float) -> None:
-        table = read_table(path).named(COLUMNS, TAKEN)
+        table = read_table(path, roles=COLUMNS).named(COLUMNS, TAKEN)
         if missing := COLUMNS.keys() - table.header - {"latency_s"}:
             raise ConfigError(f"{path}: has no {min(missing)}; {TAKEN}")
         rates = table.numbers("bandwidth")
@@ -224,6 +226,10 @@ class Routed(Links):
         if min(rates, default=1.0) < 1 / MOST_S or min(delays, default=0.0) < 0:
             raise ConfigError(f"{path}: a bandwidth is positive, and a latency_s not negative")
         pairs = [*zip(table.column("source"), table.column("target"), strict=True)]
+        if not is_legacy():
+            if blank := [at for at, pair in enumerate(pairs) if "" in pair]:
+                raise ConfigError(f"{table.at(blank[0])} has a node without a name; {TAKEN}")
+            warn_of_similar_names(path, (name for pair in pairs for name in pair))
         lines = dict(zip(pairs, zip(delays, rates, strict=True), strict=True))
         if len(lines) < len(pairs) or any(one == other for one, other in pairs):
             raise ConfigError(f"{path}: a line joins two nodes, and is there once or once each way")
@@ -251,6 +257,7 @@ class Routed(Links):
     def _name(self, end: int) -> str:
         """The node where ``end`` is."""
         name = self._server if end == SERVER else (self._workers or {end: str(end)})[end]
+        name = name if name in self._next else normalize_name(name)
         if name not in self._next:
             raise ConfigError(f'{self._file}: has no node "{name}"{nearest(name, self._next)}')
         return name

@@ -306,8 +306,11 @@ def _traced(path: Path) -> Iterator[Path]:
         yield place.parent / "experiment.toml"
 
 
+TRACE_FILES = Reads(files=_traced)
+
+
 @SPEEDS.register("trace")
-def trace(file: Annotated[str, Reads(files=_traced)], workers: list[str] | None = None) -> Law:
+def trace(file: Annotated[str, TRACE_FILES], workers: list[str] | None = None) -> Law:
     """Times from a run's folder, a table, or what Slurm, Ray, torch or Prometheus wrote.
 
     A table's header names its columns, in any order: ``worker``, and ``seconds``, or ``start`` and

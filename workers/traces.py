@@ -17,12 +17,13 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from itertools import pairwise, product
+from itertools import accumulate, pairwise, product
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from offbeat.runtime.base.errors import ConfigError, forbid_code
-from offbeat.runtime.base.names import list_names, match_names
+from offbeat.runtime.base.input_rules import is_legacy
+from offbeat.runtime.base.names import list_names, match_names, warn_of_similar_names
 from offbeat.runtime.base.tables import NUMBER, Table, natural, read_table, read_text, whole, wholes
 from offbeat.runtime.base.toml_files import load_toml
 from offbeat.workers.work import WORK
@@ -34,6 +35,7 @@ COLUMNS = {
     "start": ("start", "start_s", "start_time"),
     "end": ("end", "end_s", "end_time"),
 }
+SUMMARIES = ("total", "grand total", "sum", "mean", "average")  # a spreadsheet's last row
 ORDERS = ("worker", "seconds"), ("worker", "start", "end")  # without a header
 TAKEN = "a trace has worker,seconds or worker,start,end or, below a header, worker,start,duration"
 SACCT = "sacct --parsable2 --format=JobID,NodeList,Start,End"
@@ -101,7 +103,9 @@ def recorded_workers(path: Path) -> int:
 
 def read_worker_names(path: Path) -> list[str]:
     """Return the names of a trace's workers in natural order, in which w2 precedes w10."""
-    return sorted({str(job.worker) for job in _jobs(trace_file(path))}, key=natural)
+    names = sorted({str(job.worker) for job in _jobs(trace_file(path))}, key=natural)
+    warn_of_similar_names(str(path), names)
+    return names
 
 
 def trace_file(path: Path) -> Path:
@@ -122,7 +126,7 @@ def _jobs(path: Path) -> list[TracedJob]:
     elif text.startswith(";") or len(text.partition("\n")[0].split()) == SWF:
         found = _of_table(_of_workload(path, text))
     else:
-        found = _of_table(read_table(path, text).named(COLUMNS, TAKEN, *ORDERS))
+        found = _of_table(read_table(path, text, COLUMNS).named(COLUMNS, TAKEN, *ORDERS))
     if not (jobs := sorted(found, key=lambda job: (job.start_s, job.seconds))):
         raise ConfigError(f"{path}: has no job that began and ended")
     return jobs
@@ -143,12 +147,26 @@ def _of_table(table: Table) -> Iterator[TracedJob]:
         (starts,) = (
             _times(table, "start") if "start" in have else [[*map(float, range(len(taken)))]]
         )
-    called = table.column("worker")
+    called = table.column("worker") if is_legacy() else _fill_workers(table)
     for at, name in enumerate(called):
         if NUMBER.fullmatch(name) and whole(name) is None:
             raise ConfigError(f'{table.at(at)}: "{name}" is no worker; {TAKEN}')
     places = [f"{table.path} line {line}" for line in table.lines]
     yield from map(TracedJob, places, wholes(called) or called, starts, taken)
+
+
+def _fill_workers(table: Table) -> list[str]:
+    """Return the worker of each row. Merged cells are exported with the name in their first row."""
+    cells = table.column("worker")
+    named = [cell for cell in cells if cell]
+    if len(named) < len(cells) and (not cells[0] or len(set(named)) < len(named)):
+        raise ConfigError(
+            f"{table.at(cells.index(''))} has no worker. Name the worker in every row, or only in "
+            "the first of its rows."
+        )
+    if named and cells[-1].casefold().rstrip(":") in SUMMARIES and named.count(cells[-1]) == 1:
+        raise ConfigError(f"{table.at(len(cells) - 1)} summarises the rows above. Remove it.")
+    return list(accumulate(cells, lambda above, cell: cell or above))
 
 
 def _times(table: Table, *roles: str) -> list[list[float]]:

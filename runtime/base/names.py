@@ -1,10 +1,11 @@
 """Names of sites, nodes and classes: when two are the same, and how two lists of them match."""
 
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.input_rules import is_legacy
+from offbeat.runtime.base.logs import log
 
 MAX_LISTED = 5  # names in an error message
 
@@ -16,6 +17,16 @@ def normalize_name(name: str) -> str:
     True
     """
     return name if is_legacy() else unicodedata.normalize("NFC", name).strip()
+
+
+def warn_of_similar_names(source: str, names: Iterable[str]) -> None:
+    """Warn if two names differ only in case, letter width or a final period, as typos do."""
+    seen: dict[str, str] = {}
+    for name in names:
+        key = unicodedata.normalize("NFKC", name).casefold().removesuffix(".")
+        if len(key) > 1 and (first := seen.setdefault(key, name)) != name:
+            log.warning('%s: "%s" and "%s" count as two different names.', source, first, name)
+            return
 
 
 def match_names(

@@ -4,6 +4,7 @@ import bz2
 import codecs
 import csv
 import gzip
+import io
 import lzma
 import re
 import zlib
@@ -15,10 +16,13 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.input_rules import is_legacy
+from offbeat.runtime.base.names import normalize_name
 
 NUMBER = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 COMMA = re.compile(r"[+-]?\d+,\d+([eE][+-]?\d+)?", re.ASCII)  # a number with a decimal comma
 QUOTED = re.compile(r'"[^"]*"')
+ERROR_CELL = re.compile(r"\s*#(DIV/0!|N/A|NAME\?|NULL!|NUM!|REF!|VALUE!)[,;\t]")  # of a spreadsheet
 REMARK = re.compile(r"(^|\s)#.*")
 PACKED: dict[bytes, Callable[..., Any]] = {
     b"\x1f\x8b": gzip.open,
@@ -27,6 +31,8 @@ PACKED: dict[bytes, Callable[..., Any]] = {
 }
 BROKEN = (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error)  # what reading may raise
 UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+MAX_TITLE_LINES = 50  # above a header
+EMPTY_ROW = re.compile(r'(?:[,;\s]|"")*')
 MOST_DIGITS = 60  # of a whole number
 
 Roles = Mapping[str, Sequence[str]]  # what a column is -> the names by which it is known
@@ -56,6 +62,23 @@ def read_bytes(path: str | Path) -> bytes:
             return file.read()
     except BROKEN as error:
         raise ConfigError(f"{path}: cannot be read ({error})") from None
+
+
+def read_utf8(path: str | Path) -> bytes:
+    """Return a text file's contents in UTF-8, without a byte order mark."""
+    data = read_bytes(path)
+    return read_text(path).encode() if data[:2] in UTF16 else data.removeprefix(codecs.BOM_UTF8)
+
+
+def open_utf8(path: str | Path) -> BinaryIO:
+    """Open what ``read_utf8`` returns; a file in UTF-8 is not read into memory."""
+    with unpacked(path) as file:
+        start = file.read(len(codecs.BOM_UTF8))
+    if start[:2] in UTF16:
+        return io.BytesIO(read_utf8(path))
+    file = unpacked(path)
+    file.read(len(start) if start == codecs.BOM_UTF8 else 0)
+    return file
 
 
 def read_text(path: str | Path) -> str:
@@ -204,11 +227,12 @@ class Table:
         return numbers is not None and all(b - 1 == a for a, b in pairwise(numbers))
 
 
-def read_table(path: str | Path, content: str | None = None) -> Table:
+def read_table(path: str | Path, content: str | None = None, roles: Roles | None = None) -> Table:
     """The rows of a file, or of its ``content``, cut at tabs, semicolons, commas or spaces.
 
     Lines that begin with ``#`` or ``%`` are remarks, and what follows a space and ``#``.  Where
-    semicolons part them, numbers may have decimal commas.
+    semicolons part them, numbers may have decimal commas. Empty rows and outer columns are left
+    out, and so are titles above a header that has the names of ``roles``.
 
     Raises:
         ConfigError: it cannot be read, or lines are cut in several ways or into several numbers
@@ -219,6 +243,8 @@ def read_table(path: str | Path, content: str | None = None) -> Table:
     for number, line in enumerate(
         (read_text(path) if content is None else content).splitlines(), 1
     ):
+        if ERROR_CELL.match(line) and not is_legacy():
+            raise ConfigError(f'{path} line {number}: "{line[:40]}" begins with an error value.')
         if line.lstrip().startswith(("#", "%")):
             if lines and line.strip() == "#":
                 raise ConfigError(
@@ -227,8 +253,10 @@ def read_table(path: str | Path, content: str | None = None) -> Table:
                 )
             if not lines:
                 remarks.append(line.lstrip().lstrip("#% "))
-        elif bare := REMARK.sub("", line).strip(" \r\n"):
+        elif not EMPTY_ROW.fullmatch(bare := REMARK.sub("", line).strip(" \r\n")):
             lines.append((number, bare))
+    if roles is not None and not is_legacy():
+        lines = lines[_count_titles([line for _, line in lines], roles) :]
     for number, line in lines:
         if re.search(r"[,;]#", QUOTED.sub("x", line)):
             raise ConfigError(
@@ -237,8 +265,7 @@ def read_table(path: str | Path, content: str | None = None) -> Table:
             )
     sign = _sign(str(path), lines)
     rows = [_fields(line, sign) for _, line in lines]
-    if rows and all(len(row) > 1 and row[-1] == "" for row in rows):
-        rows = [row[:-1] for row in rows]  # each line ends with the sign
+    rows = _drop_empty_columns(rows)
     table = Table(str(path), sign, [number for number, _ in lines], rows, remarks)
     for at, row in enumerate(rows):
         if len(row) != table.columns:
@@ -247,6 +274,28 @@ def read_table(path: str | Path, content: str | None = None) -> Table:
                 f"{table.columns}"
             )
     return _points(table)
+
+
+def _count_titles(lines: list[str], roles: Roles) -> int:
+    """Return how many lines stand above the header; 0 if no line is surely a header."""
+    known = {name for names in roles.values() for name in names}
+    for at, line in enumerate(lines[:MAX_TITLE_LINES]):
+        sign = next((sign for sign in ";\t," if sign in line), " ")
+        words = {word.casefold() for word in _fields(line, sign)} - {""}
+        if len(words) < 2 or not words <= known:
+            continue
+        others = [_fields(other, sign) for other in lines[:at] + lines[at + 1 :]] if at else []
+        # Nodes may be called "u" and "v" too.
+        recur = any(cell.casefold() in words for row in others for cell in row)
+        like_rows = any(sum(map(bool, row)) == len(words) for row in others[:at])
+        return 0 if recur or (like_rows and max(map(len, words)) == 1) else at
+    return 0
+
+
+def _drop_empty_columns(rows: list[list[str]]) -> list[list[str]]:
+    """Remove the columns at either side in which no row has a value."""
+    filled = {at for row in rows for at, cell in enumerate(row) if cell}
+    return [row[min(filled) : max(filled) + 1] for row in rows] if filled else rows
 
 
 def _sign(path: str, lines: list[tuple[int, str]]) -> str:
@@ -279,7 +328,7 @@ def _fields(line: str, sign: str) -> list[str]:
         (row,) = csv.reader([line], delimiter=sign, skipinitialspace=True)
     except csv.Error as error:
         raise ConfigError(f'"{line[:40]}" cannot be cut into columns ({error})') from None
-    words = [word.strip() for word in row]
+    words = [normalize_name(word.strip()) for word in row]
     return [w[1:-1] if len(w) > 1 and w[0] == w[-1] == "'" else w for w in words]
 
 

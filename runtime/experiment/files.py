@@ -15,9 +15,9 @@ from offbeat.runtime.base.errors import ConfigError, StorageError
 from offbeat.runtime.base.logs import log
 from offbeat.runtime.base.registry import OWN, OWN_ALONE, Change, Reads
 from offbeat.topologies import TOPOLOGIES
-from offbeat.workers.fleet import Fleet
+from offbeat.workers.fleet import TRACED, Fleet
 from offbeat.workers.links import LINKS
-from offbeat.workers.speeds import SPEEDS
+from offbeat.workers.speeds import SPEEDS, TRACE_FILES
 from offbeat.workers.tasks import TASKS
 from offbeat.workers.tasks.torch_file import imported
 
@@ -106,6 +106,13 @@ def locate(table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
             )
         return text
 
+    table = dict(table)
+    if isinstance(fleet := table.get("fleet"), str):  # building it would read its files
+        if fleet.startswith(TRACED):
+            path = change(fleet.removeprefix(TRACED).strip(), TRACE_FILES)
+            table["fleet"] = f"{TRACED}{path}"
+        elif (found := _fleet(options := Fleet.parse_options(fleet), change)) != options:
+            table["fleet"] = found
     return rewritten(table, change)
 
 
