@@ -20,8 +20,9 @@
 """
 
 from offbeat.algorithms.compression.contract import COMPRESSORS, Compressor, Message
-from offbeat.algorithms.gossip.contract import Channel, Gossip
+from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.algorithms.server import ALGORITHMS, Algorithm, Server, Update
+from offbeat.runtime.base.capabilities import Capabilities
 from offbeat.runtime.base.randomness import Streams, rng
 from offbeat.runtime.base.registry import (
     Count,
@@ -62,6 +63,7 @@ __all__ = [
     "WORK",
     "Algorithm",
     "Availability",
+    "Capabilities",
     "Channel",
     "Clock",
     "Compressor",
@@ -78,6 +80,7 @@ __all__ = [
     "Links",
     "Message",
     "Natural",
+    "Node",
     "NonNegative",
     "Positive",
     "Probe",

@@ -6,7 +6,7 @@
         method = "mine.py:Mine(lr=0.05)"
 
 pytest finds them there; each takes some tens of milliseconds.  ``GossipMethod`` has those without
-a server.
+a server. ``verify_capabilities`` checks what a class declares in its ``capabilities``.
 """
 
 import copy
@@ -16,12 +16,13 @@ from typing import Any
 import numpy as np
 
 import offbeat
+from offbeat.runtime.api.verification import verify_capabilities
 from offbeat.runtime.base import trees
 from offbeat.runtime.experiment.experiment import make_part
 from offbeat.runtime.run.records import column
 from offbeat.workers.tasks import Quadratic, quadratic
 
-__all__ = ["GossipMethod", "ServerMethod"]
+__all__ = ["GossipMethod", "ServerMethod", "verify_capabilities"]
 
 N = 8  # workers
 SPEEDS = f"{N} exponential"
@@ -134,8 +135,12 @@ class GossipMethod(AnyMethod):
 
     topology = "ring"
 
+    def test_declared_capabilities_hold(self) -> None:
+        """The fast paths that its class declares give the numbers of one node at a time."""
+        verify_capabilities(self.made(), topology=self.topology, work=self.work)
+
     def test_converges_without_rounds(self) -> None:
-        """Nodes are one by one there, ``x [d]``, where rounds have all of them stacked."""
+        """Asynchronous nodes reach the common optimum too."""
         if self.made().asynchronous:
             task = Quadratic(np.tile(np.arange(5.0), (N, 1)))
             fleet, stop = f"{N} lognormal(0.5)", {"steps": 600}

@@ -9,7 +9,6 @@ place, that whoever runs the workers stores.
 
 import math
 import re
-from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Protocol
 
@@ -28,6 +27,9 @@ from offbeat.runtime.base.registry import (
 )
 from offbeat.runtime.base.tensors import dtype_of, fetch, is_tensor, library, load
 from offbeat.runtime.moved import renamed
+from offbeat.workers import custom_inner
+from offbeat.workers.inner import BLOCK as BLOCK
+from offbeat.workers.inner import Inner as Inner
 from offbeat.workers.schedules import ScheduledRates
 from offbeat.workers.tasks.contract import Task, ours
 from offbeat.workers.tasks.external import ELSEWHERE
@@ -36,7 +38,6 @@ from offbeat.workers.tasks.views import weight_updates
 WORK = Registry("work")
 INNERS = Registry("inner optimiser")
 Kept = dict[str, NDArray]  # name -> [n, ...], a row a worker
-BLOCK = 2**15  # entries an inner optimiser goes through at a time: they stay in the cache
 
 
 class Work(Protocol):
@@ -153,43 +154,6 @@ def own_loop(*, steps: Count = 50, loop: str = "") -> OwnLoop:
     if loop and not re.fullmatch(r"[\w.]+:\w+", loop):
         raise ConfigError(f'own-loop: loop = "{loop}" is no function; write "module:function"')
     return OwnLoop(steps, loop)
-
-
-class Inner(ABC):
-    """An inner optimiser over rows; moments are named rows, ``[k, d]`` and zero at the start.
-
-    Rows are arrays, or tensors where a task keeps models elsewhere; the arithmetic is one.
-    """
-
-    spec: Spec | None = None
-    lr: float
-    moments: tuple[str, ...] = ()
-
-    def blank(self, n: int, x: NDArray) -> Kept:
-        """Moments of n models like ``x [d]`` at the start."""
-        zeros, like = library(x).zeros, {"dtype": x.dtype, "device": x.device}
-        return {name: zeros((n, len(x)), **like) for name in self.moments}
-
-    @abstractmethod
-    def step(self, y: NDArray, g: NDArray, rate: NDArray, t: list[int], *m: NDArray) -> None:
-        """One step of k models, in place.
-
-        Args:
-            y: ``[k, c]``, models or columns of them.
-            g: ``[k, c]``, their gradients; may be overwritten.
-            rate: ``[k, 1]``, learning rates.
-            t: ``[k]``, how many steps each worker has made, this one included.
-            m: moments ``[k, c]``, in the order of ``moments``.
-        """
-
-    def rows(
-        self, task: Task, y: NDArray, g: NDArray, rate: NDArray, t: list[int], *m: NDArray
-    ) -> None:
-        """``step`` of whole rows ``[k, d]``, on the CPU a block of columns at a time."""
-        size = y.shape[1] if is_tensor(y) else max(BLOCK // len(y), 1024)
-        for first in range(0, y.shape[1], size):
-            part = slice(None), slice(first, first + size)
-            self.step(y[part], g[part], rate, t, *(row[part] for row in m))
 
 
 class SGD(Inner):
@@ -411,7 +375,9 @@ class LocalSteps:
 
     def _blank(self, n: int, x: NDArray) -> Kept:
         kept = self.inner.blank(n, x)
-        return kept | {"steps": np.zeros(n, np.int64)} if kept else {}
+        if kept:
+            kept = kept | {"steps": np.zeros(n, np.int64)}
+        return kept | custom_inner.make_instance_rows(self.inner, n, len(x))
 
     @property
     def optimizer_state_names(self) -> tuple[str, ...]:
@@ -494,7 +460,11 @@ class LocalSteps:
             state["steps"] += 1
             t = state["steps"].tolist()
         rate, moments = column(rates, y), [state[name] for name in self.inner.moments]
-        self.inner.rows(task, y, g, rate, t, *moments)
+        if custom_inner.is_builtin(self.inner):
+            self.inner.rows(task, y, g, rate, t, *moments)
+        else:
+            instances = state.get(custom_inner.INSTANCE)
+            custom_inner.step_custom(self.inner, task, y, g, rate, t, moments, instances)
 
 
 @WORK.register("local-steps")

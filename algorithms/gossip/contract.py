@@ -21,14 +21,17 @@ One round of node i:
 
 h are public copies, C is the compressor, "x" is a channel.
 
-Between one ``tell`` and the next ``ask`` messages travel, once a round.  A method works on the last
-dimension: the same lines run on one node's vectors ``[d]`` and on those of all nodes, ``[n, d]``.
+Between one ``tell`` and the next ``ask`` messages travel, once a round.
+
+A custom method is written for one node: each node has its own instance and whole vectors ``[d]``.
+A method that works on the last dimension, as the built-in ones do, is faster in synchronous
+simulations: it is given all nodes at once, ``[n, d]``.  See ``Capabilities``.
 """
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -36,6 +39,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.base import OptimizerUse, completed
 from offbeat.algorithms.compression.contract import Compressor, error_of, made
 from offbeat.algorithms.compression.identity import Identity
+from offbeat.runtime.base.capabilities import Capabilities, get_declared
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Spec
 from offbeat.topologies import Topology
@@ -111,6 +115,8 @@ class Gossip(ABC):
     """
 
     spec: Spec | None = None
+    capabilities: ClassVar[Capabilities | None] = None
+    """Which fast paths are safe for a custom class; a subclass does not inherit it."""
     varying = True
     """Whether it stays right where weights change: graphs, lost messages, nodes that are away.
 
@@ -220,4 +226,6 @@ def own_gossip(given: Any) -> Gossip:
                 'channels = {"x": Channel()}'
             )
         Gossip.__init__(method, given.channels, getattr(given, "compressor", "identity"))
+        if (declared := get_declared(given)) is not None:
+            type(method).capabilities = declared
     return method

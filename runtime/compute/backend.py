@@ -19,9 +19,11 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression import Message
 from offbeat.algorithms.compression.absmax import Rounding
 from offbeat.runtime.base.tensors import fetch, finite, is_tensor, joined, keep_freed
+from offbeat.runtime.base.trial import BATCHES
 from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.moments import LOST, STAMP
+from offbeat.workers.batching import may_batch
 from offbeat.workers.compressed import SENT, Compressed
 from offbeat.workers.tasks.contract import Task, guarded
 from offbeat.workers.tasks.execution import POOL, computes_in_threads
@@ -134,6 +136,7 @@ class Runner:
         self._kept: dict[int, Kept] = {}  # on the task's device, if that is elsewhere
         self._before: dict[int, Kept] = {}  # moments that stay here, before the last job
         self._apart, self._moments = self.task.apart, moments.names(work)
+        self._batches = may_batch(task) and may_batch(work)
         self._leaving: Job | None = None  # which h has yet to follow; see ``RoundedInTransit``
 
     def settle(self) -> None:
@@ -149,7 +152,7 @@ class Runner:
         alone = jobs[0].x.nbytes >= ALONE_BYTES or (
             type(self.work) is not Gradient and len({job.worker for job in jobs}) < len(jobs)
         )
-        for group in [[job] for job in jobs] if alone else [list(jobs)]:
+        for group in [[job] for job in jobs] if alone or not self._batches else [list(jobs)]:
             self._batch(group)
         return list(jobs)
 
@@ -258,6 +261,8 @@ class InProcess(ComputeBackend):
             self.missing += sorted(jobs[count:], key=lambda other: other.serial)
             del jobs[count:]
         most = max(1, self._stack // job.x.nbytes)
+        if BATCHES.get(self.work) is False:
+            most = 1
         for first in range(0, len(jobs), most):
             self._batch(jobs[first : first + most])
 

@@ -15,9 +15,10 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.node.network import Network
 from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.records import Records
+from offbeat.workers.batching import update_jobs
 from offbeat.workers.tasks.buffers import BUFFERS
 from offbeat.workers.tasks.scope import EvaluationScope, use_scope
-from offbeat.workers.work import Kept, Work, updated
+from offbeat.workers.work import Kept, Work
 
 COUNTS = ("bytes", "messages", "messages_lost")  # of all nodes
 CHUNK = 2**20  # numbers looked at together where all nodes' models are measured
@@ -161,7 +162,7 @@ class VirtualGossip(GossipLoop):
         """
         first = [{name: held.copy() for name, held in kept.items()} for _ in points[1:]]
         for x, mine in zip(points, [kept, *first], strict=True):
-            yield updated(self.work, self.task, x, node, draw, steps, mine)
+            yield update_jobs(self.work, self.task, x, node, draw, steps, mine)
 
     @abstractmethod
     def _advance(self) -> bool:

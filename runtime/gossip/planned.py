@@ -9,7 +9,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.runtime.base.capabilities import find_custom_parts, get_declared
 from offbeat.runtime.base.tensors import finite
+from offbeat.runtime.compute.private import OwnGossip
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.pairs import Pairs
 from offbeat.runtime.node.asynchronous import (
@@ -22,6 +24,7 @@ from offbeat.runtime.node.asynchronous import (
     SHARES,
     PairingNode,
 )
+from offbeat.runtime.node.method_trial import try_method
 from offbeat.runtime.node.node import KEPT_VIEWS
 from offbeat.runtime.node.synchronous import GOT
 from offbeat.runtime.node.waves import LinkEnd, ShareWaves, Waves
@@ -61,19 +64,30 @@ class PlannedPairs(Pairs):
         if not (
             (self._steady_s is not None and not network.loss and not network.dropping)
             and (period is not None and period <= KEPT_VIEWS)
-            and all(map(ours, (self.experiment.algorithm, method.compressor, self.experiment.task)))
+            and (ours(self.experiment.task) and not find_custom_parts(method.compressor))
             and (type(self.task) in ROWWISE and type(self.work) in (Gradient, LocalSteps))
             and not (method.pauses or self.experiment.schedules_method)
             and (method.exact or all(channel.memory for channel in method.channels.values()))
         ):
             return []
         nbytes = len(method.channels) * network.start.nbytes
-        if nbytes > WAVE_BYTES or self.n < FEWEST:
+        if nbytes > WAVE_BYTES or self.n < FEWEST or not self._may_stack_method():
             return []
         graphs = map(network.whole, range(period))
         pairs = np.concatenate([np.stack([graph.src, graph.dst], axis=1) for graph in graphs])
         links = sorted(set(map(tuple, np.sort(pairs).tolist())))
         return links if 4 * len(links) * nbytes <= SAID_BYTES else []
+
+    def _may_stack_method(self) -> bool:
+        """Return whether one instance of the method may compute any rows of nodes together."""
+        method = self.method
+        if not isinstance(method, OwnGossip):
+            return True
+        declared = get_declared(method.template)
+        if declared is None or not declared.batch_invariant:
+            return False
+        verdict = try_method(method.template, method.shared, self.n, len(self.network.start))
+        return verdict.agrees and not verdict.has_side_state
 
     def _hold(self) -> None:
         """Take the nodes' vectors over, and the messages out of the heap."""

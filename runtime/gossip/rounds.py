@@ -11,8 +11,10 @@ missed when it would have come.  A node's link sends to its neighbours one after
 delay_j = latency + all its bytes / bandwidth + jitter.
 """
 
+import logging
 import math
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -25,12 +27,16 @@ from offbeat.runtime.base.errors import ConfigError, not_finite
 from offbeat.runtime.base.tensors import fetch, finite, keep_freed
 from offbeat.runtime.compute.private import OwnGossip
 from offbeat.runtime.gossip.loop import COUNTS, VirtualGossip
+from offbeat.runtime.gossip.separate import SeparateNodes, needs_separate_nodes
 from offbeat.runtime.gossip.stacked import FEW, Broadcast, PerEdge, Shares, Stacked, Wire
 from offbeat.runtime.node.network import Crossing, RoundGraph
 from offbeat.topologies import Topology
+from offbeat.workers.batching import choose_compressor_batching, update_jobs
 from offbeat.workers.speeds import Constant
 from offbeat.workers.tasks.buffers import BUFFERS, mix_buffers
-from offbeat.workers.work import Gradient, Kept, updated
+from offbeat.workers.work import Gradient, Kept
+
+log = logging.getLogger("offbeat")
 
 MOST_THERE = 2**12  # nodes mixed on a device, whose weights are dense there
 FEWEST = 4  # rounds that are worth a block
@@ -58,11 +64,17 @@ class Rounds(VirtualGossip):
         self._reach: NDArray | None = None  # [n], who must hear every message
         if e.replicas == "global" and not self.network.fixed and not method.exact:
             self._reach = _reach(self.network.topology)
+        for note in choose_compressor_batching(method.compressor, len(self.network.start)):
+            self.network.add_note(note)
         wires = {name: self._wire(name, e.seed) for name in method.channels}
         start, initial = self.network.start, self._initial
         x = np.repeat(start[None], self.n, axis=0) if initial is None else np.array(initial)
         self._kept = self.work.keep(self.n, start)  # by the nodes, between rounds
         self.node = Stacked(self.task.load(x) if self._there() else x, wires, initial is None)
+        # In place of ``node``, where a custom method is called one node at a time.
+        self._separate: SeparateNodes | None = None
+        if needs_separate_nodes(self.network):
+            self._separate = SeparateNodes(method, self.node)
         self.round = 0
         self.end_s = np.zeros(self.n)  # of each node's last round
         self._timed, self._time_s = self.end_s, 0.0
@@ -79,6 +91,7 @@ class Rounds(VirtualGossip):
             and (links is None and not e.fleet.jitter_s)
             and (method.exact or e.fleet.bandwidth is None)
             and not self.network.mixed_buffers
+            and self._separate is None
         )
         self._steps = np.full(self.n, self.work.steps)
         self._all, self._draws = np.arange(self.n), np.zeros(self.n, np.int64)
@@ -103,6 +116,10 @@ class Rounds(VirtualGossip):
         return PerEdge(method.compressor, n, seed, name)
 
     @property
+    def _nodes(self) -> Stacked | SeparateNodes:
+        return self.node if self._separate is None else self._separate
+
+    @property
     def step(self) -> int:
         return self.round
 
@@ -119,11 +136,15 @@ class Rounds(VirtualGossip):
         return {key: getattr(self, key) for key in COUNTS}
 
     def _start(self) -> None:
-        wanted = self.method.init(self.node)
+        separate = self._separate
+        wanted = self.method.init(self.node) if separate is None else separate.init()
         if wanted is not None:
-            self.node.begun()
+            self._nodes.begun()
             self.network.set_learning_rate(0)
-            self.method.begin(self.node, self._gradients(wanted, 0))
+            if separate is None:
+                self.method.begin(self.node, self._gradients(wanted, 0))
+            else:
+                separate.begin(self._gradients(wanted, 0))
             self._spend(0, np.zeros(self.n), None)
 
     def _advance(self) -> bool:
@@ -142,7 +163,9 @@ class Rounds(VirtualGossip):
         ready = self._ready(now)  # now: what it keeps must not take a piece of a freed [n, d]
         if present is not None:  # who is away follows the clock of whom it would hear
             ready = np.where(present, ready, would_s)
-        before = node.snapshot() if present is not None else None
+        before = node.snapshot() if present is not None and self._separate is None else None
+        if self._separate is not None:
+            self._separate.present = present
         kept = {} if present is None else {name: held.copy() for name, held in self._kept.items()}
         received = self._receive_buffers(now)
         if not self.method.overlap:
@@ -151,8 +174,9 @@ class Rounds(VirtualGossip):
         if self.method.overlap:  # the messages came while the nodes computed
             self._mix_buffers(now, received)
         self._spend(k + 1, ready, present)
-        if before is not None and present is not None:
-            node.keep(before, ~present)
+        if present is not None:
+            if before is not None:
+                node.keep(before, ~present)
             for name, held in kept.items():
                 self._kept[name][~present] = held[~present]
         self.round += 1
@@ -181,6 +205,9 @@ class Rounds(VirtualGossip):
         """The arithmetic of a round."""
         self.network.set_learning_rate(self.round)
         try:
+            if self._separate is not None:
+                self._separate.tell(self._gradients(self._separate.ask(), self.round + 1))
+                return
             # What is asked for is not held on to here: it may be the last to hold a whole [n, d].
             gradient = self._gradients(self.method.ask(self.node), self.round + 1)
             self.method.tell(self.node, gradient)
@@ -268,7 +295,7 @@ class Rounds(VirtualGossip):
         job = self._all, self._draws, self._steps, self._kept
         if isinstance(wanted, tuple):
             return tuple(self._checked(*answer) for answer in self._answers(wanted, *job))
-        return self._checked(*updated(self.work, self.task, wanted, *job))
+        return self._checked(*update_jobs(self.work, self.task, wanted, *job))
 
     def _checked(self, losses: NDArray | None, gradients: NDArray) -> NDArray:
         if losses is not None and not math.isfinite(losses.dot(losses)):
@@ -282,7 +309,7 @@ class Rounds(VirtualGossip):
         """The messages of the last round travel."""
         if self._reach is not None:  # whoever may ever need it hears it
             now = replace(now, reach=self._reach)
-        sent = self.node.exchange(now)
+        sent = self._nodes.exchange(now)
         if floats := self.network.mixed_buffers:
             sent = sent + now.alike(HEADER + floats * self.network.start.itemsize)
         if sent is not self._last:  # as it is where a round sends what the one before did
@@ -335,6 +362,8 @@ class Rounds(VirtualGossip):
     # -- Records -------------------------------------------------------------------------------
 
     def models(self) -> NDArray:
+        if self._separate is not None:
+            return self._separate.models()
         return fetch(self.method.models(self.node))
 
     def _worker_state(self) -> Kept:
@@ -344,7 +373,37 @@ class Rounds(VirtualGossip):
         return {}  # all is of the last round
 
     def _sound(self) -> bool:
-        return finite(self.node.x)
+        return finite(self._nodes.x)
+
+    # -- Checkpoints ---------------------------------------------------------------------------
+
+    def state(self) -> dict[str, Any]:
+        state = super().state()
+        if self._separate is not None:
+            del state["loop"]["node"]
+            state["separate_nodes"] = self._separate.state()
+        elif isinstance(self.method, OwnGossip) and (own := self.method.dump_state(self.node)):
+            state["instance"] = own
+        return state
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        start, blank = self.node.state(), self._kept
+        super().restore({**state, "loop": {"node": {"state": start}} | state["loop"]})
+        self._kept = blank | self._kept
+        if "separate_nodes" in state:
+            self._separate = self._separate or SeparateNodes(self.method, self.node)
+            self._separate.restore(state["separate_nodes"])
+            self._steady = False
+        elif self._separate is not None:
+            self._separate.take_rows(state.get("instance", {}))
+            note = (
+                f"{type(self.method.template).__name__} was computed for all nodes at once until "
+                "this checkpoint, and continues one node at a time, which may give other numbers."
+            )
+            log.warning("%s", note)
+            self.network.add_note(note)
+        elif "instance" in state:
+            self.method.load_state(self.node, state["instance"])
 
 
 def _reach(topology: Topology) -> NDArray:

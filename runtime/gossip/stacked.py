@@ -11,6 +11,7 @@ Three kinds of wire carry a channel:
 
 from abc import abstractmethod
 from collections.abc import Mapping
+from copy import copy
 from functools import partial
 from typing import Any
 
@@ -19,11 +20,12 @@ from numpy.typing import NDArray
 from scipy import sparse
 
 from offbeat.algorithms.compression import Compressor
-from offbeat.algorithms.compression.contract import HEADER, Message
+from offbeat.algorithms.compression.contract import HEADER, Message, together
 from offbeat.algorithms.gossip import Channel
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.tensors import dtype_of, is_tensor, load
+from offbeat.runtime.base.trial import BATCHES
 from offbeat.runtime.node.channels import Line, MethodNode
 from offbeat.runtime.node.network import NOTHING, RoundGraph
 
@@ -67,7 +69,10 @@ def compress(
         generators = [rng(seed, purpose, int(node), index) for node in nodes]
     elif compressor.draws:
         generators = rng(seed, f"{purpose} of all", 0, index)
-    return compressor.compress(x, generators)
+    if len(x) == 1 or BATCHES.get(compressor) is not False:
+        return compressor.compress(x, generators)
+    each = generators if isinstance(generators, list) else [generators] * len(x)
+    return together([compressor.compress(row[None], g) for row, g in zip(x, each, strict=True)])
 
 
 class Wire(Line):
@@ -82,9 +87,10 @@ class Wire(Line):
     def exchange(self, now: RoundGraph) -> NDArray:
         """Messages travel; answers the bytes that each node sends, ``[n]``."""
 
-    def keep(self, value: NDArray, sizes: Any, nodes: NDArray) -> None:
-        """Put ``nodes [n]`` (a mask) back to the ``value`` of before."""
-        self.value = np.where(nodes[:, None], value, self.value)
+    def keep(self, value: NDArray | None, sizes: Any, nodes: NDArray) -> None:
+        """Put ``nodes [n]`` (a mask) back to the ``value`` of before; zero if there was none."""
+        if self.value is not None:
+            self.value = np.where(nodes[:, None], 0 if value is None else value, self.value)
         self.sizes = np.where(nodes, sizes, self.sizes)
 
 
@@ -97,7 +103,8 @@ class Broadcast(Wire):
         self, compressor: Compressor, channel: Channel, exact: bool, n: int, seed: int, name: str
     ) -> None:
         own = n <= OWN_STREAM or channel.shared
-        self._compress = partial(compress, compressor, seed, f"compress {name}", own)
+        self._address = compressor, seed, f"compress {name}"
+        self._compress = partial(compress, *self._address, own)
         self._who = np.zeros(n, int) if channel.shared else np.arange(n)  # draws what
         self._channel, self._exact, self._product = channel, exact, Product()
         self.count = 0  # of what was published
@@ -117,6 +124,17 @@ class Broadcast(Wire):
     @sizes.setter
     def sizes(self, sizes: Any) -> None:
         self._sizes, self.message = sizes, None
+
+    def split_off(self, i: int) -> "Broadcast | None":
+        """Return a wire that compresses for node ``i`` alone; None if nothing is compressed."""
+        if self._exact:
+            return None
+        own, row = copy(self), slice(i, i + 1)
+        own._compress = partial(compress, *self._address, True)
+        own._who, own.sizes = self._who[row], self.sizes[row].copy()
+        own.value = None if self.value is None else self.value[row].copy()
+        own.h = None if self.h is None else self.h[row].copy()
+        return own
 
     def start(self, value: NDArray) -> None:
         if self._channel.memory or self._exact:

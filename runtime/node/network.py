@@ -12,14 +12,16 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy import sparse
 
+from offbeat.algorithms.gossip import Gossip
+from offbeat.runtime.base.instances import copy_instance
 from offbeat.runtime.base.randomness import Streams, rng
 from offbeat.runtime.base.trees import Stateful
-from offbeat.runtime.compute.private import private
+from offbeat.runtime.compute.private import OwnGossip, list_shared
 from offbeat.runtime.experiment.checks import dropping
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.fleet import Fleet, Timing
 from offbeat.workers.links import Links, Route
-from offbeat.workers.tasks.contract import guarded
+from offbeat.workers.tasks.contract import guarded, ours
 from offbeat.workers.traffic import Layers
 
 KEPT_ROUNDS = 64
@@ -164,17 +166,23 @@ class Network:
     def __init__(self, experiment: Experiment) -> None:
         e = self.experiment = experiment
         assert e.topology is not None
+        assert isinstance(e.algorithm, Gossip)
         self._rates = e.bind_method_schedule()
-        self._algorithm: Any = e.algorithm if self._rates is None else copy(e.algorithm)
+        self._algorithm: Gossip = e.algorithm if self._rates is None else copy(e.algorithm)
         self._lr: Any = getattr(e.algorithm, "lr", None)
-        self.method, self.topology, self.loss = private(self._algorithm), e.topology, e.fleet.loss
+        self.topology, self.loss = e.topology, e.fleet.loss
         layout = guarded(e.task).buffer_layout
         # How many numbers of its buffers a node sends with each message.
         self.mixed_buffers = layout.floats if layout is not None and e.averages_buffers else 0
         self._links = e.fleet.links
         if self._links is not None:
             self.loss = float(self._links.lossy)
-        self.method.meet(e.topology, e.task)
+        self._algorithm.meet(e.topology, e.task)
+        self.method: Any = self._algorithm
+        if not ours(self._algorithm):
+            shared = list_shared(self._algorithm, e.task, e.topology)
+            self._algorithm = copy_instance(self._algorithm, shared)
+            self.method = OwnGossip(self._algorithm, shared, scheduled=self._rates is not None)
         topology, self._pushes, self._asynchronous = e.topology, self.method.pushes, e.asynchronous
         self.dropping = dropping(e.fleet)
         steady = not (self.loss or self.dropping or self.method.pauses)
@@ -185,10 +193,16 @@ class Network:
         self._whole = lru_cache(maxsize=min(topology.period or 1, KEPT_ROUNDS))(self._round)
         self._silent = lru_cache(maxsize=KEPT_ROUNDS)(self._nobody_speaks)
 
+    def add_note(self, note: str) -> None:
+        """Add a warning to the run's notes, once."""
+        if note not in self.experiment.notes:
+            self.experiment.notes.append(note)
+
     def set_learning_rate(self, k: int) -> None:
         """Give the method the scheduled learning rate of round ``k``, before it is called."""
         if self._rates is not None:
-            self._algorithm.lr = self._lr * self._rates.factor(k)
+            algorithm: Any = self._algorithm  # one with a schedule has an ``lr``
+            algorithm.lr = self._lr * self._rates.factor(k)
 
     @cached_property
     def start(self) -> NDArray:

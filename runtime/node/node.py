@@ -46,6 +46,7 @@ from offbeat.algorithms.gossip import Points
 from offbeat.runtime.base import trees
 from offbeat.runtime.base.errors import ConfigError, PeerError, not_finite
 from offbeat.runtime.base.tensors import finite
+from offbeat.runtime.compute.private import OwnGossip
 from offbeat.runtime.node.channels import Item, read
 from offbeat.runtime.node.effects import Compute, Effect, Send
 from offbeat.runtime.node.network import LocalView, Network
@@ -458,7 +459,10 @@ class GossipNode(ABC, trees.Stateful):
 
     def state(self) -> dict[str, Any]:
         worker_state = {name: row.copy() for name, row in self.worker_state.items()}
+        custom = isinstance(self.method, OwnGossip) and not self.joining
+        instance = self.method.dump_state(self.node) if custom else {}
         return {
+            **({"instance": instance} if instance else {}),
             **({"worker_state": worker_state} if self._owns_state and worker_state else {}),
             "node": None if self.joining else self._node_state(),
             "links": [[j, vars(k) | {"state": k.state.value}] for j, k in self.links.items()],
@@ -475,12 +479,15 @@ class GossipNode(ABC, trees.Stateful):
             vars(link).update(fields | {"state": EdgeState(fields["state"])})
         self.counts = Counter(state["counts"])
         if self._owns_state and self.worker_state:
-            self.worker_state = {name: row.copy() for name, row in state["worker_state"].items()}
+            stored = state.get("worker_state", {})
+            self.worker_state |= {name: row.copy() for name, row in stored.items()}
         if (job := state["job"]) is not None:
             self.job = Compute(job[0], tuple(job[1]))
         if state["node"] is not None:
             self._make(self.network.start.copy(), common=True)
             self._restore_node(state["node"])
+            if "instance" in state:
+                self.method.load_state(self.node, state["instance"])
         at_hand = [] if self.job is None else [self.job]
         return [*at_hand, *self.again(), *([] if self.joining else self._step())]
 

@@ -19,6 +19,7 @@ from offbeat.runtime.run.checkpoint import Attempts
 from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import Records
+from offbeat.workers.batching import choose_batching
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import guarded
 from offbeat.workers.tasks.execution import use_cores
@@ -82,6 +83,7 @@ class Loop(ABC, Stateful):
     ) -> None:
         e = self.experiment = experiment
         self.task, self.records = guarded(e.task), records
+        e.notes.extend(n for n in choose_batching(e.task, e.work, e.seed) if n not in e.notes)
         self.stop, self.evaluate, self._probes = e.ends, e.intervals, e.evaluate.probes()
         self.evaluations = Evaluations(e, recorded=save is not None)
         self._final = False  # whether the evaluation at hand is the run's last

@@ -15,6 +15,8 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Registry, Spec
+from offbeat.runtime.base.tensors import joined
+from offbeat.runtime.base.trial import BATCHES
 from offbeat.workers.tasks.buffers import BufferLayout
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -226,6 +228,10 @@ class Guarded(Task):
 
     @alone
     def gradient(self, x: Any, worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
+        if len(x) > 1 and BATCHES.get(self.task) is False:
+            rows = [slice(job, job + 1) for job in range(len(x))]
+            results = [self.gradient(x[row], worker[row], draw[row]) for row in rows]
+            return joined([one[0] for one in results]), joined([one[1] for one in results])
         losses, gradients = self.task.gradient(*map(copied, (x, worker, draw)))
         return copied(losses), copied(gradients)
 
@@ -251,6 +257,15 @@ class Guarded(Task):
     @alone
     def _asked(self, oracle: str, *args: Any) -> Any:
         """What the task answers, or the refusal, if it has no such method."""
+        if oracle != "right" and len(args[0]) > 1 and BATCHES.get(self.task) is False:
+            jobs = [
+                [arg[job : job + 1] if np.ndim(arg) else arg for arg in args]
+                for job in range(len(args[0]))
+            ]
+            results = [self._asked(oracle, *job) for job in jobs]
+            if isinstance(results[0], tuple):
+                return tuple(map(joined, zip(*results, strict=True)))
+            return joined(results)
         if hasattr(self.task, oracle):
             return deepcopy(getattr(self.task, oracle)(*map(deepcopy, args)))
         return getattr(Task, oracle)(self.task, *args)

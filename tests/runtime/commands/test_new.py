@@ -47,7 +47,7 @@ def test_a_new_method_passes_every_test_in_under_60_lines(tmp_path, monkeypatch,
     assert sum(path.read_text().count("\n") for path in tmp_path.glob("*heavy*.py")) < 60
     words = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
     done = subprocess.run(words, capture_output=True, text=True)
-    assert "14 passed" in done.stdout, done.stdout
+    assert "15 passed" in done.stdout, done.stdout
     with pytest.raises(offbeat.StorageError, match=r"cannot be written .File exists"):
         new("method", "heavy_ball")
     for words, said in ((("methd", "A"), 'did you mean "method"'), (("method", "a-b"), "no name")):

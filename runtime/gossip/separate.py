@@ -1,0 +1,268 @@
+"""Synchronous rounds of a custom method that is called one node at a time.
+
+Each node has its own fields ``[d]``, its own instance of the method and its own public copies. Only
+the mixing and the gradients are computed for all nodes together.
+"""
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.algorithms.gossip import Points
+from offbeat.runtime.base import trees
+from offbeat.runtime.base.capabilities import get_declared
+from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.compute.private import OwnGossip
+from offbeat.runtime.gossip.stacked import Broadcast, Stacked, Wire
+from offbeat.runtime.node.channels import Line, MethodNode
+from offbeat.runtime.node.method_trial import try_method
+from offbeat.runtime.node.network import NOTHING, Network, RoundGraph
+
+log = logging.getLogger("offbeat")
+
+
+def needs_separate_nodes(network: Network) -> bool:
+    """Return whether the method of a synchronous run must be called one node at a time."""
+    method = network.method
+    if not isinstance(method, OwnGossip):
+        return False
+    if (declared := get_declared(method.template)) is not None:
+        return not declared.batch_invariant
+    name = type(method.template).__name__
+    verdict = try_method(method.template, method.shared, network.topology.n, len(network.start))
+    # Rows of a node that is away are put back after each round, which side state would escape.
+    stacked = verdict.needs_rows or (
+        verdict.agrees and not (verdict.has_side_state and network.dropping)
+    )
+    if verdict.uses_first_axis:
+        network.add_note(
+            f"{name} uses the first axis of its arrays. It is called one node at a time, so that "
+            "axis holds the model's coordinates. If it is written for all nodes stacked as [n, d], "
+            "declare capabilities = Capabilities(batch_invariant=True); if not, Capabilities()."
+        )
+    if stacked and verdict.mixes_own_round:
+        network.add_note(
+            f"{name} mixes a channel after publishing on it in the same round. Stacked nodes then "
+            "see values that have not been sent yet, unlike nodes on Ray or ZeroMQ. Mix first."
+        )
+    log.debug("%s: %s (%s)", name, "nodes are stacked" if stacked else "node by node", verdict)
+    return not stacked
+
+
+class RowLine(Line):
+    """One node's end of a channel.
+
+    Args:
+        compressing: A wire of this node alone, where the same compressed message goes to all.
+    """
+
+    def __init__(self, compressing: Broadcast | None) -> None:
+        self.compressing = compressing
+        self.value: Any = None
+        self.is_common = False  # whether all know the value without a message, as at the start
+        self._mixed: NDArray = NOTHING
+        self._average: NDArray | None = None
+
+    def start(self, value: NDArray) -> None:
+        if self.compressing is None:
+            self.value, self.is_common = value, True
+        else:
+            self.compressing.start(value[None])
+            self.value = self.compressing.value[0]
+
+    def publish(self, value: NDArray) -> NDArray:
+        self._average, self.is_common = None, False
+        self.value = value if self.compressing is None else self.compressing.publish(value[None])[0]
+        return self.value
+
+    def deliver(self, mixed: NDArray, average: NDArray | None) -> None:
+        """Store what this round's messages amount to."""
+        self._mixed, self._average = mixed, average
+
+    def mix(self) -> NDArray:
+        return self._mixed
+
+    def average(self) -> NDArray:
+        return super().average() if self._average is None else self._average
+
+
+class SeparateNodes(trees.Stateful):
+    """All nodes of a run, each on its own. ``Rounds`` uses it in place of ``Stacked``.
+
+    Args:
+        method: The custom method.
+        stacked: The nodes at their start, whose wires carry the messages.
+    """
+
+    def __init__(self, method: OwnGossip, stacked: Stacked) -> None:
+        self._method, self._stacked = method, stacked
+        self._wires: Mapping[str, Wire] = stacked._lines
+        self._name = type(method.template).__name__
+        self._lines = [
+            {name: RowLine(self._split_wire(wire, i)) for name, wire in self._wires.items()}
+            for i in range(len(stacked.x))
+        ]
+        self._nodes = [
+            MethodNode(x, lines, stacked._starting)
+            for x, lines in zip(stacked.x, self._lines, strict=True)
+        ]
+        self._shape = stacked.x.shape[1:]
+        self.present: NDArray | None = None  # a mask of the nodes that take part in this round
+
+    @staticmethod
+    def _split_wire(wire: Wire, i: int) -> Broadcast | None:
+        return wire.split_off(i) if isinstance(wire, Broadcast) else None
+
+    @property
+    def x(self) -> NDArray:
+        """The nodes' models ``[n, d]``."""
+        return np.stack([node.x for node in self._nodes])
+
+    def begun(self) -> None:
+        for node in self._nodes:
+            node.begun()
+
+    def exchange(self, now: RoundGraph) -> NDArray:
+        self.begun()
+        for name, wire in self._wires.items():
+            self._gather(name, wire)
+        sent = self._stacked.exchange(now)
+        for name, wire in self._wires.items():
+            if wire.value is None:
+                continue
+            mixed = wire.mix()
+            average = wire.average() if isinstance(wire, Broadcast) else None
+            for i, lines in enumerate(self._lines):
+                lines[name].deliver(mixed[i], None if average is None else average[i])
+        return sent
+
+    def _gather(self, name: str, wire: Wire) -> None:
+        """Put what the nodes have published on ``wire``."""
+        lines = [lines[name] for lines in self._lines]
+        shapes = {None if line.value is None else np.shape(line.value) for line in lines}
+        if shapes == {None}:
+            return
+        if len(shapes) > 1:
+            raise ConfigError(
+                f'{self._name}: some nodes have published on channel "{name}", and others nothing '
+                "or another shape. Publish a first value in init."
+            )
+        if shapes == {()}:
+            raise ConfigError(
+                f'{self._name} publishes a number on channel "{name}". Publish an array, such as '
+                "np.array([value])."
+            )
+        values = np.stack([line.value for line in lines])
+        senders = [line.compressing for line in lines if line.compressing is not None]
+        if not senders:
+            wire.publish(values)
+            wire.sizes = np.where([line.is_common for line in lines], 0, wire.sizes)
+            return
+        wire.value = values
+        wire.sizes = np.concatenate([sender.sizes for sender in senders])
+        latest = max(sender.count for sender in senders)
+        for sender in senders:  # a node that sat a round out draws as the others do afterwards
+            sender.count = latest
+
+    # -- The method, for all nodes -------------------------------------------------------------
+
+    def init(self) -> Points | None:
+        wanted = [self._method.init(node) for node in self._nodes]
+        if all(points is None for points in wanted):
+            return None
+        return self._stack_points(dict(enumerate(wanted)), "init")
+
+    def begin(self, gradient: Points) -> None:
+        self._hand_out(self._method.begin, gradient)
+
+    def ask(self) -> Points:
+        wanted = {i: self._method.ask(self._nodes[i]) for i in self._find_present()}
+        return self._stack_points(wanted, "ask")
+
+    def tell(self, gradient: Points) -> None:
+        self._hand_out(self._method.tell, gradient)
+        if self.present is None:
+            return
+        first = self._lines[self._find_present()[0]]
+        for i in np.flatnonzero(~self.present).tolist():
+            for name, line in self._lines[i].items():
+                if line.value is None and first[name].value is not None:
+                    line.value = np.zeros_like(first[name].value)  # as ``Wire.keep`` has it
+                    line.is_common = True
+
+    def models(self) -> NDArray:
+        return np.stack([self._method.models(node) for node in self._nodes])
+
+    def _find_present(self) -> Sequence[int]:
+        if self.present is None:
+            return range(len(self._nodes))
+        return np.flatnonzero(self.present).tolist()
+
+    def _hand_out(self, call: Callable[[MethodNode, Points], None], gradient: Points) -> None:
+        for i in self._find_present():
+            own = tuple(g[i] for g in gradient) if isinstance(gradient, tuple) else gradient[i]
+            call(self._nodes[i], own)
+
+    def _stack_points(self, wanted: Mapping[int, Points], call: str) -> Points:
+        """Return the points of all nodes; a node that is away gets its model as a placeholder."""
+        several = isinstance(next(iter(wanted.values())), tuple)
+        points = {i: one if isinstance(one, tuple) else (one,) for i, one in wanted.items()}
+        count = max(map(len, points.values()))
+        for i, own in points.items():
+            shapes = [np.shape(point) for point in own]
+            if shapes != [self._shape] * count:
+                raise ConfigError(
+                    f"{self._name}.{call} must return {count} point(s) of shape "
+                    f"{list(self._shape)} at every node, but node {i} returned shapes {shapes}. "
+                    "Each call is for one node."
+                )
+        stacks = tuple(
+            np.stack([points[i][at] if i in points else n.x for i, n in enumerate(self._nodes)])
+            for at in range(count)
+        )
+        return stacks if several else stacks[0]
+
+    # -- Checkpoints ---------------------------------------------------------------------------
+
+    def state(self) -> dict[str, Any]:
+        return {
+            "nodes": [node.state() for node in self._nodes],
+            "instances": [self._method.dump_state(node) for node in self._nodes],
+            "wires": {name: wire.state() for name, wire in self._wires.items()},
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        for name, wire in self._wires.items():
+            wire.restore(state["wires"][name])
+        for node, own, changes in zip(self._nodes, state["nodes"], state["instances"], strict=True):
+            node.restore(own)
+            self._method.load_state(node, changes)
+
+    def take_rows(self, instance: Mapping[str, list[Any]]) -> None:
+        """Continue from the stacked nodes, which a checkpoint has restored.
+
+        Args:
+            instance: What their one instance of the method kept on ``self``.
+        """
+        stacked, n = self._stacked, len(self._nodes)
+        for i, (node, lines) in enumerate(zip(self._nodes, self._lines, strict=True)):
+            node._starting = stacked._starting
+            self._method.load_state(node, instance)
+            own = vars(self._method.get_instance(node))
+            own |= {name: _take_row(own[name], i, n) for name in instance}
+            for name, value in stacked.fields().items():
+                setattr(node, name, _take_row(value, i, n))
+            for name, wire in self._wires.items():
+                lines[name].compressing = self._split_wire(wire, i)
+                lines[name].value = None if wire.value is None else wire.value[i].copy()
+
+
+def _take_row(value: object, i: int, n: int) -> object:
+    """Return node ``i``'s part of a value of n stacked nodes."""
+    if isinstance(value, np.ndarray) and value.ndim > 1 and len(value) == n:
+        return value[i].copy()
+    return value if isinstance(value, np.random.Generator) else deepcopy(value)
