@@ -17,7 +17,7 @@ from offbeat.runtime.base.logs import at_terminal
 
 deploy = typer.Typer(help="Write files that bring a run to other machines.", no_args_is_help=True)
 WIDE = 140  # characters a line, where no terminal says
-console = Console(width=None if at_terminal() else WIDE, highlight=False, markup=False)
+console = Console(width=None if at_terminal() else WIDE, highlight=False, markup=False, emoji=False)
 
 File = Annotated[Path, typer.Argument(metavar="EXPERIMENT.toml", help="An experiment of one run.")]
 Out = Annotated[Path | None, typer.Option(help="The folder to write (else NAME-RECIPE).")]

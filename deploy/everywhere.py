@@ -31,6 +31,7 @@ from offbeat.deploy.doctor import (
     versions,
 )
 from offbeat.deploy.hosts import Host, Hosts
+from offbeat.deploy.plan import word
 from offbeat.runtime.ways.letters import Letters
 
 LISTEN_S = 600.0  # that a host listens for the others, at most
@@ -100,6 +101,10 @@ def everywhere(
         folder: of the run there.
         keys, experiment: where they are in it, if they are to be looked at.
     """
+    words = {"offbeat": offbeat, "dir": folder, "keys": keys, "experiment": experiment}
+    for option, value in words.items():
+        if value is not None:
+            word(value, f"--{option}")  # they go into remote shell commands
     text = hosts.toml()
     begin = f"cd {folder} && {offbeat} doctor {SENT}"
     receive = f"mkdir -p {folder} && head -c {len(text.encode())} >{folder}/{SENT}"

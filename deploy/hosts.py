@@ -54,6 +54,9 @@ hyphens, a letter first, at most 40
 
 
 def _address(text: str) -> str:
+    if ":" in text and "%" in text:  # Python accepts any characters as the zone
+        sentence = "is no address; an IPv6 zone names an interface, as in fe80::1%eth0"
+        matching(r"[^%]+%[A-Za-z0-9_.-]{1,15}", text, sentence)
     try:
         return str(ipaddress.ip_address(text))
     except ValueError:

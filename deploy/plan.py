@@ -2,7 +2,6 @@
 
 import math
 import re
-import tomllib
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,11 +12,12 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.deploy.hosts import MOST_HOSTS, MOST_NAME, PORT, Hosts, endpoint, matching, name
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Reads
+from offbeat.runtime.base.tables import read_text
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment, read, read_toml
 from offbeat.runtime.protocol.channel import WINDOW
 from offbeat.runtime.protocol.wire import PIECE_BYTES
-from offbeat.topologies.saved import SAVED
+from offbeat.topologies.saved import PICKLE_SUFFIX, SAVED
 from offbeat.workers.tasks import device as devices
 from offbeat.workers.work import OwnLoop
 
@@ -134,7 +134,7 @@ def as_run(file: Path) -> tuple[str, list[Experiment]]:
         ConfigError: as ``read``.
     """
     try:
-        given = tomllib.loads(file.read_text()).get("engine", "virtual")
+        given = read_toml(file).get("engine", "virtual")
     except (OSError, ValueError):
         return "virtual", read(file)  # which says what is wrong
     named = str(given.get("name") if isinstance(given, Mapping) else given).partition("(")[0]
@@ -230,8 +230,7 @@ def _participants(
                 f"{file}: the graph has {size} nodes, but {len(names)} are to take part; gossip "
                 "needs exactly as many"
             )
-        if whole.topology is not None:
-            names = tuple(whole.topology.seated(dict(zip(names, names, strict=True))))
+        names = tuple(whole.seat_hosts(dict(zip(names, names, strict=True))))
     if len(names) > size:
         raise ConfigError(
             f"{file}: the fleet has {size} workers, so of {len(names)} nodes "
@@ -258,12 +257,14 @@ def _shipped(file: Path, place: str) -> tuple[str, dict[str, Path]]:
             f"{prefix}{Path(place, folder, Path(path).expanduser().absolute().relative_to(root))}"
         )
 
-    table = files.rewritten(read_toml(file), moved)
+    table = files.rewritten(files.locate(read_toml(file), file.parent), moved)
     graph = table.get("topology")
     if isinstance(graph, dict) and graph.get("name") == SAVED:  # a run's, which lies beside it
         table["topology"] = graph | {"path": moved(graph["path"], Reads())}
+        if (function := Path(graph["path"]).with_suffix(PICKLE_SUFFIX)).is_file():
+            sources[str(Path([*sources][-1]).with_suffix(PICKLE_SUFFIX))] = function
     table.pop("files", None)  # of paths that are none there
-    return (tomli_w.dumps(table) if sources else file.read_text()), sources
+    return (tomli_w.dumps(table) if sources else read_text(file)), sources
 
 
 def _check_device(file: Path, whole: Experiment, device: str) -> None:

@@ -15,8 +15,8 @@ from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from offbeat.deploy.hosts import Host, Hosts
-from offbeat.deploy.plan import SERVER, Deployment, checked, server_endpoint
+from offbeat.deploy.hosts import THROUGH, Host, Hosts
+from offbeat.deploy.plan import IMAGE, SERVER, Deployment, checked, server_endpoint, word
 from offbeat.runtime.base.errors import ConfigError, StorageError, extra
 
 CPU_BASE = "python:3.11-slim-bookworm"
@@ -34,7 +34,7 @@ Files = dict[str, str | Path]  # a text, or where the file is
 _environment = Environment(
     loader=FileSystemLoader(Path(__file__).parent / "recipes"),
     undefined=StrictUndefined,
-    autoescape=False,  # every value was checked to need no quotes
+    autoescape=False,  # see ``_check_words`` and the filters
     trim_blocks=True,
     lstrip_blocks=True,
     keep_trailing_newline=True,
@@ -53,9 +53,35 @@ def _block(text: str) -> str:
 
 
 _environment.filters |= {"json": json.dumps, "block": _block, "join_words": shlex.join}
+_environment.filters["quote"] = shlex.quote
+
+
+def _escape_for_unit(text: str) -> str:
+    """Return ``text`` without systemd's specifiers, such as %l, and variables."""
+    return text.replace("%", "%%").replace("$", "$$")
+
+
+def _check_words(values: Mapping[str, Any]) -> None:
+    """Refuse text that a template would have to quote, from Python as from the command line.
+
+    These values pass through several shells, or have a ~ that the last one has to expand, so only
+    characters that no shell, unit or YAML file interprets are allowed.
+    """
+    if (plan := values.get("plan")) is not None:
+        for node in (plan.name, *plan.participants):
+            checked("name", r"[A-Za-z0-9][A-Za-z0-9_.-]*", node, "is no name of a run or a node")
+        for option in ("offbeat", "experiment", "device"):
+            word(getattr(plan, option), f"--{option}")
+        if plan.through:
+            checked("through", THROUGH, plan.through, "is no folder, bucket or relay")
+    if "dir" in values:
+        word(values["dir"], "--dir")
+    if "image" in values:
+        checked("--image", IMAGE, values["image"], "names no image; write registry/name:tag")
 
 
 def _fill(template: str, **values: Any) -> str:
+    _check_words(values)
     return _environment.get_template(template).render(values)
 
 
@@ -138,7 +164,8 @@ def systemd(plan: Deployment, *, user: str = "offbeat") -> Files:
         roles = {"peer@": ("peer %i", command, None, _any_cuda(hosts))}
     else:
         port = machines.serving().port
-        join = plan.join(server_endpoint(machines), "%i", f"{etc}/keys/%i", "${OFFBEAT_DEVICE}")
+        server = _escape_for_unit(server_endpoint(machines))
+        join = plan.join(server, "%i", f"{etc}/keys/%i", "${OFFBEAT_DEVICE}")
         roles = {
             "server": ("the server", plan.serve(port, f"{etc}/keys/{SERVER}", "run"), None, False),
             "worker@": ("worker %i", join, f"{etc}/%i.env", _any_cuda(hosts)),

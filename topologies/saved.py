@@ -18,7 +18,7 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from offbeat.runtime.base.errors import ConfigError, check_code
+from offbeat.runtime.base.errors import FOREIGN, ConfigError, check_code
 from offbeat.runtime.base.input_rules import is_legacy
 from offbeat.runtime.base.limits import MAX_WORKERS, check_limit
 from offbeat.runtime.base.logs import log
@@ -111,11 +111,12 @@ class SavedTopology(Topology):
         check_limit("n", n, MAX_WORKERS, "nodes")
         rounds = [_read_round(one, n, directed) for one in (table, *table.get("later_rounds", ()))]
         self._path, self._rounds, self.stored_rounds = path, rounds, len(rounds)
+        period = table.get("period", 1)  # without code, a very long one is only known in part
         super().__init__(
             n,
             self._find_matrix,
             graph=self._find_graph,
-            period=table.get("period", 1),
+            period=None if FOREIGN.get() and period != len(rounds) else period,
             directed=directed,
             names=table.get("names"),
         )

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.limits import MAX_WORKERS, check_limit
 from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import (
     Count,
@@ -81,6 +82,7 @@ def named(text: str, key: str) -> range:
     match = re.fullmatch(r"\s*(\d+)(?:\s*\.\.\s*(\d+))?\s*", text)
     if match is None or not (members := range(int(match[1]), int(match[2] or match[1]) + 1)):
         raise ConfigError(f'{key}: cannot read "{text}"; write 0..99 or 7')
+    check_limit(key, members.stop, MAX_WORKERS, "workers")
     return members
 
 

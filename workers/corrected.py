@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.tamuna import owned
+from offbeat.runtime.base.deadline import check_deadline
 from offbeat.runtime.base.registry import Count, NonNegative, Positive, Share, Spec
 from offbeat.runtime.base.tensors import fetch, is_tensor, library
 from offbeat.workers.tasks.contract import Task
@@ -31,6 +32,7 @@ def walked(
     """
     y, total = library(x).asarray(x, copy=True), np.zeros(len(x))
     for step in range(int(steps.max())):
+        check_deadline()
         on = np.flatnonzero(steps > step)
         at = draw[on] + step if draw.ndim == 1 else draw[on, step]
         losses, g = slope(task, y[on], worker[on], at)

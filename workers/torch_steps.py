@@ -12,7 +12,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from offbeat.runtime.base.deadline import check_deadline, get_deadline_s
 from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.limits import check_memory
 from offbeat.runtime.base.tensors import fetch, is_tensor
 from offbeat.workers.optimizer_state import StateLayout
 from offbeat.workers.optimizers import OptimizerFactory
@@ -210,6 +212,10 @@ class TorchSteps(LocalSteps):
     ) -> tuple[NDArray, NDArray]:
         device = self._model.device
         start = x if is_tensor(x) else torch.tensor(x, device=device)
+        total, deadline_s = int(steps.sum()), get_deadline_s()
+        batch = getattr(task, "batch", 1)
+        step_bytes = 8 * (2 + (batch if isinstance(batch, int) else 1))  # the samples' indices
+        check_memory("work", f"jobs of {total:,} local steps in all", total * step_bytes)
         jobs = [
             (np.full(count, shard), np.arange(first, first + count))
             for shard, first, count in zip(worker, draw, steps, strict=True)
@@ -225,7 +231,7 @@ class TorchSteps(LocalSteps):
             backward = partial(self._backward, task, model, seeded, jobs[job], samples[job])
             channels_last = self._on_module and self._any_format and task.execution.channels_last
             with model.loaded(start[job].clone(), buffers[job], bool(channels_last)):
-                return self._train(model, backward, jobs[job][1].tolist(), state)
+                return self._train(model, backward, jobs[job][1].tolist(), state, deadline_s)
 
         run_jobs = task.map_jobs if self._on_module else self._map_serially
         results: list[JobResult] = run_jobs(train, range(len(x)))
@@ -247,7 +253,12 @@ class TorchSteps(LocalSteps):
         return [map_jobs(self._model, compute, [item])[0] for item in items]
 
     def _train(
-        self, model: TorchModel, backward: Callable[[int], Tensor], draws: list[int], state: Kept
+        self,
+        model: TorchModel,
+        backward: Callable[[int], Tensor],
+        draws: list[int],
+        state: Kept,
+        deadline_s: float | None = None,
     ) -> JobResult:
         """Make a job's steps on the loaded model. ``state`` is not changed."""
         parameters = model.parameters()
@@ -262,6 +273,7 @@ class TorchSteps(LocalSteps):
             views = layout.load(optimizer, parameters, tensors, fetch(state.get(SCALARS, EMPTY)))
         losses = []
         for step, draw in enumerate(draws):
+            check_deadline(deadline_s)
             self._set_rates(optimizer, draw)
             closure = partial(self._differentiate, optimizer, parameters, backward, step)
             losses.append(self._step_optimizer(optimizer, closure))

@@ -17,11 +17,11 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from itertools import accumulate, pairwise, product
+from itertools import pairwise, product
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from offbeat.runtime.base.errors import ConfigError, forbid_code
+from offbeat.runtime.base.errors import CodeForbidden, ConfigError, forbid_code
 from offbeat.runtime.base.input_rules import is_legacy
 from offbeat.runtime.base.names import list_names, match_names, warn_of_similar_names
 from offbeat.runtime.base.tables import NUMBER, Table, natural, read_table, read_text, whole, wholes
@@ -166,7 +166,9 @@ def _fill_workers(table: Table) -> list[str]:
         )
     if named and cells[-1].casefold().rstrip(":") in SUMMARIES and named.count(cells[-1]) == 1:
         raise ConfigError(f"{table.at(len(cells) - 1)} summarises the rows above. Remove it.")
-    return list(accumulate(cells, lambda above, cell: cell or above))
+    for at in range(1, len(cells)):
+        cells[at] = cells[at] or cells[at - 1]
+    return cells
 
 
 def _times(table: Table, *roles: str) -> list[list[float]]:
@@ -367,5 +369,23 @@ def local_steps(folder: Path) -> int:
     run = load_toml(path)
     if not isinstance(run.get("algorithm"), dict) or not isinstance(run.get("work"), dict):
         raise ConfigError(f"{path}: is beside a trace, but was not written by the run that made it")
-    with forbid_code():  # the folder may be someone else's
-        return int(WORK.table(run["work"]).steps)
+    try:
+        with forbid_code():  # the folder may be someone else's
+            return int(WORK.table(run["work"]).steps)
+    except CodeForbidden:
+        return _measure_local_steps(folder)
+
+
+def _measure_local_steps(folder: Path) -> int:
+    """Return the gradients per job in the summary of a run whose work is a user's Python file."""
+    try:
+        summary = json.loads(read_text(folder / "summary.json"))
+        steps, rest = divmod(int(summary["gradients"]), sum(summary["histogram"]))
+    except (ValueError, LookupError, TypeError, ZeroDivisionError):
+        steps = rest = 0
+    if rest or not steps:
+        raise ConfigError(
+            f"{folder}: its work is a Python file, which is not run to read a trace, and its "
+            "summary does not give the local steps of a job. Finish the run first."
+        )
+    return int(steps)

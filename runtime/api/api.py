@@ -18,6 +18,7 @@ from offbeat.runtime.api.plots import called
 from offbeat.runtime.api.result import Result
 from offbeat.runtime.api.shown import shown
 from offbeat.runtime.base import input_rules
+from offbeat.runtime.base.deadline import JobOverran, limit_jobs
 from offbeat.runtime.base.errors import ConfigError, Diverged, StorageError, nearest
 from offbeat.runtime.base.logs import log, tell
 from offbeat.runtime.base.registry import plain
@@ -34,6 +35,7 @@ from offbeat.runtime.experiment.experiment import (
     with_more,
 )
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
+from offbeat.runtime.experiment.sizes import check_run_memory
 from offbeat.runtime.experiment.splits import get_splits
 from offbeat.runtime.formats.settings import stamp_settings, upgrade_settings
 from offbeat.runtime.gossip.replayed import Replayed, of_peers, peers, read_inputs
@@ -182,6 +184,8 @@ def execute(
     progress: Progress | None = None,
 ) -> Result:
     """Run ``experiment`` from its beginning, recorded in ``folder`` if one is given."""
+    stacked_nodes = experiment.topology is not None and not experiment.real
+    check_run_memory(experiment.fleet.workers, experiment.task.dim, stacked_nodes)
     told = Callbacks([*trackers(experiment), *callbacks])
     if folder is not None:
         prepare(experiment, folder)
@@ -396,6 +400,21 @@ def _finish(
     return result
 
 
+def _run_until_deadline(engine: Loop, notes: list[str]) -> tuple[str, dict[str, float]]:
+    """Run the engine, and abandon a job that outlasts ``stop.wall_s`` by its grace period."""
+    try:
+        with limit_jobs(engine.stop.wall_s):
+            return engine.run()
+    except JobOverran:
+        notes.append(
+            "stop.wall_s ended the run in the middle of a job, which was abandoned. The metrics "
+            "are those of the last evaluation, and a run folder keeps its last checkpoint. Use "
+            "fewer local steps per job."
+        )
+        log.warning("%s", notes[-1])
+        return "wall time", dict(engine.records.metrics[-1])
+
+
 def _result(
     engine: Loop,
     folder: Path | None,
@@ -421,7 +440,7 @@ def _result(
             tell("resumed", text, step=engine.step, skipped=notes, lost=lost)
         elif folder is not None:
             records.begin()
-        reason, final = engine.run()
+        reason, final = _run_until_deadline(engine, notes)
         engine.shown(engine.status())
         if reason == "interrupted":  # who loops over runs would take it for a whole one
             text = "the run was interrupted, and its result is of that moment"

@@ -7,13 +7,17 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.api.scenes import COMMUNICATE, COMPUTE, QUEUE, places, timeline
+from offbeat.runtime.api.scenes import places
+from offbeat.runtime.api.trace_summary import COMMUNICATE, COMPUTE, QUEUE, summarize_timeline
 from offbeat.runtime.base.errors import ConfigError, StorageError, extra
+from offbeat.runtime.base.names import replace_unprintable
 from offbeat.runtime.base.registry import Spec, told_apart
 from offbeat.runtime.experiment.metrics import LOWER, describe
 from offbeat.runtime.experiment.splits import get_splits, merge_splits
 
 if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
     from offbeat.runtime.experiment.experiment import Experiment
     from offbeat.topologies import Topology
 
@@ -59,8 +63,37 @@ def blank(size: tuple[float, float]) -> Any:
     return figures.Figure(figsize=size, layout="constrained")
 
 
+def keep_text_literal(figure: "Figure") -> None:
+    """Stop matplotlib from reading the titles, labels and legends of ``figure`` as TeX.
+
+    Tick labels are made when it is drawn; pass names through ``escape_text`` for these.
+    """
+    from matplotlib.text import Text
+
+    axis_list = [axis for axes in figure.axes for axis in (axes.xaxis, axes.yaxis)]
+    ticks = [tick for axis in axis_list for tick in (*axis.majorTicks, *axis.minorTicks)]
+    generated = {label for tick in ticks for label in (tick.label1, tick.label2)}
+    generated |= {axis.offsetText for axis in axis_list}
+    for text in set(figure.findobj(Text)) - generated:
+        if not getattr(text, "is_escaped", False):  # a figure may be saved several times
+            text.set(text=escape_text(text.get_text()), usetex=False, parse_math=True)
+            vars(text)["is_escaped"] = True
+
+
+def escape_text(text: str) -> str:
+    """Return what matplotlib draws as ``text``; control characters would corrupt an SVG."""
+    lines = (replace_unprintable(line) for line in text.split("\n"))
+    return "\n".join(lines).replace("$", r"\$")
+
+
+def label_legend(name: str) -> str:
+    """Return a label that a legend shows; it leaves out those that begin with an underscore."""
+    return f" {name}" if name.startswith("_") else name
+
+
 def save(figure: Any, path: Path, dpi: int = 130) -> Path:
     """Write ``path``, whose ending says the format."""
+    keep_text_literal(figure)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         figure.savefig(path, dpi=dpi)
@@ -79,7 +112,7 @@ def picture(results: Sequence[Any], path: str | Path, labels: Sequence[str] | No
 def drawn(results: Sequence[Any], labels: Sequence[str] | None = None) -> Any:
     """The figure of some ``Result``s."""
     names = list(labels or called([result.experiment for result in results]))
-    shown = [r for r in results if len(r.trace)]
+    shown = [r for r in results if any(map(len, r.read_trace_chunks()))]
     shown = shown[:TIMELINES] if len(shown) <= TIMELINES else []
     rows = (len(shown) + 1) // 2
     gossip = all(result.experiment.topology is not None for result in results)
@@ -97,7 +130,7 @@ def drawn(results: Sequence[Any], labels: Sequence[str] | None = None) -> Any:
         values = [result.column(curves[row]) for result in results]
         for result, y, name, line in zip(results, values, names, lines, strict=True):
             marker = "o" if np.isfinite(y).sum() == 1 else None  # one point makes no line
-            axes.plot(result.column(key) / unit, y, label=name, marker=marker, **line)
+            axes.plot(result.column(key) / unit, y, label=label_legend(name), marker=marker, **line)
         every = np.concatenate(values)
         least = every[np.isfinite(every)].min(initial=np.inf)
         axes.set_yscale("log" if metric.better == LOWER and least > 0 else "linear")
@@ -107,7 +140,10 @@ def drawn(results: Sequence[Any], labels: Sequence[str] | None = None) -> Any:
         axes.set(xlabel=_seconds(label, results), ylabel=metric.label if at == 0 else "")
         axes.grid(alpha=0.25)
     legend(parts[0], panels[0, -1])
-    scenes = [timeline(r.trace, r.experiment.fleet.workers, gossip) for r in shown]
+    found = (
+        summarize_timeline(r.read_trace_chunks, r.experiment.fleet.workers, gossip) for r in shown
+    )
+    scenes = [scene for scene in found if scene is not None]
     for at, (result, scene) in enumerate(zip(shown, scenes, strict=True)):
         axes = parts[1].add_subplot(rows, 2, at + 1)
         lanes(axes, scene, min(one["until_s"] for one in scenes))

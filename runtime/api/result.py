@@ -1,6 +1,7 @@
 """What a run left: its model, its curves, its trace."""
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -18,9 +19,11 @@ from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.splits import get_splits
 from offbeat.runtime.run.loop_model import LoopModel
-from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace
+from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace, read_trace_chunks
 from offbeat.runtime.run.weights import load_loop_model
 from offbeat.workers.tasks import TorchTask
+
+CHUNK_ROWS = 2**14  # of a trace in memory
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -76,6 +79,14 @@ class Result:
         if self.folder is None or not self.experiment.record.trace:
             return np.empty((0, len(TRACE_COLUMNS)))
         return read_trace(self.folder / "trace.jsonl")
+
+    def read_trace_chunks(self) -> Iterator[NDArray]:
+        """Yield ``trace`` in consecutive pieces, without loading all of it from the run folder."""
+        if self._trace is not None:
+            for first in range(0, len(self._trace), CHUNK_ROWS):
+                yield self._trace[first : first + CHUNK_ROWS]
+        elif self.folder is not None and self.experiment.record.trace:
+            yield from read_trace_chunks(self.folder / "trace.jsonl")
 
     @property
     def rows(self) -> list[dict[str, float]]:

@@ -1,5 +1,6 @@
 """What pictures of a run are drawn from: who computed when, and who talked to whom."""
 
+import math
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -8,70 +9,13 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.run.records import column
 from offbeat.topologies import Topology
+from offbeat.topologies.saved import SavedTopology
 from offbeat.topologies.spectral import facts
 
-COMPUTE, COMMUNICATE, QUEUE = range(3)
-SPANS = 3000  # of one timeline
-WORKERS = 64  # drawn
-SLOWEST = 2.5  # the window, in slowest jobs
 NODES, EDGES = 200, 12_000  # of a graph that is drawn, all its rounds together
 FRAMES = 120
 ARRIVALS = 200  # of an asynchronous run, a frame each
 ROUNDS = 32  # of a sequence without period
-
-
-def timeline(trace: NDArray, workers: int, gossip: bool) -> dict[str, Any]:
-    """Spans of the first jobs, and the shares of the workers' time in all of them.
-
-    A server's job is assigned when the model it starts from was made; until it starts, it is queued
-    if its worker is busy, and on its way if not.  What a gossip node waits for is not recorded, so
-    messages on their way count as waiting.
-
-    Args:
-        trace: ``[arrivals, 7]``.
-        workers: n.
-        gossip: whether there is no server.
-    """
-    time_s, worker = column(trace, "time_s"), column(trace, "worker").astype(int)
-    start, end = column(trace, "start_s"), column(trace, "end_s")
-    given = start if gossip else assigned(trace)
-    until_s = min(SLOWEST * float((end - start).max()), float(end.max())) or 1.0
-    if len(trace) > SPANS / 3:
-        until_s = min(until_s, float(np.sort(start)[int(SPANS / 3)])) or until_s
-    spans: list[tuple[int, int, float, float, int]] = []
-    totals = np.zeros(3)
-    for w in range(workers):
-        mine = np.flatnonzero(worker == w)
-        mine = mine[np.argsort(start[mine], kind="stable")]
-        before = np.concatenate([[0.0], end[mine][:-1]])
-        came = np.minimum(given[mine], start[mine])
-        queued = before > came
-        totals[COMPUTE] += (end[mine] - start[mine]).sum()
-        totals[QUEUE] += (start[mine] - came)[queued].sum()
-        totals[COMMUNICATE] += (start[mine] - came)[~queued].sum() + (time_s - end)[mine].sum()
-        if w >= WORKERS:
-            continue
-        for at, (job, waits) in enumerate(zip(mine.tolist(), queued.tolist(), strict=True)):
-            if came[at] > until_s:
-                break
-            bars = [(QUEUE if waits else COMMUNICATE, came[at], start[job])]
-            bars += [(COMPUTE, start[job], end[job]), (COMMUNICATE, end[job], time_s[job])]
-            spans += [
-                (kind, w, float(f"{a:.7g}"), float(f"{min(b, until_s):.7g}"), at % 2)
-                for kind, a, b in bars
-                if b > a < until_s
-            ]
-    whole = workers * float(time_s.max()) or 1.0
-    shares = {"compute": totals[COMPUTE] / whole, "communicate": totals[COMMUNICATE] / whole}
-    shares["wait"] = max(0.0, 1 - shares["compute"] - shares["communicate"])
-    shares["queue"] = totals[QUEUE] / (whole / workers)
-    return {
-        "workers": min(workers, WORKERS),
-        "until_s": until_s,
-        "unit": "seconds",
-        "spans": spans,
-        "shares": {key: float(value) for key, value in shares.items()},
-    }
 
 
 def assigned(trace: NDArray) -> NDArray:
@@ -95,6 +39,9 @@ def graphs(
     n = topology.n
     if n > NODES:
         return None
+    stored = math.inf
+    if isinstance(topology, SavedTopology) and not topology.is_complete:
+        stored = topology.stored_rounds  # later rounds would need the user's function
     length, names = topology.period or ROUNDS, topology.names or list(range(n))
     if trace is not None and len(trace):
         frames, used = _events(trace[:ARRIVALS], metrics, names), [0]
@@ -117,7 +64,7 @@ def graphs(
         used = list(range(min(length, FRAMES)))
         label = "every round" if length == 1 else "round {} of {}".format("{}", length)
         frames = [{"edges": k, "said": label.format(k)} for k in used]
-    rounds = [[list(edge) for edge in topology.graph(k).edges] for k in used]
+    rounds = [[list(edge) for edge in topology.graph(k).edges] if k < stored else [] for k in used]
     if sum(map(len, rounds)) > EDGES:
         return None
     known = facts(topology)
@@ -126,6 +73,8 @@ def graphs(
         caption += f", period {topology.period}" if topology.period else ", never the same"
     if known["exact_after"] and topology.period != 1:
         caption += f", exact after {known['exact_after']} rounds"
+    if max(used) >= stored:
+        caption += f"; edges are stored for the first {stored} rounds only"
     if not metrics:
         caption += "; the nodes' losses were not recorded (record.nodes = true)"
     return {

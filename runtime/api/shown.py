@@ -11,14 +11,16 @@ from io import BytesIO
 from types import TracebackType
 from typing import Any
 
-from rich.console import Console
+from rich.console import Console, JustifyMethod
 from rich.progress import BarColumn, TextColumn, TimeRemainingColumn
 from rich.progress import Progress as RichProgress
 from rich.table import Table
+from rich.text import Text
 
 from offbeat.runtime.api.launch import Progress
-from offbeat.runtime.api.plots import drawn
+from offbeat.runtime.api.plots import drawn, keep_text_literal
 from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.names import replace_unprintable
 from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.experiment.metrics import columns, said
 from offbeat.runtime.experiment.splits import get_splits
@@ -47,11 +49,11 @@ class Bar:
         self._cell: Any = None  # of a notebook
         self._console = console or Console(stderr=True)
         self._bar = RichProgress(
-            TextColumn(f"{label:<18}"),
+            TextColumn("{task.description:<18}", markup=False),
             BarColumn(),
             TextColumn("{task.percentage:>3.0f}%"),
             TimeRemainingColumn(),
-            TextColumn("{task.fields[note]}"),
+            TextColumn("{task.fields[note]}", markup=False),
             console=self._console,
             transient=True,
             disable=not self._console.is_terminal,
@@ -70,7 +72,7 @@ class Bar:
             self._draw(f"{escape(self._label)} {words}")
             return
         if not self._bar.tasks:
-            self._bar.add_task("", total=1.0, note="")
+            self._bar.add_task(replace_unprintable(self._label), total=1.0, note="")
             self._bar.start()
         self._bar.update(self._bar.task_ids[0], completed=fraction, note=note)
 
@@ -106,12 +108,20 @@ def sheet(
     heads: Sequence[str], rows: Iterable[Sequence[str]], words: int = 1, title: str | None = None
 ) -> Table:
     """A table for a terminal; its first ``words`` columns are text, the others numbers."""
-    table = Table(title=title, title_justify="left", box=None, header_style="bold", pad_edge=False)
+    table = Table(box=None, header_style="bold", pad_edge=False)
+    if title is not None:
+        table.title = Text(replace_unprintable(title), style="table.title", justify="left")
     for at, head in enumerate(heads):
-        table.add_column(head, justify="left" if at < words else "right", no_wrap=at >= words)
+        justify: JustifyMethod = "left" if at < words else "right"
+        table.add_column(_as_text(head), justify=justify, no_wrap=at >= words)
     for row in rows:
-        table.add_row(*row)
+        table.add_row(*map(_as_text, row))
     return table
+
+
+def _as_text(cell: str) -> Text:
+    """Return a cell in which rich reads no markup or emoji, and the terminal no commands."""
+    return Text("\n".join(map(replace_unprintable, cell.split("\n"))))
 
 
 def split_table_to_width(
@@ -172,6 +182,7 @@ def page(result: Any) -> str:
         figure = drawn([result])
     except ConfigError:  # without matplotlib there is the table
         return text
+    keep_text_literal(figure)
     data = BytesIO()
     figure.savefig(data, format="png", dpi=72)
     return f'{text}<img src="data:image/png;base64,{b64encode(data.getvalue()).decode()}">'

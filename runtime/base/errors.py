@@ -31,6 +31,10 @@ class ConfigError(OffbeatError, ValueError):
     exit_code = 2
 
 
+class CodeForbidden(ConfigError):
+    """Settings name a Python file where no code may run: in a report, or on a remote worker."""
+
+
 class StorageError(OffbeatError):
     """A file could not be written or read back; the last good checkpoint is untouched."""
 
@@ -179,7 +183,7 @@ FOREIGN = ContextVar("FOREIGN", default=False)  # whether what is built was writ
 
 @contextmanager
 def forbid_code() -> Iterator[None]:
-    """Within the block, building a part that names a Python file raises ConfigError."""
+    """Within the block, building a part that names a Python file raises CodeForbidden."""
     token = FOREIGN.set(True)
     try:
         yield
@@ -190,7 +194,7 @@ def forbid_code() -> Iterator[None]:
 def check_code(path: Path) -> None:
     """Raise ConfigError where there is no file to run, or somebody elsewhere names it."""
     if FOREIGN.get():
-        raise ConfigError(f"{path} is a file to run, which nobody elsewhere may name")
+        raise CodeForbidden(f"{path} is a file to run, which nobody elsewhere may name")
     if not path.is_file():
         raise ConfigError(f"there is no file {path}")
 

@@ -12,6 +12,7 @@ from offbeat.runtime.base.errors import ConfigError
 MAX_WORKERS = 10**8  # and nodes of a graph
 MAX_DIMENSION = 10**12  # parameters of a model
 MAX_EDGES = 10**9  # both directions of each still have 32-bit indices
+MAX_LOCAL_STEPS = 10**15  # of a job; the counts of a run still fit 64 bits
 MAX_CELLS = 10**6  # of a study
 MAX_SEEDS = 10**6  # of a study
 MAX_NESTING = 32  # brackets in a spec string; lists and tables in a file

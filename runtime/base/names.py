@@ -19,6 +19,12 @@ def normalize_name(name: str) -> str:
     return name if is_legacy() else unicodedata.normalize("NFC", name).strip()
 
 
+def replace_unprintable(text: str) -> str:
+    """Replace control characters, which terminals and file formats would interpret, with "?"."""
+    controls = ("Cc", "Cs", "Zl", "Zp")
+    return "".join("?" if unicodedata.category(one) in controls else one for one in text)
+
+
 def warn_of_similar_names(source: str, names: Iterable[str]) -> None:
     """Warn if two names differ only in case, letter width or a final period, as typos do."""
     seen: dict[str, str] = {}

@@ -12,6 +12,7 @@ import typer
 from rich.console import Console
 from rich.logging import RichHandler
 from rich.table import Table
+from rich.text import Text
 
 from offbeat.algorithms.attacks import ATTACKS
 from offbeat.algorithms.compression import COMPRESSORS
@@ -40,7 +41,7 @@ from offbeat.runtime.commands.strict import StrictGroup
 from offbeat.runtime.commands.studies import mount
 from offbeat.runtime.commands.threads import limit_threads, release_torch_threads
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.experiment.experiment import from_table, read, read_toml
+from offbeat.runtime.experiment.experiment import from_table, make_part, read, read_toml
 from offbeat.runtime.experiment.overrides import change
 from offbeat.topologies import TOPOLOGIES, WEIGHTS, facts
 from offbeat.workers import images
@@ -227,7 +228,7 @@ def topology(
 ) -> None:
     """Print what is to know about a topology, and draw it."""
     given = {k: v for k, v in {"weights": weights, "seed": seed}.items() if v is not None}
-    graph = TOPOLOGIES.parse(text, **given)
+    graph = make_part(TOPOLOGIES, text, **given)
     if unused := [key for key, value in given.items() if graph.spec.options.get(key) != value]:
         raise ConfigError(f"--{unused[0]}: {graph.spec} does not take it, or says it itself")
     table = Table(box=None, show_header=False, pad_edge=False)
@@ -251,7 +252,7 @@ def partition(
 ) -> None:
     """Print how a task's data are divided among workers, and draw who has what."""
     given = {k: v for k, v in {"workers": workers, "seed": seed}.items() if v is not None}
-    made = TASKS.parse(task, **given)
+    made = make_part(TASKS, task, **given)
     if not hasattr(made, "held"):
         raise ConfigError(f"{made.spec.called} has no samples of classes; logistic and mlp have")
     held = made.held()
@@ -279,14 +280,14 @@ def list_(what: Annotated[str, typer.Argument(help=", ".join(LISTS) + " or data"
     if what == "data":
         known = {name: f"{one.about}; fetched once" for name, one in KNOWN.items()}
         for name, about in {**BUNDLED, **known}.items():
-            console.print(f"[bold]{name}[/]  {about}", highlight=False)
+            console.print(Text.assemble((name, "bold"), f"  {about}"))
         say(f"or {TAKEN}")
         say(f"cnn and resnet take {', '.join(images.NAMES)}, or {images.ACCEPTED}")
         return
     if what not in LISTS:
         raise ConfigError(f'cannot list "{what}"{nearest(what, [*LISTS, "data"])}')
     for name, arguments, about in LISTS[what].describe():
-        console.print(f"[bold]{name}[/]({arguments})", highlight=False, soft_wrap=True)
+        console.print(Text.assemble((name, "bold"), f"({arguments})"), soft_wrap=True)
         console.print(f"    {about}", highlight=False, soft_wrap=True)
 
 
@@ -317,12 +318,12 @@ def main() -> None:
     try:
         app()
     except OffbeatError as error:
-        Console(stderr=True, soft_wrap=True).print(
+        Console(stderr=True, soft_wrap=True, emoji=False).print(
             f"offbeat: {error}", highlight=False, markup=False
         )
         sys.exit(error.exit_code)
     except MemoryError as error:  # numpy says of what size
-        Console(stderr=True, soft_wrap=True).print(
+        Console(stderr=True, soft_wrap=True, emoji=False).print(
             f"offbeat: not enough memory: {error}", highlight=False, markup=False
         )
         sys.exit(OffbeatError.exit_code)

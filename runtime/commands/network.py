@@ -10,7 +10,6 @@ import typer
 import zmq
 from rich.console import Console
 from rich.live import Live
-from rich.markup import escape
 from rich.table import Table
 
 from offbeat.algorithms.gossip import Gossip
@@ -364,7 +363,7 @@ class asking:
 
 def _plain(text: str) -> str:
     """What a node said of itself, without a meaning for the terminal."""
-    return escape("".join(letter if letter.isprintable() else "?" for letter in text))
+    return "".join(letter if letter.isprintable() else "?" for letter in text)
 
 
 def shown(status: dict[str, Any]) -> Table:

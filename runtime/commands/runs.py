@@ -1,8 +1,10 @@
 """Run folders as the command line makes, goes on with, and reports on them."""
 
+import re
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,7 @@ from offbeat.runtime.api.plots import called
 from offbeat.runtime.api.shown import Bar, split_table_to_width
 from offbeat.runtime.base.errors import ComputeError, ConfigError, Diverged, StorageError
 from offbeat.runtime.base.logs import at_terminal
+from offbeat.runtime.base.names import replace_unprintable
 from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.metrics import columns, said
@@ -22,9 +25,10 @@ from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.checkpoint import write_whole
 
 INTERRUPTED = 130
+MAX_NAME_BYTES = 200  # of a folder; file systems allow 255
 RUNS = Path("runs")
 WIDE = 140  # characters a line, where no terminal says
-console = Console(width=None if at_terminal() else WIDE)
+console = Console(width=None if at_terminal() else WIDE, markup=False, emoji=False)
 
 
 def fresh(stem: str) -> Path:
@@ -85,17 +89,35 @@ def parts_of(folder: Path) -> list[Path]:
 def prepare_all(experiments: Sequence[Experiment], folder: Path) -> dict[str, Path]:
     """A folder for each run of a comparison, by label."""
     labels = called(experiments)
+    names = name_folders(labels)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if any(folder.iterdir()):
             raise ConfigError(f"{folder}: is not empty; give a new folder, or --overwrite")
-        for label, experiment in zip(labels, experiments, strict=True):
-            api.prepare(experiment, folder / label)
+        for name, experiment in zip(names, experiments, strict=True):
+            api.prepare(experiment, folder / name)
         # Last: where it is, every run can be resumed.
-        write_whole(folder / "runs.txt", ("\n".join(labels) + "\n").encode())
+        write_whole(folder / "runs.txt", ("\n".join(names) + "\n").encode())
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
-    return {label: folder / label for label in labels}
+    return {label: folder / name for label, name in zip(labels, names, strict=True)}
+
+
+def name_folders(labels: Sequence[str]) -> list[str]:
+    """Return a distinct name of one folder for each label, whatever characters it has.
+
+    >>> name_folders(["pure lr=0.1", "file path=../a/g", "file path=../a_g"])
+    ['pure lr=0.1', 'file path=.._a_g', 'file path=.._a_g 2']
+    """
+    names: list[str] = []
+    taken = {"runs.txt", *api.DRAWN}
+    for label in labels:
+        stem = re.sub(r"^\.|[/\\]", "_", replace_unprintable(label)) or "run"
+        stem = stem.encode()[:MAX_NAME_BYTES].decode(errors="ignore")
+        candidates = chain([stem], (f"{stem} {number}" for number in count(2)))
+        names.append(next(name for name in candidates if name.casefold() not in taken))
+        taken.add(names[-1].casefold())  # some file systems ignore case
+    return names
 
 
 def go_on(

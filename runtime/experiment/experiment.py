@@ -31,7 +31,7 @@ from offbeat.algorithms.server import ALGORITHMS, Algorithm
 from offbeat.runtime.base import input_rules as rules
 from offbeat.runtime.base import trees
 from offbeat.runtime.base.errors import FOREIGN, ConfigError, nearest
-from offbeat.runtime.base.limits import check_nesting
+from offbeat.runtime.base.limits import MAX_DIMENSION, MAX_LOCAL_STEPS, check_limit, check_nesting
 from offbeat.runtime.base.names import match_names
 from offbeat.runtime.base.registry import MADE_BY_HAND, Count, Positive, Registry, Spec, settings
 from offbeat.runtime.base.toml_files import load_toml
@@ -42,6 +42,7 @@ from offbeat.runtime.experiment.evaluation import evaluates_subsets, plan_evalua
 from offbeat.runtime.experiment.overrides import change
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
 from offbeat.runtime.experiment.sites import join_sites
+from offbeat.runtime.experiment.sizes import check_task_size
 from offbeat.runtime.experiment.splits import get_splits
 from offbeat.topologies import TOPOLOGIES, Topology, saved
 from offbeat.topologies.convert import as_topology
@@ -147,6 +148,8 @@ class Experiment:
             algorithm, note = training.adapt_to_optimizer(self.algorithm)
             self._set("algorithm", algorithm)
             self.notes.extend([note] if note else [])
+        check_limit("task", self.task.dim, MAX_DIMENSION, "parameters")
+        check_limit("work", self.work.steps, MAX_LOCAL_STEPS, "local steps")
         checks.refuse(checks.of_experiment(self))
         self.algorithm.check(self.fleet.workers)
         get_splits(self)  # an invalid declaration is reported before the run
@@ -629,10 +632,8 @@ def make_part(registry: Registry, given: Any, **extra: Any) -> Any:
     """A task, algorithm or topology from its text or table; else it is taken as it is."""
     if registry is TOPOLOGIES:
         given = as_topology(given)
-    if isinstance(given, str):
-        given = registry.parse(given, **extra)
-    elif isinstance(given, Mapping):
-        given = registry.table(given, **extra)
+    if isinstance(given, str | Mapping):
+        given = _build_part(registry, given, extra)
     elif isinstance(given, list | tuple):
         raise ConfigError(
             f"a run has one {registry.kind}, not a list; in Python call run for each, and compare "
@@ -651,6 +652,18 @@ def make_part(registry: Registry, given: Any, **extra: Any) -> Any:
             f"{type(given).__name__} is no {registry.kind}: it has no {' and no '.join(lacking)}"
         )
     return given
+
+
+def _build_part(registry: Registry, given: str | Mapping[str, Any], extra: dict[str, Any]) -> Any:
+    check_nesting(registry.kind, given)
+    if registry is TASKS:
+        check_task_size(given, extra)
+    try:
+        if isinstance(given, str):
+            return registry.parse(given, **extra)
+        return registry.table(given, **extra)
+    except (MemoryError, OverflowError) as error:  # of a size that has no estimate
+        raise ConfigError(f"{registry.kind} {given!s:.200} is too large: {error}") from None
 
 
 def make_work(given: Any, algorithm: Any, seed: int, optimizer: bool = False) -> Any:

@@ -11,9 +11,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from offbeat.runtime.base.errors import ConfigError, StorageError
+from offbeat.runtime.base.errors import CodeForbidden, ConfigError, StorageError
 from offbeat.runtime.base.logs import log
-from offbeat.runtime.base.registry import OWN, OWN_ALONE, Change, Reads
+from offbeat.runtime.base.registry import OWN, OWN_ALONE, Change, Reads, Registry
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet import TRACED, Fleet
 from offbeat.workers.links import LINKS
@@ -34,11 +34,18 @@ def rewritten(table: Mapping[str, Any], change: Change) -> dict[str, Any]:
         if (given := result.get(key)) is None:
             continue
         several = isinstance(given, list)
-        tables = [registry.rewritten(one, change) for one in (given if several else [given])]
+        tables = [_rewrite_part(registry, one, change) for one in (given if several else [given])]
         result[key] = tables if several else tables[0]
     if "fleet" in result:
         result["fleet"] = _fleet(result["fleet"], change)
     return result
+
+
+def _rewrite_part(registry: Registry, given: Any, change: Change) -> Any:
+    try:
+        return registry.rewritten(given, change)
+    except CodeForbidden:  # only a user's file could say which of its options name files
+        return given
 
 
 def _code(value: Any, change: Change) -> Any:

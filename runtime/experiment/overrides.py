@@ -5,6 +5,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.limits import MAX_NESTING, check_limit
+from offbeat.runtime.base.toml_files import TOO_DEEP
 
 
 def change(table: dict[str, Any], given: Mapping[str, Any], overrides: Sequence[str] = ()) -> None:
@@ -44,7 +46,9 @@ def apply_override(table: dict[str, Any], override: str) -> None:
         raise ConfigError(f'cannot read "--set {override}"; write --set key.key=value')
     try:
         value = tomllib.loads(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError:
+    except RecursionError:
+        raise ConfigError(f"{path.strip()}: {TOO_DEEP}") from None
+    except ValueError:  # not TOML, or an integer with thousands of digits
         value = text.strip()
     put(table, path, value)
 
@@ -52,6 +56,7 @@ def apply_override(table: dict[str, Any], override: str) -> None:
 def put(table: dict[str, Any], path: str, value: Any) -> None:
     """Set a dotted key, in every table of a list of tables on the way."""
     *parents, last = (part.strip() for part in path.split("."))
+    check_limit(path[:40], len(parents), MAX_NESTING, "levels of nesting")
     places = [table]
     for parent in parents:
         inner = [place.setdefault(parent, {}) for place in places]

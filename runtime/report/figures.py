@@ -7,7 +7,17 @@ from typing import Any
 
 import numpy as np
 
-from offbeat.runtime.api.plots import COLOURS, MARKS, blank, lanes, legend, network, save
+from offbeat.runtime.api.plots import (
+    COLOURS,
+    MARKS,
+    blank,
+    escape_text,
+    label_legend,
+    lanes,
+    legend,
+    network,
+    save,
+)
 from offbeat.runtime.experiment.metrics import HIGHER
 
 DPI = 90
@@ -62,7 +72,7 @@ def _progress(data: dict[str, Any], metric: str | None = None) -> Any:
     for axes, x in zip(panels[0], data["x"], strict=True):
         for curve in (curve for curve in curves if curve["x"] == x):
             line, bands = shown[curve["s"]]["line"], np.array(curve["bands"][metric], float)
-            axes.plot(curve["at"], bands[0], label=shown[curve["s"]]["short"], **line)
+            axes.plot(curve["at"], bands[0], label=label_legend(shown[curve["s"]]["short"]), **line)
             if len(bands) > 1:
                 axes.fill_between(curve["at"], *bands[1:], color=line["color"], alpha=0.15, lw=0)
         values = [v for one in curves for v in one["bands"][metric][:2][-1] if v is not None]
@@ -108,7 +118,7 @@ def _targets(data: dict[str, Any]) -> Any:
             axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,g}"))
         axes.set_xlabel(measure["label"].replace(", ", ",\n"), fontsize=8)
         axes.grid(alpha=0.25)
-    names = [one["short"] for one in shown.values()]
+    names = [escape_text(one["short"]) for one in shown.values()]
     panels[0, 0].set_yticks(range(len(shown)), names, fontsize=7)
     panels[0, 0].invert_yaxis()
     target = data["target"]
@@ -128,8 +138,8 @@ def _against(one: dict[str, Any], data: dict[str, Any]) -> Any:
         line, fit = series["line"], series["fit"]
         if fit is not None:
             axes.plot(fit["x"], fit["y"], **{**line, "linewidth": 1})
-        mark = {"marker": MARKS[series["mark"]], "color": line["color"], "label": series["name"]}
-        axes.plot(series["x"], series["y"], ls="", ms=5, **mark)
+        mark = {"marker": MARKS[series["mark"]], "color": line["color"]}
+        axes.plot(series["x"], series["y"], ls="", ms=5, label=label_legend(series["name"]), **mark)
     axes.set(xscale="log", yscale="log", xlabel=one["x"], ylabel=one["y"])
     axes.grid(alpha=0.25)
     figure.legend(frameon=False, fontsize=8, loc="outside upper left")
@@ -145,7 +155,7 @@ def _staleness(data: dict[str, Any]) -> Any:
     axes = figure.subplots()
     for one in histograms:
         label = f"{shown[one['s']]['short']} (mean {one['mean']:.3g})"
-        axes.stairs(one["y"][:-1], one["x"], label=label, **shown[one["s"]]["line"])
+        axes.stairs(one["y"][:-1], one["x"], label=label_legend(label), **shown[one["s"]]["line"])
     axes.set(yscale="log", xlabel="staleness, steps", ylabel="share of results")
     axes.grid(alpha=0.25)
     if len(histograms) <= LEGEND:

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.algorithms.gossip import ALGORITHMS
-from offbeat.runtime.base.errors import ConfigError, StorageError
+from offbeat.runtime.base.errors import CodeForbidden, ConfigError, StorageError, forbid_code
 from offbeat.runtime.base.registry import MADE_BY_HAND, Spec, told_apart
 from offbeat.runtime.experiment import metrics
-from offbeat.runtime.experiment.experiment import make_part, read_toml
+from offbeat.runtime.experiment.experiment import GRAPH, make_part, read_toml
 from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.gossip.replayed import PEER
 from offbeat.runtime.studies import table as tables
@@ -86,7 +86,7 @@ def _run(folder: Path) -> RecordedRun | None:
     own, splits = settings["task"].get("better", {}), read_splits(settings)
     curves = metrics.kept(final, [*own, *splits])
     gossip, n = "topology" in settings, settings["fleet"]["workers"]
-    its_graph = graph(settings["topology"], n, settings["seed"]) if gossip else None
+    its_graph = graph(settings["topology"], n, settings["seed"], folder) if gossip else None
     unknown = {"n": n, "gap": None} if gossip else None
     line = {
         "cell": folder.resolve().name,
@@ -96,7 +96,7 @@ def _run(folder: Path) -> RecordedRun | None:
         "curve": {key: [row.get(key) for row in table] for key in curves},
         "histogram": histogram,
         "topology": unknown if its_graph is None else topology(its_graph),
-        "asynchronous": gossip and _asynchronous(settings),
+        "asynchronous": gossip and _asynchronous(settings, final),
         "better": own,
         "splits": splits,
         "wall_s": None,
@@ -121,19 +121,29 @@ def read_evaluations(folder: Path) -> list[dict[str, Any]]:
     return [*table, final]
 
 
-def graph(given: Any, n: int, seed: int) -> Topology | None:
-    """The topology that a file says; None where nothing here knows it."""
+@forbid_code()
+def graph(given: Any, n: int, seed: int, folder: Path | None = None) -> Topology | None:
+    """Return the topology that a file names, or None if it cannot be built without running code.
+
+    For one from a user's Python file, the copy in the run's ``folder`` is used.
+    """
     try:
         topology: Topology = make_part(TOPOLOGIES, given, n=n, seed=seed)
+    except CodeForbidden:
+        return None if folder is None else graph({"name": SAVED, "path": folder / GRAPH}, n, seed)
     except ConfigError:
         return None
     return topology
 
 
-def _asynchronous(settings: dict[str, Any]) -> bool:
+@forbid_code()
+def _asynchronous(settings: dict[str, Any], final: dict[str, Any]) -> bool:
     if "mode" in settings:
         return bool(settings["mode"] == "asynchronous")
-    return not make_part(ALGORITHMS, settings["algorithm"]).synchronous
+    try:
+        return not make_part(ALGORITHMS, settings["algorithm"]).synchronous
+    except ConfigError:  # a user's method, or one that is not installed here
+        return "staleness_mean" in final  # which synchronous rounds do not record
 
 
 def spec(part: dict[str, Any]) -> Spec:

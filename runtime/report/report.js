@@ -60,13 +60,23 @@ function toggle(text, key) {
 
 // -- Figures -----------------------------------------------------------------------------------
 
+// Plotly reads tags and entities in its texts; names of runs, metrics and nodes have to stay as they are.
+const literal = (text) => (Array.isArray(text) ? text.map(literal)
+  : String(text).replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;"));
+const TEXTS = new Set(["name", "text", "ticktext"]);
+function literally(part) {
+  if (Array.isArray(part)) return typeof part[0] === "object" ? part.map(literally) : part;
+  if (part === null || typeof part !== "object") return part;
+  return Object.fromEntries(Object.entries(part).map(([key, value]) => [key, TEXTS.has(key) ? literal(value) : literally(value)]));
+}
+
 // `describe` answers traces and layout; what a reader has zoomed to stays while `view` is the same.
 function figure(host, name, label, describe) {
   const begun = name in boxes, box = (boxes[name] ??= el("div", { role: "img" }));
   box.setAttribute("aria-label", label);
   host.append(box);
   const draw = () => {
-    const { traces, view = "", legend = true, ...layout } = describe(box.clientWidth || 600);
+    const { traces, view = "", legend = true, ...layout } = literally(describe(box.clientWidth || 600));
     const names = new Set(traces.filter((one) => legend && one.showlegend !== false).map((one) => one.name));
     const widest = 45 + 7 * Math.max(0, ...[...names].map((one) => one.length));
     const rows = Math.ceil(names.size / Math.max(1, Math.floor((box.clientWidth - 70) / widest)));
@@ -188,7 +198,7 @@ function targets() {
   const missing = el("p", { class: "note" });
   figure(host, "targets", title, (width) => {
     const measure = measures.find((m) => m.key === state.measure), sign = measure.better === "higher" ? -1 : 1;
-    const every = shown().filter((one) => !state.hidden.has(one.short))
+    const every = shown().filter((one) => !state.hidden.has(literal(one.short)))
       .map((one) => ({ ...one, ...DATA.reached.find((r) => r.s === one.s && r.key === measure.key) }));
     const rows = every.filter((one) => one.mid !== null).sort((a, b) => sign * (a.mid - b.mid));
     const never = every.filter((one) => one.mid === null).map((one) => one.short);

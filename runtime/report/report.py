@@ -9,6 +9,7 @@ import json
 import math
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.runtime.api.plots import styles
-from offbeat.runtime.api.scenes import graphs, timeline
+from offbeat.runtime.api.scenes import ARRIVALS, graphs
+from offbeat.runtime.api.trace_summary import find_first_arrivals, summarize_timeline
 from offbeat.runtime.base.errors import ConfigError, StorageError
 from offbeat.runtime.base.registry import Spec
 from offbeat.runtime.experiment.divergence import DIVERGING, mark_diverging
@@ -35,7 +37,7 @@ from offbeat.runtime.experiment.metrics import (
 from offbeat.runtime.report import recorded
 from offbeat.runtime.report.recorded import RecordedRun, graph
 from offbeat.runtime.run.checkpoint import write_whole
-from offbeat.runtime.run.records import column, read_trace
+from offbeat.runtime.run.records import read_trace_chunks
 from offbeat.runtime.studies import judge
 from offbeat.runtime.studies import study as studies
 from offbeat.runtime.studies import table as tables
@@ -421,10 +423,10 @@ def _timelines(runs: Sequence[RecordedRun]) -> list[dict[str, Any]]:
     for run in runs:
         if len(timelines) == MOST_TIMELINES or run.folder is None or not _traced(run):
             continue
-        if len(trace := read_trace(run.folder / "trace.jsonl")):
-            workers = recorded.settings(run.folder)["fleet"]["workers"]  # a study may not say it
-            gossip = run.line["topology"] is not None
-            timelines.append({"name": tables.name(run.axes), **timeline(trace, workers, gossip)})
+        chunks = partial(read_trace_chunks, run.folder / "trace.jsonl")
+        workers = recorded.settings(run.folder)["fleet"]["workers"]  # a study may not say it
+        if timeline := summarize_timeline(chunks, workers, run.line["topology"] is not None):
+            timelines.append({"name": tables.name(run.axes), **timeline})
     return timelines
 
 
@@ -435,8 +437,9 @@ def _graphs(runs: Sequence[RecordedRun]) -> list[dict[str, Any]]:
     for run in sorted(runs, key=lambda run: abs((run.line["topology"] or {}).get("n", 0) - LIKED)):
         settings = run.line["settings"]
         facts = run.line["topology"]
-        topology = None if facts is None else graph(settings["topology"], facts["n"], run.seed)
-        if topology is None:
+        if facts is None:
+            continue
+        if (topology := graph(settings["topology"], facts["n"], run.seed, run.folder)) is None:
             continue
         metrics: list[dict[str, Any]] = []
         if run.folder is not None and settings.get("record", {}).get("nodes"):
@@ -454,8 +457,7 @@ def _graphs(runs: Sequence[RecordedRun]) -> list[dict[str, Any]]:
     for name, (_, topology, metrics, run) in sorted(kinds.items(), key=lambda item: item[1][0]):
         trace = None
         if run.line.get("asynchronous") and (run.folder / "trace.jsonl").exists():
-            trace = read_trace(run.folder / "trace.jsonl")
-            trace = trace[np.argsort(column(trace, "time_s"), kind="stable")]
+            trace = find_first_arrivals(read_trace_chunks(run.folder / "trace.jsonl"), ARRIVALS)
         if len(drawn) < MOST_GRAPHS and (seen := graphs(topology, metrics, trace)):
             drawn.append({"name": name, **seen})
     return drawn

@@ -9,7 +9,7 @@ from typing import Any
 from offbeat.runtime.base.errors import ConfigError, StorageError
 from offbeat.runtime.experiment.metrics import METRICS
 from offbeat.runtime.report.recorded import parts, rows
-from offbeat.runtime.run.records import TRACE_COLUMNS
+from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace_chunks, read_trace_events
 from offbeat.workers.traces import JOB, UNEVEN, local_steps
 
 
@@ -41,20 +41,19 @@ def export(folder: Path, path: Path) -> int:
 def _events(run: Path) -> Iterator[dict[str, Any]]:
     """Times are in microseconds, to the nanosecond."""
     yield {"ph": "M", "name": "process_name", "args": {"name": run.resolve().name}}
-    table, local = rows(run / "trace.jsonl")[1:], None
-    if not any(isinstance(row, dict) and row.get("event") == UNEVEN for row in table):
+    path, local = run / "trace.jsonl", None
+    if not any(row.get("event") == UNEVEN for row in read_trace_events(path)):
         with suppress(ConfigError):  # a work that was made in Python
             local = local_steps(run)
-    for row in table:
-        if isinstance(row, dict):
-            if (worker := row.get("worker")) is not None:
-                at = {"tid": worker, "ts": _us(row["time_s"])}
-                yield {"ph": "i", "s": "t", "name": row["event"], **at}
-            continue
-        of = dict(zip(TRACE_COLUMNS, row, strict=True))
+    for row in read_trace_events(path):
+        if (worker := row.get("worker")) is not None:
+            at = {"tid": worker, "ts": _us(row["time_s"])}
+            yield {"ph": "i", "s": "t", "name": row["event"], **at}
+    for arrival in (row for chunk in read_trace_chunks(path) for row in chunk.tolist()):
+        of = dict(zip(TRACE_COLUMNS, arrival, strict=True))
         start, end, there = (_us(of[key]) for key in ("start_s", "end_s", "time_s"))
         worker, job = int(of["worker"]), int(of["job"])
-        steps = {"read_step": of["read_step"], "step": of["step"], "local_steps": local}
+        steps = {"read_step": int(of["read_step"]), "step": int(of["step"]), "local_steps": local}
         at = {"tid": worker, "ts": start, "dur": round(end - start, 3)}
         yield {"ph": "X", "cat": JOB, "name": f"job {job}", **at, "args": steps}
         if there > end:  # a message may still be on its way when the next job begins

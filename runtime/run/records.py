@@ -3,7 +3,7 @@
 import hashlib
 import json
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
@@ -20,6 +20,8 @@ from offbeat.workers.fleet import Fleet
 TRACE_COLUMNS = ("time_s", "worker", "job", "read_step", "step", "start_s", "end_s")
 MOST_TRACED = 1024  # workers up to which the jobs of a round are recorded one by one
 ENCODER = msgspec.json.Encoder()
+ARRIVAL_DECODER = msgspec.json.Decoder(tuple[float, float, float, float, float, float, float])
+CHUNK_BYTES = 2**20  # of a trace, read at once
 TAUS_HELD = 1000  # flushes
 ROWS_HELD = 1024  # arrivals held before they are counted and written; more leave the cache
 HASHED_BYTES = 2**20  # of a file, at once
@@ -420,24 +422,55 @@ def read_lines(path: Path) -> list[Any]:
         raise StorageError(f"{path}: cannot be read ({error})") from None
 
 
+def read_trace_chunks(path: Path) -> Iterator[NDArray]:
+    """Yield the arrivals of a trace.jsonl as arrays ``[k, 7]``, in bounded memory.
+
+    A last line that a running job has not finished writing is left out.
+    """
+    for lines in _read_line_chunks(path):
+        arrivals = b"".join(line for line in lines if not line.startswith(b"{"))
+        try:
+            yield _table(ARRIVAL_DECODER.decode_lines(arrivals))
+        except ValueError:
+            raise StorageError(
+                f"{path}: has rows that are no arrivals; it was cut or changed"
+            ) from None
+
+
+def read_trace_events(path: Path) -> Iterator[dict[str, Any]]:
+    """Yield the rows of a trace.jsonl that are not arrivals."""
+    for lines in _read_line_chunks(path):
+        try:
+            yield from (json.loads(line) for line in lines if line.startswith(b"{"))
+        except ValueError as error:
+            raise StorageError(f"{path}: cannot be read ({error})") from None
+
+
+def _read_line_chunks(path: Path) -> Iterator[list[bytes]]:
+    """Yield the complete lines below the header."""
+    try:
+        with path.open("rb") as file:
+            file.readline()
+            while lines := file.readlines(CHUNK_BYTES):
+                if not lines[-1].endswith(b"\n"):
+                    yield lines[:-1]
+                    return
+                yield lines
+    except OSError as error:
+        raise StorageError(f"{path}: cannot be read ({error})") from None
+
+
 def read_trace(path: Path) -> NDArray:
     """``[arrivals, 7]`` from a trace.jsonl."""
-    rows = [row for row in read_lines(path)[1:] if isinstance(row, list)]
-    try:
-        return np.array(rows, float).reshape(-1, len(TRACE_COLUMNS))
-    except ValueError:
-        raise StorageError(
-            f"{path}: has rows that are no arrivals; it was cut or changed"
-        ) from None
+    return np.concatenate([np.empty((0, len(TRACE_COLUMNS))), *read_trace_chunks(path)])
 
 
 def read_timers(path: Path) -> list[dict[str, Any]]:
     """When timers of a run under a real clock rang, from its trace.jsonl."""
-    rows = [row for row in read_lines(path) if isinstance(row, dict)]
-    return [row for row in rows if row.get("event") == "timer"]
+    return [row for row in read_trace_events(path) if row.get("event") == "timer"]
 
 
-def _table(rows: list[tuple[float, ...]]) -> NDArray:
+def _table(rows: Iterable[tuple[float, ...]]) -> NDArray:
     return np.fromiter(chain.from_iterable(rows), float).reshape(-1, len(TRACE_COLUMNS))
 
 

@@ -1,18 +1,23 @@
 """The tidy table of a study: one row a cell, settings first, then what came of it."""
 
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
 from offbeat.runtime.base.errors import ConfigError, StorageError, extra, nearest
 from offbeat.runtime.base.registry import Spec
+from offbeat.runtime.base.tables import NUMBER
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.splits import merge_splits, read_splits
 
+T = TypeVar("T")
+
+FORMULA = re.compile(r"\s*[=+@-]|[\t\r]")
 REACHED = {
     "steps": "step",
     "seconds": "time_s",
@@ -141,6 +146,8 @@ def write(table: Sequence[dict[str, Any]], path: Path) -> Path:
             values = [None if value is None else float(value) for value in values]
         elif len(kinds) > 1:  # as of an axis with numbers and texts
             values = [None if value is None else str(value) for value in values]
+        if path.suffix == ".csv":
+            name, values = _disarm_formula(name), [*map(_disarm_formula, values)]
         columns[name] = pyarrow.array(values, pyarrow.string() if not kinds else None)
     whole = pyarrow.table(columns)
     try:
@@ -151,6 +158,13 @@ def write(table: Sequence[dict[str, Any]], path: Path) -> Path:
     except OSError as error:
         raise StorageError(f"{path}: cannot be written ({error})") from None
     return path
+
+
+def _disarm_formula(cell: T) -> T | str:
+    """Put an apostrophe before text that a spreadsheet would evaluate."""
+    if isinstance(cell, str) and FORMULA.match(cell) and not NUMBER.fullmatch(cell):
+        return f"'{cell}"
+    return cell
 
 
 def grouped(

@@ -24,7 +24,7 @@ stop_s=70  # keep.sh kills after 60
 nodes=({{ plan.nodes|join(" ") }})
 declare -A remote=(
 {% for node in plan.nodes %}
-    [{{ node }}]={{ remotes[node] }}
+    [{{ node }}]={{ remotes[node]|quote }}
 {% endfor %}
 )
 

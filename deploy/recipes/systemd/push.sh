@@ -25,7 +25,7 @@ push() {  # push REMOTE HOST{{ " NODE..." if plan.keyed }}
 for host in "$@"; do
     case $host in
 {% for host in hosts %}
-        {{ host.name }}) push {{ host.remote }} {{ host.name }}{{ " " ~ nodes_of[host.name]|join(" ") if plan.keyed }} ;;
+        {{ host.name }}) push {{ host.remote|quote }} {{ host.name }}{{ " " ~ nodes_of[host.name]|join(" ") if plan.keyed }} ;;
 {% endfor %}
         *)
             echo "push.sh: no host is called $host; known: {{ hosts|map(attribute="name")|join(", ") }}" >&2

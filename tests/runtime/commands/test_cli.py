@@ -103,7 +103,7 @@ def test_overwrite_removes_only_runs(offbeat_, tmp_path):
     [
         ("algorithms", ["ringleader(lr=0.1)", "Rennala SGD"]),
         ("tasks", ["logistic(data='digits'", "Quadratics around"]),
-        ("speeds", ["markov", "trace(file)"]),
+        ("speeds", ["markov", "trace(file, workers=None)"]),
         ("partitions", ["dirichlet(alpha=0.5)"]),
         ("data", ["digits", "breast_cancer"]),
         ("topologies", ["torus(rows, columns", "Base-(k+1)"]),

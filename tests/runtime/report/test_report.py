@@ -24,7 +24,8 @@ import offbeat
 from offbeat import topologies as offbeat_topologies
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StepSize
 from offbeat.runtime.api import api, plots
-from offbeat.runtime.api.scenes import COMMUNICATE, COMPUTE, QUEUE, graphs, timeline
+from offbeat.runtime.api.scenes import graphs
+from offbeat.runtime.api.trace_summary import COMMUNICATE, COMPUTE, QUEUE, summarize_timeline
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.commands import runs
 from offbeat.runtime.experiment.experiment import from_table
@@ -276,7 +277,7 @@ def test_the_time_of_workers_is_computing_sending_and_waiting():
         [4.5, 1, 0, 0, 1, 0.0, 4.0],
         [8.5, 1, 1, 1, 2, 4.0, 8.0],
     ]
-    found = timeline(np.array(rows), 2, gossip=False)
+    found = summarize_timeline(lambda: [np.array(rows)], 2, gossip=False)
     whole = 2 * 8.5
     assert found["shares"]["compute"] == pytest.approx(9 / whole)
     assert found["shares"]["communicate"] == pytest.approx(1.5 / whole)
@@ -401,7 +402,7 @@ def test_a_page_needs_what_was_recorded_and_nothing_else(by_hand, tmp_path):
     assert "auc" in found["y"]
     assert found["columns"]["auc"]["better"] == "higher"
     drawn = {len(one["at"]): sum(map(len, one["rounds"])) for one in found["graphs"]}
-    assert drawn == {9: 12, 3: 3}
+    assert drawn == {9: 12, 4: 10, 3: 3}
     assert watch.look(by_hand / "task")[1]
 
 
@@ -424,10 +425,9 @@ def test_advice_names_arguments_that_there_are(by_hand, tmp_path):
     given = {
         "task": Scored({"auc": "higher"}),
         "algorithm": Method(Schedule(Finisher()), [StepSize(0.1)]),
-        "topology": walking(),
         "fleet": offbeat.Fleet(workers=4, speeds=LAW),
     }
-    kinds = ("task", "task"), ("method", "algorithm"), ("walking", "topology"), ("fleet", "fleet")
+    kinds = ("task", "task"), ("method", "algorithm"), ("fleet", "fleet")
     for name, kind in kinds:
         shutil.copytree(by_hand / name, tmp_path / name)
         for again in (api.resume, api.replay):

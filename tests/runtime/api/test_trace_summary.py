@@ -1,0 +1,61 @@
+"""Timelines are computed from a stream of the trace, in memory that does not grow with the run."""
+
+import tracemalloc
+from functools import partial
+
+import numpy as np
+import pytest
+
+import offbeat
+from offbeat.runtime.api.trace_summary import find_first_arrivals, summarize_timeline
+from offbeat.runtime.report import report
+from offbeat.runtime.run import records
+
+
+def add_up_job_by_job(trace):
+    """Return the seconds of computing, communicating and queueing."""
+    free, compute, communicate, queue = {}, 0.0, 0.0, 0.0
+    for time_s, worker, _, read_step, _, start, end in sorted(trace.tolist(), key=lambda r: r[5]):
+        assigned = min(start, trace[trace[:, 4] < read_step, 0].max(initial=0))
+        waits = free.get(worker, 0) > assigned
+        compute += end - start
+        queue += waits * (start - assigned)
+        communicate += (not waits) * (start - assigned) + time_s - end
+        free[worker] = end
+    return compute, communicate, queue
+
+
+@pytest.mark.parametrize("algorithm", ["pure", "random", "fedbuff"])
+@pytest.mark.parametrize("chunks", [1, 7, 300])
+def test_chunks_give_the_timeline_of_the_whole_trace(algorithm, chunks):
+    fleet = "6 lognormal(1.0) stragglers=1x20 latency_s=0.2"
+    trace = offbeat.run("quadratic(2)", algorithm, fleet, stop={"gradients": 300}).trace
+    found = summarize_timeline(partial(np.array_split, trace, chunks), 6, gossip=False)
+    shares, end_s = found["shares"], trace[:, 0].max()
+    seconds = [6 * end_s * shares["compute"], 6 * end_s * shares["communicate"]]
+    assert [*seconds, end_s * shares["queue"]] == pytest.approx(add_up_job_by_job(trace))
+    assert found["spans"] == summarize_timeline(lambda: [trace], 6, gossip=False)["spans"]
+    first = find_first_arrivals(np.array_split(trace[::-1], chunks), 20)
+    np.testing.assert_array_equal(first[:, 0], trace[:20, 0])
+
+
+def test_a_line_that_is_still_being_written_is_left_out(tmp_path):
+    result = offbeat.run("quadratic(2)", "pure", 2, stop={"steps": 10}, folder=tmp_path)
+    whole = result.trace
+    with (tmp_path / "trace.jsonl").open("a") as file:
+        file.write("[11.0,1,")
+    np.testing.assert_array_equal(records.read_trace(tmp_path / "trace.jsonl"), whole)
+
+
+def test_the_memory_of_a_report_does_not_grow_with_the_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(records, "CHUNK_BYTES", 2**16)
+    peaks = []
+    for steps in (5_000, 50_000):
+        folder = tmp_path / str(steps)
+        parts = "quadratic(2)", "pure(lr=0.001)", "20 lognormal(1.0)"
+        offbeat.run(*parts, stop={"steps": steps}, folder=folder)
+        tracemalloc.start()
+        report.data([folder])
+        peaks.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+    assert (peaks[1] - peaks[0]) / 45_000 < 8  # bytes per step: not even one column
