@@ -40,7 +40,7 @@ ARMS = {
     "async buffer": f"async-local-sgd(lr={LR}, buffer=4, {ASYNC}0.5)",
     "async DN": f"delayed-nesterov(lr={LR}, {ASYNC}0.5)",
     "DyLU, 0.5 s": f"delayed-nesterov(lr={LR}, dylu=true, {ASYNC}0.5, seconds=%s)",
-    "async DN + DyLU": f"delayed-nesterov(lr={LR}, dylu=true, {ASYNC}2.5, seconds=%s)",
+    "async DN + DyLU": f"dylu(lr={LR}, sample_shards=true)",
 }
 
 
@@ -50,9 +50,10 @@ LATER = {
     "sync DiLoCo": "diloco(lr=%s)",
     "async Nesterov": "async-local-sgd(lr=%s)",
     "async DN": "delayed-nesterov(lr=%s)",
+    "async DN + DyLU": "dylu(lr=%s)",
     "look-ahead (MLA)": "look-ahead(lr=%s)",
     "HeLoCo": "heloco(lr=%s)",
-    "Decoupled, quorum 2": "decoupled-diloco(lr=%s)",
+    "Decoupled, quorum 3": "decoupled-diloco(lr=%s)",
     "Streaming, 4 fragments": "streaming-diloco(lr=%s)",
     "Eager": "eager-diloco(lr=%s)",
     "MuLoCo, 2 bits": "muloco(lr=%s)",
@@ -84,7 +85,7 @@ def train(
     """One run, evaluated at twenty points."""
     work = f"local-steps({inner}, steps={steps}, clip=1.0, total={budget // 4}, last_lr=0.0001)"
     if method.startswith("muloco"):
-        work = f"compressed('quantile(2)', '{work}', feedback='ef14')"
+        work = f"compressed('layerwise(statistical)', '{work}', feedback='ef14(decay=0.9)')"
     return offbeat.run(
         task, method, offbeat.Fleet(workers=4, speeds=times), topology, work=work, seed=seed,
         stop={"gradients": budget}, evaluate={"gradients": budget // POINTS},
@@ -103,7 +104,7 @@ def tasks(seeds: int) -> list[LanguageModel]:
 
 
 def quality(
-    made: list[LanguageModel], budget: int, levels: list[str], picture: str
+    made: list[LanguageModel], budget: int, levels: list[str], picture: str, arms: list[str]
 ) -> tuple[dict[str, float], dict[str, bool]]:
     figures: dict[str, float] = {}
     print(f"# perplexity after {budget} local steps (half the spread of {len(made)} seed(s)), "
@@ -112,8 +113,8 @@ def quality(
     figures["start"] = float(np.mean([t.evaluate(t.initial(0))["perplexity"] for t in made]))
     print(f"{'start':<16}{figures['start']:>13.3f}")
     drawn = {}
-    for arm, method in ARMS.items():
-        line = f"{arm:<16}"
+    for arm in arms:
+        method, line = ARMS[arm], f"{arm:<16}"
         for level in levels:
             times = seconds(level)
             text = method % times if "%s" in method else method
@@ -141,6 +142,8 @@ def quality(
         print(line, flush=True)
     if picture:
         draw(drawn, picture)
+    if set(arms) != set(ARMS):
+        return figures, {}
     f, last = figures, levels[-1]
     sync, dylu = "sync DiLoCo", "async DN + DyLU"
     targets = {
@@ -247,6 +250,7 @@ def main() -> None:
         steps={"type": int, "default": 1600, "help": "local steps of a run"},
         levels={"default": ",".join(LEVELS), "help": "of unevenness; the last one is drawn"},
         picture={"default": "", "help": "file to draw the curves in"},
+        arms={"default": "", "help": "only these arms of quality, with semicolons between"},
         parts={"default": "throughput,quality,later", "help": "which of them"},
     )
     torch.set_num_threads(1)
@@ -260,7 +264,8 @@ def main() -> None:
     made = tasks(seeds)
     if "quality" in parts:
         levels = ["very"] if quick else options.levels.split(",")
-        found, met = quality(made, budget, levels, options.picture)
+        arms = options.arms.split(";") if options.arms else list(ARMS)
+        found, met = quality(made, budget, levels, options.picture, arms)
         figures, targets = figures | found, targets | ({} if quick else met)
     if "later" in parts and not quick:
         figures |= later(made[0], budget)

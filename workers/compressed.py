@@ -1,8 +1,8 @@
 """Work whose updates travel compressed, with a feedback that makes up for what is left out.
 
 For the update u of a job a worker sends c = C(v), where v is what the feedback makes of u; see
-``offbeat.workers.feedback``.  By default that is EF21: worker i and the server both hold h_i, zero
-at the start,
+``offbeat.workers.feedback``.  With ``threshold`` and ``powersgd`` the default is EF14, as in their
+papers. With all others it is EF21: worker i and the server both hold h_i, zero at the start,
 
     c = C(u - h_i)        the worker sends it
     h_i <- h_i + c        at both ends; what the method sees as the update is the new h_i
@@ -15,6 +15,7 @@ Where a task computes on a device and C can, too, v is compressed there, h stays
 the update only c crosses.
 """
 
+from copy import copy
 from typing import Any
 
 import numpy as np
@@ -23,16 +24,19 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression import Compressor, Message, identity
 from offbeat.algorithms.compression.absmax import Absmax, Rounding
 from offbeat.algorithms.compression.contract import Stack, made
+from offbeat.algorithms.compression.powersgd import LayerwisePowerSGD
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import Seed, Spec
 from offbeat.runtime.base.tensors import fetch, finite, is_tensor, library
 from offbeat.workers.feedback import FEEDBACK, Feedback, Jobs, beside
 from offbeat.workers.feedback.ef21 import EF21
+from offbeat.workers.layout import find_tensor_shapes
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work import WORK, Kept, OwnLoop, Work, hears, updated, width
 
 SENT = "sent"  # h among what is kept: the sum of all that was sent
+WARM = "powersgd.q"  # among what is kept: the factors that PowerSGD starts from
 
 
 class Compressed:
@@ -51,6 +55,18 @@ class Compressed:
         self.compressor, self.work, self.feedback, self.seed = compressor, work, feedback, seed
         self.steps = work.steps
 
+    def for_task(self, task: Task) -> "Compressed":
+        """Return this work with a compressor that knows the shapes of the task's tensors."""
+        models, rest = divmod(self.width(task.dim), task.dim)
+        if rest:
+            return self
+        compressor = self.compressor.for_shapes(find_tensor_shapes(task) * models)
+        if compressor is self.compressor:
+            return self
+        bound = copy(self)
+        bound.compressor = compressor
+        return bound
+
     def keep(self, n: int, x: NDArray) -> Kept:
         """What ``work`` keeps, what the feedback does, and h ``[n, d]`` where there is one.
 
@@ -60,6 +76,8 @@ class Compressed:
         kept, d = self.work.keep(n, x), self.width(x.size)
         x = np.zeros(d, x.dtype)
         self.feedback.check(self.compressor, d)
+        if isinstance(self.compressor, LayerwisePowerSGD) and self.compressor.warm_size:
+            kept = kept | {WARM: np.zeros((n, self.compressor.warm_size), x.dtype)}
         if not self.feedback.needed(self.compressor, d):
             return kept
         own = self.feedback.rows(n, x)
@@ -107,7 +125,7 @@ class Compressed:
         """
         feedback, d = self.feedback, self.width(x.shape[1])
         mine = [name for name in (*feedback.names, *feedback.counts) if name in kept]
-        own = {name: rows for name, rows in kept.items() if name != SENT and name not in mine}
+        own = {name: rows for name, rows in kept.items() if name not in (SENT, WARM, *mine)}
         h: Any = kept.get(SENT)
         there, stays = self.there(task), is_tensor(h)
         if there and not is_tensor(x):
@@ -126,7 +144,10 @@ class Compressed:
             bad = ~lib.isfinite(updates).all(-1)
             updates = lib.where(bad[:, None], 0, updates)
             losses = np.where(fetch(bad), np.nan, losses)
-        message = self._message(updates, jobs)
+        if WARM in kept:
+            message = self._compress_warm(updates, jobs, kept)
+        else:
+            message = self._message(updates, jobs)
         if isinstance(message, Rounding):  # see ``RoundedInTransit``
             return losses, updates[:, :0], message
         if not follows:
@@ -140,13 +161,22 @@ class Compressed:
             kept[SENT] = h if stays else fetch(h)
         return losses, fetch(update) if h is None or not stays else update, message
 
+    def _make_generators(self, jobs: Jobs) -> list[np.random.Generator]:
+        address = zip(jobs.shard.tolist(), jobs.draw.tolist(), strict=True)
+        return [rng(self.seed, "compress update", *job) for job in address]
+
+    def _compress_warm(self, v: Any, jobs: Jobs, kept: Kept) -> Message:
+        """Return PowerSGD's message of v, and replace the factors in ``kept``."""
+        assert isinstance(self.compressor, LayerwisePowerSGD)
+        warm = np.array(fetch(kept[WARM]))
+        message = self.compressor.compress_warm(fetch(v), self._make_generators(jobs), warm)
+        kept[WARM] = beside(warm, kept[WARM])
+        return message
+
     def _message(self, v: Any, jobs: Jobs) -> Message:
         """C(v), each row's draws by its own address; rows that travel whole are not compressed."""
         whole = self.feedback.whole(jobs)
-        generators: Any = None
-        if self.compressor.draws:
-            address = zip(jobs.shard.tolist(), jobs.draw.tolist(), strict=True)
-            generators = [rng(self.seed, "compress update", *job) for job in address]
+        generators = self._make_generators(jobs) if self.compressor.draws else None
         if whole is None or not whole.any():
             return self.compressor.compress(v, generators)
         return Stack(
@@ -198,7 +228,7 @@ def compressed(
     compressor: str | Compressor = "topk(0.01)",
     work: Any = "gradient",
     *,
-    feedback: bool | str | Feedback = True,
+    feedback: bool | str | Feedback | None = None,
     seed: Seed = 0,
 ) -> Compressed:
     """Another work whose updates travel compressed, with feedback or without.
@@ -207,7 +237,8 @@ def compressed(
         compressor: C.
         work: what is done with a job.
         feedback: true: "ef21"; false: "none"; or "ef14", "ef21-sgdm(eta=0.1)", "econtrol", "diana",
-            "clip21-sgd2m(...)", ...: see ``offbeat.workers.feedback``.
+            "clip21-sgd2m(...)", ...: see ``offbeat.workers.feedback``. None: "ef14" for
+            ``threshold`` and ``powersgd``, and otherwise "ef21".
         seed: of what C, and a work given as text, draw; the run's own if absent.
 
     >>> work = WORK.parse("compressed(topk(0.1), local-steps(adamw, steps=20))")
@@ -230,7 +261,10 @@ take gradient or local-steps
         raise ConfigError(
             f"compressed: {type(inner).__name__} is no work: it has no {' and no '.join(lacking)}"
         )
+    compressor = made(compressor)
+    if feedback is None:
+        feedback = compressor.default_feedback
     if isinstance(feedback, bool):
         feedback = "ef21" if feedback else "none"
     made_up = FEEDBACK.parse(feedback) if isinstance(feedback, str) else feedback
-    return Compressed(made(compressor), inner, made_up, seed)
+    return Compressed(compressor, inner, made_up, seed)

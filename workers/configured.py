@@ -16,6 +16,7 @@ from offbeat.workers.compressed import Compressed
 from offbeat.workers.corrected import Corrected
 from offbeat.workers.optimizers import OptimizerFactory
 from offbeat.workers.schedules import LRSchedule, ScheduledRates
+from offbeat.workers.subnetworks import NeuronSteps
 from offbeat.workers.tasks.buffers import BUFFERS, BufferLayout, JobBuffers, use_job_buffers
 from offbeat.workers.tasks.contract import Task, guarded
 from offbeat.workers.tasks.views import WithWeightDecay
@@ -60,6 +61,7 @@ def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
         ConfigError: The work cannot use the optimiser.
     """
     task = guarded(task)
+    work = _bind_to_task(work, task)
     first_draw = work.steps if settings.synchronous_gossip else 0
     weight_decay = settings.weight_decay
     rule: Any = innermost(work)
@@ -86,6 +88,14 @@ def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
     if isinstance(work, Compressed):
         return CompressedWithExtras(work, extras)
     return WorkWithExtras(work, extras)
+
+
+def _bind_to_task(work: Any, task: Task) -> Any:
+    """Return the work with the model's layers made known to the parts that depend on them."""
+    if hasattr(work, "work") and (inner := _bind_to_task(work.work, task)) is not work.work:
+        work = copy(work)
+        work.work = inner
+    return work.for_task(task) if isinstance(work, Compressed | NeuronSteps) else work
 
 
 def innermost(work: Any) -> Any:

@@ -1,5 +1,6 @@
 """Work on duals: minimisers of the f_i, compressed gradients less a shift, dual steps."""
 
+from copy import copy
 from typing import Any
 
 import numpy as np
@@ -111,9 +112,15 @@ class DualSteps(Answering):
     is the last of the job's steps.
     """
 
-    def __init__(self, compressor: Compressor, mu: float, smooth: float, seed: int) -> None:
+    def __init__(self, compressor: Compressor, mu: float, smooth: float | None, seed: int) -> None:
         super().__init__(compressor, seed, local_steps())
         self.mu, self.smooth = mu, smooth
+
+    def for_task(self, task: Task) -> "DualSteps":
+        """Return this work with the task's bound on the curvature, if it was given none."""
+        bound = copy(self)
+        bound.smooth = self.smooth or getattr(task, "smoothness", None)
+        return bound
 
     def hears(self, d: int) -> dict[str, tuple[int, ...]]:
         """tau and n."""
@@ -125,6 +132,7 @@ class DualSteps(Answering):
         """See ``Compressed``."""
         x, u = fetch(x), fetch(kept["own"])
         tau, n = (fetch(kept[name])[:, None].astype(x.dtype) for name in ("tau", "n"))
+        assert self.smooth is not None  # or the method has refused to start
         lr = 1 / ((self.smooth - self.mu) / n + tau)
 
         def towards(y: NDArray, g: NDArray, on: NDArray, step: int) -> NDArray:
@@ -141,7 +149,11 @@ class DualSteps(Answering):
 
 @WORK.register("dual-steps")
 def dual_steps(
-    compressor: str = "identity", *, mu: Positive = 0.01, smooth: Positive = 1.0, seed: Seed = 0
+    compressor: str = "identity",
+    *,
+    mu: Positive = 0.01,
+    smooth: Positive | None = None,
+    seed: Seed = 0,
 ) -> DualSteps:
     """The workers' half of the method ``5gcs``, whose options these are."""
     return DualSteps(made(compressor), mu, smooth, seed)

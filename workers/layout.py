@@ -2,10 +2,27 @@
 
 import math
 import re
+from typing import TYPE_CHECKING, cast
 
 from offbeat.workers.tasks.contract import Task, guarded
 
+if TYPE_CHECKING:
+    from torch import nn
+
 EMBEDDING_NAME = re.compile(r"(emb\w*|wte|wpe)\.weight$")
+
+
+def unwrap_task(task: Task) -> Task:
+    """Return the innermost task that has the same parameters as ``task``."""
+    while getattr(inner := getattr(task, "task", None), "dim", None) == task.dim:
+        task = cast(Task, inner)
+    return task
+
+
+def find_module(task: Task) -> "nn.Module | None":
+    """Return the torch module whose parameters ``task`` trains, if there is one."""
+    module = getattr(unwrap_task(task), "module", None)
+    return module if hasattr(module, "named_modules") else None
 
 
 def find_tensor_shapes(task: Task) -> list[tuple[int, ...]]:
@@ -17,7 +34,7 @@ def find_tensor_shapes(task: Task) -> list[tuple[int, ...]]:
     """
     task = guarded(task)
     # Torch tasks list (name, shape); a custom task may use the attribute for something else.
-    listed = getattr(task, "shapes", ())
+    listed = getattr(unwrap_task(task), "shapes", ())
     named = dict(pair for pair in listed if isinstance(pair, tuple) and len(pair) == 2)
     matrices = {first: (rows, columns) for first, rows, columns in task.matrices}
     shapes = []
@@ -35,8 +52,8 @@ def find_embeddings(task: Task) -> list[bool]:
     the usual names, such as ``embed_tokens.weight`` and ``wte.weight``.
     """
     task = guarded(task)
-    module = getattr(task, "module", None)
-    if module is None or not hasattr(module, "named_modules"):
+    module = find_module(task)
+    if module is None:
         return [bool(EMBEDDING_NAME.search(name)) for name in task.parts]
     from torch import nn
 

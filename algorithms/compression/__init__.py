@@ -10,11 +10,13 @@ from offbeat.algorithms.compression.dithering import natural_dithering, qsgd, te
 from offbeat.algorithms.compression.halves import bf16, fp16
 from offbeat.algorithms.compression.identity import identity
 from offbeat.algorithms.compression.kashin import kashin
+from offbeat.algorithms.compression.layerwise import layerwise
 from offbeat.algorithms.compression.natural import natural
 from offbeat.algorithms.compression.powersgd import powersgd
 from offbeat.algorithms.compression.quantile import quantile
 from offbeat.algorithms.compression.randk import randk
 from offbeat.algorithms.compression.sign import scaled_sign, sign
+from offbeat.algorithms.compression.statistical import statistical
 from offbeat.algorithms.compression.threshold import bernoulli, threshold
 from offbeat.algorithms.compression.topk import topk
 
@@ -35,6 +37,7 @@ __all__ = [
     "identity",
     "induced",
     "kashin",
+    "layerwise",
     "natural",
     "natural_dithering",
     "powersgd",
@@ -43,6 +46,7 @@ __all__ = [
     "randk",
     "scaled_sign",
     "sign",
+    "statistical",
     "terngrad",
     "threshold",
     "topk",

@@ -83,6 +83,10 @@ class Blockwise(Compressor):
         self.draws, self.batched, self.depth = inner.draws, False, nest(inner)
         self.apart = inner.apart
 
+    @property
+    def default_feedback(self) -> str:
+        return self.inner.default_feedback
+
     def _worst(self, d: int) -> list[int]:
         """The sizes of blocks there are."""
         return [size for size in (min(self.size, d), d % self.size) if size]

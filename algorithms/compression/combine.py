@@ -109,6 +109,10 @@ class Composed(Compressor):
         self.draws = first.draws or self.then.draws
         self.batched = not (first.draws and self.then.draws) and self.then.batched
 
+    @property
+    def default_feedback(self) -> str:
+        return self.first.default_feedback
+
     def alpha(self, d: int) -> float | None:
         """The product of the two; values of which fewer are kept have no smaller alpha."""
         a, b = self.first.alpha(d), self.then.alpha(self.first.kept(d))

@@ -41,6 +41,7 @@ HEADER = _HEADER.size
 MAGIC, VERSION = 0xFB, 1
 _DTYPES = (np.dtype(np.float32), np.dtype(np.float64))
 
+Shapes = Sequence[tuple[int, ...]]  # of the tensors that a row is made of
 Frame = bytes | bytearray | memoryview
 Random = np.random.Generator | Sequence[np.random.Generator]
 
@@ -246,6 +247,15 @@ class Compressor(ABC):
 
     def __init_subclass__(cls) -> None:
         cls._ours = cls.__module__.split(".")[0] == "offbeat"
+
+    @property
+    def default_feedback(self) -> str:
+        """The error feedback that ``compressed`` uses with it if none is named."""
+        return "ef21"
+
+    def for_shapes(self, shapes: Shapes) -> "Compressor":
+        """Return the compressor for rows made of tensors of these shapes; most ignore them."""
+        return self
 
     def alpha(self, d: int) -> float | None:
         """alpha of B(alpha) at dimension d; None: not contractive for every x."""

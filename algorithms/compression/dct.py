@@ -71,6 +71,10 @@ class Transformed(Compressor):
         self.inner, self.size = inner, size
         self.draws, self.batched, self.depth = inner.draws, inner.batched, nest(inner)
 
+    @property
+    def default_feedback(self) -> str:
+        return self.inner.default_feedback
+
     def alpha(self, d: int) -> float | None:
         """That of C'."""
         return self.inner.alpha(d)

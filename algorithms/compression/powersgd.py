@@ -1,15 +1,21 @@
-"""PowerSGD: the d numbers as a matrix M, of which a projection of rank r travels in two factors.
+"""PowerSGD: of each weight matrix M, a projection of rank r travels as two factors.
 
 Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019 (arXiv:1905.13727), algorithm 1:
 
     P = orthonormal(M Q),   Q = M^T P,   C(x) = P Q^T = P P^T M.
 
-Q starts as a Gaussian that only the sender draws, and each further step of power iteration brings
-it nearer to the leading singular vectors.  The paper starts from the last message's Q instead;
-compressors keep no state, so steps stand in for it.
+As in the paper, each layer is factored on its own, a convolution kernel counts as [out, rest], and
+vectors travel uncompressed, as do matrices that are smaller than their factors. In ``compressed``
+work, Q is that of the worker's last message (warm start) and the error is accumulated (``ef14``).
 
-C(x) is an orthogonal projection of M: ||C(x) - x||^2 = ||x||^2 - ||C(x)||^2, whatever Q.  In
-expectation alpha = r / m, m = min(rows, columns): with sigma_i, u_i the singular values and left
+Departures: each worker has its own factors. The paper averages P and then Q in two all-reduces per
+step, whereas a job here sends one message; for one worker the two are the same. In gossip, Q is a
+new Gaussian for each message. A model without matrices is folded into one matrix, as square as can
+be, and so is any model if ``columns`` is given or another compressor is wrapped around this one;
+that form has no warm start either.
+
+C(x) is an orthogonal projection of M: ||C(x) - x||^2 = ||x||^2 - ||C(x)||^2, whatever Q.  For a
+Gaussian Q, alpha = r / m, m = min(rows, columns): with sigma_i, u_i the singular values and left
 vectors of M and pi_i = ||P^T u_i||^2, which sum to r,
 
     E ||C(x)||^2 = sum_i sigma_i^2 E pi_i  >=  (r / m) ||x||^2,
@@ -19,6 +25,7 @@ weight has the larger share.  It is attained where all singular values are equal
 """
 
 import math
+from collections.abc import Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,9 +36,13 @@ from offbeat.algorithms.compression.contract import (
     Coded,
     Compressor,
     Message,
+    Shapes,
+    Stack,
     codec,
     overflow,
 )
+from offbeat.algorithms.compression.identity import Dense
+from offbeat.algorithms.compression.layerwise import Concatenated, split_tensors
 from offbeat.runtime.base.errors import PeerError
 from offbeat.runtime.base.registry import Count
 
@@ -81,6 +92,15 @@ class PowerSGD(Compressor):
     def __init__(self, r: int, columns: int | None, steps: int) -> None:
         self.r, self.columns, self.steps = r, columns, steps
 
+    @property
+    def default_feedback(self) -> str:
+        return "ef14"
+
+    def for_shapes(self, shapes: Shapes) -> Compressor:
+        if self.columns is not None or all(len(shape) < 2 for shape in shapes):
+            return self
+        return LayerwisePowerSGD(self, shapes)
+
     def shape(self, d: int) -> tuple[int, int]:
         """Rows and columns of M, of which zeros fill the last row."""
         columns = min(self.columns or math.isqrt(d - 1) + 1, d)
@@ -91,14 +111,19 @@ class PowerSGD(Compressor):
         return min(1.0, self.r / min(self.shape(d)))
 
     def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
-        n, d = x.shape
-        rows, columns = self.shape(d)
+        rows, columns = self.shape(x.shape[1])
         r = min(self.r, rows, columns)
+        return self.factorise(x, rng.standard_normal((len(x), columns, r), x.dtype))
+
+    def factorise(self, x: NDArray, q: NDArray) -> Factors:
+        """Return the factors of ``x [n, d]`` after power iteration from ``q [n, columns, r]``."""
+        n, d = x.shape
+        _, columns, r = q.shape
+        rows = -(-d // columns)
         m = np.zeros((n, rows * columns), x.dtype)
         top = np.abs(x).max(axis=-1, keepdims=True)
         m[:, :d] = x / np.where(top > 0, top, 1)  # products of large numbers could be too large
         m = m.reshape(n, rows, columns)
-        q = rng.standard_normal((n, columns, r), x.dtype)
         for step in range(self.steps):
             p, _ = np.linalg.qr(m @ q)
             q = m.mT @ p
@@ -109,7 +134,76 @@ class PowerSGD(Compressor):
         return Factors(d, np.ascontiguousarray(p.mT), np.ascontiguousarray(q.mT))
 
 
+class LayerwisePowerSGD(Compressor):
+    """PowerSGD of each matrix among tensors of the given shapes."""
+
+    depth = 1
+    batched = False
+
+    def __init__(self, flat: PowerSGD, shapes: Shapes) -> None:
+        self.flat = flat
+        self.spec = flat.spec
+        self.shapes = shapes
+        self.columns = [self._count_columns(shape) for shape in shapes]
+        self.warm_size = flat.r * sum(self.columns)  # numbers in all Q together
+
+    def _count_columns(self, shape: tuple[int, ...]) -> int:
+        """Return the columns of a tensor that is factored, and 0 for one that travels whole."""
+        if len(shape) < 2:
+            return 0
+        rows, columns = shape[0], math.prod(shape[1:])
+        return columns if self.flat.r * (rows + columns) < rows * columns else 0
+
+    @property
+    def default_feedback(self) -> str:
+        return "ef14"
+
+    def for_shapes(self, shapes: Shapes) -> Compressor:
+        return self.flat.for_shapes(shapes)
+
+    def alpha(self, d: int) -> float:
+        """The least r / min(rows, columns) of the factored matrices."""
+        sides = zip(self.shapes, self.columns, strict=True)
+        ranks = [min(shape[0], columns) for shape, columns in sides if columns]
+        return self.flat.r / max(ranks) if ranks else 1.0
+
+    def compress_warm(
+        self, x: NDArray, generators: Sequence[np.random.Generator], warm: NDArray
+    ) -> Message:
+        """Compress the finite ``x [n, d]``, starting from each row's last Q.
+
+        Args:
+            x: The rows.
+            generators: One per row, for a Q that is still zero.
+            warm: ``[n, warm_size]``, the Q of all matrices; overwritten with the new ones.
+        """
+        jobs = zip(x, generators, warm, strict=True)
+        with np.errstate(all="ignore"):
+            rows = [self._compress_row(*job) for job in jobs]
+        return rows[0] if len(rows) == 1 else Stack(rows)
+
+    def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
+        if x.shape[1] != sum(map(math.prod, self.shapes)):  # a gossip channel that is no model
+            return self.flat._compress(x, rng)
+        return self.compress_warm(x, [rng] * len(x), np.zeros((len(x), self.warm_size), x.dtype))
+
+    def _compress_row(self, row: NDArray, rng: np.random.Generator, warm: NDArray) -> Message:
+        parts: list[Message] = []
+        starts = split_tensors(warm, [(columns, self.flat.r) for columns in self.columns])
+        for tensor, start in zip(split_tensors(row, self.shapes), starts, strict=True):
+            if not start.size:
+                parts.append(Dense(tensor.copy()))
+                continue
+            q = start if start.any() else rng.standard_normal(start.shape, row.dtype)
+            factors = self.flat.factorise(tensor, q.reshape(1, -1, self.flat.r))
+            parts.append(factors)
+            # An orthonormal Q spans the same space, and neither overflows nor loses rank.
+            q = factors.q[0].T
+            start[0] = np.linalg.qr(q / (np.abs(q).max() or 1))[0].ravel() if q.any() else 0
+        return Concatenated(parts)
+
+
 @COMPRESSORS.register("powersgd")
 def powersgd(r: Count = 2, columns: Count | None = None, *, steps: Count = 1) -> PowerSGD:
-    """Rank ``r`` of the numbers as rows of ``columns`` (as square as can be), in power steps."""
+    """Rank ``r`` of each weight matrix, or of all numbers in rows of ``columns``."""
     return PowerSGD(r, columns, steps)

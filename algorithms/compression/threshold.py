@@ -2,7 +2,9 @@
 
 Hard threshold: Sahu et al., Rethinking gradient sparsification as total error minimization,
 NeurIPS 2021 (arXiv:2108.00951).  Keep |x_j| >= lam with one lam for the whole of training:
-||C(x) - x||^2 <= d lam^2, an absolute error, so there is no alpha.
+||C(x) - x||^2 <= d lam^2, an absolute error, so there is no alpha. The paper accumulates
+what is left out (``ef14``), which is the default feedback: under EF21 an entry that stays below lam
+is never sent.
 
 Bernoulli: x with probability p, else 0; alpha = p, exactly.
 """
@@ -35,6 +37,10 @@ class Threshold(Sparsifier):
 
     def __init__(self, lam: float) -> None:
         self.lam = lam
+
+    @property
+    def default_feedback(self) -> str:
+        return "ef14"
 
     def kept(self, d: int) -> int:
         return d

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.server.cohorts import Cohorts
-from offbeat.algorithms.server.contract import ALGORITHMS, Server
+from offbeat.algorithms.server.contract import ALGORITHMS, Server, find_smoothness
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Positive
 
@@ -24,7 +24,7 @@ class Adiana(Cohorts):
     x = th1 z + th2 w + (1 - th1 - th2) y ;  y <- x - eta (h + mean m) ;  h <- h + a mean q.
 
     Args:
-        smooth: L, of every f_i.
+        smooth: L, of every f_i; None: the task's own bound.
         mu: strong convexity.
         compressor: an unbiased one.
         constants: "first" (of 2020) or "refined" (of 2023).
@@ -39,7 +39,7 @@ class Adiana(Cohorts):
 
     def __init__(
         self,
-        smooth: Positive = 1.0,
+        smooth: Positive | None = None,
         mu: Positive = 0.01,
         *,
         compressor: str = "randk(0.1, unbiased=true)",
@@ -48,7 +48,7 @@ class Adiana(Cohorts):
         shared: bool = False,
     ) -> None:
         super().__init__()
-        if mu > smooth:
+        if smooth is not None and mu > smooth:
             raise ConfigError(f"adiana: mu = {mu} is above smooth = {smooth}, which bounds it")
         self.needs = (f"two-points({compressor!r}, shared={shared})",)
         self.compressor, self.constants, self.boost = made(compressor), constants, boost
@@ -56,6 +56,7 @@ class Adiana(Cohorts):
 
     def _constants(self, n: int, d: int) -> None:
         """Step sizes and weights."""
+        assert self.smooth is not None
         mu, smooth, omega = self.mu, self.smooth, self.compressor.omega(d) or 0.0
         self.a = 1 / (1 + omega)
         if self.constants == "first" or not omega:  # by which the refined ones divide
@@ -75,6 +76,7 @@ class Adiana(Cohorts):
     def open(self, server: Server) -> None:
         y = server.x
         if not self.round:
+            self.smooth = find_smoothness("adiana", server, self.smooth, self.mu)
             self._constants(server.n, y.size)
             self.z, self.w, self.h = y, y, 0 * y
         self.x = self.th1 * self.z + self.th2 * self.w + (1 - self.th1 - self.th2) * y

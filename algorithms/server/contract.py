@@ -9,6 +9,8 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS as ALGORITHMS  # for the methods' files
 from offbeat.algorithms.base import OptimizerUse
+from offbeat.algorithms.server.neurons import NeuronLayout
+from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Spec
 
 M = TypeVar("M", bound="Algorithm")
@@ -67,6 +69,16 @@ class Server(Protocol):
     @property
     def embeddings(self) -> list[bool]:
         """For each of ``tensors``, whether it is an embedding table."""
+        ...
+
+    @property
+    def neuron_layout(self) -> NeuronLayout | None:
+        """The hidden layers that the work divides among workers; None if it divides none."""
+        ...
+
+    @property
+    def smoothness(self) -> float | None:
+        """A bound L on the curvature of every f_i; None if the task knows none."""
         ...
 
     @property
@@ -221,6 +233,23 @@ LOCAL = (
     *("local-steps", "own-loop", "delta-steps", "fedprox", "fedbr", "entropy-sgd", "extragradient"),
 )
 """Works that move a model by steps of their own, in ``Algorithm.needs``."""
+
+
+def find_smoothness(name: str, server: Server, given: float | None, mu: float) -> float:
+    """Return the option ``smooth`` of the method ``name``, or else the task's own bound.
+
+    Raises:
+        ConfigError: Neither is there, or the bound is below the strong convexity ``mu``.
+    """
+    smooth = given or server.smoothness
+    if smooth is None:
+        raise ConfigError(
+            f"{name} is for convex tasks of known curvature, and this task states no bound on it. "
+            f"Give one, as in {name}(smooth=10), or choose a method such as scaffold or local-sgd."
+        )
+    if mu > smooth:
+        raise ConfigError(f"{name}: mu = {mu} is above smooth = {smooth}, which bounds it")
+    return smooth
 
 
 def of_local_steps(method: M) -> M:

@@ -5,8 +5,14 @@ Peng, Chen, Su, Quesnelle, Kingma, Liu, DeMo: Decoupled Momentum Optimization, I
 
     m_i <- beta m_i + g_i ;  q_i = T' TopK(T m_i) ;  m_i <- m_i - q_i ;  x <- x - lr sign(mean q_i)
 
-The first three are the workers' half: what was left out of a message is their momentum.  The paper
-transforms a matrix in tiles of 64 x 64, we all of x in runs of 64: the compressor sees one vector.
+The first three are the workers' half: what was left out of a message is their momentum. For one
+worker and one vector this is the authors' code (bloc97/DeMo). Departures:
+
+* The authors keep 32 coefficients of each 64 x 64 tile of a matrix. Here all of x is transformed in
+  runs of 64, so that any task can be trained, and the default of 4 per run is eight times as dense.
+  ``k=1`` is twice as dense.
+* The authors divide a coefficient's sum by the number of its senders. Here it is divided by n,
+  because a server method sees decoded updates and not which coefficients they were made of.
 """
 
 import math

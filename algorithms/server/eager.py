@@ -9,6 +9,9 @@ n workers makes the outer step itself, on a copy of the model and of the momentu
 A worker that is done with round t waits for round t-1 to be complete, no more.  Read from a
 summary, UNVERIFIED; our reading: the answer is the mean of the x_i.  The virtual clock has a worker
 hear from the server between jobs, on links of no latency at once: compare steps, or free links.
+
+The default outer rate is below DiLoCo's. The others' updates are a round late, and with momentum
+0.9 a rate above 0.25 diverges on any task whose local steps reach their own minimum.
 """
 
 from typing import Any
@@ -81,6 +84,6 @@ class Eager(Algorithm):
 
 
 @ALGORITHMS.register("eager-diloco")
-def eager_diloco(*, lr: Positive = 0.7, momentum: Fraction = 0.9) -> Eager:
+def eager_diloco(*, lr: Positive = 0.2, momentum: Fraction = 0.9) -> Eager:
     """DiLoCo whose workers step with their own new update and the others' last ones."""
     return of_local_steps(Eager(lr, momentum))

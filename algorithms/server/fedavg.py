@@ -49,7 +49,7 @@ def fedavgm(*, lr: Positive = 1.0, momentum: Fraction = 0.9) -> Method:
 
 @ALGORITHMS.register("fedadam")
 def fedadam(
-    *, lr: Positive = 0.01, beta1: Fraction = 0.9, beta2: Fraction = 0.99, eps: Positive = 1e-3
+    *, lr: Positive = 0.03, beta1: Fraction = 0.9, beta2: Fraction = 0.99, eps: Positive = 1e-3
 ) -> Method:
     """FedAdam: FedAvg with Adam on the server.
 

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.server.cohorts import Cohorts
-from offbeat.algorithms.server.contract import ALGORITHMS, Server
+from offbeat.algorithms.server.contract import ALGORITHMS, Server, find_smoothness
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Positive, Share
 
@@ -25,7 +25,7 @@ class FiveGCS(Cohorts):
     which i is of the cohort.
 
     Args:
-        smooth: L.
+        smooth: L, of every f_i; None: the task's own bound.
         mu: strong convexity.
         compressor: an unbiased one.
         cohort: workers of a round; None: all.
@@ -37,7 +37,7 @@ class FiveGCS(Cohorts):
 
     def __init__(
         self,
-        smooth: Positive = 1.0,
+        smooth: Positive | None = None,
         mu: Positive = 0.01,
         *,
         compressor: str = "identity",
@@ -46,7 +46,7 @@ class FiveGCS(Cohorts):
     ) -> None:
         if cohort is not None and chances is not None:
             raise ConfigError("5gcs: give cohort or chances, not both")
-        if mu > smooth:
+        if smooth is not None and mu > smooth:
             raise ConfigError(f"5gcs: mu = {mu} is above smooth = {smooth}, which bounds it")
         super().__init__(cohort)
         self.smooth, self.mu, self.compressor = smooth, mu, made(compressor)
@@ -71,6 +71,7 @@ class FiveGCS(Cohorts):
     def begin(self, server: Server) -> None:
         """Constants, which depend on n and d."""
         n, omega = server.n, self.compressor.omega(server.x.size) or 0.0
+        self.smooth = find_smoothness("5gcs", server, self.smooth, self.mu)
         self.p = np.full(n, (self.cohort or n) / n)
         if self.chances is not None:
             self.p = self.chances / (1 - np.prod(1 - self.chances))  # given that somebody is there

@@ -3,7 +3,14 @@
 Shulgin, Richtarik, Towards a Better Theoretical Understanding of Independent Subnetwork Training,
 ICML 2024 (arXiv:2306.16484).  Worker i has the coordinates P_i, sees the others as zero, and makes
 steps in its own; then x <- sum_i P_i y_i.  Unless all can be minimised with the rest at zero, that
-ends elsewhere than at x*.  The half at the worker is ``workers.sketched.SubnetworkSteps``.
+ends elsewhere than at x*.
+
+A network is divided by its hidden neurons instead, as in the original method (Yuan et al., 2019,
+BinhangYuan/IST_Release): a worker has some neurons of each hidden layer, with their incoming and
+outgoing weights. Tensors outside these layers are trained by all workers and averaged. Departure:
+the original normalises activations, which would change the user's model; here outgoing weights are
+multiplied by the number of parts during a job. ``work="ist(...)"`` deals out coordinates of any
+model. The workers' half is ``workers.subnetworks.NeuronSteps``.
 """
 
 import numpy as np
@@ -41,7 +48,8 @@ class Subnetworks(Cohorts):
         self, lr: Positive = 0.1, *, steps: Count = 10, cohort: Count = 4, fixed: bool = False
     ) -> None:
         super().__init__(cohort)
-        self.needs = (f"ist(lr={lr}, steps={steps}, parts={cohort})",)
+        options = f"(lr={lr}, steps={steps}, parts={cohort})"
+        self.needs = (f"subnetwork-steps{options}", f"ist{options}")
         self.parts, self.fixed = cohort, fixed
 
     def key(self, server: Server) -> int:
@@ -55,9 +63,14 @@ class Subnetworks(Cohorts):
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
         key, moved = self.key(server), np.zeros_like(server.x)
+        layout = server.neuron_layout
         for slot, update in enumerate(got.values()):
-            mine = dealt(key, slot, self.parts, moved.size)
-            moved[mine] = update[: len(mine)]
+            if layout is None:
+                mine = dealt(key, slot, self.parts, moved.size)
+                moved[mine] = update[: len(mine)]
+            else:
+                mine, _, owners = layout.find_subnetwork(key, slot, self.parts)
+                moved[mine] += update[: len(mine)] / owners
         server.apply(moved)
 
 

@@ -1,12 +1,16 @@
 """MuLoCo: DiLoCo with Muon inside, whose updates are compressed with error feedback.
 
-Therien et al., 2025 (arXiv:2505.23725).  Muon and compression are the workers' part, which is
+Therien et al., 2025 (arXiv:2505.23725). Muon and compression are the workers' part, by default
 
-    compressed("quantile(2)", "local-steps(muon(lr=0.001), steps=30)", feedback="ef14")
+    compressed("layerwise(statistical)", "local-steps(muon, steps=30)", feedback="ef14(decay=0.9)")
 
-and the mean of what they send is an outer step with Nesterov's momentum.  Only the abstract and
-summaries were at hand: UNVERIFIED that errors are not damped, and which codes of two bits were used
-(here those of the update's quantiles).
+and the mean of what they send is an outer step with Nesterov's momentum. The quantiser of two bits
+per tensor and the decay of the error follow the authors' code (facebookresearch/MuLoCo). A model
+without linear layers is trained by AdamW alone, as Muon does with all other parameters.
+
+Departure: the authors multiply an update by the outer learning rate before they add it to the
+error. Here the server multiplies, which is the same while that rate is constant, because the
+quantiser commutes with scaling.
 """
 
 import math
@@ -19,7 +23,7 @@ from offbeat.runtime.base.registry import Fraction, Positive
 
 
 def _compress(work: str) -> str:
-    return f'compressed("quantile(2)", "{work}", feedback="ef14(decay=0.9)")'
+    return f'compressed("layerwise(statistical)", "{work}", feedback="ef14(decay=0.9)")'
 
 
 class MuLoCo(Method):

@@ -3,6 +3,7 @@
 Chezhegov, Skorik, Khachaturov, Shalagin, Avetisyan, Takac, Kholodov, Beznosikov, Local Methods
 with Adaptivity via Scaling, 2024 (arXiv:2406.00846).  b and a as defaults, and that D begins at the
 first statistic, are UNVERIFIED.  D must be common: one of each worker's own moves the fixed point.
+The largest local step is lr / a, which the defaults keep at 1: at 10, networks do not train.
 """
 
 from typing import Any, Literal
@@ -32,7 +33,7 @@ class Savic(Cohorts):
 
     def __init__(
         self,
-        lr: Positive = 0.01,
+        lr: Positive = 0.001,
         *,
         steps: Count = 10,
         statistic: Statistic = "rmsprop",

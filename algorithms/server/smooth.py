@@ -32,8 +32,8 @@ class ClippedRounds(Cohorts):
         self,
         scale: Positive = 0.01,
         *,
-        c0: Positive = 30.0,
-        c1: NonNegative = 2.0,
+        c0: Positive = 1.0,
+        c1: NonNegative = 1.0,
         steps: Count = 10,
         cohort: Count | None = None,
     ) -> None:

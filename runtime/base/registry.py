@@ -24,6 +24,7 @@ import pydantic.dataclasses
 from pydantic import ConfigDict, Field, ValidationError
 
 from offbeat.runtime.base.errors import ConfigError, defined, explain, nearest
+from offbeat.runtime.base.limits import check_nesting
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -422,6 +423,7 @@ def parse_call(text: str, kind: str) -> tuple[str, list[Any], dict[str, Any]]:
     offbeat.ConfigError: cannot read the partition "classes(2"; write name, \
 name(arguments) or name:argument
     """
+    check_nesting(kind, text)
     match = _CALL.fullmatch(text)
     unreadable = ConfigError(
         f'cannot read the {kind} "{text}"; write name, name(arguments) or name:argument'
@@ -437,7 +439,7 @@ name(arguments) or name:argument
     source = f"f({quoted})"
     try:
         call = ast.parse(source, mode="eval").body
-    except SyntaxError:
+    except (SyntaxError, ValueError, RecursionError, MemoryError):
         raise unreadable from None
     if not isinstance(call, ast.Call) or not isinstance(call.func, ast.Name):
         raise unreadable
@@ -453,7 +455,7 @@ def _value(node: ast.expr, source: str) -> Any:
         return [_value(item, source) for item in node.elts]
     try:
         return ast.literal_eval(node)
-    except ValueError:
+    except (ValueError, TypeError, RecursionError):
         written = ast.get_source_segment(source, node)
         return {"true": True, "false": False}.get(str(written), written)
 

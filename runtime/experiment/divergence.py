@@ -4,13 +4,14 @@ import math
 from collections.abc import Iterable, Mapping
 
 DIVERGING = "diverging"  # the mark in tables
+NEGLIGIBLE = 1e-9  # a loss that is zero but for rounding
 
 
 def describe_divergence(losses: Iterable[float | None]) -> str | None:
     """Return a warning if the last loss is far above the first, and otherwise None.
 
     Far above means that the loss rose by more than its initial magnitude: a positive loss has more
-    than doubled. A loss that starts at exactly zero has no scale, and may rise by 1.
+    than doubled. A loss that starts at zero has no scale, and may rise by 1.
 
     Args:
         losses: The loss at each evaluation; None or NaN where it was not measured.
@@ -24,7 +25,7 @@ def describe_divergence(losses: Iterable[float | None]) -> str | None:
     if not measured:
         return None
     first, last = measured[0], measured[-1]
-    if last - first <= (abs(first) or 1.0):
+    if last - first <= (abs(first) if abs(first) > NEGLIGIBLE else 1.0):
         return None
     return (
         f"{DIVERGING}: the loss rose from {first:.3g} to {last:.3g}. "

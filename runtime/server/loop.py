@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.attacks import Attackers
 from offbeat.algorithms.server import Algorithm, Update
+from offbeat.algorithms.server.neurons import NeuronLayout
 from offbeat.runtime.base import trees
 from offbeat.runtime.base.errors import ConfigError, Diverged
 from offbeat.runtime.base.randomness import rng
@@ -180,6 +181,14 @@ class ServerState:
         if self._embeddings is None:
             self._embeddings = find_embeddings(self._workers.task)
         return self._embeddings
+
+    @property
+    def neuron_layout(self) -> NeuronLayout | None:
+        return getattr(innermost(self._workers.work), "neuron_layout", None)
+
+    @property
+    def smoothness(self) -> float | None:
+        return getattr(self._workers.task, "smoothness", None)
 
     @property
     def paths(self) -> Sequence[Sequence[slice]]:

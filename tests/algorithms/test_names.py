@@ -70,7 +70,7 @@ def test_an_alias_builds_the_registered_method(alias, name):
     [
         ("fedavg", lambda x: torch.optim.SGD(x, lr=1.0)),
         ("fedavgm", lambda x: torch.optim.SGD(x, lr=1.0, momentum=0.9)),
-        ("fedadam", lambda x: torch.optim.Adam(x, lr=0.01, betas=(0.9, 0.99), eps=1e-3)),
+        ("fedadam", lambda x: torch.optim.Adam(x, lr=0.03, betas=(0.9, 0.99), eps=1e-3)),
     ],
 )
 def test_federated_averaging_equals_a_torch_loop_with_adam_inside(name, make_server):

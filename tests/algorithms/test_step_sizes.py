@@ -189,4 +189,4 @@ def test_it_is_told_with_the_metrics():
     result = ends(task, "qsr(2, alpha=0.5)", work, 5)
     assert result.final["local_steps"] == 25
     with pytest.raises(ConfigError, match='are to do "local-steps" or "compressed", not "gradient'):
-        ends(task, "qsr")
+        ends(task, "qsr", "gradient")

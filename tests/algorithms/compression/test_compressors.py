@@ -43,6 +43,8 @@ TABLE = {
     "kashin": ["kashin", "kashin(4, redundancy=1.0)"],
     "quantile": ["quantile", "quantile(1)", "quantile(3)"],
     "powersgd": ["powersgd", "powersgd(1, 4)", "powersgd(3, 5, steps=3)"],
+    "statistical": ["statistical"],
+    "layerwise": ["layerwise(topk(0.3))", "layerwise(qsgd(2))"],
     "absmax": ["absmax(block=7)", "absmax(4, 5)"],
     "bf16": ["bf16"],
     "fp16": ["fp16"],
@@ -262,7 +264,7 @@ def test_alpha_and_omega_hold(text, case):
     """E ||C(x) - x||^2 within the bound, by five standard errors of the mean over draws."""
     c, x = make(text), CASES[case]
     alpha, omega = c.alpha(len(x)), c.omega(len(x))
-    names_none = text.split("(")[0] in ("sign", "clip") or "threshold" in text
+    names_none = text.split("(")[0] in ("sign", "clip", "statistical") or "threshold" in text
     assert (alpha is None and omega is None) == names_none
     y = draws(c, x) if c.draws else c.compress(x[None]).dense()
     error = ((y - x) ** 2).sum(axis=1) / (x @ x)

@@ -24,6 +24,7 @@ METHODS = {"unstable": "minibatch(lr=2.1)", "stable": "minibatch(lr=0.1)"}
         ([-2.0, -9.0], False),
         ([-2.0, 5.0], True),
         ([0.0, 1e-3], False),
+        ([1e-33, 1e-20], False),
         ([0.0, 1e3], True),
         ([None, math.nan, 1.0, 5.0, None], True),
         ([None], False),
