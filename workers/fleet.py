@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from pydantic import BeforeValidator, Field
 
 from offbeat.algorithms.attacks import ATTACKS, Attackers
+from offbeat.runtime.base import input_rules
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.limits import MAX_WORKERS, check_limit, check_memory, check_nesting
 from offbeat.runtime.base.randomness import rng
@@ -31,6 +32,10 @@ QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
 TRACED = "trace:"  # what a fleet from records begins with
 WORKER_BYTES = 48  # of its speed and its counters, at least
 ALIKE = "latency_s", "bandwidth", "jitter_s", "loss"  # what one number says of every link
+
+
+class _LegacySpeeds(str):
+    """The speeds of a run that was stored under the first input rules; a trace is read later."""
 
 
 @settings
@@ -82,6 +87,8 @@ class Fleet:
 
     def __post_init__(self) -> None:
         """Read everything once, so that mistakes surface here."""
+        if input_rules.is_legacy() and isinstance(self.speeds, str):
+            object.__setattr__(self, "speeds", _LegacySpeeds(self.speeds))
         check_limit("fleet.workers", self.workers, MAX_WORKERS, "workers")
         check_memory("fleet.workers", f"{self.workers:,} workers", self.workers * WORKER_BYTES)
         check_nesting("fleet", {"speeds": self.speeds, "availability": self.availability})
@@ -121,6 +128,9 @@ class Fleet:
             return self.speeds
         if isinstance(self.speeds, bool) or not isinstance(self.speeds, int | float | str | list):
             raise ConfigError(f"speeds: {self.speeds!r} is no speed law; write its text")
+        if isinstance(self.speeds, _LegacySpeeds):
+            with input_rules.use(input_rules.LEGACY):
+                return parse(self.speeds)
         return parse(self.speeds)
 
     def factors(self) -> NDArray:

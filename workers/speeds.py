@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
+from offbeat.runtime.base import input_rules
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import MADE_BY_HAND, NonNegative, Positive, Reads, Registry, Spec
@@ -322,8 +323,13 @@ def trace(file: Annotated[str, TRACE_FILES], workers: list[str] | None = None) -
         workers: The name in the trace of each worker. By default the names are joined with those
             of the data or the topology, or else sorted.
     """
-    path = Path(file).expanduser()
-    return Law(1.0, lambda means, seed: Recorded(recorded_times(path, len(means), workers)))
+    path, version = Path(file).expanduser(), input_rules.get_version()
+
+    def make(means: NDArray, seed: int) -> Clock:
+        with input_rules.use(version):
+            return Recorded(recorded_times(path, len(means), workers))
+
+    return Law(1.0, make)
 
 
 class Recorded(Clock):

@@ -19,6 +19,11 @@ LEGACY, CURRENT = 1, 2
 _VERSION = ContextVar("input_rules", default=CURRENT)
 
 
+def get_version() -> int:
+    """Return the version that applies here, for a part that reads its files later."""
+    return _VERSION.get()
+
+
 def is_legacy() -> bool:
     """Return whether what is being built belongs to a run that was stored under version 1."""
     return _VERSION.get() == LEGACY

@@ -742,6 +742,8 @@ def fleet_table(fleet: Fleet) -> dict[str, Any]:
     law = fleet.law()
     if law is fleet.speeds:
         table["speeds"] = str(law.spec or f"{MADE_BY_HAND}{type(law).__name__}")
+    elif isinstance(fleet.speeds, str):
+        table["speeds"] = str(fleet.speeds)  # of a subclass, which encoders do not know
     if fleet.links is not None:
         table["links"] = _part(fleet.links)
     table["outages"] = [_given(outage) for outage in fleet.outages]

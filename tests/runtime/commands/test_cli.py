@@ -418,7 +418,7 @@ def test_engine_clock_and_pace_are_settings(offbeat_):
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (["--task", "quadratic(100000000000000)"], 1, "not enough memory: Unable to allocate"),
+        (["--task", "quadratic(100000000000000)"], 2, "dim: 100,000,000,000,000 elements exceed"),
         (["--task", "lm(/tmp/text)"], 2, "name:argument, with quotes around a path"),
         (["--set", "stop={loss=0.1}"], 2, "stop: a target loss may never be reached"),
         (["--task", "mixtures(classes=1)"], 2, "mixtures: needs two classes"),

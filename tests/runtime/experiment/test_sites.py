@@ -125,3 +125,13 @@ def test_a_stored_run_keeps_the_insertion_order_of_graphs_that_are_passed_again(
     stored = store_in_first_format(table | {"topology": sequences.cycle([first, first])})
     again = sequences.cycle([from_networkx(graph, allow_disconnected=True) for graph in graphs])
     np.testing.assert_array_equal(offbeat.replay("old", topology=again).x, stored.x)
+
+
+def test_a_stored_run_keeps_the_nameless_worker_of_its_trace():
+    Path("t.csv").write_text("worker,seconds\nalder,1\n,2\nbirch,9\n")
+    stored = store_in_first_format(
+        {"task": "quadratic", "algorithm": "pure", "fleet": "trace:t.csv"}
+    )
+    resumed = offbeat.resume("old", overrides=["stop.steps=80"])
+    np.testing.assert_array_equal(resumed.trace[:60], stored.trace[:60])
+    assert resumed.experiment.fleet.workers == 3
