@@ -26,6 +26,7 @@ from zmq.auth import load_certificate
 from offbeat.algorithms.gossip import Gossip
 from offbeat.deploy.hosts import Host, Hosts, endpoint
 from offbeat.deploy.plan import SERVER, as_run
+from offbeat.runtime.base.deprecation import accepts_old_arguments
 from offbeat.runtime.base.errors import ConfigError, nearest
 from offbeat.runtime.experiment import files
 from offbeat.runtime.transport import keys as keyring
@@ -64,14 +65,17 @@ class Found:
         self.host = host
         self.all: list[Finding] = []
 
+    @accepts_old_arguments
     def good(self, check: str, text: str) -> None:
         """All is well."""
         self.all.append(Finding(self.host, check, "good", text))
 
+    @accepts_old_arguments
     def note(self, check: str, text: str, mend: str = "") -> None:
         """It may be meant."""
         self.all.append(Finding(self.host, check, "note", text, mend))
 
+    @accepts_old_arguments
     def wrong(self, check: str, text: str, mend: str) -> None:
         """The run would not work."""
         self.all.append(Finding(self.host, check, "wrong", text, mend))
@@ -281,6 +285,7 @@ def _resolves(notes: Found, host: Host) -> bool:
     return True
 
 
+@accepts_old_arguments
 @contextmanager
 def listening(notes: Found, ear: Address) -> Iterator[socket.socket | None]:
     """Listens as nodes with keys do, at all addresses, and says whether that can be done."""

@@ -32,6 +32,7 @@ from offbeat.deploy.doctor import (
 )
 from offbeat.deploy.hosts import Host, Hosts
 from offbeat.deploy.plan import word
+from offbeat.runtime.base.deprecation import accepts_old_arguments
 from offbeat.runtime.ways.letters import Letters
 
 LISTEN_S = 600.0  # that a host listens for the others, at most
@@ -209,6 +210,7 @@ def _clock(notes: list[Finding], host: Host) -> None:
     return None
 
 
+@accepts_old_arguments
 def compare(notes: list[Finding], heard: Mapping[str, Mapping[str, Any]]) -> None:
     """What hosts have to have in common; most of them are right."""
     if not heard:

@@ -10,6 +10,7 @@ from typing import Annotated, Any, NamedTuple
 import tomli_w
 from pydantic import AfterValidator, Field
 
+from offbeat.runtime.base.deprecation import old_names
 from offbeat.runtime.base.errors import ConfigError, nearest
 from offbeat.runtime.base.registry import settings
 from offbeat.runtime.base.toml_files import load_toml
@@ -301,3 +302,6 @@ def _clashes(hosts: list[Host], server: Host | None, through: str) -> list[str]:
         if node.port > 65535
     ]
     return wrong
+
+
+__getattr__ = old_names(__name__)

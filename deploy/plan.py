@@ -10,6 +10,7 @@ import tomli_w
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.deploy.hosts import MOST_HOSTS, MOST_NAME, PORT, Hosts, endpoint, matching, name
+from offbeat.runtime.base.deprecation import old_names
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Reads
 from offbeat.runtime.base.tables import read_text
@@ -357,3 +358,6 @@ def server_endpoint(hosts: Hosts) -> str:
     """Where workers find the server."""
     host = hosts.serving()
     return hosts.through or endpoint(host.address, host.port, host.streams)
+
+
+__getattr__ = old_names(__name__)

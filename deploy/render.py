@@ -246,12 +246,12 @@ def _containers(plan: Deployment, image: str) -> dict[str, Any]:
     }
 
 
-def ssh(plan: Deployment, *, folder: str) -> Files:
+def ssh(plan: Deployment, *, folder: str | None = None) -> Files:
     """A launcher.
 
     Args:
         plan: the run, with hosts.
-        folder: of the run on every host; relative to the home folder.
+        folder: of the run on every host; relative to the home folder. By default offbeat-NAME.
     """
     machines, hosts, nodes_of = _by_host(plan)
     remotes: dict[str, str] = {}
@@ -276,7 +276,7 @@ def ssh(plan: Deployment, *, folder: str) -> Files:
         "launch.sh": _fill(
             "ssh/launch.sh",
             plan=plan,
-            dir=folder,
+            dir=folder or f"offbeat-{plan.name}",
             remotes=remotes,
             commands={node: shlex.join(words) for node, words in commands.items()},
             live=shlex.join(live),

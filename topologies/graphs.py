@@ -12,6 +12,7 @@ import numpy as np
 from pydantic import Field
 from scipy import sparse
 
+from offbeat.runtime.base.deprecation import old_names
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import Count, Natural, Positive, Seed
@@ -296,3 +297,6 @@ def _redraw(attempt: Callable[[np.random.Generator], T | None], name: str, seed:
     raise ConfigError(
         f"{name}: none of {MAX_DRAWS} draws was connected; take more edges or another seed"
     )
+
+
+__getattr__ = old_names(__name__)

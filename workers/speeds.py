@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from offbeat.runtime.base import input_rules
+from offbeat.runtime.base.deprecation import old_names
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import MADE_BY_HAND, NonNegative, Positive, Reads, Registry, Spec
@@ -379,3 +380,6 @@ def parse(text: str | float | list[float]) -> Law:
     if isinstance(text, str) and not re.match(r"\s*[-+.]?\d", text):
         return SPEEDS.parse(text)
     return constant(mean=text.strip() if isinstance(text, str) else float(text))
+
+
+__getattr__ = old_names(__name__)

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.runtime.base.deprecation import old_names
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import (
     Count,
@@ -26,7 +27,6 @@ from offbeat.runtime.base.registry import (
     Spec,
 )
 from offbeat.runtime.base.tensors import dtype_of, fetch, is_tensor, library, load
-from offbeat.runtime.moved import renamed
 from offbeat.workers import custom_inner
 from offbeat.workers.inner import BLOCK as BLOCK
 from offbeat.workers.inner import Inner as Inner
@@ -497,4 +497,4 @@ def local_steps(
     return LocalSteps(rule, steps, clip, warmup, total, last_lr, fresh)
 
 
-__getattr__ = renamed(__name__, {"Momentum": "MomentumSGD"})
+__getattr__ = old_names(__name__)

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.runtime.base.deprecation import old_names
 from offbeat.runtime.base.errors import PeerError
-from offbeat.runtime.moved import renamed
 
 MANY = 2**14  # draws of a subset from which on they are marked, so many at a time, and not sorted
 CHUNK = 2**17  # numbers at a time: fits a cache, and is a multiple of 8
@@ -322,4 +322,4 @@ def _marked(seed: NDArray[np.uint64], d: int, k: int) -> NDArray[np.bool_]:
     return marks
 
 
-__getattr__ = renamed(__name__, {"Reader": "BitReader"})
+__getattr__ = old_names(__name__)

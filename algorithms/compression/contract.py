@@ -24,6 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import CHUNK, BitReader
+from offbeat.runtime.base.deprecation import accepts_old_arguments
 from offbeat.runtime.base.errors import ConfigError, PeerError
 from offbeat.runtime.base.registry import Registry, Spec
 from offbeat.runtime.base.tensors import dtype_of, fetch, finite, is_tensor, joined, library, load
@@ -320,6 +321,7 @@ class Compressor(ABC):
 _NO_RNG = np.random.default_rng(0)  # stands in where nothing is drawn
 
 
+@accepts_old_arguments
 def made(given: "str | Compressor") -> Compressor:
     """A compressor, or the one a text names."""
     return COMPRESSORS.parse(given) if isinstance(given, str) else given

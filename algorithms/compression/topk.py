@@ -110,7 +110,7 @@ class TopK(Sparsifier):
 
     draws = False
 
-    def __init__(self, k: int | float, chunk: int | None) -> None:
+    def __init__(self, k: int | float, chunk: int | None = None) -> None:
         self.k, self.chunk = k, chunk
 
     def _chunks(self, d: int) -> list[tuple[int, int, int]]:

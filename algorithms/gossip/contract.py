@@ -40,6 +40,7 @@ from offbeat.algorithms.base import OptimizerUse, completed
 from offbeat.algorithms.compression.contract import Compressor, error_of, made
 from offbeat.algorithms.compression.identity import Identity
 from offbeat.runtime.base.capabilities import Capabilities, get_declared
+from offbeat.runtime.base.deprecation import warns_of_ambiguous_position
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Spec
 from offbeat.topologies import Topology
@@ -48,6 +49,7 @@ Points = NDArray | tuple[NDArray, ...]
 """Where gradients are wanted; several are answered on one sample."""
 
 
+@warns_of_ambiguous_position
 @dataclass(frozen=True)
 class Channel:
     """Something that is published every round.

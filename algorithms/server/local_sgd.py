@@ -241,7 +241,6 @@ def make_local_updates(dylu: bool, seconds: list[float] | None) -> LocalUpdates 
 
 def windows(
     grace_s: float | None,
-    *,
     charged: bool = True,
     dylu: bool = False,
     seconds: list[float] | None = None,

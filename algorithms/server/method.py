@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.base import completed
 from offbeat.algorithms.server.contract import Algorithm, Server, Update
+from offbeat.runtime.base.deprecation import old_names
 from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.moved import renamed
 
 FACTS = tuple(Update.__annotations__)
 
@@ -341,4 +341,4 @@ class DiscardStale(Rule):
         return g if server.step - update.step < self.threshold else None
 
 
-__getattr__ = renamed(__name__, {"Round": "BarrierMean", "Order": "Picker"})
+__getattr__ = old_names(__name__)

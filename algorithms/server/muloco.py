@@ -14,11 +14,13 @@ quantiser commutes with scaling.
 """
 
 import math
+from typing import cast
 
 from offbeat.algorithms.server.contract import ALGORITHMS
 from offbeat.algorithms.server.local_sgd import windows
 from offbeat.algorithms.server.method import BarrierMean, Method, StepSize
 from offbeat.algorithms.server.outer import Momentum
+from offbeat.runtime.base.deprecation import load_wrapper, old_names
 from offbeat.runtime.base.registry import Fraction, Positive
 
 
@@ -33,11 +35,26 @@ class MuLoCo(Method):
 
 
 @ALGORITHMS.register("muloco")
-def muloco(*, lr: Positive = 0.7, momentum: Fraction = 0.9, sample_shards: bool = False) -> Method:
-    """MuLoCo: DiLoCo of updates that workers compress with error feedback."""
+def muloco(
+    *,
+    lr: Positive = 0.7,
+    momentum: Fraction = 0.9,
+    sample_shards: bool = False,
+    compressor: str | None = None,
+) -> Method:
+    """MuLoCo: DiLoCo of updates that workers compress with error feedback.
+
+    ``compressor`` is deprecated: it compresses on the server. Set the compressor in ``work``.
+    """
+    if compressor is not None:
+        build = load_wrapper("muloco compressor")
+        return cast(Method, build(lr, momentum, sample_shards, compressor))
     plan = windows(math.inf, sample_shards=sample_shards)
     outer = Momentum(momentum, nesterov=True)
     method = MuLoCo(plan, [BarrierMean(), outer, StepSize(lr)])
     method.needs = (_compress("local-steps(muon(fallback=true), steps=30)"), "compressed")
     method.optimizer_use = "outer"
     return method
+
+
+__getattr__ = old_names(__name__)

@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update
+from offbeat.runtime.base.deprecation import old_names
 from offbeat.runtime.base.registry import Positive
 
 
@@ -71,3 +72,6 @@ class Ringleader(Algorithm):
 def ringleader(*, lr: Positive = 0.1) -> Ringleader:
     """Ringleader ASGD: steps with the mean over workers of their mean gradients, from a table."""
     return Ringleader(lr)
+
+
+__getattr__ = old_names(__name__)

@@ -19,11 +19,12 @@ from offbeat.runtime.api.result import Result
 from offbeat.runtime.api.shown import shown
 from offbeat.runtime.base import input_rules
 from offbeat.runtime.base.deadline import JobOverran, limit_jobs
+from offbeat.runtime.base.deprecation import load_wrapper
 from offbeat.runtime.base.errors import ConfigError, Diverged, StorageError, nearest
 from offbeat.runtime.base.logs import log, tell
 from offbeat.runtime.base.registry import plain
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
-from offbeat.runtime.experiment.engines import ENGINES, Engine
+from offbeat.runtime.experiment.engines import ENGINES, Engine, Zmq
 from offbeat.runtime.experiment.experiment import (
     GRAPH,
     SEVERAL,
@@ -173,7 +174,10 @@ def run(
 
 def trackers(experiment: Experiment) -> list[Callback]:
     """Those that its record names."""
-    return [TRACKERS[name]() for name in experiment.record.track]
+    callbacks: list[Callback] = [TRACKERS[name]() for name in experiment.record.track]
+    if isinstance(experiment.engine, Zmq) and experiment.engine.metrics:
+        callbacks.append(load_wrapper("zmq metrics")(experiment.engine.metrics))
+    return callbacks
 
 
 def execute(

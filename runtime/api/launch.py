@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.algorithms.gossip import Gossip
+from offbeat.runtime.base.deprecation import load_wrapper
 from offbeat.runtime.base.errors import ConfigError, StorageError
 from offbeat.runtime.base.logs import tell
 from offbeat.runtime.compute.backend import ComputeBackend
@@ -110,7 +111,11 @@ def _build_loop(
 
 def _backend(e: Experiment, folder: Path | None) -> ComputeBackend | None:
     """Who computes the jobs of ``e``; None: this process."""
-    backend: ComputeBackend | None = e.engine.backend(e, folder)
+    backend: ComputeBackend | None = None
+    if hasattr(e.engine, "backend"):
+        backend = e.engine.backend(e, folder)
+    if backend is None and hasattr(e.engine, "crew"):  # its name in the first release
+        backend = load_wrapper("crew engine")(e, folder)
     if backend is None and isinstance(e.engine, Ray):
         from offbeat.runtime.on_ray.server import RayBackend
 

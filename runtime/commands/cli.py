@@ -21,6 +21,7 @@ from offbeat.algorithms.manifolds import MANIFOLDS
 from offbeat.algorithms.robust import AGGREGATORS
 from offbeat.deploy.cli import deploy, doctor
 from offbeat.runtime.api import api
+from offbeat.runtime.base.deprecation import show_deprecations
 from offbeat.runtime.base.errors import ConfigError, OffbeatError, StorageError, nearest
 from offbeat.runtime.base.logs import telling
 from offbeat.runtime.commands import ABOUT
@@ -315,6 +316,7 @@ def main() -> None:
         format="%(message)s",
         handlers=[RichHandler(console=console, show_path=False)],
     )
+    show_deprecations()
     try:
         app()
     except OffbeatError as error:

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from offbeat.runtime.api.shown import sheet, split_table_to_width
+from offbeat.runtime.base.deprecation import load_wrapper
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.commands.runs import INTERRUPTED, console, say
 from offbeat.runtime.commands.threads import release_torch_threads
@@ -169,12 +170,15 @@ def whatif(
         str | None, typer.Option(help="As accuracy=0.9 (else the loss that the run came to).")
     ] = None,
     seeds: Annotated[int, typer.Option(help="Predictions of each candidate.", min=1)] = 3,
+    loss: Annotated[float | None, typer.Option(hidden=True)] = None,  # now --target loss=VALUE
 ) -> None:
     """Predict the time to a target with other methods, graphs or workers from a recorded trace."""
     from offbeat.runtime.report.whatif import predict, shown
 
     release_torch_threads()
     goal: dict[str, Any] = {}
+    if loss is not None:
+        target = load_wrapper("whatif loss")(loss, target)
     if target is not None:
         apply_override(goal, target)
     rows = predict(folder, algorithm or [], topology or [], workers or [], goal or None, seeds)

@@ -105,6 +105,7 @@ class Zmq(Engine):
         processes: workers begun on this machine; None: as many as the fleet has.
         suspect_after_s: silence after which a worker gets no new jobs; all other times follow.
         most_idle_s: without any worker for so long, the run ends; None: it waits.
+        metrics: deprecated; use the ``--metrics`` flag. Where Prometheus reads the run's metrics.
     """
 
     clocks = "real", "virtual"
@@ -115,6 +116,7 @@ class Zmq(Engine):
     processes: Natural | None = None
     suspect_after_s: Positive = 1.0
     most_idle_s: Positive | None = None
+    metrics: str | None = None
 
     def __post_init__(self) -> None:
         """A time that no network could meet is refused."""

@@ -30,6 +30,7 @@ from offbeat.algorithms.gossip.contract import own_gossip
 from offbeat.algorithms.server import ALGORITHMS, Algorithm
 from offbeat.runtime.base import input_rules as rules
 from offbeat.runtime.base import trees
+from offbeat.runtime.base.deprecation import load_wrapper
 from offbeat.runtime.base.errors import FOREIGN, ConfigError, nearest
 from offbeat.runtime.base.limits import MAX_DIMENSION, MAX_LOCAL_STEPS, check_limit, check_nesting
 from offbeat.runtime.base.names import match_names
@@ -150,6 +151,8 @@ class Experiment:
             self.notes.extend([note] if note else [])
         check_limit("task", self.task.dim, MAX_DIMENSION, "parameters")
         check_limit("work", self.work.steps, MAX_LOCAL_STEPS, "local steps")
+        if self.optimizer is None and any(checks.of_work(self)):
+            self._set("algorithm", load_wrapper("old work")(self.algorithm, self.work))
         checks.refuse(checks.of_experiment(self))
         self.algorithm.check(self.fleet.workers)
         get_splits(self)  # an invalid declaration is reported before the run

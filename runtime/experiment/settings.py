@@ -6,6 +6,7 @@ from typing import Any, Literal
 from pydantic import Field, model_validator
 from pydantic_core import ArgsKwargs
 
+from offbeat.runtime.base.deprecation import OldAttribute, load_wrapper
 from offbeat.runtime.base.errors import ConfigError, nearest
 from offbeat.runtime.base.registry import Count, Finite, Positive, settings
 from offbeat.runtime.experiment.metrics import METRICS, directed
@@ -39,15 +40,15 @@ class Stop:
     wall_s: Positive | None = None
     targets: dict[str, Finite] = Field(default_factory=dict)
 
+    loss = OldAttribute()
+    metric = OldAttribute()
+
     @model_validator(mode="before")
     @classmethod
     def _named(cls, given: ArgsKwargs) -> ArgsKwargs:
         rules = dict(given.kwargs or {})
-        if rules.pop("metric", "loss") != "loss":  # as former run folders have it, of no target
-            raise ConfigError(
-                "a target is said by its metric's name, as stop.accuracy = 0.9, and without "
-                "stop.metric"
-            )
+        if "metric" in rules or rules.get("loss", 0.0) is None:
+            rules = load_wrapper("stop metric")(rules)
         targets = {key: rules.pop(key) for key in list(rules) if key not in (*BOUNDS, "targets")}
         for key, level in targets.items():
             if isinstance(level, bool) or not isinstance(level, int | float):

@@ -4,6 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from offbeat.runtime.base.deprecation import load_wrapper
 from offbeat.runtime.base.errors import ConfigError, OffbeatError, nearest
 from offbeat.runtime.base.registry import Finite, settings
 from offbeat.runtime.experiment import metrics
@@ -22,6 +23,8 @@ class Target:
 
 def target(table: Any) -> Target:
     """From the section of a study's file, ``accuracy = 0.9``."""
+    if isinstance(table, Mapping) and "level" in table:
+        table = load_wrapper("target level")(table)
     if not isinstance(table, Mapping) or len(table) != 1:
         raise ConfigError("target: write a metric and its level, as [target] accuracy = 0.9")
     ((metric, level),) = table.items()

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.runtime.base.deprecation import old_names
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import Streams, rng
 from offbeat.runtime.base.registry import Count, Fraction, Seed, validated
@@ -788,3 +789,6 @@ def _compiled() -> Any:
     import torch
 
     return torch.compile(_vmap_gradients, fullgraph=True, dynamic=False)
+
+
+__getattr__ = old_names(__name__)

@@ -1,0 +1,5 @@
+"""Wrappers that keep programs written for earlier releases working.
+
+Nothing imports this package: ``runtime.base.renames`` names its contents, and they are loaded
+when a program uses an old name.
+"""

@@ -1,0 +1,103 @@
+"""Engines as the first release had them."""
+
+from collections.abc import Mapping, Sequence
+from copy import copy
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from numpy.typing import NDArray
+
+from offbeat.runtime.base.deprecation import warn_deprecated
+from offbeat.runtime.compute.backend import Back, ComputeBackend, ComputeEvent, Failed, Gone
+from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.transport.keys import SERVER
+from offbeat.runtime.transport.metrics import Exporter
+from offbeat.workers.work import Kept
+
+
+class Answer(NamedTuple):
+    """The result of the job with number ``serial``. A backend now returns the ``Job`` itself."""
+
+    serial: int
+    loss: float | None
+    payload: NDArray | bytes
+    kept: Kept
+    spent_s: float
+    nbytes: int = 0
+
+
+class CrewBackend(ComputeBackend):
+    """Adapts a crew, which refers to jobs by their serial numbers, to ``ComputeBackend``."""
+
+    def __init__(self, crew: Any) -> None:
+        self._crew = crew
+        self._awaited: dict[int, Job] = {}
+
+    def submit(self, job: Job) -> None:
+        self._awaited[job.serial] = job
+        self._crew.submit(copy(job))  # the run must not see a result before ``collect``
+
+    def cancel(self, job: Job) -> None:
+        self._awaited.pop(job.serial, None)
+        self._crew.cancel(job.serial)
+
+    def collect(self, timeout_s: float) -> Sequence[ComputeEvent]:
+        events: list[ComputeEvent] = []
+        for event in self._crew.collect(timeout_s):
+            if isinstance(event, Gone | Back):
+                events.append(event)
+                continue
+            serial = event[0] if isinstance(event, Failed) else event.serial
+            job = self._awaited.pop(serial, None)
+            if job is None:  # it was cancelled
+                continue
+            if isinstance(event, Failed):
+                events.append(Failed(job, event.why))
+            else:
+                job.nbytes = event.nbytes
+                events.append(job.answered(event.loss, event.payload, event.kept, event.spent_s))
+        return events
+
+    def saving(self) -> None:
+        self._crew.saving()
+
+    def checkpointed(self, step: int) -> None:
+        self._crew.checkpointed(step)
+
+    def ended(self, reason: str) -> None:
+        self._crew.ended(reason)
+
+    def close(self) -> None:
+        self._crew.close()
+
+
+def start_crew(experiment: Experiment, folder: Path | None) -> ComputeBackend | None:
+    """Return the backend of an engine that has a ``crew`` method; None computes in this process."""
+    engine: Any = experiment.engine
+    warn_deprecated(
+        f"{type(engine).__name__}.crew is deprecated. Subclass offbeat.extend.Engine and return a "
+        "ComputeBackend from its backend method."
+    )
+    crew = engine.crew(experiment, folder)
+    return None if crew is None else CrewBackend(crew)
+
+
+class MetricsCallback:
+    """Serves a run's metrics at the address of ``zmq(metrics=)`` while the run lasts."""
+
+    def __init__(self, address: str) -> None:
+        warn_deprecated("zmq(metrics=) is deprecated. Use the --metrics flag.")
+        self._address = address
+        self._exporter: Exporter | None = None
+
+    def on_start(self, experiment: Experiment, folder: Path | None) -> None:
+        self._exporter = Exporter(self._address, SERVER)
+
+    def on_progress(self, status: Mapping[str, Any]) -> None:
+        assert self._exporter is not None
+        self._exporter.on_progress(status)
+
+    def on_end(self, result: object) -> None:
+        if self._exporter is not None:
+            self._exporter.close()
