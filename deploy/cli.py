@@ -247,7 +247,7 @@ def _write(
             soft_wrap=True,
         )
     if PUSHED in NEXT[recipe] and "/" not in image:
-        console.print("note: to push the image, say where: --image REGISTRY/offbeat:0.1.0")
+        console.print("note: to push the image, say where: --image REGISTRY/offbeat:TAG")
     console.print(f"{site.about}: {len(files)} files in {folder}", soft_wrap=True)
     then = NEXT[recipe].format(device=site.device, image=image)
     if not site.keyed:

@@ -20,7 +20,7 @@ from offbeat.runtime.api.shown import shown
 from offbeat.runtime.base import input_rules
 from offbeat.runtime.base.deadline import JobOverran, limit_jobs
 from offbeat.runtime.base.deprecation import load_wrapper
-from offbeat.runtime.base.errors import ConfigError, Diverged, StorageError, nearest
+from offbeat.runtime.base.errors import ConfigError, Diverged, OffbeatError, StorageError, nearest
 from offbeat.runtime.base.logs import log, tell
 from offbeat.runtime.base.registry import plain
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
@@ -38,11 +38,14 @@ from offbeat.runtime.experiment.experiment import (
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
 from offbeat.runtime.experiment.sizes import check_run_memory
 from offbeat.runtime.experiment.splits import get_splits
+from offbeat.runtime.formats.checkpoints import upgrade_checkpoint
+from offbeat.runtime.formats.corrections import describe_replay, describe_resume, find_corrections
+from offbeat.runtime.formats.originals import ORIGINALS
 from offbeat.runtime.formats.settings import stamp_settings, upgrade_settings
 from offbeat.runtime.gossip.replayed import Replayed, of_peers, peers, read_inputs
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.callbacks import Callback, Callbacks
-from offbeat.runtime.run.folders import begun, check_same, check_trace, check_whole
+from offbeat.runtime.run.folders import begun, check_same, check_trace, check_whole, keep_old_files
 from offbeat.runtime.run.loop import Loop, uninterrupted
 from offbeat.runtime.run.model_files import CONSTANTS, write_task_files
 from offbeat.runtime.run.records import Records, Trace, read_timers, read_trace
@@ -59,7 +62,7 @@ DRAWN = {"picture.png", "report.html", "report-figures"}
 # What a run folder holds.
 WRITTEN = {
     *("experiment.toml", "metrics.jsonl", "trace.jsonl", "checkpoint", "summary.json"),
-    *("server.json", "server.lock", "shapes.json", CONSTANTS, EVENTS),
+    *("server.json", "server.lock", "shapes.json", CONSTANTS, EVENTS, ORIGINALS),
     *(GRAPH, str(Path(GRAPH).with_suffix(saved.PICKLE_SUFFIX))),
     *DRAWN,
 }
@@ -268,6 +271,9 @@ def resume(
     if checkpoint.exist(folder / "checkpoint"):
         state, notes = checkpoint.read(folder / "checkpoint")
         check_same(folder, state, experiment, changed=changed)
+        upgrade_checkpoint(folder, state, experiment)
+        corrections = find_corrections(experiment.table(), state["revision"])
+        experiment.notes.extend(describe_resume(corrections))
         if overrides and experiment.stop.steps and experiment.stop.steps < state["step"]:
             raise ConfigError(
                 f"{folder}: stop.steps={experiment.stop.steps} is behind the run, which has "
@@ -279,9 +285,10 @@ def resume(
             "of a run; bring its folder checkpoint back, or remove these to begin again"
         )
     if overrides or engine is not None or changed:
+        keep_old_files(folder)
         _record(experiment, folder)
     with shown(progress, folder.name) as done:
-        return _finish(loop(experiment, folder, done), folder, told, state, notes)
+        return _finish(loop(experiment, folder, done), folder, told, state, notes, changed)
 
 
 def replay(folder: str | Path, **objects: Unpack[Objects]) -> Result:
@@ -289,8 +296,36 @@ def replay(folder: str | Path, **objects: Unpack[Objects]) -> Result:
 
     The result's model equals the recorded one bit for bit; ``offbeat replay`` compares them.  Peers
     that were started one by one are replayed together: ``folder`` is then that of all theirs.
+
+    A run that started before a correction of its method is replayed under the corrected rule, and
+    cannot match. The result's ``notes`` say so.
     """
     folder = Path(folder)
+    explanation = explain_replay(folder)
+    try:
+        result = _replay(folder, objects)
+    except OffbeatError as error:
+        if explanation is not None:
+            error.add_note(explanation)
+        raise
+    if explanation is not None:
+        log.warning("%s", explanation)
+        result.notes.append(explanation)
+    return result
+
+
+def explain_replay(folder: Path) -> str | None:
+    """Return why a replay of the run in ``folder`` cannot match it, or None if it must."""
+    first = (peers(folder) or [folder])[0]
+    path = first / "experiment.toml"
+    if not (path.exists() and checkpoint.exist(first / "checkpoint")):
+        return None
+    check_whole(path)
+    corrections = find_corrections(read_toml(path), checkpointed(first)["revision"])
+    return describe_replay(corrections) if corrections else None
+
+
+def _replay(folder: Path, objects: Objects) -> Result:
     if parts := peers(folder):
         experiment = load_experiment(parts[0], **objects)
         inputs = of_peers(parts, experiment.fleet.workers)[0]
@@ -394,11 +429,12 @@ def _finish(
     told: Callbacks | None = None,
     state: dict[str, Any] | None = None,
     notes: list[str] | None = None,
+    changed: bool = False,
 ) -> Result:
     """Run the engine to its end, from ``state`` if there is one; have ``told`` know."""
     result, told = None, told or Callbacks()
     try:
-        result = _result(engine, folder, told, state, notes or [])
+        result = _result(engine, folder, told, state, notes or [], changed)
     finally:
         told("on_end", result)
     return result
@@ -425,6 +461,7 @@ def _result(
     told: Callbacks,
     state: dict[str, Any] | None,
     notes: list[str],
+    changed: bool,
 ) -> Result:
     """Run the engine to its end, and gather the result."""
     records, experiment = engine.records, engine.experiment
@@ -436,6 +473,8 @@ def _result(
         engine.shown = partial(told, "on_progress")
         if state is not None:
             engine.restore(state)
+            if not changed:  # a finished run is only loaded, and its files stay as they are
+                engine.saved_at = engine.position
             text = f"goes on from the checkpoint of step {engine.step}"
             if (lost := records.lost) and experiment.real:
                 text += f"; the {lost:,} or more results that came after it are lost"
@@ -478,8 +517,20 @@ def _result(
     if warning := describe_divergence(row.get("loss") for row in result.rows):
         result.notes.append(warning)
         log.warning("%s", warning)
-    if folder is not None:
+    if folder is not None and not _is_summarized(folder, engine, reason):
         summary = {"reason": reason, **final, **facts, "histogram": records.histogram.tolist()}
         summary |= {DIVERGING: True} if warning else {}
         _write(folder / "summary.json", json.dumps(summary, indent=1) + "\n")
     return result
+
+
+def _is_summarized(folder: Path, engine: Loop, reason: str) -> bool:
+    """Return whether the run was only loaded, and summary.json already describes its end."""
+    if engine.position != engine.saved_at:
+        return False
+    try:
+        summary = json.loads((folder / "summary.json").read_text())
+    except (OSError, ValueError):  # it was killed before the summary, or while writing it
+        return False
+    ended = summary.get("reason"), summary.get("step"), summary.get("gradients")
+    return ended == (reason, engine.step, engine.gradients)

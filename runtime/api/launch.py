@@ -19,6 +19,7 @@ from offbeat.runtime.gossip.replayed import RecordedClock
 from offbeat.runtime.gossip.rounds import Rounds
 from offbeat.runtime.node.make import gossip_node
 from offbeat.runtime.run import checkpoint
+from offbeat.runtime.run.folders import keep_old_files
 from offbeat.runtime.run.loop import Loop, Save
 from offbeat.runtime.run.records import Records, Trace
 from offbeat.runtime.server.linked import LinkedLive, LinkedVirtual
@@ -60,6 +61,7 @@ def _saver(e: Experiment, folder: Path) -> Save:
 
     def save(state: dict[str, Any]) -> None:
         state["experiment"] = identity
+        keep_old_files(folder)
         try:
             checkpoint.write(folder / "checkpoint", state["records"]["flushed"], state)
             tell("saved", f"saved a checkpoint of step {state['step']}", step=state["step"])

@@ -40,6 +40,7 @@ EVENTS = {
     "saved": "a checkpoint is on the disk; step",
     "save_failed": "it is not; failed, most (in a row, before the run ends), why",
     "resumed": "the run goes on from a checkpoint; step, skipped (damaged ones), lost (results)",
+    "upgraded": "an earlier release's files are kept before they are replaced; folder",
     "ended": "the process is done; reason",
     "failed": "the process ends with an error; exit_code",
 }

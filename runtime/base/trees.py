@@ -5,8 +5,10 @@ make, so that only state is stored and the object itself is built from its setti
 """
 
 import hashlib
+import inspect
 import json
-from collections.abc import Mapping, Sequence
+import logging
+from collections.abc import Collection, Mapping, Sequence
 from itertools import zip_longest
 from typing import Any
 
@@ -14,8 +16,10 @@ import numpy as np
 import safetensors.numpy as safetensors
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.errors import ConfigError, StorageError
 from offbeat.runtime.base.tensors import fetch, is_tensor
+
+log = logging.getLogger("offbeat")
 
 LEAVES = (bool, int, float, str, type(None), np.ndarray)
 MARK = "\0array"  # stands for an array in the tree; no field has such a name
@@ -25,16 +29,75 @@ class Stateful:
     """Says itself what its state is: the fields in ``_STATE``, or else all without underscore."""
 
     _STATE: Sequence[str] = ()
+    _HAS_USER_FIELDS = False  # whether other code adds fields, which a new object lacks
 
     def state(self) -> dict[str, Any]:
         """What a checkpoint has of it, as a tree."""
-        names = self._STATE or [name for name in vars(self) if not name.startswith("_")]
-        return {name: dump(getattr(self, name)) for name in names}
+        return {name: dump(getattr(self, name)) for name in self._list_state()}
 
     def restore(self, state: Mapping[str, Any]) -> Any:
-        """Continue from what ``state`` answered."""
+        """Load what ``state`` returned; raises StorageError if its keys are not this class's."""
+        declared = self._STATE or [*self._list_state(), *dir(type(self))]
+        known = state if self._HAS_USER_FIELDS else declared
+        check_keys(type(self).__name__, state, self._list_state(), known)
         for name, tree in state.items():
             setattr(self, name, load(getattr(self, name, None), tree))
+
+    def _list_state(self) -> Sequence[str]:
+        return self._STATE or [name for name in vars(self) if not name.startswith("_")]
+
+
+def check_keys(
+    owner: str,
+    stored: Collection[str],
+    required: Collection[str],
+    known: Collection[str] | None = None,
+) -> None:
+    """Raise StorageError unless a checkpoint has exactly the state that ``owner`` has.
+
+    Otherwise a renamed attribute would silently keep its initial value.
+
+    Args:
+        owner: What the state is of, for the message.
+        stored: The keys in the checkpoint.
+        required: The keys that it must have.
+        known: The keys that it may have; by default the required ones.
+    """
+    missing = [key for key in required if key not in stored]
+    unknown = [key for key in stored if key not in (required if known is None else known)]
+    problems = [f"lacks {', '.join(missing)}"] if missing else []
+    problems += [f"has the unknown {', '.join(unknown)}"] if unknown else []
+    if problems:
+        raise StorageError(
+            f"The checkpoint's state of {owner} {' and '.join(problems)}. Other code or other "
+            "settings wrote it: resume with those, or start a new run."
+        )
+
+
+def is_offbeat_class(cls: type) -> bool:
+    """Return whether this package defines ``cls``."""
+    return cls.__module__.partition(".")[0] == "offbeat"
+
+
+def _check_fields(target: object, stored: Collection[str]) -> None:
+    """Check the fields in a checkpoint against those of the object that loads them."""
+    cls = type(target)
+    required = [name for name in vars(target) if name != "spec"]
+    annotated = [name for base in cls.__mro__ for name in inspect.get_annotations(base)]
+    known = {*required, *annotated, *dir(cls)}
+    if is_offbeat_class(cls):
+        check_keys(cls.__name__, stored, required, known)
+        return
+    # A user's class may create attributes while it runs, and may have gained some since.
+    missing = [name for name in required if name not in stored]
+    if missing and not known.issuperset(stored):
+        check_keys(cls.__name__, stored, required, known)
+    elif missing:
+        log.warning(
+            "The checkpoint's state of %s lacks %s, which start at their initial values.",
+            cls.__name__,
+            ", ".join(missing),
+        )
 
 
 def dump(value: Any, where: str = "the algorithm") -> Any:
@@ -69,18 +132,25 @@ def dump(value: Any, where: str = "the algorithm") -> Any:
 
 def digest(value: Any) -> str:
     """What tells ``value`` from others; raises ConfigError as ``dump`` does."""
-    return hashlib.blake2b(dumps({"tree": dump(value)}), digest_size=8).hexdigest()
+    return hash_tree(dump(value))
 
 
-def load(target: Any, tree: Any, where: str = "the algorithm") -> Any:
+def hash_tree(tree: Any) -> str:
+    """Return the digest of what ``dump`` returned."""
+    return hashlib.blake2b(dumps({"tree": tree}), digest_size=8).hexdigest()
+
+
+def load(target: Any, tree: Any, where: str = "the algorithm", strict: bool = True) -> Any:
     """``tree`` as a value; objects are filled in place, everything else is made anew.
 
     Raises:
         ConfigError: there is no object to fill, since the program made it only after the start.
+        StorageError: with ``strict``, an object's fields are not those in the tree.
     """
     if isinstance(tree, list):
         olds = target if isinstance(target, list) else []
-        return [load(old, item, where) for old, item in zip_longest(olds[: len(tree)], tree)]
+        pairs = zip_longest(olds[: len(tree)], tree)
+        return [load(old, item, where, strict) for old, item in pairs]
     if not isinstance(tree, dict):
         return tree
     ((kind, inner),) = tree.items()
@@ -100,8 +170,10 @@ def load(target: Any, tree: Any, where: str = "the algorithm") -> Any:
     if kind == "state":
         target.restore(inner)
         return target
+    if strict:
+        _check_fields(target, inner)
     for key, item in inner.items():
-        setattr(target, key, load(getattr(target, key, None), item, f"{where}.{key}"))
+        setattr(target, key, load(getattr(target, key, None), item, f"{where}.{key}", strict))
     return target
 
 

@@ -197,6 +197,9 @@ def replay(folder: Annotated[Path, typer.Argument(help="The folder of a run.")])
     parts = parts_of(folder) or [folder]
     _restore_threads(parts)
     for part in parts:
+        if explanation := api.explain_replay(part):
+            say(f"{part}: {explanation}")
+            continue
         replayed = api.replay(part).x
         recorded = api.recorded(part)
         if not np.array_equal(recorded, replayed):

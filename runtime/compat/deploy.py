@@ -39,7 +39,7 @@ def connected(port: int) -> list[str]:
 
 def compose(plan: Deployment, image: str) -> str:
     """Return the text of compose.yaml."""
-    return render.compose(plan, image=image)["compose.yaml"]
+    return str(render.compose(plan, image=image)["compose.yaml"])
 
 
 def kubernetes(
@@ -47,7 +47,7 @@ def kubernetes(
 ) -> str:
     """Return the Kubernetes manifest, with ``stay`` as the script that starts a pod's command."""
     files = render.kubernetes(plan, image=image, cpus=cpus, memory=memory, storage=storage)
-    return _replace_script(files["offbeat.yaml"], "stay.sh", stay)
+    return _replace_script(str(files["offbeat.yaml"]), "stay.sh", stay)
 
 
 def kuberay(
@@ -55,7 +55,7 @@ def kuberay(
 ) -> str:
     """Return the RayJob manifest, with ``entry`` as the job's script."""
     files = render.kuberay(plan, image=image, cpus=cpus, memory=memory, storage=storage)
-    return _replace_script(files["rayjob.yaml"], "entry.sh", entry)
+    return _replace_script(str(files["rayjob.yaml"]), "entry.sh", entry)
 
 
 def _replace_script(manifest: str, name: str, script: str) -> str:

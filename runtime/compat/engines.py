@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from copy import copy
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from numpy.typing import NDArray
 
@@ -48,7 +48,8 @@ class CrewBackend(ComputeBackend):
             if isinstance(event, Gone | Back):
                 events.append(event)
                 continue
-            serial = event[0] if isinstance(event, Failed) else event.serial
+            # A crew puts the serial number where ``Failed`` now has the job.
+            serial = cast(int, event.job) if isinstance(event, Failed) else event.serial
             job = self._awaited.pop(serial, None)
             if job is None:  # it was cancelled
                 continue

@@ -23,9 +23,14 @@ def upgrade_settings(path: Path, stored: Table) -> Table:
     found = read_format(path, stored, "run folder", RUN_FORMAT)
     table = deepcopy(stored)
     table.pop(FORMAT_KEY, None)
+    migrate_settings(table, found)
+    return table
+
+
+def migrate_settings(table: Table, found: int) -> None:
+    """Convert a table of format ``found`` to the current format, in place."""
     for version in range(found, RUN_FORMAT):
         MIGRATIONS[version](table)
-    return table
 
 
 def stamp_settings(text: str) -> str:

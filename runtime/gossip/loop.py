@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.runtime.base.trees import check_keys
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.farmed import FarmedWork
 from offbeat.runtime.experiment import metrics
@@ -145,6 +146,11 @@ class VirtualGossip(GossipLoop):
     @abstractmethod
     def _worker_state(self) -> Kept:
         """Return the optimiser state and the buffers ``[n, ...]`` of all nodes."""
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        names = list(self._worker_state())
+        super().restore(state)
+        check_keys("the nodes' workers", self._worker_state(), names, self._worker_state())
 
     def node_buffers(self) -> NDArray | None:
         return self._worker_state().get(BUFFERS)

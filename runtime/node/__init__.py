@@ -1,5 +1,5 @@
 """One gossip node, without clock or socket."""
 
-from offbeat.runtime.moved import attributes
+from offbeat.runtime.base.deprecation import old_private_names
 
-__getattr__ = attributes("node")
+__getattr__ = old_private_names("node")

@@ -91,6 +91,8 @@ class PairNode(MethodNode):
     was), and what went over each compressed link, out and back.
     """
 
+    _HELD = ("_values", "_got", "_out", "_back")
+
     def __init__(
         self, x: NDArray, names: Sequence[str], code: Callable[[str, NDArray], CodedVector | None]
     ) -> None:
@@ -133,13 +135,14 @@ class PairNode(MethodNode):
                 links.pop(j, None)
 
     def state(self) -> dict[str, Any]:
-        held = {name: getattr(self, name) for name in ("_values", "_got", "_out", "_back")}
+        held = {name: getattr(self, name) for name in self._HELD}
         frames = {name: coded and coded.frame for name, coded in self._coded.items()}
         parts = {"fields": self.fields(), "held": held, "frames": frames}
         return {name: trees.dump(part) for name, part in parts.items()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         fields, held, frames = (trees.load(None, state[n]) for n in ("fields", "held", "frames"))
+        trees.check_keys(type(self).__name__, held, self._HELD)
         vars(self).update(fields | held)
         for name, frame in frames.items():
             self._coded[name] = frame and CodedVector(self._values[name], frame=frame)

@@ -24,7 +24,7 @@ from offbeat.algorithms.gossip import Channel
 from offbeat.runtime.base.errors import PeerError
 from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.tensors import finite, in_pieces
-from offbeat.runtime.base.trees import Stateful
+from offbeat.runtime.base.trees import Stateful, check_keys
 from offbeat.runtime.node.network import NOTHING, LocalView, Network
 
 Item = bytes | NDArray | None
@@ -100,6 +100,7 @@ class MethodNode(Stateful):
         common: whether all start at one point.
     """
 
+    _HAS_USER_FIELDS = True
     _lines: Mapping[str, Line]
 
     def __init__(self, x: NDArray, lines: Mapping[str, Line], common: bool) -> None:
@@ -139,6 +140,7 @@ class MethodNode(Stateful):
     def restore(self, state: Mapping[str, Any]) -> None:
         self._starting = state["starting"]
         super().restore(state["fields"])
+        check_keys("the method's channels", state["lines"], self._lines)
         for name, line in self._lines.items():
             line.restore(state["lines"][name])
 

@@ -476,11 +476,13 @@ class GossipNode(ABC, trees.Stateful):
         super().restore(state["fields"])
         for j, fields in state["links"]:
             link = self.links[j] = Edge(OPEN)
+            trees.check_keys("a link", fields, vars(link))
             vars(link).update(fields | {"state": EdgeState(fields["state"])})
         self.counts = Counter(state["counts"])
-        if self._owns_state and self.worker_state:
-            stored = state.get("worker_state", {})
-            self.worker_state |= {name: row.copy() for name, row in stored.items()}
+        saved = state["worker_state"] if self._owns_state and self.worker_state else None
+        if saved is not None:  # None of an early format, which did not save it
+            trees.check_keys("a node's worker", saved, self.worker_state, saved)
+            self.worker_state = {name: row.copy() for name, row in saved.items()}
         if (job := state["job"]) is not None:
             self.job = Compute(job[0], tuple(job[1]))
         if state["node"] is not None:

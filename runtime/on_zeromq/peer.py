@@ -32,6 +32,8 @@ from offbeat.runtime.base.errors import ComputeError, ConfigError, PeerError, Re
 from offbeat.runtime.base.logs import Reminder, identify, tell
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.formats.checkpoints import upgrade_checkpoint
+from offbeat.runtime.formats.corrections import describe_resume, find_corrections
 from offbeat.runtime.gossip.hosted import Envelope, NodeLoop
 from offbeat.runtime.node.effects import Compute
 from offbeat.runtime.node.make import gossip_node
@@ -174,6 +176,9 @@ class PeerProcess:
             return None, []
         state, notes = checkpoint.read(self.folder / "checkpoint")
         folders.check_same(self.folder, state, self.experiment, apart="evaluate.")
+        folders.keep_old_files(self.folder)
+        upgrade_checkpoint(self.folder, state, self.experiment)
+        notes += describe_resume(find_corrections(self.experiment.table(), state["revision"]))
         return state, notes
 
     # -- The loop --------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from offbeat.runtime.base.errors import StorageError
 from offbeat.runtime.base.logs import Note, tell
 from offbeat.runtime.experiment.checks import of_peers, refuse
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.formats.settings import stamp_settings
 from offbeat.runtime.gossip.hosted import NodeLoop, NodeReport
 from offbeat.runtime.node.make import gossip_node
@@ -133,6 +134,7 @@ class Keeping(Driven):
         self.folder = peer.folder
         super().__init__(peer)
         self._identity = self.experiment.identity()
+        self._revision = REVISION
         self.limit = self.experiment.ends.steps or math.inf
         self._evaluations = Evaluations(self.experiment, recorded=True)
         self._side = ThreadPoolExecutor(1)  # evaluates and saves
@@ -155,6 +157,7 @@ class Keeping(Driven):
 
     def begin(self, state: dict[str, Any] | None) -> None:
         if state is not None:
+            self._revision = state["revision"]
             self.records.restore(state["records"])
             if self.loop_model is not None:
                 self.loop_model.restore(state)
@@ -227,6 +230,7 @@ class Keeping(Driven):
             "time_s": self.peer.hosted.now_s(),
             "records": self.records.state(),
             "experiment": self._identity,
+            "revision": self._revision,
         }
 
     def _write(self, state: dict[str, Any]) -> None:

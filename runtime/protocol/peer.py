@@ -41,9 +41,18 @@ from offbeat.runtime.protocol import messages as say
 from offbeat.runtime.protocol import wire
 from offbeat.runtime.protocol.channel import WINDOW, Full, ReliableChannel
 from offbeat.runtime.protocol.messages import DONE, GATHERING, LEFT, RUNNING, SAVED
+from offbeat.runtime.protocol.mismatch import describe_mismatch
 from offbeat.runtime.protocol.roster import GRAVE, MOST_OFFENCES, excuse
 from offbeat.runtime.protocol.slot import PROCESS, RESETS, Fed, Neighbour, incarnation, process
-from offbeat.runtime.protocol.wire import Assembly, Buffer, Header, Received, pack, parcels
+from offbeat.runtime.protocol.wire import (
+    MOST_NAME,
+    Assembly,
+    Buffer,
+    Header,
+    Received,
+    pack,
+    parcels,
+)
 
 MOST_INCARNATIONS = 2**16
 MOST_SAID = 500  # characters of what differs
@@ -409,8 +418,15 @@ class PeerProtocol(Fed):
         here = [line for line in mine if line not in theirs]
         there = [line for line in theirs if line not in mine]
         text = f"here {', '.join(here) or 'nothing'}; there {', '.join(there) or 'nothing'}"
+        reason = f"{n.name} runs another experiment: {text[:MOST_SAID]}"
+        # The first line has the version, which explains any other difference.
+        versions = [lines[0].partition("offbeat ")[2] for lines in (mine, theirs) if lines]
+        if len(versions) == 2 and all(versions) and versions[0] != versions[1]:
+            text = reason = describe_mismatch(
+                self.name, versions[0], n.name, versions[1][:MOST_NAME]
+            )
         if self._differs is None:
-            self._differs = now_s, f"{n.name} runs another experiment: {text[:MOST_SAID]}"
+            self._differs = now_s, reason
             self.notes.append(Note("differs", self._differs[1], {"why": text[:MOST_SAID]}))
 
     # -- Time and what goes out ------------------------------------------------------------------

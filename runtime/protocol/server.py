@@ -26,6 +26,7 @@ from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.protocol import messages as say
 from offbeat.runtime.protocol import wire
 from offbeat.runtime.protocol.channel import Full, ReliableChannel
+from offbeat.runtime.protocol.mismatch import describe_mismatch
 from offbeat.runtime.protocol.roster import (
     GRAVE,
     MOST_OFFENCES,
@@ -267,7 +268,7 @@ class ServerProtocol(Fed):
             self._waiting.append(address)
         try:
             if hello.package != self._package:
-                why = f"it runs offbeat {hello.package}, the server {self._package}"
+                why = describe_mismatch("the worker", hello.package, "the server", self._package)
                 raise NotNow(why, None)
             member = self.roster.hello(head.node, hello.nonce, now_s)
         except NotNow as refusal:

@@ -28,6 +28,7 @@ from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.protocol import messages as say
 from offbeat.runtime.protocol.channel import WINDOW, ReliableChannel
+from offbeat.runtime.protocol.mismatch import complete_refusal
 from offbeat.runtime.protocol.roster import MOST_OFFENCES
 from offbeat.runtime.protocol.wire import (
     PIECE_BYTES,
@@ -181,7 +182,7 @@ class WorkerProtocol:
         if refusal.replaced:
             self._end(Fenced(f"{refusal.why}; this one ends"))
         elif refusal.retry_s < 0:
-            self._end(Refused(f"the server refuses this worker: {refusal.why}"))
+            self._end(Refused(f"the server refuses this worker: {complete_refusal(refusal.why)}"))
         else:
             self.state, self.pulse = "calling", None
             self._hello_s = now_s + refusal.retry_s

@@ -43,7 +43,7 @@ from offbeat.runtime.studies import study as studies
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.cell import VERSION
 from offbeat.runtime.studies.fits import MOST_LINES, against
-from offbeat.runtime.studies.lines import read_cells
+from offbeat.runtime.studies.stored import describe_corrected_cells
 from offbeat.topologies import TOPOLOGIES
 from offbeat.topologies.saved import SAVED
 
@@ -186,8 +186,7 @@ def _gathered(folders: Sequence[Path]) -> tuple[list[RecordedRun], list[str], li
 
 
 def _study(folder: Path, several: bool) -> tuple[studies.Study, list[RecordedRun], list[str]]:
-    study = studies.Study.read(folder / studies.FILE, build=False)  # its data may be gone
-    done = read_cells(folder)
+    study, done = studies.open_study(folder)
     missing, wanted = study.plan(done)
     runs, failed = [], []
     for cell in wanted:
@@ -202,12 +201,10 @@ def _study(folder: Path, several: bool) -> tuple[studies.Study, list[RecordedRun
         if row["error"]:
             failed.append(f"{tables.name(axes)}, seed {cell.seed}: {row['error']}")
             continue
-        kept = folder / studies.FOLDERS / cell.key
+        kept = folder / studies.FOLDERS / Path(line["cell"]).name
         runs.append(RecordedRun(axes, cell.seed, line, row, kept if kept.exists() else None))
     notes = [f"{len(missing):,} runs of {study.name} are still to be done."] if missing else []
-    others = {line.get("version", VERSION) for line in done.values()} - {VERSION}
-    if others:
-        notes.append(f"Not shown: runs of offbeat {', '.join(sorted(others))}; this is {VERSION}.")
+    notes += describe_corrected_cells(done)
     if failed:
         notes.append(f"{len(failed)} cells failed. The first: {failed[0]}")
     return study, runs, notes

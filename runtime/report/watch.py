@@ -19,7 +19,6 @@ from offbeat.runtime.experiment.metrics import TEST_METRICS, describe, said
 from offbeat.runtime.experiment.splits import merge_splits, read_splits
 from offbeat.runtime.report import recorded, report
 from offbeat.runtime.studies import study as studies
-from offbeat.runtime.studies.lines import read_cells
 from offbeat.runtime.studies.table import REACHED
 
 BARS = "▁▂▃▄▅▆▇█"
@@ -82,8 +81,7 @@ def _fraction(folder: Path, last: dict[str, Any]) -> float:
 
 
 def _study(folder: Path) -> tuple[Group, bool]:
-    study = studies.Study.read(folder / studies.FILE, build=False)
-    done = read_cells(folder)
+    study, done = studies.open_study(folder)
     missing, wanted = study.plan(done)
     failed = [line for line in done.values() if "error" in line]
     text = Text(f"{study.name}: {len(done):,} runs done, {len(missing):,} to go")

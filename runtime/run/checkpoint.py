@@ -8,8 +8,8 @@ import hashlib
 import json
 import os
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from logging import ERROR
 from pathlib import Path
 from typing import Any
@@ -22,8 +22,11 @@ from safetensors.numpy import save
 from offbeat.runtime.base import trees
 from offbeat.runtime.base.errors import StorageError, passes
 from offbeat.runtime.base.logs import tell
+from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
+from offbeat.runtime.formats.versions import CHECKPOINT_FORMAT, check_not_newer
 
-FORMAT = "offbeat checkpoint 3"
+FORMAT_NAME = "offbeat checkpoint "
+FORMAT = f"{FORMAT_NAME}{CHECKPOINT_FORMAT}"
 KEPT = 2
 SOONER = 30  # the first wait for a save is so much shorter than the last,
 SHARE = 0.01  # if saves then take no more than this of the time
@@ -103,7 +106,14 @@ def exist(folder: Path) -> bool:
 
 
 def read(folder: Path) -> tuple[dict[str, Any], list[str]]:
-    """The newest good state, and a sentence for each newer checkpoint that had to be skipped."""
+    """Return the newest good state, and a note for each newer checkpoint that was skipped.
+
+    The state is as it was stored, with its ``format`` and ``revision``. Resuming from it needs
+    ``formats.checkpoints.upgrade_checkpoint``.
+
+    Raises:
+        StorageError: There is none, or a later release wrote it.
+    """
     skipped: list[str] = []
     for path in _newest_first(folder):
         try:
@@ -117,15 +127,36 @@ def read(folder: Path) -> tuple[dict[str, Any], list[str]]:
 def _read_one(path: Path) -> dict[str, Any]:
     with safe_open(path, framework="numpy") as file:
         header = file.metadata() or {}
+        version = _parse_format(header)
+        check_not_newer(path, "checkpoint", version, CHECKPOINT_FORMAT)
         arrays = {key: file.get_tensor(key) for key in file.keys()}  # noqa: SIM118
-    if header.get("format") != FORMAT:
-        raise ValueError(f"its format is {header.get('format')!r}, not {FORMAT!r}")
     if header["digest"] != _digest(header["state"], arrays):
         raise ValueError("its digest is wrong")
     state = trees.fill(json.loads(header["state"]), arrays)
     if not isinstance(state, dict):
         raise ValueError("it holds no state")
+    state["format"] = version
+    state.setdefault("revision", version if version <= LAST_UNRECORDED_REVISION else REVISION)
     return state
+
+
+def _parse_format(header: Mapping[str, str]) -> int:
+    text = header.get("format", "")
+    number = text.removeprefix(FORMAT_NAME)
+    if number == text or not number.isdecimal() or int(number) < 1:
+        raise ValueError(f"its format is {header.get('format')!r}, not {FORMAT!r}")
+    return int(number)
+
+
+def list_outdated(folder: Path) -> list[Path]:
+    """Return the checkpoints in ``folder`` that have an earlier format."""
+    outdated = []
+    for path in _newest_first(folder):
+        # A damaged file is reported when it is read, and is not worth keeping.
+        with suppress(ValueError, OSError, SafetensorError), safe_open(path, "numpy") as file:
+            if _parse_format(file.metadata() or {}) < CHECKPOINT_FORMAT:
+                outdated.append(path)
+    return outdated
 
 
 def _newest_first(folder: Path) -> list[Path]:

@@ -10,6 +10,8 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.toml_files import load_toml
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment, Record
+from offbeat.runtime.formats.identity import upgrade_identity
+from offbeat.runtime.formats.originals import keep_originals
 from offbeat.runtime.formats.settings import upgrade_settings
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.run import checkpoint
@@ -60,9 +62,11 @@ def check_same(
         changed: whether it may be another, with a model as large.
         apart: what the keys begin with that may differ anyway.
     """
-    was, now = state.get("experiment", {}), experiment.identity()
-    other = files.differences(_without(was, apart), _without(now, apart))
-    if "experiment" in state and other and not changed:
+    other = ""
+    if "experiment" in state and not changed:  # format 1 has none
+        was = upgrade_identity(state["experiment"], state["format"], experiment)
+        other = files.differences(_without(was, apart), _without(experiment.identity(), apart))
+    if other:
         raise ConfigError(
             f"{folder}: the experiment is not that of the run: {other}; put it back, take another "
             "folder, or say that it may differ: offbeat resume --changed"
@@ -72,6 +76,13 @@ def check_same(
             f"{folder}: the run has a model of {len(state['x']):,} numbers, and the task one of "
             f"{experiment.task.dim:,}"
         )
+
+
+def keep_old_files(folder: Path) -> None:
+    """Keep the files of an earlier release in a run folder, before any of them is replaced."""
+    if outdated := checkpoint.list_outdated(folder / "checkpoint"):
+        replaced = [folder / name for name in ("experiment.toml", "summary.json")]
+        keep_originals(folder, outdated + [path for path in replaced if path.exists()])
 
 
 def check_given(folder: Path, there: Experiment, given: Experiment) -> None:

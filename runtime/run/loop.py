@@ -15,6 +15,7 @@ from offbeat.runtime.base.errors import ConfigError, Diverged, nearest
 from offbeat.runtime.base.trees import Stateful
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.run.checkpoint import Attempts
 from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
@@ -102,6 +103,8 @@ class Loop(ABC, Stateful):
         self.shown: Callable[[dict[str, Any]], None] = lambda status: None  # now and then
         self.on_diverged: Callable[[str], None] = lambda why: None  # before ``close``
         self.loop_model: LoopModel | None = None  # set if the workers are users' training loops
+        self.revision = REVISION  # that the run started with; see ``formats.corrections``
+        self.saved_at: tuple[float, ...] | None = None  # the position of the restored checkpoint
         self._judged: dict[str, float] = {}  # the last row that was compared with the targets
 
     @property
@@ -168,10 +171,12 @@ class Loop(ABC, Stateful):
             read["buffers"] = buffers
         if self.loop_model is not None:
             read |= self.loop_model.state()
+        read["revision"] = self.revision
         return {**read, "records": self.records.state(), "loop": super().state()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self._started = True
+        self.revision = state["revision"]
         self.records.restore(state["records"])
         super().restore(state["loop"])
         if self.loop_model is not None:
@@ -368,6 +373,12 @@ class Loop(ABC, Stateful):
         """End after the current event."""
         self._interrupted, self._alarm_s = True, 0.0
 
+    @property
+    def position(self) -> tuple[float, ...]:
+        """How far the run has come. Real time passes without it, and does not count."""
+        time_s = 0.0 if self.experiment.real else self.time_s
+        return self.step, self.gradients, len(self.records.metrics), time_s
+
     def _checkpoint(self) -> None:
-        if self._save is not None and self._sound():
+        if self._save is not None and self._sound() and self.position != self.saved_at:
             self._save(self.state())

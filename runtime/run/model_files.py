@@ -76,16 +76,22 @@ def can_resume(folder: Path) -> bool:
     return (folder / shapes.FILE).exists() and checkpoint.exist(folder / "checkpoint")
 
 
+def lacks_layout(folder: Path) -> bool:
+    """Return whether the folder has a checkpoint, but not the names of its parameters."""
+    return checkpoint.exist(folder / "checkpoint") and not (folder / shapes.FILE).exists()
+
+
 def read_layout(folder: Path) -> Shapes:
     """Return the names and shapes of the pieces of the flat vector.
 
     Raises:
         StorageError: The file is missing or damaged.
     """
-    if checkpoint.exist(folder / "checkpoint") and not (folder / shapes.FILE).exists():
+    if lacks_layout(folder):
         raise StorageError(
             f"{folder / shapes.FILE}: cannot be read (no such file), so the run's parameters have "
-            "no names. For an older run of a TorchTask, use offbeat.resume(folder).model()."
+            "no names. For an older run of a TorchTask, pass its model: "
+            "offbeat.weights(folder, model)."
         )
     with _reading(folder / shapes.FILE) as path:
         return shapes.read(path.read_text())

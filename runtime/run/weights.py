@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -16,6 +17,7 @@ from offbeat.runtime.base.model_state import Arrays
 from offbeat.runtime.base.modules import unwrap_names
 from offbeat.runtime.base.shapes import Shapes
 from offbeat.runtime.compute.flat import match_parameters, named
+from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION
 from offbeat.runtime.run import checkpoint, model_files
 from offbeat.runtime.run.loop_model import LoopModel
 
@@ -72,6 +74,7 @@ def weights(folder: str | Path, model: nn.Module | None = None) -> dict[str, NDA
         model: If given, it is checked against the run's model and the keys are named as in its
             ``state_dict``, with the prefixes that ``torch.compile`` or ``DistributedDataParallel``
             add. A warning names the entries that the folder lacks. The model is not changed.
+            It is required for a ``TorchTask`` run of offbeat 0.1, which stored no names.
 
     Returns:
         NumPy arrays that ``load_state_dict`` accepts as they are. Tensors of a type that NumPy
@@ -83,9 +86,26 @@ def weights(folder: str | Path, model: nn.Module | None = None) -> dict[str, NDA
         StorageError: The folder holds no run of a torch model.
     """
     folder = Path(folder)
+    if model is not None and model_files.lacks_layout(folder):
+        state = checkpoint.read(folder / "checkpoint")[0]
+        if state["revision"] <= LAST_UNRECORDED_REVISION:
+            return _split_by_model(folder, state["x"], model)
     layout, constants = model_files.read_layout(folder), model_files.read_constants(folder)
     state = checkpoint.read(folder / "checkpoint")[0]
     return assemble_state(layout, state["x"], state.get("buffers") or {}, constants, model)
+
+
+def _split_by_model(folder: Path, x: NDArray, model: nn.Module) -> dict[str, NDArray]:
+    """Return the weights of a TorchTask run of 0.1: its trainable parameters, in their order."""
+    parameters = model.named_parameters()
+    layout = [(name, tuple(one.shape)) for name, one in parameters if one.requires_grad]
+    size = sum(math.prod(shape) for _, shape in layout)
+    if size != len(x):
+        raise ConfigError(
+            f"model: it has {size:,} trainable numbers, but the run in {folder} has {len(x):,}. "
+            "Pass the model that the run was started with."
+        )
+    return assemble_state(layout, x, {}, None, model)
 
 
 def load_loop_model(module: nn.Module, loop_model: LoopModel, x: NDArray) -> nn.Module:

@@ -33,6 +33,7 @@ from offbeat.workers.work import Gradient, hears, width
 
 log = logging.getLogger("offbeat")
 MOST_FAILURES = 3  # of one job, before the run is given up
+JOB_FIELDS = [name for name in Job.__slots__ if name not in ("buffers", "constants")]  # required
 
 ServerEvent = Job | Left | Joined | Timer | TraceNote
 
@@ -503,6 +504,8 @@ class Ledger(ABC, trees.Stateful):
     def restore(self, state: Mapping[str, Any]) -> None:
         """See ``Stateful``; ``_hand_all`` is to follow."""
         counters = dict(state["counters"])
+        trees.check_keys(type(self).__name__, counters, self._STATE)
+        trees.check_keys("the workers", counters["_kept"], self._kept, counters["_kept"])
         self._kept.update(counters.pop("_kept"))  # the backend's, too
         vars(self).update(counters)
         self._away, self._seen = set(state["away"]), set(state["seen"])
@@ -519,6 +522,8 @@ class Ledger(ABC, trees.Stateful):
         for fields in state["jobs"]:
             fields["x"].flags.writeable = False
             job = Job(0, 0, 0, fields["x"])
+            required = [name for name in JOB_FIELDS if hasattr(job, name)]
+            trees.check_keys("a job", fields, required, Job.__slots__)
             for key, value in fields.items():
                 setattr(job, key, value)
             if job.order < 0:

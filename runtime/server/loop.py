@@ -480,7 +480,8 @@ class ServerLoop(Loop):
 
     def _checkpoint(self) -> None:
         if self._save is not None and self._sound():
-            trees.load(self._blank, trees.dump(self.algorithm))  # could it be read back?
+            # Could it be read back?
+            trees.load(self._blank, trees.dump(self.algorithm), strict=False)
         super()._checkpoint()
 
     def restore(self, state: Mapping[str, Any]) -> None:

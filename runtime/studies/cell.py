@@ -45,6 +45,7 @@ from offbeat.runtime.experiment.experiment import (
     make_settings,
 )
 from offbeat.runtime.experiment.splits import get_splits
+from offbeat.runtime.formats.corrections import FIRST_REVISION, LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.gossip.loop import summarise_nodes
 from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.topologies.spectral import WINDOW, effective_gap
@@ -56,7 +57,11 @@ from offbeat.workers.tasks.shards import nbytes
 from offbeat.workers.tasks.side_by_side import SideBySide
 
 MOST_TAUS = 1000  # of the staleness histogram; the last one stands for all beyond
-VERSION = version("offbeat")  # what the same settings give may change with it
+VERSION = version("offbeat")
+FIRST_RELEASE_KEYS = {  # of its lines, which have no digest
+    *("cell", "version", "settings", "reason", "final", "curve"),
+    *("histogram", "topology", "wall_s", "error"),
+}
 POINTS = 17  # of a line between two models
 PROBED_SAMPLES = 128  # on which a torch task is evaluated to learn which metrics it has
 MOST_GAP = 2000  # nodes up to which gaps are computed in passing
@@ -109,7 +114,7 @@ def run(job: CellJob) -> bytes:
 
 def begun(cell: str, table: dict[str, Any]) -> dict[str, Any]:
     """What is known of a cell before it is run."""
-    return {"cell": cell, "version": VERSION, "settings": table}
+    return {"cell": cell, "version": VERSION, "revision": REVISION, "settings": table}
 
 
 def encode(line: dict[str, Any]) -> bytes:
@@ -121,10 +126,12 @@ def encode(line: dict[str, Any]) -> bytes:
 def decode(text: bytes) -> dict[str, Any]:
     """What ``encode`` was given; raises ValueError where it is not what was written."""
     before = text[: -len(_end(b""))] + b"}"
-    if text != before[:-1] + _end(before):
+    if text == before[:-1] + _end(before):
+        return {"revision": LAST_UNRECORDED_REVISION, **msgspec.json.decode(before)}
+    line = msgspec.json.decode(text)
+    if not isinstance(line, dict) or line.keys() - FIRST_RELEASE_KEYS or "settings" not in line:
         raise ValueError("its digest is wrong")
-    line: dict[str, Any] = msgspec.json.decode(before)
-    return line
+    return line | {"revision": FIRST_REVISION}
 
 
 def _end(text: bytes) -> bytes:

@@ -28,8 +28,8 @@ def read_cells(folder: Path) -> Done:
                         done[line["cell"]] = line
                     except (ValueError, KeyError, TypeError):
                         raise StorageError(
-                            f"{folder / CELLS} line {number}: is not what was written; remove the "
-                            "line, and its cell is run again"
+                            f"{folder / CELLS} line {number}: is damaged. Restore the file from a "
+                            "backup, or remove that line to run its cell again."
                         ) from None
     except FileNotFoundError:
         return {}

@@ -11,6 +11,7 @@
     [limits]                  # of one cell
     [quick]                   # dotted keys of this file with smaller values, for --quick
     [files]                   # written by a study: what was in the files that it reads
+    format, revision          # written by a study: see ``stored`` and ``formats.corrections``
 
 A cell's name is the hash of its complete settings, and of what is in the files that they name (not
 of where those are), so a study that was interrupted, or whose grid
@@ -30,10 +31,10 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-import tomli_w
-
 from offbeat.algorithms.gossip import ALGORITHMS
+from offbeat.runtime.base import input_rules
 from offbeat.runtime.base.errors import ConfigError, nearest
+from offbeat.runtime.base.logs import log
 from offbeat.runtime.base.registry import (
     AtLeastOne,
     Positive,
@@ -46,16 +47,28 @@ from offbeat.runtime.base.registry import (
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import KEYS, make_settings, read_toml
 from offbeat.runtime.experiment.overrides import apply_override, once, put
-from offbeat.runtime.run.checkpoint import write_whole
+from offbeat.runtime.formats.corrections import (
+    LAST_UNRECORDED_REVISION,
+    REVISION,
+    find_earlier_defaults,
+)
+from offbeat.runtime.formats.versions import FORMAT_KEY
 from offbeat.runtime.studies import cell, judge, pool
 from offbeat.runtime.studies.cell import BUDGETS
 from offbeat.runtime.studies.fits import Bound
 from offbeat.runtime.studies.lines import CellsFile, Done, Line, read_cells
+from offbeat.runtime.studies.stored import (
+    FILE,
+    REVISION_KEY,
+    describe_corrected_cells,
+    read_study_table,
+    write_study_table,
+)
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.tasks import TASKS
 from offbeat.workers.work import WORK
 
-FILE, FOLDERS = "study.toml", "runs"
+FOLDERS = "runs"
 PARTS = {"task": TASKS, "algorithm": ALGORITHMS, "topology": TOPOLOGIES, "work": WORK}
 FACTORIES = ("optimizer", "scheduler")  # parts whose options are torch's, not a registry's
 SECTIONS = (
@@ -72,6 +85,8 @@ SECTIONS = (
     "limits",
     "quick",
     "files",
+    FORMAT_KEY,
+    REVISION_KEY,
 )
 MOST_CELLS = 1_000_000
 
@@ -132,16 +147,22 @@ class Study:
             raise ConfigError(f'unknown key "{unknown[0]}"{nearest(unknown[0], SECTIONS)}')
         self.source = table
         self.files: dict[str, str] = {} if build else dict(_section(table, "files"))  # as named
+        # A study keeps the defaults and the input rules that it started with.
+        self.revision = table.get(REVISION_KEY, REVISION)
+        if type(self.revision) is not int:
+            raise ConfigError(f"{REVISION_KEY} is written by offbeat; remove it from this file.")
         self.name = str(table.get("name", "study"))
         self.about = " ".join(str(table.get("about", "")).split())
         self.base = deepcopy(dict(_section(table, "experiment")))
         self.base["record"] = {"trace": False, **_section(self.base, "record")}
+        if self.revision <= LAST_UNRECORDED_REVISION:
+            self.base.setdefault(input_rules.KEY, input_rules.LEGACY)
         self.axes = _lists(_section(table, "grid"), "grid")
         for key in ("algorithm", "topology", "mode"):  # lists, as in any experiment file
             if isinstance(self.base.get(key), list):
                 self.axes.setdefault(key, self.base.pop(key))
         for part in {*PARTS, *FACTORIES} & self.base.keys():
-            self.base[part] = _written_out(part, self.base[part])
+            self.base[part] = _written_out(part, self.base[part], self.revision)
         if not isinstance(groups := table.get("zip", []), list):
             raise ConfigError(f"zip must be tables, as [[zip]], not {groups!r}")
         self.zipped = [_lists(group, "zip") for group in groups]
@@ -248,16 +269,47 @@ class Study:
     def _cell(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> Cell:
         """The cell at ``axes``, of ``share`` of the length."""
         table = self._table(axes, seed, share)
-        known_by = files.rewritten(table, self._content)
-        text = json.dumps([cell.VERSION, known_by], sort_keys=True, default=str)
-        return Cell(hashlib.sha256(text.encode()).hexdigest()[:16], axes, seed, table)
+        return Cell(_hash_settings(files.rewritten(table, self._content)), axes, seed, table)
+
+    def read_done(self, folder: Path) -> Done:
+        """Return the finished cells in ``folder``, under the keys that this study gives them.
+
+        Another release may have had fewer options, and so other keys for the same cells.
+        """
+        stored = read_study_table(folder) if (folder / FILE).exists() else {}
+        digests = _section(stored, "files")
+        done: Done = {}
+        for key, line in read_cells(folder).items():
+            is_current = line.get("version") == cell.VERSION and line["revision"] == REVISION
+            done[key if is_current else self._find_key(line, digests)] = line
+        return done
+
+    def _find_key(self, line: Line, digests: Mapping[str, str]) -> str:
+        """Return the key of a line that another release wrote; ``digests`` are of its files."""
+        table = deepcopy(line["settings"])
+        recorded = {**digests, **table.pop("files", {})}
+        if line["revision"] <= LAST_UNRECORDED_REVISION:
+            table.setdefault(input_rules.KEY, input_rules.LEGACY)
+        try:
+            for part in PARTS.keys() & table.keys():
+                table[part] = _written_out(part, table[part], line["revision"])
+        except ConfigError:  # a part that is not registered here, so no cell of this study
+            return str(line["cell"])
+        if "record.trace" not in self.axes:  # run folders turn the trace on without changing keys
+            table["record"]["trace"] = self.base["record"]["trace"]
+
+        def find_digest(text: str, reads: Reads) -> str:
+            return recorded.get(text) or self._content(text, reads)
+
+        return _hash_settings(files.rewritten(table, find_digest))
 
     def _table(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> dict[str, Any]:
         """Return the experiment of that cell."""
         table = deepcopy(self.base)
         for key in sorted(axes, key=lambda key: key.count(".")):  # algorithm before algorithm.lr
             is_part = key in PARTS or key in FACTORIES
-            put(table, key, _written_out(key, axes[key]) if is_part else deepcopy(axes[key]))
+            value = _written_out(key, axes[key], self.revision) if is_part else deepcopy(axes[key])
+            put(table, key, value)
         for key in FACTORIES:
             if table.get(key) == "":  # TOML has no null; a grid says "none" in this way
                 del table[key]
@@ -336,6 +388,21 @@ class Study:
         return any(len(v) > 1 and axes[key] in (v[0], v[-1]) for key, v in grid.items())
 
 
+def _hash_settings(table: Mapping[str, Any]) -> str:
+    text = json.dumps(table, sort_keys=True, default=str)
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def open_study(folder: Path) -> tuple[Study, Done]:
+    """Return the study in ``folder`` and its finished cells. Its data need not exist any more."""
+    table = read_study_table(folder)
+    try:
+        study = Study(table, build=False)
+    except ConfigError as error:
+        raise ConfigError(f"{folder / FILE}: {error}") from None
+    return study, study.read_done(folder)
+
+
 def _section(table: Mapping[str, Any], key: str) -> Mapping[str, Any]:
     if not isinstance(section := table.get(key, {}), Mapping):
         raise ConfigError(f"[{key}] must be a table, not {section!r}")
@@ -389,7 +456,7 @@ def _merged(tables: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     return {key: value for table in tables for key, value in table.items()}
 
 
-def _written_out(part: str, given: Any) -> Any:
+def _written_out(part: str, given: Any, revision: int) -> Any:
     """A part as a table with all its options, so that keys can be set and nothing is implied."""
     if part in FACTORIES:
         if not isinstance(given, str) or not given:
@@ -405,17 +472,19 @@ def _written_out(part: str, given: Any) -> Any:
         given = {"name": name, **dict(zip(parameters, args, strict=False)), **options}
     if not isinstance(given, Mapping) or not isinstance(given.get("name"), str):
         return given  # it will be told when it is built
-    return {**_defaults(part, given["name"]), **deepcopy(given)}
+    return {**_defaults(part, given["name"], revision), **deepcopy(given)}
 
 
 @cache
-def _defaults(part: str, name: str) -> dict[str, Any]:
+def _defaults(part: str, name: str, revision: int) -> dict[str, Any]:
     """The options of a part that have a default, but for those that the experiment fills in."""
     parameters = inspect.signature(PARTS[part][name]).parameters
+    defaults = {key: parameter.default for key, parameter in parameters.items()}
+    defaults |= find_earlier_defaults(PARTS[part].kind, name, revision)
     return {
-        key: parameter.default
-        for key, parameter in parameters.items()
-        if key not in ("n", "workers", "seed") and parameter.default not in (parameter.empty, None)
+        key: default
+        for key, default in defaults.items()
+        if key not in ("n", "workers", "seed") and default not in (inspect.Parameter.empty, None)
     }
 
 
@@ -454,14 +523,19 @@ def run(
         raise ConfigError("run folders are kept of cells that run on this machine only")
     file = CellsFile(folder)  # before it is read: nobody else adds to it from here on
     try:
-        done = read_cells(folder)
+        started = read_study_table(folder)[REVISION_KEY] if (folder / FILE).exists() else REVISION
+        if started != study.revision:
+            study = Study({**study.source, REVISION_KEY: started})
+        done = study.read_done(folder)
+        for note in describe_corrected_cells(done):
+            log.warning("%s", note)
         if retry:
             done = {key: line for key, line in done.items() if "error" not in line}
         looked = False
         while True:
             missing, wanted = study.plan(done)
-            source = dict(study.source) | {"files": study.files}
-            write_whole(folder / FILE, tomli_w.dumps(source).encode())
+            written = {REVISION_KEY: study.revision, "files": study.files}
+            write_study_table(folder, dict(study.source) | written)
             if not looked:
                 study.judge.look([one.table for one in missing])
                 looked = True

@@ -564,7 +564,7 @@ def test_what_an_image_needs_is_told(tmp_path, capsys):
     deploying.deploy(tmp_path, "kubernetes", "server")
     said = capsys.readouterr().out
     assert re.search(r"pip wheel --no-deps --wheel-dir \S+/wheels PATH-OF-OFFBEAT", said)
-    assert "say where: --image REGISTRY/offbeat:0.1.0" in said
+    assert "say where: --image REGISTRY/offbeat:TAG" in said
     deploying.deploy(tmp_path, "kuberay", "server", "--image", "here/offbeat:1", text=RAY)
     assert "say where" not in capsys.readouterr().out
 

@@ -462,7 +462,7 @@ def test_another_version_is_refused_with_both_named():
     site = Site("a", 1, package="2")
     fate = site.spokes["a"].fate
     assert isinstance(fate, Refused)
-    assert "it runs offbeat 1, the server 2" in str(fate)
+    assert "runs offbeat 1 and the server runs offbeat 2. Upgrade the worker to 2." in str(fate)
     assert site.hub.members == {}
 
 

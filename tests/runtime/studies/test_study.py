@@ -148,7 +148,7 @@ def test_a_torn_line_is_run_again_and_a_damaged_one_is_told(tmp_path):
     study.run(small(), tmp_path)
     assert len(lines.read_cells(tmp_path)) == path.read_bytes().count(b"\n") == 8
     path.write_bytes(whole.replace(b'{"cell"', b'{"call"', 1))
-    with pytest.raises(StorageError, match="line 1: is not what was written"):
+    with pytest.raises(StorageError, match="line 1: is damaged"):
         lines.read_cells(tmp_path)
 
 
@@ -159,7 +159,7 @@ def test_a_flipped_bit_in_a_row_is_told_wherever_it_is(tmp_path):
         data = bytearray(whole)
         data[at // 8] ^= 1 << at % 8
         (tmp_path / lines.CELLS).write_bytes(data)
-        with pytest.raises(StorageError, match="line 1: is not what was written"):
+        with pytest.raises(StorageError, match="line 1: is damaged"):
             lines.read_cells(tmp_path)
 
 

@@ -1,0 +1,55 @@
+"""The chain of migrations that brings a checkpoint's state to the current format, in memory.
+
+Every format has the model ``x``, ``step``, ``gradients`` and ``records`` at the top level, so only
+resuming needs the chain. To change the format: raise ``CHECKPOINT_FORMAT``, add a step here or an
+entry in ``attributes.py``, and write fixtures for the release.
+"""
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from offbeat.runtime.base.errors import StorageError
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.formats.attributes import upgrade_attributes
+from offbeat.runtime.formats.format1 import upgrade_1_to_2
+from offbeat.runtime.formats.format2 import upgrade_2_to_3
+from offbeat.runtime.formats.versions import CHECKPOINT_FORMAT
+
+State = dict[str, Any]
+
+
+def _upgrade_3_to_4(state: State, experiment: Experiment) -> None:
+    """Format 4 adds the revision, buffers, and the optimiser state of live gossip nodes.
+
+    The latter used to restart at zero on every resume, and does so once more.
+    """
+    for hosted in state.get("nodes", [state["node"]] if "node" in state else []):
+        hosted["node"].setdefault("worker_state", None)
+
+
+MIGRATIONS: Mapping[int, Callable[[State, Experiment], None]] = {
+    1: upgrade_1_to_2,
+    2: upgrade_2_to_3,
+    3: _upgrade_3_to_4,
+}
+
+
+def upgrade_checkpoint(folder: Path, state: State, experiment: Experiment) -> None:
+    """Convert the ``state`` that was read from a run folder to the current format, in place.
+
+    Raises:
+        StorageError: The state is not what its format prescribes for this experiment.
+    """
+    found = state["format"]
+    try:
+        for version in range(found, CHECKPOINT_FORMAT):
+            MIGRATIONS[version](state, experiment)
+            method = state.get("loop", state).get("algorithm")  # a server's; gossip has none
+            upgrade_attributes(experiment.algorithm, method, version + 1, experiment)
+    except (KeyError, TypeError, ValueError) as error:
+        raise StorageError(
+            f"{folder}: its checkpoint of format {found} does not fit this experiment "
+            f"({type(error).__name__}: {error}). Resume it with the settings it was written with."
+        ) from error
+    state["format"] = CHECKPOINT_FORMAT

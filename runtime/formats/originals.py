@@ -1,0 +1,40 @@
+"""Keep what an earlier release wrote before this one replaces it."""
+
+import shutil
+from collections.abc import Iterable
+from logging import WARNING
+from pathlib import Path
+
+from offbeat.runtime.base.errors import StorageError
+from offbeat.runtime.base.logs import tell
+
+ORIGINALS = "before-upgrade"
+
+
+def keep_originals(folder: Path, paths: Iterable[Path]) -> None:
+    """Put ``paths``, which are in ``folder``, into its subfolder ``before-upgrade``, once.
+
+    They are hard links where the file system allows it: offbeat replaces files by renaming, and
+    never writes into them.
+    """
+    kept = folder / ORIGINALS
+    if kept.exists():
+        return
+    partial = folder / f"{ORIGINALS}.partial"
+    try:
+        shutil.rmtree(partial, ignore_errors=True)  # of a process that was killed
+        for path in paths:
+            copy = partial / path.relative_to(folder)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                copy.hardlink_to(path)
+            except OSError:
+                shutil.copy2(path, copy)
+        partial.rename(kept)
+    except OSError as error:
+        raise StorageError(f"{kept}: cannot be written ({error.strerror})") from None
+    text = (
+        f"{folder} continues in a newer format. The earlier release's files are kept in {kept}; "
+        "delete that folder when you no longer need them."
+    )
+    tell("upgraded", text, WARNING, folder=str(kept))

@@ -1,0 +1,34 @@
+"""The message that both sides show when two versions of offbeat meet.
+
+All processes of a run must have the same version: a correction may have changed what they compute.
+"""
+
+import re
+
+# A server of 0.1 words its refusal like this, and does not say which side to upgrade.
+_OLD_REFUSAL = re.compile(r"it runs offbeat (\S+), the server (\S+)")
+
+
+def describe_mismatch(side: str, version: str, other_side: str, other_version: str) -> str:
+    """Return which versions met, and which side to upgrade to which."""
+    met = f"{side} runs offbeat {version} and {other_side} runs offbeat {other_version}"
+    release, other_release = _parse_release(version), _parse_release(other_version)
+    if release == other_release:
+        return f"{met}. Install the same version on both."
+    if release < other_release:
+        return f"{met}. Upgrade {side} to {other_version}."
+    return f"{met}. Upgrade {other_side} to {version}."
+
+
+def complete_refusal(reason: str) -> str:
+    """Return a server's ``reason`` for refusing a worker, with the advice that an old one omits."""
+    if match := _OLD_REFUSAL.fullmatch(reason):
+        return describe_mismatch("the worker", match[1], "the server", match[2])
+    return reason
+
+
+def _parse_release(version: str) -> list[int]:
+    """Return the leading numbers of a version: [0, 2, 0] of "0.2.0.dev1"."""
+    match = re.match(r"[0-9.]*", version)
+    assert match is not None
+    return [int(number) for number in match[0].split(".") if number]

@@ -1,0 +1,51 @@
+"""A study's folder, whichever release wrote it: its study.toml and its finished cells."""
+
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+from offbeat.runtime.experiment.experiment import read_toml
+from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, find_corrections
+from offbeat.runtime.formats.originals import keep_originals
+from offbeat.runtime.formats.versions import FORMAT_KEY, STUDY_FORMAT, read_format
+from offbeat.runtime.run.checkpoint import write_whole
+from offbeat.runtime.studies.lines import Done
+
+FILE = "study.toml"
+REVISION_KEY = "revision"
+
+Table = dict[str, Any]
+
+
+def read_study_table(folder: Path) -> Table:
+    """Return the folder's study.toml, with the revision that the study started with.
+
+    Raises:
+        StorageError: A later release wrote it.
+    """
+    table = read_toml(folder / FILE)
+    if read_format(folder / FILE, table, "study", STUDY_FORMAT) == 1:
+        table[REVISION_KEY] = LAST_UNRECORDED_REVISION
+    return table
+
+
+def write_study_table(folder: Path, table: Table) -> None:
+    """Write study.toml in the current format, and keep one that an earlier release wrote."""
+    path = folder / FILE
+    if path.exists() and read_toml(path).get(FORMAT_KEY, 1) != STUDY_FORMAT:
+        keep_originals(folder, [path])
+    write_whole(path, tomli_w.dumps({**table, FORMAT_KEY: STUDY_FORMAT}).encode())
+
+
+def describe_corrected_cells(done: Done) -> list[str]:
+    """Return a note for each correction that some of the finished cells predate."""
+    counts: dict[str, int] = {}
+    for line in done.values():
+        for summary in find_corrections(line["settings"], line["revision"]):
+            counts[summary] = counts.get(summary, 0) + 1
+    return [
+        f"{count:,} stored runs predate a correction: {summary}. They are kept as they are, and "
+        "new runs follow the corrected rule. Use a new folder to run them all again."
+        for summary, count in counts.items()
+    ]

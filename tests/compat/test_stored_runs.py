@@ -1,0 +1,161 @@
+"""Run folders written by each release open whole, and continue as that release would have."""
+
+import json
+import tomllib
+from pathlib import Path
+
+import numpy as np
+import pytest
+from compat.tools.stored_runs import make_objects
+
+import offbeat
+from offbeat.runtime.api import api
+from offbeat.runtime.formats.versions import CHECKPOINT_FORMAT, RUN_FORMAT
+from offbeat.runtime.report import report, whatif
+from offbeat.runtime.run import checkpoint
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the options they used
+
+EXPECTED = {
+    path.parent.name: json.loads(path.read_text())
+    for path in sorted(Path(__file__).parent.glob("releases/*/expected.json"))
+}
+RUNS = [(release, name) for release, runs in EXPECTED.items() for name in runs]
+VIRTUAL = [run for run in RUNS if "real" not in EXPECTED[run[0]][run[1]]]
+REAL = [run for run in RUNS if run not in VIRTUAL]
+FAMILIES = ("server", "local", "compressed", "gossip", "async-gossip")
+
+
+def assert_same_model(x, expected):
+    """Another processor or BLAS may round differently than the one that wrote the fixtures."""
+    tolerance = 1e-4 if x.dtype == np.float32 else 1e-9
+    np.testing.assert_allclose(x, expected, rtol=tolerance, atol=tolerance * 1e-2)
+
+
+def read_files(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def is_corrected(result):
+    return any("before a correction" in note for note in result.notes)
+
+
+@pytest.mark.parametrize("release", EXPECTED)
+def test_each_release_has_every_kind_of_run(release):
+    kinds = {f"{family}-{end}" for family in FAMILIES for end in ("interrupted", "killed")}
+    assert kinds | {"zmq", "zmq-gossip", "torch", "python-class"} <= EXPECTED[release].keys()
+
+
+@pytest.mark.parametrize(("release", "name"), VIRTUAL)
+def test_a_stored_run_loads_replays_and_continues(stored, release, name):
+    expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")
+    before = read_files(folder)
+    if not name.endswith(("-interrupted", "-killed")):
+        loaded = offbeat.resume(folder, progress=False, **make_objects(name))
+        np.testing.assert_array_equal(loaded.x, expected["stored"]["x"])
+        assert len(loaded.metrics) == expected["stored"]["rows"]
+    replayed = offbeat.replay(folder, **make_objects(name))
+    assert read_files(folder) == before
+
+    overrides = expected["overrides"]
+    continued = offbeat.resume(folder, overrides=overrides, progress=False, **make_objects(name))
+    assert is_corrected(continued) == is_corrected(replayed)
+    if is_corrected(continued):
+        assert np.isfinite(continued.x).all()
+        assert len(continued.trace) > expected["stored"]["arrivals"]
+        return
+    assert_same_model(replayed.x, expected["stored"]["x"])
+    assert_same_model(continued.x, expected["continued"]["x"])
+    assert len(continued.metrics) == expected["continued"]["rows"]
+    assert len(continued.trace) == expected["continued"]["arrivals"]
+
+
+@pytest.mark.parametrize(("release", "name"), REAL)
+def test_a_zeromq_run_replays(stored, release, name):
+    folder = stored(release, f"runs/{name}")
+    np.testing.assert_array_equal(api.recorded(folder), EXPECTED[release][name]["stored"]["x"])
+    if api.explain_replay(folder) is None:
+        assert_same_model(offbeat.replay(folder).x, api.recorded(folder))
+
+
+@pytest.mark.each(4)
+@pytest.mark.parametrize(("release", "name"), REAL)
+def test_a_zeromq_run_continues(stored, release, name):
+    expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")
+    trace = (folder / "trace.jsonl").read_bytes()
+    step = api.checkpointed(folder)["step"]
+    continued = offbeat.resume(folder, overrides=expected["overrides"], progress=False)
+    assert continued.final["step"] >= step + 24
+    assert (folder / "trace.jsonl").read_bytes().startswith(trace)
+    if not is_corrected(continued):
+        assert_same_model(offbeat.replay(folder).x, continued.x)
+
+
+@pytest.mark.parametrize("release", EXPECTED)
+@pytest.mark.parametrize("name", ["shuffled", "gossip-interrupted", "dsgt-asynchronous", "zmq"])
+def test_report_and_whatif_read_a_stored_run(stored, tmp_path, release, name):
+    folder = stored(release, f"runs/{name}")
+    before = read_files(folder)
+    page = report.write([folder], tmp_path / "report.html", figures=False)
+    assert (
+        tomllib.loads((folder / "experiment.toml").read_text())["algorithm"]["name"]
+        in page.read_text()
+    )
+    if name == "shuffled":
+        assert whatif.predict(folder, [], [], ["+1"], None, 1)
+    assert read_files(folder) == before
+
+
+@pytest.mark.parametrize("release", EXPECTED)
+@pytest.mark.parametrize("name", ["runs/torch", "loop"])
+def test_weights_of_a_stored_run_load_into_the_model(stored, release, name):
+    import runpy
+
+    import torch
+
+    folder = stored(release, name)
+    model = runpy.run_path("model.py")["make"]()[0]
+    model.load_state_dict(offbeat.weights(folder, model), strict=True)
+    flat = torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
+    np.testing.assert_array_equal(np.sort(flat), np.sort(api.recorded(folder)))
+
+
+@pytest.mark.parametrize("name", ["async-dsgt-links", "async-dsgt-lossy", "async-dsgt-outage-lose"])
+def test_old_exchanges_in_flight_keep_the_tracked_sum(stored, name):
+    """Gradient tracking finds the optimum only if the migration loses no message."""
+    folder = stored("4b9d885", f"runs/{name}")
+    settings = folder / "experiment.toml"
+    settings.write_text(settings.read_text().replace("noise = 0.1", "noise = 0.0"))
+    overrides = ["stop.seconds=600.0" if "outage" in name else "stop.steps=600"]
+    result = offbeat.resume(folder, overrides=overrides, progress=False)
+    assert result.final["distance2"] < 1e-12
+
+
+def test_continuing_keeps_the_earlier_releases_files(stored):
+    folder = stored("4b9d885", "runs/shuffled")
+    before = read_files(folder)
+    offbeat.resume(folder, overrides=["stop.steps=48"], progress=False)
+    offbeat.resume(folder, overrides=["stop.steps=72"], progress=False)
+    for path, data in before.items():
+        if path.suffix == ".jsonl":
+            assert path.read_bytes().startswith(data)
+        else:
+            assert (folder / "before-upgrade" / path.relative_to(folder)).read_bytes() == data
+    assert api.checkpointed(folder)["format"] == CHECKPOINT_FORMAT
+    assert tomllib.loads((folder / "experiment.toml").read_text())["format"] == RUN_FORMAT
+
+
+def test_a_continued_run_remembers_that_it_predates_a_correction(stored):
+    folder = stored("4b9d885", "runs/dsgd-asynchronous")
+    offbeat.resume(folder, overrides=["stop.steps=48"], progress=False)
+    assert checkpoint.list_outdated(folder / "checkpoint") != sorted(folder.glob("checkpoint/*"))
+    assert "cannot match this run" in api.explain_replay(folder)
+    assert "asynchronous gossip" in offbeat.replay(folder).notes[-1]
+
+
+def test_an_edited_experiment_is_still_noticed_in_an_old_folder(stored):
+    folder = stored("ba5da97", "runs/shuffled")
+    settings = folder / "experiment.toml"
+    settings.write_text(settings.read_text().replace("lr = 0.1", "lr = 0.2"))
+    with pytest.raises(offbeat.ConfigError, match=r"algorithm\.lr is 0\.2, and was 0\.1"):
+        offbeat.resume(folder)
