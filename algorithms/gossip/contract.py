@@ -82,6 +82,8 @@ class Node(Protocol):
 
     x: NDArray
     """The model, ``[d]`` or ``[n, d]``."""
+    is_asynchronous: bool
+    """Whether the run is in asynchronous mode; read-only."""
 
     def __getattr__(self, field: str) -> Any: ...
 

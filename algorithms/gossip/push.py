@@ -8,9 +8,12 @@ Stochastic Gradient Push for Distributed Deep Learning, ICML 2019 (arXiv:1811.10
 is kept whatever is lost where messages carry running totals (Hadjicostis, Vaidya,
 Dominguez-Garcia, IEEE Trans. Control of Network Systems 2016).
 
-An asynchronous node that steps several times before it hears anybody has given nearly all its w
-away, and z_i moves by lr g / w_i.  So with very uneven times the loss at the mean of Z has spikes,
-which pass when shares come; a run can end on one.
+Departure in asynchronous mode (ours): a node keeps a weight of ``RESERVE``, with the matching part
+of x, and pushes only the rest. Without it, a node that steps k times before it hears anybody has
+given nearly all its w away (3^-k is left on a ring); z_i moves by lr g / w_i, and the run diverges.
+With it, a step is at most lr / ``RESERVE`` on any graph, both sums are kept, and half of the total
+weight always circulates. The price is that weight which waits at a very slow node is not available
+for mixing among the others. Background: Assran, Rabbat, 2018 (arXiv:1803.08950).
 """
 
 import numpy as np
@@ -19,6 +22,13 @@ from numpy.typing import NDArray
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.runtime.base.registry import Positive
+
+RESERVE = 0.5
+
+
+def _find_kept_share(w: NDArray) -> NDArray:
+    """Return the share of its x and w that a node of weight ``w`` does not push."""
+    return RESERVE / np.maximum(w, RESERVE)
 
 
 class GradientPush(Gossip):
@@ -36,7 +46,11 @@ class GradientPush(Gossip):
         self._push(node)
 
     def ask(self, node: Node) -> NDArray:
-        node.x, node.w = node.pushed("x"), node.pushed("w")
+        x, w = node.pushed("x"), node.pushed("w")
+        if node.is_asynchronous:
+            kept = _find_kept_share(node.w)
+            x, w = x + kept * node.x, w + kept * node.w
+        node.x, node.w = x, w
         return node.x / node.w
 
     def tell(self, node: Node, gradient: NDArray) -> None:
@@ -44,8 +58,12 @@ class GradientPush(Gossip):
         self._push(node)
 
     def _push(self, node: Node) -> None:
-        node.push("x", node.x)
-        node.push("w", node.w)
+        x, w = node.x, node.w
+        if node.is_asynchronous:
+            given = 1 - _find_kept_share(w)
+            x, w = given * x, given * w
+        node.push("x", x)
+        node.push("w", w)
 
     def models(self, node: Node) -> NDArray:
         """Z."""

@@ -92,6 +92,7 @@ class PairNode(MethodNode):
     """
 
     _HELD = ("_values", "_got", "_out", "_back")
+    is_asynchronous = True
 
     def __init__(
         self, x: NDArray, names: Sequence[str], code: Callable[[str, NDArray], CodedVector | None]

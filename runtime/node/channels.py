@@ -102,6 +102,7 @@ class MethodNode(Stateful):
 
     _HAS_USER_FIELDS = True
     _lines: Mapping[str, Line]
+    is_asynchronous = False
 
     def __init__(self, x: NDArray, lines: Mapping[str, Line], common: bool) -> None:
         self.x = x
