@@ -8,6 +8,7 @@ from logging import WARNING
 from pathlib import Path
 from typing import Any, TypedDict, Unpack
 
+import numpy as np
 import tomli_w
 from numpy.typing import NDArray
 
@@ -20,7 +21,7 @@ from offbeat.runtime.api.shown import shown
 from offbeat.runtime.base import input_rules
 from offbeat.runtime.base.deadline import JobOverran, limit_jobs
 from offbeat.runtime.base.deprecation import load_wrapper
-from offbeat.runtime.base.errors import ConfigError, Diverged, OffbeatError, StorageError, nearest
+from offbeat.runtime.base.errors import ConfigError, Diverged, StorageError, nearest
 from offbeat.runtime.base.logs import log, tell
 from offbeat.runtime.base.registry import plain
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
@@ -42,7 +43,7 @@ from offbeat.runtime.formats.checkpoints import upgrade_checkpoint
 from offbeat.runtime.formats.corrections import describe_replay, describe_resume, find_corrections
 from offbeat.runtime.formats.originals import ORIGINALS
 from offbeat.runtime.formats.settings import stamp_settings, upgrade_settings
-from offbeat.runtime.gossip.replayed import Replayed, of_peers, peers, read_inputs
+from offbeat.runtime.gossip.replayed import Replayed, ReplayStalled, of_peers, peers, read_inputs
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.callbacks import Callback, Callbacks
 from offbeat.runtime.run.folders import begun, check_same, check_trace, check_whole, keep_old_files
@@ -304,25 +305,31 @@ def replay(folder: str | Path, **objects: Unpack[Objects]) -> Result:
     explanation = explain_replay(folder)
     try:
         result = _replay(folder, objects)
-    except OffbeatError as error:
-        if explanation is not None:
-            error.add_note(explanation)
-        raise
-    if explanation is not None:
+    except (ReplayStalled, Diverged) as error:
+        if explanation is None:
+            raise
+        raise ReplayStalled(f"{folder}: {explanation}") from error
+    if explanation is not None and not np.array_equal(result.x, recorded(folder)):
         log.warning("%s", explanation)
         result.notes.append(explanation)
     return result
 
 
 def explain_replay(folder: Path) -> str | None:
-    """Return why a replay of the run in ``folder`` cannot match it, or None if it must."""
+    """Return why a replay of the run in ``folder`` may differ from it, or None if it must not."""
     first = (peers(folder) or [folder])[0]
     path = first / "experiment.toml"
     if not (path.exists() and checkpoint.exist(first / "checkpoint")):
         return None
     check_whole(path)
-    corrections = find_corrections(read_toml(path), checkpointed(first)["revision"])
+    corrections = find_corrections(read_toml(path), read_revision(folder))
     return describe_replay(corrections) if corrections else None
+
+
+def read_revision(folder: Path) -> int:
+    """Return the revision that a run, or the first of several peers, started with."""
+    revision: int = checkpointed((peers(folder) or [folder])[0])["revision"]
+    return revision
 
 
 def _replay(folder: Path, objects: Objects) -> Result:

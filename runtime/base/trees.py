@@ -79,16 +79,25 @@ def is_offbeat_class(cls: type) -> bool:
     return cls.__module__.partition(".")[0] == "offbeat"
 
 
+def _list_attributes(cls: type) -> set[str]:
+    """Return what a class declares and what its methods name: ``start`` may create attributes."""
+    names = set(dir(cls))
+    for base in cls.__mro__:
+        names.update(inspect.get_annotations(base))
+        for method in filter(inspect.isfunction, vars(base).values()):
+            names.update(inspect.unwrap(method).__code__.co_names)
+    return names
+
+
 def _check_fields(target: object, stored: Collection[str]) -> None:
     """Check the fields in a checkpoint against those of the object that loads them."""
     cls = type(target)
     required = [name for name in vars(target) if name != "spec"]
-    annotated = [name for base in cls.__mro__ for name in inspect.get_annotations(base)]
-    known = {*required, *annotated, *dir(cls)}
+    known = {*required, *_list_attributes(cls)}
     if is_offbeat_class(cls):
         check_keys(cls.__name__, stored, required, known)
         return
-    # A user's class may create attributes while it runs, and may have gained some since.
+    # A user's class may be given attributes by other code, and may have gained some since.
     missing = [name for name in required if name not in stored]
     if missing and not known.issuperset(stored):
         check_keys(cls.__name__, stored, required, known)

@@ -44,6 +44,8 @@ from offbeat.runtime.commands.threads import limit_threads, release_torch_thread
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.experiment import from_table, make_part, read, read_toml
 from offbeat.runtime.experiment.overrides import change
+from offbeat.runtime.formats.corrections import REVISION
+from offbeat.runtime.gossip.replayed import ReplayStalled
 from offbeat.topologies import TOPOLOGIES, WEIGHTS, facts
 from offbeat.workers import images
 from offbeat.workers.availability import AVAILABILITY
@@ -197,15 +199,34 @@ def replay(folder: Annotated[Path, typer.Argument(help="The folder of a run.")])
     parts = parts_of(folder) or [folder]
     _restore_threads(parts)
     for part in parts:
-        if explanation := api.explain_replay(part):
-            say(f"{part}: {explanation}")
-            continue
-        replayed = api.replay(part).x
-        recorded = api.recorded(part)
-        if not np.array_equal(recorded, replayed):
-            apart = float(np.abs(recorded - replayed).max())
-            raise StorageError(f"{part}: the replay differs from the run (by up to {apart:.3g})")
-        say(f"{part}: the replay ends at the same bits ({len(replayed)} parameters)")
+        _compare_replay(part)
+
+
+def _compare_replay(folder: Path) -> None:
+    """Replay a run; raise StorageError if it differs and no correction explains that."""
+    is_corrected = api.explain_replay(folder) is not None
+    try:
+        replayed = api.replay(folder).x  # which logs the explanation if it applies
+    except ReplayStalled as error:
+        if not is_corrected:
+            raise
+        say(str(error))
+        return
+    recorded = api.recorded(folder)
+    if np.array_equal(recorded, replayed):
+        say(f"{folder}: the replay ends at the same bits ({len(replayed)} parameters)")
+        return
+    apart = float(np.abs(recorded - replayed).max())
+    difference = f"{folder}: the replay differs from the run (by up to {apart:.3g})"
+    if is_corrected:
+        say(f"{difference}, as expected after that correction")
+    elif api.read_revision(folder) < REVISION:
+        raise StorageError(
+            f"{difference}. An earlier release started it: see the corrected results in "
+            "docs/upgrading.md."
+        )
+    else:
+        raise StorageError(difference)
 
 
 def _restore_threads(folders: list[Path]) -> None:

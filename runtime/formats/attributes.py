@@ -4,6 +4,7 @@ A checkpoint does not name classes, so these walk the stored tree beside the obj
 it. Loading is strict: an attribute that is added to a checkpointed class must be listed here.
 """
 
+import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -23,7 +24,13 @@ ADDED: dict[int, dict[str, tuple[str, ...]]] = {
         "Halos": ("home", "regional", "sent"),
         "TopK": ("chunk",),
     },
-    4: {"Algorithm": ("needs", "optimizer_use")},
+    4: {
+        "Algorithm": ("needs", "optimizer_use"),
+        "AveragedMomentum": ("weight",),
+        "Halos": ("local",),
+        "Muon": ("fallback",),
+        "StreamingFragments": ("queued",),
+    },
 }
 
 
@@ -32,10 +39,30 @@ def _assign_regions(fields: Fields, experiment: Experiment) -> None:
     fields["home"] = [worker * fields["regions"] // workers for worker in range(workers)]
 
 
+def _average_momentum(fields: Fields, experiment: Experiment) -> None:
+    """The momentum was a sum of updates, and is now an average of weighted ones."""
+    if fields["m"] is not None:
+        fields["m"] = fields["m"] * (1 - fields["beta"]) / math.sqrt(experiment.fleet.workers)
+
+
+def _queue_fragments(fields: Fields, experiment: Experiment) -> None:
+    """What learners had sent in the open round was one sum, and now waits in their queues."""
+    fragment = fields["t"] % fields["fragments"]
+    tensors = trees.load(None, fields["parts"])[fragment]
+    queued = {}
+    for learner, has_sent in enumerate(fields["given"]):
+        if has_sent:
+            moved = fields["base"][learner] - fields["theta"][learner]
+            weight = fields["steps"][learner][fragment]
+            queued[learner] = [(weight, [moved[first:end] for first, end in tensors])]
+    fields["queued"] = trees.dump(queued)
+
+
 # Checkpoint format -> class -> what converts the fields of the format before, after ADDED. This is
 # the place for a renamed attribute, or one whose value has to be derived.
 CONVERTERS: dict[int, dict[str, Callable[[Fields, Experiment], None]]] = {
-    3: {"Halos": _assign_regions}
+    3: {"Halos": _assign_regions},
+    4: {"AveragedMomentum": _average_momentum, "StreamingFragments": _queue_fragments},
 }
 
 

@@ -5,6 +5,7 @@ raise ``REVISION`` (once per release) and add an entry. Stored runs still open: 
 the corrected rule with a note, and a replay explains why it differs.
 """
 
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -29,13 +30,46 @@ class Correction(NamedTuple):
     affects: Callable[[Settings], bool]
 
 
-def _name(settings: Settings, part: str) -> str:
-    given = settings.get(part, "")
-    return str(given.get("name", "") if isinstance(given, Mapping) else given).partition("(")[0]
+def _get_option(settings: Settings, part: str, option: str) -> Any:
+    given = settings.get(part)
+    return given.get(option) if isinstance(given, Mapping) else None
+
+
+def _is_method(*names: str) -> Callable[[Settings], bool]:
+    return lambda settings: _get_option(settings, "algorithm", "name") in names
+
+
+def _uses(*names: str) -> Callable[[Settings], bool]:
+    """Return a test for a compressor, work or task of these names, however deeply it is nested."""
+    pattern = re.compile(rf"(?<![\w-])({'|'.join(names)})(?![\w-])")
+    parts = ("task", "algorithm", "work")
+    return lambda settings: any(pattern.search(str(settings.get(part))) for part in parts)
 
 
 def _is_asynchronous_gossip(settings: Settings) -> bool:
-    return settings.get("mode") == "asynchronous" or _name(settings, "algorithm") == "ad-psgd"
+    return settings.get("mode") == "asynchronous" or _is_method("ad-psgd")(settings)
+
+
+def _is_asynchronous_push(settings: Settings) -> bool:
+    return _is_method("gradient-push")(settings) and _is_asynchronous_gossip(settings)
+
+
+def _estimates_speeds(settings: Settings) -> bool:
+    dylu, seconds = (_get_option(settings, "algorithm", key) for key in ("dylu", "seconds"))
+    return bool(dylu) and seconds is None
+
+
+def _streams_with_overlap(settings: Settings) -> bool:
+    overlap = _get_option(settings, "algorithm", "overlap")
+    return _is_method("streaming-diloco")(settings) and overlap != 0
+
+
+def _is_halos_without_links(settings: Settings) -> bool:
+    return _is_method("halos")(settings) and not _get_option(settings, "fleet", "links")
+
+
+def _weights_local_steps_by_samples(settings: Settings) -> bool:
+    return _get_option(settings, "task", "mean") == "samples" and _uses("local-steps")(settings)
 
 
 CORRECTIONS = (
@@ -44,11 +78,57 @@ CORRECTIONS = (
         "asynchronous gossip now follows one exchange protocol on every engine",
         _is_asynchronous_gossip,
     ),
+    Correction(3, "kashin now finds its coefficients by another iteration", _uses("kashin")),
+    Correction(
+        4,
+        'with mean = "samples", local steps now weight the update instead of each gradient',
+        _weights_local_steps_by_samples,
+    ),
+    Correction(
+        4,
+        "a node of asynchronous gradient-push now keeps a weight of at least 1/2",
+        _is_asynchronous_push,
+    ),
+    Correction(
+        4,
+        "with dylu, a worker of unknown speed now starts with a job of one step",
+        _estimates_speeds,
+    ),
+    Correction(
+        4,
+        "look-ahead and heloco now take the published outer step",
+        _is_method("look-ahead", "heloco"),
+    ),
+    Correction(
+        4,
+        "decoupled-diloco now measures an update from the syncer's current model",
+        _is_method("decoupled-diloco"),
+    ),
+    Correction(
+        4,
+        "streaming-diloco now exchanges fragments by job number, whatever the speeds",
+        _streams_with_overlap,
+    ),
+    Correction(
+        4,
+        "in halos, the worker that triggers a push now restarts before the merge",
+        _is_halos_without_links,
+    ),
 )
 
 # Revision -> "kind name" of a registered part -> the defaults that its options had before. A run
 # folder spells out every option. A study does not, and keeps the defaults that it started with.
-EARLIER_DEFAULTS: dict[int, dict[str, dict[str, Any]]] = {}
+EARLIER_DEFAULTS: dict[int, dict[str, dict[str, Any]]] = {
+    4: {
+        "algorithm async-local-sgd": {"lr": 0.7, "grace_s": 0.0},
+        "algorithm decoupled-diloco": {"quorum": 2},
+        "algorithm delayed-nesterov": {"grace_s": 0.0},
+        "algorithm heloco": {"grace_s": 0.0},
+        "algorithm look-ahead": {"grace_s": 0.0},
+        "algorithm noloco": {"momentum": 0.3},
+        "algorithm streaming-diloco": {"lr": 0.7},
+    }
+}
 
 
 def find_corrections(settings: Settings, revision: int) -> list[str]:

@@ -104,6 +104,10 @@ def of_peers(folders: Sequence[Path], n: int) -> tuple[dict[int, deque[list[Any]
     return inputs, np.stack([models[i] for i in sorted(models)])
 
 
+class ReplayStalled(StorageError):
+    """A replay cannot follow the recorded events to their end."""
+
+
 class Replayed(GossipLoop):
     """The run again.
 
@@ -164,7 +168,7 @@ class Replayed(GossipLoop):
             if not going:
                 going = any([self._give_dead(node) for node in self._dead])
         if left := {i: given[0] for i, given in self._inputs.items() if given}:
-            raise StorageError(
+            raise ReplayStalled(
                 "a process died, and the trace does not have all that its nodes were given last: "
                 f"the run cannot be replayed beyond {left}"
             )

@@ -521,11 +521,11 @@ def run(
     runner = pool.engine(engine)
     if folders and runner is not pool.processes:
         raise ConfigError("run folders are kept of cells that run on this machine only")
+    started = read_study_table(folder)[REVISION_KEY] if (folder / FILE).exists() else REVISION
+    if started != study.revision:
+        study = Study({**study.source, REVISION_KEY: started})
     file = CellsFile(folder)  # before it is read: nobody else adds to it from here on
     try:
-        started = read_study_table(folder)[REVISION_KEY] if (folder / FILE).exists() else REVISION
-        if started != study.revision:
-            study = Study({**study.source, REVISION_KEY: started})
         done = study.read_done(folder)
         for note in describe_corrected_cells(done):
             log.warning("%s", note)

@@ -59,8 +59,9 @@ def test_a_stored_run_loads_replays_and_continues(stored, release, name):
 
     overrides = expected["overrides"]
     continued = offbeat.resume(folder, overrides=overrides, progress=False, **make_objects(name))
-    assert is_corrected(continued) == is_corrected(replayed)
+    assert is_corrected(continued) == (api.explain_replay(folder) is not None)
     if is_corrected(continued):
+        assert is_corrected(replayed) or np.array_equal(replayed.x, expected["stored"]["x"])
         assert np.isfinite(continued.x).all()
         assert len(continued.trace) > expected["stored"]["arrivals"]
         return

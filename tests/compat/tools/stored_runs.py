@@ -409,19 +409,23 @@ def store_loop():
     wait_for(server, subprocess.Popen([sys.executable, "loop.py", address]))
 
 
-def store_peers(mode):
-    """Store the folders of two peers that were started separately."""
-    experiment = PEER_EXPERIMENT.format(algorithm="motef(compressor='topk(0.4)')", mode=mode)
-    Path(f"peers-{mode}.toml").write_text(experiment)
-    hosts = [
+def run_peers(experiment, folder, scratch, *options):
+    """Run two separately started peers, each with its own subfolder of ``folder``."""
+    hosts = Path(scratch, "hosts.toml")
+    entries = [
         f'[[hosts]]\nname = "n{node}"\naddress = "127.0.0.1"\nport = {port}\n'
         for node, port in enumerate(find_free_ports(2))
     ]
-    Path("hosts.toml").write_text("".join(hosts))
-    words = ["peer", f"peers-{mode}.toml", "--hosts", "hosts.toml"]
-    names = ["n0", "n1"]
-    wait_for(*[start_command(*words, "--node", n, "--out", f"peers-{mode}/{n}") for n in names])
-    Path("hosts.toml").unlink()
+    hosts.write_text("".join(entries))
+    words = ["peer", experiment, "--hosts", str(hosts), *options]
+    wait_for(*[start_command(*words, "--node", n, "--out", f"{folder}/{n}") for n in ("n0", "n1")])
+    hosts.unlink()
+
+
+def store_peers(mode):
+    experiment = PEER_EXPERIMENT.format(algorithm="motef(compressor='topk(0.4)')", mode=mode)
+    Path(f"peers-{mode}.toml").write_text(experiment)
+    run_peers(f"peers-{mode}.toml", f"peers-{mode}", ".")
 
 
 def store_studies():

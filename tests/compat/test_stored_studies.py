@@ -1,0 +1,121 @@
+"""Studies, keys, loops and peers that each release stored."""
+
+import csv
+import json
+import logging
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import numpy as np
+import pytest
+from compat.tools import stored_runs
+
+import offbeat
+from offbeat.runtime.api import api
+from offbeat.runtime.formats.corrections import REVISION
+from offbeat.runtime.formats.versions import STUDY_FORMAT
+from offbeat.runtime.report import report
+from offbeat.runtime.studies.study import open_study
+from offbeat.runtime.transport import keys
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the options they used
+
+RELEASES = sorted(path.name for path in Path(__file__).parent.glob("releases/*"))
+COMMAND = "offbeat.runtime.commands.start:main"
+
+
+def read_losses(folder):
+    with (folder / "results.csv").open() as file:
+        return [float(row["loss"]) for row in csv.DictReader(file)]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("name", stored_runs.STUDIES)
+def test_a_stored_study_is_complete_and_runs_nothing_again(stored, tmp_path, release, name):
+    folder = stored(release, f"studies/{name}")
+    lines, losses = (folder / "cells.jsonl").read_bytes(), read_losses(folder)
+    study, done = open_study(folder)
+    assert study.plan(done)[0] == []
+    if name == "tuned":
+        page = report.write([folder], tmp_path / "report.html", figures=False)
+        assert "still to be done" not in page.read_text()
+    offbeat.study(f"studies/{name}.toml", folder, progress=False)
+    assert (folder / "cells.jsonl").read_bytes() == lines
+    assert read_losses(folder) == losses
+    assert tomllib.loads((folder / "study.toml").read_text())["format"] == STUDY_FORMAT
+
+
+def test_a_grown_study_keeps_its_defaults_and_says_what_was_corrected(stored, caplog):
+    folder = stored("4b9d885", "studies/defaults")
+    original = (folder / "study.toml").read_bytes()
+    with caplog.at_level(logging.WARNING):
+        offbeat.study(
+            "studies/defaults.toml", folder, overrides=["seeds=2"], jobs=1, progress=False
+        )
+    lines = [json.loads(line) for line in (folder / "cells.jsonl").read_text().splitlines()]
+    assert [line.get("revision") for line in lines] == [None] * 3 + [REVISION] * 3
+    methods = [line["settings"]["algorithm"] for line in lines]
+    assert {one["quorum"] for one in methods if one["name"] == "decoupled-diloco"} == {2}
+    assert "1 stored runs predate a correction: decoupled-diloco" in caplog.text
+    assert (folder / "before-upgrade" / "study.toml").read_bytes() == original
+    study, done = open_study(folder)
+    assert (len(done), study.plan(done)[0]) == (6, [])
+
+
+def test_a_line_that_lost_its_digest_is_still_damaged(stored):
+    folder = stored("ba5da97", "studies/grid")
+    first, *rest = (folder / "cells.jsonl").read_text().splitlines()
+    line = json.loads(first)
+    del line["digest"]
+    (folder / "cells.jsonl").write_text("\n".join([json.dumps(line), *rest, ""]))
+    with pytest.raises(offbeat.StorageError, match="line 1: is damaged"):
+        open_study(folder)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_stored_keys_are_read(stored, release):
+    import zmq
+
+    folder = stored(release, "keys")
+    for secret in folder.glob("*.key_secret"):
+        secret.chmod(0o600)
+    pair = keys.identity(folder, "worker")
+    assert zmq.curve_public(pair.secret).decode() == keys.show(folder, "worker")
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_stored_peers_replay_together(stored, release):
+    folder = stored(release, "peers-synchronous")
+    np.testing.assert_allclose(offbeat.replay(folder).x, api.recorded(folder), rtol=1e-9)
+
+
+@pytest.mark.each(4)
+@pytest.mark.parametrize("mode", ["asynchronous", "synchronous"])
+@pytest.mark.parametrize("release", RELEASES)
+def test_stored_peers_continue(stored, tmp_path, monkeypatch, release, mode):
+    folder = stored(release, f"peers-{mode}")
+    monkeypatch.setenv("OFFBEAT_ENTRY_POINT", COMMAND)
+    traces = {path: path.read_bytes() for path in folder.glob("*/trace.jsonl")}
+    stored_runs.run_peers(f"peers-{mode}.toml", folder, tmp_path, "--set", "stop.steps=24")
+    assert len(traces) == 2
+    for path, before in traces.items():
+        assert path.read_bytes().startswith(before)
+        assert api.checkpointed(path.parent)["step"] == 24
+        assert api.checkpointed(path.parent)["records"]["flushed"] <= 25  # no job was repeated
+
+
+@pytest.mark.each(4)
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_stored_run_of_a_users_loop_continues(stored, monkeypatch, release):
+    folder = stored(release, "loop")
+    monkeypatch.setenv("OFFBEAT_ENTRY_POINT", COMMAND)
+    before = api.checkpointed(folder)
+    address = f"tcp://127.0.0.1:{stored_runs.find_free_ports(1)[0]}"
+    words = ["--set", "stop.steps=12", "--engine", f"zmq({address!r}, processes=0)"]
+    server = stored_runs.start_command("resume", str(folder), *words)
+    stored_runs.wait_for(server, subprocess.Popen([sys.executable, "loop.py", address]))
+    rows = [json.loads(row) for row in (folder / "metrics.jsonl").read_text().splitlines()]
+    assert (before["step"], rows[-1]["step"]) == (6, 12)
+    assert rows[-1]["loss"] < next(row["loss"] for row in rows if row["step"] == 6)
