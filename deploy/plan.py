@@ -50,6 +50,7 @@ class Deployment:
         files: what the experiment reads: where it lies in what is deployed -> where it is here.
         notes: what its user has to see to.
         memory_mb: that a node is stopped at: behind the bounds that it keeps by itself.
+        data: further files that every node has at these paths; Compose mounts them.
     """
 
     name: str
@@ -65,6 +66,7 @@ class Deployment:
     files: Mapping[str, Path] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     memory_mb: int = LEAST_MB
+    data: tuple[Path, ...] = ()
 
     @property
     def through(self) -> str:

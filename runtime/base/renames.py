@@ -18,7 +18,7 @@ NAMES = {
     "deploy.manifests:kuberay": "runtime.compat.deploy:kuberay",
     "deploy.manifests:kubernetes": "runtime.compat.deploy:kubernetes",
     "deploy.manifests:listening": "runtime.compat.deploy:listening",
-    "deploy.plan:Plan": "runtime.compat.deploy:Plan",
+    "deploy.plan:Plan": "deploy.plan:Deployment",
     "runtime.crew:Answer": "runtime.compat.engines:Answer",
     "topologies.graphs:file": "topologies.files:file",
     "topologies.graphs:table": "runtime.compat.topologies:table",

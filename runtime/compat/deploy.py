@@ -1,25 +1,9 @@
 """Deployment helpers of the first release; ``offbeat.deploy.render`` replaces them."""
 
-from dataclasses import dataclass
-from pathlib import Path
-
 import yaml
 
 from offbeat.deploy import render
 from offbeat.deploy.plan import Deployment
-
-
-@dataclass(frozen=True, kw_only=True)
-class Plan(Deployment):
-    """A ``Deployment`` with ``data``: files that every node must already have at these paths."""
-
-    data: tuple[Path, ...] = ()
-
-    def __post_init__(self) -> None:
-        """Recipes no longer mount such files, so the plan's notes ask for them."""
-        note = f"every node needs {', '.join(map(str, self.data))}"
-        if self.data and note not in self.notes:
-            object.__setattr__(self, "notes", (*self.notes, note))
 
 
 def listening(port: int) -> list[str]:

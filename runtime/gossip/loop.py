@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.trees import check_keys
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.farmed import FarmedWork
+from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.node.network import Network
@@ -148,9 +148,10 @@ class VirtualGossip(GossipLoop):
         """Return the optimiser state and the buffers ``[n, ...]`` of all nodes."""
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        names = list(self._worker_state())
+        fresh = self._worker_state()
         super().restore(state)
-        check_keys("the nodes' workers", self._worker_state(), names, self._worker_state())
+        saved = self._worker_state()
+        saved.update(merge_worker_state(fresh, saved))
 
     def node_buffers(self) -> NDArray | None:
         return self._worker_state().get(BUFFERS)

@@ -83,9 +83,7 @@ class Pairs(VirtualGossip):
         return self.kept
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        blank = self.kept
         super().restore(state)
-        self.kept = blank | self.kept
         self._lend_buffers()
 
     @property

@@ -387,9 +387,9 @@ class Rounds(VirtualGossip):
         return state
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        start, blank = self.node.state(), self._kept
-        super().restore({**state, "loop": {"node": {"state": start}} | state["loop"]})
-        self._kept = blank | self._kept
+        if "separate_nodes" in state:  # which stand in for the stacked node
+            state = {**state, "loop": state["loop"] | {"node": {"state": self.node.state()}}}
+        super().restore(state)
         if "separate_nodes" in state:
             self._separate = self._separate or SeparateNodes(self.method, self.node)
             self._separate.restore(state["separate_nodes"])

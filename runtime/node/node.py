@@ -47,6 +47,7 @@ from offbeat.runtime.base import trees
 from offbeat.runtime.base.errors import ConfigError, PeerError, not_finite
 from offbeat.runtime.base.tensors import finite
 from offbeat.runtime.compute.private import OwnGossip
+from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.node.channels import Item, read
 from offbeat.runtime.node.effects import Compute, Effect, Send
 from offbeat.runtime.node.network import LocalView, Network
@@ -481,8 +482,8 @@ class GossipNode(ABC, trees.Stateful):
         self.counts = Counter(state["counts"])
         saved = state["worker_state"] if self._owns_state and self.worker_state else None
         if saved is not None:  # None of an early format, which did not save it
-            trees.check_keys("a node's worker", saved, self.worker_state, saved)
-            self.worker_state = {name: row.copy() for name, row in saved.items()}
+            rows = {name: row.copy() for name, row in saved.items()}
+            self.worker_state = merge_worker_state(self.worker_state, rows)
         if (job := state["job"]) is not None:
             self.job = Compute(job[0], tuple(job[1]))
         if state["node"] is not None:

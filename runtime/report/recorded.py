@@ -12,6 +12,7 @@ from offbeat.runtime.base.registry import MADE_BY_HAND, Spec, told_apart
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import GRAPH, make_part, read_toml
 from offbeat.runtime.experiment.splits import read_splits
+from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.gossip.replayed import PEER
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.cell import topology
@@ -57,6 +58,8 @@ def parts(folder: Path) -> list[Path]:
             raise ConfigError(
                 f"{part}: is neither a run (experiment.toml) nor a study (study.toml)"
             )
+        path = part / "experiment.toml"
+        read_format(path, read_toml(path), "run folder", RUN_FORMAT)
     return folders or [folder]
 
 

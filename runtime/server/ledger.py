@@ -20,6 +20,7 @@ from offbeat.runtime.base import trees
 from offbeat.runtime.base.errors import ComputeError
 from offbeat.runtime.compute.backend import ComputeBackend, ComputeEvent, Failed, Gone, InProcess
 from offbeat.runtime.compute.jobs import Job, JobOptions, Joined, Left, Note, Timer, TraceNote, read
+from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.server.buffers import BufferMean
 from offbeat.runtime.server.loads import Loads
@@ -505,8 +506,8 @@ class Ledger(ABC, trees.Stateful):
         """See ``Stateful``; ``_hand_all`` is to follow."""
         counters = dict(state["counters"])
         trees.check_keys(type(self).__name__, counters, self._STATE)
-        trees.check_keys("the workers", counters["_kept"], self._kept, counters["_kept"])
-        self._kept.update(counters.pop("_kept"))  # the backend's, too
+        saved = counters.pop("_kept")
+        self._kept.update(merge_worker_state(self._kept, saved))  # the backend's, too
         vars(self).update(counters)
         self._away, self._seen = set(state["away"]), set(state["seen"])
         self._loads.changed |= self._seen

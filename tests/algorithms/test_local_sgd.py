@@ -797,10 +797,8 @@ def test_muloco_is_near_diloco_at_two_bits_and_is_diloco_uncompressed():
     assert not np.array_equal(whole.x, few.x)
     assert few.final["loss"] == pytest.approx(whole.final["loss"], rel=0.05)
     assert few.final["bytes"] < same.final["bytes"] / 10  # what workers send is what is billed
-    with pytest.raises(
-        offbeat.ConfigError, match=r'muloco: its workers are to do .* or "compressed", not "local'
-    ):
-        offbeat.run(task, "muloco", "4 1.0", work=H20)
+    with pytest.raises(offbeat.ConfigError, match='or "compressed", not "fedprox'):
+        offbeat.run(task, "muloco", "4 1.0", work="fedprox")
 
 
 def test_halos_with_one_region_is_its_server():

@@ -56,7 +56,7 @@ services:
       - {source: hosts, target: /config/hosts.toml}
 {% endif %}
 {% endif %}
-{% if keeps or plan.files %}
+{% if keeps or plan.files or plan.data %}
     volumes:
 {% endif %}
 {% if keeps %}
@@ -65,6 +65,9 @@ services:
 {% if plan.files %}
       - {type: bind, source: ./files, target: /files, read_only: true}
 {% endif %}
+{% for path in plan.data | map("string") | map("replace", "$", "$$") %}
+      - {type: bind, source: {{ path | json }}, target: {{ path | json }}, read_only: true}
+{% endfor %}
 {% endfor %}
 configs:
   experiment: {file: ./experiment.toml}

@@ -343,7 +343,7 @@ def test_moments_outlive_their_processes_only_where_they_are_recorded(kept, tmp_
 def test_a_run_folder_that_does_not_speak_of_moments_has_them(tmp_path):
     run("pure", here(), f"{N} 1.0", **LIVE, record={"moments": True}, folder=tmp_path)
     file = tmp_path / "experiment.toml"
-    file.write_text(file.read_text().replace("moments = true\n", ""))
+    file.write_text(file.read_text().replace("moments = true\n", "").replace("format = 2\n", ""))
     assert without_moments(offbeat.resume(tmp_path, overrides=["stop.steps=200"])) == []
 
 
