@@ -20,33 +20,24 @@ T = TypeVar("T")
 KEPT_ROUNDS = 64  # matrices of a cyclic sequence that are kept; of a random one, the last
 
 
-class TopologyRegistry(Registry):
-    """Factories of topologies. A user's factory may return whatever ``offbeat.run`` accepts."""
+def _check_size_first(name: str, factory: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a built-in factory that checks the graph's size before it allocates anything."""
+    if isinstance(factory, type) or not factory.__module__.startswith("offbeat."):
+        return factory
+    signature = inspect.signature(factory)
 
-    convert: Callable[[object], object]  # set by the module convert, which builds on this one
+    @wraps(factory)
+    def build(*args: Any, **kwargs: Any) -> object:
+        options = signature.bind(*args, **kwargs)
+        options.apply_defaults()
+        check_size(name, options.arguments)
+        return factory(*args, **kwargs)
 
-    def is_factory(self, function: object) -> bool:
-        """Return whether ``function`` is a registered factory, as opposed to its result."""
-        return any(function is factory for factory in self._factories.values())
-
-    def _checked(self, name: str, factory: Callable[..., Any]) -> Callable[..., Any]:
-        if isinstance(factory, type):
-            return super()._checked(name, factory)
-        signature = inspect.signature(factory)
-
-        @wraps(factory)
-        def build(*args: Any, **kwargs: Any) -> object:
-            if not factory.__module__.startswith("offbeat."):
-                return self.convert(factory(*args, **kwargs))
-            options = signature.bind(*args, **kwargs)
-            options.apply_defaults()
-            check_size(name, options.arguments)
-            return factory(*args, **kwargs)
-
-        return super()._checked(name, build)
+    return build
 
 
-TOPOLOGIES = TopologyRegistry("topology", group="offbeat.topologies")
+TOPOLOGIES = Registry("topology", group="offbeat.topologies")
+TOPOLOGIES.decorators.append(_check_size_first)
 
 
 class Topology:

@@ -2,9 +2,9 @@
 
 import math
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from functools import partial
+from functools import partial, wraps
 from os import PathLike
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import networkx as nx
 import numpy as np
@@ -142,7 +142,19 @@ def as_topology(given: object, workers: int | None = None) -> object:
     return _from_list(list(array), None, False) if array.ndim == 3 else from_matrix(array)
 
 
-TOPOLOGIES.convert = as_topology
+def _convert_result(name: str, factory: Callable[..., Any]) -> Callable[..., Any]:
+    """Let a user's factory return whatever ``offbeat.run`` accepts as a topology."""
+    if isinstance(factory, type) or factory.__module__.startswith("offbeat."):
+        return factory
+
+    @wraps(factory)
+    def build(*args: Any, **kwargs: Any) -> object:
+        return as_topology(factory(*args, **kwargs))
+
+    return build
+
+
+TOPOLOGIES.decorators.append(_convert_result)
 
 
 def _is_sequence(given: object) -> bool:

@@ -250,6 +250,8 @@ class Registry:
     ) -> None:
         self.aliases = dict(aliases or {})
         self.kind, self._elsewhere, self._group = kind, dict(elsewhere or {}), group
+        # Each is given a factory's name and the factory, and returns what is registered instead.
+        self.decorators: list[Callable[[str, Callable[..., Any]], Callable[..., Any]]] = []
         self._factories: dict[str, Callable[..., Any]] = {}
         self._marks: dict[str, dict[str, Reads | Holds]] = {}  # options that name files, or parts
 
@@ -262,8 +264,14 @@ class Registry:
 
         return decorate
 
+    def is_factory(self, function: object) -> bool:
+        """Return whether ``function`` is a registered factory, as opposed to its result."""
+        return any(function is factory for factory in self._factories.values())
+
     def _checked(self, name: str, factory: Callable[..., Any]) -> Callable[..., Any]:
         """``factory``, whose calls are validated and stamped."""
+        for decorate in self.decorators:
+            factory = decorate(name, factory)
         factory = _maker(factory) if isinstance(factory, type) else factory
         signature = inspect.signature(factory)
         checked = validated(f'{self.kind} "{name}"')(factory)
