@@ -35,6 +35,7 @@ PICTURES = {
     "noise_laws": ["floor-1"],
     "total_cost": ["bytes-2"],
     "private": ["progress"],
+    "private_clip": [],
     "conditioned_graphs": ["bytes-1"],
     "escape": ["gap"],
     "attackers": ["floor-1"],
@@ -315,6 +316,16 @@ def private(rows: Rows) -> list[Claim]:
     return made
 
 
+def private_clip(rows: Rows) -> list[Claim]:
+    names = values(rows, "work.feedback")
+    left = np.array([middle(rows, "floor", work__feedback=name) for name in names]).reshape(-1, 3)
+    clipped, feedback = left[:, 0], left[:, 1:].min(axis=1)  # by clip; the better b
+    found = ", ".join(f"{a:.2g} against {b:.2g}" for a, b in zip(feedback, clipped, strict=True))
+    # The first two clips are shorter than the outliers' gradients.
+    holds = bool((feedback[:2] < clipped[:2]).all())
+    return [Claim("private_clip", "Clip21-SGD2M suffers less from a short clip", found, holds)]
+
+
 def conditioned_graphs(rows: Rows) -> list[Claim]:
     made, conditions = [], values(rows, "task.condition")
     methods = values(rows, "algorithm")
@@ -429,7 +440,8 @@ CLAIMS = {
     "time_varying": time_varying, "local_sgd": local_sgd, "straggler": straggler,
     "how_seldom": how_seldom,
     "error_feedback": error_feedback, "noise_laws": noise_laws, "total_cost": total_cost,
-    "private": private, "conditioned_graphs": conditioned_graphs, "escape": escape,
+    "private": private, "private_clip": private_clip,
+    "conditioned_graphs": conditioned_graphs, "escape": escape,
     "attackers": attackers, "regions": regions,
     "goodput": goodput, "shaped_links": shaped_links, "restarts": restarts,
     "one_basin": one_basin, "certified": certified,

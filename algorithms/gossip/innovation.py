@@ -36,7 +36,7 @@ class Innovation(Gossip):
     overlap = True
 
     def __init__(
-        self, lr: Positive = 0.1, fade: Share = 0.6, gain: Share = 1.0, gain_fade: Fraction = 0.2
+        self, lr: Positive = 1.0, fade: Share = 0.6, gain: Share = 1.0, gain_fade: Fraction = 0.2
     ) -> None:
         if gain_fade >= fade:
             raise ConfigError(

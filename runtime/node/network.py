@@ -20,6 +20,7 @@ from offbeat.runtime.compute.private import OwnGossip, list_shared
 from offbeat.runtime.experiment.checks import dropping
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.fleet import Fleet, Timing
+from offbeat.workers.layout import find_tensor_shapes
 from offbeat.workers.links import Links, Route
 from offbeat.workers.tasks.contract import guarded, ours
 from offbeat.workers.traffic import Layers
@@ -169,6 +170,10 @@ class Network:
         assert isinstance(e.algorithm, Gossip)
         self._rates = e.bind_method_schedule()
         self._algorithm: Gossip = e.algorithm if self._rates is None else copy(e.algorithm)
+        compressor = e.algorithm.compressor.for_shapes(find_tensor_shapes(e.task))
+        if compressor is not e.algorithm.compressor:
+            self._algorithm = copy(self._algorithm)
+            self._algorithm.compressor = compressor
         self._lr: Any = getattr(e.algorithm, "lr", None)
         self.topology, self.loss = e.topology, e.fleet.loss
         layout = guarded(e.task).buffer_layout

@@ -8,7 +8,7 @@ from scipy.special import ndtri
 
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import Streams, rng
-from offbeat.runtime.base.registry import AtLeastOne, Count, NonNegative, Seed
+from offbeat.runtime.base.registry import AtLeastOne, Count, Finite, Fraction, NonNegative, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
 FLAT = 1e-12  # smallest curvature over the largest, from which on it is none
@@ -111,6 +111,8 @@ def least_squares(
     condition: AtLeastOne | None = None,
     noise: NonNegative = 0.0,
     seed: Seed = 0,
+    outliers: Fraction = 0.0,
+    shift: Finite = 3.0,
 ) -> LeastSquares:
     """Random least squares: every worker has its own minimiser and its own curvature.
 
@@ -123,6 +125,8 @@ def least_squares(
             its own, so that their mean's is better; None: as random equations have it.
         noise: standard deviation of each gradient coordinate's noise.
         seed: of all that is drawn.
+        outliers: The share of the workers whose minimisers are moved by ``shift``.
+        shift: By how much, in every coordinate.
     """
     generator = rng(seed, "least squares")
     a = generator.standard_normal((workers, rows, dim)) / np.sqrt(rows)
@@ -130,5 +134,6 @@ def least_squares(
         left, values, right = np.linalg.svd(a, full_matrices=False)
         a = left * np.geomspace(1, 1 / condition, values.shape[1]) ** 0.5 @ right
     own = generator.standard_normal(dim) + spread * generator.standard_normal((workers, dim))
+    own[: round(outliers * workers)] += shift
     b = np.matvec(a, own) + 0.1 * generator.standard_normal((workers, rows))
     return LeastSquares(a, b, noise, seed)

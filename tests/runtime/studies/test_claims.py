@@ -201,6 +201,14 @@ def test_what_is_nearer_at_equal_privacy():
     assert [claim.holds for claim in studies.private(rows(1, 2, 3))] == [False, False]
 
 
+def test_what_suffers_less_from_a_short_clip():
+    def rows(*floors):
+        return [{"work.feedback": str(at), "floor": floor} for at, floor in enumerate(floors)]
+
+    assert studies.private_clip(rows(9, 1, 10, 3, 4, 2, 1, 2, 2))[0].holds
+    assert not studies.private_clip(rows(9, 1, 10, 1, 4, 2, 3, 2, 2))[0].holds
+
+
 def test_what_acceleration_is_worth():
     def rows(powers, mean):
         methods = ("adom(boost=5.0)", "adom", "dsgt(lr=1.0)")
