@@ -1,11 +1,12 @@
 """Load the state that workers keep between jobs from a checkpoint."""
 
 from offbeat.runtime.base.trees import check_keys
+from offbeat.workers.compressed import WARM
 from offbeat.workers.custom_inner import INSTANCE
 from offbeat.workers.work import Kept
 
 # Checkpoints before format 4 lack these, which then start afresh.
-ADDED_KEYS = (INSTANCE,)
+ADDED_KEYS = (INSTANCE, WARM)
 
 
 def merge_worker_state(fresh: Kept, saved: Kept) -> Kept:

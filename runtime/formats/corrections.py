@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 REVISION = 4  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
 FIRST_REVISION = 1
 LAST_UNRECORDED_REVISION = 3
+TASKS_WITHOUT_LAYERS = ("quadratic", "least-squares")
 
 Settings = Mapping[str, Any]  # an experiment's table; in a study, defaults may be left out
 
@@ -68,6 +69,11 @@ def _is_halos_without_links(settings: Settings) -> bool:
     return _is_method("halos")(settings) and not _get_option(settings, "fleet", "links")
 
 
+def _factors_layers(settings: Settings) -> bool:
+    has_layers = _get_option(settings, "task", "name") not in TASKS_WITHOUT_LAYERS
+    return has_layers and _uses("powersgd")(settings)
+
+
 def _weights_local_steps_by_samples(settings: Settings) -> bool:
     return _get_option(settings, "task", "mean") == "samples" and _uses("local-steps")(settings)
 
@@ -114,19 +120,29 @@ CORRECTIONS = (
         "in halos, the worker that triggers a push now restarts before the merge",
         _is_halos_without_links,
     ),
+    Correction(4, "powersgd now factors each layer, from a warm start", _factors_layers),
 )
 
 # Revision -> "kind name" of a registered part -> the defaults that its options had before. A run
 # folder spells out every option. A study does not, and keeps the defaults that it started with.
 EARLIER_DEFAULTS: dict[int, dict[str, dict[str, Any]]] = {
     4: {
+        "algorithm 5gcs": {"smooth": 1.0},
+        "algorithm adiana": {"smooth": 1.0},
         "algorithm async-local-sgd": {"lr": 0.7, "grace_s": 0.0},
+        "algorithm clip-local-gdj": {"c0": 30.0, "c1": 2.0},
+        "algorithm clipped-rr-cli": {"c0": 30.0, "c1": 2.0},
+        "algorithm consensus-innovation": {"lr": 0.1},
         "algorithm decoupled-diloco": {"quorum": 2},
         "algorithm delayed-nesterov": {"grace_s": 0.0},
+        "algorithm eager-diloco": {"lr": 0.7},
         "algorithm heloco": {"grace_s": 0.0},
         "algorithm look-ahead": {"grace_s": 0.0},
         "algorithm noloco": {"momentum": 0.3},
+        "algorithm savic": {"lr": 0.01},
         "algorithm streaming-diloco": {"lr": 0.7},
+        "work compressed": {"feedback": True},
+        "work dual-steps": {"smooth": 1.0},
     }
 }
 

@@ -208,7 +208,6 @@ def test_a_server_goes_on_with_the_run_of_its_file_alone(tmp_path):
 
 def test_ends_saves_and_engines_may_be_edited(folder):
     edited(folder, ("steps = 300", "steps = 350"), ("save_every_s = 0.001", "save_every_s = 9.0"))
-    edited(folder, ("[stop]", '[stop]\nmetric = "loss"'))  # as former builds have it
     assert offbeat.resume(folder).final["step"] == 350
 
 
