@@ -26,20 +26,23 @@ class Weight(Dense):
 class Costless(Compressed):
     """See ``costless``."""
 
-    def __init__(self, nbytes: float, work: Work) -> None:
+    def __init__(self, nbytes: float, work: Work, value: float = 1.0) -> None:
         super().__init__(identity(), work, Feedback(), 0)
-        self.nbytes = nbytes
+        self.nbytes, self.value = nbytes, value
 
     def coded(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray, Weight]:
-        """See ``Compressed``; every update is 1 in all places."""
-        message = Weight(np.ones_like(x))
+        """See ``Compressed``; every entry of an update is ``value``."""
+        message = Weight(np.full_like(x, self.value))
         message.nbytes_each = self.nbytes
         return np.zeros(len(x)), message.dense(), message
 
 
 @WORK.register("costless")
-def costless(nbytes: Positive, *, steps: Count = 1) -> Costless:
-    """Steps that nobody computes, whose update weighs ``nbytes``: for plans, in virtual time."""
-    return Costless(nbytes, local_steps(steps=steps))
+def costless(nbytes: Positive, *, steps: Count = 1, value: Positive = 1.0) -> Costless:
+    """Steps that nobody computes, whose update weighs ``nbytes``: for plans, in virtual time.
+
+    Every entry of an update is ``value``. A tiny one keeps the run from counting as diverging.
+    """
+    return Costless(nbytes, local_steps(steps=steps), value)

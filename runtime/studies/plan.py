@@ -6,7 +6,7 @@ planned is what runs.  A small model stands for the real one, on links that are 
 
 from collections.abc import Mapping, Sequence
 from itertools import product
-from math import log
+from math import ceil, hypot, inf, log
 from pathlib import Path
 from timeit import Timer
 from typing import Any, NamedTuple
@@ -21,6 +21,7 @@ from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.experiment.experiment import fleet_table, make_part
 from offbeat.runtime.run.checkpoint import write_whole
 from offbeat.runtime.studies import study as studies
+from offbeat.runtime.studies.sampling import OutageTimeline, estimate_rate
 from offbeat.workers.fleet import Fleet
 from offbeat.workers.tasks import TASKS, Task
 
@@ -31,6 +32,18 @@ RATES = {"bandwidth", "down", "shared"}  # in the tables of a fleet and its link
 METHODS = ("diloco", "async-local-sgd", "decoupled-diloco")
 STEPS = (1, 10, 100)
 MESSAGES = ("identity", "topk(0.01)")
+SEEDS, MIN_SEEDS = 8, 3  # fewer for a fleet so large that the first simulations use up the jobs
+TOLERANCE = 0.05  # relative uncertainty of the time at which a setting is settled
+MAX_JOBS = 1_000_000  # in the last simulations of one setting, over all seeds
+MIN_GROWTH, MAX_GROWTH = 2.0, 8.0  # of the simulations' length from one stage to the next
+
+
+class Setting(NamedTuple):
+    """A method with its local steps and its compressor."""
+
+    algorithm: str
+    steps: int
+    compressor: str
 
 
 class Planned(NamedTuple):
@@ -41,6 +54,7 @@ class Planned(NamedTuple):
         busy: share of all workers' time that goes into results.
         day: bytes that all send and receive in a day.
         seconds: until all have made the steps that are wanted, on average.
+        error: the relative uncertainty of ``seconds``, at 95% confidence.
     """
 
     algorithm: str
@@ -49,6 +63,7 @@ class Planned(NamedTuple):
     busy: float
     day: float
     seconds: float
+    error: float = 0.0
 
 
 def measure(text: str) -> tuple[int, float]:
@@ -93,13 +108,16 @@ def plan(
 ) -> list[Planned]:
     """What would come of every setting.
 
+    Each is simulated with several seeds, for longer and longer, until its time is known to within
+    ``TOLERANCE``, the whole planned run is simulated, or ``MAX_JOBS`` are spent.
+
     Args:
         fleet: whose speeds are seconds a local step.
         parameters: of the model, in single precision.
         folder: of the study.
         algorithms, steps, compressors: what is combined.
         wanted: local steps of each worker, on average.
-        rounds: jobs of each worker that are run, on average.
+        rounds: jobs of each worker in the first, shortest simulations.
         jobs: cells at a time.
 
     Raises:
@@ -107,29 +125,63 @@ def plan(
     """
     shrunk = 4 * parameters / 8 / SMALL  # of the bytes of a model in single precision
     weights = {c: weight(c, parameters) / shrunk for c in compressors}
-    settings = [*product(steps, compressors)]
-    work = [f"costless({weights[c]!r}, steps={h})" for h, c in settings]
-    gradients = [rounds * h * fleet.workers for h, _ in settings]
-    table = {
-        "name": "plan",
-        "experiment": {"task": f"quadratic({SMALL})", "fleet": _slower(fleet_table(fleet), shrunk)},
-        "grid": {"algorithm": [*algorithms]},
-        "zip": [{"work": work, "stop.gradients": gradients}],
-    }
-    found = []
-    cells = studies.run(studies.Study(table), folder, jobs=jobs)
-    for (algorithm, (h, compressor)), (_, line) in zip(
-        product(algorithms, settings), cells, strict=True
-    ):
+    seeds = min(SEEDS, max(MIN_SEEDS, MAX_JOBS // (rounds * fleet.workers)))
+    timelines = [OutageTimeline(fleet, seed) for seed in range(seeds)] if fleet.unsteady else []
+    experiment = {"task": f"quadratic({SMALL})", "fleet": _slower(fleet_table(fleet), shrunk)}
+    settings = [Setting(*setting) for setting in product(algorithms, steps, compressors)]
+    pending = dict.fromkeys(settings, rounds)
+    found: dict[Setting, Planned] = {}
+    stage = 0
+    while pending:
+        columns = {
+            "algorithm": [one.algorithm for one in pending],
+            "work": [f"costless({weights[c]!r}, steps={h}, value=1e-15)" for _, h, c in pending],
+            "stop.gradients": [n * one.steps * fleet.workers for one, n in pending.items()],
+        }
+        table = {"name": "plan", "experiment": experiment, "zip": [columns], "seeds": seeds}
+        place = folder / f"longer-{stage}" if stage else folder
+        lines = [line for _, line in studies.run(studies.Study(table), place, jobs=jobs)]
+        for at, (setting, length) in enumerate(list(pending.items())):
+            own = lines[at * seeds : (at + 1) * seeds]
+            found[setting], error = _estimate(
+                setting, own, fleet.workers, shrunk, wanted, timelines
+            )
+            longest = min(ceil(wanted / setting.steps), MAX_JOBS // (seeds * fleet.workers))
+            excess = error / TOLERANCE
+            if excess <= 1 or length >= longest:
+                del pending[setting]
+            else:  # the error falls with the root of the length
+                growth = min(MAX_GROWTH, max(MIN_GROWTH, 1.2 * excess**2))
+                pending[setting] = min(longest, ceil(length * growth))
+        stage += 1
+    return [found[setting] for setting in settings]
+
+
+def _estimate(
+    setting: Setting,
+    lines: Sequence[Mapping[str, Any]],
+    workers: int,
+    shrunk: float,
+    wanted: int,
+    timelines: Sequence[OutageTimeline],
+) -> tuple[Planned, float]:
+    """Return what the seeds of one setting predict, and the error that longer runs would reduce."""
+    for line in lines:
         if "error" in line:
+            algorithm, h, compressor = setting
             raise ConfigError(f"{algorithm}, {h} steps, {compressor}: {line['error']}")
-        final = line["final"]
-        fetched = final["bytes_down"] - 8 * SMALL * final["outstanding"]
-        sent = (final["bytes"] + fetched) * shrunk
-        pace = final["gradients"] / fleet.workers / final["time_s"]
-        day = sent / final["time_s"] * DAY_S
-        found.append(Planned(algorithm, h, compressor, final["busy"], day, wanted / pace))
-    return found
+    finals = [line["final"] for line in lines]
+    times_s = np.array([final["time_s"] for final in finals])
+    if any(line["reason"] == "idle" for line in lines):  # it waits for a worker that never returns
+        return Planned(*setting, busy=0.0, day=0.0, seconds=inf), 0.0
+    made = np.array([final["gradients"] for final in finals]) / workers
+    rate, error, chance = estimate_rate(made, times_s, wanted, timelines)
+    duration_s = made.sum() / rate  # of the same jobs, with the outages of the whole run
+    busy_s = np.array([final["busy"] for final in finals]) @ times_s
+    sent = sum(f["bytes"] + f["bytes_down"] - 8 * SMALL * f["outstanding"] for f in finals)
+    day = float(sent * shrunk / duration_s * DAY_S)
+    busy = min(1.0, float(busy_s / duration_s))
+    return Planned(*setting, busy, day, wanted / rate, hypot(error, chance)), error
 
 
 def _slower(table: Mapping[str, Any], factor: float) -> dict[str, Any]:
@@ -154,6 +206,12 @@ def chosen(found: Sequence[Planned], within: float) -> Planned:
     What local steps and compression cost in learning is not planned: so the fewest steps, then the
     compressor that was named first, then the fewest bytes.
     """
+    found = [one for one in found if one.seconds < inf]
+    if not found:
+        raise ConfigError(
+            "plan: every setting waits forever for a worker that never returns. Give its outage a "
+            'to_s, or set on_outage="lose".'
+        )
     most, order = max(one.busy for one in found), [one.compressor for one in found]
     return min(
         (one for one in found if one.busy >= most - within),
@@ -172,7 +230,9 @@ def gigabytes(count: float) -> str:
 
 def said(one: Planned, best: bool) -> list[str]:
     """A line of the table."""
-    numbers = [f"{one.busy:.1%}", gigabytes(one.day), f"{one.seconds / DAY_S:,.3g}"]
+    percent = ceil(round(100 * one.error, 6))
+    days = f"{one.seconds / DAY_S:,.3g} ± {percent}%" if one.seconds < inf else "never"
+    numbers = [f"{one.busy:.1%}", gigabytes(one.day), days]
     return [one.algorithm + " *" * best, f"{one.steps:,}", one.compressor, *numbers]
 
 

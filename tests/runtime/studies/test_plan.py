@@ -6,11 +6,12 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from offbeat import ConfigError, Fleet
+import offbeat
+from offbeat import ConfigError, Fleet, Outage
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.runtime.commands.cli import app
 from offbeat.runtime.experiment.experiment import from_table
-from offbeat.runtime.studies.plan import chosen, plan, weight
+from offbeat.runtime.studies.plan import chosen, plan, said, weight
 
 
 @pytest.mark.parametrize(
@@ -55,11 +56,56 @@ def test_large_messages_are_weighed_by_smaller_ones(compressor, error, monkeypat
 def test_the_command_writes_an_experiment_and_a_picture(tmp_path):
     words = ["plan", "4 latency_s=0.01 availability=failures(60,5)", "--measure", "quadratic(50)"]
     grid = ["--algorithm", "diloco", "--local", "5", "--compressor", "topk(0.1)", "--rounds", "5"]
-    done = CliRunner().invoke(app, [*words, *grid, "--out", str(tmp_path)])
+    done = CliRunner().invoke(app, [*words, *grid, "--steps", "200", "--out", str(tmp_path)])
     assert done.exit_code == 0, done.output
     assert "diloco *" in done.output
+    assert "±" in done.output
     assert (tmp_path / "plan.png").exists()
     (experiment,) = from_table(tomllib.loads((tmp_path / "chosen.toml").read_text()))
     assert experiment.work.steps == 5
     with pytest.raises(ConfigError, match="give --parameters, or --measure"):
         CliRunner().invoke(app, words[:2], catch_exceptions=False)
+
+
+def plan_rounds(fleet, folder, wanted=100_000, algorithm="diloco"):
+    (found,) = plan(fleet, 1000, folder, [algorithm], [1], ["identity"], wanted=wanted, jobs=1)
+    return found
+
+
+@pytest.mark.each(3)
+@pytest.mark.parametrize(("mtbf_s", "repair_s"), [(300, 40), (2000, 200), (20_000, 1000)])
+def test_rare_failures_count_as_they_do_in_the_long_run(mtbf_s, repair_s, tmp_path):
+    """A round of 1 s is short beside a repair, so rounds are made while all four are there."""
+    found = plan_rounds(Fleet.parse(f"4 1.0 availability=failures({mtbf_s}, {repair_s})"), tmp_path)
+    share = (mtbf_s / (mtbf_s + repair_s)) ** 4
+    assert 0 < found.error < 0.06
+    assert found.seconds == pytest.approx(100_000 / share, rel=0.06)
+    assert found.busy == pytest.approx(share, rel=0.06)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("algorithm", ["diloco", "async-local-sgd"])
+@pytest.mark.parametrize(
+    "outages",
+    [
+        {"availability": "diurnal(0.5, period_s=500)"},
+        {"availability": "failures(100, 20, together=2)", "on_outage": "lose"},
+        {"outages": [Outage(worker=0, from_s=0, to_s=500)]},
+        {"outages": [Outage(worker=0, from_s=600, to_s=1200)]},
+    ],
+)
+def test_a_plan_agrees_with_full_runs(outages, algorithm, tmp_path):
+    fleet = Fleet(workers=4, speeds="lognormal(0.3)", **outages)
+    found = plan_rounds(fleet, tmp_path, 1500, algorithm)
+    options = {"work": "costless(8, value=1e-15)", "stop": {"gradients": 6000}, "progress": False}
+    runs = [offbeat.run("quadratic(2)", algorithm, fleet, seed=s, **options) for s in range(20, 26)]
+    true_s = np.mean([run.final["time_s"] for run in runs])
+    assert found.seconds == pytest.approx(true_s, rel=0.08)
+
+
+def test_a_worker_that_never_returns_is_reported(tmp_path):
+    fleet = Fleet(workers=2, outages=[Outage(worker=0, from_s=10)])
+    found = plan_rounds(fleet, tmp_path)
+    assert said(found, False)[-1] == "never"
+    with pytest.raises(ConfigError, match="waits forever"):
+        chosen([found], 0.05)
