@@ -2,6 +2,7 @@
 
 The recorded seconds of each worker's jobs are run through again in their order, from a place drawn
 for each prediction, under the virtual clock; further workers take after the recorded ones.
+Pauses during outages are taken out of those seconds, and the fleet's availability is drawn again.
 """
 
 import json
@@ -34,9 +35,10 @@ from offbeat.runtime.studies import cell, judge
 from offbeat.runtime.studies.judge import Target
 from offbeat.runtime.studies.table import median
 from offbeat.topologies import Topology
+from offbeat.workers.availability import Absences
 from offbeat.workers.speeds import Law, Recorded
 from offbeat.workers.tasks import Task
-from offbeat.workers.traces import recorded_times
+from offbeat.workers.traces import local_steps, recorded_times
 
 LONGEST = 10.0  # recorded lengths that a prediction is given to reach the target
 LOOKS = 200  # evaluations in a recorded length
@@ -112,14 +114,14 @@ def predict(
         candidates.insert(0, (None, None, was))
     elif not algorithms:
         raise ConfigError(f"{folder}: its method was made in Python; name others to be tried")
-    times = recorded_times(folder, was)
     fleet = replace(
         make_fleet({k: v for k, v in table["fleet"].items() if k != "speeds"}),
         stragglers="",
         latency_s=_latency(folder, table),
     )
-    if fleet.on_outage == "pause":  # the recorded seconds have it
-        fleet = replace(fleet, outages=[], availability="")
+    times = recorded_times(folder, was)
+    if fleet.on_outage == "pause" and fleet.unsteady:
+        times = _remove_pauses(folder, fleet.absences(table["seed"]), was)
     predictions = []
     for method, topology, size in dict.fromkeys(candidates):
         changed = _changed(table, method, topology, size, goal, rows)
@@ -226,6 +228,16 @@ def _changed(
     return changed
 
 
+def _remove_pauses(folder: Path, pauses: Absences, workers: int) -> list[list[float]]:
+    """Return the seconds of a gradient in each worker's jobs, without the time that it was away."""
+    trace, steps = read_trace(folder / "trace.jsonl"), local_steps(folder)
+    columns = (column(trace, name).tolist() for name in ("start_s", "end_s", "worker"))
+    times: list[list[float]] = [[] for _ in range(workers)]
+    for start_s, end_s, worker in sorted(zip(*columns, strict=True)):
+        times[int(worker)].append(pauses.worked_s(int(worker), start_s, end_s) / steps)
+    return times
+
+
 def _law(times: Sequence[Sequence[float]], size: int, seed: int) -> Law:
     """The recorded times, each worker's from a place of its own."""
     begun = []
@@ -264,12 +276,15 @@ def shown(
 ) -> Table:
     """The predictions beside what was recorded; ``splits`` as for ``metrics.describe``."""
     seconds = f"seconds to {metrics.describe(goal.metric, splits).column} {goal.level:.4g}"
-    rows = [["recorded", "", f"{recorded_s:,.4g}", "", "", "100%"]]
+    rows = [["recorded", "", f"{recorded_s:,.4g}", "", "", "100%" if recorded_s else ""]]
     for one in predictions:
         row = [f"{one.name} (as recorded)" if one.recorded else one.name, str(one.workers)]
         if one.middle == math.inf:
             rows.append([*row, "not reached"])
             continue
         ends = (f"{end:,.4g}" for end in (one.middle, min(one.seconds), max(one.seconds)))
-        rows.append([*row, *ends, f"{one.middle / recorded_s:.0%}"])
-    return sheet(["", "workers", seconds, "least", "most", "of recorded"], rows)
+        rows.append([*row, *ends, f"{one.middle / recorded_s:.0%}" if recorded_s else ""])
+    title = (
+        None if recorded_s else "The target is met at the start. Set a harder one with --target."
+    )
+    return sheet(["", "workers", seconds, "least", "most", "of recorded"], rows, title=title)

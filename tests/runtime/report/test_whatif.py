@@ -3,19 +3,21 @@
 import json
 import math
 
+import numpy as np
 import pytest
 from cells import Scored
 
 import offbeat
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StepSize
 from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.report.whatif import predict
+from offbeat.runtime.report.whatif import predict, shown
 from offbeat.runtime.run.records import column
 from offbeat.workers.fleet import Fleet
 from offbeat.workers.traces import recorded_times
 
 FLEET = "8 lognormal(0.8, 1..4)"
 LEVEL = 0.4
+IRIS = "logistic(iris, batch=full, workers=4)"
 
 
 def record(folder, method, seed, fleet=FLEET, **more):
@@ -169,3 +171,25 @@ def test_mistakes_are_told(tmp_path):
         predict(tmp_path / "b", workers=["two"])
     with pytest.raises(ConfigError, match="leaves none"):
         predict(tmp_path / "b", workers=["-10"])
+
+
+def test_workers_that_pause_together_are_predicted_to_do_so(tmp_path):
+    """All are away for half of the time, so a synchronous round takes 2 s on average."""
+    outages = [
+        {"worker": worker, "from_s": from_s, "to_s": from_s + 10}
+        for worker in range(4)
+        for from_s in np.arange(10.5, 2000, 20).tolist()
+    ]
+    fleet, target = {"workers": 4, "outages": outages}, {"loss": 0.5}
+    options = {"evaluate": {"steps": 1}, "progress": False}
+    offbeat.run(IRIS, "pure(lr=0.01)", fleet, stop={"steps": 600}, folder=tmp_path, **options)
+    _, _, found = predict(tmp_path, ["minibatch(lr=0.01)"], target=target, seeds=1)
+    rerun = offbeat.run(IRIS, "minibatch(lr=0.01)", fleet, stop={"steps": 600}, seed=1, **options)
+    assert found[-1].middle == pytest.approx(rerun.time_to("loss", 0.5), rel=0.05)
+
+
+def test_a_target_that_is_met_at_the_start_is_shown_as_such(tmp_path):
+    offbeat.run("quadratic(5)", "pure", stop={"steps": 10}, folder=tmp_path)
+    goal, recorded, found = predict(tmp_path, ["shuffled"], target={"loss": 1000}, seeds=1)
+    assert (recorded, found[-1].middle) == (0, 0)
+    assert "met at the start" in shown(goal, recorded, found).title
