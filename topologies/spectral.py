@@ -18,6 +18,7 @@ from offbeat.runtime.base.randomness import rng
 from offbeat.topologies.contract import Topology
 
 DENSE = 2000  # nodes up to which matrices are made dense
+MAX_RADIUS_NODES = 1000  # up to which all eigenvalues of an unsymmetric matrix are computed
 EXACT = 1e-12  # the largest entry of what is called zero
 CONSENSUS = 1e-6
 WINDOW = 32  # rounds from which a sequence without period is judged
@@ -69,6 +70,11 @@ def facts(topology: Topology) -> dict[str, Any]:
     sequence without one) together, ``degree_min`` and ``degree_max`` are of single rounds,
     ``gap`` is the effective one, ``rounds_to_1e-6`` what this gap needs to shrink any distance
     to the mean by 1e-6, ``exact_after`` the consensus length.
+
+    For one symmetric matrix, ``gap`` is the rate of convergence. For a cycle of graphs, or a
+    directed one, it is a lower bound, which ``gap_is_only_a_lower_bound`` says unless the bound is
+    the rate; ``long_run_gap`` is the rate. For a sequence without period it is an estimate, of as
+    many rounds as ``gap_is_estimated_from_rounds``.
     """
     window = topology.period or WINDOW
     matrices = [topology.matrix(k) for k in range(window)]
@@ -80,19 +86,39 @@ def facts(topology: Topology) -> dict[str, Any]:
     pieces, _ = sparse.csgraph.connected_components(union, topology.directed, "strong")
     gap = effective_gap(topology, window)
     exact = consensus_length(topology)
+    symmetric = all(abs(w - w.T).max() <= EXACT for w in matrices)
+    is_rate = topology.period == 1 and symmetric
     return {
         "n": n,
         "edges": union.nnz if topology.directed else union.nnz // 2,
         "degree_min": int(degrees.min()),
         "degree_max": int(degrees.max()),
         "connected": pieces == 1,
-        "symmetric": all(abs(w - w.T).max() <= EXACT for w in matrices),
+        "symmetric": symmetric,
         "doubly_stochastic": all(_doubly_stochastic(w) for w in matrices),
         "gap": gap,
+        **({} if is_rate else _qualify_gap(topology, matrices, gap)),
         "rounds_to_1e-6": exact or rounds_to(CONSENSUS, gap),
         "period": topology.period,
         "exact_after": exact,
     }
+
+
+def _qualify_gap(
+    topology: Topology, matrices: Sequence[sparse.csr_array], gap: float
+) -> dict[str, bool | float]:
+    """Return facts that say whether ``gap`` is the rate of convergence or only a bound."""
+    if topology.period is None:
+        return {"gap_is_estimated_from_rounds": len(matrices)}
+    if gap >= 1:  # one period gives the exact mean
+        return {"gap_is_only_a_lower_bound": False, "long_run_gap": gap}
+    if topology.n > MAX_RADIUS_NODES:
+        return {"gap_is_a_lower_bound": True}
+    # The norm of a period's product bounds each period; its spectral radius is the long-run rate.
+    radius = float(np.abs(np.linalg.eigvals(_apply(matrices, np.eye(topology.n)))).max())
+    long_run = max(gap, 1 - radius ** (1 / len(matrices)))
+    is_rate = math.isclose(gap, long_run, rel_tol=1e-6, abs_tol=EXACT)
+    return {"gap_is_only_a_lower_bound": not is_rate, "long_run_gap": long_run}
 
 
 def rounds_to(fraction: float, gap: float) -> int | None:
