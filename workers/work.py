@@ -15,6 +15,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.runtime.base.deadline import check_deadline
 from offbeat.runtime.base.deprecation import old_names
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import (
@@ -431,6 +432,7 @@ class LocalSteps:
         step_losses: list[Any] = []
         active, counts = len(x), steps.tolist()
         for step in range(counts[0] if counts else 0):
+            check_deadline()
             while counts[active - 1] <= step:
                 active -= 1
             at = draw[:active] + step

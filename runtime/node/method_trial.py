@@ -56,6 +56,8 @@ class MethodVerdict:
 class TrialNode:
     """One or several nodes without neighbours: what they hear follows from what they published."""
 
+    is_asynchronous = False
+
     def __init__(self, x: NDArray, pull: NDArray) -> None:
         self.x = x
         self._pull = pull
