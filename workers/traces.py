@@ -369,6 +369,8 @@ def local_steps(folder: Path) -> int:
     run = load_toml(path)
     if not isinstance(run.get("algorithm"), dict) or not isinstance(run.get("work"), dict):
         raise ConfigError(f"{path}: is beside a trace, but was not written by the run that made it")
+    if run["algorithm"].get("dylu") and "moments" not in run.get("record", {}):
+        raise ConfigError(f"{path}: {UNKNOWN}")  # the first release did not mark uneven jobs
     try:
         with forbid_code():  # the folder may be someone else's
             return int(WORK.table(run["work"]).steps)

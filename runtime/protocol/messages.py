@@ -35,8 +35,8 @@ Streams = Annotated[int, Meta(ge=1, le=MOST_STREAMS)]
 
 
 # Every release must be able to read the hello and the refusal of every other, so that both sides
-# can report their versions. Fields may only be appended, with defaults, which are not sent.
-class Hello(Struct, array_like=True, frozen=True, omit_defaults=True, gc=False):
+# can report their versions. Fields may only be appended, with defaults.
+class Hello(Struct, array_like=True, frozen=True, gc=False):
     """A worker asks to join; ``nonce`` is of its process, ``where`` that is."""
 
     nonce: Counter
@@ -57,7 +57,7 @@ class Welcome(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, 
     manifest: Text
 
 
-class Refusal(Struct, array_like=True, frozen=True, omit_defaults=True, gc=False):
+class Refusal(Struct, array_like=True, frozen=True, gc=False):
     """It may not, at least not now."""
 
     nonce: Counter

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import astuple
 from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import (
@@ -346,7 +347,10 @@ class WorkerProtocol:
     def tick(self, now_s: float) -> None:
         """Let time pass: greet, send again, say that it is alive."""
         if self.state == "calling" and now_s >= self._hello_s:
-            self.outbox.append(pack(parcels("hello", self._hello)[0], self.run, self.node, 0))
+            fields = astuple(self._hello)
+            if self._hello.streams == 1:  # the first release cannot read this field
+                fields = fields[:-1]
+            self.outbox.append(pack(parcels("hello", fields)[0], self.run, self.node, 0))
             self._hello_s = now_s + self._retry_s
             self._retry_s = min(2 * self._retry_s, RETRY_MOST_S)
         elif self.state in ("building", "working"):

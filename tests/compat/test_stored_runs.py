@@ -160,3 +160,10 @@ def test_an_edited_experiment_is_still_noticed_in_an_old_folder(stored):
     settings.write_text(settings.read_text().replace("lr = 0.1", "lr = 0.2"))
     with pytest.raises(offbeat.ConfigError, match=r"algorithm\.lr is 0\.2, and was 0\.1"):
         offbeat.resume(folder)
+
+
+@pytest.mark.parametrize("release", EXPECTED)
+def test_whatif_does_not_guess_speeds_from_jobs_of_unequal_length(stored, release):
+    folder = stored(release, "runs/local-links")
+    with pytest.raises(offbeat.ConfigError, match="local steps"):
+        whatif.predict(folder, [], [], ["+1"], None, 1)

@@ -233,6 +233,16 @@ def test_another_experiment_is_told_with_its_difference():
         assert live.parties[i].mesh.counts["wrong_run"] > 0
 
 
+def test_peers_of_two_versions_say_which_to_upgrade():
+    texts = ["offbeat 0.3.0\nseed = 0\nalgorithm.new = 1"] * 8
+    texts[3] = "offbeat 0.2.0\nseed = 0"
+    live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=5, texts=texts)
+    live.runs[3] = "other"
+    live.run(until_s=15.0)
+    mesh = live.parties[3].mesh
+    assert str(mesh.fate).endswith(f"runs offbeat 0.3.0. Upgrade {mesh.name} to 0.3.0.")
+
+
 BAD = [
     (0, "said", Said("mail", 0, 0, 40), {}, "bad_header"),
     (0, "said", Said("mail", 0, 0, 1), {"1": np.zeros(20)}, "bad_array"),
