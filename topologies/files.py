@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from scipy import sparse
 
 from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.limits import check_memory
 from offbeat.runtime.base.names import normalize_name, warn_of_similar_names
 from offbeat.runtime.base.registry import File
 from offbeat.runtime.base.tables import (
@@ -36,7 +37,7 @@ from offbeat.runtime.base.tables import (
 )
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.topologies.convert import from_matrix, from_networkx
-from offbeat.topologies.counted import complete_nodes, read_adjacency, split_count
+from offbeat.topologies.counted import NODE_BYTES, complete_nodes, read_adjacency, split_count
 from offbeat.topologies.weights import TOLERANCE, Weights
 
 COLUMNS = {
@@ -243,6 +244,8 @@ def _market(text: str) -> Found:
     (n, m, *rest), entries = wholes(rows[0]) or (0, 0, 0), rows[1:]
     if n != m or not 0 < n <= MOST_NODES:
         raise ConfigError(f"is a matrix of {n} x {m}, not n x n with at most {MOST_NODES:,} rows")
+    if len(entries) < n // 2:  # the file's size does not bound that of the graph
+        check_memory("its size", f"{n:,} nodes", n * NODE_BYTES)
     if len(entries) != (rest or [n * (n + 1) // 2 if symmetric else n * n])[0]:
         raise ConfigError(f"has {len(entries)} entries, and not as many as it says")
     head = f"%%MatrixMarket {' '.join(kind)}".replace("integer", "real")

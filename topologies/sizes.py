@@ -10,8 +10,8 @@ Options = Mapping[str, Any]
 
 # Lower bounds of the memory that building takes, with arrays and with networkx or Python lists.
 NODE_BYTES = 24
-ARRAY_EDGE_BYTES = 48
-OBJECT_EDGE_BYTES = 120
+ARRAY_EDGE_BYTES = 100
+OBJECT_EDGE_BYTES = 250
 BUILT_FROM_OBJECTS = {
     *("erdos-renyi", "watts-strogatz", "barbell", "margulis", "paley", "geometric"),
     *("base", "simple-base", "hyper-hypercube"),

@@ -137,7 +137,7 @@ class Fleet:
         """``[n]`` slowdowns of the stragglers, 1 for the others."""
         factors = np.ones(self.workers)
         if self.stragglers:
-            match = re.fullmatch(r"\s*(\d+)\s*x\s*(\d+(?:\.\d+)?)\s*", self.stragglers)
+            match = re.fullmatch(r"\s*(\d{1,18})\s*x\s*(\d+(?:\.\d+)?)\s*", self.stragglers)
             if match is None or not float(match[2]):
                 raise ConfigError(
                     f'stragglers: cannot read "{self.stragglers}"; write 2x10 for two workers '

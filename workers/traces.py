@@ -14,6 +14,7 @@ seconds, ``1-02:03:04`` or ISO 8601, all of a file in one way.
 """
 
 import json
+import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
@@ -23,6 +24,7 @@ from typing import Any, NamedTuple
 
 from offbeat.runtime.base.errors import CodeForbidden, ConfigError, forbid_code
 from offbeat.runtime.base.input_rules import is_legacy
+from offbeat.runtime.base.limits import check_limit
 from offbeat.runtime.base.names import list_names, match_names, warn_of_similar_names
 from offbeat.runtime.base.tables import NUMBER, Table, natural, read_table, read_text, whole, wholes
 from offbeat.runtime.base.toml_files import load_toml
@@ -241,8 +243,18 @@ def _hosts(text: str) -> Iterator[str]:
     ['gpu1', 'cn08', 'cn09', 'cn10', 'cn12']
     """
     for name in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", text):
-        parts = [_numbered(part) for part in re.split(r"(\[[^\]]*\])", name)]
-        yield from map("".join, product(*parts))
+        parts = re.split(r"(\[[^\]]*\])", name)
+        count = math.prod(sum(map(len, _read_ranges(part))) for part in parts[1::2])
+        check_limit(f'the node list "{name[:40]}"', count, MOST, "nodes")
+        yield from map("".join, product(*map(_numbered, parts)))
+
+
+def _read_ranges(part: str) -> list[range]:
+    """Return the numbers in brackets such as [08-10,12]."""
+    ranges = [re.fullmatch(r"(\d{1,18})(?:-(\d{1,18}))?", one) for one in part[1:-1].split(",")]
+    if None in ranges:
+        raise ConfigError(f'cannot read the node numbers "{part[:40]}"; write it by {SACCT}')
+    return [range(int(one[1]), int(one[2] or one[1]) + 1) for one in ranges if one]
 
 
 def _numbered(part: str) -> list[str]:

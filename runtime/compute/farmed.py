@@ -5,6 +5,7 @@ from itertools import count
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.runtime.base.deadline import check_deadline
 from offbeat.runtime.base.errors import ComputeError
 from offbeat.runtime.base.registry import Spec
 from offbeat.runtime.compute.backend import Back, ComputeBackend, Failed
@@ -39,6 +40,7 @@ class FarmedWork:
             jobs.append(Job(next(self._serials), i, drawn, row).addressed(i, drawn, many, state))
             self.backend.submit(jobs[-1])
         while missing := [job for job in jobs if job.payload is None]:
+            check_deadline()
             for event in self.backend.collect(COLLECT_S):
                 if isinstance(event, Failed):
                     raise ComputeError(f"a node's gradient failed with\n{event.why}")

@@ -13,16 +13,17 @@ from offbeat.workers.tasks import TASKS
 Options = Mapping[str, Any]
 
 PARAMETER_BYTES = 4  # float32; NumPy tasks may take twice that
-SERVER_COPIES = 3  # the model, what a job reads, and its result
+SERVER_COPIES = 4  # the initial and the current model, what a job reads, and its result
 NODE_COPIES = 2  # of each gossip node: its model and its gradient
-WORKER_BYTES = 200  # of a worker's queue and its job under the virtual clock
+WORKER_BYTES = 500  # of its queue and its job; about 900 were measured with a server
+NODE_BYTES = 200
 
 # Task -> the bytes that it allocates, at least.
 TASK_BYTES: dict[str, Callable[[Options], int]] = {
     "quadratic": lambda o: 8 * o["dim"] * o["workers"],
     "saddle": lambda o: 8 * o["dim"],
     "external": lambda o: PARAMETER_BYTES * o["dim"],
-    "least-squares": lambda o: 8 * o["dim"] * o["rows"] * o["workers"],
+    "least-squares": lambda o: 8 * o["dim"] * max(o["dim"], o["rows"] * o["workers"]),
     "bilinear": lambda o: 8 * o["dim"] * o["samples"] * o["workers"],
     "leading-eigenvectors": lambda o: 8 * o["dim"] * max(o["dim"], o["samples"] * o["workers"]),
     "mixtures": lambda o: PARAMETER_BYTES * o["features"] * (o["samples"] + o["hidden"]),
@@ -87,6 +88,8 @@ def check_run_memory(workers: int, dim: int, stacked_nodes: bool) -> None:
         stacked_nodes: Whether this process holds the models of all gossip nodes.
     """
     copies = NODE_COPIES * workers if stacked_nodes else SERVER_COPIES
-    nbytes = copies * dim * PARAMETER_BYTES + (0 if stacked_nodes else workers * WORKER_BYTES)
+    nbytes = copies * dim * PARAMETER_BYTES + workers * (
+        NODE_BYTES if stacked_nodes else WORKER_BYTES
+    )
     what = f"{workers:,} workers with a model of {dim:,} parameters"
     check_memory("fleet.workers and task", what, nbytes)

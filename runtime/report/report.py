@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from offbeat.runtime.api.plots import styles
 from offbeat.runtime.api.scenes import ARRIVALS, graphs
 from offbeat.runtime.api.trace_summary import find_first_arrivals, summarize_timeline
-from offbeat.runtime.base.errors import ConfigError, StorageError
+from offbeat.runtime.base.errors import ConfigError, StorageError, forbid_code
 from offbeat.runtime.base.registry import Spec
 from offbeat.runtime.experiment.divergence import DIVERGING, mark_diverging
 from offbeat.runtime.experiment.metrics import (
@@ -102,6 +102,7 @@ def encode(content: dict[str, Any]) -> str:
     return json.dumps(content, separators=(",", ":"), allow_nan=False).replace("<", "\\u003c")
 
 
+@forbid_code()
 def data(folders: Sequence[Path], live_s: float = 0.0) -> dict[str, Any]:
     """What the page shows; with ``live_s``, it asks for newer data every so many seconds."""
     runs, notes, there = _gathered(folders)

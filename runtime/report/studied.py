@@ -13,6 +13,7 @@ from offbeat.runtime.experiment.metrics import TEST_METRICS, describe
 from offbeat.runtime.report import report
 from offbeat.runtime.studies import study as studies
 from offbeat.runtime.studies import table as tables
+from offbeat.runtime.studies.graphs import store_graphs
 
 MOST_SHOWN = 60  # settings; the table has all
 SHOWN = {
@@ -96,9 +97,13 @@ class Studied:
 
 def place(study: studies.Study, folder: Path | None) -> Path:
     """Where the results of ``study`` are, ``folder`` if one is given."""
-    if folder is None and (not study.name.strip(".") or "/" in study.name):
-        raise ConfigError(f'no folder can be called "{study.name}"; say where with --out')
-    return folder or Path("runs") / study.name
+    return _find_folder(study.name, folder)
+
+
+def _find_folder(name: str, folder: str | Path | None) -> Path:
+    if folder is None and (not name.strip(".") or "/" in name):
+        raise ConfigError(f'no folder can be called "{name}"; say where with --out')
+    return Path("runs") / name if folder is None else Path(folder)
 
 
 def study(
@@ -116,7 +121,8 @@ def study(
     """Run the cells of a study that are not done yet, and write its table.
 
     Args:
-        source: its file, a table like one, or a ``Study``.
+        source: its file, a table like one, or a ``Study``. A table may have graphs, and lists or
+            functions of graphs, wherever a file names a topology.
         folder: of its results, which may hold some; runs/NAME if absent.
         jobs: cells at a time.
         quick: as the section quick of the file says.
@@ -133,7 +139,8 @@ def study(
     if isinstance(source, studies.Study):
         made = source
     elif isinstance(source, Mapping):
-        made = studies.Study.made(plain(source), overrides, quick)
+        where = _find_folder(str(source.get("name", "study")), folder)
+        made = studies.Study.made(plain(store_graphs(source, where)), overrides, quick)
     else:
         made = studies.Study.read(Path(source), overrides, quick)
     extra("pyarrow", "report", "a study's table")  # before hours of runs

@@ -13,7 +13,7 @@ from rich.live import Live
 from rich.text import Text
 
 from offbeat.runtime.api.shown import split_table_to_width
-from offbeat.runtime.base.errors import ConfigError, OffbeatError
+from offbeat.runtime.base.errors import ConfigError, OffbeatError, forbid_code
 from offbeat.runtime.experiment.experiment import read_toml
 from offbeat.runtime.experiment.metrics import TEST_METRICS, describe, said
 from offbeat.runtime.experiment.splits import merge_splits, read_splits
@@ -45,6 +45,7 @@ def follow(folder: Path, every_s: float, console: Console) -> None:
         return
 
 
+@forbid_code()
 def look(folder: Path, width: int = DEFAULT_WIDTH) -> tuple[Group, bool]:
     """What there is to see, and whether it has ended.
 

@@ -11,6 +11,7 @@
     [limits]                  # of one cell
     [quick]                   # dotted keys of this file with smaller values, for --quick
     [files]                   # written by a study: what was in the files that it reads
+    [code_parts]              # written by a study: see ``code_parts``
     format, revision          # written by a study: see ``stored`` and ``formats.corrections``
 
 A cell's name is the hash of its complete settings, and of what is in the files that they name (not
@@ -33,7 +34,8 @@ from typing import Any
 
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.runtime.base import input_rules
-from offbeat.runtime.base.errors import ConfigError, nearest
+from offbeat.runtime.base.errors import ConfigError, forbid_code, nearest
+from offbeat.runtime.base.limits import MAX_CELLS, MAX_SEEDS, check_limit, check_nesting
 from offbeat.runtime.base.logs import log
 from offbeat.runtime.base.registry import (
     AtLeastOne,
@@ -55,6 +57,7 @@ from offbeat.runtime.formats.corrections import (
 from offbeat.runtime.formats.versions import FORMAT_KEY
 from offbeat.runtime.studies import cell, judge, pool
 from offbeat.runtime.studies.cell import BUDGETS
+from offbeat.runtime.studies.code_parts import CODE_PARTS_KEY, infer_code_parts, make_part_key
 from offbeat.runtime.studies.fits import Bound
 from offbeat.runtime.studies.lines import CellsFile, Done, Line, read_cells
 from offbeat.runtime.studies.stored import (
@@ -85,10 +88,10 @@ SECTIONS = (
     "limits",
     "quick",
     "files",
+    CODE_PARTS_KEY,
     FORMAT_KEY,
     REVISION_KEY,
 )
-MOST_CELLS = 1_000_000
 
 
 @settings
@@ -145,7 +148,9 @@ class Study:
     def __init__(self, table: Mapping[str, Any], build: bool = True) -> None:
         if unknown := [key for key in table if key not in SECTIONS]:
             raise ConfigError(f'unknown key "{unknown[0]}"{nearest(unknown[0], SECTIONS)}')
-        self.source = table
+        check_nesting("", table)
+        self.source, self._builds = table, build
+        self.code_parts: dict[str, str] = {} if build else dict(_section(table, CODE_PARTS_KEY))
         self.files: dict[str, str] = {} if build else dict(_section(table, "files"))  # as named
         # A study keeps the defaults and the input rules that it started with.
         self.revision = table.get(REVISION_KEY, REVISION)
@@ -162,7 +167,7 @@ class Study:
             if isinstance(self.base.get(key), list):
                 self.axes.setdefault(key, self.base.pop(key))
         for part in {*PARTS, *FACTORIES} & self.base.keys():
-            self.base[part] = _written_out(part, self.base[part], self.revision)
+            self.base[part] = self._write_out(part, self.base[part])
         if not isinstance(groups := table.get("zip", []), list):
             raise ConfigError(f"zip must be tables, as [[zip]], not {groups!r}")
         self.zipped = [_lists(group, "zip") for group in groups]
@@ -190,6 +195,7 @@ class Study:
         table = read_toml(path)
         table.setdefault("name", path.stem)
         try:
+            table = _locate_files(table, path.parent) if build else table
             if "task" in table and "experiment" not in table:
                 raise ConfigError(f"is an experiment; begin it with: offbeat run {path}")
             return Study.made(table, overrides, quick, build)
@@ -204,6 +210,7 @@ class Study:
         build: bool = True,
     ) -> "Study":
         """A study from its table; see ``read``."""
+        check_nesting("", table)
         changed = deepcopy(dict(table))
         if quick:
             _merge(changed, _section(changed, "quick"))
@@ -228,9 +235,12 @@ class Study:
                 raise ConfigError(f"zip: lists that go together are of one length, not {lengths}")
         if self.tune is not None and not self.tune.grid:
             raise ConfigError('tune: name a key and its candidates, as grid."algorithm.lr" = [...]')
-        count = len(self.settings()) * (len(self.seeds) + len(self._candidates()))
-        if count > MOST_CELLS:
-            raise ConfigError(f"{count:,} cells are more than the {MOST_CELLS:,} a study may have")
+        settings_count = math.prod(len(next(iter(group.values()))) for group in groups)
+        trials = 0
+        if self.tune is not None:
+            trials = math.prod(map(len, self.tune.grid.values())) * len(self.tune.seeds or [0])
+        sections = "grid, tune and seeds" if trials else "grid and seeds"
+        check_limit(sections, settings_count * (len(self.seeds) + trials), MAX_CELLS, "cells")
         return groups
 
     def _build(self, groups: Sequence[dict[str, list[Any]]]) -> None:
@@ -281,6 +291,8 @@ class Study:
         done: Done = {}
         for key, line in read_cells(folder).items():
             is_current = line.get("version") == cell.VERSION and line["revision"] == REVISION
+            # Without its Python files, a study may not know all options that name files.
+            is_current &= self._builds or not self.code_parts
             done[key if is_current else self._find_key(line, digests)] = line
         return done
 
@@ -292,7 +304,8 @@ class Study:
             table.setdefault(input_rules.KEY, input_rules.LEGACY)
         try:
             for part in PARTS.keys() & table.keys():
-                table[part] = _written_out(part, table[part], line["revision"])
+                if self._builds or make_part_key(part, table[part]) is None:
+                    table[part] = _written_out(part, table[part], line["revision"])
         except ConfigError:  # a part that is not registered here, so no cell of this study
             return str(line["cell"])
         if "record.trace" not in self.axes:  # run folders turn the trace on without changing keys
@@ -308,7 +321,7 @@ class Study:
         table = deepcopy(self.base)
         for key in sorted(axes, key=lambda key: key.count(".")):  # algorithm before algorithm.lr
             is_part = key in PARTS or key in FACTORIES
-            value = _written_out(key, axes[key], self.revision) if is_part else deepcopy(axes[key])
+            value = self._write_out(key, axes[key]) if is_part else deepcopy(axes[key])
             put(table, key, value)
         for key in FACTORIES:
             if table.get(key) == "":  # TOML has no null; a grid says "none" in this way
@@ -321,6 +334,17 @@ class Study:
             for key in BUDGETS & stop.keys():
                 part = stop[key] * share
                 stop[key] = part if key in ("seconds", "epochs") else max(1, math.ceil(part))
+        return table
+
+    def _write_out(self, part: str, given: Any) -> Any:
+        """Return ``_written_out``; of a part from a Python file, as recorded if it is."""
+        key = make_part_key(part, given) if part in PARTS else None
+        if key is None:
+            return _written_out(part, given, self.revision)
+        if key in self.code_parts and not self._builds:
+            return json.loads(self.code_parts[key])
+        table = _written_out(part, given, self.revision)
+        self.code_parts[key] = json.dumps(table, default=str)
         return table
 
     def _content(self, text: str, reads: Reads) -> str:
@@ -393,14 +417,48 @@ def _hash_settings(table: Mapping[str, Any]) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
+@forbid_code()
 def open_study(folder: Path) -> tuple[Study, Done]:
-    """Return the study in ``folder`` and its finished cells. Its data need not exist any more."""
+    """Return the study in ``folder`` and its finished cells, without its code or its data."""
     table = read_study_table(folder)
     try:
+        if CODE_PARTS_KEY not in table and ".py:" in json.dumps(table, default=str):
+            cells = [line["settings"] for line in read_cells(folder).values()]
+            table[CODE_PARTS_KEY] = infer_code_parts(table, PARTS, cells)
         study = Study(table, build=False)
     except ConfigError as error:
         raise ConfigError(f"{folder / FILE}: {error}") from None
     return study, study.read_done(folder)
+
+
+def _locate_files(table: dict[str, Any], folder: Path) -> dict[str, Any]:
+    """Return a study's table with ``files.locate`` applied to its experiment and its grids."""
+    located = deepcopy(table)
+    if not isinstance(base := located.get("experiment"), dict):
+        return located
+    located["experiment"] = files.locate(base, folder)
+    tune, groups = located.get("tune"), located.get("zip")
+    grids = [located.get("grid"), tune.get("grid") if isinstance(tune, dict) else None]
+    for grid in [*grids, *(groups if isinstance(groups, list) else [])]:
+        for key, values in files.flat(grid) if isinstance(grid, dict) else ():
+            if isinstance(values, list):
+                values[:] = [_locate_value(base, key, value, folder) for value in values]
+    return located
+
+
+def _locate_value(base: Mapping[str, Any], key: str, value: Any, folder: Path) -> Any:
+    """Return the value of the dotted ``key`` with its paths located, as within ``base``."""
+    if not isinstance(value, str | dict):
+        return value
+    part, _, option = key.partition(".")
+    if not option:
+        return files.locate({part: value}, folder)[part]
+    given, table = base.get(part), {option: value}
+    if part in PARTS and isinstance(given, str):
+        table = {"name": parse_call(given, part)[0], **table}
+    elif part in PARTS and isinstance(given, dict):
+        table = {"name": given.get("name", ""), **table}
+    return files.locate({part: table}, folder)[part][option]
 
 
 def _section(table: Mapping[str, Any], key: str) -> Mapping[str, Any]:
@@ -446,6 +504,8 @@ def _lists(table: Any, where: str) -> dict[str, list[Any]]:
 
 
 def _seeds(given: Any) -> list[int]:
+    if type(given) is int:
+        check_limit("seeds", given, MAX_SEEDS, "seeds")
     seeds = list(range(given)) if type(given) is int else given
     if not isinstance(seeds, list) or not seeds or not all(type(s) is int for s in seeds):
         raise ConfigError(f"seeds must be a number of seeds or a list of them, not {given!r}")
@@ -535,6 +595,7 @@ def run(
         while True:
             missing, wanted = study.plan(done)
             written = {REVISION_KEY: study.revision, "files": study.files}
+            written |= {CODE_PARTS_KEY: study.code_parts} if study.code_parts else {}
             write_study_table(folder, dict(study.source) | written)
             if not looked:
                 study.judge.look([one.table for one in missing])

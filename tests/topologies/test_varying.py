@@ -193,3 +193,13 @@ def test_a_float32_matrix_keeps_the_mean(seed, symmetric):
     assert topology.directed != symmetric
     np.testing.assert_allclose(exact, w, rtol=0, atol=1e-6)
     np.testing.assert_allclose([exact.sum(axis=0), exact.sum(axis=1)], 1, rtol=0, atol=1e-11)
+
+
+@pytest.mark.wide
+def test_a_study_compares_graphs_lists_and_functions(tmp_path):
+    topologies = ["ring", nx.path_graph(6), [EVEN, ODD], lambda k: nx.star_graph(5)]
+    experiment = {"task": TASK, "algorithm": "dsgd(lr=0.05)", "fleet": "6 1..3"}
+    table = {"experiment": experiment | {"stop": {"steps": 40}}, "grid": {"topology": topologies}}
+    found = offbeat.study(table, tmp_path, jobs=1)
+    assert [row["loss"] for row in found.rows] == [train(one).final["loss"] for one in topologies]
+    assert found.report().is_file()

@@ -14,6 +14,7 @@ from offbeat import ConfigError, Fleet
 from offbeat.deploy.hosts import read_hosts
 from offbeat.runtime.base import input_rules
 from offbeat.runtime.experiment.experiment import read
+from offbeat.runtime.studies.study import Study
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers import data
 from offbeat.workers.traces import read_worker_names, recorded_times
@@ -218,3 +219,17 @@ def test_likely_typos_and_summary_rows_are_reported(caplog):
 def test_a_header_cell_may_have_a_line_break():
     Path("d.csv").write_text('a,"weight\n(kg)",y\n1,2,0\n3,4,1\n')
     assert data.load("d.csv", target="y")[0].tolist() == [[1, 2], [3, 4]]
+
+
+def test_paths_are_relative_to_the_study_file():
+    Path("sub").mkdir()
+    for name in ("a", "b"):
+        Path(f"sub/{name}.csv").write_text("a,y\n" + "1,0\n2,1\n" * 3)
+        Path(f"sub/{name}.edges").write_text("0 1\n1 2\n")
+    Path("sub/s.toml").write_text(
+        "[experiment]\ntask = \"logistic('a.csv', target='y')\"\nalgorithm = 'dsgd'\n"
+        "[grid]\ntopology = ['file:a.edges', 'file:b.edges']\ntask.data = ['a.csv', 'b.csv']\n"
+    )
+    assert set(Study.read(Path("sub/s.toml")).files) == {
+        str(path.resolve()) for path in Path("sub").glob("[ab].*")
+    }

@@ -7,10 +7,12 @@ import json
 import re
 import shutil
 import subprocess
+import tomllib
 from pathlib import Path
 
 import networkx as nx
 import pytest
+import tomli_w
 from rich.console import Console
 
 import offbeat
@@ -138,3 +140,20 @@ def test_the_runs_of_a_comparison_stay_inside_its_folder(monkeypatch):
     stored = {path.parent for path in Path().rglob("experiment.toml")}
     assert stored == set(parts.values()) == set(runs.parts_of(Path("x/y/out")))
     assert [path.parent for path in stored] == [Path("x/y/out")] * len(labels)
+
+
+@pytest.mark.parametrize("recorded", [True, False])
+def test_a_study_of_python_files_is_reported_without_them(recorded):
+    methods = ["mine.py:method", "mine.py:method(0.05)", "mine.py:method(lr=0.02)"]
+    experiment = {"task": "mine.py:task(3)", "topology": "mine.py:graph", "stop": {"steps": 10}}
+    table = {"experiment": experiment, "grid": {"algorithm": methods, "fleet.workers": [3, 4]}}
+    rows = offbeat.study(table, "s", jobs=1, folders=True).rows
+    if not recorded:  # as by earlier releases
+        stored = tomllib.loads(Path("s/study.toml").read_text())
+        del stored["code_parts"]
+        Path("s/study.toml").write_text(tomli_w.dumps(stored))
+    found = read_in_every_way(Path("s"))
+    at = found["table"]["columns"].index(("loss", 1))
+    shown = {(row[0], row[1]): row[at] for row in found["table"]["rows"]}
+    expected = {(row["algorithm"], row["fleet.workers"]): row["loss"] for row in rows}
+    assert shown == pytest.approx(expected, rel=1e-4)
