@@ -16,9 +16,8 @@ $(VENV)/.installed: pyproject.toml constraints.txt deploy/packaging.py
 	$(BIN)/python -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true  # pip has one core do it, to all
 	touch $@
 
-demo: $(VENV)/.installed  ## a fleet with a straggler, then a network; tables, and pictures in runs
-	$(BIN)/offbeat run examples/stragglers.toml --out runs/demo --overwrite
-	$(BIN)/offbeat run examples/gossip.toml --out runs/demo-gossip --overwrite
+demo: $(VENV)/.installed  ## the three core methods; tables, and pictures in runs/demo
+	$(BIN)/offbeat demo
 
 # Three at a time, on two cores, too: many tests wait for processes.  A file is one worker's, so
 # its fixtures, such as a Ray, are made once.

@@ -13,6 +13,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 ROOT_FILES = {
     "runtime/root.py": "offbeat/__init__.py",
+    "runtime/main.py": "offbeat/__main__.py",
     "runtime/extend.py": "offbeat/extend.py",
     "runtime/testing.py": "offbeat/testing.py",
     "runtime/py.typed": "offbeat/py.typed",

@@ -19,6 +19,7 @@ FORBIDDEN = {"ray", "zmq", "time", "random", "asyncio", "threading"}  # to mathe
 ORDER = re.findall(r"^\| `([a-z_/]+)/` \|", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE)
 ENTRANCES = {
     "runtime/root.py",
+    "runtime/main.py",
     "runtime/extend.py",
     "runtime/testing.py",
 }  # what hands names on, on top of everything
@@ -132,7 +133,7 @@ def test_a_wheel_holds_exactly_the_rooms(tmp_path):
     built("wheel", tmp_path / source.name.removesuffix(".tar.gz"))
     (wheel,) = tmp_path.glob("*.whl")
     shutil.unpack_archive(wheel, there := tmp_path / "installed", "zip")
-    words = [sys.executable, "-m", "offbeat.runtime.commands.start", "--version"]
+    words = [sys.executable, "-m", "offbeat", "--version"]
     alone = {**os.environ, "PYTHONPATH": str(there)}
     done = subprocess.run(words, cwd=there, env=alone, capture_output=True, text=True)
     assert done.stdout == f"offbeat {wheel.name.split('-')[1]}\n", done.stderr
@@ -145,7 +146,8 @@ def test_a_wheel_holds_exactly_the_rooms(tmp_path):
         or path.parent.parent.name == "recipes"
     } - {f"offbeat/{path}" for path in (*ENTRANCES, "deploy/packaging.py")}
     assert packed == expected | {"offbeat/__init__.py", "offbeat/extend.py", "offbeat/py.typed"} | {
-        "offbeat/testing.py"
+        "offbeat/testing.py",
+        "offbeat/__main__.py",
     }
 
 

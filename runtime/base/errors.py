@@ -13,6 +13,7 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from offbeat.runtime.base.install import describe_install_command
 from offbeat.runtime.base.user_code import get_folder
 
 if TYPE_CHECKING:
@@ -162,18 +163,18 @@ def extra(module: str, name: str, purpose: str) -> Any:
     Raises:
         ConfigError: it is not installed.
 
-    >>> extra("no_such.thing", "ray", "the engine ray")
+    >>> extra("no_such.thing", "ray", "the engine ray")  # doctest: +ELLIPSIS
     Traceback (most recent call last):
     ...
     offbeat.ConfigError: the engine ray needs no_such, which is not installed: \
-pip install "offbeat[ray]"
+pip install ...[ray]..."
     """
     try:
         return import_module(module)
     except ModuleNotFoundError as error:
         raise ConfigError(
             f"{purpose} needs {(error.name or module).partition('.')[0]}, which is not installed: "
-            f'pip install "offbeat[{name}]"'
+            f"{describe_install_command(name)}"
         ) from None
 
 

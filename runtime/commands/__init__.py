@@ -1,3 +1,3 @@
 """The command line."""
 
-ABOUT = "Asynchronous and decentralised optimisation on fleets of unequal workers."
+ABOUT = "Asynchronous and decentralised training on workers of unequal speed."

@@ -26,6 +26,7 @@ from offbeat.runtime.base.errors import ConfigError, OffbeatError, StorageError,
 from offbeat.runtime.base.logs import telling
 from offbeat.runtime.commands import ABOUT
 from offbeat.runtime.commands import network as net
+from offbeat.runtime.commands.demo import demo
 from offbeat.runtime.commands.new import new
 from offbeat.runtime.commands.runs import (
     RUNS,
@@ -323,6 +324,7 @@ for command in (net.serve, net.join, net.relay, net.peer, net.status):
     app.command()(command)
 app.command()(doctor)
 app.command()(scale)
+app.command()(demo)
 app.command()(new)
 app.add_typer(deploy, name="deploy")
 

@@ -1,4 +1,4 @@
-"""A part of one's own, from the shortest example that works, with its test."""
+"""``offbeat new``: a starter experiment, or a custom method with its tests."""
 
 import re
 from pathlib import Path
@@ -64,6 +64,43 @@ def test_it_gets_better():
     result = offbeat.run("quadratic(5)", METHOD, 4{more}, stop={{"steps": 50}})
     assert result.final["loss"] < 0.1 * result.metrics[0]["loss"]
 '''
+EXPERIMENT = """\
+# Run it with:            offbeat run {path}
+# Change a setting with:  offbeat run {path} --set fleet.workers=16
+seed = 0
+
+# Where jobs are computed: "virtual" simulates the workers in this process; "ray" and "zmq" start
+# real processes, which take as long as [fleet] says, times pace.
+engine = "virtual"
+
+# The methods to compare (offbeat list algorithms).
+algorithm = ["pure(lr=0.1)", "shuffled(lr=0.1)"]
+
+# For decentralised training, use gossip methods and graphs instead (offbeat list topologies):
+# algorithm = ["dsgd(lr=0.1)", "motef(lr=0.1, gamma=0.2)"]
+# topology = ["ring", "one-peer-exponential"]
+
+# What is trained (offbeat list tasks). For your own PyTorch model, replace this table with
+# name = "torch" and file = "model.py", where make() returns (model, loss function, dataset).
+[task]
+name = "mlp"
+data = "digits"
+partition = "dirichlet(0.3)"  # non-IID data; "iid" gives all workers the same distribution
+batch = 32
+holdout = 0.2                 # the share of the data on which accuracy is measured
+
+# The workers and their speeds.
+[fleet]
+workers = 8
+speeds = "lognormal(0.5)"     # seconds per gradient (offbeat list speeds)
+stragglers = "1x10"           # one worker is ten times slower
+# latency_s = 0.05            # of each message
+# bandwidth = 1.25e7          # bytes per second of each worker's link
+
+# When to stop: seconds (simulated), steps, epochs or gradients, and optionally accuracy = 0.9.
+[stop]
+seconds = 3000
+"""
 KINDS = {  # its text, its tests, and what more a run needs
     "method": (METHOD, "ServerMethod", ""),
     "gossip": (GOSSIP, "GossipMethod", ', "ring"'),
@@ -71,14 +108,21 @@ KINDS = {  # its text, its tests, and what more a run needs
 
 
 def new(
-    kind: Annotated[str, typer.Argument(help=", ".join(KINDS))],
-    name: Annotated[str, typer.Argument(help="As MyMethod; its file is my_method.py.")],
+    kind: Annotated[str, typer.Argument(help=f"experiment, {', '.join(KINDS)}")],
+    name: Annotated[
+        str, typer.Argument(help="An experiment's file name, or a method's class, as MyMethod.")
+    ] = "",
 ) -> None:
-    """Write a method of your own, which works, and its tests, which pass."""
+    """Write a starter experiment, or a custom method with its tests."""
+    if kind == "experiment":
+        path = Path(f"{(name or 'experiment').removesuffix('.toml')}.toml")
+        _create(path, EXPERIMENT.format(path=path))
+        typer.echo(f"{path}: run it with: offbeat run {path}")
+        return
     if kind not in KINDS:
-        raise ConfigError(f'cannot make a new "{kind}"{nearest(kind, KINDS)}')
+        raise ConfigError(f'cannot make a new "{kind}"{nearest(kind, ["experiment", *KINDS])}')
     if not name.isidentifier():
-        raise ConfigError(f'"{name}" is no name in Python; take one as MyMethod')
+        raise ConfigError(f'"{name}" is not a Python name. Name the class, as in MyMethod.')
     words = re.findall(r"[A-Z]*[a-z0-9]*", name.replace("_", " "))
     stem = "_".join(word.lower() for word in words if word)
     called = "".join(word[0].upper() + word[1:] for word in words if word)
@@ -86,11 +130,16 @@ def new(
     method, tests, more = KINDS[kind]
     parts = {"name": called, "path": path, "tests": tests, "more": more}
     for file, text in ((path, method), (test, TEST)):
-        try:
-            with file.open("x") as made:
-                made.write(text.format(**parts))
-        except OSError as error:
-            raise StorageError(f"{file}: cannot be written ({error.strerror})") from None
+        _create(file, text.format(**parts))
     rest = f'--task logistic:digits --algorithm "{path}:{called}"' + " --topology ring" * bool(more)
     typer.echo(f"{path}: run it with: offbeat run {rest}")
     typer.echo(f"{test}: test it with: pytest {test}")
+
+
+def _create(path: Path, text: str) -> None:
+    """Write a new file; an existing one is never replaced."""
+    try:
+        with path.open("x") as file:
+            file.write(text)
+    except OSError as error:
+        raise StorageError(f"{path}: cannot be written ({error.strerror})") from None

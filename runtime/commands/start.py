@@ -8,6 +8,10 @@ from textwrap import fill
 from offbeat.runtime.commands import ABOUT
 
 GROUPS = {  # of commands, and the first line of what each says of itself
+    "First steps": {
+        "demo": "Show the three core methods, with tables and pictures, in about a minute.",
+        "new": "Write a starter experiment, or a custom method with its tests.",
+    },
     "A run": {
         "run": "Run an experiment, from a file or from options, and draw it.",
         "resume": "Go on with a run that was stopped; it ends as if it had not been.",
@@ -28,7 +32,6 @@ GROUPS = {  # of commands, and the first line of what each says of itself
         "list": "List what can be named.",
         "topology": "Print what is to know about a topology, and draw it.",
         "partition": "Print how a task's data are divided among workers, and draw who has what.",
-        "new": "Write a method of your own, which works, and its tests, which pass.",
     },
     "Machines": {
         "serve": "Serve an experiment to workers that join, or go on with one that was stopped.",

@@ -20,6 +20,7 @@ from typing import IO, Any
 import psutil
 
 from offbeat.runtime.base.errors import RUN, ComputeError, ConfigError
+from offbeat.runtime.base.install import describe_install_command
 from offbeat.runtime.base.user_pickle import dump_with_folders, has_helper_modules
 from offbeat.runtime.on_ray.loopback import loopback_only
 from offbeat.runtime.run.loop import uninterrupted
@@ -43,7 +44,8 @@ def load() -> ModuleType:
             import ray
     except ImportError as error:
         why = "is not installed" if error.name == "ray" else f"cannot be imported ({error})"
-        raise ConfigError(f'engine = "ray": Ray {why}; pip install "offbeat[ray]"') from None
+        command = describe_install_command("ray")
+        raise ConfigError(f'engine = "ray": Ray {why}; {command}') from None
     except Exception as error:  # a broken installation can raise anything
         raise ConfigError(
             f'engine = "ray": Ray cannot be imported ({type(error).__name__}: {error}); '

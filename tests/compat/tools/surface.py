@@ -29,7 +29,7 @@ def list_public_modules():
     for folder, subfolders, files in os.walk(root, followlinks=True):
         subfolders[:] = sorted(set(subfolders) - {"runtime", "recipes", "__pycache__"})
         for file in sorted(files):
-            if file.endswith(".py") and file != "packaging.py":
+            if file.endswith(".py") and file not in ("packaging.py", "__main__.py"):
                 path = Path(folder, file)
                 parts = path.with_suffix("").relative_to(root.parent).parts
                 modules[".".join(parts).removesuffix(".__init__")] = path

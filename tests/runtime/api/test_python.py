@@ -59,7 +59,7 @@ def test_a_result_is_a_table_and_a_page(monkeypatch):
     assert "image/png" in result._repr_html_()
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
     assert "image/png" not in result._repr_html_()
-    with pytest.raises(offbeat.ConfigError, match=r'pip install "offbeat\[report\]"'):
+    with pytest.raises(offbeat.ConfigError, match=r"pip install .*\[report\]"):
         result.plot("x.png")
 
 

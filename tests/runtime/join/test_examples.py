@@ -121,7 +121,7 @@ def test_an_example_trains_with_the_real_package(package, monkeypatch):
 )
 def test_a_callback_says_what_it_lacks(package, made, monkeypatch):
     monkeypatch.setitem(sys.modules, package, None)
-    with pytest.raises(offbeat.ConfigError, match=rf"needs {package}.*offbeat\[{package}\]"):
+    with pytest.raises(offbeat.ConfigError, match=rf"needs {package}.*install .*\[{package}\]"):
         made("tcp://127.0.0.1:5555")
 
 

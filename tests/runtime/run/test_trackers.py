@@ -78,9 +78,7 @@ def test_a_tracker_that_fails_says_so_once_and_ends_nothing(monkeypatch, caplog)
 
 def test_one_that_is_not_installed_is_told_before_the_run(monkeypatch, tmp_path):
     monkeypatch.setitem(sys.modules, "trackio", None)
-    with pytest.raises(
-        offbeat.ConfigError, match=r'needs trackio.*pip install "offbeat\[trackio\]"'
-    ):
+    with pytest.raises(offbeat.ConfigError, match=r"needs trackio.*pip install .*\[trackio\]"):
         tracked("trackio", tmp_path / "run")
     assert not (tmp_path / "run").exists()
     with pytest.raises(offbeat.ConfigError, match=r"record: .*'tensorboard', 'wandb'"):

@@ -1,0 +1,29 @@
+"""How this copy of offbeat was installed, for hints on installing more of it."""
+
+import json
+from importlib.metadata import distribution
+from urllib.parse import unquote, urlparse
+
+
+def describe_install_command(extra: str) -> str:
+    """Return the pip command that adds an extra. offbeat is not on PyPI, so it names the source."""
+    recorded = distribution("offbeat").read_text("direct_url.json")
+    return format_install_command(extra, json.loads(recorded) if recorded else {})
+
+
+def format_install_command(extra: str, source: dict[str, dict[str, str] | str]) -> str:
+    """Return that command for the ``source`` that pip recorded (PEP 610); it may be empty.
+
+    >>> format_install_command("ray", {"url": "file:///src/offbeat", "dir_info": {}})
+    'pip install "/src/offbeat[ray]"'
+    """
+    url = urlparse(str(source.get("url", "")))
+    if not url.scheme:
+        return f'pip install "PATH/TO/offbeat[{extra}]"'
+    if isinstance(vcs := source.get("vcs_info"), dict):
+        return f'pip install "offbeat[{extra}] @ {vcs["vcs"]}+{url.geturl()}@{vcs["commit_id"]}"'
+    if url.scheme != "file":
+        return f'pip install "offbeat[{extra}] @ {url.geturl()}"'
+    folder = source.get("dir_info")
+    editable = "-e " if isinstance(folder, dict) and folder.get("editable") else ""
+    return f'pip install {editable}"{unquote(url.path)}[{extra}]"'
