@@ -40,7 +40,7 @@ ARMS = {
     "async buffer": f"async-local-sgd(lr={LR}, buffer=4, {ASYNC}0.5)",
     "async DN": f"delayed-nesterov(lr={LR}, {ASYNC}0.5)",
     "DyLU, 0.5 s": f"delayed-nesterov(lr={LR}, dylu=true, {ASYNC}0.5, seconds=%s)",
-    "async DN + DyLU": f"dylu(lr={LR}, sample_shards=true)",
+    "async DN + DyLU": f"delayed-nesterov(lr={LR}, dylu=true, {ASYNC}2.5, seconds=%s)",
 }
 
 
@@ -50,7 +50,7 @@ LATER = {
     "sync DiLoCo": "diloco(lr=%s)",
     "async Nesterov": "async-local-sgd(lr=%s)",
     "async DN": "delayed-nesterov(lr=%s)",
-    "async DN + DyLU": "dylu(lr=%s)",
+    "DyLU": "dylu(lr=%s)",
     "look-ahead (MLA)": "look-ahead(lr=%s)",
     "HeLoCo": "heloco(lr=%s)",
     "Decoupled, quorum 3": "decoupled-diloco(lr=%s)",
@@ -104,7 +104,7 @@ def tasks(seeds: int) -> list[LanguageModel]:
 
 
 def quality(
-    made: list[LanguageModel], budget: int, levels: list[str], picture: str, arms: list[str]
+    made: list[LanguageModel], budget: int, levels: list[str], picture: str
 ) -> tuple[dict[str, float], dict[str, bool]]:
     figures: dict[str, float] = {}
     print(f"# perplexity after {budget} local steps (half the spread of {len(made)} seed(s)), "
@@ -113,8 +113,8 @@ def quality(
     figures["start"] = float(np.mean([t.evaluate(t.initial(0))["perplexity"] for t in made]))
     print(f"{'start':<16}{figures['start']:>13.3f}")
     drawn = {}
-    for arm in arms:
-        method, line = ARMS[arm], f"{arm:<16}"
+    for arm, method in ARMS.items():
+        line = f"{arm:<16}"
         for level in levels:
             times = seconds(level)
             text = method % times if "%s" in method else method
@@ -142,8 +142,6 @@ def quality(
         print(line, flush=True)
     if picture:
         draw(drawn, picture)
-    if set(arms) != set(ARMS):
-        return figures, {}
     f, last = figures, levels[-1]
     sync, dylu = "sync DiLoCo", "async DN + DyLU"
     targets = {
@@ -188,11 +186,12 @@ def draw(drawn: dict[str, list[offbeat.Result]], path: str) -> None:
     figure.savefig(path, dpi=110)
 
 
-def later(task: LanguageModel, budget: int) -> dict[str, float]:
+def later(task: LanguageModel, budget: int, names: list[str]) -> dict[str, float]:
     figures, times = {}, seconds("very")
     print(f"# later methods, very uneven, {budget} local steps, one seed: perplexity by outer lr")
     print(f"{'':<24}" + "".join(f"{lr:>8}" for lr in RATES) + "   virtual s")
-    for name, method in LATER.items():
+    for name in names:
+        method = LATER[name]
         inner = INNER.replace("adamw", "muon") if "MuLoCo" in name else INNER
         steps = H // 4 if "4 fragments" in name else H
         graph = "matching" if "pairs" in name else None
@@ -250,7 +249,7 @@ def main() -> None:
         steps={"type": int, "default": 1600, "help": "local steps of a run"},
         levels={"default": ",".join(LEVELS), "help": "of unevenness; the last one is drawn"},
         picture={"default": "", "help": "file to draw the curves in"},
-        arms={"default": "", "help": "only these arms of quality, with semicolons between"},
+        later={"default": ";".join(LATER), "help": "which later methods, with semicolons between"},
         parts={"default": "throughput,quality,later", "help": "which of them"},
     )
     torch.set_num_threads(1)
@@ -264,11 +263,10 @@ def main() -> None:
     made = tasks(seeds)
     if "quality" in parts:
         levels = ["very"] if quick else options.levels.split(",")
-        arms = options.arms.split(";") if options.arms else list(ARMS)
-        found, met = quality(made, budget, levels, options.picture, arms)
+        found, met = quality(made, budget, levels, options.picture)
         figures, targets = figures | found, targets | ({} if quick else met)
     if "later" in parts and not quick:
-        figures |= later(made[0], budget)
+        figures |= later(made[0], budget, options.later.split(";"))
     finish(figures, targets)
 
 
