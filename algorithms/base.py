@@ -45,14 +45,14 @@ def find_default_work(method: object, takes_outer_optimizer: bool = False) -> st
     """Return the spec string of the work that ``method`` gets when the run names none.
 
     Args:
-        method: A server or gossip method. The first entry of its ``needs`` is its default.
+        method: A server or gossip method. Its ``default_work`` counts, or else its first ``needs``.
         takes_outer_optimizer: Whether the run has an ``optimizer`` and the method applies an outer
             step to what it moves. The work then leaves the choice of the inner optimiser open.
     """
     if takes_outer_optimizer:
         return getattr(method, "work_with_optimizer", "local-steps")
     needs = getattr(method, "needs", ())
-    return needs[0] if needs else "gradient"
+    return getattr(method, "default_work", None) or (needs[0] if needs else "gradient")
 
 
 def completed(given: Any, base: type) -> Any:

@@ -187,6 +187,8 @@ class Algorithm(ABC):
     needs: Sequence[str] = ()
     """The works that it accepts, by name or in full, as "scaffnew(lr=0.1, p=0.1)"; all if empty.
     The first is what workers do if the run names no work."""
+    default_work: str | None = None
+    """What workers do if the run names no work, for a method that accepts any."""
     work_with_optimizer = "local-steps"
     """The default work of a run with an ``optimizer``, if ``optimizer_use`` is "outer"."""
     optimizer_use: OptimizerUse = None

@@ -343,7 +343,7 @@ def decoupled_diloco(
 @ALGORITHMS.register("streaming-diloco")
 def streaming_diloco(
     *,
-    lr: Positive = 0.4,
+    lr: Positive = 0.7,
     momentum: Fraction = 0.9,
     fragments: Count = 4,
     overlap: Natural = 1,
@@ -352,7 +352,7 @@ def streaming_diloco(
     """Streaming DiLoCo: fragments of the model take turns, and learners work on meanwhile.
 
     Args:
-        lr, momentum: Of the outer Nesterov step.
+        lr, momentum: Of the outer Nesterov step. The default rate is DiLoCo's; the paper uses 0.4.
         fragments: P.
         overlap: Jobs between sending a fragment and taking its merge; more than P count as P.
         alpha: A learner's own share of a fragment that it takes.

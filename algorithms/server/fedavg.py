@@ -15,15 +15,22 @@ bias of its moments as ``torch.optim.Adam`` does, which the paper's algorithm le
 
 import math
 
-from offbeat.algorithms.server.contract import ALGORITHMS, of_local_steps
+from offbeat.algorithms.server.contract import ALGORITHMS
 from offbeat.algorithms.server.local_sgd import windows
 from offbeat.algorithms.server.method import BarrierMean, Method, Rule, StepSize
 from offbeat.algorithms.server.outer import Adam, Momentum
 from offbeat.runtime.base.registry import Fraction, Positive
 
 
+class FederatedRounds(Method):
+    """Synchronous rounds of any work, by default of local steps."""
+
+    default_work = "local-steps"
+    optimizer_use = "outer"
+
+
 def _build_rounds(*rules: Rule) -> Method:
-    return of_local_steps(Method(windows(math.inf), [BarrierMean(), *rules]))
+    return FederatedRounds(windows(math.inf), [BarrierMean(), *rules])
 
 
 @ALGORITHMS.register("fedavg")

@@ -59,7 +59,7 @@ class ClippedDifferences:
 
 @ALGORITHMS.register("robust")
 def robust(
-    method: Annotated[str | Algorithm, Holds(ALGORITHMS)] = "local-sgd",
+    method: Annotated[str | Algorithm, Holds(ALGORITHMS)] = "fedavg",
     aggregator: str | Aggregator = "bucketing(2, 'coordinate-median')",
     *,
     clip: Positive | None = None,
@@ -70,6 +70,7 @@ def robust(
 
     Args:
         method: whose rounds end with a mean, as those of ``local-sgd``, ``diloco``, ``scaffold``.
+            The default, ``fedavg``, is ``local-sgd`` with local steps as its default work.
         aggregator: see ``offbeat.algorithms.robust``.
         clip: of an update's difference to what the last round's were taken for, over how far the
             model has moved since; about L.  The end is exact where all workers have one optimum,

@@ -139,8 +139,8 @@ EARLIER_DEFAULTS: dict[int, dict[str, dict[str, Any]]] = {
         "algorithm heloco": {"grace_s": 0.0},
         "algorithm look-ahead": {"grace_s": 0.0},
         "algorithm noloco": {"momentum": 0.3},
+        "algorithm robust": {"method": "local-sgd"},
         "algorithm savic": {"lr": 0.01},
-        "algorithm streaming-diloco": {"lr": 0.7},
         "work compressed": {"feedback": True},
         "work dual-steps": {"smooth": 1.0},
     }

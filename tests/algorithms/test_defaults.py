@@ -64,6 +64,5 @@ def test_a_method_with_default_options_lowers_the_loss(kind, name, mode, speeds)
             offbeat.run(*arguments, mode=mode, **options)
         return
     losses = offbeat.run(*arguments, mode=mode, **options).column("loss")
-    print("ROW", kind, name, mode, speeds, losses[-1] / losses[0], losses.max() / losses[0])
     assert losses[-1] < MAX_LEFT * losses[0]
     assert losses.max() < MAX_PEAK * losses[0]

@@ -113,7 +113,7 @@ def test_streaming_diloco_is_the_papers_loop_at_any_speeds(overlap):
         x[sent] -= 0.4 * (g + 0.9 * m[sent])
         if not overlap:
             theta[:, sent] = 0.5 * theta[:, sent] + 0.5 * x[sent]
-    method = f"streaming-diloco(fragments=3, overlap={overlap})"
+    method = f"streaming-diloco(lr=0.4, fragments=3, overlap={overlap})"
     options = {"work": "local-steps(sgd(0.1), steps=2)", "stop": {"steps": rounds}}
     equal, *others = (
         offbeat.run(task, method, fleet, **options).x
