@@ -13,6 +13,7 @@ from heapq import heapify, heappop, heappush, heapreplace
 from itertools import chain
 from typing import Any
 
+from offbeat.runtime.base.deadline import check_deadline
 from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.experiment.experiment import Experiment
@@ -81,6 +82,7 @@ class VirtualWorkers(Ledger):
     def _compute(self, due: Job) -> None:
         self.backend.need(due)
         while due.payload is None:
+            check_deadline()
             for event in self.backend.collect(LOOK_S):
                 self._hear(event)
         self._tidy()
