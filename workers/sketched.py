@@ -4,6 +4,8 @@ For S with few columns the other work is given F(z) = f(y + S z), from z = 0; wh
 as it is, where both ends can make S of a seed.
 """
 
+import math
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
@@ -28,8 +30,11 @@ from offbeat.runtime.base.tensors import fetch
 from offbeat.workers.compressed import Compressed
 from offbeat.workers.corrected import Corrected, slope
 from offbeat.workers.feedback import Feedback
+from offbeat.workers.layout import find_embeddings, find_tensor_shapes
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work import SGD, WORK, Kept, LocalSteps, Work
+
+WEIGHT_NAME = re.compile(r"(weight|kernel)[^.]*$|\.weight\.original\d?$")
 
 
 class Along(Task):
@@ -187,6 +192,16 @@ def mast(
     return Mast(share, forgetful("mast", work, seed), sketch, seed)
 
 
+def find_weight_matrices(task: Task) -> list[tuple[int, int, int]]:
+    """Return the first entry, rows and columns of each weight; a kernel counts as [out, rest]."""
+    matrices = {first: (first, rows, columns) for first, rows, columns in task.matrices}
+    tensors = zip(task.parts.items(), find_tensor_shapes(task), find_embeddings(task), strict=True)
+    for (name, part), shape, is_embedding in tensors:
+        if len(shape) > 1 and not is_embedding and WEIGHT_NAME.search(name):
+            matrices.setdefault(part.start, (part.start, shape[0], math.prod(shape[1:])))
+    return sorted(matrices.values())
+
+
 class LowRank(Sketched):
     """y = x + B A."""
 
@@ -197,7 +212,7 @@ class LowRank(Sketched):
     def along(self, task: Task, x: NDArray, worker: int, draw: int) -> tuple[Along, Any]:
         """See ``Sketched``; B goes by the draw alone, so that workers in step have one."""
         link = rng(self.seed, "link", 0, draw if self.chain else 0)
-        basis = Basis(int(link.integers(2**63)), task.matrices, self.rank, len(x))
+        basis = Basis(int(link.integers(2**63)), find_weight_matrices(task), self.rank, len(x))
         return Along(task, x, basis.place, basis.take), lambda u: Link(basis, Dense(u))
 
 
@@ -207,8 +222,10 @@ def low_rank(
 ) -> LowRank:
     """Steps B A of a model's matrices (RAC-LoRA, Malinovsky et al., 2024, arXiv:2410.08305).
 
-    B is random and A is trained, from zero; A travels, and each job is a link of the chain.  All
-    other parameters stay as they are.  A model without matrices is taken for one of a column.
+    B is random and A is trained, from zero; A travels, and each job is a link of the chain.  The
+    matrices are the weights of linear, attention and recurrent layers, and convolution kernels as
+    [out, rest].  Biases, normalisation and embeddings stay as they are, as in LoRA.  A model
+    without matrices is taken for one of a column.
 
     Args:
         rank: r.
