@@ -1,20 +1,25 @@
 """FedBR: local steps that neither forget what all workers know nor favour their own classes.
 
-Everyone has the same few pseudo inputs, means of samples.  With u = features(.; w), the round's
-first features z, a projection P and cosines s, a step lowers
+Everyone has the same few pseudo inputs, each the mean of 10 training samples of one worker.
+With u = features(.; w), the round's first features z, a projection P and cosines s, a step lowers
 
     loss + mu contrast + lam H(uniform, classifier(u(pseudo)))
     contrast = -log( e^{t s(P u(pseudo), P z(pseudo))} / (the same + e^{t s(P u(pseudo), P u(x))}) )
 
-in w, and raises the contrast in P: P looks for what tells local features from common ones.
+in w, after P has made a step that raises the contrast: P looks for what tells local features from
+common ones.  Pseudo input j is contrasted with sample j of the batch; the shorter list is repeated.
 
 Guo, Tang, Lin, FedBR: Improving Federated Learning on Heterogeneous Data via Local Learning Bias
-Reduction, ICML 2023 (arXiv:2205.13462).  Here P and w step at once, P with mu lr; that the contrast
-is a mean over all pairs of a pseudo input and a sample is UNVERIFIED, as is how many are averaged.
+Reduction, ICML 2023 (arXiv:2205.13462).  Read against the authors' code (LINs-lab/FedBR).
+
+Departures.  P is as wide inside as the features, where the authors' is twice as wide: P is part of
+the model, and stored runs have this size.  ``hidden=2`` gives theirs.  Steps have no momentum.
 """
 
 from collections.abc import Callable
-from typing import Any
+from functools import cached_property
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,6 +35,11 @@ from offbeat.workers.tasks.samples import generators
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work import WORK, Kept
 
+if TYPE_CHECKING:
+    from torch import Tensor
+
+PSEUDO_SAMPLES = 10  # that are averaged into one pseudo input
+
 
 class TwoPartTask(TorchTask):
     """``TorchTask`` of ``classifier(features(inputs))``, for ``fedbr``.
@@ -38,6 +48,7 @@ class TwoPartTask(TorchTask):
         features, classifier: modules.
         loss, dataset, options: see ``TorchTask``; samples are pairs, inputs are tensors of floats.
         pseudo: how many pseudo inputs.
+        hidden: the projection's inner width, as a multiple of the features'.
     """
 
     def __init__(
@@ -48,6 +59,7 @@ class TwoPartTask(TorchTask):
         dataset: Any,
         *,
         pseudo: int = 32,
+        hidden: int = 1,
         **options: Any,
     ) -> None:
         import torch
@@ -55,19 +67,36 @@ class TwoPartTask(TorchTask):
         from offbeat.workers.tasks.torch_model import copy_module
         from offbeat.workers.tasks.two_part import TwoPartModel
 
-        order = rng(options.get("seed") or 0, "pseudo").permutation(len(dataset))
-        parts = np.array_split(order, min(pseudo, len(dataset)))
-        means = [torch.stack([dataset[i][0] for i in part.tolist()]).mean(0) for part in parts]
-        self.pseudo = torch.stack(means)
+        self._pseudo_count = pseudo
+        sample = dataset[0][0][None]
         nn = torch.nn
         with torch.no_grad():  # of a copy, which may count batches
-            width = copy_module(features).eval()(self.pseudo[:1]).shape[1]
+            width = copy_module(features).eval()(sample).shape[1]
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(options.get("seed") or 0)
-            layers = [nn.Linear(width, width, dtype=self.pseudo.dtype) for _ in range(3)]
+            widths = pairwise([width, hidden * width, hidden * width, width])
+            layers = [nn.Linear(*shape, dtype=sample.dtype) for shape in widths]
         projection = nn.Sequential(layers[0], nn.ReLU(), layers[1], nn.ReLU(), layers[2])
         named = {"features": features, "classifier": classifier, "projection": projection}
         super().__init__(TwoPartModel(named), loss, dataset, **options)
+
+    @cached_property
+    def pseudo(self) -> "Tensor":
+        """The pseudo inputs, to which the workers contribute in turn."""
+        import torch
+
+        shards, means = self._division[0], []
+        with generators(self.device) as seed:
+            for number in range(self._pseudo_count):
+                shard = shards[number % len(shards)]
+                draws = rng(self.seed, "pseudo", number)
+                seed(number)
+                rows = draws.choice(shard, min(PSEUDO_SAMPLES, len(shard)), replace=False)
+                means.append(self._samples(rows)[0].mean(0))
+        return torch.stack(means)
+
+    def _copy(self, *outdated: str) -> Self:
+        return super()._copy(*outdated, *(["pseudo"] if "_division" in outdated else []))
 
     def _pieces(self, flat: Any) -> list[Any]:
         return self.torch_model.split(flat)
@@ -93,15 +122,29 @@ class TwoPartTask(TorchTask):
         local = self._part("features", pieces, inputs)
         turned = [2 * piece.detach() - piece for piece in pieces]  # P climbs where w descends
         u, z, v = (self._part("projection", turned, part) for part in (common, first, local))
-        near, far = f.cosine_similarity(u, z), f.cosine_similarity(u[:, None], v[None], dim=2)
+        pairs = torch.arange(max(len(u), len(v)), device=u.device)
+        u, z, v = u[pairs % len(u)], z[pairs % len(z)], v[pairs % len(v)]
+        near, far = f.cosine_similarity(u, z), f.cosine_similarity(u, v)
         even = -f.log_softmax(self._part("classifier", pieces, common), dim=1).mean()
-        return f.softplus(t * (far - near[:, None])).mean(), even
+        return f.softplus(t * (far - near)).mean(), even
 
     @alone
     def bias(
-        self, y: Any, start: Any, worker: NDArray, draw: NDArray, mu: float, lam: float, t: float
+        self,
+        y: Any,
+        start: Any,
+        worker: NDArray,
+        draw: NDArray,
+        mu: float,
+        lam: float,
+        t: float,
+        lr: float = 0.0,
     ) -> Any:
-        """Gradients ``[k, d]`` at ``y`` of what comes to the loss in rounds from ``start``."""
+        """Gradients ``[k, d]`` at ``y`` of what comes to the loss in rounds from ``start``.
+
+        The projection's part is minus the gradient of the contrast. The rest is taken after the
+        projection has made its step of size ``lr``.
+        """
         import torch
 
         if self.shortcuts.recomputes:
@@ -110,16 +153,29 @@ class TwoPartTask(TorchTask):
                 "Switch checkpointing off, or use local-steps."
             )
         numbers, slopes = self.numbers(worker, draw), []
+        projected = [name.startswith("projection.") for name in self.tensor_names]
+        in_projection = self.load(np.repeat(projected, self.tensors))
         jobs = zip(self.load(y), self.load(start), self.rows(worker, draw), numbers, strict=True)
         with generators(self.device) as seed:
             for one, first, mine, number in jobs:
                 seed(number)
-                flat = self.copy_for_module(one).requires_grad_()
                 inputs = self._samples(mine)[0]
-                contrast, even = self.terms(self._pieces(flat), self._pieces(first), inputs, t)
-                slopes += torch.autograd.grad(mu * contrast + lam * even, flat)
+                climb = torch.zeros_like(one)
+                if mu:
+                    climb = in_projection * self._differentiate(one, first, inputs, 1.0, 0.0, t)
+                slope = self._differentiate(one - lr * climb, first, inputs, mu, lam, t)
+                slopes.append(torch.where(in_projection, climb, slope))
         gradients = torch.stack(slopes)
         return gradients if is_tensor(y) else fetch(gradients)
+
+    def _differentiate(
+        self, y: "Tensor", start: "Tensor", inputs: "Tensor", mu: float, lam: float, t: float
+    ) -> "Tensor":
+        import torch
+
+        flat = self.copy_for_module(y).requires_grad_()
+        contrast, even = self.terms(self._pieces(flat), self._pieces(start), inputs, t)
+        return torch.autograd.grad(mu * contrast + lam * even, flat)[0]
 
 
 class DebiasedSteps(Corrected):
@@ -142,7 +198,7 @@ class DebiasedSteps(Corrected):
         def debiased(y: Any, g: Any, on: NDArray, step: int) -> Any:
             if self.mu or self.lam:
                 at = worker[on], draw[on] + step
-                g = g + bias(y, x[on], *at, self.mu, self.lam, self.t)
+                g = g + bias(y, x[on], *at, self.mu, self.lam, self.t, self.lr)
             return y - self.lr * g
 
         losses, y = walked(task, x, worker, draw, steps, debiased)

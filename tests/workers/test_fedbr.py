@@ -9,7 +9,7 @@ from torch.utils.data import TensorDataset
 
 import offbeat
 from offbeat import ConfigError
-from offbeat.workers.fedbr import TwoPartTask
+from offbeat.workers.fedbr import TwoPartTask, fedbr
 
 
 def two_parts(**options):
@@ -55,13 +55,45 @@ def test_features_lower_a_term_and_the_projection_raises_the_contrast(mu, lam):
     assert (np.abs(slope[own]).max() > 0) == (mu > 0)
 
 
-def test_pseudo_inputs_are_means_that_everybody_has():
-    task = two_parts(pseudo=1)
-    every = np.concatenate([task._samples(task._order)[0]])
-    np.testing.assert_allclose(task.pseudo[0], every.mean(axis=0), atol=1e-12)
-    np.testing.assert_array_equal(two_parts().pseudo, two_parts().pseudo)
+def test_a_pseudo_input_is_the_mean_of_ten_training_samples_of_one_worker():
+    data = TensorDataset(torch.eye(60, dtype=torch.double), torch.arange(60) % 3)
+    parts = nn.Linear(60, 5).double(), nn.Linear(5, 3).double()
+    task = TwoPartTask(*parts, F.cross_entropy, data, holdout=0.2, pseudo=6)
+    assert task.pseudo.shape == (6, 60)
+    task = task.for_run(3, 1)
+    for number, pseudo in enumerate(task.pseudo.numpy()):
+        assert sorted(pseudo)[-11:] == pytest.approx([0] + 10 * [0.1])
+        assert set(np.flatnonzero(pseudo)) <= set(task._division[0][number % 3])
 
 
 def test_another_task_is_refused():
     with pytest.raises(ConfigError, match="needs features and a classifier"):
         offbeat.run("quadratic", "local-sgd", 3, work="fedbr", stop={"steps": 2})
+
+
+def test_a_step_is_that_of_plain_pytorch():
+    """The projection climbs first, at the full rate; input j is contrasted with pseudo input j."""
+    task, job, lr, mu = two_parts(pseudo=8, hidden=2), (np.array([1]), np.array([0])), 0.3, 0.5
+    x = task.initial(0)
+    _, update = fedbr(lr, steps=1, mu=mu).update(task, x[None], *job, np.array([1]), {})
+    net = task.copy_trained(x, None)
+    assert net["projection"][0].out_features == 10
+    a, y = task._samples(task.rows(*job)[0])
+    first = net["features"](task.pseudo).detach()
+
+    def contrast():
+        u, z, v = map(net["projection"], (net["features"](task.pseudo), first, net["features"](a)))
+        near, far = ((2 * F.cosine_similarity(u, other)).exp() for other in (z, v))
+        return -(near / (near + far)).log().mean()
+
+    def descend(loss, *parts):
+        optimizer = torch.optim.SGD([p for part in parts for p in net[part].parameters()], lr)
+        net.zero_grad()
+        loss.backward()
+        optimizer.step()
+
+    descend(-contrast(), "projection")
+    even = -F.log_softmax(net(task.pseudo), dim=1).mean()
+    descend(F.cross_entropy(net(a), y) + mu * contrast() + even, "features", "classifier")
+    after = nn.utils.parameters_to_vector(net.parameters()).detach().numpy()
+    np.testing.assert_allclose(update[0], x - after, atol=1e-12)
