@@ -10,12 +10,19 @@ the last m; the rest is left, in 4 bits a number:
 
 Modoranu, Safaryan, Malinovsky, Kurtic, Robert, Richtarik, Alistarh, MicroAdam: Accurate Adaptive
 Optimization with Low Space Overhead and Provable Convergence, NeurIPS 2024 (arXiv:2405.15593).
+As in the authors' code, every tensor gets its share of the largest entries.  They round each share
+up; here a block of the flat model has a fixed number of places, which its tensors divide by size,
+with at least one each, so that the state's size follows from the model's alone.
 Values stay in the model's precision here, where the authors' are of 16 bits: with 32, ten windows
 of 1 % and what is left are 1.2 bytes a parameter, where AdamW keeps 8.
 """
 
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import accumulate, pairwise
 from typing import Any
 
+import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.sparse import count
@@ -69,16 +76,29 @@ class MicroAdam(Inner):
     def rows(
         self, task: Task, y: NDArray, g: NDArray, rate: NDArray, t: list[int], *m: NDArray
     ) -> None:
-        """See ``Inner``: largest entries are looked for in whole rows."""
-        self.step(y, g, rate, t, *m)
+        """See ``Inner``: largest entries are looked for in each tensor."""
+        if type(self).step is MicroAdam.step and sum(task.tensors) == y.shape[1]:
+            self._step_tensors(tuple(task.tensors), y, g, rate, t, m)
+        else:
+            self.step(y, g, rate, t, *m)
 
     def step(self, y: Any, g: Any, rate: Any, t: list[int], *m: Any) -> None:
+        self._step_tensors((y.shape[1],), y, g, rate, t, m)
+
+    def _step_tensors(
+        self, tensors: tuple[int, ...], y: Any, g: Any, rate: Any, t: list[int], m: Sequence[Any]
+    ) -> None:
         (places, values, rest, scales), (k, d), lib = m, y.shape, library(y)
         many, size = self._blocks(d)
         a = read(rest, scales).reshape(k, -1)
         a[:, :d] += g
         blocks = a.reshape(k * many, size)
-        top = (largest_there if is_tensor(a) else largest)(blocks, values.shape[3])
+        find_largest = largest_there if is_tensor(a) else largest
+        top = find_largest(blocks, values.shape[3]).reshape(k, many, -1)
+        for block, quotas in divide_places(tensors, size, values.shape[3]).items():
+            own = a[:, block * size : (block + 1) * size]
+            found = [first + find_largest(own[:, first:end], n) for first, end, n in quotas]
+            top[:, block] = lib.concatenate(found, 1)
         starts = lib.arange(0, k * many * size, size, device=y.device).reshape(k, many, 1)
         flat, at = a.reshape(-1), top.reshape(k, many, -1) + starts
         row, slot = list(range(k)), [(s - 1) % self.window for s in t]
@@ -97,6 +117,33 @@ class MicroAdam(Inner):
             y *= 1 - rate * self.weight_decay
         moved = (first / (lib.sqrt(second) + self.eps)).reshape(k, -1)[:, :d]
         y -= rate * moved
+
+
+@lru_cache(maxsize=16)
+def divide_places(
+    tensors: tuple[int, ...], size: int, places: int
+) -> dict[int, list[tuple[int, int, int]]]:
+    """Return (first, end, places) of the tensors within each block that holds several.
+
+    A block with more tensors than places is left out: its largest entries are taken as a whole.
+
+    >>> divide_places((90, 6, 4), 128, 10)
+    {0: [(0, 90, 8), (90, 96, 1), (96, 100, 1)]}
+    """
+    ends, divided = list(accumulate(tensors)), {}
+    for block, start in enumerate(range(0, ends[-1], size)):
+        stop = min(start + size, ends[-1])
+        cuts = sorted({0, stop - start, *(end - start for end in ends if start < end < stop)})
+        lengths = np.diff(cuts)
+        if not 1 < len(lengths) <= places <= lengths.sum():
+            continue
+        shares = places * lengths / lengths.sum()
+        quotas = np.ceil(shares).astype(int)
+        while quotas.sum() > places:  # from the tensor that is furthest above its share
+            quotas[np.where(quotas > 1, quotas - shares, -np.inf).argmax()] -= 1
+        pieces = zip(pairwise(cuts), quotas.tolist(), strict=True)
+        divided[block] = [(first, end, quota) for (first, end), quota in pieces]
+    return divided
 
 
 def read(rest: Any, scales: Any) -> Any:

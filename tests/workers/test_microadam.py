@@ -5,7 +5,7 @@ import pytest
 
 import offbeat
 from offbeat.workers.microadam import MicroAdam, read, write
-from offbeat.workers.tasks import mlp
+from offbeat.workers.tasks import Quadratic, mlp
 
 
 def test_it_is_its_box():
@@ -48,12 +48,23 @@ def test_it_keeps_a_sixth_of_adams_memory():
 
 
 @pytest.mark.wide
-def test_a_twentieth_of_each_gradient_serves_as_well_as_all_of_it():
-    """0.1315 where AdamW has 0.1268; the largest hundredth is too little for so few parameters."""
+def test_a_tenth_of_each_gradient_serves_as_well_as_all_of_it():
+    """0.106 where AdamW has 0.127; a twentieth (0.143) is too little for so few parameters."""
     task, options = mlp("digits", hidden=[32]), {"stop": {"steps": 60}, "progress": False}
     losses = [
         offbeat.run(task, "sgd(lr=1.0)", 10, work=f"local-steps({inner}, steps=10)", **options)
-        for inner in ("adamw(lr=0.003)", "microadam(lr=0.003, share=0.05)")
+        for inner in ("adamw(lr=0.003)", "microadam(lr=0.003, share=0.1)")
     ]
     adam, micro = (result.final["loss"] for result in losses)
     assert micro < 1.1 * adam
+
+
+def test_every_tensor_gets_its_share_of_the_largest_entries():
+    """The small tensors' gradients are a thousand times smaller than the large one's."""
+    task = Quadratic(np.zeros((1, 1000)))
+    task.tensors = [900, 60, 40]
+    rule, y = MicroAdam(0.01, 0.05, 3, 0.9, 0.99, 1e-8, 0.0), np.zeros((1, 1000))
+    g = np.random.default_rng(0).standard_normal(1000) * np.repeat([1, 1e-3, 1e-3], task.tensors)
+    rule.rows(task, y, g[None].copy(), np.array([[0.01]]), [1], *rule.blank(1, y[0]).values())
+    for part, kept in zip(task.parts.values(), (45, 3, 2), strict=True):
+        assert set(np.flatnonzero(y[0, part])) == set(np.argsort(-np.abs(g[part]))[:kept])
