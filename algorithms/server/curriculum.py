@@ -4,6 +4,10 @@ Vahidian, Kadaveru, Baek, Wang, Kungurtsev, Chen, Shah, Lin, When Do Curricula W
 Learning?, ICCV 2023 (arXiv:2212.12712).  The pace, a share of samples and of workers, is
 min(1, b + (1 - b) t / (a T)) in round t; its form, b and a are UNVERIFIED.  The half at the worker
 is ``workers.adaptive.CurriculumSteps``.
+
+Departure: the paper ranks single samples; here a job's batches are ranked, because a task reports
+only the mean loss of a batch.  With ``batch=1`` the two are the same, so use that to study
+curricula: random batches of 32 differ little in difficulty.
 """
 
 from math import ceil

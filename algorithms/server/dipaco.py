@@ -4,17 +4,20 @@ Douillard et al., DiPaCo: Distributed Path Composition, 2024 (arXiv:2403.10616).
 module of each level, and a shard of the data.  A lease is a job of local steps on it; what it
 moved each of its modules by waits there for the module's other paths:
 
-    g = sum_p |D_p| (x - y_p) / sum_p |D_p| ;  m <- beta m + g ;  x <- x - lr (g + beta m)
+    g = s sum_p |D_p| (x - y_p) / sum_p |D_p| ;  m <- beta m + g ;  x <- x - lr (g + beta m)
 
 as soon as all of them, or a quorum, are in.  A path is leased again when all its modules have gone
-on; one whose worker is lost, to the next.  From a summary of the paper; that a result which comes
-behind its quorum counts in the module's next step is ours.  The task ``paths`` has such a model; of
-any other all shards have one module, and this is DiLoCo.  ``partition = "clusters"`` gives paths
-their data by k-means, as the paper does by a text's first tokens.
+on; one whose worker is lost, to the next.  The task ``paths`` has such a model, and
+routes new inputs to a path; of any other task all shards have one module, and this is DiLoCo.
+``partition = "clusters"`` gives paths their data by k-means.
+
+Departures.  The paper rescales by s = sqrt(paths through the module) (section 2.7).  By default s
+is divided by its largest value: modules keep the paper's proportions, and ``lr`` keeps the meaning
+that it has in DiLoCo.  A result that comes after its quorum counts in the module's next step.
 """
 
 import math
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
@@ -28,15 +31,22 @@ class DiPaCo(Algorithm):
     Args:
         lr, momentum: of the outer step.
         quorum: share of a module's paths with which it goes on.
+        rescale: s is "absolute", as in the paper; "relative" to its largest value; or 1 ("none").
     """
 
     own_data = any_shard = True
     needs = ("path-steps",)
 
     def __init__(
-        self, lr: Positive = 0.7, *, momentum: Fraction = 0.9, quorum: Share = 1.0
+        self,
+        lr: Positive = 0.7,
+        *,
+        momentum: Fraction = 0.9,
+        quorum: Share = 1.0,
+        rescale: Literal["relative", "absolute", "none"] = "relative",
     ) -> None:
         self.lr, self.beta, self.quorum = lr, momentum, quorum
+        self.rescale = rescale
         self.modules: list[tuple[int, int]] = []  # (first, end) in x
         self.paths: list[list[int]] = []  # path -> its modules
         self.m: Any = None  # [d], outer momentum
@@ -104,6 +114,10 @@ class DiPaCo(Algorithm):
             for module in met:
                 part = slice(*self.modules[module])
                 g = self.sums[part] / self.weights[module]
+                if self.rescale != "none":
+                    g *= math.sqrt(
+                        through[module] / (max(through) if self.rescale == "relative" else 1)
+                    )
                 self.m[part] = self.beta * self.m[part] + g
                 step[part] = self.lr * (g + self.beta * self.m[part])
                 self.sums[part], self.weights[module], self.given[module] = 0, 0.0, []

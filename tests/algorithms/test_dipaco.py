@@ -119,3 +119,16 @@ def test_grids_fit_their_model():
         Paths(mlp("iris", workers=8), [2, 2])
     with pytest.raises(ConfigError, match='its workers are to do "path-steps"'):
         run(grid(), "dipaco", 4, work="gradient")
+
+
+@pytest.mark.parametrize(
+    ("rescale", "shared", "own"), [("absolute", 2, 1), ("relative", 1, 0.5), ("none", 1, 1)]
+)
+def test_outer_gradients_are_rescaled_by_the_root_of_their_paths(rescale, shared, own):
+    """Four paths share the first module, and each has its own second one."""
+    task = Paths(grid().task, [1, 4])
+    method = f"dipaco(lr=1.0, momentum=0.0, rescale={rescale})"
+    x = run(task, method, 4, stop={"gradients": 12}).x
+    moved = (1 - 0.8**3) * task.task.centers
+    expected = np.concatenate([shared * moved[:, :3].mean(axis=0), own * moved[:, 3:].ravel()])
+    np.testing.assert_allclose(x, expected, atol=1e-12)
