@@ -57,7 +57,7 @@ class Partition:
             labels = by
         if self.inputs:
             if not isinstance(by, np.ndarray):
-                raise ConfigError(f"{self.spec} is for logistic and mlp, on dense data")
+                raise ConfigError(f"partition {self.spec} needs dense features, not sparse ones")
             labels = by
         if workers > len(labels):
             raise ConfigError(
@@ -86,10 +86,21 @@ def held_out(count: int, fraction: float, seed: int) -> tuple[NDArray, NDArray]:
 
 
 def divided(
-    partition: str, kept: NDArray, workers: int, seed: int, labels: Callable[[], NDArray]
+    partition: str,
+    kept: NDArray,
+    workers: int,
+    seed: int,
+    labels: Callable[[], NDArray],
+    features: Callable[[NDArray], NDArray] | None = None,
 ) -> Parts:
-    """The samples ``kept``, divided; ``labels`` answers those of all, where they are looked at."""
+    """Divide the samples ``kept``.
+
+    ``labels()`` returns the labels of all samples, and ``features(rows)`` the features of some.
+    Each is called only if the partition looks at them.
+    """
     division = PARTITIONS.parse(partition)
+    if division.inputs and features is not None:
+        return [kept[part] for part in division(np.zeros(len(kept)), workers, seed, features(kept))]
     known = labels()[kept] if division.labelled else np.zeros(len(kept))
     return [kept[part] for part in division(known, workers, seed)]
 
@@ -180,7 +191,8 @@ def column(name: str | None = None) -> Partition:
 def clusters() -> Partition:
     """Each worker has the samples that are nearest to its centre: k-means of the features.
 
-    So DiPaCo gives its paths their data (Douillard et al. 2024, arXiv:2403.10616).
+    So DiPaCo gives its paths their data (Douillard et al. 2024, arXiv:2403.10616). The features of
+    a torch task are its flattened inputs, or the counts of their first 32 tokens.
     """
 
     def divide(features: NDArray, n: int, rng: np.random.Generator) -> Parts:

@@ -6,9 +6,9 @@ import torch
 from scipy.special import ndtr
 
 import offbeat
-from offbeat.workers.probes import certify
+from offbeat.workers.probes import PROBES, certify
 from offbeat.workers.probes.certified import radius
-from offbeat.workers.tasks import TorchTask, logistic
+from offbeat.workers.tasks import Quadratic, TorchTask, logistic
 
 OWN = """
 class Farthest:
@@ -101,3 +101,13 @@ def test_modules_are_certified_too():
     assert 0.8 < radii[0] < 1
     assert radii[1] < 0.2
     assert radii[3] > 2
+
+
+def test_sharpness_along_an_optimisers_update():
+    """Without noise Adam's update is the sign of the gradient."""
+    curvature = np.array([100.0, 1.0, 1.0, 1.0])
+    task, x = Quadratic(np.zeros((2, 4)), curvature), np.ones(4)
+    along_gradient = PROBES.parse("sharpness").measure(task, x, x[None])["sharpness"]
+    along_adam = PROBES.parse("sharpness(adamw)").measure(task, x, x[None])["sharpness"]
+    assert along_gradient == pytest.approx((curvature**3).sum() / (curvature**2).sum())
+    assert along_adam == pytest.approx(curvature.mean())

@@ -66,5 +66,5 @@ def test_noise_on_a_score_goes_with_one_less_the_cosine():
 
 def test_they_are_for_networks():
     for wrapper in (target_projection, noisy_softmax):
-        with pytest.raises(ConfigError, match="takes mlp, not logistic"):
+        with pytest.raises(ConfigError, match="takes mlp or a torch task, not logistic"):
             wrapper(logistic("iris", workers=3))

@@ -85,8 +85,8 @@ def test_it_bears_shifts_that_the_plain_task_does_not():
 @pytest.mark.parametrize(
     ("task", "said"),
     [
-        ("quadratic", "takes logistic or mlp, not quadratic"),
-        ("mixtures", "takes logistic or mlp, not mixtures"),
+        ("quadratic", "or a torch task, not quadratic"),
+        ("mixtures", "or a torch task, not mixtures"),
         ("logistic(iris, intercept=true)", "intercept's constant"),
     ],
 )

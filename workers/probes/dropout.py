@@ -5,6 +5,7 @@ Over-parameterized Neural Networks, ICML 2020 (arXiv:1912.10095): the wider a ne
 loses, and two that lose little are connected.  Neurons are exchangeable: the first are kept.
 """
 
+from itertools import pairwise
 from typing import Any
 
 from numpy.typing import NDArray
@@ -12,26 +13,53 @@ from numpy.typing import NDArray
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Share
 from offbeat.workers.probes.contract import PROBES, Probe
-from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.contract import Guarded, Task
 from offbeat.workers.tasks.mlp import MLP
+from offbeat.workers.tasks.module import TorchTask
 
 
 def layers(task: Task, x: NDArray) -> list[tuple[NDArray, NDArray]]:
     """Views of the weights ``[in, out]`` and biases ``[out]`` of an ``mlp``'s ``x [d]``."""
     model = getattr(task, "model", None)
     if not isinstance(model, MLP):
-        raise ConfigError("neurons are known of mlp alone; take that task")
+        raise ConfigError(
+            "the neurons of this task are not known. dropout-stability takes mlp or a torch task, "
+            "and the way through halves takes mlp."
+        )
     views = model.layers(x[None])
     return [(weights[0], bias[0, 0]) for weights, bias in views]
 
 
 def thinned(task: Task, x: NDArray, keep: float) -> NDArray:
     """``x`` with a share of each hidden layer's neurons, whose outgoing weights grow in turn."""
+    own = task.task if isinstance(task, Guarded) else task
+    if isinstance(own, TorchTask):
+        return _thin_module(own, x, keep)
     y = x.copy()
     for weights, _ in layers(task, y)[1:]:
         first = max(1, int(keep * len(weights)))
         weights[:first] *= len(weights) / first
         weights[first:] = 0
+    return y
+
+
+def _thin_module(task: TorchTask, x: NDArray, keep: float) -> NDArray:
+    """Return ``thinned`` of a torch model, whose neurons are a convolution's channels too."""
+    from offbeat.workers.tasks.torch_layers import find_chain
+
+    y, shapes = x.copy(), dict(task.shapes)
+    for before, name in pairwise(find_chain(task, "dropout-stability")):
+        width, shape = shapes[f"{before}.weight"][0], shapes[f"{name}.weight"]
+        is_flattened = len(shapes[f"{before}.weight"]) > len(shape) == 2 and shape[1] % width == 0
+        if shape[1] != width and not is_flattened:
+            raise ConfigError(
+                f'dropout-stability: "{name}" has {shape[1]} inputs, which do not match the '
+                f'{width} neurons of "{before}". Grouped convolutions and gates are not supported.'
+            )
+        weights = y[task.parts[f"{name}.weight"]].reshape(shape[0], width, -1)
+        first = max(1, int(keep * width))
+        weights[:, :first] *= width / first
+        weights[:, first:] = 0
     return y
 
 
@@ -49,7 +77,9 @@ class Dropout(Probe):
 
 @PROBES.register("dropout-stability")
 def dropout_stability(keep: Share = 0.5) -> Dropout:
-    """What the loss gains where only some neurons of each hidden layer of an ``mlp`` are kept.
+    """What the loss gains where only some neurons of each hidden layer are kept.
+
+    It takes ``mlp``, or a torch model whose Linear and Conv layers form one chain.
 
     Args:
         keep: their share.

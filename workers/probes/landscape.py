@@ -8,10 +8,11 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import File, Positive
+from offbeat.runtime.base.registry import Count, File, Positive
 from offbeat.workers.corrected import slope
 from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
+from offbeat.workers.work import INNERS, Inner, LocalSteps
 
 
 def between(task: Task, a: NDArray, b: NDArray, points: int) -> NDArray:
@@ -53,21 +54,44 @@ def barrier(points: Annotated[int, Field(ge=3)] = 9) -> Barrier:
 class Sharpness(Probe):
     """See ``sharpness``."""
 
+    def __init__(self, optimizer: Inner | None = None, steps: int = 10) -> None:
+        self.optimizer, self.steps = optimizer, steps
+
     def measure(self, task: Task, x: NDArray, models: NDArray) -> dict[str, float]:
         """``sharpness``, the mean over the workers."""
         jobs = np.arange(task.workers), np.zeros(task.workers, np.int64)
         rows = np.tile(x, (task.workers, 1))
         g = slope(task, rows, *jobs)[1].mean(axis=0)
+        if self.optimizer is not None:
+            g = self._find_update(self.optimizer, task, x, rows)
         if not g.any():
             return {}
         curved = task.hessian(rows, np.tile(g, (task.workers, 1)), *jobs).mean(axis=0)
         return {"sharpness": float(g @ curved / (g @ g))}
 
+    def _find_update(self, optimizer: Inner, task: Task, x: NDArray, rows: NDArray) -> NDArray:
+        """Return the optimiser's step from x, after its moments have seen some gradients there."""
+        work, workers = LocalSteps(optimizer, 1), np.arange(task.workers)
+        state, y = work.keep(1, x), x[None]
+        for draw in range(self.steps):
+            g = slope(task, rows, workers, np.full(task.workers, draw))[1].mean(axis=0)
+            y = x[None].copy()
+            work._step(task, y, g[None], [optimizer.lr], state)
+        return x - y[0]
+
 
 @PROBES.register("sharpness")
-def sharpness() -> Sharpness:
-    """The curvature along the gradient, g' H g / |g|^2 (Pan, Li, 2023, arXiv:2306.00204)."""
-    return Sharpness()
+def sharpness(optimizer: str | None = None, *, steps: Count = 10) -> Sharpness:
+    """The curvature u' H u / |u|^2 along an update u (Pan, Li, 2023, arXiv:2306.00204).
+
+    The paper takes the optimiser's moments from training. A probe sees only the model, so here they
+    are built from stochastic gradients at that model.
+
+    Args:
+        optimizer: whose update, such as "adamw" or "coordinate-clip(sgd)"; None: the gradient.
+        steps: gradients that its moments see.
+    """
+    return Sharpness(None if optimizer is None else INNERS.parse(optimizer), steps)
 
 
 class AlphaBeta(Probe):

@@ -3,8 +3,9 @@
 import glob
 import math
 import sys
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,6 +18,11 @@ from offbeat.workers.tasks.module import TorchTask
 from offbeat.workers.tasks.shards import Sampling
 
 BYTES = 256
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from offbeat.workers.tasks.torch_evaluation import DataSplit
+
 BUNDLED = "topics"  # the texts of Python's help(), 0.7 MB of English and code
 EVALUATED = 32  # windows at a time
 MOST_BYTES = 2**30  # of text
@@ -152,6 +158,17 @@ class LanguageModel(TorchTask):
         first = self.load(rows) * self.length
         tokens = self._train[first[..., None] + self._span].long()
         return tokens[..., :-1], tokens[..., 1:]
+
+    @property
+    def routed_splits(self) -> Mapping[str, "DataSplit"]:
+        from offbeat.workers.tasks.torch_evaluation import DataSplit
+
+        test = DataSplit(self._load_held, [np.arange(len(self._held))], [1.0], self.seed)
+        return {**super().routed_splits, "test": test}
+
+    def _load_held(self, rows: NDArray) -> tuple["Tensor", "Tensor"]:
+        windows = self._held[self.load(rows)]
+        return windows[:, :-1], windows[:, 1:]
 
     @alone
     def evaluate(self, x: NDArray) -> dict[str, float]:

@@ -22,6 +22,7 @@ from offbeat.workers.tasks import trials
 from offbeat.workers.tasks.buffers import JOB_BUFFERS, BufferMode
 from offbeat.workers.tasks.contract import HELD_OUT, TRAIN, Task, alone, ours
 from offbeat.workers.tasks.execution import Execution
+from offbeat.workers.tasks.features import find_main_input, read_features
 from offbeat.workers.tasks.samples import Samples, generators, mapped, stacked
 from offbeat.workers.tasks.scope import SCOPE, EvaluationScope
 from offbeat.workers.tasks.shards import BatchSize, Draws, Mean, Sampling, factors, scaled
@@ -32,7 +33,7 @@ if TYPE_CHECKING:  # these import torch, which takes a second
     from offbeat.workers.tasks.shortcuts import Shortcuts
     from offbeat.workers.tasks.torch_evaluation import DataSplit, Evaluator
     from offbeat.workers.tasks.torch_jobs import Seeded
-    from offbeat.workers.tasks.torch_model import TorchModel
+    from offbeat.workers.tasks.torch_model import Objective, TorchModel
 
 Item = TypeVar("Item")
 Value = TypeVar("Value")
@@ -268,6 +269,34 @@ class TorchTask(Task):
         task.execution = execution
         return task
 
+    def with_objective(self, objective: "Objective") -> Self:
+        """Return a copy of the task that trains with ``objective``, and is evaluated as before.
+
+        Raises:
+            ConfigError: The task has an objective already, or this one fails on a few samples.
+        """
+        if (other := self._torch_model.objective) is not None:
+            raise ConfigError(
+                f"{objective.name} cannot wrap a torch task that {other.name} wraps. Use only one."
+            )
+        if self._compiles:
+            raise ConfigError(f"{objective.name} cannot be combined with compile. Leave that out.")
+        task = copy.copy(self)
+        for name in ("shortcuts", "_vmaps", "_evaluator"):
+            vars(task).pop(name, None)
+        task._own, task.spec, task.execution = False, None, Execution()
+        task._torch_model = model = copy.copy(self._torch_model)
+        model.objective = objective
+        trial = task.trial
+        try:
+            with trial.seeding(), model.loaded(trial.x.clone()):
+                model.backward([trial.load_batch(trial.rows)])
+        except RuntimeError as error:
+            raise ConfigError(
+                f"{objective.name} cannot differentiate this model: {error}"
+            ) from error
+        return task
+
     def _copy(self, *outdated: str) -> Self:
         """Return a copy that shares model and data, without the ``outdated`` cached values.
 
@@ -337,7 +366,9 @@ class TorchTask(Task):
     def _division(self) -> tuple[list[NDArray], NDArray]:
         """The rows of each worker, and the rows that are held out."""
         kept, away = held_out(len(self._data), self._holdout, self.seed)
-        return divided(self._partition, kept, self.workers, self.seed, self._labels), away
+        features = partial(read_features, self._samples, device=self.device)
+        parts = divided(self._partition, kept, self.workers, self.seed, self._labels, features)
+        return parts, away
 
     @cached_property
     def _order(self) -> NDArray:
@@ -566,7 +597,13 @@ class TorchTask(Task):
             buffers = rows[job] if scope is None else scope.buffers
             with evaluator.loaded(model, x[job], buffers, batch_statistics=scope is None):
                 shard = train.shards[worker[job]]
-                return *evaluator.differentiate(model, seeded, train, shard), model.read_buffers()
+                exact = (
+                    None
+                    if model.objective is None or model.objective.is_random
+                    else model.objective
+                )
+                value, gradient = evaluator.differentiate(model, seeded, train, shard, exact)
+                return value, gradient, model.read_buffers()
 
         values, gradients, after = zip(*self.map_jobs(differentiate, range(len(x))), strict=True)
         for row, buffers in zip(rows, after, strict=True):
@@ -644,6 +681,38 @@ class TorchTask(Task):
             return {}
         names = ["loss", "grad_norm", *self._metrics, *([PERPLEXITY] if self._perplexity else [])]
         return dict.fromkeys(names, TRAIN) | {"accuracy": HELD_OUT if self._holdout else TRAIN}
+
+    @property
+    def routed_splits(self) -> Mapping[str, "DataSplit"]:
+        """The samples that a modular model routes: "train", and "holdout" and "test" if any."""
+        return self._splits
+
+    @property
+    def has_accuracy(self) -> bool:
+        """Whether it is known which predictions are correct."""
+        return self._findings.hits is not None
+
+    @property
+    def reports_perplexity(self) -> bool:
+        """Whether exp(loss) is among its metrics."""
+        return PERPLEXITY in self.splits
+
+    @property
+    def has_features(self) -> bool:
+        """Whether its inputs hold a tensor by which samples can be clustered."""
+        trial = self.trial
+        with trial.seeding():
+            return find_main_input(trial.load_batch(trial.rows)[0]) is not None
+
+    @alone
+    def measure_rows(
+        self, x: NDArray, load_batch: Callable[[NDArray], tuple[object, object]], rows: NDArray
+    ) -> dict[str, float]:
+        """Return the metrics of the model ``x [d]`` on some ``rows`` of a split."""
+        from offbeat.workers.tasks.torch_evaluation import DataSplit
+
+        split = DataSplit(load_batch, [rows], [1.0], self.seed)
+        return self._evaluator.measure(split, None, self.load(x), None)
 
     def count_samples(self) -> dict[str, int]:
         """Return the sizes of the "train" split, and of "holdout" and "test" if there are any."""

@@ -16,6 +16,7 @@ from offbeat.runtime.base.randomness import Streams
 from offbeat.runtime.base.registry import Count, Holds, Positive, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk
+from offbeat.workers.tasks.module import TorchTask
 
 
 class NoisySamples:
@@ -39,28 +40,34 @@ class NoisySamples:
 
 @TASKS.register("noisy")
 def noisy(
-    task: Annotated[str | EmpiricalRisk, Holds(TASKS)] = "logistic",
+    task: Annotated[str | EmpiricalRisk | TorchTask, Holds(TASKS)] = "logistic",
     sigma: Positive = 0.25,
     *,
     workers: Count = 10,
     seed: Seed = 0,
-) -> EmpiricalRisk:
+) -> EmpiricalRisk | TorchTask:
     """Another task, whose gradients are of inputs with noise; it is evaluated on the given ones.
 
     So are the exact gradients and minimisers that some methods ask for, as ``page`` and ``adom``:
     these train without the noise.
 
     Args:
-        task: ``logistic`` or ``mlp``, on dense data.
+        task: ``logistic`` or ``mlp`` on dense data, or a torch task with one floating-point input.
         sigma: standard deviation of the noise.
         workers: of a task that is given as text.
-        seed: of the noise, and of such a task.
+        seed: of the noise, and of such a task; a torch task draws noise from its own seed.
     """
     if isinstance(task, str):
         task = TASKS.parse(task, workers=workers, seed=seed)
+    if isinstance(task, TorchTask):
+        from offbeat.workers.tasks.torch_objectives import NoisyInputsLoss
+
+        return task.with_objective(NoisyInputsLoss(task, sigma))
     inner: Any = copy.copy(task)
     if type(inner) is not EmpiricalRisk or not isinstance(inner.shards.features, np.ndarray):
-        raise ConfigError(f"noisy takes logistic or mlp on dense data, not {inner.spec}")
+        raise ConfigError(
+            f"noisy takes logistic or mlp on dense data, or a torch task, not {inner.spec}"
+        )
     if inner.spec is not None and inner.spec.options.get("intercept"):
         raise ConfigError("noisy would move the intercept's constant, too; leave it out")
     samples: Any = NoisySamples(inner.shards, sigma, seed)

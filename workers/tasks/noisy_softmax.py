@@ -20,6 +20,7 @@ from offbeat.runtime.base.registry import Count, Holds, NonNegative, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.mlp import MLP
+from offbeat.workers.tasks.module import TorchTask
 from offbeat.workers.tasks.noisy import NoisySamples
 
 
@@ -59,25 +60,29 @@ class NoisySoftmax:
 
 @TASKS.register("noisy-softmax")
 def noisy_softmax(
-    task: Annotated[str | EmpiricalRisk, Holds(TASKS)] = "mlp",
+    task: Annotated[str | EmpiricalRisk | TorchTask, Holds(TASKS)] = "mlp",
     noise: NonNegative = 0.1,
     *,
     workers: Count = 10,
     seed: Seed = 0,
-) -> EmpiricalRisk:
-    """``mlp``, whose gradients are of a softmax with noise; it is evaluated without.
+) -> EmpiricalRisk | TorchTask:
+    """A classifier whose gradients are of a softmax with noise; it is evaluated without.
 
     So are the exact gradients that some methods ask for, as ``page``: these train without.
 
     Args:
-        task: ``mlp``.
+        task: ``mlp``, or a torch task whose model ends in an ``nn.Linear`` that scores the classes.
         noise: of the right class's score; 0: none.
         workers: of a task that is given as text.
-        seed: of the noise, and of such a task.
+        seed: of the noise, and of such a task; a torch task draws noise from its own seed.
     """
     made: Any = TASKS.parse(task, workers=workers, seed=seed) if isinstance(task, str) else task
+    if isinstance(made, TorchTask):
+        from offbeat.workers.tasks.torch_objectives import NoisySoftmaxLoss
+
+        return made.with_objective(NoisySoftmaxLoss(made, noise))
     if type(made) is not EmpiricalRisk or not isinstance(made.model, MLP):
-        raise ConfigError(f"noisy-softmax takes mlp, not {made.spec}")
+        raise ConfigError(f"noisy-softmax takes mlp or a torch task, not {made.spec}")
     inner: Any = copy.copy(made)
     taught: Any = copy.copy(made)
     taught.model, taught.shards = NoisySoftmax(made.model), WithXi(made.shards, noise, seed)

@@ -1,9 +1,13 @@
 """A model of modules: each shard of the data has a path through them, of one module a level.
 
 f(x) = mean_p f_p(x_p),  x_p the modules of path p, f_p another task's loss on shard p
+
+New inputs are routed to a path as ``routing`` describes. ``accuracy`` and the ``test_`` metrics are
+those of routed samples.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import cached_property
 from itertools import accumulate, pairwise
 from typing import Annotated, Any
 
@@ -13,6 +17,8 @@ from numpy.typing import NDArray
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Holds, Seed
 from offbeat.workers.tasks.contract import TASKS, TRAIN, Task, guarded
+from offbeat.workers.tasks.module import TorchTask
+from offbeat.workers.tasks.routing import Router, make_router
 
 
 class Paths(Task):
@@ -24,6 +30,9 @@ class Paths(Task):
     """
 
     def __init__(self, task: Task, grid: Sequence[int]) -> None:
+        if isinstance(task, TorchTask):
+            task = task.for_run(int(np.prod(grid)), None)
+        self._path_task = task
         self.task, self.workers, self.sizes = guarded(task), task.workers, task.sizes
         if self.task.buffer_layout is not None:
             raise ConfigError(
@@ -33,8 +42,6 @@ class Paths(Task):
             )
         self.worker_weights = self.task.worker_weights
         self.gradients_per_epoch = self.task.gradients_per_epoch
-        # Evaluation uses the workers' shards, whatever the inner task evaluates on.
-        self.splits = {"loss": TRAIN, "grad_norm": TRAIN} if self.task.splits else {}
         layers = [[*names] for names in grouped(task).values()]
         if len(layers) < len(grid):
             raise ConfigError(f"paths: {len(grid)} levels, but the model has {len(layers)} layers")
@@ -62,6 +69,28 @@ class Paths(Task):
             [slice(*ends[firsts[level] + module]) for level, module in enumerate(pick)]
             for pick in picks
         ]
+
+    @cached_property
+    def _router(self) -> Router | None:
+        return make_router(self._path_task)
+
+    @cached_property
+    def splits(self) -> Mapping[str, str]:  # type: ignore[override]
+        """See ``Task``. The loss is of the shards, whatever the inner task evaluates on."""
+        own = {"loss": TRAIN, "grad_norm": TRAIN} if self.task.splits else {}
+        return own if self._router is None else {**own, **self._router.splits}
+
+    def route(self, inputs: object) -> NDArray:
+        """Return the path of each sample in a batch; ``along(x, path)`` is that path's model.
+
+        Raises:
+            ConfigError: The task has no inputs that could be routed.
+        """
+        if self._router is None:
+            raise ConfigError(
+                "paths: routing needs mlp on dense data, or a torch task with tensor inputs."
+            )
+        return self._router.route(inputs)
 
     def along(self, x: NDArray, path: int) -> NDArray:
         """The path's own model, of ``x [d]``."""
@@ -95,13 +124,16 @@ class Paths(Task):
         return losses, self._placed(gradients, worker)
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
-        """loss and grad_norm of f."""
+        """Return loss and grad_norm of f, and the metrics of routed samples."""
         loss, total = 0.0, np.zeros_like(x)
         for path in range(self.workers):
             losses, gradients = self.full(x[None], np.array([path]))
             loss += float(losses[0]) / self.workers
             total += gradients[0] / self.workers
-        return {"loss": loss, "grad_norm": float(np.linalg.norm(total))}
+        metrics = {"loss": loss, "grad_norm": float(np.linalg.norm(total))}
+        if self._router is not None:
+            metrics |= self._router.measure([self.along(x, path) for path in range(self.workers)])
+        return metrics
 
 
 def grouped(task: Task) -> dict[str, list[str]]:
@@ -122,7 +154,7 @@ def paths(
     """A model made of modules, for ``dipaco``: a shard of the data has a path through them.
 
     Args:
-        task: of one path, in numpy: ``mlp``, or one whose parts have names.
+        task: of one path: ``mlp``, a torch task, or one whose parts have names.
         grid: modules of each level; there are as many paths as their product, and as shards.
         seed: of a task that is given as text.
     """

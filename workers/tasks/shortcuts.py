@@ -154,7 +154,7 @@ class Shortcuts:
     def vmap(self) -> bool:
         """Whether several jobs in one ``vmap`` call give what they give one by one."""
         model = self._model
-        if not self._stacks or model.layout or self._loss_learns():
+        if not self._stacks or model.layout or model.objective or self._loss_learns():
             return False
         if self._has_hooks or self._foreign or self.recomputes:
             return False

@@ -22,6 +22,7 @@ from offbeat.runtime.base.registry import Count, Holds, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.mlp import MLP
+from offbeat.workers.tasks.module import TorchTask
 
 
 class OwnTargets:
@@ -57,23 +58,28 @@ class OwnTargets:
 
 @TASKS.register("target-projection")
 def target_projection(
-    task: Annotated[str | EmpiricalRisk, Holds(TASKS)] = "mlp",
+    task: Annotated[str | EmpiricalRisk | TorchTask, Holds(TASKS)] = "mlp",
     *,
     norm: Literal["l2", "l1"] = "l2",
     workers: Count = 10,
     seed: Seed = 0,
-) -> EmpiricalRisk:
-    """``mlp``, trained without back-propagation: each layer by itself, at targets of its own.
+) -> EmpiricalRisk | TorchTask:
+    """A classifier trained without back-propagation: each layer by itself, at its own targets.
 
     Args:
-        task: ``mlp``; what is evaluated is its own loss.
+        task: ``mlp``, or a torch classifier whose Linear and Conv layers form one chain. What is
+            evaluated is its own loss. A torch model keeps all activations, so it saves no memory.
         norm: of a layer's distance to its target.
         workers: of a task that is given as text.
         seed: of the targets, and of such a task.
     """
     made: Any = TASKS.parse(task, workers=workers, seed=seed) if isinstance(task, str) else task
+    if isinstance(made, TorchTask):
+        from offbeat.workers.tasks.torch_objectives import LayerTargetsLoss
+
+        return made.with_objective(LayerTargetsLoss(made, norm == "l1", seed))
     if type(made) is not EmpiricalRisk or not isinstance(made.model, MLP):
-        raise ConfigError(f"target-projection takes mlp, not {made.spec}")
+        raise ConfigError(f"target-projection takes mlp or a torch task, not {made.spec}")
     inner: Any = copy.copy(made)
     taught: Any = copy.copy(made)
     taught.model = OwnTargets(made.model, norm == "l1", seed)

@@ -14,7 +14,7 @@ from offbeat.runtime.base.randomness import rng
 from offbeat.workers.tasks import torch_metrics
 from offbeat.workers.tasks.torch_jobs import Seeded, map_jobs
 from offbeat.workers.tasks.torch_metrics import Chunk, MetricFunction
-from offbeat.workers.tasks.torch_model import TorchModel
+from offbeat.workers.tasks.torch_model import Objective, TorchModel
 
 JOINED_BYTES = 2**26  # of outputs that are kept to compute the loss on all of them at once
 METRIC_BYTES = 2**29  # the same for a custom metric, which has no other way
@@ -151,15 +151,22 @@ class Evaluator:
         return sum(map_jobs(self.model, add_shards, divide(shards, GRADIENT_PIECES)))
 
     def differentiate(
-        self, model: TorchModel, seeded: Seeded, split: DataSplit, shard: NDArray
+        self,
+        model: TorchModel,
+        seeded: Seeded,
+        split: DataSplit,
+        shard: NDArray,
+        objective: Objective | None = None,
     ) -> tuple[float, Tensor]:
-        """Return the loaded model's loss on a whole shard, and its gradient ``[d]``."""
+        """Return the loaded model's loss or ``objective`` on a shard, and its gradient ``[d]``."""
         total = total_weight = 0.0
         for rows in split_rows(shard, self.gradient_chunk):
             with seeded(int(rows[0])):
                 inputs, targets = split.load_batch(rows)
             _, loss, weight = torch_metrics.compute_chunk_loss(model, inputs, targets, len(rows))
             if weight:
+                if objective is not None:
+                    loss = objective.compute(model, inputs, targets)
                 share = weight / len(shard)
                 (loss * share).backward()
                 total += float(loss.detach()) * share

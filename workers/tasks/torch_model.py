@@ -6,6 +6,7 @@ as they do in PyTorch. The module gets its own tensors back after every job.
 """
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import copy, deepcopy
@@ -26,6 +27,18 @@ Place = tuple[nn.Module, str]  # the submodule that holds a tensor, and its key 
 Arguments = Callable[[Any, Any], tuple[tuple[Any, ...], dict[str, Any]]]
 
 
+class Objective(ABC):
+    """A loss that training minimises in place of the plain one, which evaluation still reports."""
+
+    name: str
+    is_random = True
+    """Whether it draws noise. If so, exact gradients are those of the plain loss."""
+
+    @abstractmethod
+    def compute(self, model: "TorchModel", inputs: object, targets: object) -> Tensor:
+        """Return the loss of the loaded ``model`` on a batch."""
+
+
 class TorchModel:
     """A module with its loss.
 
@@ -35,6 +48,8 @@ class TorchModel:
         arguments: Turns a batch's inputs and targets into the module's arguments.
         autocast: The name of the dtype for ``torch.autocast``, or None.
     """
+
+    objective: Objective | None = None
 
     def __init__(
         self,
@@ -329,11 +344,22 @@ class TorchModel:
         with self.precision():
             return self.loss(outputs, targets)
 
+    def plain_loss(self, inputs: object, targets: object) -> Tensor:
+        """Return the loss of a batch."""
+        loss: Tensor = self.compute_loss(self.forward(inputs, targets), targets)
+        return loss
+
+    def training_loss(self, inputs: object, targets: object) -> Tensor:
+        """Return the loss of a batch that training minimises."""
+        if self.objective is None:
+            return self.plain_loss(inputs, targets)
+        return self.objective.compute(self, inputs, targets)
+
     def backward(self, batches: Sequence[tuple[Any, Any]]) -> Tensor:
         """Add the mean gradient of the batches to ``.grad``, and return their mean loss."""
         total = None
         for inputs, targets in batches:
-            loss = self.compute_loss(self.forward(inputs, targets), targets).reshape(())
+            loss = self.training_loss(inputs, targets).reshape(())
             if len(batches) > 1:
                 loss = loss / len(batches)
             loss.backward()
@@ -351,7 +377,7 @@ class TorchModel:
     def multiply_hessian(self, batches: Sequence[tuple[Any, Any]], v: Tensor) -> Tensor:
         """Return the Hessian of the batches' mean loss times ``v [d]``."""
         for inputs, targets in batches:
-            loss = self.compute_loss(self.forward(inputs, targets), targets) / len(batches)
+            loss = self.training_loss(inputs, targets) / len(batches)
             gradients = torch.autograd.grad(
                 loss, self.parameters(), create_graph=True, allow_unused=True
             )

@@ -18,6 +18,7 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Holds, Positive, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk
+from offbeat.workers.tasks.module import TorchTask
 
 
 class WorstCase:
@@ -46,18 +47,20 @@ class WorstCase:
 
 @TASKS.register("wasserstein")
 def wasserstein(
-    task: Annotated[str | EmpiricalRisk, Holds(TASKS)] = "logistic",
+    task: Annotated[str | EmpiricalRisk | TorchTask, Holds(TASKS)] = "logistic",
     gamma: Positive = 1.0,
     *,
     ascent: Count = 10,
     rate: Positive | None = None,
     workers: Count = 10,
     seed: Seed = 0,
-) -> EmpiricalRisk:
+) -> EmpiricalRisk | TorchTask:
     """Another task, robust to shifts of its samples; ``accuracy`` is that of the given ones.
 
     Args:
-        task: ``logistic`` or ``mlp``, on dense data.
+        task: ``logistic`` or ``mlp`` on dense data, or a torch task with one floating-point input.
+            Of a torch task, the evaluated ``loss`` is that of the given samples too, and the ascent
+            is made in eval mode.
         gamma: price of a squared distance; the larger, the nearer to the task itself.
         ascent: steps to the worst sample.
         rate: of these steps; None: 1 / gamma, which is exact where the loss is linear.
@@ -65,9 +68,13 @@ def wasserstein(
     """
     if isinstance(task, str):
         task = TASKS.parse(task, workers=workers, seed=seed)
+    if isinstance(task, TorchTask):
+        from offbeat.workers.tasks.torch_objectives import WorstCaseLoss
+
+        return task.with_objective(WorstCaseLoss(task, gamma, ascent, rate or 1 / gamma))
     inner: Any = copy.copy(task)
     if type(inner) is not EmpiricalRisk or not hasattr(inner.model, "slope"):
-        raise ConfigError(f"wasserstein takes logistic or mlp, not {inner.spec}")
+        raise ConfigError(f"wasserstein takes logistic, mlp or a torch task, not {inner.spec}")
     if not isinstance(inner.shards.features, np.ndarray):
         raise ConfigError("wasserstein: samples of sparse data would not stay sparse")
     if inner.spec is not None and inner.spec.options.get("intercept"):
