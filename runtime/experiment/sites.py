@@ -23,14 +23,12 @@ class Sites:
     Attributes:
         fleet, topology: In the order of ``names``.
         names: The name of each worker; None if nothing names the workers.
-        source: Where the names come from, such as "the data".
         notes: Warnings about lists of names that were paired by position.
     """
 
     fleet: Fleet
     topology: Topology | None
     names: tuple[str, ...] | None = None
-    source: str = ""
     notes: list[str] = field(default_factory=list)
 
 
@@ -49,14 +47,14 @@ def join_sites(task: Task, fleet: Fleet, topology: Topology | None) -> Sites:
         order = next((one for one in found if one is not None), None)
         if order is None:
             order = list(range(len(names)))
-            if sites.names is not None and not _is_count(names):
+            if known and len(known[0][1]) == len(names) and _may_conflict(known[0][1], names):
                 sites.notes.append(
-                    f"The names in {sites.source} ({list_names(sites.names)}) and {source} "
+                    f"The names in {known[0][0]} ({list_names(known[0][1])}) and {source} "
                     f"({list_names(names)}) do not match, so they are paired in this order."
                 )
         known.append((source, [names[at] for at in order]))
         if sites.names is None and len(names) == fleet.workers and not _is_count(names):
-            sites.names, sites.source = tuple(known[-1][1]), source
+            sites.names = tuple(known[-1][1])
         return order
 
     if data_names := getattr(getattr(task, "shards", task), "site_names", None):
@@ -77,6 +75,12 @@ def join_sites(task: Task, fleet: Fleet, topology: Topology | None) -> Sites:
             table = links.table() | {"workers": list(wanted)}
             sites.fleet = replace(sites.fleet, links=LINKS.table(table))
     return sites
+
+
+def _may_conflict(ours: Sequence[str], theirs: Sequence[str]) -> bool:
+    """Return whether both lists identify sites. One that counts does so only beside numbers."""
+    counts = _is_count(ours) + _is_count(theirs)
+    return counts == 0 or (counts == 1 and all(name.isdecimal() for name in (*ours, *theirs)))
 
 
 def _is_count(names: Sequence[str]) -> bool:

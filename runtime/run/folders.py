@@ -1,12 +1,12 @@
 """Run folders: whether a run can go on from what is in one; nothing that was recorded is lost."""
 
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from offbeat.runtime.base import input_rules
 from offbeat.runtime.base.errors import ConfigError
+from offbeat.runtime.base.tables import read_text
 from offbeat.runtime.base.toml_files import load_toml
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment, Record
@@ -23,8 +23,8 @@ LAST = [*vars(Record())][-1]  # key of an experiment.toml: with its line's end, 
 def check_whole(path: Path) -> None:
     """Raise ConfigError where a run folder's experiment.toml is not all that was written."""
     try:
-        text = path.read_text()
-        table = tomllib.loads(text)
+        text = read_text(path)
+        table = load_toml(path)
         read_format(path, table, "run folder", RUN_FORMAT)  # a later release may end it otherwise
         ends = table["record"].keys() | {text[-1:]}
     except (OSError, ValueError, KeyError, AttributeError):

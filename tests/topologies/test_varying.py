@@ -155,6 +155,8 @@ def test_other_engines_train_on_the_same_graphs(tmp_path, engine, given):
     live = train(given, engine=engine, clock="real", pace=0.001, folder=tmp_path)
     np.testing.assert_allclose(live.x, train(given).x, rtol=1e-10)
     np.testing.assert_array_equal(offbeat.replay(tmp_path).x, live.x)
+    resumed = offbeat.resume(tmp_path, overrides=["stop.steps=50"])
+    np.testing.assert_allclose(resumed.x, train(given, 50).x, rtol=1e-10)
 
 
 @pytest.mark.parametrize("body", ["[EVEN, ODD]", "lambda k: [EVEN, ODD][k % 2]"])

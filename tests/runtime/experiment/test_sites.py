@@ -135,3 +135,10 @@ def test_a_stored_run_keeps_the_nameless_worker_of_its_trace():
     resumed = offbeat.resume("old", overrides=["stop.steps=80"])
     np.testing.assert_array_equal(resumed.trace[:60], stored.trace[:60])
     assert resumed.experiment.fleet.workers == 3
+
+
+@pytest.mark.parametrize(("last", "notes"), [(3, 0), (5, 1)])
+def test_different_sets_of_numbers_get_a_note(last, notes):
+    write_trace({1: 1, 2: 2, 3: last})
+    table = {"task": "quadratic", "algorithm": "dsgd", "fleet": "trace:t.csv"}
+    assert len(from_table(table | {"topology": nx.path_graph([1, 2, 3])})[0].notes) == notes

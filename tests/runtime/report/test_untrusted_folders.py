@@ -11,6 +11,7 @@ import tomllib
 from pathlib import Path
 
 import networkx as nx
+import numpy as np
 import pytest
 import tomli_w
 from rich.console import Console
@@ -76,6 +77,15 @@ def test_a_graph_function_is_not_called_by_a_report():
     (drawn,) = read_in_every_way(Path("r"))["graphs"]
     assert drawn["rounds"][0] == [list(edge) for edge in graph(0).edges]
     assert "stored for the first 32 rounds" in drawn["facts"]
+
+
+def test_a_directed_function_is_not_called_by_a_report():
+    def matrix(k):
+        Path("marker").touch()
+        return (np.eye(4) + np.roll(np.eye(4), 1 + k % 3, axis=0)) / 2
+
+    offbeat.run("quadratic(3)", "dsgd", 4, matrix, stop={"steps": 50}, folder="r")
+    assert read_in_every_way(Path("r"))["graphs"][0]["directed"]
 
 
 def test_terminal_tables_and_progress_bars_show_names_as_they_are(monkeypatch):
