@@ -6,8 +6,10 @@ M_k keeps a random share of the coordinates.  A coordinate waits 1 / share round
 models drift apart meanwhile; published runs take shares of 0.0005 to 0.005 and AdamW steps.
 
 Beton, Baioumy, van der Ouderaa, Reed, Howes, Cheema, Vrabie, Improving the Efficiency of
-Distributed Training using Sparse Parameter Averaging, 2025 (OpenReview stFPf3gzq1); summaries were
-at hand, not the full text: UNVERIFIED.  There all average with all; other graphs are our extension.
+Distributed Training using Sparse Parameter Averaging, 2025 (OpenReview stFPf3gzq1). The order of
+the steps and the default share are those of the authors' code (exo-explore/gym). Departures: their
+mask is Bernoulli, whereas ours has a fixed size, so that all messages are equally long. There all
+average with all; other graphs are our extension.
 """
 
 from numpy.typing import NDArray
