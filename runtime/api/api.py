@@ -173,7 +173,11 @@ def run(
     (experiment,) = from_table(given | several)
     place = None if folder is None else Path(folder)
     with shown(progress, called([experiment])[0]) as told:
-        return execute(experiment, place, callbacks=callbacks, progress=told)
+        result = execute(experiment, place, callbacks=callbacks, progress=told)
+    # Studies and the command line mark it in their tables instead.
+    if warning := describe_divergence(row.get("loss") for row in result.rows):
+        log.warning("%s: %s", result.name, warning)
+    return result
 
 
 def trackers(experiment: Experiment) -> list[Callback]:
@@ -523,7 +527,6 @@ def _result(
     )
     if warning := describe_divergence(row.get("loss") for row in result.rows):
         result.notes.append(warning)
-        log.warning("%s", warning)
     if folder is not None and not _is_summarized(folder, engine, reason):
         summary = {"reason": reason, **final, **facts, "histogram": records.histogram.tolist()}
         summary |= {DIVERGING: True} if warning else {}
