@@ -27,6 +27,8 @@ ADDED: dict[int, dict[str, tuple[str, ...]]] = {
     4: {
         "Algorithm": ("needs", "optimizer_use"),
         "AveragedMomentum": ("weight",),
+        "Costless": ("value",),
+        "DiPaCo": ("rescale",),
         "Halos": ("local",),
         "Muon": ("fallback",),
         "StreamingFragments": ("queued",),

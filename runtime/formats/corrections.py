@@ -74,6 +74,16 @@ def _factors_layers(settings: Settings) -> bool:
     return has_layers and _uses("powersgd")(settings)
 
 
+def _has_unequal_levels(settings: Settings) -> bool:
+    levels = _get_option(settings, "task", "grid") or ()
+    return _is_method("dipaco")(settings) and len(set(levels)) > 1
+
+
+def _trains_low_rank(settings: Settings) -> bool:
+    is_linear = _get_option(settings, "task", "name") in ("lm", "mlp", "logistic")
+    return not is_linear and _uses("low-rank")(settings)
+
+
 def _weights_local_steps_by_samples(settings: Settings) -> bool:
     return _get_option(settings, "task", "mean") == "samples" and _uses("local-steps")(settings)
 
@@ -121,6 +131,14 @@ CORRECTIONS = (
         _is_halos_without_links,
     ),
     Correction(4, "powersgd now factors each layer, from a warm start", _factors_layers),
+    Correction(
+        4,
+        "dipaco now rescales each module's outer gradient by the paths through it",
+        _has_unequal_levels,
+    ),
+    Correction(4, "low-rank steps now also move convolutions and other weights", _trains_low_rank),
+    Correction(4, "microadam now keeps the largest entries of each tensor", _uses("microadam")),
+    Correction(4, "fedbr now builds its pseudo inputs as the authors' code does", _uses("fedbr")),
 )
 
 # Revision -> "kind name" of a registered part -> the defaults that its options had before. A run
