@@ -7,6 +7,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.curriculum import Order, first
 from offbeat.algorithms.server.savic import Statistic
+from offbeat.runtime.base.deadline import check_deadline
 from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import Count, NonNegative, Positive, Seed
 from offbeat.runtime.base.tensors import fetch, library
@@ -165,7 +166,10 @@ class CurriculumSteps(Corrected):
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
         """See ``Work``; the look at all samples is not counted."""
-        looks = [slope(task, x, worker, draw + step)[0] for step in range(steps.max())]
+        looks = []
+        for step in range(steps.max()):
+            check_deadline()
+            looks.append(slope(task, x, worker, draw + step)[0])
         seen = [np.array(row[:m]) for row, m in zip(np.transpose(looks), steps, strict=True)]
         jobs = zip(seen, fetch(kept["pace"]).tolist(), worker.tolist(), draw.tolist(), strict=True)
         picked = [

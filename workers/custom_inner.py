@@ -162,7 +162,7 @@ def _run_steps(
     rows = [slice(None)] if form == "stacked" else [slice(j, j + 1) for j in range(k)]
     parts = [slice(None, d // 3), slice(d // 3, None)] if d >= 3 else [slice(None)]
     moves = []
-    with isolated_trial():
+    with isolated_trial(inner):
         try:
             trial = copy_instance(inner, [task])
             state = trial.blank(k, y[0])
@@ -197,7 +197,7 @@ class _FlatModel:
 
 def _measure_state(inner: Inner, d: int) -> int:
     """Return the bytes of a row for the attributes of ``inner``; 0 if it needs none."""
-    with isolated_trial():
+    with isolated_trial(inner):
         try:
             used = copy_instance(inner)
             sizes = []
@@ -232,7 +232,7 @@ def _step_once(inner: Inner, d: int) -> NDArray:
     y, g = draw_rows(np.random.default_rng(0), (1.0, 1.0), d)[:, None]
     state = inner.blank(1, y[0])
     moments = [state[name] for name in inner.moments]
-    with isolated_trial():
+    with isolated_trial(inner):
         task = cast(Task, _FlatModel(d))
         inner.rows(task, y, g, np.full((1, 1), 0.1), [1] if moments else [], *moments)
     return y

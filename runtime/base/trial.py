@@ -4,15 +4,20 @@ import random
 import sys
 import warnings
 import weakref
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from copy import copy, deepcopy
 from typing import Generic, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.runtime.base.instances import NOT_COPYABLE
+
 T = TypeVar("T")
 
+CONTAINERS = (list, dict, set, deque, np.ndarray)
 ROWS = 3
 MAX_COLUMNS = 2**14
 # The magnitudes of the rows in each pass. Extremes reach branches such as "if norm > limit".
@@ -22,9 +27,16 @@ LATE_STEP = 504_000
 
 
 @contextmanager
-def isolated_trial() -> Iterator[None]:
-    """Silence numerical warnings, and leave the global random generators as they were."""
+def isolated_trial(*parts: object) -> Iterator[None]:
+    """Silence numerical warnings, and leave the global random generators as they were.
+
+    The lists, dictionaries and arrays that the classes of ``parts`` hold are left as they were too.
+    """
     with ExitStack() as stack:
+        for part in parts:
+            for owner, name, value in find_class_containers(part):
+                stack.callback(setattr, owner, name, value)
+                setattr(owner, name, copy_container(value))
         stack.enter_context(np.errstate(all="ignore"))
         stack.enter_context(warnings.catch_warnings(action="ignore"))
         stack.callback(random.setstate, random.getstate())
@@ -32,6 +44,25 @@ def isolated_trial() -> Iterator[None]:
         if (torch := sys.modules.get("torch")) is not None:
             stack.callback(torch.set_rng_state, torch.get_rng_state())
         yield
+
+
+def find_class_containers(part: object) -> list[tuple[type, str, object]]:
+    """Return the class, name and value of each mutable class attribute of a custom ``part``."""
+    return [
+        (owner, name, value)
+        for owner in type(part).__mro__
+        if owner.__module__.split(".")[0] != "offbeat"
+        for name, value in vars(owner).items()
+        if isinstance(value, CONTAINERS) and name != "channels" and not name.startswith("__")
+    ]
+
+
+def copy_container(value: object) -> object:
+    """Return a deep copy, or a shallow one if it holds something that cannot be copied."""
+    try:
+        return deepcopy(value)
+    except NOT_COPYABLE:
+        return copy(value)
 
 
 def draw_rows(rng: np.random.Generator, scales: Sequence[float], d: int) -> NDArray:

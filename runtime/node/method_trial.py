@@ -18,13 +18,14 @@ from offbeat.runtime.base.trial import (
     ROWS,
     SCALES,
     advance_counters,
+    copy_container,
     draw_rows,
+    find_class_containers,
     isolated_trial,
     read_counters,
     rows_agree,
 )
 from offbeat.runtime.compute.private import OwnGossip
-from offbeat.runtime.node.network import NOTHING
 
 EARLY_ROUNDS = 5
 LATE_ROUNDS = 4  # after the method's counters were advanced
@@ -73,7 +74,7 @@ class TrialNode:
     def mix(self, channel: str) -> NDArray:
         self._mixes_own_round |= channel in self._fresh
         if channel not in self._values:
-            return NOTHING
+            return np.zeros(())
         value = self._values[channel]
         return self._pull * value
 
@@ -173,11 +174,7 @@ def try_method(method: Gossip, shared: Sequence[object], n: int, d: int) -> Meth
     """
 
     def run(form: Form, scales: Sequence[float], columns: int) -> Outcome:
-        with isolated_trial():
-            try:
-                return _Pass(method, shared, form, scales, columns).run()
-            except Exception as error:  # a finding; if the run meets it too, the run reports it
-                return Outcome(error=error)
+        return _run_pass(method, shared, form, scales, columns)
 
     columns = min(d, MAX_COLUMNS)
     if columns < d and run("vectors", SCALES[0], columns).error is not None:
@@ -200,6 +197,34 @@ def try_method(method: Gossip, shared: Sequence[object], n: int, d: int) -> Meth
             worked = plain.error is None and single.error is None and stacked.error is None
             uses_first_axis |= worked and not _is_same(plain, single, needs_finite=False)
     return MethodVerdict(agrees, False, uses_first_axis, has_side_state, mixes_own_round)
+
+
+def adopt_class_state(method: Gossip, shared: Sequence[object], d: int) -> None:
+    """Move containers from the class to ``method``, if nodes would affect each other through them.
+
+    A class attribute such as ``state = {"m": 0.0}`` then belongs to each node's instance. One that
+    only records what happens stays on the class, where its user looks for it.
+    """
+    containers = reversed(find_class_containers(method))  # a subclass's come last, and count
+    own = {name: copy_container(value) for _, name, value in containers if name not in vars(method)}
+    if not own:
+        return
+    adopting = copy_instance(method, shared)
+    vars(adopting).update(own)
+    apart = _run_pass(adopting, shared, "vectors", SCALES[0], d)
+    together = _run_pass(method, shared, "vectors", SCALES[0], d)
+    if apart.error is None and not _is_same(apart, together, needs_finite=False):
+        vars(method).update(own)
+
+
+def _run_pass(
+    method: Gossip, shared: Sequence[object], form: Form, scales: Sequence[float], d: int
+) -> Outcome:
+    with isolated_trial(method):
+        try:
+            return _Pass(method, shared, form, scales, d).run()
+        except Exception as error:  # a finding; if the run meets it too, the run reports it
+            return Outcome(error=error)
 
 
 def _is_same(one: Outcome, other: Outcome, needs_finite: bool) -> bool:

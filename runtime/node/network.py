@@ -19,6 +19,7 @@ from offbeat.runtime.base.trees import Stateful
 from offbeat.runtime.compute.private import OwnGossip, list_shared
 from offbeat.runtime.experiment.checks import dropping
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.node.method_trial import adopt_class_state
 from offbeat.workers.fleet import Fleet, Timing
 from offbeat.workers.layout import find_tensor_shapes
 from offbeat.workers.links import Links, Route
@@ -187,6 +188,7 @@ class Network:
         if not ours(self._algorithm):
             shared = list_shared(self._algorithm, e.task, e.topology)
             self._algorithm = copy_instance(self._algorithm, shared)
+            adopt_class_state(self._algorithm, shared, e.task.dim)
             self.method = OwnGossip(self._algorithm, shared, scheduled=self._rates is not None)
         topology, self._pushes, self._asynchronous = e.topology, self.method.pushes, e.asynchronous
         self.dropping = dropping(e.fleet)

@@ -105,6 +105,27 @@ def test_state_on_self_belongs_to_one_node(mode, outages):
     assert on_self.notes == []
 
 
+@pytest.mark.parametrize("mode", MODES)
+def test_state_in_a_class_attribute_belongs_to_one_node(mode):
+    def momentum(self, node, g):
+        self.state["m"] = 0.5 * self.state["m"] + g
+        return self.state["m"]
+
+    kind, options = following(momentum, state={"m": 0.0}), {"fleet": f"{N} 1..2", "mode": mode}
+    np.testing.assert_array_equal(run(kind(), **options).x, run(keeping("m")(), **options).x)
+    assert kind.state == {"m": 0.0}
+
+
+def test_a_log_on_the_class_shows_the_run_and_not_the_trial():
+    def record(self, node, g):
+        self.shapes.append(g.shape)
+        return g
+
+    kind = following(record, shapes=[])
+    run(kind(), steps=4)
+    assert kind.shapes == 4 * [(N, D)]
+
+
 def windowed(self, node, g):
     self.window = getattr(self, "window", deque(maxlen=3))
     self.window.append(g / np.linalg.norm(g))
