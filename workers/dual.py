@@ -119,7 +119,7 @@ class DualSteps(Answering):
     def for_task(self, task: Task) -> "DualSteps":
         """Return this work with the task's bound on the curvature, if it was given none."""
         bound = copy(self)
-        bound.smooth = self.smooth or getattr(task, "smoothness", None)
+        bound.smooth = self.smooth or getattr(task, "smoothness", 1.0)
         return bound
 
     def hears(self, d: int) -> dict[str, tuple[int, ...]]:
@@ -132,7 +132,7 @@ class DualSteps(Answering):
         """See ``Compressed``."""
         x, u = fetch(x), fetch(kept["own"])
         tau, n = (fetch(kept[name])[:, None].astype(x.dtype) for name in ("tau", "n"))
-        assert self.smooth is not None  # or the method has refused to start
+        assert self.smooth is not None  # since for_task
         lr = 1 / ((self.smooth - self.mu) / n + tau)
 
         def towards(y: NDArray, g: NDArray, on: NDArray, step: int) -> NDArray:

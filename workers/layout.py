@@ -45,6 +45,11 @@ def find_tensor_shapes(task: Task) -> list[tuple[int, ...]]:
     return shapes
 
 
+def is_network(task: Task) -> bool:
+    """Return whether the model has several weight matrices."""
+    return sum(len(shape) > 1 for shape in find_tensor_shapes(task)) > 1
+
+
 def find_embeddings(task: Task) -> list[bool]:
     """Return for each tensor in x whether it is an embedding table.
 

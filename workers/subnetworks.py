@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.neurons import Axis, HiddenLayer, NeuronLayout
 from offbeat.runtime.base.registry import Count, Positive
 from offbeat.runtime.base.tensors import fetch
-from offbeat.workers.layout import find_module, find_tensor_shapes, unwrap_task
+from offbeat.workers.layout import find_module, find_tensor_shapes, is_network, unwrap_task
 from offbeat.workers.sketched import Along, SubnetworkSteps, moved, scattered
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.mlp import MLP
@@ -42,7 +42,7 @@ class NeuronSteps(SubnetworkSteps):
         bound.spec = self.spec
         if layers:
             bound.neuron_layout = NeuronLayout(shapes, layers)
-        elif sum(len(shape) > 1 for shape in shapes) > 1:
+        elif is_network(task):
             log.warning(
                 "ist: the model has no hidden layer that can be divided among %d workers: two "
                 "linear or convolutional layers in a row, without normalisation between them. "

@@ -44,7 +44,7 @@ class Concatenated(Coded):
 
     @classmethod
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
-        parts = []
+        parts: list[Message] = []
         left = d
         while left or not parts:
             part = nested(source, depth, dtype, left)

@@ -17,6 +17,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server, find_smoothne
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Positive
 
+NETWORK_SMOOTH = 5.0  # a guess with which small networks train; they do not with 1
+
 
 class Adiana(Cohorts):
     """ADIANA: accelerated, with compressed differences; for strongly convex tasks.
@@ -24,7 +26,7 @@ class Adiana(Cohorts):
     x = th1 z + th2 w + (1 - th1 - th2) y ;  y <- x - eta (h + mean m) ;  h <- h + a mean q.
 
     Args:
-        smooth: L, of every f_i; None: the task's own bound.
+        smooth: L, of every f_i; None: the task's own bound, or else 1, or 5 for a network.
         mu: strong convexity.
         compressor: an unbiased one.
         constants: "first" (of 2020) or "refined" (of 2023).
@@ -76,7 +78,7 @@ class Adiana(Cohorts):
     def open(self, server: Server) -> None:
         y = server.x
         if not self.round:
-            self.smooth = find_smoothness("adiana", server, self.smooth, self.mu)
+            self.smooth = find_smoothness("adiana", server, self.smooth, self.mu, NETWORK_SMOOTH)
             self._constants(server.n, y.size)
             self.z, self.w, self.h = y, y, 0 * y
         self.x = self.th1 * self.z + self.th2 * self.w + (1 - self.th1 - self.th2) * y

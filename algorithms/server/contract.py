@@ -77,6 +77,11 @@ class Server(Protocol):
         ...
 
     @property
+    def is_network(self) -> bool:
+        """Whether the model has several weight matrices."""
+        ...
+
+    @property
     def smoothness(self) -> float | None:
         """A bound L on the curvature of every f_i; None if the task knows none."""
         ...
@@ -237,17 +242,21 @@ LOCAL = (
 """Works that move a model by steps of their own, in ``Algorithm.needs``."""
 
 
-def find_smoothness(name: str, server: Server, given: float | None, mu: float) -> float:
+def find_smoothness(
+    name: str, server: Server, given: float | None, mu: float, of_networks: float | None = None
+) -> float:
     """Return the option ``smooth`` of the method ``name``, or else the task's own bound.
 
+    Without either, it is 1, or ``of_networks`` if the model is a network of several layers.
+
     Raises:
-        ConfigError: Neither is there, or the bound is below the strong convexity ``mu``.
+        ConfigError: There is no value for a network, or it is below the strong convexity ``mu``.
     """
-    smooth = given or server.smoothness
+    smooth = given or server.smoothness or (of_networks if server.is_network else 1.0)
     if smooth is None:
         raise ConfigError(
-            f"{name} is for convex tasks of known curvature, and this task states no bound on it. "
-            f"Give one, as in {name}(smooth=10), or choose a method such as scaffold or local-sgd."
+            f"{name} is for convex tasks of known curvature, and this model is a neural network. "
+            f"Choose a method such as scaffold or fedavg, or insist with {name}(smooth=10)."
         )
     if mu > smooth:
         raise ConfigError(f"{name}: mu = {mu} is above smooth = {smooth}, which bounds it")

@@ -25,7 +25,7 @@ class FiveGCS(Cohorts):
     which i is of the cohort.
 
     Args:
-        smooth: L, of every f_i; None: the task's own bound.
+        smooth: L, of every f_i; None: the task's own bound, or else 1. A network is refused.
         mu: strong convexity.
         compressor: an unbiased one.
         cohort: workers of a round; None: all.

@@ -36,7 +36,7 @@ from offbeat.runtime.server.linked import Linked
 from offbeat.runtime.server.live import LiveWorkers
 from offbeat.workers.compressed import Compressed
 from offbeat.workers.configured import innermost
-from offbeat.workers.layout import find_embeddings
+from offbeat.workers.layout import find_embeddings, is_network
 from offbeat.workers.personal import apart, evaluated
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import ours
@@ -185,6 +185,10 @@ class ServerState:
     @property
     def neuron_layout(self) -> NeuronLayout | None:
         return getattr(innermost(self._workers.work), "neuron_layout", None)
+
+    @property
+    def is_network(self) -> bool:
+        return is_network(self._workers.task)
 
     @property
     def smoothness(self) -> float | None:

@@ -18,7 +18,6 @@ MAX_PEAK = 1.25  # of the initial loss, on the way
 # Methods for convex tasks, and a word of the reason with which they refuse a network.
 CONVEX_ONLY = {
     "5gcs": "convex tasks of known curvature",
-    "adiana": "convex tasks of known curvature",
     "adom": "curvatures",
     "adom-plus": "curvatures",
     "consensus-admm": "minimisers",
@@ -66,3 +65,12 @@ def test_a_method_with_default_options_lowers_the_loss(kind, name, mode, speeds)
     losses = offbeat.run(*arguments, mode=mode, **options).column("loss")
     assert losses[-1] < MAX_LEFT * losses[0]
     assert losses.max() < MAX_PEAK * losses[0]
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    "name", ["5gcs", "async-local-sgd", "eager-diloco", "heloco", "look-ahead"]
+)
+def test_defaults_are_stable_where_local_steps_reach_their_own_minimum(name):
+    result = offbeat.run("least-squares", name, 10, stop={"gradients": 20_000})
+    assert result.final["loss"] < 0.2 * result.metrics[0]["loss"]

@@ -344,7 +344,8 @@ def test_a_device_computes_larger_models_together(monkeypatch, name, most):
     assert max(sizes) == most
 
 
-OTHERS = {"demo", "consensus-admm"}  # the task of a module has no minimisers
+# The task of a module has no minimisers, and Muon's products round differently in torch.
+OTHERS = {"demo", "consensus-admm", "muloco"}
 HALVES = [name for name in sorted({*METHODS} - OTHERS) if "(" in "".join(make(name).needs[:1])]
 
 

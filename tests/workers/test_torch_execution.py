@@ -241,7 +241,7 @@ def test_a_server_averages_the_last_cohorts_buffers_not_those_of_absent_workers(
     torch.testing.assert_close(result.model()[1].running_mean, mean)
 
 
-NOT_FOR_MODULES = {"adom", "adom-plus", "consensus-admm", "dipaco", "halos"}
+NOT_FOR_MODULES = {"5gcs", "adom", "adom-plus", "consensus-admm", "dipaco", "halos"}
 
 
 @pytest.mark.each(4)

@@ -281,7 +281,7 @@ def test_every_method_takes_weight_decay_and_a_schedule(name):
     """Weight decay is the gradient of the task's own L2 penalty, which has no factor 1/2."""
     plain = run_method(name)
     # These read the task's curvature or its losses, which weight decay leaves as they are.
-    if name not in ("adom", "adom-plus", "curriculum", "ranked"):
+    if name not in ("5gcs", "adiana", "adom", "adom-plus", "curriculum", "ranked"):
         np.testing.assert_allclose(
             run_method(name, weight_decay=0.2).x, run_method(name, l2=0.11).x, rtol=0, atol=1e-7
         )
@@ -290,6 +290,8 @@ def test_every_method_takes_weight_decay_and_a_schedule(name):
             run_method(name, scheduler="cosine")
         return
     assert_close(run_method(name, scheduler=lambda step: 1.0), plain.x)
+    if name == "fedadam":  # the schedule scales the local steps, and the server normalises them
+        return
     start = plain.experiment.task.initial(0)
     slower = run_method(name, scheduler=lambda step: 0.01)
     assert np.linalg.norm(slower.x - start) < 0.2 * np.linalg.norm(plain.x - start)
