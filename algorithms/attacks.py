@@ -16,6 +16,22 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.contract import Server
 from offbeat.runtime.base.registry import NonNegative, Positive, Registry, Spec
 
+__all__ = [
+    "Attack",
+    "Attackers",
+    "InnerProduct",
+    "LittleIsEnough",
+    "Noise",
+    "Overheard",
+    "ShiftBack",
+    "SignFlip",
+    "alie",
+    "ipm",
+    "noise",
+    "shift_back",
+    "sign_flip",
+]
+
 ATTACKS = Registry("attack")
 
 

@@ -6,6 +6,8 @@ from typing import Any, Literal
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Registry
 
+__all__ = ["completed"]
+
 OptimizerUse = Literal["step", "outer"] | None
 """How a method treats the update of a run's ``optimizer``.
 

@@ -9,6 +9,8 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.base.registry import Count, Registry, Spec
 
+__all__ = ["Manifold", "Sphere", "Stiefel", "flat", "sphere", "stiefel"]
+
 MANIFOLDS = Registry("manifold")
 
 

@@ -12,6 +12,8 @@ with Phi the normal distribution function. No amplification by sampling is claim
 import math
 from collections.abc import Callable
 
+__all__ = ["noise_for", "paper_noise", "spent"]
+
 BISECTIONS = 200  # more than a double has bits
 
 

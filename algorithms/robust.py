@@ -18,6 +18,24 @@ from offbeat.algorithms.compression.clip import clipped
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Positive, Registry, Spec
 
+__all__ = [
+    "Aggregator",
+    "Bucketing",
+    "CentredClip",
+    "CoordinateMedian",
+    "GeometricMedian",
+    "Krum",
+    "Mean",
+    "TrimmedMean",
+    "bucketing",
+    "centred_clip",
+    "coordinate_median",
+    "geometric_median",
+    "krum",
+    "mean",
+    "trimmed_mean",
+]
+
 AGGREGATORS = Registry("aggregator")
 TINY = 1e-12  # of the rows' median distance; what is nearer is there
 

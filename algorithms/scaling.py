@@ -23,6 +23,8 @@ from dataclasses import dataclass
 
 from offbeat.runtime.base.errors import ConfigError
 
+__all__ = ["NoiseSetting", "scaled", "scaled_adam", "stationary"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class NoiseSetting:

@@ -1,1 +1,3 @@
 """What an operator needs to bring a run to other machines."""
+
+__all__: list[str] = []

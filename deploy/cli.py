@@ -15,6 +15,8 @@ from offbeat.deploy.plan import SHIPPED, Deployment, image, plan, word
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.logs import at_terminal
 
+__all__ = ["compose", "doctor", "kuberay", "kubernetes", "slurm", "ssh", "systemd"]
+
 deploy = typer.Typer(help="Write files that bring a run to other machines.", no_args_is_help=True)
 WIDE = 140  # characters a line, where no terminal says
 console = Console(width=None if at_terminal() else WIDE, highlight=False, markup=False, emoji=False)

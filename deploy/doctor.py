@@ -34,6 +34,22 @@ from offbeat.runtime.ways.letters import Letters
 from offbeat.runtime.ways.mailbox import WORTH
 from offbeat.runtime.ways.relay import RELAY
 
+__all__ = [
+    "Finding",
+    "Found",
+    "Reached",
+    "box_of",
+    "digest",
+    "ears",
+    "fingerprint",
+    "is_gossip",
+    "listening",
+    "look",
+    "public_keys",
+    "this_host",
+    "versions",
+]
+
 CONNECT_S = 3.0  # for a host to answer
 TRIES = 3  # of which the fastest is the latency
 AT_ONCE = 32  # connections

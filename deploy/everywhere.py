@@ -35,6 +35,8 @@ from offbeat.deploy.plan import word
 from offbeat.runtime.base.deprecation import accepts_old_arguments
 from offbeat.runtime.ways.letters import Letters
 
+__all__ = ["compare", "everywhere", "listen", "report"]
+
 LISTEN_S = 600.0  # that a host listens for the others, at most
 SSH_S = 90.0  # for a host's own checks
 SKEW_S = 1.0  # between clocks that is worth a word: it makes logs hard to read, nothing else

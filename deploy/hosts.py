@@ -17,6 +17,8 @@ from offbeat.runtime.base.toml_files import load_toml
 from offbeat.runtime.protocol.wire import MOST_STREAMS
 from offbeat.runtime.ways.plain import STREAMS
 
+__all__ = ["Host", "HostNode", "Hosts", "endpoint", "from_table", "matching", "name", "read_hosts"]
+
 PORT = 5555
 MOST_HOSTS = 4096
 MOST_SLOTS = 128  # of one host

@@ -22,6 +22,8 @@ from offbeat.topologies.saved import PICKLE_SUFFIX, SAVED
 from offbeat.workers.tasks import device as devices
 from offbeat.workers.work import OwnLoop
 
+__all__ = ["Deployment", "as_run", "checked", "image", "plan", "server_endpoint", "word"]
+
 SERVER = "server"  # the name of its keys
 SHIPPED = "files"  # the folder of those that the experiment reads
 WORD = re.compile(r"[A-Za-z0-9_./~+][A-Za-z0-9_./~+-]*")

@@ -19,6 +19,8 @@ from offbeat.deploy.hosts import THROUGH, Host, Hosts
 from offbeat.deploy.plan import IMAGE, SERVER, Deployment, checked, server_endpoint, word
 from offbeat.runtime.base.errors import ConfigError, StorageError, extra
 
+__all__ = ["compose", "kuberay", "kubernetes", "slurm", "ssh", "systemd", "write"]
+
 CPU_BASE = "python:3.11-slim-bookworm"
 CUDA_BASE = "nvidia/cuda:12.8.1-base-ubuntu24.04"
 FIRST_PORT, PORTS = 20000, 12000  # of Slurm's jobs: below those that systems lend

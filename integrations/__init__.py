@@ -1,1 +1,3 @@
 """Trainers of other libraries as workers of a run."""
+
+__all__: list[str] = []

@@ -11,6 +11,8 @@ from offbeat.integrations.shuffling import reseed_samplers
 from offbeat.runtime.base.errors import extra
 from offbeat.runtime.join.run import Run, join
 
+__all__ = ["LightningCallback"]
+
 try:
     from lightning.pytorch import Callback
 except ImportError:  # the class reports it when it is used

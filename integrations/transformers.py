@@ -18,6 +18,8 @@ from offbeat.integrations.shuffling import reseed_samplers
 from offbeat.runtime.base.errors import extra
 from offbeat.runtime.join.run import Run, join
 
+__all__ = ["TransformersCallback"]
+
 try:
     from transformers import TrainerCallback
 except ImportError:  # the class reports it when it is used

@@ -16,6 +16,8 @@ from offbeat.runtime.base.registry import Registry, Spec
 from offbeat.runtime.base.tables import wholes
 from offbeat.topologies.sizes import check_size
 
+__all__ = ["Topology", "finished", "graph_of"]
+
 T = TypeVar("T")
 KEPT_ROUNDS = 64  # matrices of a cyclic sequence that are kept; of a random one, the last
 

@@ -29,6 +29,8 @@ from offbeat.topologies.weights import (
     weigh,
 )
 
+__all__ = ["from_matrix", "from_networkx"]
+
 Round: TypeAlias = nx.Graph | NDArray | sparse.sparray | Topology
 TopologyLike: TypeAlias = Round | Sequence[Round] | Callable[[int], Round]
 

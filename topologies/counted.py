@@ -8,6 +8,8 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.limits import MAX_WORKERS, check_limit, check_memory
 from offbeat.runtime.base.tables import wholes
 
+__all__: list[str] = []
+
 NODE_BYTES = 200  # in a networkx graph, at least
 COUNT = re.compile(r"\A((?:\s*[#%][^\n]*\n)*\s*)(\d{1,30})[ \t,;]*\r?\n(?=\s*\S)", re.ASCII)
 

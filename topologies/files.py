@@ -40,6 +40,8 @@ from offbeat.topologies.convert import from_matrix, from_networkx
 from offbeat.topologies.counted import NODE_BYTES, complete_nodes, read_adjacency, split_count
 from offbeat.topologies.weights import TOLERANCE, Weights
 
+__all__ = ["ends", "file"]
+
 COLUMNS = {
     "source": ("source", "src", "from", "fromnodeid", "i", "u", "node1"),
     "target": ("target", "dst", "to", "tonodeid", "j", "v", "node2"),

@@ -22,6 +22,32 @@ from offbeat.topologies.convert import from_matrix as from_matrix
 from offbeat.topologies.convert import from_networkx as from_networkx
 from offbeat.topologies.weights import Edges, Weights
 
+__all__ = [
+    "barbell",
+    "complete",
+    "cyclic",
+    "drawn_shifts",
+    "equistatic",
+    "erdos_renyi",
+    "exponential",
+    "from_matrix",
+    "from_networkx",
+    "geometric",
+    "grid",
+    "hypercube",
+    "levels",
+    "margulis",
+    "paley",
+    "path",
+    "random_regular",
+    "ring",
+    "social",
+    "star",
+    "torus",
+    "undirected_exponential",
+    "watts_strogatz",
+]
+
 MAX_DRAWS = 100  # of a random graph, until one is connected
 LARGE = 10_000  # nodes from which on networkx takes seconds to minutes for a regular graph
 

@@ -17,6 +17,17 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import rng
 from offbeat.topologies.contract import Topology
 
+__all__ = [
+    "consensus_length",
+    "effective_gap",
+    "facts",
+    "laplacian_ends",
+    "laplacian_range",
+    "rounds_to",
+    "slem",
+    "spectral_gap",
+]
+
 DENSE = 2000  # nodes up to which matrices are made dense
 MAX_RADIUS_NODES = 1000  # up to which all eigenvalues of an unsymmetric matrix are computed
 EXACT = 1e-12  # the largest entry of what is called zero

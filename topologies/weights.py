@@ -19,6 +19,23 @@ from offbeat.runtime.base.registry import Registry
 from offbeat.topologies.contract import graph_of
 from offbeat.topologies.spectral import laplacian_ends
 
+__all__ = [
+    "Edges",
+    "Parallel",
+    "attribute",
+    "best_constant",
+    "check",
+    "check_connected",
+    "lazy",
+    "max_degree",
+    "metropolis",
+    "metropolis_pairs",
+    "pairwise",
+    "uniform",
+    "weigh",
+    "with_diagonal",
+]
+
 WEIGHTS = Registry("weights")
 TOLERANCE = 1e-9  # of sums of rows and columns, and of symmetry
 ROUNDING = 1e-5  # by which sums may miss 1 because weights are float32, or printed to six digits

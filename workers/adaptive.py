@@ -16,6 +16,17 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work import WORK, Kept
 
+__all__ = [
+    "CurriculumSteps",
+    "DeltaSteps",
+    "GuidedSteps",
+    "ScaledSteps",
+    "curriculum_steps",
+    "delta_steps",
+    "guided_steps",
+    "scaled_steps",
+]
+
 PROBE = 1e-4  # of a difference of gradients that stands for a Hessian's product
 
 

@@ -14,6 +14,8 @@ from offbeat.workers.compressed import Compressed
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work import WORK, Kept, OwnLoop, Work, hears, updated, width
 
+__all__ = ["Attacking", "attacking"]
+
 
 class Attacking:
     """``work``, whose updates of the data of ``attackers`` are lies."""

@@ -35,6 +35,28 @@ from offbeat.runtime.base.registry import (
 )
 from offbeat.workers.speeds import Clock
 
+__all__ = [
+    "Absence",
+    "Absences",
+    "Availability",
+    "Paused",
+    "Pool",
+    "Spell",
+    "SpellLaw",
+    "alternating",
+    "any_of",
+    "constant",
+    "diurnal",
+    "exponential",
+    "failures",
+    "lognormal",
+    "named",
+    "preemption",
+    "spell",
+    "uniform",
+    "weibull",
+]
+
 AVAILABILITY = Registry("availability law", group="offbeat.availability")
 SPELLS = Registry("law of spells")
 

@@ -31,6 +31,8 @@ from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import Guarded, Task, ours
 from offbeat.workers.work import Inner, Kept, Work, hears, updated
 
+__all__: list[str] = []
+
 # How far the trial's models are from the initial one, relative to its size: near it, and far enough
 # for gradients to be clipped.
 DISTANCES = (0.1, 100.0)

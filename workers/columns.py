@@ -17,6 +17,8 @@ from offbeat.workers.csv_files import read_frame
 if TYPE_CHECKING:
     import pandas as pd
 
+__all__ = ["is_number", "read_csv", "read_parquet"]
+
 Columns = tuple[NDArray, NDArray, NDArray | None]  # features, labels, what a partition goes by
 
 

@@ -35,6 +35,8 @@ from offbeat.workers.layout import find_tensor_shapes
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work import WORK, Kept, OwnLoop, Work, hears, updated, width
 
+__all__ = ["Compressed", "RoundedInTransit", "compressed"]
+
 SENT = "sent"  # h among what is kept: the sum of all that was sent
 WARM = "powersgd.q"  # among what is kept: the factors that PowerSGD starts from
 

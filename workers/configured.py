@@ -31,6 +31,8 @@ from offbeat.workers.work import (
     width,
 )
 
+__all__: list[str] = []
+
 AVERAGE = "buffers.average"  # the server's input to a job: the workers' mean buffers
 MIN_FACTOR = 1e-3  # of a learning rate that control variates divide by
 

@@ -11,6 +11,8 @@ from offbeat.workers.corrected import Corrected
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work import WORK, Kept
 
+__all__ = ["ConsensusSteps", "consensus"]
+
 
 class ConsensusSteps(Corrected):
     """l <- sum - x ;  u <- argmin f(u) + (rho / 2) |u - x + l|^2 ;  sum <- u + l, the answer."""

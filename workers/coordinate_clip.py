@@ -19,6 +19,8 @@ from offbeat.runtime.base.tensors import is_tensor, library
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work import INNERS, Inner, Kept
 
+__all__ = ["CoordinateClip", "coordinate_clip", "threshold"]
+
 
 class CoordinateClip(Inner):
     """See the module."""

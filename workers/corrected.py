@@ -19,6 +19,21 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work import WORK, Kept
 
+__all__ = [
+    "Corrected",
+    "Proximal",
+    "ScaffnewSteps",
+    "ScaffoldSteps",
+    "TamunaSteps",
+    "fedprox",
+    "per_row",
+    "scaffnew_steps",
+    "scaffold_steps",
+    "slope",
+    "tamuna_steps",
+    "walked",
+]
+
 Move = Callable[[Any, Any, NDArray, int], Any]
 """New rows, of y ``[k, d]``, their gradients, which jobs they are of, and the step, from 0."""
 

@@ -11,6 +11,8 @@ from offbeat.workers.feedback import Feedback
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work import WORK, Kept, Work, local_steps
 
+__all__ = ["Costless", "Weight", "costless"]
+
 
 class Weight(Dense):
     """Numbers that travel as if they were ``nbytes`` bytes a row."""

@@ -16,6 +16,8 @@ from offbeat.runtime.base.tables import MAX_TITLE_LINES, NUMBER, read_text
 if TYPE_CHECKING:
     import pandas as pd
 
+__all__: list[str] = []
+
 # What pandas reads as missing, except "None", which is a common name of a class.
 MISSING = (
     *("", "NA", "N/A", "n/a", "<NA>", "#NA", "#N/A", "#N/A N/A", "NULL", "null"),

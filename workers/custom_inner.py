@@ -38,6 +38,8 @@ from offbeat.runtime.base.trial import (
 from offbeat.workers.inner import Inner
 from offbeat.workers.tasks.contract import Task
 
+__all__: list[str] = []
+
 INSTANCE = "inner.instance"  # the key of a worker's serialised attributes
 LENGTH_BYTES = 8  # at the start of that row; a length of zero stands for a fresh instance
 SPARE_BYTES = 1024  # for numbers that get more digits

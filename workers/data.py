@@ -24,6 +24,8 @@ from offbeat.runtime.base.tables import BROKEN, ending, open_utf8, wholes
 from offbeat.workers import hub, idx, images, leaf
 from offbeat.workers.columns import is_number, read_csv, read_parquet
 
+__all__ = ["Rows", "inside", "load", "read"]
+
 BUNDLED = {
     "breast_cancer": "569 tumours, 30 measurements, 2 classes",
     "digits": "1,797 images of 8x8 pixels, 10 classes",

@@ -20,6 +20,18 @@ from offbeat.workers.feedback import Feedback
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work import WORK, Kept, Work, gradient, local_steps
 
+__all__ = [
+    "Answering",
+    "Differences",
+    "Dual",
+    "DualSteps",
+    "TwoPoints",
+    "differences",
+    "dual",
+    "dual_steps",
+    "two_points",
+]
+
 
 class Dual(Corrected):
     """argmin_v f_i(v) - <x, v>: at x, the gradient of f_i's conjugate; exact."""

@@ -23,6 +23,8 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work import WORK, Kept
 
+__all__ = ["EntropySteps", "entropy_sgd"]
+
 KEPT = 0.75  # of the mean, at each step of the walk
 
 

@@ -12,6 +12,8 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work import WORK, Kept
 
+__all__ = ["Extragradient", "extragradient"]
+
 
 class Extragradient(Corrected):
     """m <- beta m - lr F(z - lr F(z; s); s) ;  z <- z + m.

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 from offbeat.runtime.base.errors import ConfigError, defined, nearest
 from offbeat.runtime.base.registry import MADE_BY_HAND, OWN_ALONE, Spec, parse_call, plain
 
+__all__: list[str] = []
+
 
 class Given(NamedTuple):
     """A name with options, which a file can hold; or a Python callable; or both."""

@@ -38,6 +38,8 @@ from offbeat.workers.work import WORK, Kept
 if TYPE_CHECKING:
     from torch import Tensor
 
+__all__ = ["DebiasedSteps", "TwoPartTask", "fedbr"]
+
 PSEUDO_SAMPLES = 10  # that are averaged into one pseudo input
 
 

@@ -28,6 +28,8 @@ from offbeat.workers.links import Delay, Links, Rate, network
 from offbeat.workers.speeds import BLOCK, Clock, Constant, Law, parse
 from offbeat.workers.traces import recorded_workers
 
+__all__ = ["Fleet", "Outage", "Timing", "outside"]
+
 QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
 TRACED = "trace:"  # what a fleet from records begins with
 WORKER_BYTES = 48  # of its speed and its counters, at least

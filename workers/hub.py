@@ -13,6 +13,8 @@ from urllib.request import urlopen
 
 from offbeat.runtime.base.errors import ConfigError, extra, nearest
 
+__all__ = ["Known", "fetch", "place"]
+
 HUB = "hf:"
 ENDPOINT = "https://huggingface.co"
 CACHE = "~/.cache/offbeat/hf"

@@ -11,6 +11,8 @@ from numpy.typing import NDArray
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.tables import read_bytes
 
+__all__: list[str] = []
+
 FILE_NAME = re.compile(
     r"(?P<prefix>.*?)(?P<split>train|t10k|test)[-_.](?P<kind>images|labels)"
     r"[-_.]idx[13](?:[-_.]ubyte)?(?P<compression>\.gz|\.bz2|\.xz)?",

@@ -12,6 +12,8 @@ from offbeat.runtime.base.errors import ConfigError, extra, nearest
 from offbeat.runtime.base.registry import Reads
 from offbeat.workers import cifar, hub, idx
 
+__all__: list[str] = []
+
 NAMES = ("mnist", "fashion-mnist", "cifar-10")
 SPLITS = ("train", "test")
 SYSTEM_FOLDERS = {"fashion-mnist": Path("/usr/share/datasets/fashion-mnist")}  # Debian's package

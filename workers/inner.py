@@ -10,6 +10,8 @@ from offbeat.runtime.base.registry import Spec
 from offbeat.runtime.base.tensors import is_tensor, library
 from offbeat.workers.tasks.contract import Task
 
+__all__ = ["Inner"]
+
 BLOCK = 2**15  # entries an inner optimiser goes through at a time: they stay in the cache
 
 

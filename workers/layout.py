@@ -9,6 +9,8 @@ from offbeat.workers.tasks.contract import Task, guarded
 if TYPE_CHECKING:
     from torch import nn
 
+__all__: list[str] = []
+
 EMBEDDING_NAME = re.compile(r"(emb\w*|wte|wpe)\.weight$")
 
 

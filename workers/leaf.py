@@ -11,6 +11,8 @@ from scipy.sparse import csr_array
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.tables import read_utf8
 
+__all__ = ["Leaf", "OfUser", "one_hot", "read_leaf"]
+
 USER = "user"  # what a partition calls the column
 
 

@@ -21,6 +21,8 @@ from offbeat.runtime.base.tables import read_table
 from offbeat.workers.availability import Members, named
 from offbeat.workers.speeds import MOST_S
 
+__all__ = ["Direct", "Links", "Route", "Routed", "direct", "graph", "network"]
+
 LINKS = Registry("network", group="offbeat.links")
 SERVER = -1  # the end that is the server; that of region r is SERVER - 1 - r
 Delay = Annotated[float, Field(ge=0, le=MOST_S, allow_inf_nan=False)]

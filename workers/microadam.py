@@ -32,6 +32,8 @@ from offbeat.runtime.base.tensors import is_tensor, library
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work import INNERS, Inner, Kept, column
 
+__all__ = ["MicroAdam", "microadam", "read", "write"]
+
 BLOCK = 2**15  # numbers whose places 16 bits can tell
 BUCKET = 64  # numbers whose rest has one scale
 

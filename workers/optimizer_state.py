@@ -16,6 +16,8 @@ from torch import Tensor
 
 from offbeat.runtime.base.errors import ConfigError
 
+__all__: list[str] = []
+
 
 class StateEntry(NamedTuple):
     """One entry of the state.

@@ -8,6 +8,8 @@ from typing import Any
 from offbeat.runtime.base.errors import ConfigError, nearest
 from offbeat.workers.factories import describe_factory, find_class, read_factory
 
+__all__: list[str] = []
+
 
 class OptimizerFactory:
     """Builds an optimiser for a model.

@@ -13,6 +13,22 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import Count, Positive, Registry
 
+__all__ = [
+    "Partition",
+    "classes",
+    "clusters",
+    "column",
+    "contiguous",
+    "dirichlet",
+    "dirichlet_equal",
+    "divided",
+    "held",
+    "held_out",
+    "iid",
+    "quantity",
+    "sorted_by_label",
+]
+
 PARTITIONS = Registry("partition")
 Parts = list[NDArray[np.int64]]
 MAX_DIRICHLET_TRIES = 1000

@@ -8,6 +8,8 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import ConfigError, nearest
 
+__all__ = ["positions"]
+
 
 def positions(parts: Mapping[str, slice], wanted: str) -> NDArray[np.intp]:
     """Entries of x that ``wanted`` names, in ascending order.

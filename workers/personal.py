@@ -27,6 +27,8 @@ from offbeat.workers.tasks.module import TorchTask
 from offbeat.workers.tasks.scope import SCOPE, EvaluationScope, use_scope
 from offbeat.workers.work import WORK, Gradient, Kept, OwnLoop, Work, hears, updated, width
 
+__all__ = ["Personal", "apart", "best", "evaluated", "personal"]
+
 NUDGE = 1e-4  # of a difference of gradients that stands for a Hessian's product
 OWN = "own"  # among what is kept: a model, of which the parts of its worker's own are read
 

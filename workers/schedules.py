@@ -14,6 +14,8 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import NonNegative, Positive, Registry, Spec
 from offbeat.workers.factories import Given, describe_factory, find_class, read_factory
 
+__all__ = ["LRSchedule", "cosine_schedule", "step_schedule", "warmup_schedule"]
+
 SCHEDULES = Registry("scheduler")
 UNITS = ("steps", "epochs")
 GroupSettings = list[dict[str, Any]]  # the learning rate and the like, for each parameter group

@@ -34,6 +34,23 @@ from offbeat.workers.layout import find_embeddings, find_tensor_shapes
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work import SGD, WORK, Kept, LocalSteps, Work
 
+__all__ = [
+    "Along",
+    "Forgetful",
+    "LowRank",
+    "Mast",
+    "PathSteps",
+    "Sketched",
+    "SubnetworkSteps",
+    "forgetful",
+    "ist_steps",
+    "low_rank",
+    "mast",
+    "moved",
+    "path_steps",
+    "scattered",
+]
+
 WEIGHT_NAME = re.compile(r"(weight|kernel)[^.]*$|\.weight\.original\d?$")
 
 

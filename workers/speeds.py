@@ -25,6 +25,32 @@ from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import MADE_BY_HAND, NonNegative, Positive, Reads, Registry, Spec
 from offbeat.workers.traces import recorded_times, trace_file
 
+__all__ = [
+    "Changing",
+    "Clock",
+    "Constant",
+    "Drawn",
+    "Instant",
+    "Law",
+    "Recorded",
+    "Slowed",
+    "constant",
+    "exponential",
+    "gamma",
+    "listed",
+    "lognormal",
+    "markov",
+    "normal",
+    "parse",
+    "periodic",
+    "poisson",
+    "real",
+    "recorded_times",
+    "seconds",
+    "trace",
+    "uniform",
+]
+
 SPEEDS = Registry("speed law", group="offbeat.speeds")
 MOST_S = 1e12  # a job's mean, in seconds
 Duration = Annotated[float, Field(gt=0, le=MOST_S, allow_inf_nan=False)]

@@ -22,6 +22,8 @@ from offbeat.workers.work import WORK, Kept
 if TYPE_CHECKING:
     from torch import nn
 
+__all__ = ["subnetwork_steps"]
+
 log = logging.getLogger("offbeat")
 
 

@@ -26,6 +26,8 @@ from offbeat.workers.tasks.torch_jobs import Seeded, map_jobs
 from offbeat.workers.tasks.torch_model import TorchModel
 from offbeat.workers.work import SGD, Kept, LocalSteps
 
+__all__: list[str] = []
+
 log = logging.getLogger("offbeat")
 TENSORS = "optimizer"  # keys of the optimiser's state in a worker's
 SCALARS = "optimizer.scalars"

@@ -30,6 +30,8 @@ from offbeat.runtime.base.tables import NUMBER, Table, natural, read_table, read
 from offbeat.runtime.base.toml_files import load_toml
 from offbeat.workers.work import WORK
 
+__all__ = ["TracedJob", "local_steps", "recorded_times", "recorded_workers", "trace_file"]
+
 JSONL = ".jsonl"
 COLUMNS = {
     "worker": ("worker", "node", "rank", "host"),

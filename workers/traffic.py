@@ -17,6 +17,8 @@ from numpy.typing import NDArray
 from offbeat.runtime.base.trees import Stateful
 from offbeat.workers.links import Route
 
+__all__ = ["Layers", "Traffic", "fair"]
+
 Message = tuple[Any, float, float, tuple[int, ...]]  # key, bytes, its line's bandwidth, its links
 Kind = tuple[float, tuple[int, ...]]  # the last two; all messages of a kind go at one rate
 

@@ -36,6 +36,31 @@ from offbeat.workers.tasks.contract import Task, ours
 from offbeat.workers.tasks.external import ELSEWHERE
 from offbeat.workers.tasks.views import weight_updates
 
+__all__ = [
+    "SGD",
+    "AdamW",
+    "Gradient",
+    "Inner",
+    "LocalSteps",
+    "MomentumSGD",
+    "Muon",
+    "OwnLoop",
+    "Work",
+    "adam",
+    "adamw",
+    "column",
+    "gradient",
+    "hears",
+    "local_steps",
+    "momentum",
+    "muon",
+    "orthogonal",
+    "own_loop",
+    "sgd",
+    "updated",
+    "width",
+]
+
 WORK = Registry("work")
 INNERS = Registry("inner optimiser")
 Kept = dict[str, NDArray]  # name -> [n, ...], a row a worker

@@ -35,6 +35,8 @@ from offbeat.algorithms.compression.contract import (
 from offbeat.runtime.base.errors import PeerError
 from offbeat.runtime.base.registry import Count
 
+__all__ = ["Absmax", "Reading", "Rounding", "Steps", "absmax"]
+
 STEPS = {8: 127, 4: 7}
 SPAN = 2**17  # numbers, about; frames depend on it
 _HEAD = struct.Struct("<BI")  # bits, block

@@ -28,6 +28,8 @@ from offbeat.runtime.base.errors import PeerError
 from offbeat.runtime.base.registry import Count
 from offbeat.runtime.base.tensors import joined
 
+__all__ = ["Blocks", "Blockwise", "blocks"]
+
 
 @codec(10)
 class Blocks(Coded):

@@ -15,6 +15,8 @@ from offbeat.algorithms.compression.identity import Dense
 from offbeat.runtime.base.registry import Positive
 from offbeat.runtime.base.tensors import library
 
+__all__ = ["NormClip", "clip", "clipped"]
+
 
 class NormClip(Compressor):
     """x min(1, t / |x|), row by row."""

@@ -14,6 +14,24 @@ from numpy.typing import NDArray
 from offbeat.runtime.base.deprecation import old_names
 from offbeat.runtime.base.errors import PeerError
 
+__all__ = [
+    "BitReader",
+    "entropy_bits",
+    "pack",
+    "packed_size",
+    "read_rice",
+    "read_support",
+    "rice_parameter",
+    "rice_plan",
+    "subsets",
+    "support_plan",
+    "support_sizes",
+    "unpack",
+    "words",
+    "write_rice",
+    "write_support",
+]
+
 MANY = 2**14  # draws of a subset from which on they are marked, so many at a time, and not sorted
 CHUNK = 2**17  # numbers at a time: fits a cache, and is a multiple of 8
 

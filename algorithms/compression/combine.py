@@ -33,6 +33,18 @@ from offbeat.algorithms.compression.contract import (
 from offbeat.algorithms.compression.sparse import Sparsifier
 from offbeat.runtime.base.errors import ConfigError, PeerError
 
+__all__ = [
+    "Composed",
+    "Contractive",
+    "Induced",
+    "Scaled",
+    "Sum",
+    "compose",
+    "contractive",
+    "induced",
+    "whole",
+]
+
 
 def whole(source: BitReader, depth: int, dtype: np.dtype, d: int) -> Message:
     """A message of just d numbers inside a message."""

@@ -29,6 +29,23 @@ from offbeat.runtime.base.errors import ConfigError, PeerError
 from offbeat.runtime.base.registry import Registry, Spec
 from offbeat.runtime.base.tensors import dtype_of, fetch, finite, is_tensor, joined, library, load
 
+__all__ = [
+    "Coded",
+    "Compressor",
+    "Message",
+    "Stack",
+    "codec",
+    "decode",
+    "error_of",
+    "header",
+    "made",
+    "nest",
+    "nested",
+    "overflow",
+    "pieces",
+    "together",
+]
+
 COMPRESSORS = Registry("compressor", group="offbeat.compressors")
 
 MOST_PARAMETERS = 2**30  # a frame of a few bytes may stand for so many numbers, and no more

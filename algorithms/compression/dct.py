@@ -25,6 +25,8 @@ from offbeat.algorithms.compression.contract import (
 from offbeat.runtime.base.errors import PeerError
 from offbeat.runtime.base.registry import Count
 
+__all__ = ["Cosines", "Transformed", "dct", "turned"]
+
 
 def turned(x: NDArray, size: int, back: bool = False) -> NDArray:
     """T of each run of ``size`` numbers of ``x [n, d]``, the last maybe shorter; ``back``: T'."""

@@ -51,6 +51,18 @@ from offbeat.algorithms.compression.contract import (
 from offbeat.algorithms.compression.natural import FORMS
 from offbeat.runtime.base.errors import PeerError
 
+__all__ = [
+    "Dithering",
+    "Levels",
+    "NaturalDithering",
+    "Powered",
+    "euclidean",
+    "largest",
+    "natural_dithering",
+    "qsgd",
+    "terngrad",
+]
+
 MOST_LEVELS = 2**15 - 1
 DENSE, SPARSE, RICE = 0, 1, 2
 

@@ -25,6 +25,8 @@ from offbeat.algorithms.compression.contract import (
 from offbeat.runtime.base.errors import PeerError
 from offbeat.runtime.base.tensors import dtype_of, fetch, is_tensor, library, load
 
+__all__ = ["BF16", "FP16", "BFloat", "Half", "bf16", "fp16"]
+
 _LARGEST = 0x7F7F  # of bfloat16, as bits
 
 

@@ -15,6 +15,8 @@ from offbeat.algorithms.compression.contract import (
     codec,
 )
 
+__all__ = ["Dense", "Identity", "identity"]
+
 
 @codec(0)
 class Dense(Coded):

@@ -46,6 +46,8 @@ from offbeat.algorithms.compression.contract import (
 from offbeat.algorithms.compression.dithering import MOST_LEVELS, Dithering, Levels
 from offbeat.runtime.base.errors import PeerError
 
+__all__ = ["Framed", "Kashin", "hadamard", "kashin", "quick"]
+
 BOX, GROWTH, STEPS = 1.3, 1.1, 4  # the best measured for N = 2 d, of Gaussians
 MOST_REDUNDANCY = 4.0  # a frame has N < 8 d at most
 

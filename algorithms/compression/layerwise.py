@@ -24,6 +24,8 @@ from offbeat.algorithms.compression.contract import (
 )
 from offbeat.runtime.base.errors import PeerError
 
+__all__ = ["layerwise"]
+
 
 @codec(20)
 class Concatenated(Coded):

@@ -13,6 +13,8 @@ from offbeat.algorithms.compression.coding import BitReader, words
 from offbeat.algorithms.compression.contract import Coded, Message, codec, nested
 from offbeat.runtime.base.errors import PeerError
 
+__all__ = ["Basis", "Link", "orthonormal"]
+
 Matrices = Sequence[tuple[int, int, int]]  # first entry, rows, columns
 MOST_BASIS = 2**26  # numbers of one B
 

@@ -32,6 +32,8 @@ from offbeat.algorithms.compression.contract import (
 )
 from offbeat.runtime.base.errors import ConfigError, PeerError
 
+__all__ = ["Natural", "Powers", "natural"]
+
 RAW = 255  # in place of a Rice parameter
 
 FORMS = {4: (np.uint32, 23, 9), 8: (np.uint64, 52, 12)}  # itemsize: word, mantissa, the rest

@@ -46,6 +46,8 @@ from offbeat.algorithms.compression.layerwise import Concatenated, split_tensors
 from offbeat.runtime.base.errors import PeerError
 from offbeat.runtime.base.registry import Count
 
+__all__ = ["Factors", "PowerSGD", "powersgd"]
+
 
 @codec(13)
 class Factors(Coded):

@@ -22,6 +22,8 @@ from offbeat.algorithms.compression.coding import BitReader, pack, packed_size, 
 from offbeat.algorithms.compression.contract import COMPRESSORS, Coded, Compressor, Message, codec
 from offbeat.runtime.base.errors import PeerError
 
+__all__ = ["Codebook", "Quantile", "quantile"]
+
 
 @codec(12)
 class Codebook(Coded):

@@ -13,6 +13,8 @@ from offbeat.algorithms.compression.coding import subsets
 from offbeat.algorithms.compression.contract import COMPRESSORS, Compressor, Message, overflow
 from offbeat.algorithms.compression.sparse import Kept, Seeded, Sparsifier, carry, count, gather
 
+__all__ = ["RandK", "randk"]
+
 
 class RandK(Sparsifier):
     """A uniform k-subset."""

@@ -9,6 +9,8 @@ from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import Coded, Message, codec, nested
 from offbeat.runtime.base.errors import PeerError
 
+__all__ = ["Runs"]
+
 
 @codec(17)
 class Runs(Coded):

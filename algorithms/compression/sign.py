@@ -25,6 +25,8 @@ from offbeat.algorithms.compression.contract import (
 )
 from offbeat.runtime.base.tensors import dtype_of, fetch, is_tensor, library, load
 
+__all__ = ["Sign", "Signs", "scaled_sign", "sign", "sign_bits", "sign_bits_there"]
+
 # _SIGNS[byte]: its eight signs, lowest bit first
 _SIGNS = np.where(np.arange(256)[:, None] >> np.arange(8) & 1, 1, -1).astype(np.float32)
 

@@ -32,6 +32,8 @@ from offbeat.algorithms.compression.contract import (
 from offbeat.algorithms.compression.identity import Dense
 from offbeat.runtime.base.tensors import fetch, is_tensor, load
 
+__all__ = ["Seeded", "Sparse", "Sparsifier", "carry", "count", "gather", "scatter", "scatter_there"]
+
 Kept = (
     Annotated[int, Field(ge=1)] | Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)]
 )  # k as a count (1) or as a share of d (0.01)

@@ -13,6 +13,8 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.contract import COMPRESSORS, Compressor, Message
 from offbeat.algorithms.compression.quantile import Codebook
 
+__all__ = ["statistical"]
+
 BIN_WIDTH = 1.5  # standard deviations
 
 

@@ -20,6 +20,8 @@ from offbeat.algorithms.compression.sparse import Sparse, Sparsifier, carry
 from offbeat.runtime.base.registry import Positive
 from offbeat.runtime.base.tensors import fetch, library
 
+__all__ = ["Bernoulli", "Threshold", "bernoulli", "threshold"]
+
 
 def _ragged(x: Any, keep: Any, values: Compressor | None, rng: np.random.Generator) -> Message:
     rows: list[Message] = []

@@ -23,6 +23,8 @@ from offbeat.algorithms.compression.sparse import Kept, Sparse, Sparsifier, carr
 from offbeat.runtime.base.registry import Count
 from offbeat.runtime.base.tensors import fetch, is_tensor, library
 
+__all__ = ["TopK", "largest", "largest_of_many", "largest_there", "topk"]
+
 LARGE = 2**15  # from here on, rows are searched one by one with a threshold from a sample
 SAMPLE = 2**13
 SHORT = 2**12  # up to here, ties cost more than twice the bits

@@ -29,6 +29,8 @@ from offbeat.runtime.base.registry import Positive
 from offbeat.topologies import Topology
 from offbeat.topologies.spectral import laplacian_range
 
+__all__ = ["Accelerated", "Adom", "AdomPlus"]
+
 
 class Accelerated(Gossip):
     """Base: the constants of the f_i, and of the graph.

@@ -18,6 +18,8 @@ from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Positive, Share
 
+__all__ = ["Cedas", "cedas"]
+
 LARGE = 2**20  # a dimension at which no sparsifier keeps everything
 
 

@@ -19,6 +19,8 @@ from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.runtime.base.registry import Positive
 
+__all__ = ["Choco", "choco", "safe_gamma"]
+
 
 class Choco(Gossip):
     """See the module."""

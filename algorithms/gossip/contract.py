@@ -45,6 +45,8 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Spec
 from offbeat.topologies import Topology
 
+__all__ = ["Channel", "Gossip", "Node", "own_gossip"]
+
 Points = NDArray | tuple[NDArray, ...]
 """Where gradients are wanted; several are answered on one sample."""
 

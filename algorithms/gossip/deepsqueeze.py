@@ -14,6 +14,8 @@ from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.runtime.base.registry import Positive
 
+__all__ = ["DeepSqueeze", "deepsqueeze"]
+
 
 class DeepSqueeze(Gossip):
     """See the module."""

@@ -17,6 +17,8 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.runtime.base.registry import Fraction, Positive
 
+__all__ = ["ADPSGD", "DSGD", "ad_psgd", "dsgd"]
+
 Order = Literal["adapt-then-combine", "combine-then-adapt"]
 
 

@@ -13,6 +13,8 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.runtime.base.registry import Positive
 
+__all__ = ["ExactDiffusion", "exact_diffusion"]
+
 
 class ExactDiffusion(Gossip):
     """See the module."""

@@ -19,6 +19,8 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Fraction, Positive, Share
 from offbeat.runtime.base.tensors import library
 
+__all__ = ["Innovation"]
+
 
 class Innovation(Gossip):
     """Consensus and innovation: D-SGD with steps that fade, for landscapes with saddles.

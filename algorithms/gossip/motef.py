@@ -33,6 +33,8 @@ from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.runtime.base.registry import Positive, Share
 
+__all__ = ["MoTEF", "MoTEFVR", "beer", "motef", "motef_vr"]
+
 
 class MoTEF(Gossip):
     """Momentum tracking with compression and error feedback; see the module."""

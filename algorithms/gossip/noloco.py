@@ -22,6 +22,8 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.runtime.base.registry import Fraction, Positive
 
+__all__ = ["NoLoCo", "noloco"]
+
 
 class NoLoCo(Gossip):
     """See the module."""

@@ -23,6 +23,8 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.runtime.base.registry import Positive
 
+__all__ = ["GradientPush", "gradient_push"]
+
 RESERVE = 0.5
 
 

@@ -19,6 +19,8 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.runtime.base.registry import Positive, Share
 
+__all__ = ["GraphScaffnew"]
+
 
 class GraphScaffnew(Gossip):
     """Scaffnew without a server: exact, and silent in most rounds.

@@ -18,6 +18,8 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.runtime.base.registry import Positive, Share
 
+__all__ = ["Sparta"]
+
 
 class Sparta(Gossip):
     """D-SGD that averages a random share of the coordinates a round.

@@ -22,6 +22,8 @@ from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.algorithms.gossip.dsgd import Order
 from offbeat.runtime.base.registry import Fraction, Positive
 
+__all__ = ["DSGT", "dsgt", "momentum_tracking"]
+
 
 class DSGT(Gossip):
     """Gradient tracking, of the gradient or of its momentum; see the module."""

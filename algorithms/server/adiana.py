@@ -17,6 +17,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server, find_smoothne
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Positive
 
+__all__ = ["Adiana"]
+
 NETWORK_SMOOTH = 5.0  # a guess with which small networks train; they do not with 1
 
 

@@ -17,6 +17,17 @@ from offbeat.algorithms.server.contract import ALGORITHMS
 from offbeat.algorithms.server.method import Finisher, Method, Permuted, Schedule, StepSize, Uniform
 from offbeat.runtime.base.registry import Count, Positive
 
+__all__ = [
+    "minibatch",
+    "pure",
+    "random",
+    "random_reshuffling",
+    "sgd",
+    "shuffle_once",
+    "shuffle_once_sgd",
+    "shuffled",
+]
+
 
 @ALGORITHMS.register("pure")
 def pure(*, lr: Positive = 0.1, wait: Count = 1) -> Method:

@@ -14,6 +14,8 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.contract import Algorithm, Server, Update
 from offbeat.runtime.base.errors import ConfigError
 
+__all__ = ["Cohorts"]
+
 
 class Cohorts(Algorithm):
     """See the module.

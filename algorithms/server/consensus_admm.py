@@ -14,6 +14,8 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.runtime.base.registry import Positive
 
+__all__ = ["ConsensusADMM"]
+
 
 class ConsensusADMM(Cohorts):
     """Consensus ADMM: few rounds, each of whole problems.

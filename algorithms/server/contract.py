@@ -13,6 +13,8 @@ from offbeat.algorithms.server.neurons import NeuronLayout
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Spec
 
+__all__ = ["Algorithm", "Server", "Update", "of_local_steps"]
+
 M = TypeVar("M", bound="Algorithm")
 
 

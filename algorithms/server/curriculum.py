@@ -20,6 +20,8 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.runtime.base.registry import Count, Positive, Share
 
+__all__ = ["Curriculum", "first"]
+
 Order = Literal["easy", "hard", "random"]
 
 

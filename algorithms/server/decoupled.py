@@ -40,6 +40,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Up
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Fraction, Natural, Positive
 
+__all__ = ["Fragments", "decoupled_diloco", "streaming_diloco"]
+
 Merge = Literal["mean", "radial-directional"]
 
 

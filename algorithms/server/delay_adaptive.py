@@ -18,6 +18,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update
 from offbeat.algorithms.server.method import Finisher, Method, Rule, Schedule, StepSize
 from offbeat.runtime.base.registry import Count, Positive
 
+__all__ = ["DelayAdaptive", "delay_adaptive"]
+
 
 @dataclass
 class DelayAdaptive(Rule):

@@ -26,6 +26,8 @@ from offbeat.algorithms.server.local_sgd import windows
 from offbeat.algorithms.server.method import BarrierMean, Method, Rule, StepSize
 from offbeat.runtime.base.registry import Count, Positive, Share
 
+__all__ = ["OnlySigns", "demo"]
+
 
 @dataclass
 class OnlySigns(Rule):

@@ -24,6 +24,8 @@ import numpy as np
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update
 from offbeat.runtime.base.registry import Fraction, Positive, Share
 
+__all__ = ["DiPaCo"]
+
 
 class DiPaCo(Algorithm):
     """DiPaCo: an outer Nesterov step for each module, of the paths that lead through it.

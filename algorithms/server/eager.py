@@ -21,6 +21,8 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update, of_local_steps
 from offbeat.runtime.base.registry import Fraction, Positive
 
+__all__ = ["Eager", "eager_diloco"]
+
 
 class Eager(Algorithm):
     """See the module."""

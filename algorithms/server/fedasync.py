@@ -12,6 +12,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StalenessWeight, StepSize
 from offbeat.runtime.base.registry import Natural, NonNegative, Positive
 
+__all__ = ["fedasync"]
+
 
 @ALGORITHMS.register("fedasync")
 def fedasync(

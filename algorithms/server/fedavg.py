@@ -21,6 +21,8 @@ from offbeat.algorithms.server.method import BarrierMean, Method, Rule, StepSize
 from offbeat.algorithms.server.outer import Adam, Momentum
 from offbeat.runtime.base.registry import Fraction, Positive
 
+__all__ = ["fedadam", "fedavg", "fedavgm"]
+
 
 class FederatedRounds(Method):
     """Synchronous rounds of any work, by default of local steps."""

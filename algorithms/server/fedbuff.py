@@ -16,6 +16,8 @@ from offbeat.algorithms.server.method import (
 )
 from offbeat.runtime.base.registry import Count, NonNegative, Positive
 
+__all__ = ["fedbuff"]
+
 
 @ALGORITHMS.register("fedbuff")
 def fedbuff(*, lr: Positive = 0.1, buffer: Count = 8, power: NonNegative = 0.5) -> Method:

@@ -17,6 +17,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server, find_smoothne
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Positive, Share
 
+__all__ = ["FiveGCS"]
+
 
 class FiveGCS(Cohorts):
     """5GCS: xh = (x - gamma v) / (1 + gamma mu) to a cohort ;  x = xh - gamma sum_i q_i / p_i.

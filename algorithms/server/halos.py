@@ -22,6 +22,8 @@ from offbeat.algorithms.server.outer import DelayedNesterov
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Fraction, Positive
 
+__all__ = ["Halos", "halos"]
+
 
 class Halos(Algorithm):
     """Regions' servers under a global one."""

@@ -25,6 +25,8 @@ from offbeat.algorithms.server.method import Method, Rule, StepSize
 from offbeat.algorithms.server.outer import AveragedMomentum, Momentum
 from offbeat.runtime.base.registry import Fraction, Positive
 
+__all__ = ["Align", "aligned", "heloco"]
+
 KEEP = 0.2
 SHRINK = 0.5
 MOST = 0.5

@@ -21,6 +21,8 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.runtime.base.registry import Count, Positive
 
+__all__ = ["Subnetworks", "dealt"]
+
 KEYS = 2**24  # which single precision can tell
 
 

@@ -50,6 +50,22 @@ from offbeat.algorithms.server.outer import (
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Fraction, NonNegative, Positive
 
+__all__ = [
+    "Delayed",
+    "LocalUpdates",
+    "LookAhead",
+    "ShardSampling",
+    "Windows",
+    "async_local_sgd",
+    "delayed_nesterov",
+    "delayed_nesterov_dylu",
+    "diloco",
+    "local_sgd",
+    "look_ahead",
+    "optimiser",
+    "windows",
+]
+
 Grace = Annotated[float, Field(ge=0)]  # inf: until everybody is there
 Outer = Literal["sgd", "momentum", "nesterov", "adam"]
 DILOCO_LR = 0.7

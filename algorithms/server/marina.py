@@ -15,6 +15,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.algorithms.server.reduced import PAGE
 from offbeat.runtime.base.registry import Count, Positive, Share
 
+__all__ = ["ByzMarina"]
+
 
 class ByzMarina(PAGE):
     """x+ = x - lr g ;  g <- g + Agg(clip_{clip |x+ - x|}(Q(g_i(x+) - g_i(x)))), of a cohort.

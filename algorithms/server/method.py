@@ -18,6 +18,24 @@ from offbeat.algorithms.server.contract import Algorithm, Server, Update
 from offbeat.runtime.base.deprecation import old_names
 from offbeat.runtime.base.errors import ConfigError
 
+__all__ = [
+    "BarrierMean",
+    "Buffer",
+    "Clip",
+    "DiscardStale",
+    "Finisher",
+    "Method",
+    "Permuted",
+    "Picker",
+    "Plan",
+    "Rule",
+    "Schedule",
+    "StalenessWeight",
+    "StepSize",
+    "Uniform",
+    "stacks",
+]
+
 FACTS = tuple(Update.__annotations__)
 
 

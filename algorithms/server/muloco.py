@@ -23,6 +23,8 @@ from offbeat.algorithms.server.outer import Momentum
 from offbeat.runtime.base.deprecation import load_wrapper, old_names
 from offbeat.runtime.base.registry import Fraction, Positive
 
+__all__ = ["muloco"]
+
 
 def _compress(work: str) -> str:
     return f'compressed("layerwise(statistical)", "{work}", feedback="ef14(decay=0.9)")'

@@ -13,6 +13,8 @@ from offbeat.algorithms.server.contract import Server, Update
 from offbeat.algorithms.server.method import Rule
 from offbeat.runtime.base.tensors import in_pieces
 
+__all__ = ["Adam", "Compensate", "DelayedNesterov", "Momentum"]
+
 
 @dataclass
 class Momentum(Rule):

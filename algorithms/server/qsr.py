@@ -15,6 +15,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, NonNegative
 
+__all__ = ["QuadraticSynchronization"]
+
 
 class QuadraticSynchronization(Cohorts):
     """Local SGD or AdamW whose rounds grow as the learning rate of ``local-steps`` falls.

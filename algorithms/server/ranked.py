@@ -21,6 +21,8 @@ from offbeat.algorithms.server.robust import combining
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Holds, Natural, Positive, Share
 
+__all__ = ["Ranking", "ranked"]
+
 
 @dataclass
 class Ranking:

@@ -22,6 +22,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Positive, Share
 
+__all__ = ["LSVRG", "PAGE"]
+
 
 class LSVRG(Cohorts):
     """L-SVRG: exact in the end, from single samples and an anchor that is renewed now and then.

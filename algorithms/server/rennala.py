@@ -17,6 +17,8 @@ from offbeat.algorithms.server.method import (
 )
 from offbeat.runtime.base.registry import Count, Positive
 
+__all__ = ["rennala"]
+
 
 @ALGORITHMS.register("rennala")
 def rennala(*, lr: Positive = 0.1, batch: Count = 8) -> Method:

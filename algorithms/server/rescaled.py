@@ -15,6 +15,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update
 from offbeat.algorithms.server.method import Finisher, Method, Rule, Schedule, StepSize
 from offbeat.runtime.base.registry import Positive
 
+__all__ = ["Rescale", "rescaled"]
+
 
 @dataclass
 class Rescale(Rule):

@@ -21,6 +21,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Up
 from offbeat.runtime.base.deprecation import old_names
 from offbeat.runtime.base.registry import Positive
 
+__all__ = ["GradientTable", "Ringleader", "ringleader"]
+
 
 @dataclass
 class GradientTable:

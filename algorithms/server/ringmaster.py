@@ -10,6 +10,8 @@ R = max(1, ceil(sigma^2 / eps)) is UNVERIFIED here.
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update
 from offbeat.runtime.base.registry import Count, Positive
 
+__all__ = ["Ringmaster", "ringmaster"]
+
 
 class Ringmaster(Algorithm):
     """Delay threshold, with or without stopping stale work."""

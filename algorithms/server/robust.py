@@ -25,6 +25,8 @@ from offbeat.algorithms.server.method import BarrierMean, Method
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Holds, Positive
 
+__all__ = ["ClippedDifferences", "combining", "robust"]
+
 
 @dataclass
 class ClippedDifferences:

@@ -21,6 +21,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, NonNegative, Positive
 
+__all__ = ["SampledSGD", "constants", "optimal_batch", "step_size"]
+
 Draw = Literal["uniform", "curvature"]
 
 

@@ -15,6 +15,8 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.runtime.base.registry import Count, Fraction, Positive
 
+__all__ = ["Savic"]
+
 Statistic = Literal["rmsprop", "oasis"]
 
 

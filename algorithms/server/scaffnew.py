@@ -11,6 +11,8 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.runtime.base.registry import Positive, Share
 
+__all__ = ["Scaffnew"]
+
 
 class Scaffnew(Cohorts):
     """Scaffnew: x <- mean_i y_i, after L ~ Geometric(p) local steps of all workers.

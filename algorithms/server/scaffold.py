@@ -12,6 +12,8 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.runtime.base.registry import Count, Positive
 
+__all__ = ["Scaffold"]
+
 
 class Scaffold(Cohorts):
     """SCAFFOLD: x <- x - outer mean_i (x - y_i) ;  c <- c + (C / n) mean_i (gain of c_i).

@@ -13,6 +13,8 @@ from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.runtime.base.registry import Count, NonNegative, Positive
 
+__all__ = ["ClippedRounds", "PermutedRounds"]
+
 
 class ClippedRounds(Cohorts):
     """Clip-LocalGDJ: G = mean_i (x - y_i) / (a steps) ;  x <- x - G / (c0 + c1 |G|).

@@ -14,6 +14,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import Count, Positive, Share
 
+__all__ = ["Tamuna", "owned"]
+
 
 def owned(row: int, cohort: int, owners: int, d: int) -> NDArray:
     """Coordinates of a row of the template: column j has ones in ``owners`` rows, one by one."""

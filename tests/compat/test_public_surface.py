@@ -1,5 +1,6 @@
 """Everything that a release offered is still there, and accepts the calls that it accepted."""
 
+import ast
 import json
 import warnings
 from importlib import import_module
@@ -135,3 +136,21 @@ def test_commands_keep_their_flags(release):
 )
 def test_the_comparison_finds_each_kind_of_break(now, expected):
     assert list(find_breaks(["a", "b=1", "*", "c=2"], now)) == expected
+
+
+def test_every_public_module_lists_its_exports():
+    """Otherwise each new helper would be public by accident, and promised for good."""
+    lacking = []
+    for name, path in surface.list_public_modules().items():
+        assignments = [node for node in ast.parse(path.read_text()).body if hasattr(node, "value")]
+        if not any(ast.unparse(node).startswith("__all__") for node in assignments):
+            lacking.append(name)
+    assert lacking == []
+
+
+def test_every_exported_name_exists():
+    modules = surface.load_everything().items()
+    missing = [
+        f"{n}:{name}" for n, one in modules for name in one.__all__ if not hasattr(one, name)
+    ]
+    assert missing == []

@@ -17,6 +17,8 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.registry import NonNegative, Positive, Share
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside
 
+__all__ = ["DoubleMomentumClip", "NoisyClip", "clip21_sgd2m", "clip_noise"]
+
 
 class NoisyClip(Feedback):
     """v = clip_t(u) + s N(0, I)."""

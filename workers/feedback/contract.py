@@ -20,6 +20,8 @@ from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import Registry, Spec
 from offbeat.runtime.base.tensors import dtype_of, fetch, is_tensor, load
 
+__all__ = ["Feedback", "Jobs", "beside", "contractive", "none"]
+
 FEEDBACK = Registry("feedback")
 Rows = dict[str, Any]
 

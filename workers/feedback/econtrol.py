@@ -13,6 +13,8 @@ from offbeat.runtime.base.registry import Share
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows
 from offbeat.workers.feedback.ef21 import EF21
 
+__all__ = ["EControl", "econtrol"]
+
 CEILING = {"topk": 2.0, "scaled-sign": math.inf}  # of eta, in alphas, measured; of others 1
 
 

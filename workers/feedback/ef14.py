@@ -13,6 +13,8 @@ from offbeat.runtime.base.registry import Natural, NonNegative, Share
 from offbeat.runtime.base.tensors import library
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside, contractive
 
+__all__ = ["EF14", "ef14"]
+
 
 class EF14(Feedback):
     """v = b e + u + r N(0, I) ;  e <- v - c ;  the update is c; e = 0 every ``reset`` jobs."""

@@ -10,6 +10,8 @@ from offbeat.algorithms.compression import Compressor
 from offbeat.runtime.base.tensors import library
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, contractive
 
+__all__ = ["EF21", "ef21"]
+
 
 class EF21(Feedback):
     """v = u - h ;  h <- h + c ;  the update is the new h."""

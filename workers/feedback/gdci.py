@@ -9,6 +9,8 @@ from offbeat.runtime.base.registry import Positive
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows, beside
 from offbeat.workers.feedback.shift import Shift
 
+__all__ = ["CompressedIterates", "gdci", "vr_gdci"]
+
 
 class CompressedIterates(Shift):
     """T = x - gamma u ;  v = T - h ;  the update is x - (h + c) ;  h <- h + a c, or 0 for ever."""

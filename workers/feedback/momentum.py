@@ -12,6 +12,8 @@ from offbeat.runtime.base.tensors import library
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows, beside
 from offbeat.workers.feedback.ef21 import EF21
 
+__all__ = ["Momentum21", "ef21_sgd2m", "ef21_sgdm"]
+
 
 class Momentum21(EF21):
     """m <- (1 - eta) m + eta u ;  s <- m, or (1 - eta) s + eta m ;  v = s - h ;  h <- h + c."""

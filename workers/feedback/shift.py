@@ -12,6 +12,8 @@ from offbeat.runtime.base.registry import Positive, Share
 from offbeat.runtime.base.tensors import library
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside
 
+__all__ = ["Refreshed", "Shift", "diana", "rand_diana"]
+
 
 class Shift(Feedback):
     """v = u - h ;  the update is h + c ;  h <- h + a c."""

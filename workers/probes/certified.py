@@ -22,6 +22,8 @@ from offbeat.runtime.base.registry import Count, NonNegative, Positive, Share
 from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
 
+__all__ = ["Certify", "certify", "radius"]
+
 
 class Certify(Probe):
     """``certified``, the share of samples whose radius is above ``radius``; and the mean radius.

@@ -12,6 +12,8 @@ from numpy.typing import NDArray
 from offbeat.runtime.base.registry import Registry, Spec
 from offbeat.workers.tasks.contract import Task
 
+__all__ = ["Probe"]
+
 PROBES = Registry("probe", group="offbeat.probes")
 
 

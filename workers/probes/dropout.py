@@ -17,6 +17,8 @@ from offbeat.workers.tasks.contract import Guarded, Task
 from offbeat.workers.tasks.mlp import MLP
 from offbeat.workers.tasks.module import TorchTask
 
+__all__ = ["Dropout", "dropout_stability", "layers", "thinned", "way"]
+
 
 def layers(task: Task, x: NDArray) -> list[tuple[NDArray, NDArray]]:
     """Views of the weights ``[in, out]`` and biases ``[out]`` of an ``mlp``'s ``x [d]``."""

@@ -14,6 +14,17 @@ from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work import INNERS, Inner, LocalSteps
 
+__all__ = [
+    "AlphaBeta",
+    "Barrier",
+    "Sharpness",
+    "alpha_beta",
+    "barrier",
+    "between",
+    "hill",
+    "sharpness",
+]
+
 
 def between(task: Task, a: NDArray, b: NDArray, points: int) -> NDArray:
     """The loss at ``points`` places of the line from ``a [d]`` to ``b [d]``, ends included."""

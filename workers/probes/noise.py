@@ -13,6 +13,8 @@ from offbeat.workers.corrected import slope
 from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
 
+__all__ = ["Biased", "NoiseScale", "biased", "gradients", "noise_scale"]
+
 FAR = 2**32  # first of the samples: no run comes there
 
 

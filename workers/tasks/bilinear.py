@@ -7,6 +7,8 @@ from offbeat.runtime.base.randomness import Streams, rng
 from offbeat.runtime.base.registry import Count, NonNegative, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
+__all__ = ["Bilinear", "bilinear"]
+
 
 class Bilinear(Task):
     """min_u max_v mean_ij (u - u*)' A_ij (v - v*), x = (u, v); worker i draws one j a job.

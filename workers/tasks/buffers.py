@@ -9,6 +9,8 @@ from typing import Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+__all__: list[str] = []
+
 BufferMode = Literal["local", "average"]
 BUFFERS = "buffers"  # the key of these vectors in a worker's state
 

@@ -19,6 +19,8 @@ from offbeat.runtime.base.tensors import joined
 from offbeat.runtime.base.trial import BATCHES
 from offbeat.workers.tasks.buffers import BufferLayout
 
+__all__ = ["Guarded", "Task", "alone", "copied", "guarded", "lacking", "ours"]
+
 F = TypeVar("F", bound=Callable[..., Any])
 TASKS = Registry("task", group="offbeat.tasks")
 TRAIN, HELD_OUT, TEST = "train", "held-out", "test"  # values of Task.splits

@@ -11,6 +11,8 @@ from typing import Any
 from offbeat.runtime.base.errors import ConfigError
 from offbeat.workers.tasks.contract import Task
 
+__all__ = ["check", "found", "placed"]
+
 DEVICE = re.compile(r"cpu(:0)?|cuda(:\d{1,2})?")
 
 

@@ -9,6 +9,8 @@ from offbeat.runtime.base.registry import Count, Fraction, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 from offbeat.workers.tasks.shards import BatchSize
 
+__all__ = ["Eigenvectors", "leading_eigenvectors"]
+
 
 class Eigenvectors(Task):
     """f_i(X) = -1/2 mean_j |X'a_ij|^2 over X'X = I: the leading eigenvectors of mean a a'.

@@ -15,6 +15,8 @@ from offbeat.workers.tasks import newton
 from offbeat.workers.tasks.contract import HELD_OUT, TRAIN, Task, ours
 from offbeat.workers.tasks.shards import Features, Inputs, Shards, scaled, stretch
 
+__all__ = ["EmpiricalRisk", "Model", "cross_entropy"]
+
 
 class Model(Protocol):
     """A differentiable predictor over flat parameters, k copies at once."""

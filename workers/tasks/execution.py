@@ -13,6 +13,8 @@ from threadpoolctl import threadpool_limits
 
 from offbeat.runtime.base.registry import Count, settings
 
+__all__: list[str] = []
+
 Item = TypeVar("Item")
 Value = TypeVar("Value")
 Path = Literal["serial", "threads", "vmap", "legacy"]

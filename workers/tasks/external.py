@@ -16,6 +16,8 @@ from offbeat.runtime.base.shapes import stripped
 from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
 from offbeat.workers.tasks.shards import DType
 
+__all__ = ["External", "external"]
+
 ELSEWHERE = (
     "only training loops that join can compute it (offbeat.join); give "
     'work = "own-loop(steps=50)" and begin it with: offbeat serve EXPERIMENT.toml; gossip needs no '

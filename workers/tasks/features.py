@@ -14,6 +14,8 @@ from offbeat.workers.tasks.samples import generators, leaves
 if TYPE_CHECKING:
     import torch
 
+__all__: list[str] = []
+
 MAX_FEATURES = 1024  # longer inputs are averaged down to this many numbers
 PREFIX_TOKENS = 32
 TOKEN_BINS = 256  # token ids are counted modulo this

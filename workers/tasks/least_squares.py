@@ -11,6 +11,8 @@ from offbeat.runtime.base.randomness import Streams, rng
 from offbeat.runtime.base.registry import AtLeastOne, Count, Finite, Fraction, NonNegative, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
+__all__ = ["LeastSquares", "least_squares"]
+
 FLAT = 1e-12  # smallest curvature over the largest, from which on it is none
 
 

@@ -17,6 +17,8 @@ from offbeat.workers.tasks.contract import HELD_OUT, TASKS, alone
 from offbeat.workers.tasks.module import TorchTask
 from offbeat.workers.tasks.shards import Sampling
 
+__all__ = ["LanguageModel", "Shape", "lm", "read_characters", "read_text"]
+
 BYTES = 256
 if TYPE_CHECKING:
     from torch import Tensor

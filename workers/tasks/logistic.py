@@ -10,6 +10,8 @@ from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.shards import BatchSize, DType, Features, Inputs, Mean, Sampling, Shards
 
+__all__ = ["Binary", "Multinomial", "logistic"]
+
 LARGE = 1e30  # margins whose squares sum to less have finite losses
 
 

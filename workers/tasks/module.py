@@ -35,6 +35,8 @@ if TYPE_CHECKING:  # these import torch, which takes a second
     from offbeat.workers.tasks.torch_jobs import Seeded
     from offbeat.workers.tasks.torch_model import Objective, TorchModel
 
+__all__ = ["TorchTask", "chunks"]
+
 Item = TypeVar("Item")
 Value = TypeVar("Value")
 OfBatch = Callable[[Any, Any], Any]  # a function of a batch's outputs and targets

@@ -7,6 +7,8 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.base.errors import ConfigError
 
+__all__ = ["zero"]
+
 Field = Callable[[NDArray], NDArray]
 MOST = 100  # steps; logistic regression takes about ten
 

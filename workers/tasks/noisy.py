@@ -18,6 +18,8 @@ from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk
 from offbeat.workers.tasks.module import TorchTask
 
+__all__ = ["NoisySamples", "noisy"]
+
 
 class NoisySamples:
     """Shards whose samples come with noise; all else is theirs."""

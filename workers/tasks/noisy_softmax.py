@@ -23,6 +23,8 @@ from offbeat.workers.tasks.mlp import MLP
 from offbeat.workers.tasks.module import TorchTask
 from offbeat.workers.tasks.noisy import NoisySamples
 
+__all__ = ["NoisySoftmax", "WithXi", "noisy_softmax"]
+
 
 class WithXi(NoisySamples):
     """Samples with noise |xi| of one number behind them."""

@@ -20,6 +20,8 @@ from offbeat.workers.tasks.contract import TASKS, TRAIN, Task, guarded
 from offbeat.workers.tasks.module import TorchTask
 from offbeat.workers.tasks.routing import Router, make_router
 
+__all__ = ["Paths", "grouped", "paths"]
+
 
 class Paths(Task):
     """See the module.

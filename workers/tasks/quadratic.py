@@ -8,6 +8,8 @@ from offbeat.runtime.base.randomness import Streams, rng
 from offbeat.runtime.base.registry import AtLeastOne, Count, NonNegative, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
+__all__ = ["Quadratic", "quadratic"]
+
 
 class Quadratic(Task):
     """f_i(x) = 1/2 (x - c_i)' H (x - c_i), H = diag(h), gradients with N(0, noise^2) on top.

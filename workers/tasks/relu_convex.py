@@ -29,6 +29,8 @@ from offbeat.workers.data import Data
 from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
 from offbeat.workers.tasks.shards import Shards
 
+__all__ = ["ReLUConvex", "inside", "relu_convex", "within"]
+
 MOST = 500  # steps to a minimiser; some 20 to 40 are usual
 END = 1e-10  # of the path: what a constraint's product with its multiplier is there
 NEAR = 1e-8  # length of the last step

@@ -19,6 +19,8 @@ from offbeat.workers.tasks.empirical import EmpiricalRisk
 from offbeat.workers.tasks.features import compute_features, read_features
 from offbeat.workers.tasks.module import TorchTask
 
+__all__: list[str] = []
+
 PathModels = Sequence[NDArray]  # the parameters of each path
 
 

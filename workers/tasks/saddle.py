@@ -8,6 +8,8 @@ from offbeat.runtime.base.randomness import Streams
 from offbeat.runtime.base.registry import Count, NonNegative, Positive, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
+__all__ = ["Saddle", "saddle"]
+
 
 class Saddle(Task):
     """f_i(x) = (x_0^2 - depth)^2 / 4 + 1/2 sum_{j > 0} x_j^2, gradients with N(0, noise^2) on top.

@@ -20,6 +20,8 @@ from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk
 from offbeat.workers.tasks.noisy import NoisySamples
 
+__all__ = ["WeighedSamples", "Weighing", "sampled"]
+
 
 class WeighedSamples(NoisySamples):
     """Shards whose samples are drawn by ``curvatures [N]``, or evenly, each with its weight."""

@@ -13,6 +13,8 @@ from offbeat.runtime.base.errors import ConfigError, nearest
 from offbeat.runtime.base.tensors import load
 from offbeat.workers.tasks.scores import one_hot
 
+__all__ = ["Samples", "classes", "drawn", "generators", "leaves", "mapped", "stacked"]
+
 Part = int | str | None  # which part of a sample is its target
 LABEL_KEYS = ("labels", "label")  # the target of a dict sample that the model gets whole
 CHECKED_LABELS = 64  # samples with which a data set's list of targets is compared

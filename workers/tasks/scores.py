@@ -6,6 +6,8 @@ from typing import Any
 
 from offbeat.runtime.base.errors import ConfigError
 
+__all__ = ["known", "one_hot", "said"]
+
 Hits = Callable[[Any, Any], Any]
 """Of outputs and targets: ``[...]`` whether each is right; None where nobody could say."""
 

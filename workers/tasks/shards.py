@@ -13,6 +13,8 @@ from offbeat.runtime.base.registry import Count
 from offbeat.workers.data import read
 from offbeat.workers.partition import PARTITIONS, Parts, held_out
 
+__all__ = ["Draws", "Shards", "SparseRows", "factors", "nbytes", "scaled", "stretch"]
+
 Sampling = Literal["replacement", "passes"]
 Mean = Literal["workers", "samples"]
 BatchSize = Count | Literal["full"]

@@ -21,6 +21,8 @@ from offbeat.workers.tasks.samples import drawn, leaves, stacked
 from offbeat.workers.tasks.torch_model import TorchModel
 from offbeat.workers.tasks.trials import CLOSE, Trial, walk_graph
 
+__all__: list[str] = []
+
 log = getLogger("offbeat")
 
 # Sizes of a job in multiply-adds of its forward pass.

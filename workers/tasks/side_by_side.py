@@ -11,6 +11,8 @@ from numpy.typing import NDArray
 from offbeat.runtime.base.errors import Diverged
 from offbeat.workers.tasks.contract import Task
 
+__all__ = ["SideBySide"]
+
 
 class SideBySide(Task):
     """f(x_1, ..., x_m) = sum_j f_j(x_j); a job looks at the same samples for models of one seed.

@@ -24,6 +24,8 @@ from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.mlp import MLP
 from offbeat.workers.tasks.module import TorchTask
 
+__all__ = ["OwnTargets", "target_projection"]
+
 
 class OwnTargets:
     """A multilayer perceptron whose "gradients" are those of its layers' own targets."""

@@ -16,6 +16,8 @@ from offbeat.workers.tasks.torch_jobs import Seeded, map_jobs
 from offbeat.workers.tasks.torch_metrics import Chunk, MetricFunction
 from offbeat.workers.tasks.torch_model import Objective, TorchModel
 
+__all__: list[str] = []
+
 JOINED_BYTES = 2**26  # of outputs that are kept to compute the loss on all of them at once
 METRIC_BYTES = 2**29  # the same for a custom metric, which has no other way
 PIECES = 16  # into which a forward pass is divided for threads

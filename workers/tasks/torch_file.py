@@ -17,6 +17,8 @@ from offbeat.workers.tasks.module import TorchTask
 from offbeat.workers.tasks.samples import generators
 from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
 
+__all__ = ["imported", "torch_file"]
+
 OWN_FILE = "torch"  # the task that runs a file of the user's
 # Arguments of TorchTask that the file's function may return in a dict.
 MADE = {

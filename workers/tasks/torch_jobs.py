@@ -9,6 +9,8 @@ from offbeat.workers.tasks.execution import POOL
 from offbeat.workers.tasks.samples import drawn, generators
 from offbeat.workers.tasks.torch_model import TorchModel
 
+__all__: list[str] = []
+
 Item = TypeVar("Item")
 Value = TypeVar("Value")
 Seeded = Callable[[int], AbstractContextManager[None]]

@@ -11,6 +11,8 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.workers.tasks.module import TorchTask
 from offbeat.workers.tasks.samples import leaves
 
+__all__: list[str] = []
+
 WEIGHT_LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
 Edit = Callable[[str, Tensor], Tensor | None]  # of a layer's name and a tensor; None keeps it
 

@@ -20,6 +20,8 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.workers.tasks.samples import WholeBatch
 from offbeat.workers.tasks.torch_model import TorchModel
 
+__all__: list[str] = []
+
 MetricFunction = Callable[[Any, Any], Any]
 MAX_EXPONENT = 700.0  # of a perplexity that a float can hold
 

@@ -22,6 +22,8 @@ from torch.nn.utils.weight_norm import WeightNorm
 from offbeat.runtime.base.errors import ConfigError, nearest
 from offbeat.workers.tasks.buffers import BufferLayout
 
+__all__: list[str] = []
+
 LOSS_PREFIX = "<loss>."  # before the names of the loss's own parameters and buffers
 Place = tuple[nn.Module, str]  # the submodule that holds a tensor, and its key there
 Arguments = Callable[[Any, Any], tuple[tuple[Any, ...], dict[str, Any]]]

@@ -23,6 +23,8 @@ from offbeat.workers.tasks.torch_layers import (
 )
 from offbeat.workers.tasks.torch_model import Objective, TorchModel
 
+__all__: list[str] = []
+
 TINY = 1e-12  # added to lengths, whose gradient is otherwise undefined at zero
 
 

@@ -4,6 +4,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+__all__ = ["Block", "Transformer", "next_token_loss"]
+
 
 class Block(nn.Module):
     """Causal attention and a perceptron, each behind a layer norm and beside a skip."""

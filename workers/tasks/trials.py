@@ -22,6 +22,8 @@ from offbeat.runtime.base.tensors import load
 from offbeat.workers.tasks.samples import WholeBatch, drawn, generators, leaves, mapped
 from offbeat.workers.tasks.scores import Hits, known, known_of_logits, said
 
+__all__ = ["Calls", "trainable", "tried"]
+
 log = getLogger("offbeat")
 FEW = 8  # the most samples in a trial batch
 DTYPES = ("torch.float32", "torch.float64")

@@ -2,6 +2,8 @@
 
 from torch import Tensor, nn
 
+__all__: list[str] = []
+
 
 class TwoPartModel(nn.ModuleDict):
     """``classifier(features(inputs))``."""

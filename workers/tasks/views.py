@@ -11,6 +11,8 @@ from offbeat.runtime.base.errors import ConfigError
 from offbeat.runtime.base.tensors import is_tensor
 from offbeat.workers.tasks.contract import Task
 
+__all__: list[str] = []
+
 UpdateMethod = TypeVar("UpdateMethod", bound=Callable[..., Any])
 
 

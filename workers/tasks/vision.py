@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.utils.data import TensorDataset
 
+__all__ = ["cnn", "resnet"]
+
 Norm = Literal["batch", "group"]
 # A data set is recognised by its contents, because a stored or deployed run knows only its folder.
 FASHION_MNIST_FIRST_LABELS = [9, 0, 0, 3, 0, 2, 7, 2, 5, 5]

@@ -20,6 +20,8 @@ from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk
 from offbeat.workers.tasks.module import TorchTask
 
+__all__ = ["WorstCase", "wasserstein"]
+
 
 class WorstCase:
     """A model that is given, for each sample, the worst one near it.
