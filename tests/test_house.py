@@ -18,6 +18,7 @@ FORBIDDEN = {"ray", "zmq", "time", "random", "asyncio", "threading"}  # to mathe
 # CONTRIBUTING's table of rooms, bottom to top.
 ORDER = re.findall(r"^\| `([a-z_/]+)/` \|", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE)
 ENTRANCES = {
+    "runtime/__init__.py",
     "runtime/root.py",
     "runtime/main.py",
     "runtime/extend.py",

@@ -74,9 +74,8 @@ def test_a_folder_from_before_that_record_continues_as_it_began(tmp_path):
     options = {"fleet": 2, "seed": 3, "execution": {"path": "legacy"}, "evaluate": {"steps": 2}}
     offbeat.run(make_task(seed=0), "pure", **options, stop={"steps": 3}, folder=tmp_path)
     path = tmp_path / "experiment.toml"
-    path.write_text(
-        path.read_text().replace('[execution]\npath = "legacy"\nchannels_last = false', "")
-    )
+    _, format_1 = path.read_text().split("\n", 1)  # which had no line for its version
+    path.write_text(format_1.replace('[execution]\npath = "legacy"\nchannels_last = false', ""))
     assert "execution" not in path.read_text()
     resumed = offbeat.resume(tmp_path, task=make_task(), overrides=["stop.steps=6"])
     whole = offbeat.run(make_task(seed=0), "pure", **options, stop={"steps": 6})

@@ -25,6 +25,7 @@ TORCH = {
     "adamw(lr=0.01, beta2=0.99, weight_decay=0.1)": lambda p: torch.optim.AdamW(
         p, 0.01, betas=(0.9, 0.99), weight_decay=0.1
     ),
+    "adam(lr=0.01, beta2=0.99)": lambda p: torch.optim.Adam(p, 0.01, betas=(0.9, 0.99)),
     "coordinate-clip(adamw, share=0.0)": lambda p: torch.optim.AdamW(p, weight_decay=0.0),
     "microadam(lr=0.01, share=1.0, weight_decay=0.1)": lambda p: torch.optim.AdamW(
         p, 0.01, weight_decay=0.1

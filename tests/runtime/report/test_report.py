@@ -228,15 +228,14 @@ def test_a_study_is_shown_where_its_data_are_no_longer(tmp_path, monkeypatch):
     assert watch.look(tmp_path / "out")[1]
 
 
-def test_runs_of_another_version_are_told(folders, tmp_path):
+def test_runs_of_another_version_are_shown(folders, tmp_path):
     shutil.copytree(folders / "study", tmp_path / "study")
     monkey = tmp_path / "study" / lines.CELLS
     first, *others = monkey.read_bytes().splitlines(keepends=True)
     other = cell.decode(first) | {"version": "9.0", "cell": "0"}
     monkey.write_bytes(b"".join([cell.encode(other), *others]))
     found = report.data([tmp_path / "study"])
-    assert sum(runs_of(found)) == 15
-    assert "Not shown: runs of offbeat 9." in found["notes"][1]
+    assert sum(runs_of(found)) == 16
 
 
 def test_what_differs_in_kind_is_named_by_what_it_has(folders):
