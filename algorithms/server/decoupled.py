@@ -305,14 +305,20 @@ class StreamingFragments(Fragments):
             idle = [] if server.outstanding else sorted({*range(server.n)} - {*waiting})
             for at, i in enumerate(waiting):
                 if idle and i in waiting[:at]:
-                    self._restart(server, idle.pop(0))
+                    self._hand_back(server, i, idle.pop(0))
                 else:
                     self._advance(server, i)
 
-    def _restart(self, server: Server, i: int) -> None:
-        """Give learner ``i`` a job at the newest model."""
+    def _hand_back(self, server: Server, stand_in: int, i: int) -> None:
+        """Give learner ``i`` a job at its stand-in's model.
+
+        If ``i`` is still away, the job is reassigned and moves the stand-in again. Computed at the
+        syncer's model, which is ``overlap`` rounds behind, it would repeat progress and overshoot.
+        """
         self.queued.pop(i, None)
-        super().joined(server, i, 1)
+        self.theta[i], self.base[i] = self.theta[stand_in], self.base[stand_in]
+        self.steps[i], self.due[i] = list(self.steps[stand_in]), list(self.due[stand_in])
+        server.assign(i, at=self.theta[i])
 
 
 @ALGORITHMS.register("decoupled-diloco")

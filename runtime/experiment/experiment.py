@@ -510,7 +510,9 @@ def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
         task = attempt(make_part, TASKS, table["task"], workers=fleet.workers, seed=seed)
     if mistakes:
         raise ConfigError("\n".join(mistakes))
-    if isinstance(given, Mapping) and "workers" not in given and task.workers != fleet.workers:
+    is_unsized = isinstance(given, Mapping) and "workers" not in given
+    task_has_size = not isinstance(task, TorchTask) or task.has_own_workers
+    if is_unsized and task_has_size and task.workers != fleet.workers:
         # The task names its workers and the fleet does not. Extra shards may also be sampled.
         samples_shards = all(getattr(one, "any_shard", False) for one in algorithms)
         if task.workers < fleet.workers or not samples_shards:

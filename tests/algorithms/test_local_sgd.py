@@ -737,7 +737,8 @@ def test_eager_updates_by_hand():
     assert counts == [10, 10, 8]  # with round 8 of the slowest due, and those ahead in their tenth
     one = logistic("digits", workers=1)
     options = {"work": H20, "stop": {"steps": 12}}
-    alone = [offbeat.run(one, method, "1 1.0", **options) for method in (eager_diloco(), diloco())]
+    methods = eager_diloco(lr=0.7), diloco(lr=0.7)
+    alone = [offbeat.run(one, method, "1 1.0", **options) for method in methods]
     np.testing.assert_allclose(alone[0].x, alone[1].x, rtol=1e-3, atol=1e-4)
     np.testing.assert_array_equal(alone[0].trace, alone[1].trace)
 

@@ -261,7 +261,7 @@ def test_actors_need_not_import_a_file_of_ones_own(tmp_path):
 
 def test_no_ray(monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
-    with pytest.raises(ConfigError, match=r'Ray is not installed; pip install "offbeat.ray'):
+    with pytest.raises(ConfigError, match=r"Ray is not installed; pip install .*\[ray\]"):
         load()
 
 

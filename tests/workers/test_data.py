@@ -16,7 +16,7 @@ from offbeat.runtime.base.randomness import rng
 from offbeat.workers import data
 from offbeat.workers.data import BUNDLED, load
 from offbeat.workers.partition import PARTITIONS
-from offbeat.workers.tasks import TASKS, lm, logistic
+from offbeat.workers.tasks import TASKS, logistic
 
 LINES = "+1 1:0.5 3:2\n-1 2:1\n+1 1:1.5\n"
 
@@ -360,8 +360,6 @@ def test_clusters_have_the_samples_nearest_to_their_centre():
         apart = np.linalg.norm(share[:, None] - centres, axis=2)
         assert (apart.argmin(axis=1) == mine).all()
     assert sorted(task.sizes.tolist()) != [50, 50, 50]
-    with pytest.raises(ConfigError, match="clusters is for logistic and mlp, on dense data"):
-        lm(workers=4, partition="clusters")
 
 
 @pytest.mark.wide

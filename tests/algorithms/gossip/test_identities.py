@@ -23,6 +23,7 @@ from offbeat.algorithms.gossip import (
 )
 from offbeat.algorithms.gossip.motef import MoTEF
 from offbeat.algorithms.gossip.tracking import DSGT
+from offbeat.extend import Capabilities
 from offbeat.workers.tasks import Quadratic
 
 NOISY = canonical(noise=0.1)
@@ -80,6 +81,8 @@ def test_tracking_with_everything_sent_is_dsgt():
     """MoTEF with lam = gamma = 1, identity, and G_0 = V_0 sent, is DSGT, combine first."""
 
     class Warm(MoTEF):
+        capabilities = Capabilities(batch_invariant=True)  # ``asked`` records all nodes at once
+
         def begin(self, node, gradient):
             super().begin(node, gradient)
             node.publish("v", node.v)

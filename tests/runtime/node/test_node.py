@@ -18,6 +18,7 @@ from simulated import (
 )
 
 from offbeat.algorithms.gossip import ad_psgd, dsgt, motef
+from offbeat.algorithms.gossip.push import RESERVE
 from offbeat.runtime.base.errors import PeerError
 from offbeat.runtime.node.make import gossip_node
 from offbeat.runtime.node.node import MOST_OPENINGS, OPEN, OPENING
@@ -303,8 +304,9 @@ def test_messages_that_are_lost_move_nothing(seed):
     first = next(iter(method.channels))
     gain = 1.0 if method.pushes else method.channels[first].gain
     sums = sum(gain * node.node._got.get(first, 0.0) for node in live.nodes.values())
-    if not method.pushes:  # else all is given away
-        sums = sums + sum(node.node.x for node in live.nodes.values())
+    for one in live.nodes.values():
+        kept = min(1.0, RESERVE / one.node.w.item()) if method.pushes else 1.0
+        sums = sums + kept * one.node.x
     np.testing.assert_allclose(sums / 8, 3.5, atol=1e-10)
 
 
