@@ -18,7 +18,6 @@ FORBIDDEN = {"ray", "zmq", "time", "random", "asyncio", "threading"}  # to mathe
 # CONTRIBUTING's table of rooms, bottom to top.
 ORDER = re.findall(r"^\| `([a-z_/]+)/` \|", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE)
 ENTRANCES = {
-    "runtime/__init__.py",
     "runtime/root.py",
     "runtime/main.py",
     "runtime/extend.py",
@@ -72,7 +71,7 @@ def test_a_room_imports_only_rooms_below_it():
     wrong = [
         f"{path} imports {other}"
         for path, tree in sources().items()
-        if path not in ENTRANCES
+        if path not in ENTRANCES | {"runtime/__init__.py"}  # which installs the old import paths
         for other in files_of(tree)
         if height(other) > height(path)
     ]

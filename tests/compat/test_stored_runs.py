@@ -79,7 +79,7 @@ def test_a_zeromq_run_replays(stored, release, name):
         assert_same_model(offbeat.replay(folder).x, api.recorded(folder))
 
 
-@pytest.mark.each(7)
+@pytest.mark.each(20)
 @pytest.mark.parametrize(("release", "name"), REAL)
 def test_a_zeromq_run_continues(stored, release, name):
     expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")

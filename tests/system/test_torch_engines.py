@@ -59,6 +59,7 @@ def assert_same_model(found, expected, tolerance):
 @pytest.mark.each(5)
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("engine", ENGINES, indirect=True)
+@pytest.mark.wide
 def test_a_synchronous_run_is_the_virtual_one_also_after_a_resume(engine, case, task, tmp_path):
     options = COMMON | CASES[case] | {"evaluate": {"steps": 2}}
     virtual = offbeat.run(task, **options, stop={"steps": 6})

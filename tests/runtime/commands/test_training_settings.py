@@ -72,6 +72,7 @@ def test_run_leaves_torch_its_default_threads_and_numpy_one(limit):
     assert set(blas_threads) <= {b"1"}
 
 
+@pytest.mark.wide
 def test_a_grid_over_optimizers_and_schedules_equals_single_runs(tmp_path, task):
     base = {"task": task, "algorithm": "dsgd", "topology": "ring", "fleet": {"workers": 2}}
     base |= {"optimizer": "SGD(momentum=0.9)", "stop": {"epochs": 2}, "record": {"nodes": True}}
