@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS ?= 1
 export OPENBLAS_NUM_THREADS ?= 1
 
-.PHONY: demo test all soak hard storm lint types docs clean
+.PHONY: demo test all soak hard storm lint types generate pictures docs clean
 .DELETE_ON_ERROR:
 
 $(VENV)/.installed: pyproject.toml constraints.txt deploy/packaging.py
@@ -56,9 +56,15 @@ $(VENV)/.documents: $(VENV)/.installed
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[docs]'
 	touch $@
 
-docs: $(VENV)/.documents  ## the pages of docs as a site: build/docs/index.html
+generate: $(VENV)/.installed  ## update the generated parts of the docs
+	$(BIN)/python docs/_make/generate.py
+
+pictures: $(VENV)/.installed  ## the same, and run and draw their pictures again; some minutes
+	$(BIN)/python docs/_make/generate.py --pictures
+
+docs: $(VENV)/.documents  ## the docs as a site: build/docs/index.html
 	$(BIN)/python -m sphinx --jobs 2 --nitpicky --fail-on-warning --keep-going \
-	    --doctree-dir build/doctrees docs build/docs
+	    --conf-dir docs --doctree-dir build/doctrees . build/docs
 
 clean:
 	rm -rf $(VENV) build dist

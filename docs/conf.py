@@ -1,34 +1,24 @@
-"""How Sphinx makes the site of these pages: ``make docs``."""
+"""Sphinx settings for ``make docs``. The site's source is the repository, and its pages are plain
+Markdown: the menu is derived from their links, and only ``docs/api`` needs Sphinx.
+"""
 
 import re
-import sys
 from pathlib import Path
 from typing import Any
 
-from docutils import nodes
-from sphinx.util.docutils import SphinxDirective
-
-HERE = Path(__file__).parent
-sys.path.insert(0, str(HERE / "_make"))
-
-import drawing  # noqa: E402 - these lie in _make
-import methods  # noqa: E402
-import notebook  # noqa: E402
-import pictures  # noqa: E402
-import tables  # noqa: E402
-
 project, author = "offbeat", "the offbeat authors"
-html_title = "offbeat"
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton"]
-myst_enable_extensions = ["colon_fence", "deflist"]
+root_doc = "README"
+include_patterns = ["*.md", "docs/**.md", "docs/api/*.rst"]
+exclude_patterns = [".*", "build", "runs", "tests", "docs/_make"]
 myst_heading_anchors = 3
 nitpicky = True
 
-autodoc_typehints = "none"  # shapes and units are in the words
+autodoc_typehints = "none"
 autodoc_preserve_defaults = True
 autodoc_member_order = "bysource"
-exclude_patterns = ["_make"]
 
+html_title = "offbeat"
 html_theme = "pydata_sphinx_theme"
 html_static_path = ["_static"]
 html_css_files = ["offbeat.css"]
@@ -49,58 +39,51 @@ html_theme_options = {
     "secondary_sidebar_items": ["page-toc"],
 }
 
-
-class Picture(SphinxDirective):
-    """``{picture} name``: what the function ``name`` of ``_make/pictures.py`` draws."""
-
-    required_arguments = 1
-
-    def run(self) -> list[nodes.Node]:
-        """Draw it."""
-        drawn = drawing.Drawn()
-        getattr(pictures, self.arguments[0])(drawn)
-        self.env.note_dependency(pictures.__file__)
-        return [nodes.raw("", drawing.html(drawn), format="html")]
+# The pages whose tables are menus: a row that starts with a link to a page lists it.
+MENUS = re.compile(r"README|docs/methods|docs/\w+/index")
+MENU_ROW = re.compile(r"^\| \[[^]]*\]\(([^)#:]+)\.md\)", re.MULTILINE)
+API_PAGES = "docs/reference/api"
 
 
-class Made(SphinxDirective):
-    """``{made} table name``: the Markdown that a function of ``_make`` answers."""
-
-    required_arguments = 1
-    optional_arguments = 1
-
-    def run(self) -> list[nodes.Node]:
-        """Read it as a part of the page."""
-        module, name = self.arguments[0].split(".")
-        text = getattr({"tables": tables, "methods": methods, "notebook": notebook}[module], name)(
-            *self.arguments[1:]
-        )
-        return self.parse_text_to_nodes(text, allow_section_headings=True)
+def add_menu(app: Any, name: str, source: list[str]) -> None:
+    """Append a hidden table of contents to a page that lists others."""
+    if name == API_PAGES:
+        source[0] += "\n```{toctree}\n:glob:\n:maxdepth: 1\n\n../api/*\n```\n"
+    elif MENUS.fullmatch(name):
+        entries = "\n".join(dict.fromkeys(MENU_ROW.findall(source[0])))
+        source[0] += f"\n```{{toctree}}\n:hidden:\n\n{entries}\n```\n"
 
 
-def readable(app: Any, what: str, name: str, it: Any, options: Any, lines: list[str]) -> None:
-    """Formulas of docstrings, which are indented, are literal; ``|`` is one."""
-    # Napoleon takes "L: the largest eigenvalue" for a type and its text, if that comes first.
-    made = ["\\"] if what in ("attribute", "property", "data") else []
+def keep_formulas_literal(
+    app: Any, what: str, name: str, member: Any, options: Any, lines: list[str]
+) -> None:
+    """Make the indented formulas of a docstring literal blocks, and escape ``|`` elsewhere."""
+    # Napoleon would read a leading "L: the largest eigenvalue" as a type and its description.
+    result = ["\\"] if what in ("attribute", "property", "data") else []
     literal = False
     for line in lines:
         indented = line.startswith("    ")
-        if indented and made and not made[-1] and not literal:
-            if any(made):  # below a paragraph
-                made += ["::", ""]
+        if indented and result and not result[-1] and not literal:
+            if any(result):  # below a paragraph
+                result += ["::", ""]
             literal = True
         literal = literal and (indented or not line)
-        line = re.sub(r": (\w)\.$", r": \1\\.", line)  # "workers: n." begins no list
-        made.append(line if literal or line.startswith(">>>") else line.replace("|", "\\|"))
-    lines[:] = made
+        line = re.sub(r": (\w)\.$", r": \1\\.", line)  # "workers: n." does not start a list
+        result.append(line if literal or line.startswith(">>>") else line.replace("|", "\\|"))
+    lines[:] = result
+
+
+def write_index(app: Any, error: Exception | None) -> None:
+    """Let index.html lead to the front page."""
+    redirect = '<!doctype html><meta http-equiv="refresh" content="0; url=README.html">\n'
+    Path(app.outdir, "index.html").write_text(redirect)
 
 
 def setup(app: Any) -> dict[str, bool]:
-    """Make what is made."""
-    # Where a build fails early, the theme would leave a file of that name, and the next fails, too.
-    (Path(app.outdir) / "_static").mkdir(parents=True, exist_ok=True)
-    app.connect("builder-inited", lambda app: methods.write(HERE / "methods"))
-    app.connect("autodoc-process-docstring", readable, priority=1)  # before napoleon
-    app.add_directive("picture", Picture)
-    app.add_directive("made", Made)
+    """Connect the hooks above."""
+    # After a build that fails early, the theme leaves a file of this name, which fails the next.
+    Path(app.outdir, "_static").mkdir(parents=True, exist_ok=True)
+    app.connect("source-read", add_menu)
+    app.connect("autodoc-process-docstring", keep_formulas_literal, priority=1)  # before napoleon
+    app.connect("build-finished", write_index)
     return {"parallel_read_safe": True}

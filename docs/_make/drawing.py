@@ -1,27 +1,22 @@
-"""Pictures for pages: matplotlib's, as SVG in the page itself, in its light or dark colours."""
+"""Draw the pictures of the docs: panels of matplotlib, joined into one small PNG."""
 
 import io
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from html import escape
+from pathlib import Path
 
 import matplotlib
 
 matplotlib.use("Agg")
 import matplotlib.pyplot as plt
+from PIL import Image
 
-INK, SOFT, GROUND = "#101010", "#707070", "#fefefe"
+INK, SOFT, GROUND = "#101010", "#707070", "#ffffff"
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#b97e00", "#3a9bd4")
-IN_PAGE = {  # offbeat.css says what they are
-    INK: "var(--pst-color-text-base)",
-    SOFT: "var(--pst-color-text-muted)",
-    GROUND: "var(--pst-color-background)",
-    **{colour: f"var(--c{at})" for at, colour in enumerate(COLOURS)},
-}
+DPI = 120
+MAX_WIDTH = 1400  # pixels; further panels go on the next row
+PALETTE_SIZE = 64
 STYLE = {
-    "svg.fonttype": "none",
-    "svg.hashsalt": "offbeat",
     "font.size": 9,
     "text.color": INK,
     "axes.edgecolor": SOFT,
@@ -35,44 +30,36 @@ STYLE = {
     "xtick.labelcolor": INK,
     "ytick.labelcolor": INK,
     "legend.frameon": False,
-    "path.simplify_threshold": 0.5,
 }
 
-
-class Drawn(list[str]):
-    """The SVGs of one picture; side by side where there is room."""
+Panels = list[Image.Image]
 
 
 @contextmanager
-def panel(drawn: Drawn, alt: str, width: float = 3.7, height: float = 2.6) -> Iterator[plt.Axes]:
-    """Axes to draw on; afterwards ``drawn`` has them.
-
-    Args:
-        drawn: the picture that this is a part of.
-        alt: what is to be seen, for who does not see it.
-        width, height: in inches, of 96 pixels in the page.
-    """
+def panel(panels: Panels, width: float = 3.7, height: float = 2.6) -> Iterator[plt.Axes]:
+    """Yield axes of this size in inches, and append what is drawn on them to ``panels``."""
     with matplotlib.rc_context(STYLE):
         figure, axes = plt.subplots(figsize=(width, height), layout="constrained")
         yield axes
-        drawn.append(svg(figure, escape(alt)))
+        data = io.BytesIO()
+        figure.savefig(data, format="png", dpi=DPI)
         plt.close(figure)
+    panels.append(Image.open(data))
 
 
-def svg(figure: plt.Figure, alt: str) -> str:
-    """A figure as a part of a page, in its colours; ``alt`` is HTML."""
-    text = io.StringIO()
-    figure.savefig(text, format="svg", transparent=True, metadata={"Date": None})
-    made = text.getvalue()
-    made = re.sub(r"<metadata>.*?</metadata>\s*|<!--.*?-->\s*", "", made, flags=re.DOTALL)
-    made = re.sub(r"font: ([\d.]+)px [^;\"]*", r"font-size: \1px", made[made.index("<svg") :])
-    for colour, here in IN_PAGE.items():
-        made = made.replace(colour, here)
-    width = figure.get_figwidth() * 96
-    size = f'<svg style="max-width: {width:.0f}px" role="img" aria-label="{alt}"'
-    return re.sub(r'<svg[^>]*?(viewBox="[^"]*")[^>]*', rf"{size} \1", made, count=1)
+def save_panels(panels: Panels, path: Path) -> None:
+    """Write panels of equal size side by side, in full rows."""
+    width, height = panels[0].size
+    fitting = range(1, max(1, MAX_WIDTH // width) + 1)
+    columns = max(count for count in fitting if len(panels) % count == 0)
+    whole = Image.new("RGB", (columns * width, len(panels) // columns * height), GROUND)
+    for index, one in enumerate(panels):
+        whole.paste(one, (index % columns * width, index // columns * height))
+    save_image(whole, path)
 
 
-def html(drawn: Drawn) -> str:
-    """The picture as a part of a page."""
-    return f'<div class="drawn">{"".join(drawn)}</div>'.replace("\n", " ")
+def save_image(image: Image.Image, path: Path) -> None:
+    """Write a PNG with a palette, which takes a third of the space."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    reduced = image.convert("RGB").quantize(PALETTE_SIZE, Image.Quantize.MAXCOVERAGE)
+    reduced.save(path, optimize=True)

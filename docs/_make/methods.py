@@ -1,6 +1,7 @@
-"""A page a method: from its docstrings, its signature, ``methods.toml``, and a run of it."""
+"""One page per method, from its docstrings, its signature, ``methods.toml`` and a run of it."""
 
 import inspect
+import json
 import re
 import tomllib
 from collections.abc import Mapping
@@ -12,7 +13,8 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import jinja2
 import numpy as np
-from drawing import COLOURS, SOFT, Drawn, html, panel
+from docstrings import to_markdown
+from drawing import COLOURS, SOFT, Panels, panel, save_panels
 
 import offbeat
 from offbeat.algorithms.gossip import Gossip
@@ -20,10 +22,10 @@ from offbeat.algorithms.server import ALGORITHMS
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-ROOMS = ("algorithms", "runtime", "topologies", "workers")
-SAID = tomllib.loads((HERE / "methods.toml").read_text())
-# The common tasks: eight workers, the slowest eight times slower; their minimisers differ, or not.
-TASKS = {"unlike": "least-squares(noise=0.1)", "alike": "least-squares(noise=0.1, spread=0)"}
+BEST_RUNS = HERE / "method_runs.json"  # what each picture shows, so that pages need no runs
+NOTES = tomllib.loads((HERE / "methods.toml").read_text())
+# The common tasks: eight workers, the slowest eight times slower; with different or equal minimisers.
+TASKS = {"non-IID": "least-squares(noise=0.1)", "IID": "least-squares(noise=0.1, spread=0)"}
 WORKERS, SPEEDS, SECONDS = 8, "1..8", 2000
 RATES = (0.1, 0.03, 0.01, 0.003, 0.001)  # of which the best is shown
 WINDOW = 64  # seconds of the picture of who computes when
@@ -45,7 +47,7 @@ class Ran:
 
 def tried(name: str, task: str) -> Ran:
     """Run it at smaller and smaller steps, keep the best."""
-    said = SAID["method"][name]
+    said = NOTES["method"][name]
     options = {"topology": "ring"} if gossips(name) else {}
     options |= {key: said[key] for key in ("work", "topology", "mode") if key in said}
     best, least = None, np.inf
@@ -54,7 +56,12 @@ def tried(name: str, task: str) -> Ran:
         work = {"work": options["work"].replace("RATE", str(rate))} if "work" in options else {}
         try:
             result = offbeat.run(
-                task, call, f"{WORKERS} {SPEEDS}", stop={"seconds": SECONDS}, **options | work
+                task,
+                call,
+                f"{WORKERS} {SPEEDS}",
+                stop={"seconds": SECONDS},
+                progress=False,
+                **options | work,
             )
         except offbeat.Diverged:
             continue
@@ -80,25 +87,25 @@ def yardsticks(name: str) -> tuple[str, str]:
     return ("dsgd", "dsgt") if gossips(name) else ("minibatch", "pure")
 
 
-def picture(runs: Mapping[str, Ran], beside: Mapping[str, list[Ran]]) -> str:
+def draw_picture(runs: Mapping[str, Ran], beside: Mapping[str, list[Ran]], path: Path) -> None:
     """Loss against time on both tasks beside two yardsticks, and who computed when."""
-    drawn = Drawn()
+    panels: Panels = []
     for data, ran in runs.items():
-        with panel(drawn, f"excess loss of {ran.name} in time, workers' data {data}") as axes:
+        with panel(panels) as axes:
             for other, dashes in zip(beside[data], ("--", ":"), strict=False):
                 axes.plot(other.seconds, other.loss, dashes, color=SOFT, lw=1, label=other.name)
             axes.plot(ran.seconds, ran.loss, color=COLOURS[0], lw=2, label=ran.name)
-            axes.set(yscale="log", xlabel="virtual seconds", title=f"f(x) - f*, data {data}")
+            axes.set(yscale="log", xlabel="virtual seconds", title=f"f(x) - f*, {data} data")
             axes.legend(fontsize=8)
-    with panel(drawn, f"which of eight workers computed when with {ran.name}") as axes:
+    with panel(panels) as axes:
         for worker in range(WORKERS):
             mine = ran.jobs[ran.jobs[:, 0] == worker]
             bars = [(start, end - start) for _, start, end in mine]
             shades = [(COLOURS[0], 0.95 if at % 2 else 0.55) for at in range(len(bars))]
             axes.broken_barh(bars, (worker - 0.4, 0.8), facecolors=shades)
         axes.set(xlim=(0, WINDOW), ylim=(WORKERS - 0.4, -0.6), xlabel="virtual seconds")
-        axes.set_title("who computes when, by worker")
-    return html(drawn)
+        axes.set_title("when each worker computes")
+    save_panels(panels, path)
 
 
 def values(annotation: Any) -> str:
@@ -120,8 +127,8 @@ def values(annotation: Any) -> str:
             for key, sign in signs.items()
             if hasattr(limit, key)
         ]
-        return ", ".join([*(["whole"] if inner[0] is int else []), *shown]) or values(inner[0])
-    return {bool: "true or false", int: "whole", float: "number", str: "text"}.get(annotation, "")
+        return ", ".join([*(["integer"] if inner[0] is int else []), *shown]) or values(inner[0])
+    return {bool: "true or false", int: "integer", float: "number", str: "text"}.get(annotation, "")
 
 
 def arguments(docstring: str | None) -> dict[str, str]:
@@ -138,7 +145,7 @@ def options(factory: Any) -> list[tuple[str, str, str, str]]:
     """Each option: its name, its default, what it can be, what it is."""
     made = inspect.unwrap(factory)
     module = inspect.getmodule(made)
-    everywhere = dict(SAID["option"])
+    everywhere = dict(NOTES["option"])
     for other in vars(module).values():  # "the other arguments are those of ..."
         if inspect.isfunction(other) and other.__module__ == module.__name__:
             everywhere |= arguments(other.__doc__)
@@ -148,11 +155,6 @@ def options(factory: Any) -> list[tuple[str, str, str, str]]:
         (key, repr(one.default), values(hints[key]), everywhere[key])
         for key, one in inspect.signature(made).parameters.items()
     ]
-
-
-def linked(text: str) -> str:
-    """Papers named by their number are links."""
-    return re.sub(r"arXiv:(\d{4}\.\d{5})", r"[arXiv:\1](https://arxiv.org/abs/\1)", text)
 
 
 def first(name: str) -> str:
@@ -172,65 +174,64 @@ def module_of(name: str) -> Any:
     return inspect.getmodule(inspect.unwrap(ALGORITHMS[name]))
 
 
-def page(name: str, drawn: str, ran: Ran) -> str:
-    """The page, in Markdown."""
+def write_page(name: str, run: Mapping[str, str]) -> str:
+    """Return a method's page; ``run`` has the command-line options of the run in its picture."""
     factory, module = ALGORITHMS[name], module_of(name)
-    path = Path(module.__file__).resolve()
-    source = path.read_text()
     template = jinja2.Template(
-        (HERE / "method.jinja").read_text(), undefined=jinja2.StrictUndefined
+        (HERE / "method.jinja").read_text(),
+        undefined=jinja2.StrictUndefined,
+        keep_trailing_newline=True,
     )
     more = inspect.cleandoc(factory.__doc__ or "").partition("\n\n")[2].partition("Args:\n")[0]
     return template.render(
         name=name,
-        first=first(name),
-        more=linked(more),
-        when=SAID["method"][name]["when"],
-        docstring=linked(inspect.cleandoc(module.__doc__ or "")),
+        first=to_markdown(first(name)),
+        more=to_markdown(more.strip()),
+        when=NOTES["method"][name]["when"],
+        docstring=to_markdown(inspect.cleandoc(module.__doc__ or "")),
         options=options(factory),
-        drawn=drawn,
-        ran=ran,
-        file=path.relative_to(ROOT),
-        begins=source[: source.index('"""', 3)].count("\n") + 3,
-        common=(TASKS["unlike"], WORKERS, SPEEDS, SECONDS),
+        run=run,
+        file=Path(module.__file__).resolve().relative_to(ROOT),
+        task=TASKS["non-IID"],
+        workers=WORKERS,
+        speeds=SPEEDS,
+        seconds=SECONDS,
     )
 
 
+def write_pages() -> dict[str, str]:
+    """Return the page of each method, by its name."""
+    runs = json.loads(BEST_RUNS.read_text())
+    if missing := set(ALGORITHMS) - runs.keys():
+        raise ValueError(f"{sorted(missing)} have no picture yet. Run make pictures.")
+    return {name: write_page(name, runs[name]) for name in runs}
+
+
 def contents(kind: str) -> str:
-    """A table of the methods with a ``server`` or of ``gossip``, and their places in the menu."""
-    names = [name for name in ALGORITHMS if gossips(name) == (kind == "gossip")]
+    """Return a table of the methods with a ``server``, or of the ``gossip`` methods."""
     link = "[{0}](https://arxiv.org/abs/{0})"
-    sources = [", ".join(map(link.format, papers(name))) for name in names]
     rows = [
-        f"| [`{name}`](methods/{name}.md) | {first(name)} | {source} |"
-        for name, source in zip(names, sources, strict=True)
+        f"| [`{name}`](methods/{name}.md) | {first(name)} | "
+        f"{', '.join(map(link.format, papers(name)))} |"
+        for name in json.loads(BEST_RUNS.read_text())
+        if gossips(name) == (kind == "gossip")
     ]
-    menu = [f"methods/{name}" for name in names]
-    table = ["| method | what it is | papers |", "|---|---|---|", *rows]
-    return "\n".join([*table, "", "```{toctree}", ":hidden:", "", *menu, "```", ""])
+    return "\n".join(["| Method | What it is | Papers |", "|---|---|---|", *rows])
 
 
-def write(folder: Path) -> None:
-    """Write all pages into ``folder``, if any source is newer."""
+def draw_pictures(folder: Path) -> None:
+    """Run every method, draw its picture into ``folder``, and record which run it shows."""
     names = list(ALGORITHMS)
-    if missing := set(names) ^ SAID["method"].keys():
+    if missing := set(names) ^ NOTES["method"].keys():
         raise ValueError(f"docs/_make/methods.toml and the methods differ in {missing}")
-    pages = [folder / f"{name}.md" for name in names]
-    sources = [*HERE.iterdir(), *(path for room in ROOMS for path in (ROOT / room).rglob("*.py"))]
-    newest = max(path.stat().st_mtime for path in sources)
-    if all(path.exists() and path.stat().st_mtime > newest for path in pages):
-        return
     with ProcessPoolExecutor(2) as pool:
         both = {data: pool.map(tried, names, [task] * len(names)) for data, task in TASKS.items()}
         runs = {data: dict(zip(names, some, strict=True)) for data, some in both.items()}
-        mine = [{data: some[name] for data, some in runs.items()} for name in names]
+        own = [{data: some[name] for data, some in runs.items()} for name in names]
         beside = [
             {data: [some[y] for y in yardsticks(name) if y != name] for data, some in runs.items()}
             for name in names
         ]
-        drawn = list(pool.map(picture, mine, beside))
-    folder.mkdir(exist_ok=True)
-    for old in {path.stem for path in folder.glob("*.md")} - set(names):
-        (folder / f"{old}.md").unlink()
-    for path, name, one, some in zip(pages, names, drawn, mine, strict=True):
-        path.write_text(page(name, one, some["unlike"]))
+        list(pool.map(draw_picture, own, beside, [folder / f"{name}.png" for name in names]))
+    best = {name: {"algorithm": run.call, **run.options} for name, run in runs["non-IID"].items()}
+    BEST_RUNS.write_text(json.dumps(best, indent=1) + "\n")

@@ -1,4 +1,4 @@
-"""The pictures of the pages on concepts: drawn from runs, where there is something to run."""
+"""The pictures of the concept pages, drawn from real runs."""
 
 import tempfile
 from collections.abc import Callable
@@ -7,7 +7,7 @@ from typing import Any
 
 import matplotlib.pyplot as plt
 import numpy as np
-from drawing import COLOURS, GROUND, INK, SOFT, Drawn, panel
+from drawing import COLOURS, GROUND, INK, SOFT, Panels, panel
 
 import offbeat
 from offbeat.algorithms.compression import COMPRESSORS
@@ -43,10 +43,10 @@ def lanes(axes: plt.Axes, names: list[str], seconds: float) -> None:
     axes.spines["left"].set_visible(False)
 
 
-def virtual_time(drawn: Drawn) -> None:
+def virtual_time(panels: Panels) -> None:
     """Each arrival is an event; the clock jumps from one to the next."""
     trace = few("pure", 7).trace
-    with panel(drawn, "jobs of three workers and their arrivals at the server", WIDE, 2.4) as axes:
+    with panel(panels, WIDE, 2.4) as axes:
         bars(axes, trace, lambda row: "")
         for time, worker, step in zip(
             *(column(trace, key) for key in ("time_s", "worker", "step")), strict=True
@@ -56,12 +56,12 @@ def virtual_time(drawn: Drawn) -> None:
         lanes(axes, ["worker 0", "worker 1", "worker 2", "step"], 7.3)
 
 
-def staleness(drawn: Drawn) -> None:
+def staleness(panels: Panels) -> None:
     """One job's staleness, and the histogram of a run's."""
     trace = few("pure", 9.5).trace
     slow = trace[column(trace, "worker") == 2][1]
     read, step = (int(column(slow[None], key)[0]) for key in ("read_step", "step"))
-    with panel(drawn, "the model's steps while one job is under way") as axes:
+    with panel(panels) as axes:
         times = np.r_[0.0, column(trace, "time_s")]
         axes.step(times, np.arange(len(times)), where="post", color=SOFT)
         start, end = column(slow[None], "start_s")[0], column(slow[None], "end_s")[0]
@@ -69,20 +69,20 @@ def staleness(drawn: Drawn) -> None:
         axes.annotate("", (end, step), (end, read), arrowprops=ARROW | {"color": COLOURS[1]})
         axes.text(end + 0.15, (read + step) / 2, f"tau = {step - read}", color=COLOURS[1])
         axes.text(start + 0.2, read - 1.4, f"a job with model {read}", color=COLOURS[2], va="top")
-        axes.set(xlabel="virtual seconds", title="steps of the server", xlim=(0, 9.6))
+        axes.set(xlabel="virtual seconds", title="server steps", xlim=(0, 9.6))
     run = offbeat.run("quadratic", "pure", "10 lognormal(0.5)", stop={"steps": 5000})
-    with panel(drawn, "how often each staleness occurs with ten workers") as axes:
+    with panel(panels) as axes:
         axes.bar(np.arange(len(run.histogram)), run.histogram, color=COLOURS[1])
         axes.axvline(mean := run.final["staleness_mean"], color=INK, lw=1, ls=":")
         axes.text(mean + 0.4, run.histogram.max(), f"mean {mean:.2f}", va="top")
         axes.set(xlabel="staleness tau", title="arrivals; ten jobs in flight", xlim=(-0.6, 30))
 
 
-def versions(drawn: Drawn) -> None:
+def versions(panels: Panels) -> None:
     """A job carries the model of its assignment, however long it waits in its worker's queue."""
     trace = few("random", 16, seed=1).trace
     times = np.r_[0.0, column(trace, "time_s")]
-    with panel(drawn, "jobs that wait in queues, with the step of their model", WIDE, 2.2) as axes:
+    with panel(panels, WIDE, 2.2) as axes:
         bars(axes, trace, lambda row: f"{column(row[None], 'read_step')[0]:.0f}")
         for row in trace:
             worker, read, start = (
@@ -97,11 +97,11 @@ def versions(drawn: Drawn) -> None:
         lanes(axes, ["worker 0", "worker 1", "worker 2"], 16)
 
 
-def gossip_round(drawn: Drawn) -> None:
+def gossip_round(panels: Panels) -> None:
     """Who waits for whom in synchronous gossip, and nobody in asynchronous."""
     for mode in ("synchronous", "asynchronous"):
         trace = few("dsgd", 9.5, topology="path", mode=mode).trace
-        with panel(drawn, f"three nodes of a path, {mode}", 3.7, 2.1) as axes:
+        with panel(panels, 3.7, 2.1) as axes:
             bars(axes, trace[column(trace, "end_s") <= 9.5], lambda row: "")
             if mode == "synchronous":
                 for time, node in zip(column(trace, "end_s"), column(trace, "worker"), strict=True):
@@ -113,15 +113,15 @@ def gossip_round(drawn: Drawn) -> None:
             axes.set_title(mode)
 
 
-def neighbours(drawn: Drawn) -> None:
+def neighbours(panels: Panels) -> None:
     """What two ends of a link know of each other, three ways."""
     ways = {
-        "one copy for all": ("h_j", "h_i", "sum of w h"),
-        "a copy a link": ("h_ij", "h_ij", "both ends know both"),
-        "running totals": ("sent in all", "seen in all", "directed"),
+        "one shared copy": ("h_j", "h_i", "sum of w h"),
+        "one copy per link": ("h_ij", "h_ij", "both ends keep both"),
+        "running totals": ("total sent", "total received", "directed"),
     }
     for at, (title, (left, right, below)) in enumerate(ways.items()):
-        with panel(drawn, f"{title}: {below}", 2.35, 1.7) as axes:
+        with panel(panels, 2.35, 1.7) as axes:
             both = at < 2
             arrow = ARROW | {"arrowstyle": "<|-|>" if both else "-|>", "color": SOFT}
             axes.annotate("", (0.78, 0.6), (0.22, 0.6), arrowprops=arrow)
@@ -134,30 +134,32 @@ def neighbours(drawn: Drawn) -> None:
             axes.axis("off")
 
 
-def bytes_sent(drawn: Drawn) -> None:
+def bytes_sent(panels: Panels) -> None:
     """What a message costs, and what it buys."""
     x = np.random.default_rng(0).standard_normal(1_000_000).astype(np.float32)
     texts = ("identity", "bf16", "natural", "qsgd(16)", "quantile(2)", "scaled-sign", "topk(0.01)")
     sizes = [
         COMPRESSORS.parse(text).compress(x, np.random.default_rng(0)).nbytes / 1e6 for text in texts
     ]
-    with panel(drawn, "megabytes of a message of a million numbers, by compressor") as axes:
+    with panel(panels) as axes:
         axes.barh(texts, sizes, color=COLOURS[0])
         for at, size in enumerate(sizes):
             axes.text(size + 0.05, at, f"{size:.2f}", va="center")
-        axes.set(xlim=(0, 4.7), ylim=(len(texts) - 0.4, -0.6), title="MB, a million numbers")
-    with panel(drawn, "excess loss against megabytes sent, with and without compression") as axes:
+        axes.set(
+            xlim=(0, 4.7), ylim=(len(texts) - 0.4, -0.6), title="MB per million float32 values"
+        )
+    with panel(panels) as axes:
         for at, method in enumerate(("dsgt(lr=0.1)", "beer(lr=0.05, gamma=0.2)")):
             stop = {"steps": 1500}
             result = offbeat.run("least-squares(100, rows=150)", method, 8, "ring", stop=stop)
             sent = result.column("bytes") / 1e6
             axes.plot(sent, result.column("loss"), color=COLOURS[at], label=result.name)
-        axes.set(yscale="log", xlabel="MB sent by all", title="f(x) - f*, ring of 8")
+        axes.set(yscale="log", xlabel="MB sent by all nodes", title="f(x) - f*, ring of 8")
         axes.set(xlim=(0, 8), ylim=(1e-9, 30))
         axes.legend()
 
 
-def replay(drawn: Drawn) -> None:
+def replay(panels: Panels) -> None:
     """A run and its replay lie on each other."""
     with tempfile.TemporaryDirectory() as place:
         options = {"stop": {"steps": 400}, "folder": Path(place) / "run", "seed": 1}
@@ -166,47 +168,32 @@ def replay(drawn: Drawn) -> None:
         trace = first.trace
     if not np.array_equal(first.x, again.x):
         raise AssertionError("a replay differs from its run")
-    with panel(drawn, "what a trace holds: who was when done with which job") as axes:
+    with panel(panels) as axes:
         bars(axes, trace[column(trace, "end_s") < 12], lambda row: "")
         lanes(axes, [f"worker {worker}" for worker in range(6)], 12)
-        axes.set_title("trace.jsonl: when each job began and ended")
-    with panel(drawn, "the loss of a run and of its replay, which is the same") as axes:
+        axes.set_title("trace.jsonl: start and end of each job")
+    with panel(panels) as axes:
         axes.plot(first.column("time_s"), first.column("loss"), color=COLOURS[4], lw=5, label="run")
         axes.plot(again.column("time_s"), again.column("loss"), color=INK, lw=1, label="replay")
-        axes.set(xlabel="virtual seconds", title="loss: the same bits", yscale="log")
+        axes.set(xlabel="virtual seconds", title="loss: bitwise identical", yscale="log")
         axes.legend()
 
 
-def partitions(drawn: Drawn) -> None:
+def partitions(panels: Panels) -> None:
     """Who has how many of which class."""
     for at, text in enumerate(("iid", "classes(2)", "dirichlet(0.3)", "quantity(0.5)")):
-        with panel(drawn, f"samples of each class that ten workers have: {text}") as axes:
+        with panel(panels) as axes:
             bubbles(axes, logistic("digits", partition=text).held(), color=COLOURS[at])
             axes.set(title=text)
 
 
-def who_next(drawn: Drawn) -> None:
-    """The first example: loss in time, and who computes when."""
-    results = {
-        method: offbeat.run(
-            "logistic(digits, partition=sorted, batch=16, l2=0.001)",
-            f"{method}(lr=0.05)",
-            offbeat.Fleet(workers=10, speeds="1..10", stragglers="1x10"),
-            stop={"seconds": 10_000},
-            seed=1,
-        )
-        for method in ("pure", "shuffled", "rescaled")
-    }
-    with panel(drawn, "loss of three methods against virtual seconds") as axes:
-        for colour, (name, result) in zip(COLOURS, results.items(), strict=False):
-            axes.plot(result.column("time_s"), result.column("loss"), color=colour, label=name)
-        axes.set(yscale="log", xlabel="virtual seconds", title="loss, digits by class")
-        axes.legend()
-    with panel(drawn, "shuffled assignment: which worker computes when") as axes:
-        trace = results["shuffled"].trace
-        for worker in range(10):
-            mine = trace[(column(trace, "worker") == worker) & (column(trace, "start_s") < 250)]
-            start, end = column(mine, "start_s"), column(mine, "end_s")
-            axes.barh([worker] * len(mine), end - start, 0.8, start, color=COLOURS[1])
-        lanes(axes, [str(worker) for worker in range(10)], 250)
-        axes.set_title("shuffled: who computes when, by worker")
+PICTURES = {
+    "virtual-time": virtual_time,
+    "staleness": staleness,
+    "job-queues": versions,
+    "gossip-round": gossip_round,
+    "neighbour-state": neighbours,
+    "compression": bytes_sent,
+    "replay": replay,
+    "partitions": partitions,
+}

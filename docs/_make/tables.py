@@ -1,8 +1,9 @@
-"""Tables of pages, from the code: what can be named, and what is said on the wire."""
+"""Reference tables that are generated from the code."""
 
 import ast
 import inspect
 from collections.abc import Iterable
+from importlib import import_module
 from itertools import pairwise
 from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
@@ -31,7 +32,14 @@ def named() -> str:
                 f"| `{name}` | {f'`{cell(given)}`' if given else ''} | {cell(about)} |"
                 for name, given, about in registry.describe()
             ]
-            parts += [f"## {family}", "", "| name | options | |", "|---|---|---|", *rows, ""]
+            parts += [
+                f"## {family.capitalize()}",
+                "",
+                "| Name | Options | Description |",
+                "|---|---|---|",
+                *rows,
+                "",
+            ]
     return "\n".join(parts)
 
 
@@ -70,13 +78,13 @@ def fields(struct: type[msgspec.Struct]) -> list[str]:
 
 def header() -> str:
     """The header, and what it says of an array."""
-    head = ["| | field | msgpack | |", "|---|---|---|---|"]
+    head = ["| Index | Field | msgpack type | Meaning |", "|---|---|---|---|"]
     return "\n".join([*head, *fields(wire.Header), "", "An array:", "", *head, *fields(wire.Array)])
 
 
 def spoken(kinds: Iterable[tuple[str, wire.Kind]]) -> str:
     """Each kind of message: the fields of its body, its arrays."""
-    rows = ["| kind | body | arrays | |", "|---|---|---|---|"]
+    rows = ["| Kind | Body | Arrays | Meaning |", "|---|---|---|---|"]
     for name, kind in kinds:
         hints = get_type_hints(kind.body, include_extras=True)
         body = ", ".join(f"`{key}` {kind_of(hints[key])}" for key in kind.body.__struct_fields__)
@@ -105,7 +113,7 @@ def limits() -> str:
         f"| `{name}` | {getattr(wire, name):,} |"
         for name in (*names, "INLINE_BYTES", "PIECE_BYTES")
     ]
-    return "\n".join(["| limit | |", "|---|---|", *rows])
+    return "\n".join(["| Limit | Value |", "|---|---|", *rows])
 
 
 def exits() -> str:
@@ -118,10 +126,10 @@ def exits() -> str:
 
     kinds = [one for one in below(OffbeatError) if one.__module__ == "offbeat"]
     rows = [
-        f"| {one.exit_code} | {{class}}`offbeat.{one.__name__}` | {one.__doc__.splitlines()[0]} |"
+        f"| {one.exit_code} | `offbeat.{one.__name__}` | {one.__doc__.splitlines()[0]} |"
         for one in sorted(kinds, key=lambda one: one.exit_code)
     ]
-    return "\n".join(["| exit code | error | |", "|---|---|---|", *rows])
+    return "\n".join(["| Exit code | Error | Meaning |", "|---|---|---|", *rows])
 
 
 def commands() -> str:
@@ -133,13 +141,36 @@ def commands() -> str:
             for key, one in command.commands.items():
                 add(one, f"{name} {key}")
             return
-        given = [one for one in command.params if one.name != "help"]
+        given = [one for one in command.params if one.name != "help" and not one.hidden]
         rows = [
             f"| `{', '.join(one.opts) if one.param_type_name == 'option' else one.name}` "
             f"| {cell(one.help or '')} |"
             for one in given
         ]
-        parts.extend([f"## {name}", "", command.help or "", "", "| | |", "|---|---|", *rows, ""])
+        parts.extend(
+            [
+                f"## {name}",
+                "",
+                command.help or "",
+                "",
+                "| Argument | Meaning |",
+                "|---|---|",
+                *rows,
+                "",
+            ]
+        )
 
     add(typer.main.get_command(app), "offbeat")
     return "\n".join(parts)
+
+
+def exports(module_name: str) -> str:
+    """Return the names that a module exports, each with the first line of its docstring."""
+    module = import_module(module_name)
+    rows = []
+    for name in module.__all__:
+        value = getattr(module, name)
+        if inspect.isclass(value) or inspect.isfunction(value):
+            summary = (inspect.getdoc(value) or "").partition("\n")[0]
+            rows.append(f"| `{name}` | {cell(summary.replace('``', '`'))} |")
+    return "\n".join(["| Name | Summary |", "|---|---|", *rows])

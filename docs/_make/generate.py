@@ -1,0 +1,95 @@
+"""Bring the generated parts of the docs up to date.
+
+    python docs/_make/generate.py              # make generate: text, in seconds
+    python docs/_make/generate.py --pictures   # make pictures: also runs what the pictures show
+
+A generated part of a page stands between ``<!-- generated: SOURCE ARGUMENTS -->`` and
+``<!-- end -->``, where SOURCE is a function of a module in this folder.
+"""
+
+import argparse
+import re
+import tempfile
+import textwrap
+from pathlib import Path
+
+import blocks
+import docstrings
+import methods
+import pictures
+import tables
+from drawing import Panels, save_image, save_panels
+from PIL import Image
+
+DOCS = Path(__file__).resolve().parents[1]
+ROOT = DOCS.parent
+IMAGES = DOCS / "images"
+PART = re.compile(r"^(<!-- generated: (.*?) -->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
+# Page -> the files that its code writes -> their names in docs/images.
+PAGE_PICTURES = {
+    "README.md": {"stragglers.png": "readme"},
+    "docs/tutorials/emulate-stragglers.md": {
+        "methods.png": "tutorial-stragglers",
+        "local-sgd.png": "tutorial-local-sgd",
+    },
+    "docs/tutorials/study-topologies.md": {
+        "exponential.png": "tutorial-graph",
+        "topologies.png": "tutorial-topologies",
+    },
+}
+
+
+def quote_example(path: str, start: str | None = None, end: str | None = None) -> str:
+    """Return a file as a code block: all of it, or from the line ``# [start]`` to ``# [end]``."""
+    text = (ROOT / path).read_text()
+    if start is not None:
+        text = text.split(f"# [{start}]\n")[1].split(f"# [{end}]")[0].rstrip()
+    language = {".py": "python", ".toml": "toml"}[Path(path).suffix]
+    code = textwrap.dedent(text).strip("\n")
+    return f"<!-- not run: tested as {path} -->\n```{language}\n{code}\n```"
+
+
+def generate_part(match: re.Match[str]) -> str:
+    """Return a generated part of a page, with its markers."""
+    source, *arguments = match[2].split()
+    if source == "example":
+        function = quote_example
+    else:
+        module, name = source.split(".")
+        function = getattr(
+            {"docstrings": docstrings, "methods": methods, "tables": tables}[module], name
+        )
+    return f"{match[1]}\n{function(*arguments).strip()}\n\n<!-- end -->"
+
+
+def generate_pages() -> dict[Path, str]:
+    """Return what each page should contain."""
+    written = [path for path in DOCS.rglob("*.md") if path.parent.name != "methods"]
+    pages = {path: PART.sub(generate_part, path.read_text()) for path in written}
+    for name, text in methods.write_pages().items():
+        pages[DOCS / "methods" / f"{name}.md"] = text
+    return pages
+
+
+def draw_pictures() -> None:
+    """Draw every picture of the docs again."""
+    for name, draw in pictures.PICTURES.items():
+        panels: Panels = []
+        draw(panels)
+        save_panels(panels, IMAGES / f"{name}.png")
+    methods.draw_pictures(IMAGES / "methods")
+    for page, names in PAGE_PICTURES.items():
+        with tempfile.TemporaryDirectory() as folder:
+            blocks.run_page(ROOT / page, Path(folder))
+            for file, name in names.items():
+                save_image(Image.open(Path(folder, file)), IMAGES / f"{name}.png")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--pictures", action="store_true", help="also draw the pictures")
+    if parser.parse_args().pictures:
+        draw_pictures()
+    for path, text in generate_pages().items():
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(text)
