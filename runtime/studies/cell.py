@@ -1,8 +1,7 @@
 """One cell of a study: an experiment of one seed, and what is kept of its run.
 
-Cells that differ in their step size alone have the same arrivals, and so have those of other seeds
-where nothing about arrivals is drawn.  They can be a *stack*: one run, whose model is theirs side
-by side, and whose step size is a vector.
+Cells that differ only in their learning rate have the same arrivals. They can run as a *stack*: one
+run whose model is the concatenation of theirs, and whose learning rate is a vector.
 """
 
 import hashlib
@@ -14,7 +13,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import lru_cache
 from importlib.metadata import version
-from itertools import chain, groupby
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,7 +24,6 @@ from offbeat.algorithms.server.delay_adaptive import DelayAdaptive
 from offbeat.algorithms.server.method import (
     Buffer,
     DiscardStale,
-    Finisher,
     Method,
     Schedule,
     StalenessWeight,
@@ -51,9 +48,7 @@ from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.topologies.spectral import WINDOW, effective_gap
 from offbeat.workers.probes.landscape import between, hill
 from offbeat.workers.tasks.contract import ours
-from offbeat.workers.tasks.empirical import EmpiricalRisk
 from offbeat.workers.tasks.scope import EvaluationScope, use_scope
-from offbeat.workers.tasks.shards import nbytes
 from offbeat.workers.tasks.side_by_side import SideBySide
 
 MOST_TAUS = 1000  # of the staleness histogram; the last one stands for all beyond
@@ -67,12 +62,10 @@ PROBED_SAMPLES = 128  # on which a torch task is evaluated to learn which metric
 MOST_GAP = 2000  # nodes up to which gaps are computed in passing
 MOST_STACKED = 8  # cells
 STACK_NUMBERS = 2**15  # of their models together; of more, arithmetic is all that takes time
-STACK_DATA_BYTES = 2**25  # of the data of further seeds, each of which has it in its own order
 # What may be said of stacked cells: nothing that looks at a model, its size, or the wall clock.
 STACKED_KEYS = {"task", "algorithm", "fleet", "stop", "evaluate", "record", "seed", "files"}
 STACKED_TASKS = "logistic", "mlp", "quadratic"  # whose memory does not grow with a batch's data
 STACKED_RULES = Buffer, DelayAdaptive, DiscardStale, StalenessWeight
-UNDRAWN_SPEEDS = "constant", "list", "periodic", "trace"
 STACKED_BUDGETS = ("steps", "seconds", "gradients")
 BUDGETS = (*STACKED_BUDGETS, "epochs")  # in which a run's length is known before it
 
@@ -236,20 +229,15 @@ def _gap(spec: str) -> float:
 def stacks(work: Sequence[CellJob], jobs: int) -> list[list[CellJob]]:
     """Those of ``work`` that can run together; few enough in each to keep ``jobs`` cores busy."""
     most = min(MOST_STACKED, max(1, len(work) // (2 * jobs - 1)))
-    alike: dict[str, dict[int, list[CellJob]]] = defaultdict(lambda: defaultdict(list))
+    groups: dict[str, list[CellJob]] = defaultdict(list)
     for job in work:
         if job.folder is None and isinstance(method := job.table.get("algorithm"), dict):
-            rest = job.table | {"algorithm": method | {"lr": None}, "seed": None}
-            alike[json.dumps(rest, sort_keys=True, default=str)][job.table["seed"]].append(job)
+            without_lr = job.table | {"algorithm": method | {"lr": None}}
+            groups[json.dumps(without_lr, sort_keys=True, default=str)].append(job)
     found = []
-    for seeds in alike.values():
-        groups = [*seeds.values()]
-        if sum(map(len, groups)) == 1 or not _stackable(table := groups[0][0].table):
-            continue
-        if _undrawn(table):  # the cells of a seed share most, and stay together
-            few = max(1, most // max(map(len, groups)))
-            groups = [[*chain(*some)] for some in _cut(groups, few)]
-        found += [stack for group in groups for stack in _cut(group, most)]
+    for group in groups.values():
+        if len(group) > 1 and _stackable(group[0].table):
+            found += _cut(group, most)
     return [stack for stack in found if len(stack) > 1]
 
 
@@ -257,17 +245,6 @@ def _cut(items: list[Any], most: int) -> list[list[Any]]:
     """As few parts of at most so many as can be, of about one size."""
     size = math.ceil(len(items) / math.ceil(len(items) / most))
     return [items[at : at + size] for at in range(0, len(items), size)]
-
-
-def _undrawn(table: dict[str, Any]) -> bool:
-    """Whether who arrives when is the same for every seed, in a cell that is ``_stackable``."""
-    fleet, method = make_fleet(table.get("fleet", {})), make_part(ALGORITHMS, table["algorithm"])
-    law = fleet.law().spec
-    return (
-        (law is not None and law.name in UNDRAWN_SPEEDS)
-        and not (fleet.jitter_s or fleet.availability)
-        and type(method.schedule.order) is Finisher
-    )
 
 
 def _stackable(table: dict[str, Any]) -> bool:
@@ -291,34 +268,22 @@ def _stackable(table: dict[str, Any]) -> bool:
     )
 
 
-def _data_bytes(task: Any) -> int:
-    """Bytes of the data of one of ``STACKED_TASKS``."""
-    if isinstance(task, EmpiricalRisk):
-        return nbytes(task.shards.features)
-    return sum(getattr(part, "nbytes", 0) for part in vars(task).values())
-
-
 def run_stack(stack: Sequence[CellJob]) -> dict[str, bytes]:
     """The lines that ``run`` would answer, by cell, each with its share of the seconds.
 
     None of them where models are large, or one fails: these cells are to run alone.
     """
     began_s, count = time.perf_counter(), len(stack)
-    seeds = [job.table["seed"] for job in stack]
     try:
         first = one(stack[0].table)
         if 2 * first.task.dim > STACK_NUMBERS:
             return {}
-        others = {job.table["seed"]: job.table for job in stack if job.table["seed"] != seeds[0]}
         parts = _cut([*stack], STACK_NUMBERS // first.task.dim)
-        if len(others) * _data_bytes(first.task) > STACK_DATA_BYTES:
-            parts = [[*same] for _, same in groupby(stack, lambda job: job.table["seed"])]
         if len(parts) > 1:
             del first  # with its data
             smaller = (run_stack(part) for part in parts if len(part) > 1)
             return {key: line for lines in smaller for key, line in lines.items()}
-        tasks = {seed: one(table).task for seed, table in others.items()}
-        task = SideBySide(tasks | {seeds[0]: first.task}, seeds)
+        task = SideBySide({first.seed: first.task}, [first.seed] * count)
         methods = [make_part(ALGORITHMS, job.table["algorithm"]) for job in stack]
         lr = np.repeat([method.rules[-1].lr for method in methods], first.task.dim)
         methods[0].rules[-1].lr = lr

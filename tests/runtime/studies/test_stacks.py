@@ -94,49 +94,5 @@ def test_a_step_size_that_diverges_costs_its_own_cell_alone(tmp_path):
     assert [*map(timeless, lines)] == [timeless(cell.decode(cell.run(job))) for job in jobs(of)]
 
 
-STEADY = "6 1..3 stragglers=1x5"
-OUTAGE = {"workers": 6, "outages": [{"worker": 1, "from_s": 2.5, "to_s": 7.0}]}
-
-
-@pytest.mark.each(2)
-@pytest.mark.parametrize("rates", [[0.01], [0.01, 0.02]], ids=str)
-@pytest.mark.parametrize(
-    "changed",
-    [
-        *({"algorithm": name} for name in ("pure(wait=2)", "delay-adaptive", "rennala")),
-        *({"task": task} for task in TASKS),
-        *({"fleet": fleet} for fleet in ("3 [1, 2.5, 4] latency_s=0.2", "6 periodic(5)")),
-        *({"fleet": OUTAGE | {"on_outage": way}} for way in ("pause", "lose", "reassign")),
-    ],
-    ids=str,
-)
-def test_seeds_with_the_same_arrivals_stack_to_the_bit(changed, rates):
-    (stack,) = cell.stacks(jobs(made(rates, 3, **{"fleet": STEADY} | changed)), 1)
-    together = [timeless(cell.decode(text)) for text in cell.run_stack(stack).values()]
-    assert together == [timeless(cell.decode(cell.run(job))) for job in stack]
-    assert len({cell.decode(text)["final"]["loss"] for text in together}) == 3 * len(rates)
-
-
-@pytest.mark.parametrize(
-    "changed",
-    [
-        *({"algorithm": name} for name in ("random", "shuffled", "minibatch(batch=3)")),
-        *({"fleet": f"6 {law}"} for law in ("lognormal(per=worker)", "markov", "1 jitter_s=0.1")),
-        {"fleet": "6 availability=failures(5, 2)"},
-    ],
-    ids=str,
-)
-def test_seeds_that_draw_their_arrivals_do_not(changed):
-    assert cell.stacks(jobs(made([0.01], 3, **{"fleet": STEADY} | changed)), 1) == []
-
-
-@pytest.mark.parametrize("task", ["logistic:digits", "quadratic"])
-def test_large_data_is_not_held_once_a_seed(task, monkeypatch):
-    monkeypatch.setattr(cell, "STACK_DATA_BYTES", 100)
-    (stack,) = cell.stacks(jobs(made(seeds=2, fleet=STEADY, task=task)), 1)
-    assert [cell.decode(text)["stacked"] for text in cell.run_stack(stack).values()] == [3] * 6
-
-
-def test_seeds_of_recorded_times_stack_too(tmp_path):
-    (path := tmp_path / "times.csv").write_text("worker,seconds\n0,1.0\n0,2.5\n1,0.7\n1,3.0\n")
-    test_seeds_with_the_same_arrivals_stack_to_the_bit({"fleet": f"trace:{path}"}, [0.01])
+def test_cells_of_different_seeds_are_not_stacked():
+    assert cell.stacks(jobs(made([0.01], 3, fleet="6 1..3")), 1) == []
