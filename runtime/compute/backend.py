@@ -17,7 +17,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Message
-from offbeat.algorithms.compression.absmax import Rounding
 from offbeat.runtime.base.tensors import fetch, finite, is_tensor, joined, keep_freed
 from offbeat.runtime.base.trial import BATCHES
 from offbeat.runtime.compute import moments
@@ -137,15 +136,6 @@ class Runner:
         self._before: dict[int, Kept] = {}  # moments that stay here, before the last job
         self._apart, self._moments = self.task.apart, moments.names(work)
         self._batches = may_batch(task) and may_batch(work)
-        self._leaving: Job | None = None  # which h has yet to follow; see ``RoundedInTransit``
-
-    def settle(self) -> None:
-        """Do what could wait until the last result had left; else the next job does."""
-        if (job := self._leaving) is not None:
-            assert isinstance(self.work, Compressed)
-            kept, at = self._kept[job.worker], (job.x, job.shard, job.draw)
-            _, kept[SENT] = self.work.receive(kept[SENT][0], job.payload.dense()[0], *at)
-            self._leaving = None
 
     def compute(self, jobs: Sequence[Job]) -> list[Job]:
         """``jobs`` with their results, at once where models are small and the workers differ."""
@@ -157,7 +147,6 @@ class Runner:
         return list(jobs)
 
     def _batch(self, jobs: list[Job]) -> None:
-        self.settle()
         began_s = time.perf_counter()
         mine = [self._keeps(job) for job in jobs]
         staying = self._moments if STAMP in mine[0] else ()
@@ -170,10 +159,7 @@ class Runner:
             for name in mine[0]
         }
         losses, payloads, message = results(self.task, self.work, jobs, kept, self._apart)
-        if isinstance(message, Rounding):
-            sent: Any = [message]
-        else:
-            sent = fetch(payloads) if message is None else message.encode()
+        sent = fetch(payloads) if message is None else message.encode()
         if staying:
             kept[STAMP] = moments.stamps(len(jobs))
         fetched = {name: fetch(held) for name, held in kept.items() if name not in (SENT, *staying)}
@@ -185,8 +171,6 @@ class Runner:
                 self._kept[job.worker] = {name: held[j : j + 1] for name, held in kept.items()}
             row = {name: held[j : j + 1] for name, held in fetched.items()}
             job.answered(loss, sent[j], row, spent_s)
-        if isinstance(message, Rounding) and SENT in kept:
-            (self._leaving,) = jobs
 
     def _keeps(self, job: Job) -> Kept:
         if job.kept is None and job.worker in self._kept:

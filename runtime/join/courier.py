@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.absmax import Absmax, Rounding
+from offbeat.algorithms.compression.absmax import Absmax
 from offbeat.runtime.base.errors import ComputeError, ConfigError
 from offbeat.runtime.base.logs import FIRST_S, REMIND_S, log
 from offbeat.runtime.base.model_state import Digests
@@ -116,7 +116,7 @@ class Courier(Worker):
         """Have ``job`` taken to the server; its result is not to be changed before it is there."""
         # The loop's first model travels as it is, and so does what is not finite.
         if self._compressor is not None and job.steps and finite(job.payload):
-            job.payload = Rounding(self._compressor, job.payload)
+            job.payload = self._compressor.compress(job.payload).encode()[0]
         with self._changed:
             self.spoke.answer(job, time.monotonic())
         os.eventfd_write(self._wake, 1)

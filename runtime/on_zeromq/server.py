@@ -2,10 +2,6 @@
 
 The socket is drained on its own descriptor, in the run's thread: no other loop, no queue between
 threads.  While the run evaluates or saves, messages wait in the socket.
-
-Small results that are there together are a batch: all are read, then applied, then answered, which
-wakes ZeroMQ's thread once.  Nothing is waited for to fill one, and a large result, or any other
-message, is its end.
 """
 
 import select
@@ -45,8 +41,6 @@ if TYPE_CHECKING:
 
 log = getLogger("offbeat.net")
 LATE = 2  # ticks that the clock may wait for the end of what is there to be read
-BATCH_BYTES = 2**15  # of results that are handed on together
-BATCH_S = 0.001  # after a batch came, jobs that are submitted wait for no others
 WAIT_S = 0.5  # for the first loop, before signals are looked at
 FIRST = -1  # serial of the job that asks for a model, and is none of the run's
 START_S = 60.0  # for the workers of this machine to be there
@@ -78,8 +72,6 @@ class ZmqBackend(ComputeBackend):
         spoken = of_work(experiment.task, x, experiment.work, experiment.moments_stay)
         self._nursery: Nursery | None = None
         self._done, self._stop_reason = False, "the server stops"
-        self._gathered = self._full = 0  # events of the next batch; ``bytes_in`` at which it ends
-        self._unanswered, self._answer_s = 0, 0.0  # of the last batch; until when answers may wait
         self._claim = Claim(folder)
         identify(run=self._claim.run, node=SERVER, incarnation=self._claim.incarnation)
         self._ears = Listener(
@@ -193,13 +185,7 @@ class ZmqBackend(ComputeBackend):
     # -- ComputeBackend ------------------------------------------------------------------------
 
     def submit(self, job: Job) -> None:
-        self._hub.submit(job, now_s := time.monotonic())
-        self._unanswered -= 1
-        if self._unanswered <= 0 or now_s >= self._answer_s:
-            self._send()
-
-    def flush(self) -> None:
-        self._unanswered = 0
+        self._hub.submit(job, time.monotonic())
         self._send()
 
     def cancel(self, job: Job) -> None:
@@ -209,10 +195,9 @@ class ZmqBackend(ComputeBackend):
     def collect(self, timeout_s: float) -> Sequence[ComputeEvent]:
         hub, descriptor = self._hub, [self._descriptor]
         end_s = time.monotonic() + timeout_s
-        self.flush()
         while True:
-            self._gathered, self._full = len(hub.events), hub.bytes_in + BATCH_BYTES
-            empty = self._ears.drain(self._send, self._enough)
+            # Return each result at once, so that its worker gets a job while others are read.
+            empty = self._ears.drain(self._send, until=hub.events)
             # What was not acknowledged is sent again only once all that came has been read; but
             # who never stops talking does not stop the clock.
             if (now_s := time.monotonic()) >= self._tick_s + (
@@ -221,12 +206,11 @@ class ZmqBackend(ComputeBackend):
                 self._tick(now_s)
             if hub.events:
                 self._send()
-                events = self._batch()
+                events = self._take_events()
                 if self.loop_model is not None:
                     for event in events:
                         if isinstance(event, Job):
                             self.loop_model.update(event.worker, event.buffers)
-                self._unanswered, self._answer_s = len(events), now_s + BATCH_S
                 return events
             if now_s >= end_s:
                 self._send()
@@ -238,7 +222,7 @@ class ZmqBackend(ComputeBackend):
                 if hub.held:
                     self._send()
 
-    def _batch(self) -> list[ComputeEvent]:
+    def _take_events(self) -> list[ComputeEvent]:
         """What has happened; but results count before it is told that who sent one has left.
 
         Nothing else may wait: who is back would be given a job without what it has to know.
@@ -249,13 +233,6 @@ class ZmqBackend(ComputeBackend):
             events = hub.events
         hub.events = hub.events[len(events) :]
         return events
-
-    def _enough(self) -> bool:
-        """Whether the batch is at its end: it is large, or the last message was no result."""
-        events, before = self._hub.events, self._gathered
-        self._gathered = len(events)
-        grows = len(events) > before and type(events[0]) is type(events[-1]) is Job
-        return bool(events) and not (grows and self._hub.bytes_in < self._full)
 
     def status(self) -> dict[str, Any]:
         return self._hub.status(time.monotonic())

@@ -35,7 +35,6 @@ from offbeat.runtime.protocol.worker import WorkerProtocol
 from offbeat.runtime.transport import keys, sockets
 from offbeat.runtime.transport.metrics import Exporter
 from offbeat.runtime.ways.find import outward
-from offbeat.workers.compressed import RoundedInTransit
 from offbeat.workers.tasks import device as devices
 
 LEAVE_S = 10.0  # for the job or task at hand, once the process is asked to end
@@ -192,8 +191,6 @@ class Worker:
             elif not spoke.clogged and (job := spoke.take()) is not None:
                 self._compute(job)  # all of the last result is ZeroMQ's by now
                 self._send()
-            if self._runner is not None and not spoke.clogged:
-                self._runner.settle()
 
     def status(self) -> dict[str, Any]:
         """How it goes, for metrics."""
@@ -259,8 +256,6 @@ class Worker:
         while self.spoke.outbox or self.spoke.feed(time.monotonic()):
             outbox, self.spoke.outbox = self.spoke.outbox, []
             for frames in outbox:
-                if callable(frames[-1]):  # see ``parcels``; those before it are on their way
-                    frames[-1] = frames[-1]()
                 if self.spoke.state == "over":  # its last word is not sent again
                     self._socket.poll(sockets.LINGER_MS, zmq.POLLOUT)
                 self._unsent = bool(sockets.send(self._socket, frames))
@@ -409,4 +404,4 @@ def built(text: str, device: str) -> tuple[Runner, Any]:
         sys.modules["torch"].set_num_threads(1)
     x = task.initial(table["seed"])
     stay = table.get("clock") != "virtual" and not table["record"].get("moments", True)
-    return Runner(task, RoundedInTransit.of(work)), of_work(task, x, work, stay)
+    return Runner(task, work), of_work(task, x, work, stay)

@@ -8,13 +8,12 @@ what this run can need before a byte of payload is looked at, and nothing is eve
 Arrays of up to ``INLINE_BYTES`` travel in the header: a frame of their own costs more than a copy.
 Arrays larger than ``PIECE_BYTES`` follow their message in pieces, messages of kind "piece", which
 the receiver copies into one buffer: twice as fast as one long frame, and nothing waits behind it.
-Pieces of ``absmax`` are rounded as they leave, and read as they come.
 """
 
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
@@ -22,7 +21,6 @@ import numpy as np
 from msgspec import Meta, Struct
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.absmax import Reading, Rounding
 from offbeat.algorithms.compression.contract import decode
 from offbeat.runtime.base.errors import (
     BadArray,
@@ -148,21 +146,15 @@ def parcels(kind: str, body: Body, arrays: Mapping[str, Any] | None = None) -> l
     Args:
         kind: of message.
         body: the kind's own fields.
-        arrays: name -> contiguous array, or the bytes of a compressor's frame, or a ``Rounding``;
-            the frames of its pieces are functions that make them, to be called as they leave.
+        arrays: name -> contiguous array, or the bytes of a compressor's frame.
     """
     headers, frames, pieces, few = [], [], [], min(INLINE_BYTES, PIECE_BYTES)
     for name, value in (arrays or {}).items():
         if isinstance(value, np.ndarray):
             flat = np.ascontiguousarray(value).data.cast("B")
             one = Array(name, value.dtype.str, value.shape, "raw", flat.nbytes)
-        elif isinstance(value, Rounding) and (size := value.nbytes) > PIECE_BYTES:
-            headers.append(Array(name, "|u1", (size,), "coded", size))
-            for at in range(0, size, PIECE_BYTES):
-                pieces.append(_piece(at, partial(value.piece, at, at + PIECE_BYTES)))
-            continue
         else:
-            flat = memoryview(value.encode()[0] if isinstance(value, Rounding) else value)
+            flat = memoryview(value)
             one = Array(name, "|u1", (flat.nbytes,), "coded", flat.nbytes)
         headers.append(one)
         if flat.nbytes <= few:
@@ -355,7 +347,6 @@ class Assembly:
         self._message: Received | None = None  # whose pieces are coming
         self._buffer: NDArray[np.uint8] = np.empty(0, np.uint8)
         self._filled = 0
-        self._reading: Reading | None = None  # of the buffer, where that can begin early
 
     def take(self, message: Received) -> Received | None:
         """``message``, or the one that its piece makes whole, or None.
@@ -379,18 +370,12 @@ class Assembly:
             raise BadArray(f"a piece at {at} to {end}, where {self._filled} comes next")
         self._buffer[at:end] = np.frombuffer(part, np.uint8)
         self._filled = end
-        whole, one = self._message, self._message.missing[0]
-        spec = self._kinds[whole.head.kind].arrays[one.name]
-        if at == 0 and one.codec == "coded" and not spec.loose:
-            expected = math.prod(spec.shape), _NUMPY[spec.dtype]
-            if Reading.fits(part, *expected):
-                self._reading = Reading(self._buffer.data, *expected)
-        if (reading := self._reading) is not None:
-            reading.upto(end)
         if end < len(self._buffer):
             return None
-        array = reading.row.reshape(spec.shape) if reading else opened(one, spec, self._buffer.data)
-        whole.arrays[whole.missing.pop(0).name], self._reading = array, None
+        whole = self._message
+        one = whole.missing.pop(0)
+        spec = self._kinds[whole.head.kind].arrays[one.name]
+        whole.arrays[one.name] = opened(one, spec, self._buffer.data)
         if whole.missing:
             self._open()
             return None

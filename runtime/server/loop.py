@@ -9,9 +9,7 @@ The rest is what a run needs around it: stop rules between arrivals, records, ch
 import copy
 import math
 import operator
-import sys
 import time
-import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
@@ -44,7 +42,6 @@ from offbeat.workers.tasks.scope import use_scope
 from offbeat.workers.traces import UNEVEN
 from offbeat.workers.work import Gradient, LocalSteps, hears
 
-IN_PLACE_BYTES = 2**20  # of a model whose memory the next one takes, where nobody else holds it
 MAX_SCHEDULED_STEPS = 2**40
 MAX_WARMUP_STEPS = 10**5  # that are searched for a schedule's peak
 
@@ -74,16 +71,7 @@ class ServerState:
         return self._workers.outstanding
 
     def apply(self, delta: NDArray) -> None:
-        out = None
-        # Two references are this state's and the question's; a job, view or socket is a third.
-        if (
-            self.x.nbytes >= IN_PLACE_BYTES
-            and self.x.flags.owndata
-            and (sys.getrefcount(self.x), weakref.getweakrefcount(self.x)) == (2, 0)
-        ):
-            out = self.x
-            out.setflags(write=True)
-        x = np.subtract(self.x, delta, out, dtype=self.x.dtype)  # a step's factors may be double
+        x = np.subtract(self.x, delta, dtype=self.x.dtype)  # delta may be double precision
         x.setflags(write=False)  # jobs in flight hold it
         self.x = x
         self.step += 1

@@ -1,7 +1,7 @@
 """The ROUTER at which a process listens: whom it lets in, what comes, and who is cut off."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from functools import cached_property
 from logging import WARNING
 from pathlib import Path
@@ -62,12 +62,10 @@ class Listener:
         if self.gate is not None and self.own is not None:
             self.gate.self_test(keys.knock(self.endpoint), self.own.public)
 
-    def drain(
-        self, answer: Callable[[], None] | None = None, enough: Callable[[], bool] = lambda: False
-    ) -> bool:
+    def drain(self, answer: Callable[[], None] | None = None, until: Sized = ()) -> bool:
         """Have what is there heard, and each message answered; whether that was all.
 
-        Once that is ``enough``, the rest can wait.
+        Once something is in ``until``, the rest can wait.
         """
         router, guard, protocol = self.router, self.guard, self.protocol
         for _ in range(AT_ONCE):
@@ -89,7 +87,7 @@ class Listener:
                 guard.judge(one, node, blame)
             if protocol.cuts:
                 guard.cut(protocol.cuts)
-            if enough():
+            if until:
                 return False
         return False
 

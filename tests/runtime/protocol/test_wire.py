@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.msgpack import encode as encoded
 
-from offbeat.algorithms.compression import COMPRESSORS, decode
-from offbeat.algorithms.compression.absmax import SPAN, Rounding, absmax
+from offbeat.algorithms.compression import COMPRESSORS
+from offbeat.algorithms.compression.absmax import SPAN, absmax
 from offbeat.runtime.base.errors import (
     BadArray,
     BadHeader,
@@ -384,7 +384,7 @@ def test_pieces_are_of_what_is_large():
         wire.Reader("r", small).read(frames)
 
 
-# -- What is rounded while it travels --------------------------------------------------------------
+# -- Compressed arrays in pieces -------------------------------------------------------------------
 
 LONG = np.random.default_rng(0).standard_normal(5 * SPAN + 3, np.float32)
 
@@ -396,24 +396,19 @@ def rounded(monkeypatch, payload):
     read, assembly = wire.Reader("r", kinds).read, wire.Assembly(kinds)
 
     def take(frames):
-        return assembly.take(read([frame() if callable(frame) else frame for frame in frames]))
+        return assembly.take(read(frames))
 
     return posts("result", (1, 0.0, 0.0), {"payload": payload}), take
 
 
 @pytest.mark.parametrize(("bits", "block"), [(8, 1024), (4, 1024), (4, 7), (4, SPAN + 1)])
-def test_the_end_of_an_update_is_rounded_after_its_beginning_has_left(monkeypatch, bits, block):
-    compressor, x = absmax(bits, block), LONG.copy()
-    messages, take = rounded(monkeypatch, Rounding(compressor, x))
-    assert [take(frames) for frames in messages[:3]] == [None] * 3
-    x[0] = x[-1] = 9.0  # too late for the one, in time for the other
-    *_, whole = map(take, messages[3:])
-    x[0] = LONG[0]
-    at_once = compressor.compress(x)
-    np.testing.assert_array_equal(whole.arrays["payload"], at_once.dense())
-    np.testing.assert_array_equal(decode(at_once.encode()).dense(), at_once.dense())
-    assert messages[1][-1]() == at_once.encode()[0][: wire.PIECE_BYTES]  # if it is sent again
-    assert whole.head.arrays[0].nbytes == at_once.nbytes
+def test_a_quantised_update_is_reassembled_from_pieces(monkeypatch, bits, block):
+    message = absmax(bits, block).compress(LONG)
+    messages, take = rounded(monkeypatch, message.encode()[0])
+    *incomplete, whole = map(take, messages)
+    assert incomplete == [None] * (len(messages) - 1)
+    np.testing.assert_array_equal(whole.arrays["payload"], message.dense())
+    assert whole.head.arrays[0].nbytes == message.nbytes
 
 
 @pytest.mark.parametrize(
@@ -422,14 +417,14 @@ def test_the_end_of_an_update_is_rounded_after_its_beginning_has_left(monkeypatc
         (slice(8, 9), b"\x05", "5 bits"),
         (slice(13, 17), struct.pack("<f", np.inf), "not finite"),
         (slice(9000, 9001), b"\x80", "-128 steps"),
-        (slice(9000, 9001), b"", "early"),
-        (slice(9000, 9000), b"\x00", "too many"),
+        (slice(-1, None), b"", "early"),
+        (slice(10**9, None), b"\x00", "too many"),
     ],
 )
-def test_the_beginning_of_an_update_is_read_before_its_end_comes(monkeypatch, where, wrong, words):
+def test_a_corrupt_quantised_update_is_rejected(monkeypatch, where, wrong, words):
     frame = bytearray(absmax().compress(LONG).encode()[0])
     frame[where] = wrong
     messages, take = rounded(monkeypatch, frame)
     with pytest.raises(PeerError, match=words):
-        list(map(take, messages[:4]))
+        list(map(take, messages))
     assert len(messages) > 12

@@ -1,8 +1,6 @@
 """The virtual engine: laziness, stop rules, non-finite gradients, memory."""
 
 import tracemalloc
-import weakref
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -14,7 +12,6 @@ from offbeat.algorithms.server import Algorithm
 from offbeat.runtime.compute.backend import ALONE_BYTES
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.run.records import column
-from offbeat.runtime.server.loop import IN_PLACE_BYTES, ServerState
 from offbeat.workers.tasks import logistic, mlp, quadratic
 
 
@@ -257,31 +254,3 @@ def test_several_methods_at_once_are_refused_with_what_to_do():
 
 def test_what_offbeat_offers_is_listed():
     assert set(offbeat.__all__) == set(dir(offbeat))
-
-
-@pytest.mark.parametrize("holder", [None, np.asarray, np.ravel, memoryview, weakref.ref])
-def test_a_step_is_in_place_only_where_nobody_holds_the_version_before(holder):
-    """Ray's engine knows by weak references which models are in its store."""
-    server = SimpleNamespace(x=np.zeros(IN_PLACE_BYTES // 8), step=0)
-    place, held = id(server.x), holder and holder(server.x)
-    ServerState.apply(server, np.ones(server.x.size))
-    assert (id(server.x) == place) == (held is None)
-    assert (server.x == -1).all()
-    assert not server.x.flags.writeable
-
-
-@pytest.mark.parametrize("method", ["pure(wait=3)", "async-local-sgd(grace_s=2.0)"])
-def test_steps_in_place_keep_every_bit(monkeypatch, method):
-    parts = "quadratic(9, noise=0.3)", method, "4 lognormal(1.0)"
-    options = {"work": "local-steps(sgd, steps=2)", "stop": {"steps": 40}}
-    anew, apply, same = offbeat.run(*parts, **options), ServerState.apply, []
-
-    def watched(server, delta):
-        place = id(server.x)
-        apply(server, delta)
-        same.append(id(server.x) == place)
-
-    monkeypatch.setattr(ServerState, "apply", watched)
-    monkeypatch.setattr("offbeat.runtime.server.loop.IN_PLACE_BYTES", 0)
-    np.testing.assert_array_equal(offbeat.run(*parts, **options).x, anew.x)
-    assert 10 < sum(same) < 40
