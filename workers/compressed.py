@@ -22,7 +22,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Compressor, Message, identity
-from offbeat.algorithms.compression.absmax import Absmax, Rounding
 from offbeat.algorithms.compression.contract import Stack, made
 from offbeat.algorithms.compression.powersgd import LayerwisePowerSGD
 from offbeat.runtime.base.errors import ConfigError
@@ -30,7 +29,6 @@ from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.base.registry import Seed, Spec
 from offbeat.runtime.base.tensors import fetch, finite, is_tensor, library
 from offbeat.workers.feedback import FEEDBACK, Feedback, Jobs, beside
-from offbeat.workers.feedback.ef21 import EF21
 from offbeat.workers.layout import find_tensor_shapes
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work import WORK, Kept, OwnLoop, Work, hears, updated, width
@@ -150,8 +148,6 @@ class Compressed:
             message = self._compress_warm(updates, jobs, kept)
         else:
             message = self._message(updates, jobs)
-        if isinstance(message, Rounding):  # see ``RoundedInTransit``
-            return losses, updates[:, :0], message
         if not follows:
             return losses, message.dense(), message
         seen = message.dense(updates.device if there else None)
@@ -199,27 +195,12 @@ class Compressed:
 
 
 class RoundedInTransit(Compressed):
-    """The same, of one job at a time, whose update is rounded while it travels.
-
-    ``coded`` answers no update, and leaves h as it was: ``receive`` makes both, afterwards.
-    """
+    """Same as ``Compressed``; kept for programs that import it. The runtime does not use it."""
 
     @staticmethod
     def of(work: Work) -> Work:
-        """``work`` so, where nothing that travels with an update depends on its rounding."""
-        if (
-            type(work) is Compressed
-            and type(work.compressor) is Absmax
-            and type(work.feedback) in (Feedback, EF21)
-        ):
-            return RoundedInTransit(work.compressor, work.work, work.feedback, work.seed)
+        """Return ``work`` unchanged: updates are always quantised before they are sent."""
         return work
-
-    def _message(self, v: Any, jobs: Jobs) -> Message:
-        assert isinstance(self.compressor, Absmax)
-        if len(v) > 1 or v.dtype not in (np.float32, np.float64):
-            return super()._message(v, jobs)
-        return Rounding(self.compressor, np.ascontiguousarray(v[0]))
 
 
 WHOLE = identity()

@@ -11,12 +11,11 @@ from offbeat.algorithms.compression import COMPRESSORS, decode
 from offbeat.algorithms.server import Algorithm, pure
 from offbeat.runtime.compute.backend import ALONE_BYTES, Runner
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.experiment.experiment import Experiment, from_table
+from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.on_zeromq.worker import built
 from offbeat.runtime.run.records import column
 from offbeat.runtime.server.virtual import VirtualWorkers
-from offbeat.workers.compressed import SENT, RoundedInTransit, compressed
+from offbeat.workers.compressed import SENT, compressed
 from offbeat.workers.tasks import quadratic
 from offbeat.workers.work import WORK
 
@@ -149,32 +148,6 @@ def test_only_the_frame_travels_and_what_the_work_keeps_itself():
     assert np.count_nonzero(h) == 10
     (answer,) = runner.compute([Job(1, 1, 1, x).addressed(1, 2, 2)])
     np.testing.assert_array_equal(runner._kept[1][SENT][0], h + decode([answer.payload]).dense())
-
-
-@pytest.mark.parametrize(
-    ("feedback", "in_transit"),
-    [("none", True), ("ef21", True), ("ef14", False), ("econtrol", False)],
-)
-def test_what_is_rounded_while_it_travels_has_the_same_bytes(feedback, in_transit):
-    task = quadratic(50, workers=2, noise=0.3)
-    work = compressed("absmax(4, 7)", "local-steps(momentum, steps=2)", feedback=feedback)
-    runners, x = [Runner(task, work), Runner(task, RoundedInTransit.of(work))], task.initial(0)
-    for k, at in enumerate([x, x + 1, x + 2, x - 1, x, x * np.nan]):
-        told = work.keep(1, x) if k == 3 else None  # the server has not had the last result
-        with np.errstate(invalid="ignore"):
-            (before,), (during,) = (
-                one.compute([Job(k, 1, k, at).addressed(1, k, 2, told)]) for one in runners
-            )
-        assert (during.payload.encode() if in_transit else [during.payload]) == [before.payload]
-        np.testing.assert_equal((during.loss, during.kept), (before.loss, before.kept))
-        if k % 2:
-            runners[1].settle()
-
-
-def test_a_worker_over_zeromq_rounds_in_transit():
-    table = {"task": "quadratic(5)", "algorithm": "pure", "work": "compressed(absmax)"}
-    runner, _ = built(from_table(table)[0].toml(), "cpu")
-    assert isinstance(runner.work, RoundedInTransit)
 
 
 def workers(work, dim=20, bandwidth=None, n=1):
