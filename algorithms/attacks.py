@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import Server
-from offbeat.runtime.base.registry import NonNegative, Positive, Registry, Spec
+from offbeat.core.registry import NonNegative, Positive, Registry, Spec
 
 __all__ = [
     "Attack",

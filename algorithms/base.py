@@ -3,8 +3,8 @@
 from copy import copy
 from typing import Any, Literal
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Registry
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Registry
 
 __all__ = ["completed"]
 

@@ -7,7 +7,7 @@ Manifolds, 2008.
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.registry import Count, Registry, Spec
+from offbeat.core.registry import Count, Registry, Spec
 
 __all__ = ["Manifold", "Sphere", "Stiefel", "flat", "sphere", "stiefel"]
 

@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.clip import clipped
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, Positive, Registry, Spec
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Positive, Registry, Spec
 
 __all__ = [
     "Aggregator",

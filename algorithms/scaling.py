@@ -21,7 +21,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core.errors import ConfigError
 
 __all__ = ["NoiseSetting", "scaled", "scaled_adam", "stationary"]
 

@@ -10,7 +10,7 @@ from common import arguments, finish, where
 
 import offbeat
 from offbeat.algorithms.server import ALGORITHMS
-from offbeat.workers.data import load
+from offbeat.workers.data.datasets import load
 from offbeat.workers.tasks import EmpiricalRisk
 from offbeat.workers.tasks.logistic import Binary
 from offbeat.workers.tasks.shards import Shards

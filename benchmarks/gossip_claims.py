@@ -32,8 +32,8 @@ import offbeat
 from offbeat.algorithms.gossip import Gossip, beer, motef
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.gossip.rounds import Rounds
 from offbeat.runtime.gossip.stacked import Broadcast, RoundGraph
+from offbeat.runtime.gossip.synchronous import Rounds
 from offbeat.runtime.run.records import Records
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.tasks import LeastSquares, Quadratic, Task

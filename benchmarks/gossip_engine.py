@@ -29,10 +29,10 @@ from scipy import sparse
 from offbeat.algorithms.gossip import Gossip, beer, choco, dsgd, motef
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.gossip.rounds import Rounds
+from offbeat.runtime.gossip.synchronous import Rounds
 from offbeat.runtime.run.records import Records
 from offbeat.topologies import TOPOLOGIES
-from offbeat.workers.fleet import Fleet
+from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.tasks import Quadratic
 
 LR, GAMMA, LAM, K = 0.0001, 0.1, 0.1, 0.1

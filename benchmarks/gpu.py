@@ -21,17 +21,17 @@ import torch
 from common import arguments, finish, where
 
 import offbeat
-from offbeat.runtime.base import tensors
+from offbeat.core import tensors
 from offbeat.runtime.compute.backend import Runner
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.moments import stamped
 from offbeat.runtime.run.records import column
-from offbeat.workers.compressed import SENT, Compressed
 from offbeat.workers.tasks import TorchTask, lm
-from offbeat.workers.tasks import device as devices
 from offbeat.workers.tasks.lm import BYTES, SHAPES
+from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.tasks.transformer import Transformer, next_token_loss
-from offbeat.workers.work import WORK
+from offbeat.workers.work.compressed import SENT, Compressed
+from offbeat.workers.work.contract import WORK
 
 LENGTH, BATCH, STEPS = 128, 16, 20
 FLEET, RUN_S = 64, 5.0  # workers, and seconds of their run

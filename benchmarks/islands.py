@@ -23,7 +23,7 @@ from torch.distributed.fsdp import fully_shard
 from zmq_engine import port
 
 import offbeat
-from offbeat.runtime.base.tensors import MMAP_THRESHOLD
+from offbeat.core.tensors import MMAP_THRESHOLD
 
 WIDTH = 1000  # of a layer, of WIDTH^2 numbers
 context = multiprocessing.get_context("fork")

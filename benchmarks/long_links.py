@@ -37,13 +37,13 @@ from zmq_engine import Echo, forked, reap
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.runtime.compute.backend import Back
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.engines.zmq import worker
+from offbeat.runtime.engines.zmq.protocol.messages import kinds
+from offbeat.runtime.engines.zmq.routes.relay import RELAY, Relay
+from offbeat.runtime.engines.zmq.server import ZmqBackend
+from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.experiment import from_table
-from offbeat.runtime.on_zeromq import worker
-from offbeat.runtime.on_zeromq.server import ZmqBackend
-from offbeat.runtime.protocol.messages import kinds
-from offbeat.runtime.transport import keys
-from offbeat.runtime.ways.relay import RELAY, Relay
 
 RATE, DELAY_S, QUEUE_S = 125e6, 0.05, 0.1  # bytes a second; one way; until what comes is dropped
 SERVER, WORKER = "10.98.0.1", "10.98.0.2"

@@ -29,7 +29,7 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import TensorDataset
 
 import offbeat
-from offbeat.workers.images import load_images
+from offbeat.workers.data.images import load_images
 from offbeat.workers.tasks.convnets import build_cnn, build_resnet
 
 N, BATCH, LOCAL_STEPS, LR = 16, 32, 5, 0.01

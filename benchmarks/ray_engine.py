@@ -26,12 +26,12 @@ from numpy.typing import NDArray
 
 import offbeat
 from offbeat.algorithms.server import pure
-from offbeat.runtime.base.registry import Spec
-from offbeat.runtime.base.tensors import keep_freed
+from offbeat.core.registry import Spec
+from offbeat.core.tensors import keep_freed
+from offbeat.runtime.engines.ray.server import INLINE_BYTES, ActorSlot, RayBackend, ServerActor
+from offbeat.runtime.engines.ray.start import load, start
 from offbeat.runtime.experiment import engines as backends
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.on_ray.server import INLINE_BYTES, ActorSlot, RayBackend, ServerActor
-from offbeat.runtime.on_ray.start import load, start
 
 LR = 0.01
 

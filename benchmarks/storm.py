@@ -15,7 +15,7 @@ Every fault is in ``faults.jsonl`` of a run's folder, every update that was appl
 Afterwards they are compared: no update counts twice, none is gone but those that a killed server
 said it lost, and the run's replay ends with the same bits.  Islands train by loops of their own,
 which nobody can replay, nor peers that were begun again: there, copies of models have to be equal
-and tracked sums kept, as in ``tests/peering.py``.
+and tracked sums kept, as in ``tests/support/peering.py``.
 """
 
 import json
@@ -49,7 +49,7 @@ import peering
 
 import offbeat
 from offbeat.runtime.api import api
-from offbeat.runtime.commands import network
+from offbeat.runtime.cli import network
 from offbeat.runtime.run.records import TRACE_COLUMNS, column, hashed, read_trace
 
 JOB = TRACE_COLUMNS.index("job")
@@ -152,7 +152,7 @@ class Cluster(ABC):
     def offbeat(self, host: int, *words: str) -> tuple[str, ...]:
         """A command of the package, with the keys of a host."""
         own = "--keys", str(self.keys(host)), "--log", "json"
-        return "-m", "offbeat.runtime.commands.start", *words, *own
+        return "-m", "offbeat.runtime.cli.start", *words, *own
 
     @abstractmethod
     def counts(self, status: Mapping[str, Any]) -> dict[str, int]:

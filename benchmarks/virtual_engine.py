@@ -23,7 +23,7 @@ from scipy.special import expit
 
 import offbeat
 from offbeat.algorithms.server import pure, random, shuffled
-from offbeat.runtime.base.registry import Spec
+from offbeat.core.registry import Spec
 from offbeat.workers.tasks import EmpiricalRisk
 from offbeat.workers.tasks.logistic import Binary
 from offbeat.workers.tasks.shards import Shards

@@ -27,17 +27,17 @@ import numpy as np
 import zmq
 from common import arguments, finish, where
 
-from offbeat.runtime.base.tensors import keep_freed
+from offbeat.core.tensors import keep_freed
 from offbeat.runtime.compute.backend import Back, Runner
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.engines.zmq import worker
+from offbeat.runtime.engines.zmq.protocol.messages import kinds
+from offbeat.runtime.engines.zmq.server import ZmqBackend
+from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.experiment import from_table
-from offbeat.runtime.on_zeromq import worker
-from offbeat.runtime.on_zeromq.server import ZmqBackend
-from offbeat.runtime.protocol.messages import kinds
-from offbeat.runtime.transport import keys
 from offbeat.workers.tasks import quadratic
-from offbeat.workers.work import gradient
+from offbeat.workers.work.contract import gradient
 
 PIECE = 2**20
 LARGE = {"1 MB": 10**6 // 8, "10 MB": 10**7 // 8, "100 MB": 10**8 // 8}  # numbers of 8 bytes

@@ -9,11 +9,11 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from offbeat.core.errors import ConfigError
+from offbeat.core.logs import at_terminal
 from offbeat.deploy import render
-from offbeat.deploy.hosts import PORT, read_hosts
 from offbeat.deploy.plan import SHIPPED, Deployment, image, plan, word
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.logs import at_terminal
+from offbeat.runtime.engines.zmq.hosts import PORT, read_hosts
 
 __all__ = ["compose", "doctor", "kuberay", "kubernetes", "slurm", "ssh", "systemd"]
 

@@ -24,15 +24,15 @@ import zmq
 from zmq.auth import load_certificate
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.deploy.hosts import Host, Hosts, endpoint
+from offbeat.core.deprecation import accepts_old_arguments
+from offbeat.core.errors import ConfigError, nearest
 from offbeat.deploy.plan import SERVER, as_run
-from offbeat.runtime.base.deprecation import accepts_old_arguments
-from offbeat.runtime.base.errors import ConfigError, nearest
+from offbeat.runtime.engines.zmq.hosts import Host, Hosts, endpoint
+from offbeat.runtime.engines.zmq.routes.mailbox import WORTH
+from offbeat.runtime.engines.zmq.routes.mailbox_store import Letters
+from offbeat.runtime.engines.zmq.routes.relay import RELAY
+from offbeat.runtime.engines.zmq.transport import keys as keyring
 from offbeat.runtime.experiment import files
-from offbeat.runtime.transport import keys as keyring
-from offbeat.runtime.ways.letters import Letters
-from offbeat.runtime.ways.mailbox import WORTH
-from offbeat.runtime.ways.relay import RELAY
 
 __all__ = [
     "Finding",

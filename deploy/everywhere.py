@@ -16,6 +16,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+from offbeat.core.deprecation import accepts_old_arguments
 from offbeat.deploy.doctor import (
     CONNECT_S,
     DOCTOR,
@@ -30,10 +31,9 @@ from offbeat.deploy.doctor import (
     public_keys,
     versions,
 )
-from offbeat.deploy.hosts import Host, Hosts
 from offbeat.deploy.plan import word
-from offbeat.runtime.base.deprecation import accepts_old_arguments
-from offbeat.runtime.ways.letters import Letters
+from offbeat.runtime.engines.zmq.hosts import Host, Hosts
+from offbeat.runtime.engines.zmq.routes.mailbox_store import Letters
 
 __all__ = ["compare", "everywhere", "listen", "report"]
 

@@ -9,18 +9,26 @@ from pathlib import Path
 import tomli_w
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.deploy.hosts import MOST_HOSTS, MOST_NAME, PORT, Hosts, endpoint, matching, name
-from offbeat.runtime.base.deprecation import old_names
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Reads
-from offbeat.runtime.base.tables import read_text
+from offbeat.core.deprecation import old_names
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Reads
+from offbeat.core.tables import read_text
+from offbeat.runtime.engines.zmq.hosts import (
+    MOST_HOSTS,
+    MOST_NAME,
+    PORT,
+    Hosts,
+    endpoint,
+    matching,
+    name,
+)
+from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
+from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment, read, read_toml
-from offbeat.runtime.protocol.channel import WINDOW
-from offbeat.runtime.protocol.wire import PIECE_BYTES
 from offbeat.topologies.saved import PICKLE_SUFFIX, SAVED
-from offbeat.workers.tasks import device as devices
-from offbeat.workers.work import OwnLoop
+from offbeat.workers.tasks.torch import device as devices
+from offbeat.workers.work.contract import OwnLoop
 
 __all__ = ["Deployment", "as_run", "checked", "image", "plan", "server_endpoint", "word"]
 

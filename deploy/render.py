@@ -15,9 +15,9 @@ from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from offbeat.deploy.hosts import THROUGH, Host, Hosts
+from offbeat.core.errors import ConfigError, StorageError, extra
 from offbeat.deploy.plan import IMAGE, SERVER, Deployment, checked, server_endpoint, word
-from offbeat.runtime.base.errors import ConfigError, StorageError, extra
+from offbeat.runtime.engines.zmq.hosts import THROUGH, Host, Hosts
 
 __all__ = ["compose", "kuberay", "kubernetes", "slurm", "ssh", "systemd", "write"]
 

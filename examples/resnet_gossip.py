@@ -14,7 +14,7 @@ import torch
 from torch.utils.data import TensorDataset
 
 import offbeat
-from offbeat.workers.images import load_images
+from offbeat.workers.data.images import load_images
 from offbeat.workers.tasks.convnets import build_resnet
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from offbeat.workers.leaf import read_leaf
+from offbeat.workers.data.leaf import read_leaf
 
 FOLDER = Path("leaf/data/shakespeare/data/train")
 

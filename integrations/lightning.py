@@ -7,8 +7,8 @@ trainer.fit(module, data)
 from collections.abc import Mapping
 from typing import Any
 
+from offbeat.core.errors import extra
 from offbeat.integrations.shuffling import reseed_samplers
-from offbeat.runtime.base.errors import extra
 from offbeat.runtime.join.run import Run, join
 
 __all__ = ["LightningCallback"]

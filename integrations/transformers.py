@@ -14,8 +14,8 @@ from functools import wraps
 from typing import Any
 from unittest.mock import patch
 
+from offbeat.core.errors import extra
 from offbeat.integrations.shuffling import reseed_samplers
-from offbeat.runtime.base.errors import extra
 from offbeat.runtime.join.run import Run, join
 
 __all__ = ["TransformersCallback"]

@@ -1,3 +1,1 @@
-"""What makes it run: engines, records, checkpoints, replay, the command line.  Private."""
-
-from offbeat.runtime.base import deprecation as deprecation  # lets old module paths import
+"""What runs an experiment: loops, engines, records, checkpoints and the command line. Private."""

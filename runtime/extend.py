@@ -22,9 +22,9 @@
 from offbeat.algorithms.compression.contract import COMPRESSORS, Compressor, Message
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.algorithms.server import ALGORITHMS, Algorithm, Server, Update
-from offbeat.runtime.base.capabilities import Capabilities
-from offbeat.runtime.base.randomness import Streams, rng
-from offbeat.runtime.base.registry import (
+from offbeat.core.capabilities import Capabilities
+from offbeat.core.randomness import Streams, rng
+from offbeat.core.registry import (
     Count,
     File,
     Finite,
@@ -42,12 +42,12 @@ from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.experiment.engines import ENGINES, Engine
 from offbeat.topologies.contract import TOPOLOGIES, Topology
-from offbeat.workers.availability import AVAILABILITY, Availability
-from offbeat.workers.links import LINKS, Links, Route
+from offbeat.workers.fleet.availability import AVAILABILITY, Availability
+from offbeat.workers.fleet.links import LINKS, Links, Route
+from offbeat.workers.fleet.speeds import SPEEDS, Clock, Law
 from offbeat.workers.probes import PROBES, Probe
-from offbeat.workers.speeds import SPEEDS, Clock, Law
 from offbeat.workers.tasks.contract import TASKS, Task
-from offbeat.workers.work import INNERS, WORK, Inner, Work
+from offbeat.workers.work.contract import INNERS, WORK, Inner, Work
 
 __all__ = [
     "ALGORITHMS",

@@ -10,10 +10,10 @@ True
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+import_module("offbeat.core.deprecation")  # lets the module paths of earlier releases import
+
 if TYPE_CHECKING:
-    from offbeat.runtime.api.api import replay, resume, run
-    from offbeat.runtime.api.result import Result
-    from offbeat.runtime.base.errors import (
+    from offbeat.core.errors import (
         ComputeError,
         ConfigError,
         Diverged,
@@ -23,21 +23,23 @@ if TYPE_CHECKING:
         Refused,
         StorageError,
     )
+    from offbeat.runtime.api.api import replay, resume, run
+    from offbeat.runtime.api.result import Result
     from offbeat.runtime.experiment.experiment import Experiment
     from offbeat.runtime.experiment.settings import Evaluate, Stop
     from offbeat.runtime.join.run import join
     from offbeat.runtime.report.studied import study
     from offbeat.runtime.run.callbacks import Callback
     from offbeat.runtime.run.weights import weights
-    from offbeat.workers.fleet import Fleet, Outage
+    from offbeat.workers.fleet.fleet import Fleet, Outage
     from offbeat.workers.schedules import LRSchedule
-    from offbeat.workers.tasks.module import TorchTask
+    from offbeat.workers.tasks.torch.task import TorchTask
 
 # Imported when asked for: a process that only computes loads no more than it needs.
 _FROM = {
     "offbeat.runtime.api.api": ("replay", "resume", "run"),
     "offbeat.runtime.api.result": ("Result",),
-    "offbeat.runtime.base.errors": (
+    "offbeat.core.errors": (
         *("ComputeError", "ConfigError", "Diverged", "Fenced"),
         *("OffbeatError", "PeerError", "Refused", "StorageError"),
     ),
@@ -47,9 +49,9 @@ _FROM = {
     "offbeat.runtime.run.callbacks": ("Callback",),
     "offbeat.runtime.run.weights": ("weights",),
     "offbeat.runtime.experiment.settings": ("Evaluate", "Stop"),
-    "offbeat.workers.fleet": ("Fleet", "Outage"),
+    "offbeat.workers.fleet.fleet": ("Fleet", "Outage"),
     "offbeat.workers.schedules": ("LRSchedule",),
-    "offbeat.workers.tasks.module": ("TorchTask",),
+    "offbeat.workers.tasks.torch.task": ("TorchTask",),
 }
 
 __all__ = [

@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 
 import offbeat
+from offbeat.core import state as trees
 from offbeat.runtime.api.verification import verify_capabilities
-from offbeat.runtime.base import trees
 from offbeat.runtime.experiment.experiment import make_part
 from offbeat.runtime.run.records import column
 from offbeat.workers.tasks import Quadratic, quadratic

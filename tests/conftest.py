@@ -23,7 +23,7 @@ os.environ.setdefault("RAY_worker_niceness", "0")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-for name in ("offbeat.testing", "offbeat.integrations"):
+for name in ("offbeat.testing", "offbeat.core"):
     if find_spec(name) is None:  # `make test` does it by itself
         raise pytest.UsageError(f"this installation has no {name}: run make .venv/.installed")
 
@@ -51,7 +51,9 @@ def pytest_collection_modifyitems(items):
     waiting = [file for file in files if file.parent.name == "system"]
     place = {file: at / len(files) for at, file in enumerate(files)}
     place |= {file: 0.7 * at / len(waiting) for at, file in enumerate(waiting)}
-    place |= {file: 0.0 for file in files if file.name in ("test_docs.py", "test_house.py")}  # long
+    place |= {
+        file: 0.0 for file in files if file.name in ("test_docs.py", "test_architecture.py")
+    }  # long
     items.sort(key=lambda item: place[item.path])
     return (yield)
 

@@ -9,11 +9,11 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from offbeat.runtime.base.errors import ConfigError, nearest
-from offbeat.runtime.base.input_rules import is_legacy
-from offbeat.runtime.base.names import normalize_name
-from offbeat.runtime.base.registry import Registry, Spec
-from offbeat.runtime.base.tables import wholes
+from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.input_rules import is_legacy
+from offbeat.core.names import normalize_name
+from offbeat.core.registry import Registry, Spec
+from offbeat.core.tables import wholes
 from offbeat.topologies.sizes import check_size
 
 __all__ = ["Topology", "finished", "graph_of"]

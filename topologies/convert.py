@@ -11,11 +11,11 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy import sparse
 
-from offbeat.runtime.base import input_rules
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.names import list_names, match_names, normalize_name
-from offbeat.runtime.base.registry import plain
-from offbeat.runtime.base.tables import wholes
+from offbeat.core import input_rules
+from offbeat.core.errors import ConfigError
+from offbeat.core.names import list_names, match_names, normalize_name
+from offbeat.core.registry import plain
+from offbeat.core.tables import wholes
 from offbeat.topologies.contract import TOPOLOGIES, Topology, finished
 from offbeat.topologies.spectral import WINDOW
 from offbeat.topologies.weights import (

@@ -4,9 +4,9 @@ import re
 
 import networkx as nx
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.limits import MAX_WORKERS, check_limit, check_memory
-from offbeat.runtime.base.tables import wholes
+from offbeat.core.errors import ConfigError
+from offbeat.core.limits import MAX_WORKERS, check_limit, check_memory
+from offbeat.core.tables import wholes
 
 __all__: list[str] = []
 

@@ -20,11 +20,11 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy import sparse
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.limits import check_memory
-from offbeat.runtime.base.names import normalize_name, warn_of_similar_names
-from offbeat.runtime.base.registry import File
-from offbeat.runtime.base.tables import (
+from offbeat.core.errors import ConfigError
+from offbeat.core.limits import check_memory
+from offbeat.core.names import normalize_name, warn_of_similar_names
+from offbeat.core.registry import File
+from offbeat.core.tables import (
     BROKEN,
     NUMBER,
     Table,

@@ -12,10 +12,10 @@ import numpy as np
 from pydantic import Field
 from scipy import sparse
 
-from offbeat.runtime.base.deprecation import old_names
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import rng
-from offbeat.runtime.base.registry import Count, Natural, Positive, Seed
+from offbeat.core.deprecation import old_names
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
+from offbeat.core.registry import Count, Natural, Positive, Seed
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.topologies.convert import build_fixed
 from offbeat.topologies.convert import from_matrix as from_matrix

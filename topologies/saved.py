@@ -18,11 +18,11 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from offbeat.runtime.base.errors import FOREIGN, ConfigError, check_code
-from offbeat.runtime.base.input_rules import is_legacy
-from offbeat.runtime.base.limits import MAX_WORKERS, check_limit
-from offbeat.runtime.base.logs import log
-from offbeat.runtime.base.user_pickle import dump_with_folders
+from offbeat.core.errors import FOREIGN, ConfigError, check_code
+from offbeat.core.input_rules import is_legacy
+from offbeat.core.limits import MAX_WORKERS, check_limit
+from offbeat.core.logs import log
+from offbeat.core.user_pickle import dump_with_folders
 from offbeat.topologies.contract import TOPOLOGIES, Topology, graph_of
 from offbeat.topologies.spectral import WINDOW
 

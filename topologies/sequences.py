@@ -11,10 +11,10 @@ from numpy.typing import NDArray
 from pydantic import Field
 from scipy import sparse
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import rng
-from offbeat.runtime.base.registry import Count, File, Holds, Positive, Seed
-from offbeat.runtime.base.tables import read_table, whole, wholes
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
+from offbeat.core.registry import Count, File, Holds, Positive, Seed
+from offbeat.core.tables import read_table, whole, wholes
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.topologies.convert import alternate, as_topology, convert_rounds
 from offbeat.topologies.files import COLUMNS, ends

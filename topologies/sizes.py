@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from offbeat.runtime.base.limits import MAX_EDGES, MAX_WORKERS, check_limit, check_memory
+from offbeat.core.limits import MAX_EDGES, MAX_WORKERS, check_limit, check_memory
 
 __all__: list[str] = []
 

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from scipy import sparse
 from scipy.linalg import eigh_tridiagonal
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import rng
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
 from offbeat.topologies.contract import Topology
 
 __all__ = [

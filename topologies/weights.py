@@ -14,8 +14,8 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 from scipy import sparse
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Registry
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Registry
 from offbeat.topologies.contract import graph_of
 from offbeat.topologies.spectral import laplacian_ends
 

@@ -10,9 +10,14 @@ from functools import partial
 from numbers import Real
 from typing import Any, Literal
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import NonNegative, Positive, Registry, Spec
-from offbeat.workers.factories import Given, describe_factory, find_class, read_factory
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import NonNegative, Positive, Registry, Spec
+from offbeat.workers.work.optimizers.factories import (
+    Given,
+    describe_factory,
+    find_class,
+    read_factory,
+)
 
 __all__ = ["LRSchedule", "cosine_schedule", "step_schedule", "warmup_schedule"]
 

@@ -32,8 +32,8 @@ from offbeat.algorithms.compression.contract import (
     codec,
     header,
 )
-from offbeat.runtime.base.errors import PeerError
-from offbeat.runtime.base.registry import Count
+from offbeat.core.errors import PeerError
+from offbeat.core.registry import Count
 
 __all__ = ["Absmax", "Reading", "Rounding", "Steps", "absmax"]
 

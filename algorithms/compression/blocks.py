@@ -24,9 +24,9 @@ from offbeat.algorithms.compression.contract import (
     made,
     nest,
 )
-from offbeat.runtime.base.errors import PeerError
-from offbeat.runtime.base.registry import Count
-from offbeat.runtime.base.tensors import joined
+from offbeat.core.errors import PeerError
+from offbeat.core.registry import Count
+from offbeat.core.tensors import joined
 
 __all__ = ["Blocks", "Blockwise", "blocks"]
 

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import COMPRESSORS, Compressor, Message, overflow
 from offbeat.algorithms.compression.identity import Dense
-from offbeat.runtime.base.registry import Positive
-from offbeat.runtime.base.tensors import library
+from offbeat.core.registry import Positive
+from offbeat.core.tensors import library
 
 __all__ = ["NormClip", "clip", "clipped"]
 

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.deprecation import old_names
-from offbeat.runtime.base.errors import PeerError
+from offbeat.core.deprecation import old_names
+from offbeat.core.errors import PeerError
 
 __all__ = [
     "BitReader",

@@ -31,7 +31,7 @@ from offbeat.algorithms.compression.contract import (
     overflow,
 )
 from offbeat.algorithms.compression.sparse import Sparsifier
-from offbeat.runtime.base.errors import ConfigError, PeerError
+from offbeat.core.errors import ConfigError, PeerError
 
 __all__ = [
     "Composed",

@@ -24,10 +24,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import CHUNK, BitReader
-from offbeat.runtime.base.deprecation import accepts_old_arguments
-from offbeat.runtime.base.errors import ConfigError, PeerError
-from offbeat.runtime.base.registry import Registry, Spec
-from offbeat.runtime.base.tensors import dtype_of, fetch, finite, is_tensor, joined, library, load
+from offbeat.core.deprecation import accepts_old_arguments
+from offbeat.core.errors import ConfigError, PeerError
+from offbeat.core.registry import Registry, Spec
+from offbeat.core.tensors import dtype_of, fetch, finite, is_tensor, joined, library, load
 
 __all__ = [
     "Coded",

@@ -22,8 +22,8 @@ from offbeat.algorithms.compression.contract import (
     nest,
     overflow,
 )
-from offbeat.runtime.base.errors import PeerError
-from offbeat.runtime.base.registry import Count
+from offbeat.core.errors import PeerError
+from offbeat.core.registry import Count
 
 __all__ = ["Cosines", "Transformed", "dct", "turned"]
 

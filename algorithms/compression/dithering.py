@@ -49,7 +49,7 @@ from offbeat.algorithms.compression.contract import (
     pieces,
 )
 from offbeat.algorithms.compression.natural import FORMS
-from offbeat.runtime.base.errors import PeerError
+from offbeat.core.errors import PeerError
 
 __all__ = [
     "Dithering",

@@ -22,8 +22,8 @@ from offbeat.algorithms.compression.contract import (
     codec,
     overflow,
 )
-from offbeat.runtime.base.errors import PeerError
-from offbeat.runtime.base.tensors import dtype_of, fetch, is_tensor, library, load
+from offbeat.core.errors import PeerError
+from offbeat.core.tensors import dtype_of, fetch, is_tensor, library, load
 
 __all__ = ["BF16", "FP16", "BFloat", "Half", "bf16", "fp16"]
 

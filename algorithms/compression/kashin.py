@@ -44,7 +44,7 @@ from offbeat.algorithms.compression.contract import (
     overflow,
 )
 from offbeat.algorithms.compression.dithering import MOST_LEVELS, Dithering, Levels
-from offbeat.runtime.base.errors import PeerError
+from offbeat.core.errors import PeerError
 
 __all__ = ["Framed", "Kashin", "hadamard", "kashin", "quick"]
 

@@ -22,7 +22,7 @@ from offbeat.algorithms.compression.contract import (
     nest,
     nested,
 )
-from offbeat.runtime.base.errors import PeerError
+from offbeat.core.errors import PeerError
 
 __all__ = ["layerwise"]
 

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import BitReader, words
 from offbeat.algorithms.compression.contract import Coded, Message, codec, nested
-from offbeat.runtime.base.errors import PeerError
+from offbeat.core.errors import PeerError
 
 __all__ = ["Basis", "Link", "orthonormal"]
 

@@ -30,7 +30,7 @@ from offbeat.algorithms.compression.contract import (
     codec,
     pieces,
 )
-from offbeat.runtime.base.errors import ConfigError, PeerError
+from offbeat.core.errors import ConfigError, PeerError
 
 __all__ = ["Natural", "Powers", "natural"]
 

@@ -43,8 +43,8 @@ from offbeat.algorithms.compression.contract import (
 )
 from offbeat.algorithms.compression.identity import Dense
 from offbeat.algorithms.compression.layerwise import Concatenated, split_tensors
-from offbeat.runtime.base.errors import PeerError
-from offbeat.runtime.base.registry import Count
+from offbeat.core.errors import PeerError
+from offbeat.core.registry import Count
 
 __all__ = ["Factors", "PowerSGD", "powersgd"]
 

@@ -20,7 +20,7 @@ from pydantic import Field
 
 from offbeat.algorithms.compression.coding import BitReader, pack, packed_size, unpack
 from offbeat.algorithms.compression.contract import COMPRESSORS, Coded, Compressor, Message, codec
-from offbeat.runtime.base.errors import PeerError
+from offbeat.core.errors import PeerError
 
 __all__ = ["Codebook", "Quantile", "quantile"]
 

@@ -23,7 +23,7 @@ from offbeat.algorithms.compression.contract import (
     codec,
     pieces,
 )
-from offbeat.runtime.base.tensors import dtype_of, fetch, is_tensor, library, load
+from offbeat.core.tensors import dtype_of, fetch, is_tensor, library, load
 
 __all__ = ["Sign", "Signs", "scaled_sign", "sign", "sign_bits", "sign_bits_there"]
 

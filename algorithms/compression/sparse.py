@@ -30,7 +30,7 @@ from offbeat.algorithms.compression.contract import (
     together,
 )
 from offbeat.algorithms.compression.identity import Dense
-from offbeat.runtime.base.tensors import fetch, is_tensor, load
+from offbeat.core.tensors import fetch, is_tensor, load
 
 __all__ = ["Seeded", "Sparse", "Sparsifier", "carry", "count", "gather", "scatter", "scatter_there"]
 

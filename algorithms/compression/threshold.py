@@ -17,8 +17,8 @@ from pydantic import Field
 
 from offbeat.algorithms.compression.contract import COMPRESSORS, Compressor, Message, Stack
 from offbeat.algorithms.compression.sparse import Sparse, Sparsifier, carry
-from offbeat.runtime.base.registry import Positive
-from offbeat.runtime.base.tensors import fetch, library
+from offbeat.core.registry import Positive
+from offbeat.core.tensors import fetch, library
 
 __all__ = ["Bernoulli", "Threshold", "bernoulli", "threshold"]
 

@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.coding import CHUNK
 from offbeat.algorithms.compression.contract import COMPRESSORS, Compressor, Message
 from offbeat.algorithms.compression.sparse import Kept, Sparse, Sparsifier, carry, count, gather
-from offbeat.runtime.base.registry import Count
-from offbeat.runtime.base.tensors import fetch, is_tensor, library
+from offbeat.core.registry import Count
+from offbeat.core.tensors import fetch, is_tensor, library
 
 __all__ = ["TopK", "largest", "largest_of_many", "largest_there", "topk"]
 

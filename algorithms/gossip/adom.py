@@ -24,8 +24,8 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Positive
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Positive
 from offbeat.topologies import Topology
 from offbeat.topologies.spectral import laplacian_range
 

@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Positive, Share
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Positive, Share
 
 __all__ = ["Cedas", "cedas"]
 

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
-from offbeat.runtime.base.registry import Positive
+from offbeat.core.registry import Positive
 
 __all__ = ["Choco", "choco", "safe_gamma"]
 

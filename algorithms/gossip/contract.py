@@ -39,10 +39,10 @@ from numpy.typing import NDArray
 from offbeat.algorithms.base import OptimizerUse, completed
 from offbeat.algorithms.compression.contract import Compressor, error_of, made
 from offbeat.algorithms.compression.identity import Identity
-from offbeat.runtime.base.capabilities import Capabilities, get_declared
-from offbeat.runtime.base.deprecation import warns_of_ambiguous_position
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Spec
+from offbeat.core.capabilities import Capabilities, get_declared
+from offbeat.core.deprecation import warns_of_ambiguous_position
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Spec
 from offbeat.topologies import Topology
 
 __all__ = ["Channel", "Gossip", "Node", "own_gossip"]

@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Fraction, Positive, Share
-from offbeat.runtime.base.tensors import library
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Fraction, Positive, Share
+from offbeat.core.tensors import library
 
 __all__ = ["Innovation"]
 

@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server, find_smoothness
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Positive
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Positive
 
 __all__ = ["Adiana"]
 

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import Algorithm, Server, Update
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core.errors import ConfigError
 
 __all__ = ["Cohorts"]
 

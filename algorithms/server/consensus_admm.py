@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
-from offbeat.runtime.base.registry import Positive
+from offbeat.core.registry import Positive
 
 __all__ = ["ConsensusADMM"]
 

@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 from offbeat.algorithms.base import ALGORITHMS as ALGORITHMS  # for the methods' files
 from offbeat.algorithms.base import OptimizerUse
 from offbeat.algorithms.server.neurons import NeuronLayout
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Spec
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Spec
 
 __all__ = ["Algorithm", "Server", "Update", "of_local_steps"]
 

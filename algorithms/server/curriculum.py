@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
-from offbeat.runtime.base.registry import Count, Positive, Share
+from offbeat.core.registry import Count, Positive, Share
 
 __all__ = ["Curriculum", "first"]
 

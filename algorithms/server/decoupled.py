@@ -37,8 +37,8 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update, of_local_steps
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, Fraction, Natural, Positive
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Fraction, Natural, Positive
 
 __all__ = ["Fragments", "decoupled_diloco", "streaming_diloco"]
 

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update
 from offbeat.algorithms.server.local_sgd import windows
 from offbeat.algorithms.server.method import BarrierMean, Method, Rule, StepSize
-from offbeat.runtime.base.registry import Count, Positive, Share
+from offbeat.core.registry import Count, Positive, Share
 
 __all__ = ["OnlySigns", "demo"]
 

@@ -22,7 +22,7 @@ from typing import Any, Literal
 import numpy as np
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update
-from offbeat.runtime.base.registry import Fraction, Positive, Share
+from offbeat.core.registry import Fraction, Positive, Share
 
 __all__ = ["DiPaCo"]
 

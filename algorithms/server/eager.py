@@ -19,7 +19,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update, of_local_steps
-from offbeat.runtime.base.registry import Fraction, Positive
+from offbeat.core.registry import Fraction, Positive
 
 __all__ = ["Eager", "eager_diloco"]
 

@@ -10,7 +10,7 @@ from typing import Literal
 
 from offbeat.algorithms.server.contract import ALGORITHMS
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StalenessWeight, StepSize
-from offbeat.runtime.base.registry import Natural, NonNegative, Positive
+from offbeat.core.registry import Natural, NonNegative, Positive
 
 __all__ = ["fedasync"]
 

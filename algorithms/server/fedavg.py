@@ -19,7 +19,7 @@ from offbeat.algorithms.server.contract import ALGORITHMS
 from offbeat.algorithms.server.local_sgd import windows
 from offbeat.algorithms.server.method import BarrierMean, Method, Rule, StepSize
 from offbeat.algorithms.server.outer import Adam, Momentum
-from offbeat.runtime.base.registry import Fraction, Positive
+from offbeat.core.registry import Fraction, Positive
 
 __all__ = ["fedadam", "fedavg", "fedavgm"]
 

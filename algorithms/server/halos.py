@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update, of_local_steps
 from offbeat.algorithms.server.local_sgd import LocalUpdates, make_local_updates
 from offbeat.algorithms.server.outer import DelayedNesterov
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, Fraction, Positive
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Fraction, Positive
 
 __all__ = ["Halos", "halos"]
 

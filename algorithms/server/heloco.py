@@ -23,7 +23,7 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update, of_lo
 from offbeat.algorithms.server.local_sgd import Grace, LookAhead, windows
 from offbeat.algorithms.server.method import Method, Rule, StepSize
 from offbeat.algorithms.server.outer import AveragedMomentum, Momentum
-from offbeat.runtime.base.registry import Fraction, Positive
+from offbeat.core.registry import Fraction, Positive
 
 __all__ = ["Align", "aligned", "heloco"]
 

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.coding import words
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
-from offbeat.runtime.base.registry import Count, Positive
+from offbeat.core.registry import Count, Positive
 
 __all__ = ["Subnetworks", "dealt"]
 

@@ -47,8 +47,8 @@ from offbeat.algorithms.server.outer import (
     DelayedNesterov,
     Momentum,
 )
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, Fraction, NonNegative, Positive
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Fraction, NonNegative, Positive
 
 __all__ = [
     "Delayed",

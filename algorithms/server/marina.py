@@ -13,7 +13,7 @@ from offbeat.algorithms.compression.clip import clipped
 from offbeat.algorithms.robust import AGGREGATORS
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.algorithms.server.reduced import PAGE
-from offbeat.runtime.base.registry import Count, Positive, Share
+from offbeat.core.registry import Count, Positive, Share
 
 __all__ = ["ByzMarina"]
 

@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.base import completed
 from offbeat.algorithms.server.contract import Algorithm, Server, Update
-from offbeat.runtime.base.deprecation import old_names
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core.deprecation import old_names
+from offbeat.core.errors import ConfigError
 
 __all__ = [
     "BarrierMean",

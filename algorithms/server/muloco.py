@@ -20,8 +20,8 @@ from offbeat.algorithms.server.contract import ALGORITHMS
 from offbeat.algorithms.server.local_sgd import windows
 from offbeat.algorithms.server.method import BarrierMean, Method, StepSize
 from offbeat.algorithms.server.outer import Momentum
-from offbeat.runtime.base.deprecation import load_wrapper, old_names
-from offbeat.runtime.base.registry import Fraction, Positive
+from offbeat.core.deprecation import load_wrapper, old_names
+from offbeat.core.registry import Fraction, Positive
 
 __all__ = ["muloco"]
 

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import Server, Update
 from offbeat.algorithms.server.method import Rule
-from offbeat.runtime.base.tensors import in_pieces
+from offbeat.core.tensors import in_pieces
 
 __all__ = ["Adam", "Compensate", "DelayedNesterov", "Momentum"]
 

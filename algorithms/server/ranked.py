@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server
 from offbeat.algorithms.server.robust import combining
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, Holds, Natural, Positive, Share
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Holds, Natural, Positive, Share
 
 __all__ = ["Ranking", "ranked"]
 

@@ -18,8 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update
-from offbeat.runtime.base.deprecation import old_names
-from offbeat.runtime.base.registry import Positive
+from offbeat.core.deprecation import old_names
+from offbeat.core.registry import Positive
 
 __all__ = ["GradientTable", "Ringleader", "ringleader"]
 

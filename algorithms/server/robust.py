@@ -22,8 +22,8 @@ from offbeat.algorithms.robust import AGGREGATORS, Aggregator
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server
 from offbeat.algorithms.server.method import BarrierMean, Method
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Holds, Positive
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Holds, Positive
 
 __all__ = ["ClippedDifferences", "combining", "robust"]
 

@@ -18,8 +18,8 @@ from numpy.typing import ArrayLike, NDArray
 
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, NonNegative, Positive
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, NonNegative, Positive
 
 __all__ = ["SampledSGD", "constants", "optimal_batch", "step_size"]
 

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
-from offbeat.runtime.base.registry import Count, Fraction, Positive
+from offbeat.core.registry import Count, Fraction, Positive
 
 __all__ = ["Savic"]
 

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
-from offbeat.runtime.base.registry import Positive, Share
+from offbeat.core.registry import Positive, Share
 
 __all__ = ["Scaffnew"]
 

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
-from offbeat.runtime.base.registry import Count, NonNegative, Positive
+from offbeat.core.registry import Count, NonNegative, Positive
 
 __all__ = ["ClippedRounds", "PermutedRounds"]
 

@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, Positive, Share
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Positive, Share
 
 __all__ = ["Tamuna", "owned"]
 

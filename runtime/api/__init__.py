@@ -1,5 +1,5 @@
 """Run, resume, replay: results and their pictures; what launches an engine."""
 
-from offbeat.runtime.base.deprecation import old_private_names
+from offbeat.core.deprecation import old_private_names
 
 __getattr__ = old_private_names("api")

@@ -14,16 +14,16 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
+from offbeat.core import input_rules
+from offbeat.core.deadline import JobOverran, limit_jobs
+from offbeat.core.deprecation import load_wrapper
+from offbeat.core.errors import ConfigError, Diverged, StorageError, nearest
+from offbeat.core.logs import log, tell
+from offbeat.core.registry import plain
 from offbeat.runtime.api.launch import Progress, loop
 from offbeat.runtime.api.plots import called
 from offbeat.runtime.api.result import Result
 from offbeat.runtime.api.shown import shown
-from offbeat.runtime.base import input_rules
-from offbeat.runtime.base.deadline import JobOverran, limit_jobs
-from offbeat.runtime.base.deprecation import load_wrapper
-from offbeat.runtime.base.errors import ConfigError, Diverged, StorageError, nearest
-from offbeat.runtime.base.logs import log, tell
-from offbeat.runtime.base.registry import plain
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.engines import ENGINES, Engine, Zmq
 from offbeat.runtime.experiment.experiment import (
@@ -53,11 +53,11 @@ from offbeat.runtime.run.records import Records, Trace, read_timers, read_trace
 from offbeat.runtime.run.trackers import EVENTS, TRACKERS
 from offbeat.topologies import Topology, saved
 from offbeat.topologies.convert import TopologyLike, with_legacy_numbering
-from offbeat.workers.fleet import Fleet
+from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.schedules import LRSchedule
 from offbeat.workers.tasks import Task
-from offbeat.workers.tasks.execution import Execution
-from offbeat.workers.work import Work
+from offbeat.workers.tasks.torch.execution import Execution
+from offbeat.workers.work.contract import Work
 
 DRAWN = {"picture.png", "report.html", "report-figures"}
 # What a run folder holds.

@@ -6,18 +6,18 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.runtime.base.deprecation import load_wrapper
-from offbeat.runtime.base.errors import ConfigError, StorageError
-from offbeat.runtime.base.logs import tell
+from offbeat.core.deprecation import load_wrapper
+from offbeat.core.errors import ConfigError, StorageError
+from offbeat.core.logs import tell
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.experiment.engines import Ray, Virtual, Zmq
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.gossip.asynchronous import Pairs
 from offbeat.runtime.gossip.driver import Carrier, GossipDriver
-from offbeat.runtime.gossip.pairs import Pairs
-from offbeat.runtime.gossip.planned import planned
+from offbeat.runtime.gossip.node.make import gossip_node
 from offbeat.runtime.gossip.replayed import RecordedClock
-from offbeat.runtime.gossip.rounds import Rounds
-from offbeat.runtime.node.make import gossip_node
+from offbeat.runtime.gossip.synchronous import Rounds
+from offbeat.runtime.gossip.vectorized.planned import planned
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.folders import keep_old_files
 from offbeat.runtime.run.loop import Loop, Save
@@ -119,11 +119,11 @@ def _backend(e: Experiment, folder: Path | None) -> ComputeBackend | None:
     if backend is None and hasattr(e.engine, "crew"):  # its name in the first release
         backend = load_wrapper("crew engine")(e, folder)
     if backend is None and isinstance(e.engine, Ray):
-        from offbeat.runtime.on_ray.server import RayBackend
+        from offbeat.runtime.engines.ray.server import RayBackend
 
         return RayBackend(e, e.engine, folder)
     if backend is None and isinstance(e.engine, Zmq):
-        from offbeat.runtime.on_zeromq.server import ZmqBackend
+        from offbeat.runtime.engines.zmq.server import ZmqBackend
 
         return ZmqBackend(e, e.engine, folder)
     return backend
@@ -133,11 +133,11 @@ def _carrier(e: Experiment, folder: Path | None) -> Carrier | None:
     """Of the processes that have the live nodes of ``e``; None: its engine has none."""
     gossip_node(e, 0)  # what only virtual time can do is refused before anything begins
     if isinstance(e.engine, Ray):
-        from offbeat.runtime.on_ray.gossip import RayGossip
+        from offbeat.runtime.engines.ray.gossip import RayGossip
 
         return RayGossip(e, e.engine, folder)
     if isinstance(e.engine, Zmq):
-        from offbeat.runtime.on_zeromq.gossip import ZmqGossip
+        from offbeat.runtime.engines.zmq.gossip import ZmqGossip
 
         return ZmqGossip(e, e.engine)
     return None

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.core.errors import ConfigError, StorageError, extra
+from offbeat.core.names import replace_unprintable
+from offbeat.core.registry import Spec, told_apart
 from offbeat.runtime.api.scenes import places
 from offbeat.runtime.api.trace_summary import COMMUNICATE, COMPUTE, QUEUE, summarize_timeline
-from offbeat.runtime.base.errors import ConfigError, StorageError, extra
-from offbeat.runtime.base.names import replace_unprintable
-from offbeat.runtime.base.registry import Spec, told_apart
 from offbeat.runtime.experiment.metrics import LOWER, describe
 from offbeat.runtime.experiment.splits import get_splits, merge_splits
 

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError, extra, nearest
-from offbeat.runtime.base.shapes import bare
+from offbeat.core.errors import ConfigError, extra, nearest
+from offbeat.core.shapes import bare
 from offbeat.runtime.compute.flat import filled
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
@@ -188,7 +188,7 @@ class Result:
         Raises:
             ConfigError: The task's loss is not a module.
         """
-        from offbeat.workers.tasks.torch_model import LOSS_PREFIX
+        from offbeat.workers.tasks.torch.model import LOSS_PREFIX
 
         task = self.experiment.task
         if not isinstance(task, TorchTask):

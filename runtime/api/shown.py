@@ -17,10 +17,10 @@ from rich.progress import Progress as RichProgress
 from rich.table import Table
 from rich.text import Text
 
+from offbeat.core.errors import ConfigError
+from offbeat.core.names import replace_unprintable
 from offbeat.runtime.api.launch import Progress
 from offbeat.runtime.api.plots import drawn, keep_text_literal
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.names import replace_unprintable
 from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.experiment.metrics import columns, said
 from offbeat.runtime.experiment.splits import get_splits

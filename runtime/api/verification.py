@@ -8,21 +8,22 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.gossip.contract import own_gossip
+from offbeat.core.capabilities import Capabilities, get_declared
+from offbeat.core.errors import ConfigError
+from offbeat.core.instances import copy_instance
+from offbeat.core.trial import rows_agree
 from offbeat.runtime.api import api
 from offbeat.runtime.api.result import Result
-from offbeat.runtime.base.capabilities import Capabilities, get_declared
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.instances import copy_instance
-from offbeat.runtime.base.trial import rows_agree
-from offbeat.runtime.compute.private import list_shared
-from offbeat.runtime.node.method_trial import try_method
+from offbeat.runtime.compute.isolation import list_shared
+from offbeat.runtime.gossip.node.method_trial import try_method
 from offbeat.topologies import Topology
-from offbeat.workers import batching, custom_inner
-from offbeat.workers.compressed import compressed
 from offbeat.workers.feedback import Feedback
-from offbeat.workers.inner import Inner
 from offbeat.workers.tasks import Task, quadratic
-from offbeat.workers.work import Work
+from offbeat.workers.work import batching
+from offbeat.workers.work.compressed import compressed
+from offbeat.workers.work.contract import Work
+from offbeat.workers.work.optimizers import custom as custom_inner
+from offbeat.workers.work.optimizers.contract import Inner
 
 NODES = 8  # enough for asynchronous nodes to be stacked
 ROUNDS = 40

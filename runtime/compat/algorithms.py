@@ -13,10 +13,10 @@ from offbeat.algorithms.server import ALGORITHMS, Algorithm, Server, Update
 from offbeat.algorithms.server.local_sgd import windows
 from offbeat.algorithms.server.method import BarrierMean, Method, Rule, StepSize
 from offbeat.algorithms.server.outer import Momentum
-from offbeat.runtime.base.deprecation import warn_deprecated
-from offbeat.workers.compressed import Compressed
-from offbeat.workers.configured import innermost
-from offbeat.workers.work import Gradient, LocalSteps, OwnLoop, Work
+from offbeat.core.deprecation import warn_deprecated
+from offbeat.workers.work.compressed import Compressed
+from offbeat.workers.work.configured import innermost
+from offbeat.workers.work.contract import Gradient, LocalSteps, OwnLoop, Work
 
 # The first release ran these on single gradients, as a momentum method.
 ONCE_TOOK_GRADIENTS = (

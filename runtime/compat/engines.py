@@ -7,13 +7,13 @@ from typing import Any, NamedTuple, cast
 
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.deprecation import warn_deprecated
+from offbeat.core.deprecation import warn_deprecated
 from offbeat.runtime.compute.backend import Back, ComputeBackend, ComputeEvent, Failed, Gone
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.engines.zmq.transport.keys import SERVER
+from offbeat.runtime.engines.zmq.transport.metrics import Exporter
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.transport.keys import SERVER
-from offbeat.runtime.transport.metrics import Exporter
-from offbeat.workers.work import Kept
+from offbeat.workers.work.contract import Kept
 
 
 class Answer(NamedTuple):

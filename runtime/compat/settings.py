@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
-from offbeat.runtime.base.deprecation import warn_deprecated
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core.deprecation import warn_deprecated
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment.settings import Stop
 
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core.errors import ConfigError
 
 
 def table(path: str) -> list[tuple[int, list[str]]]:

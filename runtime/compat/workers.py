@@ -1,10 +1,10 @@
-"""Outage helpers of the first release; ``offbeat.workers.availability`` replaces them."""
+"""Outage helpers of the first release; ``offbeat.workers.fleet.availability`` replaces them."""
 
 from collections.abc import Mapping, Sequence
 
-from offbeat.workers import availability
-from offbeat.workers.availability import Absences, Window
-from offbeat.workers.speeds import Clock
+from offbeat.workers.fleet import availability
+from offbeat.workers.fleet.availability import Absences, Window
+from offbeat.workers.fleet.speeds import Clock
 
 
 class Paused(availability.Paused):

@@ -17,16 +17,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Message
-from offbeat.runtime.base.tensors import fetch, finite, is_tensor, joined, keep_freed
-from offbeat.runtime.base.trial import BATCHES
+from offbeat.core.tensors import fetch, finite, is_tensor, joined, keep_freed
+from offbeat.core.trial import BATCHES
 from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.moments import LOST, STAMP
-from offbeat.workers.batching import may_batch
-from offbeat.workers.compressed import SENT, Compressed
 from offbeat.workers.tasks.contract import Task, guarded
-from offbeat.workers.tasks.execution import POOL, computes_in_threads
-from offbeat.workers.work import Gradient, Kept, Work, hears, updated
+from offbeat.workers.tasks.torch.execution import POOL, computes_in_threads
+from offbeat.workers.work.batching import may_batch
+from offbeat.workers.work.compressed import SENT, Compressed
+from offbeat.workers.work.contract import Gradient, Kept, Work, hears, updated
 
 ALONE_BYTES = 2**20  # models this large are computed one by one
 STACK_BYTES = 2**22  # models stacked for one batched call

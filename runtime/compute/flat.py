@@ -8,12 +8,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.halves import BFloat
-from offbeat.runtime.base import shapes
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.model_state import Arrays, Digests, list_names
-from offbeat.runtime.base.modules import unwrap_names
-from offbeat.runtime.base.shapes import Shapes, difference
-from offbeat.runtime.base.tensors import load, memory
+from offbeat.core import shapes
+from offbeat.core.errors import ConfigError
+from offbeat.core.model_state import Arrays, Digests, list_names
+from offbeat.core.modules import unwrap_names
+from offbeat.core.shapes import Shapes, difference
+from offbeat.core.tensors import load, memory
 from offbeat.runtime.compute.local_state import LocalState
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.tasks.external import External

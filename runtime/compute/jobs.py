@@ -5,7 +5,7 @@ from typing import Any, NamedTuple, final
 
 from numpy.typing import NDArray
 
-from offbeat.workers.work import Kept
+from offbeat.workers.work.contract import Kept
 
 Note = dict[str, NDArray]
 """Name -> what a server tells a work, of the shape that this hears; see ``workers.work.hears``."""

@@ -10,11 +10,11 @@ import zlib
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
-from offbeat.runtime.base import model_state
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.logs import log
-from offbeat.runtime.base.model_state import Arrays, fetch_tensor, is_storable, list_names
-from offbeat.runtime.base.modules import unwrap_names
+from offbeat.core import model_state
+from offbeat.core.errors import ConfigError
+from offbeat.core.logs import log
+from offbeat.core.model_state import Arrays, fetch_tensor, is_storable, list_names
+from offbeat.core.modules import unwrap_names
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from offbeat.workers.tasks.contract import ours
-from offbeat.workers.work import Kept, LocalSteps
+from offbeat.workers.work.contract import Kept, LocalSteps
 
 STAMP = "moments.stamp"  # among what is kept; 0: of the moments at the start
 LOST = "moments.lost"  # 1: the last job began without the moments that it should have had

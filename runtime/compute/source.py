@@ -8,9 +8,9 @@ from contextvars import ContextVar
 from importlib import import_module
 from typing import Any, Protocol
 
-from offbeat.runtime.base.errors import ComputeError, ConfigError
-from offbeat.runtime.base.logs import FIRST_S, REMIND_S, log
-from offbeat.runtime.base.model_state import Digests, compare_frozen
+from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.core.logs import FIRST_S, REMIND_S, log
+from offbeat.core.model_state import Digests, compare_frozen
 from offbeat.runtime.compute.flat import Flat
 from offbeat.runtime.compute.jobs import Job
 

@@ -1,9 +1,9 @@
 """Load the state that workers keep between jobs from a checkpoint."""
 
-from offbeat.runtime.base.trees import check_keys
-from offbeat.workers.compressed import WARM
-from offbeat.workers.custom_inner import INSTANCE
-from offbeat.workers.work import Kept
+from offbeat.core.state import check_keys
+from offbeat.workers.work.compressed import WARM
+from offbeat.workers.work.contract import Kept
+from offbeat.workers.work.optimizers.custom import INSTANCE
 
 # Checkpoints before format 4 lack these, which then start afresh.
 ADDED_KEYS = (INSTANCE, WARM)

@@ -11,20 +11,20 @@ import numpy as np
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Cohorts
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import MOST_SEEDS
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import MOST_SEEDS
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.engines import Zmq
 from offbeat.runtime.experiment.evaluation import evaluates_subsets
 from offbeat.runtime.experiment.settings import BOUNDS
 from offbeat.topologies.weights import TOLERANCE
-from offbeat.workers.attacking import Attacking
-from offbeat.workers.compressed import Compressed
-from offbeat.workers.fleet import Fleet
-from offbeat.workers.links import SERVER
-from offbeat.workers.personal import apart
+from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.links import SERVER
 from offbeat.workers.tasks import OWN_FILE, TorchTask
-from offbeat.workers.work import WORK, hears, width
+from offbeat.workers.work.attacking import Attacking
+from offbeat.workers.work.compressed import Compressed
+from offbeat.workers.work.contract import WORK, hears, width
+from offbeat.workers.work.personal import apart
 
 MOST_NODES = 200  # whose losses are recorded one by one
 MODES = ("synchronous", "asynchronous")

@@ -4,8 +4,8 @@ from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, Natural, NonNegative, Positive, Registry, Spec
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Natural, NonNegative, Positive, Registry, Spec
 
 ENGINES = Registry("engine")
 

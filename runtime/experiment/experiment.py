@@ -14,28 +14,28 @@ from typing import Any, Literal, TypeVar
 
 import tomli_w
 
-import offbeat.workers.adaptive
-import offbeat.workers.consensus
-import offbeat.workers.coordinate_clip
-import offbeat.workers.costless
-import offbeat.workers.dual
-import offbeat.workers.entropy
-import offbeat.workers.extragradient
-import offbeat.workers.fedbr
-import offbeat.workers.microadam
-import offbeat.workers.sketched  # noqa: F401
+import offbeat.workers.work.adaptive
+import offbeat.workers.work.consensus
+import offbeat.workers.work.costless
+import offbeat.workers.work.dual
+import offbeat.workers.work.entropy
+import offbeat.workers.work.extragradient
+import offbeat.workers.work.fedbr
+import offbeat.workers.work.optimizers.coordinate_clip
+import offbeat.workers.work.optimizers.microadam
+import offbeat.workers.work.sketched  # noqa: F401
 from offbeat.algorithms.base import completed, find_default_work
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.gossip.contract import own_gossip
 from offbeat.algorithms.server import ALGORITHMS, Algorithm
-from offbeat.runtime.base import input_rules as rules
-from offbeat.runtime.base import trees
-from offbeat.runtime.base.deprecation import load_wrapper
-from offbeat.runtime.base.errors import FOREIGN, ConfigError, nearest
-from offbeat.runtime.base.limits import MAX_DIMENSION, MAX_LOCAL_STEPS, check_limit, check_nesting
-from offbeat.runtime.base.names import match_names
-from offbeat.runtime.base.registry import MADE_BY_HAND, Count, Positive, Registry, Spec, settings
-from offbeat.runtime.base.toml_files import load_toml
+from offbeat.core import input_rules as rules
+from offbeat.core import state as trees
+from offbeat.core.deprecation import load_wrapper
+from offbeat.core.errors import FOREIGN, ConfigError, nearest
+from offbeat.core.limits import MAX_DIMENSION, MAX_LOCAL_STEPS, check_limit, check_nesting
+from offbeat.core.names import match_names
+from offbeat.core.registry import MADE_BY_HAND, Count, Positive, Registry, Spec, settings
+from offbeat.core.toml_files import load_toml
 from offbeat.runtime.experiment import checks, files, metrics, training
 from offbeat.runtime.experiment.checks import MODES
 from offbeat.runtime.experiment.engines import ENGINES, Engine, Virtual, virtual
@@ -48,14 +48,14 @@ from offbeat.runtime.experiment.splits import get_splits
 from offbeat.topologies import TOPOLOGIES, Topology, saved
 from offbeat.topologies.convert import as_topology
 from offbeat.topologies.saved import SAVED, SavedTopology
-from offbeat.workers.configured import WorkSettings, configure_work, has_learning_rate
-from offbeat.workers.fleet import Fleet, Outage
-from offbeat.workers.optimizers import OptimizerFactory
+from offbeat.workers.fleet.fleet import Fleet, Outage
 from offbeat.workers.schedules import LRSchedule, ScheduledRates
 from offbeat.workers.tasks import TASKS, Task, TorchTask
 from offbeat.workers.tasks.contract import guarded
-from offbeat.workers.tasks.execution import Execution, count_cores
-from offbeat.workers.work import WORK, OwnLoop, Work, gradient
+from offbeat.workers.tasks.torch.execution import Execution, count_cores
+from offbeat.workers.work.configured import WorkSettings, configure_work, has_learning_rate
+from offbeat.workers.work.contract import WORK, OwnLoop, Work, gradient
+from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 
 T = TypeVar("T")
 

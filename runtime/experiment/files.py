@@ -11,15 +11,15 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from offbeat.runtime.base.errors import CodeForbidden, ConfigError, StorageError
-from offbeat.runtime.base.logs import log
-from offbeat.runtime.base.registry import OWN, OWN_ALONE, Change, Reads, Registry
+from offbeat.core.errors import CodeForbidden, ConfigError, StorageError
+from offbeat.core.logs import log
+from offbeat.core.registry import OWN, OWN_ALONE, Change, Reads, Registry
 from offbeat.topologies import TOPOLOGIES
-from offbeat.workers.fleet import TRACED, Fleet
-from offbeat.workers.links import LINKS
-from offbeat.workers.speeds import SPEEDS, TRACE_FILES
+from offbeat.workers.fleet.fleet import TRACED, Fleet
+from offbeat.workers.fleet.links import LINKS
+from offbeat.workers.fleet.speeds import SPEEDS, TRACE_FILES
 from offbeat.workers.tasks import TASKS
-from offbeat.workers.tasks.torch_file import imported
+from offbeat.workers.tasks.torch.task_file import imported
 
 CODE = Reads(files=imported)
 PARTS = {"task": TASKS, "topology": TOPOLOGIES}  # beside the fleet's speeds

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from offbeat.runtime.base.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, nearest
 from offbeat.workers.tasks.contract import guarded
 
 LOWER, HIGHER = "lower", "higher"

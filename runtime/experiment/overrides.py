@@ -4,9 +4,9 @@ import tomllib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.limits import MAX_NESTING, check_limit
-from offbeat.runtime.base.toml_files import TOO_DEEP
+from offbeat.core.errors import ConfigError
+from offbeat.core.limits import MAX_NESTING, check_limit
+from offbeat.core.toml_files import TOO_DEEP
 
 
 def change(table: dict[str, Any], given: Mapping[str, Any], overrides: Sequence[str] = ()) -> None:

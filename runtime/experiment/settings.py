@@ -6,9 +6,9 @@ from typing import Any, Literal
 from pydantic import Field, model_validator
 from pydantic_core import ArgsKwargs
 
-from offbeat.runtime.base.deprecation import OldAttribute, load_wrapper
-from offbeat.runtime.base.errors import ConfigError, nearest
-from offbeat.runtime.base.registry import Count, Finite, Positive, settings
+from offbeat.core.deprecation import OldAttribute, load_wrapper
+from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.registry import Count, Finite, Positive, settings
 from offbeat.runtime.experiment.metrics import METRICS, directed
 from offbeat.workers.probes import PROBES, Probe
 

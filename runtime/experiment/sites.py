@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from offbeat.runtime.base.names import list_names, match_names
-from offbeat.runtime.base.registry import Spec
+from offbeat.core.names import list_names, match_names
+from offbeat.core.registry import Spec
 from offbeat.topologies import Topology
-from offbeat.workers.fleet import Fleet
-from offbeat.workers.links import LINKS
+from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.links import LINKS
+from offbeat.workers.fleet.traces import read_worker_names
 from offbeat.workers.tasks import Task
-from offbeat.workers.traces import read_worker_names
 
 
 @dataclass

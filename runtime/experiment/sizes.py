@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from itertools import pairwise
 from typing import Any
 
-from offbeat.runtime.base.limits import MAX_DIMENSION, MAX_WORKERS, check_limit, check_memory
-from offbeat.runtime.base.registry import parse_call
+from offbeat.core.limits import MAX_DIMENSION, MAX_WORKERS, check_limit, check_memory
+from offbeat.core.registry import parse_call
 from offbeat.workers.tasks import TASKS
 
 Options = Mapping[str, Any]

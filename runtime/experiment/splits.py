@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core.errors import ConfigError
 from offbeat.workers.probes.certified import Certify
 from offbeat.workers.tasks.contract import HELD_OUT, TEST, TRAIN, guarded
 

@@ -10,7 +10,7 @@ from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm, Cohorts
 from offbeat.algorithms.server.method import BarrierMean, Buffer
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment.checks import called
 from offbeat.runtime.experiment.settings import Stop
 from offbeat.workers.tasks.contract import Task, guarded

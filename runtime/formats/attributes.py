@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from offbeat.runtime.base import trees
+from offbeat.core import state as trees
 from offbeat.runtime.experiment.experiment import Experiment
 
 Fields = dict[str, Any]  # attribute -> its tree

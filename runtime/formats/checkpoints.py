@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from offbeat.runtime.base.errors import StorageError
+from offbeat.core.errors import StorageError
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.attributes import upgrade_attributes
 from offbeat.runtime.formats.format1 import upgrade_1_to_2

@@ -9,7 +9,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.runtime.base import trees
+from offbeat.core import state as trees
 from offbeat.runtime.experiment.experiment import Experiment
 
 State = dict[str, Any]

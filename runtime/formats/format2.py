@@ -3,9 +3,9 @@
 import math
 from typing import Any
 
-from offbeat.runtime.base import trees
+from offbeat.core import state as trees
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.workers.compressed import Compressed
+from offbeat.workers.work.compressed import Compressed
 
 State = dict[str, Any]
 

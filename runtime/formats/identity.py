@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from offbeat.algorithms.server import ALGORITHMS
-from offbeat.runtime.base import trees
-from offbeat.runtime.base.registry import plain
+from offbeat.core import state as trees
+from offbeat.core.registry import plain
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.overrides import put
@@ -14,9 +14,9 @@ from offbeat.runtime.formats.attributes import dump_as_of
 from offbeat.runtime.formats.settings import migrate_settings
 from offbeat.runtime.formats.versions import CHECKPOINT_FORMAT
 from offbeat.topologies import TOPOLOGIES
-from offbeat.workers.links import LINKS
+from offbeat.workers.fleet.links import LINKS
 from offbeat.workers.tasks import TASKS
-from offbeat.workers.work import WORK
+from offbeat.workers.work.contract import WORK
 
 REGISTRIES = {
     "task": TASKS,

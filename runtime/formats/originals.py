@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from logging import WARNING
 from pathlib import Path
 
-from offbeat.runtime.base.errors import StorageError
-from offbeat.runtime.base.logs import tell
+from offbeat.core.errors import StorageError
+from offbeat.core.logs import tell
 
 ORIGINALS = "before-upgrade"
 

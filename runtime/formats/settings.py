@@ -8,7 +8,7 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from offbeat.runtime.base import input_rules
+from offbeat.core import input_rules
 from offbeat.runtime.formats.versions import FORMAT_KEY, RUN_FORMAT, read_format
 
 Table = dict[str, Any]

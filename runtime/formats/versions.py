@@ -5,7 +5,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from offbeat.runtime.base.errors import StorageError
+from offbeat.core.errors import StorageError
 
 CHECKPOINT_FORMAT = 4
 RUN_FORMAT = 2

@@ -20,17 +20,17 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ComputeError, ConfigError
-from offbeat.runtime.base.logs import Reminder, tell
+from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.core.logs import Reminder, tell
 from offbeat.runtime.compute.backend import Back, Gone
 from offbeat.runtime.experiment.checks import called
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.hosted import NodeReport
 from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
-from offbeat.runtime.node.make import gossip_node
+from offbeat.runtime.gossip.node.make import gossip_node
+from offbeat.runtime.gossip.node_loop import NodeReport
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import ROWS_HELD, Records
-from offbeat.workers.traffic import Traffic
+from offbeat.workers.fleet.traffic import Traffic
 
 LOOK_S = 0.1  # seconds after which a wait is interrupted for signals and checkpoints
 SILENT_S = 600.0  # without a word of a process that is waited for

@@ -9,17 +9,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.runtime.compute.backend import ComputeBackend
-from offbeat.runtime.compute.farmed import FarmedWork
+from offbeat.runtime.compute.remote_gradients import FarmedWork
 from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.node.network import Network
+from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.records import Records
-from offbeat.workers.batching import update_jobs
-from offbeat.workers.tasks.buffers import BUFFERS
-from offbeat.workers.tasks.scope import EvaluationScope, use_scope
-from offbeat.workers.work import Kept, Work
+from offbeat.workers.tasks.torch.buffers import BUFFERS
+from offbeat.workers.tasks.torch.scope import EvaluationScope, use_scope
+from offbeat.workers.work.batching import update_jobs
+from offbeat.workers.work.contract import Kept, Work
 
 COUNTS = ("bytes", "messages", "messages_lost")  # of all nodes
 CHUNK = 2**20  # numbers looked at together where all nodes' models are measured

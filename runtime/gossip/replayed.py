@@ -20,16 +20,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError, PeerError, StorageError
+from offbeat.core.errors import ConfigError, PeerError, StorageError
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
-from offbeat.runtime.node.effects import Effect, Send
-from offbeat.runtime.node.make import gossip_node
-from offbeat.runtime.node.node import HELLO, GossipNode
+from offbeat.runtime.gossip.node.effects import Effect, Send
+from offbeat.runtime.gossip.node.make import gossip_node
+from offbeat.runtime.gossip.node.node import HELLO, GossipNode
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.folders import check_trace
 from offbeat.runtime.run.records import Records, job_times
-from offbeat.workers.speeds import Clock
+from offbeat.workers.fleet.speeds import Clock
 
 Key = tuple[int, int, int]  # from, incarnation, serial
 PEER = "peer.json"  # of a peer's own folder

@@ -13,14 +13,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Points
-from offbeat.runtime.base import trees
-from offbeat.runtime.base.capabilities import get_declared
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.compute.private import OwnGossip
+from offbeat.core import state as trees
+from offbeat.core.capabilities import get_declared
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.compute.isolation import OwnGossip
+from offbeat.runtime.gossip.node.channels import Line, MethodNode
+from offbeat.runtime.gossip.node.method_trial import try_method
+from offbeat.runtime.gossip.node.network import NOTHING, Network, RoundGraph
 from offbeat.runtime.gossip.stacked import Broadcast, Stacked, Wire
-from offbeat.runtime.node.channels import Line, MethodNode
-from offbeat.runtime.node.method_trial import try_method
-from offbeat.runtime.node.network import NOTHING, Network, RoundGraph
 
 log = logging.getLogger("offbeat")
 

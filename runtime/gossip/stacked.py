@@ -22,12 +22,12 @@ from scipy import sparse
 from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.compression.contract import HEADER, Message, together
 from offbeat.algorithms.gossip import Channel
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import rng
-from offbeat.runtime.base.tensors import dtype_of, is_tensor, load
-from offbeat.runtime.base.trial import BATCHES
-from offbeat.runtime.node.channels import Line, MethodNode
-from offbeat.runtime.node.network import NOTHING, RoundGraph
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
+from offbeat.core.tensors import dtype_of, is_tensor, load
+from offbeat.core.trial import BATCHES
+from offbeat.runtime.gossip.node.channels import Line, MethodNode
+from offbeat.runtime.gossip.node.network import NOTHING, RoundGraph
 
 DENSE = 16  # nodes up to which a dense product is faster than a sparse one
 OWN_STREAM = 256  # nodes up to which each has generators of its own; beyond, one draws for all

@@ -4,12 +4,12 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.compute.flat import Flat
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import Source
-from offbeat.runtime.join.bond import Bond, portable
-from offbeat.runtime.join.spread import Spread
+from offbeat.runtime.join.process_group import Bond, portable
+from offbeat.runtime.join.sharded_params import Spread
 
 GO, OVER, REPLACED, RAISED = range(4)  # what follows a step
 

@@ -7,16 +7,16 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.tensors import finite
+from offbeat.core.errors import ConfigError
+from offbeat.core.tensors import finite
 from offbeat.runtime.compute.flat import Flat, fit
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import JobSource, log
+from offbeat.runtime.engines.zmq.alike import PeerAddress
+from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.node.effects import Compute
-from offbeat.runtime.node.make import loop_job
-from offbeat.runtime.on_zeromq.alike import PeerAddress
-from offbeat.runtime.on_zeromq.peer import PeerProcess
+from offbeat.runtime.gossip.node.effects import Compute
+from offbeat.runtime.gossip.node.make import loop_job
 from offbeat.runtime.run.loop_model import LoopModel
 
 

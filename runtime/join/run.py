@@ -28,15 +28,15 @@ from weakref import WeakSet
 import numpy as np
 
 from offbeat.algorithms.compression.absmax import Absmax, absmax
-from offbeat.runtime.base import shapes
-from offbeat.runtime.base.errors import ConfigError, nearest
+from offbeat.core import shapes
+from offbeat.core.errors import ConfigError, nearest
 from offbeat.runtime.compute.flat import Flat
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import HERE, Source, log
-from offbeat.runtime.join.courier import Courier
+from offbeat.runtime.engines.zmq.protocol.messages import MOST_TEXT
+from offbeat.runtime.join.client import Courier
 from offbeat.runtime.join.island import seated
-from offbeat.runtime.join.spread import Spread
-from offbeat.runtime.protocol.messages import MOST_TEXT
+from offbeat.runtime.join.sharded_params import Spread
 from offbeat.runtime.run.folders import read_input_rules
 
 if TYPE_CHECKING:
@@ -327,11 +327,11 @@ def _peering(
     options: dict[str, Any],
 ) -> Callable[[Flat], Source]:
     """Makes the peer of a node."""
-    from offbeat.deploy.hosts import read_hosts
+    from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
+    from offbeat.runtime.engines.zmq.hosts import read_hosts
+    from offbeat.runtime.engines.zmq.routes.direct import plain
     from offbeat.runtime.experiment.experiment import read
     from offbeat.runtime.join.peering import LoopSource
-    from offbeat.runtime.on_zeromq.alike import PeerAddress, alone
-    from offbeat.runtime.ways.plain import plain
 
     if not isinstance(hosts, Mapping):
         hosts = {node.name: node.endpoint for node in read_hosts(Path(hosts)).nodes()}

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.algorithms.gossip import ALGORITHMS
-from offbeat.runtime.base.errors import CodeForbidden, ConfigError, StorageError, forbid_code
-from offbeat.runtime.base.registry import MADE_BY_HAND, Spec, told_apart
+from offbeat.core.errors import CodeForbidden, ConfigError, StorageError, forbid_code
+from offbeat.core.registry import MADE_BY_HAND, Spec, told_apart
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import GRAPH, make_part, read_toml
 from offbeat.runtime.experiment.splits import read_splits

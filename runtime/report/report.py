@@ -17,11 +17,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.core.errors import ConfigError, StorageError, forbid_code
+from offbeat.core.registry import Spec
 from offbeat.runtime.api.plots import styles
 from offbeat.runtime.api.scenes import ARRIVALS, graphs
 from offbeat.runtime.api.trace_summary import find_first_arrivals, summarize_timeline
-from offbeat.runtime.base.errors import ConfigError, StorageError, forbid_code
-from offbeat.runtime.base.registry import Spec
 from offbeat.runtime.experiment.divergence import DIVERGING, mark_diverging
 from offbeat.runtime.experiment.metrics import (
     COSTS,

@@ -5,9 +5,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from offbeat.core.errors import ConfigError, extra
+from offbeat.core.registry import plain
 from offbeat.runtime.api.shown import Bar, grid
-from offbeat.runtime.base.errors import ConfigError, extra
-from offbeat.runtime.base.registry import plain
 from offbeat.runtime.experiment.divergence import mark_diverging
 from offbeat.runtime.experiment.metrics import TEST_METRICS, describe
 from offbeat.runtime.report import report

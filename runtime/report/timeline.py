@@ -6,11 +6,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from offbeat.runtime.base.errors import ConfigError, StorageError
+from offbeat.core.errors import ConfigError, StorageError
 from offbeat.runtime.experiment.metrics import METRICS
 from offbeat.runtime.report.recorded import parts, rows
 from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace_chunks, read_trace_events
-from offbeat.workers.traces import JOB, UNEVEN, local_steps
+from offbeat.workers.fleet.traces import JOB, UNEVEN, local_steps
 
 
 def export(folder: Path, path: Path) -> int:

@@ -18,12 +18,12 @@ from rich.table import Table
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
+from offbeat.core.errors import ConfigError, Diverged, nearest
+from offbeat.core.randomness import rng
+from offbeat.core.registry import MADE_BY_HAND
 from offbeat.runtime.api import api
 from offbeat.runtime.api.scenes import assigned
 from offbeat.runtime.api.shown import sheet
-from offbeat.runtime.base.errors import ConfigError, Diverged, nearest
-from offbeat.runtime.base.randomness import rng
-from offbeat.runtime.base.registry import MADE_BY_HAND
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.experiment import Experiment, make_fleet, make_part
@@ -35,10 +35,10 @@ from offbeat.runtime.studies import cell, judge
 from offbeat.runtime.studies.judge import Target
 from offbeat.runtime.studies.table import median
 from offbeat.topologies import Topology
-from offbeat.workers.availability import Absences
-from offbeat.workers.speeds import Law, Recorded
+from offbeat.workers.fleet.availability import Absences
+from offbeat.workers.fleet.speeds import Law, Recorded
+from offbeat.workers.fleet.traces import local_steps, recorded_times
 from offbeat.workers.tasks import Task
-from offbeat.workers.traces import local_steps, recorded_times
 
 LONGEST = 10.0  # recorded lengths that a prediction is given to reach the target
 LOOKS = 200  # evaluations in a recorded length

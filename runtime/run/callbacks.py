@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core.errors import ConfigError
 
 
 class Callback:

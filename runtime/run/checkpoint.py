@@ -19,9 +19,9 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 
-from offbeat.runtime.base import trees
-from offbeat.runtime.base.errors import StorageError, passes
-from offbeat.runtime.base.logs import tell
+from offbeat.core import state as trees
+from offbeat.core.errors import StorageError, passes
+from offbeat.core.logs import tell
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.formats.versions import CHECKPOINT_FORMAT, check_not_newer
 

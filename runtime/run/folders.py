@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from offbeat.runtime.base import input_rules
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.tables import read_text
-from offbeat.runtime.base.toml_files import load_toml
+from offbeat.core import input_rules
+from offbeat.core.errors import ConfigError
+from offbeat.core.tables import read_text
+from offbeat.core.toml_files import load_toml
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment, Record
 from offbeat.runtime.formats.identity import upgrade_identity

@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from offbeat.runtime.base.errors import ConfigError, Diverged, nearest
-from offbeat.runtime.base.trees import Stateful
+from offbeat.core.errors import ConfigError, Diverged, nearest
+from offbeat.core.state import Stateful
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.corrections import REVISION
@@ -20,11 +20,11 @@ from offbeat.runtime.run.checkpoint import Attempts
 from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import Records
-from offbeat.workers.batching import choose_batching
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import guarded
-from offbeat.workers.tasks.execution import use_cores
-from offbeat.workers.tasks.scope import EvaluationScope
+from offbeat.workers.tasks.torch.execution import use_cores
+from offbeat.workers.tasks.torch.scope import EvaluationScope
+from offbeat.workers.work.batching import choose_batching
 
 PROGRESS_EVERY_S = 0.1
 MOST_AT_ONCE = 1_000_000  # arrivals without virtual time going on

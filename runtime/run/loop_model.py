@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.model_state import Arrays, compare_frozen, decode_metadata
-from offbeat.runtime.base.shapes import Shapes
+from offbeat.core.errors import ConfigError
+from offbeat.core.model_state import Arrays, compare_frozen, decode_metadata
+from offbeat.core.shapes import Shapes
 from offbeat.runtime.run import model_files
 
 

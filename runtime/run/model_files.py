@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 
 from safetensors import SafetensorError, safe_open
 
-from offbeat.runtime.base import shapes
-from offbeat.runtime.base.errors import BadHeader, StorageError
-from offbeat.runtime.base.model_state import Digests, encode_constants
-from offbeat.runtime.base.shapes import Shapes
+from offbeat.core import shapes
+from offbeat.core.errors import BadHeader, StorageError
+from offbeat.core.model_state import Digests, encode_constants
+from offbeat.core.shapes import Shapes
 from offbeat.runtime.run import checkpoint
 from offbeat.workers.tasks import Task, TorchTask
 

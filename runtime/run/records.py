@@ -13,9 +13,9 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import StorageError
-from offbeat.workers.availability import Absences
-from offbeat.workers.fleet import Fleet
+from offbeat.core.errors import StorageError
+from offbeat.workers.fleet.availability import Absences
+from offbeat.workers.fleet.fleet import Fleet
 
 TRACE_COLUMNS = ("time_s", "worker", "job", "read_step", "step", "start_s", "end_s")
 MOST_TRACED = 1024  # workers up to which the jobs of a round are recorded one by one

@@ -8,7 +8,7 @@ from numbers import Real
 from pathlib import Path
 from typing import Any
 
-from offbeat.runtime.base.errors import extra
+from offbeat.core.errors import extra
 from offbeat.runtime.experiment.files import flat
 from offbeat.runtime.run.callbacks import Callback
 

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base import model_state
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.model_state import Arrays
-from offbeat.runtime.base.modules import unwrap_names
-from offbeat.runtime.base.shapes import Shapes
+from offbeat.core import model_state
+from offbeat.core.errors import ConfigError
+from offbeat.core.model_state import Arrays
+from offbeat.core.modules import unwrap_names
+from offbeat.core.shapes import Shapes
 from offbeat.runtime.compute.flat import match_parameters, named
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION
 from offbeat.runtime.run import checkpoint, model_files

@@ -6,7 +6,7 @@ from itertools import islice
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.workers.tasks.buffers import BufferLayout
+from offbeat.workers.tasks.torch.buffers import BufferLayout
 
 
 class BufferMean:

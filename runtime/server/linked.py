@@ -13,16 +13,16 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from offbeat.runtime.base import trees
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core import state as trees
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.jobs import Job, JobOptions
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.server.ledger import Ledger, ServerEvent
 from offbeat.runtime.server.live import LiveWorkers
+from offbeat.runtime.server.scheduler import Ledger, ServerEvent
 from offbeat.runtime.server.virtual import VirtualWorkers
-from offbeat.workers.links import SERVER, Route
-from offbeat.workers.traffic import Traffic
+from offbeat.workers.fleet.links import SERVER, Route
+from offbeat.workers.fleet.traffic import Traffic
 
 # What travels over the lines of worker w, 2 w and 2 w + 1.  Those of region r's server, to the
 # global one and back, are 2 (n + r) and the next.

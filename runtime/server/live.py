@@ -8,13 +8,13 @@ from heapq import heappop, heappush
 from logging import WARNING
 from typing import Any
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.logs import tell
+from offbeat.core.errors import ConfigError
+from offbeat.core.logs import tell
 from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.backend import ComputeBackend, Gone
 from offbeat.runtime.compute.jobs import Job, Joined, Left, TraceNote
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.server.ledger import Ledger, ServerEvent
+from offbeat.runtime.server.scheduler import Ledger, ServerEvent
 
 LOOK_S = 0.1  # seconds after which a wait is interrupted for signals and checkpoints
 

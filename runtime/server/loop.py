@@ -19,28 +19,28 @@ from numpy.typing import NDArray
 from offbeat.algorithms.attacks import Attackers
 from offbeat.algorithms.server import Algorithm, Update
 from offbeat.algorithms.server.neurons import NeuronLayout
-from offbeat.runtime.base import trees
-from offbeat.runtime.base.errors import ConfigError, Diverged
-from offbeat.runtime.base.randomness import rng
-from offbeat.runtime.base.tensors import keep_freed
+from offbeat.core import state as trees
+from offbeat.core.errors import ConfigError, Diverged
+from offbeat.core.randomness import rng
+from offbeat.core.tensors import keep_freed
+from offbeat.runtime.compute.isolation import Facade
 from offbeat.runtime.compute.jobs import Job, JobOptions, Joined, Left, Timer, TraceNote, read
-from offbeat.runtime.compute.private import Facade
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.records import ROWS_HELD, Records
-from offbeat.runtime.server.blocks import ArrivalBlocks, Looks
-from offbeat.runtime.server.ledger import Ledger, ServerEvent
 from offbeat.runtime.server.linked import Linked
 from offbeat.runtime.server.live import LiveWorkers
-from offbeat.workers.compressed import Compressed
-from offbeat.workers.configured import innermost
+from offbeat.runtime.server.scheduler import Ledger, ServerEvent
+from offbeat.runtime.server.vectorized.blocks import ArrivalBlocks, Looks
+from offbeat.workers.fleet.traces import UNEVEN
 from offbeat.workers.layout import find_embeddings, is_network
-from offbeat.workers.personal import apart, evaluated
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import ours
-from offbeat.workers.tasks.scope import use_scope
-from offbeat.workers.traces import UNEVEN
-from offbeat.workers.work import Gradient, LocalSteps, hears
+from offbeat.workers.tasks.torch.scope import use_scope
+from offbeat.workers.work.compressed import Compressed
+from offbeat.workers.work.configured import innermost
+from offbeat.workers.work.contract import Gradient, LocalSteps, hears
+from offbeat.workers.work.personal import apart, evaluated
 
 MAX_SCHEDULED_STEPS = 2**40
 MAX_WARMUP_STEPS = 10**5  # that are searched for a schedule's peak

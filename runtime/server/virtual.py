@@ -13,12 +13,12 @@ from heapq import heapify, heappop, heappush, heapreplace
 from itertools import chain
 from typing import Any
 
-from offbeat.runtime.base.deadline import check_deadline
+from offbeat.core.deadline import check_deadline
 from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.records import Trace, job_times
-from offbeat.runtime.server.ledger import Ledger, ServerEvent
+from offbeat.runtime.server.scheduler import Ledger, ServerEvent
 
 LOOK_S = 0.1  # seconds after which a wait for a result is interrupted for signals
 NEVER: Any = math.inf, 0, None  # what an empty heap would have on top

@@ -29,10 +29,10 @@ from offbeat.algorithms.server.method import (
     StalenessWeight,
     StepSize,
 )
+from offbeat.core.errors import ConfigError, OffbeatError
+from offbeat.core.registry import Natural, settings
 from offbeat.runtime.api import api
 from offbeat.runtime.api.result import Result
-from offbeat.runtime.base.errors import ConfigError, OffbeatError
-from offbeat.runtime.base.registry import Natural, settings
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import (
     Experiment,
@@ -48,8 +48,8 @@ from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.topologies.spectral import WINDOW, effective_gap
 from offbeat.workers.probes.landscape import between, hill
 from offbeat.workers.tasks.contract import ours
-from offbeat.workers.tasks.scope import EvaluationScope, use_scope
 from offbeat.workers.tasks.side_by_side import SideBySide
+from offbeat.workers.tasks.torch.scope import EvaluationScope, use_scope
 
 MOST_TAUS = 1000  # of the staleness histogram; the last one stands for all beyond
 VERSION = version("offbeat")

@@ -8,7 +8,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from offbeat.runtime.base.registry import OWN_ALONE, parse_call
+from offbeat.core.registry import OWN_ALONE, parse_call
 
 CODE_PARTS_KEY = "code_parts"  # in study.toml: a part as given -> with all options, both as JSON
 

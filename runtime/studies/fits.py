@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
+from offbeat.core.registry import Positive, settings
 from offbeat.runtime.api.plots import MARKS, styles
-from offbeat.runtime.base.registry import Positive, settings
 from offbeat.runtime.studies import table as tables
 
 MOST_LINES = 12  # shown together at first

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from offbeat.runtime.base.errors import StorageError
+from offbeat.core.errors import StorageError
 from offbeat.runtime.run.checkpoint import write_whole
 from offbeat.topologies import Topology, saved
 from offbeat.topologies.convert import as_topology

@@ -4,9 +4,9 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from offbeat.runtime.base.deprecation import load_wrapper
-from offbeat.runtime.base.errors import ConfigError, OffbeatError, nearest
-from offbeat.runtime.base.registry import Finite, settings
+from offbeat.core.deprecation import load_wrapper
+from offbeat.core.errors import ConfigError, OffbeatError, nearest
+from offbeat.core.registry import Finite, settings
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.studies import cell

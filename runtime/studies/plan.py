@@ -1,6 +1,6 @@
 """Plans: how busy a fleet would be, and what it would send, by method, local steps and compressor.
 
-A study of jobs that cost nothing (``offbeat.workers.costless``), run by the virtual engine: what is
+A study of jobs that cost nothing (``costless``), run by the virtual engine: what is
 planned is what runs.  A small model stands for the real one, on links that are slower by as much.
 """
 
@@ -15,14 +15,14 @@ import numpy as np
 import tomli_w
 
 from offbeat.algorithms.compression import COMPRESSORS
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
 from offbeat.runtime.api.plots import COLOURS, MARKS, blank, save
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import rng
 from offbeat.runtime.experiment.experiment import fleet_table, make_part
 from offbeat.runtime.run.checkpoint import write_whole
 from offbeat.runtime.studies import study as studies
 from offbeat.runtime.studies.sampling import OutageTimeline, estimate_rate
-from offbeat.workers.fleet import Fleet
+from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.tasks import TASKS, Task
 
 SMALL = 64  # parameters of the model that travels

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 from threadpoolctl import threadpool_limits
 
-from offbeat.runtime.base.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, nearest
 
 Outcome = tuple[Any, str | None]  # the answer, or what went wrong
 Function = Callable[[Any], Any]
@@ -26,7 +26,7 @@ LOOK_S = 0.5  # between two looks at the time limit
 # Loaded once and shared by all processes, if this process has needed them.
 PRELOADED = (
     "offbeat.runtime.studies.cell",
-    "offbeat.runtime.commands.cli",
+    "offbeat.runtime.cli.commands",
     "sklearn.datasets",
     "torch",
 )
@@ -153,7 +153,7 @@ def ray_tasks(
     function: Function, work: Sequence[Any], jobs: int, limit_s: float = math.inf, where: str = ""
 ) -> Generator[tuple[int, Outcome], None, None]:
     """See ``CellRunner``; ``where`` is the address of a cluster, else Ray is begun here."""
-    from offbeat.runtime.on_ray.start import load, start
+    from offbeat.runtime.engines.ray.start import load, start
 
     ray = load()
     session = start(where or "local")

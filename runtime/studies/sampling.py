@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import stdtrit
 
-from offbeat.workers.fleet import Fleet
+from offbeat.workers.fleet.fleet import Fleet
 
 CONFIDENCE = 0.95
 MAX_CHANGES = 4000  # departures and returns drawn for one seed; they stand for all later ones

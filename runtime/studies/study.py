@@ -33,19 +33,11 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.algorithms.gossip import ALGORITHMS
-from offbeat.runtime.base import input_rules
-from offbeat.runtime.base.errors import ConfigError, forbid_code, nearest
-from offbeat.runtime.base.limits import MAX_CELLS, MAX_SEEDS, check_limit, check_nesting
-from offbeat.runtime.base.logs import log
-from offbeat.runtime.base.registry import (
-    AtLeastOne,
-    Positive,
-    Reads,
-    Registry,
-    Seed,
-    parse_call,
-    settings,
-)
+from offbeat.core import input_rules
+from offbeat.core.errors import ConfigError, forbid_code, nearest
+from offbeat.core.limits import MAX_CELLS, MAX_SEEDS, check_limit, check_nesting
+from offbeat.core.logs import log
+from offbeat.core.registry import AtLeastOne, Positive, Reads, Registry, Seed, parse_call, settings
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import KEYS, make_settings, read_toml
 from offbeat.runtime.experiment.overrides import apply_override, once, put
@@ -69,7 +61,7 @@ from offbeat.runtime.studies.stored import (
 )
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.tasks import TASKS
-from offbeat.workers.work import WORK
+from offbeat.workers.work.contract import WORK
 
 FOLDERS = "runs"
 PARTS = {"task": TASKS, "algorithm": ALGORITHMS, "topology": TOPOLOGIES, "work": WORK}

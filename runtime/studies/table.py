@@ -8,9 +8,9 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from offbeat.runtime.base.errors import ConfigError, StorageError, extra, nearest
-from offbeat.runtime.base.registry import Spec
-from offbeat.runtime.base.tables import NUMBER
+from offbeat.core.errors import ConfigError, StorageError, extra, nearest
+from offbeat.core.registry import Spec
+from offbeat.core.tables import NUMBER
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.splits import merge_splits, read_splits

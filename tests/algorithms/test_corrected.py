@@ -9,7 +9,7 @@ from offbeat import ConfigError
 from offbeat.algorithms.server import Cohorts, scaffnew, scaffold, tamuna
 from offbeat.algorithms.server.ist import KEYS, dealt
 from offbeat.algorithms.server.tamuna import Tamuna, owned
-from offbeat.runtime.base.randomness import rng
+from offbeat.core.randomness import rng
 from offbeat.workers.tasks import quadratic
 
 
@@ -81,7 +81,7 @@ class Watched:
     """What the workers of a run keep, at each of its jobs."""
 
     def __init__(self, monkeypatch):
-        from offbeat.runtime.server.ledger import Ledger
+        from offbeat.runtime.server.scheduler import Ledger
 
         self.sums, arrived = [], Ledger._arrived
 

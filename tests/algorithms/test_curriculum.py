@@ -6,8 +6,8 @@ import pytest
 import offbeat
 from offbeat.algorithms.server import curriculum
 from offbeat.algorithms.server.curriculum import first
-from offbeat.workers.adaptive import curriculum_steps
 from offbeat.workers.tasks import logistic
+from offbeat.workers.work.adaptive import curriculum_steps
 
 TASK = logistic("iris", workers=6, batch=1, sampling="passes", dtype="float64")
 

@@ -7,7 +7,7 @@ import offbeat
 from offbeat import ConfigError
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.server import adiana, fivegcs
-from offbeat.runtime.base.randomness import rng
+from offbeat.core.randomness import rng
 from offbeat.workers.tasks import quadratic
 
 RAND = "randk(4, unbiased=true)"
@@ -151,7 +151,7 @@ def test_5gcs_by_hand():
 @pytest.mark.wide
 @pytest.mark.parametrize("options", [{"cohort": 3}, {"chances": [0.2, 0.5] * 4}])
 def test_the_sum_of_duals_is_the_servers(options, monkeypatch):
-    from offbeat.runtime.server.ledger import Ledger
+    from offbeat.runtime.server.scheduler import Ledger
 
     apart, arrived = [], Ledger._arrived
 

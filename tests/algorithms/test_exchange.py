@@ -7,7 +7,7 @@ from scipy import fft
 import offbeat
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.workers.tasks import quadratic
-from offbeat.workers.work import WORK
+from offbeat.workers.work.contract import WORK
 
 N, D = 4, 150
 

@@ -30,9 +30,9 @@ from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.run.records import Records, column
 from offbeat.runtime.server.loop import ServerLoop
 from offbeat.runtime.server.virtual import VirtualWorkers
-from offbeat.workers.speeds import Changing, Law
+from offbeat.workers.fleet.speeds import Changing, Law
 from offbeat.workers.tasks import Quadratic, logistic, mlp, quadratic
-from offbeat.workers.work import WORK
+from offbeat.workers.work.contract import WORK
 
 PROFILE = [0.58, 0.75, 1.51, 3.33]  # seconds a local step: the authors' four devices
 FLEET = offbeat.Fleet(workers=4, speeds=PROFILE)
@@ -859,5 +859,5 @@ def test_outer_steps_in_pieces_have_the_same_bits_and_change_only_their_state(ru
     gs.flags.writeable = False
     whole, pieces = copy.deepcopy(rule), copy.deepcopy(rule)
     expected = [whole(None, None, g) for g in gs]
-    monkeypatch.setattr("offbeat.runtime.base.tensors.PIECE", 4)
+    monkeypatch.setattr("offbeat.core.tensors.PIECE", 4)
     np.testing.assert_array_equal([pieces(None, None, g) for g in gs], expected, strict=True)

@@ -13,7 +13,7 @@ from offbeat.algorithms.gossip import Channel, Gossip
 from offbeat.algorithms.gossip.contract import own_gossip
 from offbeat.algorithms.server import Algorithm
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StepSize
-from offbeat.workers.compressed import compressed
+from offbeat.workers.work.compressed import compressed
 
 STOP = {"steps": 200}
 FLEETS = [

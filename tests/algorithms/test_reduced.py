@@ -7,7 +7,7 @@ import offbeat
 from offbeat import ConfigError
 from offbeat.algorithms.manifolds import MANIFOLDS
 from offbeat.algorithms.server import ALGORITHMS
-from offbeat.runtime.base.randomness import rng
+from offbeat.core.randomness import rng
 from offbeat.workers.tasks import leading_eigenvectors, least_squares
 
 BOTH = pytest.mark.parametrize("name", ["l-svrg", "page"])

@@ -12,7 +12,7 @@ from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.robust import AGGREGATORS
 from offbeat.algorithms.server.marina import ByzMarina
 from offbeat.algorithms.server.ranked import Ranking
-from offbeat.runtime.base.randomness import rng
+from offbeat.core.randomness import rng
 from offbeat.workers.tasks import LeastSquares, Quadratic, quadratic
 
 N = 9

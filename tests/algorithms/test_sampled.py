@@ -10,7 +10,7 @@ import offbeat
 from offbeat import ConfigError
 from offbeat.algorithms.server import sampled_sgd
 from offbeat.algorithms.server.sampled import constants, optimal_batch
-from offbeat.runtime.base.randomness import rng
+from offbeat.core.randomness import rng
 from offbeat.workers.tasks import LeastSquares, logistic, sampled
 
 N, D = 6, 4

@@ -6,7 +6,7 @@ import pytest
 from offbeat import ConfigError
 from offbeat.algorithms.scaling import NoiseSetting, scaled_adam
 from offbeat.workers.tasks import quadratic
-from offbeat.workers.work import WORK
+from offbeat.workers.work.contract import WORK
 
 
 def left(noise, steps, **options):

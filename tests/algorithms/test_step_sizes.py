@@ -8,9 +8,9 @@ import offbeat
 from offbeat import ConfigError
 from offbeat.algorithms.server.qsr import qsr
 from offbeat.algorithms.server.smooth import clipped_rr_cli
-from offbeat.workers.adaptive import delta_steps
 from offbeat.workers.tasks import Quadratic, quadratic
-from offbeat.workers.work import WORK
+from offbeat.workers.work.adaptive import delta_steps
+from offbeat.workers.work.contract import WORK
 
 
 def ends(task, method, work=None, steps=30, **more):

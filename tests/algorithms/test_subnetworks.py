@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 import offbeat
-from offbeat.workers.subnetworks import find_hidden_layers
 from offbeat.workers.tasks import TorchTask, lm, mlp
+from offbeat.workers.work.subnetworks import find_hidden_layers
 
 
 def make_task(module, shape, **options):

@@ -11,11 +11,11 @@ import pytest
 from compat.tools.stored_runs import find_free_ports
 from compat.tools.write_fixtures import ROOT, export_release
 
+from offbeat.runtime.engines.zmq.protocol import messages, wire
+from offbeat.runtime.engines.zmq.protocol.mismatch import describe_mismatch
+from offbeat.runtime.engines.zmq.protocol.server import ServerProtocol
+from offbeat.runtime.engines.zmq.protocol.worker import WorkerProtocol
 from offbeat.runtime.experiment.engines import Liveness
-from offbeat.runtime.protocol import messages, wire
-from offbeat.runtime.protocol.mismatch import describe_mismatch
-from offbeat.runtime.protocol.server import ServerProtocol
-from offbeat.runtime.protocol.worker import WorkerProtocol
 
 EXPERIMENT = """task = "quadratic(5)"
 algorithm = "pure"
@@ -72,7 +72,7 @@ def start(environment, folder, *words):
 def test_a_real_earlier_release_meets_this_one(tmp_path, release, older):
     if subprocess.run(["git", "cat-file", "-e", release], cwd=ROOT).returncode:
         pytest.skip("this checkout has no history")
-    this = os.environ | {"OFFBEAT_ENTRY_POINT": "offbeat.runtime.commands.start:main"}
+    this = os.environ | {"OFFBEAT_ENTRY_POINT": "offbeat.runtime.cli.start:main"}
     builds = {"worker": this, "server": this} | {older: export_release(release, tmp_path)}
     (tmp_path / "run.toml").write_text(EXPERIMENT)
     address = f"tcp://127.0.0.1:{find_free_ports(1)[0]}"

@@ -15,7 +15,7 @@ from compat.tools.stored_runs import find_free_ports
 import offbeat
 from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.gossip import Channel
-from offbeat.runtime.base import deprecation, renames
+from offbeat.core import compat, deprecation
 from offbeat.runtime.studies import judge
 
 
@@ -23,16 +23,14 @@ from offbeat.runtime.studies import judge
 def forgotten():
     """Tests that look through all modules do not find the old ones."""
     yield
-    for name in {
-        deprecation.RUNTIME + old for old in deprecation.PRIVATE_MODULES
-    } & sys.modules.keys():
+    for name in {deprecation.RUNTIME + old for old in compat.PRIVATE_MODULES} & sys.modules.keys():
         if isinstance(sys.modules[name].__loader__, deprecation.OldModuleFinder):
             del sys.modules[name]
 
 
-@pytest.mark.parametrize("old", deprecation.PRIVATE_MODULES)
+@pytest.mark.parametrize("old", compat.PRIVATE_MODULES)
 def test_every_old_module_leads_to_what_is_there(old):
-    new = importlib.import_module(deprecation.RUNTIME + deprecation.PRIVATE_MODULES[old])
+    new = importlib.import_module(deprecation.PACKAGE + compat.PRIVATE_MODULES[old])
     former = importlib.import_module(deprecation.RUNTIME + old)
     public = next(name for name in vars(new) if name[0].isalpha() and not hasattr(np, name))
     if not isinstance(vars(new)[public], type(np)):
@@ -42,13 +40,26 @@ def test_every_old_module_leads_to_what_is_there(old):
         _ = former.nothing
 
 
-@pytest.mark.parametrize("module", deprecation.PRIVATE_NAMES)
-def test_renamed_private_names_have_a_target(module):
-    present = importlib.import_module(deprecation.RUNTIME + module)
-    assert [n for n in deprecation.PRIVATE_NAMES[module].values() if not hasattr(present, n)] == []
+@pytest.mark.parametrize("target", compat.PRIVATE_NAMES.values())
+def test_renamed_private_names_have_a_target(target):
+    module, name = target.split(":")
+    assert hasattr(importlib.import_module(f"offbeat.{module}"), name)
 
 
-@pytest.mark.parametrize(("old", "new"), renames.NAMES.items())
+@pytest.mark.parametrize(("old", "new"), compat.MOVED_MODULES.items())
+def test_a_moved_module_is_the_same_object_under_both_paths(old, new):
+    module = importlib.import_module(f"offbeat.{old}")
+    assert module is importlib.import_module(f"offbeat.{new}")
+    assert module.__spec__.name == f"offbeat.{new}"
+
+
+def test_a_moved_module_is_still_an_attribute_of_its_package():
+    code = "import offbeat.workers.fleet; print(offbeat.workers.speeds.Constant.__name__)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert done.stdout == "Constant\n"
+
+
+@pytest.mark.parametrize(("old", "new"), compat.NAMES.items())
 def test_an_old_name_gives_its_target_and_warns_at_the_users_line(old, new):
     def find(key):
         module, name = key.split(":")
@@ -88,7 +99,7 @@ def test_a_study_takes_a_targets_metric_and_level():
 
 def test_whatif_takes_loss_and_the_command_shows_the_warning(tmp_path):
     offbeat.run("quadratic(5)", "shuffled(lr=0.05)", "4 1..4", stop={"steps": 60}, folder=tmp_path)
-    command = [sys.executable, "-m", "offbeat.runtime.commands.start", "whatif", str(tmp_path)]
+    command = [sys.executable, "-m", "offbeat", "whatif", str(tmp_path)]
     done = subprocess.run([*command, "--loss", "0.05"], capture_output=True, text=True, check=True)
     assert done.stderr == "offbeat: --loss is deprecated. Use --target loss=0.05.\n"
     assert "0.05" in done.stdout

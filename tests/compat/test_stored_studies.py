@@ -14,16 +14,16 @@ from compat.tools import stored_runs
 
 import offbeat
 from offbeat.runtime.api import api
+from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.formats.versions import STUDY_FORMAT
 from offbeat.runtime.report import report
 from offbeat.runtime.studies.study import open_study
-from offbeat.runtime.transport import keys
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the options they used
 
 RELEASES = sorted(path.name for path in Path(__file__).parent.glob("releases/*"))
-COMMAND = "offbeat.runtime.commands.start:main"
+COMMAND = "offbeat.runtime.cli.start:main"
 
 
 def read_losses(folder):

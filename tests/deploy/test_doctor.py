@@ -15,12 +15,12 @@ import zmq
 from typer.testing import CliRunner
 from zmq.auth import create_certificates
 
+from offbeat.core.errors import ConfigError
 from offbeat.deploy import doctor, everywhere
-from offbeat.deploy.hosts import read_hosts
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.commands.cli import app
-from offbeat.runtime.transport import keys
-from offbeat.runtime.ways.letters import Lease, Letters
+from offbeat.runtime.cli.commands import app
+from offbeat.runtime.engines.zmq.hosts import read_hosts
+from offbeat.runtime.engines.zmq.routes.mailbox_store import Lease, Letters
+from offbeat.runtime.engines.zmq.transport import keys
 
 # Runs the command here, for each target in a home folder of its own.
 SSH = """#!/usr/bin/env bash
@@ -392,7 +392,7 @@ def examine(tmp_path, monkeypatch):
     deploying.program(
         tmp_path / "bin",
         "offbeat",
-        f'#!/bin/sh\nexec {sys.executable} -m offbeat.runtime.commands.cli "$@"\n',
+        f'#!/bin/sh\nexec {sys.executable} -m offbeat.runtime.cli.commands "$@"\n',
     )
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))

@@ -18,11 +18,11 @@ import typer
 import yaml
 
 import offbeat
+from offbeat.core.errors import ConfigError
 from offbeat.deploy import cli, render
 from offbeat.deploy import plan as plans
-from offbeat.deploy.hosts import read_hosts
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.commands.cli import app
+from offbeat.runtime.cli.commands import app
+from offbeat.runtime.engines.zmq.hosts import read_hosts
 from offbeat.runtime.experiment.experiment import from_table, read
 
 BIN = Path(sys.executable).parent

@@ -15,7 +15,7 @@ from namespaces import PORT, Net, needed
 from peering import LIMIT_S, SUSPECT_S, Ring, keyring, sound, table
 
 import offbeat
-from offbeat.runtime.commands.network import asking
+from offbeat.runtime.cli.network import asking
 
 pytestmark = needed
 
@@ -57,7 +57,7 @@ class Wide(Ring):
         ]
         with self.net[host].entered(), (self.folder / f"{folder}.log").open("w") as said:
             return subprocess.Popen(
-                [sys.executable, "-m", "offbeat.runtime.commands.cli", *words],
+                [sys.executable, "-m", "offbeat.runtime.cli.commands", *words],
                 stdout=said,
                 stderr=said,
             )

@@ -264,7 +264,7 @@ TIRED = """
 import time
 from pathlib import Path
 from offbeat.runtime.compute.backend import Runner
-from offbeat.runtime.on_zeromq import worker
+from offbeat.runtime.engines.zmq import worker
 compute = Runner.compute
 def tired(self, orders):
     time.sleep({seconds})

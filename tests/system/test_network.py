@@ -36,12 +36,12 @@ from sites import (
 
 import offbeat
 from offbeat.runtime.api import api
-from offbeat.runtime.commands.network import asking
-from offbeat.runtime.protocol import messages as say
-from offbeat.runtime.protocol import wire
-from offbeat.runtime.protocol.server import ServerProtocol
+from offbeat.runtime.cli.network import asking
+from offbeat.runtime.engines.zmq.protocol import messages as say
+from offbeat.runtime.engines.zmq.protocol import wire
+from offbeat.runtime.engines.zmq.protocol.server import ServerProtocol
+from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.run import checkpoint
-from offbeat.runtime.transport import keys, sockets
 
 
 @pytest.fixture
@@ -68,8 +68,8 @@ def test_a_worker_is_killed_while_it_computes(tmp_path, stack):
 
 HOOK = """
 import os, signal, sys
-from offbeat.runtime.protocol import wire
-from offbeat.runtime.on_zeromq import worker
+from offbeat.runtime.engines.zmq.protocol import wire
+from offbeat.runtime.engines.zmq import worker
 wire.INLINE_BYTES = 0
 send = worker.Worker._send
 def die(self):
@@ -210,7 +210,7 @@ def test_a_server_that_waits_for_workers_takes_no_time(tmp_path, stack):
 HUNGRY = """
 import resource
 from offbeat.runtime.compute.backend import Runner
-from offbeat.runtime.on_zeromq import worker
+from offbeat.runtime.engines.zmq import worker
 compute, tried = Runner.compute, []
 def hungry(self, orders):
     if not tried:
@@ -251,7 +251,7 @@ def test_a_worker_runs_out_of_memory(tmp_path, stack):
 STUCK = """
 import ctypes
 from offbeat.runtime.compute.backend import Runner
-from offbeat.runtime.on_zeromq import worker
+from offbeat.runtime.engines.zmq import worker
 compute, tried = Runner.compute, []
 def stuck(self, jobs):
     if not tried:
@@ -296,7 +296,7 @@ def test_without_standard_streams(tmp_path, stack):
     def close():
         os.closerange(0, 3)
 
-    program = [sys.executable, "-m", "offbeat.runtime.commands.cli"]
+    program = [sys.executable, "-m", "offbeat.runtime.cli.commands"]
     words = ["serve", str(site.file), "--out", str(site.out), "--bind", site.address]
     server = subprocess.Popen([*program, *words, "--processes", "2"], preexec_fn=close)
     stack.callback(finish, server)
@@ -325,7 +325,7 @@ def test_a_worker_is_asked_to_leave(tmp_path, stack):
 
 BUILDS = """
 import time
-from offbeat.runtime.on_zeromq import worker
+from offbeat.runtime.engines.zmq import worker
 worker.LEAVE_S = 0.2
 def build(text, device):
     print("builds", flush=True)
@@ -437,7 +437,7 @@ def test_the_bytes_that_are_told_are_those_on_the_wire(monkeypatch):
 
 JUMPY = """
 import itertools, sys, time
-from offbeat.runtime.commands import cli
+from offbeat.runtime.cli import cli
 really, hours = time.time, itertools.cycle([0, 3600, -3600, 86400, -86400])
 time.time = lambda: really() + next(hours)
 cli.main()
@@ -458,7 +458,7 @@ def test_clocks_jump_and_differ(tmp_path, stack, how):
     if how == "libfaketime":
         if (shift := faked()) is None:
             pytest.skip("libfaketime is not installed")
-        program = [sys.executable, "-m", "offbeat.runtime.commands.cli"]
+        program = [sys.executable, "-m", "offbeat.runtime.cli.commands"]
         shift |= {"FAKETIME_DONT_FAKE_MONOTONIC": "1"}
         ends = {"server": shift | {"FAKETIME": "+1d"}, "worker": shift | {"FAKETIME": "-1h"}}
     else:
@@ -625,8 +625,8 @@ def test_a_key_is_revoked_and_authorized_again(guarded):
 
 UNGUARDED = """
 import sys, threading
-from offbeat.runtime.commands import cli
-from offbeat.runtime.transport import keys
+from offbeat.runtime.cli import cli
+from offbeat.runtime.engines.zmq.transport import keys
 def end(gate):
     sys.stdin.readline()
     gate._thread.pipe.send(b"TERMINATE")

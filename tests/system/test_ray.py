@@ -15,13 +15,13 @@ from ray.cloudpickle import register_pickle_by_value
 from servers import METHODS, WORKS, N, make
 
 import offbeat
-from offbeat.runtime.base.errors import ComputeError
+from offbeat.core.errors import ComputeError
+from offbeat.runtime.engines.ray.server import RayBackend, ServerActor, why
+from offbeat.runtime.engines.ray.start import start
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.on_ray.server import RayBackend, ServerActor, why
-from offbeat.runtime.on_ray.start import start
-from offbeat.runtime.server.ledger import Ledger
+from offbeat.runtime.server.scheduler import Ledger
 from offbeat.workers.tasks import TASKS, Quadratic, TorchTask, quadratic
-from offbeat.workers.work import WORK
+from offbeat.workers.work.contract import WORK
 
 EVERY = pytest.mark.parametrize("name", METHODS)
 register_pickle_by_value(faulty)  # actors cannot import from here

@@ -19,10 +19,10 @@ import torch
 from processes import checkpoints, start, wait_for
 
 import offbeat
+from offbeat.core.errors import ConfigError, defined
 from offbeat.runtime.api import api
-from offbeat.runtime.base.errors import ConfigError, defined
-from offbeat.runtime.on_ray.start import load, own_folder, private
-from offbeat.runtime.on_ray.start import start as begin
+from offbeat.runtime.engines.ray.start import load, own_folder, private
+from offbeat.runtime.engines.ray.start import start as begin
 
 PARTS = {
     "task": "quadratic(5, noise=0.3)",
@@ -34,7 +34,7 @@ PARTS = {
 
 OWNS = """
 import sys
-from offbeat.runtime.on_ray.start import own_folder
+from offbeat.runtime.engines.ray.start import own_folder
 folder, owner = own_folder(sys.argv[1])
 print(folder, flush=True)
 sys.stdin.readline()

@@ -10,12 +10,12 @@ from ray.cloudpickle import register_pickle_by_value
 from ray.cluster_utils import Cluster
 
 import offbeat
+from offbeat.runtime.engines.ray.loopback import loopback_only
+from offbeat.runtime.engines.ray.server import RayBackend
+from offbeat.runtime.engines.ray.start import start
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.on_ray.loopback import loopback_only
-from offbeat.runtime.on_ray.server import RayBackend
-from offbeat.runtime.on_ray.start import start
 from offbeat.workers.tasks import quadratic
-from offbeat.workers.work import gradient
+from offbeat.workers.work.contract import gradient
 
 N = 8
 FAR = {"num_cpus": 1, "resources": {"far": 4}}

@@ -13,11 +13,11 @@ from canonical import METHODS, N, canonical
 
 import offbeat
 from offbeat.algorithms.gossip import ad_psgd, dsgt
-from offbeat.runtime.base.errors import ComputeError, ConfigError
+from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.runtime.engines.ray.gossip import GossipActor, RayGossip
+from offbeat.runtime.engines.ray.start import start
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.gossip.driver import GossipDriver
-from offbeat.runtime.on_ray.gossip import GossipActor, RayGossip
-from offbeat.runtime.on_ray.start import start
 
 NOISY = canonical(noise=0.1)
 APACE = {"ad-psgd": ad_psgd(lr=0.03)} | {n: m for n, m in METHODS.items() if m.asynchronous}
@@ -213,7 +213,7 @@ def test_an_actor_that_is_killed_joins_again(mode, tmp_path):
 @pytest.mark.wide
 def test_several_actors_that_start_again_have_more_time(monkeypatch):
     """Each takes its share of the machine's time from the others."""
-    monkeypatch.setattr("offbeat.runtime.on_ray.gossip.START_S", 0.0)
+    monkeypatch.setattr("offbeat.runtime.engines.ray.gossip.START_S", 0.0)
     engine = Deadly([(20, 1), (20, 2)])
     result = run(dsgt(lr=0.05), engine, "random-regular", f"{N} 0.01", 80, canonical())
     assert len(set(engine.loop.killed)) == result.facts["restarts"] == 2

@@ -9,7 +9,7 @@ import torch_models
 from image_files import write_idx
 
 import offbeat
-from offbeat.runtime.on_ray.start import start
+from offbeat.runtime.engines.ray.start import start
 
 ADAMW = partial(torch.optim.AdamW, lr=0.01, eps=1e-3)
 COMMON = {"fleet": "3 1..2", "optimizer": ADAMW, "scheduler": "cosine(total=20)", "pace": 0.002}

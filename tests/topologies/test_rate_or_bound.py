@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from offbeat.runtime.commands.cli import app
+from offbeat.runtime.cli.commands import app
 from offbeat.topologies import TOPOLOGIES, facts
 
 CYCLE = "cycle(['path:8', 'star:8'])"

@@ -10,14 +10,14 @@ from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.algorithms.compression.clip import clipped
 from offbeat.algorithms.privacy import noise_for
 from offbeat.algorithms.scaling import NoiseSetting, stationary
-from offbeat.runtime.base.randomness import rng
-from offbeat.workers.compressed import Compressed, compressed
+from offbeat.core.randomness import rng
 from offbeat.workers.feedback import FEEDBACK
 from offbeat.workers.feedback.econtrol import EControl
 from offbeat.workers.feedback.shift import Shift
 from offbeat.workers.tasks import Quadratic, quadratic, saddle
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work import Gradient
+from offbeat.workers.work.compressed import Compressed, compressed
+from offbeat.workers.work.contract import Gradient
 
 TOP, RAND = "topk(4)", "randk(4, unbiased=true)"
 

@@ -13,8 +13,8 @@ from typing import Any
 from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.compression.clip import clipped
 from offbeat.algorithms.privacy import spent
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import NonNegative, Positive, Share
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import NonNegative, Positive, Share
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside
 
 __all__ = ["DoubleMomentumClip", "NoisyClip", "clip21_sgd2m", "clip_noise"]

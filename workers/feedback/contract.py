@@ -15,10 +15,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Compressor
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import rng
-from offbeat.runtime.base.registry import Registry, Spec
-from offbeat.runtime.base.tensors import dtype_of, fetch, is_tensor, load
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
+from offbeat.core.registry import Registry, Spec
+from offbeat.core.tensors import dtype_of, fetch, is_tensor, load
 
 __all__ = ["Feedback", "Jobs", "beside", "contractive", "none"]
 

@@ -8,8 +8,8 @@ import math
 from typing import Any
 
 from offbeat.algorithms.compression import Compressor
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Share
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Share
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows
 from offbeat.workers.feedback.ef21 import EF21
 

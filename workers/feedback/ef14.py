@@ -9,8 +9,8 @@ too: SparseLoCo and DeMo, see ``offbeat.algorithms.compression.topk`` and ``dct`
 from typing import Any
 
 from offbeat.algorithms.compression import Compressor
-from offbeat.runtime.base.registry import Natural, NonNegative, Share
-from offbeat.runtime.base.tensors import library
+from offbeat.core.registry import Natural, NonNegative, Share
+from offbeat.core.tensors import library
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside, contractive
 
 __all__ = ["EF14", "ef14"]

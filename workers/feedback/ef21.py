@@ -7,7 +7,7 @@ Error Feedback, NeurIPS 2021 (arXiv:2106.05203).  With ``clip(t)`` it is Clip21 
 from typing import Any
 
 from offbeat.algorithms.compression import Compressor
-from offbeat.runtime.base.tensors import library
+from offbeat.core.tensors import library
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, contractive
 
 __all__ = ["EF21", "ef21"]

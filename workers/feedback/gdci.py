@@ -5,7 +5,7 @@ Shulgin, Richtarik, UAI 2022 (arXiv:2206.10452); the form is UNVERIFIED.
 
 from typing import Any
 
-from offbeat.runtime.base.registry import Positive
+from offbeat.core.registry import Positive
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows, beside
 from offbeat.workers.feedback.shift import Shift
 

@@ -7,8 +7,8 @@ Fatkhullin, Tyurin, Richtarik, Momentum Provably Improves Error Feedback!, NeurI
 from typing import Any
 
 from offbeat.algorithms.compression import Compressor
-from offbeat.runtime.base.registry import Share
-from offbeat.runtime.base.tensors import library
+from offbeat.core.registry import Share
+from offbeat.core.tensors import library
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows, beside
 from offbeat.workers.feedback.ef21 import EF21
 

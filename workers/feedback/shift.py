@@ -7,9 +7,9 @@ Shulgin, Richtarik, Shifted Compression Framework: Generalizations and Improveme
 from typing import Any
 
 from offbeat.algorithms.compression import Compressor
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Positive, Share
-from offbeat.runtime.base.tensors import library
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Positive, Share
+from offbeat.core.tensors import library
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside
 
 __all__ = ["Refreshed", "Shift", "diana", "rand_diana"]

@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 from pydantic import Field
 from scipy.special import betaincinv, ndtri
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, NonNegative, Positive, Share
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, NonNegative, Positive, Share
 from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
 

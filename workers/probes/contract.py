@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.registry import Registry, Spec
+from offbeat.core.registry import Registry, Spec
 from offbeat.workers.tasks.contract import Task
 
 __all__ = ["Probe"]

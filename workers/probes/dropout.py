@@ -10,12 +10,12 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Share
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Share
 from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Guarded, Task
 from offbeat.workers.tasks.mlp import MLP
-from offbeat.workers.tasks.module import TorchTask
+from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__ = ["Dropout", "dropout_stability", "layers", "thinned", "way"]
 
@@ -47,7 +47,7 @@ def thinned(task: Task, x: NDArray, keep: float) -> NDArray:
 
 def _thin_module(task: TorchTask, x: NDArray, keep: float) -> NDArray:
     """Return ``thinned`` of a torch model, whose neurons are a convolution's channels too."""
-    from offbeat.workers.tasks.torch_layers import find_chain
+    from offbeat.workers.tasks.torch.layers import find_chain
 
     y, shapes = x.copy(), dict(task.shapes)
     for before, name in pairwise(find_chain(task, "dropout-stability")):

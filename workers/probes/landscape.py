@@ -7,12 +7,12 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, File, Positive
-from offbeat.workers.corrected import slope
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, File, Positive
 from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work import INNERS, Inner, LocalSteps
+from offbeat.workers.work.contract import INNERS, Inner, LocalSteps
+from offbeat.workers.work.corrected import slope
 
 __all__ = [
     "AlphaBeta",

@@ -7,11 +7,11 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from offbeat.algorithms.compression.contract import Compressor, made
-from offbeat.runtime.base.randomness import rng
-from offbeat.runtime.base.registry import Count, Fraction
-from offbeat.workers.corrected import slope
+from offbeat.core.randomness import rng
+from offbeat.core.registry import Count, Fraction
 from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
+from offbeat.workers.work.corrected import slope
 
 __all__ = ["Biased", "NoiseScale", "biased", "gradients", "noise_scale"]
 

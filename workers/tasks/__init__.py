@@ -10,7 +10,6 @@ from offbeat.workers.tasks.lm import LanguageModel, lm
 from offbeat.workers.tasks.logistic import logistic
 from offbeat.workers.tasks.mixtures import mixtures
 from offbeat.workers.tasks.mlp import mlp
-from offbeat.workers.tasks.module import TorchTask
 from offbeat.workers.tasks.noisy import noisy
 from offbeat.workers.tasks.noisy_softmax import noisy_softmax
 from offbeat.workers.tasks.paths import Paths, paths
@@ -19,7 +18,8 @@ from offbeat.workers.tasks.relu_convex import relu_convex
 from offbeat.workers.tasks.saddle import Saddle, saddle
 from offbeat.workers.tasks.sampled import sampled
 from offbeat.workers.tasks.target_projection import target_projection
-from offbeat.workers.tasks.torch_file import OWN_FILE
+from offbeat.workers.tasks.torch.task import TorchTask
+from offbeat.workers.tasks.torch.task_file import OWN_FILE
 from offbeat.workers.tasks.vision import cnn, resnet
 from offbeat.workers.tasks.wasserstein import wasserstein
 

@@ -3,8 +3,8 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.randomness import Streams, rng
-from offbeat.runtime.base.registry import Count, NonNegative, Seed
+from offbeat.core.randomness import Streams, rng
+from offbeat.core.registry import Count, NonNegative, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
 __all__ = ["Bilinear", "bilinear"]

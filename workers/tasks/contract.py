@@ -13,11 +13,11 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Registry, Spec
-from offbeat.runtime.base.tensors import joined
-from offbeat.runtime.base.trial import BATCHES
-from offbeat.workers.tasks.buffers import BufferLayout
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Registry, Spec
+from offbeat.core.tensors import joined
+from offbeat.core.trial import BATCHES
+from offbeat.workers.tasks.torch.buffers import BufferLayout
 
 __all__ = ["Guarded", "Task", "alone", "copied", "guarded", "lacking", "ours"]
 
@@ -298,7 +298,7 @@ class Guarded(Task):
                 raise ConfigError(
                     f"{name}: a job computed again, after another, gives another result; it must "
                     "follow from x, worker and draw alone, so that a run can be resumed and "
-                    "replayed: see offbeat.runtime.base.randomness"
+                    "replayed: see offbeat.core.randomness"
                 )
 
 

@@ -3,9 +3,9 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import Streams, rng
-from offbeat.runtime.base.registry import Count, Fraction, Seed
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import Streams, rng
+from offbeat.core.registry import Count, Fraction, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 from offbeat.workers.tasks.shards import BatchSize
 

@@ -8,9 +8,9 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import rng
-from offbeat.workers.partition import held
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
+from offbeat.workers.data.partition import held
 from offbeat.workers.tasks import newton
 from offbeat.workers.tasks.contract import HELD_OUT, TRAIN, Task, ours
 from offbeat.workers.tasks.shards import Features, Inputs, Shards, scaled, stretch

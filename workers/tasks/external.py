@@ -10,9 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, File
-from offbeat.runtime.base.shapes import stripped
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, File
+from offbeat.core.shapes import stripped
 from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
 from offbeat.workers.tasks.shards import DType
 

@@ -6,9 +6,9 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import ndtri
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import Streams, rng
-from offbeat.runtime.base.registry import AtLeastOne, Count, Finite, Fraction, NonNegative, Seed
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import Streams, rng
+from offbeat.core.registry import AtLeastOne, Count, Finite, Fraction, NonNegative, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
 __all__ = ["LeastSquares", "least_squares"]

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, Positive, Reads, Seed
-from offbeat.runtime.base.tables import read_bytes
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Positive, Reads, Seed
+from offbeat.core.tables import read_bytes
 from offbeat.workers.tasks.contract import HELD_OUT, TASKS, alone
-from offbeat.workers.tasks.module import TorchTask
 from offbeat.workers.tasks.shards import Sampling
+from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__ = ["LanguageModel", "Shape", "lm", "read_characters", "read_text"]
 
@@ -23,7 +23,7 @@ BYTES = 256
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from offbeat.workers.tasks.torch_evaluation import DataSplit
+    from offbeat.workers.tasks.torch.evaluation import DataSplit
 
 BUNDLED = "topics"  # the texts of Python's help(), 0.7 MB of English and code
 EVALUATED = 32  # windows at a time
@@ -163,7 +163,7 @@ class LanguageModel(TorchTask):
 
     @property
     def routed_splits(self) -> Mapping[str, "DataSplit"]:
-        from offbeat.workers.tasks.torch_evaluation import DataSplit
+        from offbeat.workers.tasks.torch.evaluation import DataSplit
 
         test = DataSplit(self._load_held, [np.arange(len(self._held))], [1.0], self.seed)
         return {**super().routed_splits, "test": test}

@@ -4,8 +4,8 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import expit, softmax
 
-from offbeat.runtime.base.registry import Count, Finite, Fraction, NonNegative, Seed
-from offbeat.workers.data import Data
+from offbeat.core.registry import Count, Finite, Fraction, NonNegative, Seed
+from offbeat.workers.data.datasets import Data
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.shards import BatchSize, DType, Features, Inputs, Mean, Sampling, Shards

@@ -10,10 +10,10 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import rng
-from offbeat.runtime.base.registry import Count, NonNegative, Seed
-from offbeat.workers.partition import PARTITIONS
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
+from offbeat.core.registry import Count, NonNegative, Seed
+from offbeat.workers.data.partition import PARTITIONS
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.mlp import MLP

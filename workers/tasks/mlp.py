@@ -7,9 +7,9 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.randomness import rng
-from offbeat.runtime.base.registry import Count, Fraction, NonNegative, Seed
-from offbeat.workers.data import Data
+from offbeat.core.randomness import rng
+from offbeat.core.registry import Count, Fraction, NonNegative, Seed
+from offbeat.workers.data.datasets import Data
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.shards import BatchSize, DType, Mean, Sampling, Shards

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core.errors import ConfigError
 
 __all__ = ["zero"]
 

@@ -11,12 +11,12 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import ndtri
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import Streams
-from offbeat.runtime.base.registry import Count, Holds, Positive, Seed
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import Streams
+from offbeat.core.registry import Count, Holds, Positive, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk
-from offbeat.workers.tasks.module import TorchTask
+from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__ = ["NoisySamples", "noisy"]
 
@@ -62,7 +62,7 @@ def noisy(
     if isinstance(task, str):
         task = TASKS.parse(task, workers=workers, seed=seed)
     if isinstance(task, TorchTask):
-        from offbeat.workers.tasks.torch_objectives import NoisyInputsLoss
+        from offbeat.workers.tasks.torch.objectives import NoisyInputsLoss
 
         return task.with_objective(NoisyInputsLoss(task, sigma))
     inner: Any = copy.copy(task)

@@ -15,13 +15,13 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import ndtri
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, Holds, NonNegative, Seed
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Holds, NonNegative, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.mlp import MLP
-from offbeat.workers.tasks.module import TorchTask
 from offbeat.workers.tasks.noisy import NoisySamples
+from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__ = ["NoisySoftmax", "WithXi", "noisy_softmax"]
 
@@ -80,7 +80,7 @@ def noisy_softmax(
     """
     made: Any = TASKS.parse(task, workers=workers, seed=seed) if isinstance(task, str) else task
     if isinstance(made, TorchTask):
-        from offbeat.workers.tasks.torch_objectives import NoisySoftmaxLoss
+        from offbeat.workers.tasks.torch.objectives import NoisySoftmaxLoss
 
         return made.with_objective(NoisySoftmaxLoss(made, noise))
     if type(made) is not EmpiricalRisk or not isinstance(made.model, MLP):

@@ -14,11 +14,11 @@ from typing import Annotated, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, Holds, Seed
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Holds, Seed
 from offbeat.workers.tasks.contract import TASKS, TRAIN, Task, guarded
-from offbeat.workers.tasks.module import TorchTask
 from offbeat.workers.tasks.routing import Router, make_router
+from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__ = ["Paths", "grouped", "paths"]
 

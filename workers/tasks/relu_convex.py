@@ -22,10 +22,10 @@ from numpy.typing import NDArray
 from scipy.linalg import block_diag, solve
 from scipy.sparse import issparse
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import rng
-from offbeat.runtime.base.registry import Count, Positive, Seed
-from offbeat.workers.data import Data
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
+from offbeat.core.registry import Count, Positive, Seed
+from offbeat.workers.data.datasets import Data
 from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
 from offbeat.workers.tasks.shards import Shards
 

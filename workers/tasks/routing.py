@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 from offbeat.workers.tasks.contract import HELD_OUT, TRAIN, Task
 from offbeat.workers.tasks.empirical import EmpiricalRisk
-from offbeat.workers.tasks.features import compute_features, read_features
-from offbeat.workers.tasks.module import TorchTask
+from offbeat.workers.tasks.torch.features import compute_features, read_features
+from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__: list[str] = []
 

@@ -4,8 +4,8 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import ndtri
 
-from offbeat.runtime.base.randomness import Streams
-from offbeat.runtime.base.registry import Count, NonNegative, Positive, Seed
+from offbeat.core.randomness import Streams
+from offbeat.core.registry import Count, NonNegative, Positive, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
 __all__ = ["Saddle", "saddle"]

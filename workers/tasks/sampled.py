@@ -14,8 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.sampled import Draw, constants
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, Holds, Seed
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Holds, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk
 from offbeat.workers.tasks.noisy import NoisySamples

@@ -7,11 +7,11 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import csr_array, hstack
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import Streams, rng
-from offbeat.runtime.base.registry import Count
-from offbeat.workers.data import read
-from offbeat.workers.partition import PARTITIONS, Parts, held_out
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import Streams, rng
+from offbeat.core.registry import Count
+from offbeat.workers.data.datasets import read
+from offbeat.workers.data.partition import PARTITIONS, Parts, held_out
 
 __all__ = ["Draws", "Shards", "SparseRows", "factors", "nbytes", "scaled", "stretch"]
 

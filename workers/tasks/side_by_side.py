@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import Diverged
+from offbeat.core.errors import Diverged
 from offbeat.workers.tasks.contract import Task
 
 __all__ = ["SideBySide"]

@@ -16,13 +16,13 @@ from typing import Annotated, Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.randomness import rng
-from offbeat.runtime.base.registry import Count, Holds, Seed
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
+from offbeat.core.registry import Count, Holds, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.mlp import MLP
-from offbeat.workers.tasks.module import TorchTask
+from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__ = ["OwnTargets", "target_projection"]
 
@@ -77,7 +77,7 @@ def target_projection(
     """
     made: Any = TASKS.parse(task, workers=workers, seed=seed) if isinstance(task, str) else task
     if isinstance(made, TorchTask):
-        from offbeat.workers.tasks.torch_objectives import LayerTargetsLoss
+        from offbeat.workers.tasks.torch.objectives import LayerTargetsLoss
 
         return made.with_objective(LayerTargetsLoss(made, norm == "l1", seed))
     if type(made) is not EmpiricalRisk or not isinstance(made.model, MLP):

@@ -7,8 +7,8 @@ from typing import Any, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.tensors import is_tensor
+from offbeat.core.errors import ConfigError
+from offbeat.core.tensors import is_tensor
 from offbeat.workers.tasks.contract import Task
 
 __all__: list[str] = []

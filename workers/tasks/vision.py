@@ -5,14 +5,14 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, Fraction, Seed
-from offbeat.workers.images import ImageData, Images, load_images
-from offbeat.workers.tasks import device as devices
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Fraction, Seed
+from offbeat.workers.data.images import ImageData, Images, load_images
 from offbeat.workers.tasks.contract import TASKS
-from offbeat.workers.tasks.module import TorchTask
-from offbeat.workers.tasks.samples import generators
 from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
+from offbeat.workers.tasks.torch import device as devices
+from offbeat.workers.tasks.torch.samples import generators
+from offbeat.workers.tasks.torch.task import TorchTask
 
 if TYPE_CHECKING:
     from torch import nn

@@ -14,11 +14,11 @@ from typing import Annotated, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.base.registry import Count, Holds, Positive, Seed
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Holds, Positive, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk
-from offbeat.workers.tasks.module import TorchTask
+from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__ = ["WorstCase", "wasserstein"]
 
@@ -71,7 +71,7 @@ def wasserstein(
     if isinstance(task, str):
         task = TASKS.parse(task, workers=workers, seed=seed)
     if isinstance(task, TorchTask):
-        from offbeat.workers.tasks.torch_objectives import WorstCaseLoss
+        from offbeat.workers.tasks.torch.objectives import WorstCaseLoss
 
         return task.with_objective(WorstCaseLoss(task, gamma, ascent, rate or 1 / gamma))
     inner: Any = copy.copy(task)

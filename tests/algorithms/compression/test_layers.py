@@ -8,10 +8,10 @@ from torch import nn
 
 import offbeat
 from offbeat.algorithms.compression import COMPRESSORS, decode
-from offbeat.runtime.base.errors import PeerError
-from offbeat.runtime.base.randomness import rng
+from offbeat.core.errors import PeerError
+from offbeat.core.randomness import rng
 from offbeat.workers.tasks import TorchTask, mlp
-from offbeat.workers.work import WORK
+from offbeat.workers.work.contract import WORK
 
 SHAPES = [(12, 9), (12,), (8, 3, 2, 2), (2, 3)]
 SIZES = [108, 12, 96, 6]

@@ -18,14 +18,14 @@ from offbeat.algorithms.gossip import (
     momentum_tracking,
     motef,
 )
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.node.effects import Compute
-from offbeat.runtime.node.make import gossip_node
-from offbeat.runtime.node.network import Uplink
+from offbeat.runtime.gossip.node.effects import Compute
+from offbeat.runtime.gossip.node.make import gossip_node
+from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.topologies import TOPOLOGIES, from_matrix
-from offbeat.workers.fleet import Fleet, Outage
+from offbeat.workers.fleet.fleet import Fleet, Outage
 
 EXACT = canonical()
 L = EXACT.smoothness

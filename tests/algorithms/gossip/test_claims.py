@@ -10,8 +10,8 @@ import offbeat
 from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.gossip import beer, choco, dsgt, motef, noloco
 from offbeat.algorithms.gossip.choco import safe_gamma
-from offbeat.runtime.gossip.rounds import Rounds
 from offbeat.runtime.gossip.stacked import Broadcast
+from offbeat.runtime.gossip.synchronous import Rounds
 from offbeat.topologies import TOPOLOGIES
 from offbeat.topologies.graphs import from_networkx
 from offbeat.workers.tasks import LeastSquares, Quadratic, logistic

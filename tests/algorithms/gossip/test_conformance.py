@@ -7,9 +7,9 @@ import pytest
 from canonical import GRAPHS, METHODS, Peers, bears, canonical, pairs, rounds, under_way
 
 from offbeat.algorithms.gossip import cedas, choco, dsgd, motef
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core.errors import ConfigError
 from offbeat.topologies import TOPOLOGIES
-from offbeat.workers.fleet import Fleet, Outage
+from offbeat.workers.fleet.fleet import Fleet, Outage
 from offbeat.workers.tasks import LeastSquares, Quadratic
 
 NOISY = canonical(noise=0.1)

@@ -27,7 +27,7 @@ def list_public_modules():
     root = Path(offbeat.__file__).parent
     modules = {}
     for folder, subfolders, files in os.walk(root, followlinks=True):
-        subfolders[:] = sorted(set(subfolders) - {"runtime", "recipes", "__pycache__"})
+        subfolders[:] = sorted(set(subfolders) - {"core", "runtime", "recipes", "__pycache__"})
         for file in sorted(files):
             if file.endswith(".py") and file not in ("packaging.py", "__main__.py"):
                 path = Path(folder, file)
@@ -143,7 +143,11 @@ def describe_commands():
 
 def load_everything():
     """Import the command line and the public modules; return the latter by name."""
-    for cli in ("offbeat.runtime.commands.cli", "offbeat.runtime.cli"):
+    for cli in (
+        "offbeat.runtime.cli.commands",
+        "offbeat.runtime.commands.cli",
+        "offbeat.runtime.cli",
+    ):
         if Path(offbeat.__file__).parent.joinpath(*cli.split(".")[1:]).with_suffix(".py").exists():
             import_module(cli)
     import_module(offbeat.run.__module__)

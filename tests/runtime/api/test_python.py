@@ -15,7 +15,7 @@ from torch import nn
 import offbeat
 from offbeat.algorithms.server import pure
 from offbeat.runtime.api import shown
-from offbeat.runtime.commands import cli
+from offbeat.runtime.cli import commands as cli
 from offbeat.runtime.experiment.metrics import METRICS, columns
 from offbeat.workers.tasks import TorchTask
 

@@ -6,7 +6,7 @@ import math
 import pytest
 
 import offbeat
-from offbeat.runtime.commands import runs
+from offbeat.runtime.cli import runs
 from offbeat.runtime.experiment.divergence import describe_divergence
 from offbeat.runtime.report import report
 

@@ -10,7 +10,7 @@ import pytest
 
 import offbeat
 from offbeat import ConfigError
-from offbeat.runtime.base import deadline, limits
+from offbeat.core import deadline, limits
 from offbeat.runtime.experiment.experiment import from_table, read
 from offbeat.runtime.studies.study import Study
 
@@ -116,7 +116,7 @@ def test_a_million_workers_and_ten_billion_parameters_are_within_the_limits():
 
 def test_the_limit_of_the_address_space_counts():
     code = (
-        "import resource; from offbeat.runtime.base.limits import find_memory_limit;"
+        "import resource; from offbeat.core.limits import find_memory_limit;"
         "resource.setrlimit(resource.RLIMIT_AS, (2**31, 2**31)); print(find_memory_limit())"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True)

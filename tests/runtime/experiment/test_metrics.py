@@ -8,8 +8,8 @@ import pytest
 from cells import Scored
 
 import offbeat
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.commands import cli
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.cli import commands as cli
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import from_table, read, with_more
 

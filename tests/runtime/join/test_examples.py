@@ -18,7 +18,7 @@ from torch import nn
 import offbeat
 from offbeat.integrations.lightning import LightningCallback
 from offbeat.integrations.transformers import TransformersCallback
-from offbeat.runtime.commands.network import asking
+from offbeat.runtime.cli.network import asking
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -46,7 +46,7 @@ def processes():
 @pytest.mark.wide
 def test_two_processes_and_a_server(tmp_path, processes):
     address, out = f"tcp://127.0.0.1:{free_port()}", tmp_path / "run"
-    words = ("-m", "offbeat.runtime.commands.cli", "serve", EXAMPLES / "served" / "own_loop.toml")
+    words = ("-m", "offbeat.runtime.cli.commands", "serve", EXAMPLES / "served" / "own_loop.toml")
     server = started(*words, "--bind", address, "--out", out)
     processes.append(server)
     while not listens(address):

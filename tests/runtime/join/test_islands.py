@@ -10,7 +10,7 @@ from islanders import DIGITS, digits, idle, island, named, trained
 from loops import free_port, little, serving
 
 import offbeat
-from offbeat.runtime.base.errors import ComputeError
+from offbeat.core.errors import ComputeError
 
 OUTER = "diloco(lr=0.7, momentum=0.5)"
 ROUNDS = {"stop": {"steps": 4}, "evaluate": {"steps": 2}}

@@ -12,10 +12,10 @@ import torch
 from loops import digits_loop, free_port, little, together
 
 import offbeat
-from offbeat.runtime.base.errors import ComputeError
+from offbeat.core.errors import ComputeError
+from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
+from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.experiment.experiment import read
-from offbeat.runtime.on_zeromq.alike import PeerAddress, alone
-from offbeat.runtime.on_zeromq.peer import PeerProcess
 from offbeat.runtime.report import report
 from offbeat.workers.tasks import TASKS
 

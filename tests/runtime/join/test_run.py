@@ -12,13 +12,13 @@ from torch import nn
 
 import offbeat
 from offbeat.algorithms.compression import COMPRESSORS
+from offbeat.core.errors import ComputeError, Refused
 from offbeat.runtime.api import api
-from offbeat.runtime.base.errors import ComputeError, Refused
 from offbeat.runtime.compute.flat import Flat, names
+from offbeat.runtime.engines.zmq.protocol.messages import Welcome
+from offbeat.runtime.engines.zmq.worker import built
 from offbeat.runtime.experiment.experiment import from_table
-from offbeat.runtime.join.courier import Courier
-from offbeat.runtime.on_zeromq.worker import built
-from offbeat.runtime.protocol.messages import Welcome
+from offbeat.runtime.join.client import Courier
 from offbeat.runtime.report import report
 from offbeat.workers.tasks import TASKS
 
@@ -232,7 +232,7 @@ def test_bfloat16_halves_what_travels():
     ("options", "text"), [({"bf16": True}, "bf16"), ({"bits": 4}, "absmax(4)")], ids=str
 )
 def test_differences_are_rounded_and_the_first_model_is_not(monkeypatch, options, text):
-    monkeypatch.setattr("offbeat.runtime.protocol.wire.PIECE_BYTES", 100)
+    monkeypatch.setattr("offbeat.runtime.engines.zmq.protocol.wire.PIECE_BYTES", 100)
     net = little(64)
     begin, steps = flat(net), torch.optim.SGD(net.parameters(), lr=0.1)
     parts = f"external({len(begin)})", "pure(lr=1.0)", "1 real", "own-loop(steps=1)"

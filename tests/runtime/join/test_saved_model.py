@@ -11,10 +11,10 @@ from loops import free_port, serving, together
 from saved_loops import STEPS, TASK, assert_complete, make_model, train
 
 import offbeat
-from offbeat.runtime.base import model_state
+from offbeat.core import model_state
+from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
+from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.experiment.experiment import from_table
-from offbeat.runtime.on_zeromq.alike import PeerAddress, alone
-from offbeat.runtime.on_zeromq.peer import PeerProcess
 
 PATIENT = {"patience_s": 20.0}
 

@@ -9,10 +9,10 @@ import pytest
 
 from offbeat.runtime.compute.backend import Back, Gone
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.engines.zmq import server
+from offbeat.runtime.engines.zmq.worker import Worker
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.experiment import from_table
-from offbeat.runtime.on_zeromq import server
-from offbeat.runtime.on_zeromq.worker import Worker
 
 TABLE = {"task": "quadratic(2)", "algorithm": "pure", "fleet": "3"}
 ARRIVED_S = 0.3  # after which what was sent on this machine is there

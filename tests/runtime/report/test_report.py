@@ -23,18 +23,18 @@ from matplotlib import pyplot as plt
 import offbeat
 from offbeat import topologies as offbeat_topologies
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StepSize
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.api import api, plots
 from offbeat.runtime.api.scenes import graphs
 from offbeat.runtime.api.trace_summary import COMMUNICATE, COMPUTE, QUEUE, summarize_timeline
-from offbeat.runtime.base.errors import ConfigError
-from offbeat.runtime.commands import runs
+from offbeat.runtime.cli import runs
 from offbeat.runtime.experiment.experiment import from_table
 from offbeat.runtime.report import figures, recorded, report, watch
 from offbeat.runtime.run.records import TRACE_COLUMNS
 from offbeat.runtime.studies import cell, fits, lines, study
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.study import Study
-from offbeat.workers.speeds import Law, Recorded
+from offbeat.workers.fleet.speeds import Law, Recorded
 
 CHROMIUM = next(
     filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None

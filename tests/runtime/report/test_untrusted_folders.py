@@ -18,17 +18,17 @@ from rich.console import Console
 
 import offbeat
 from offbeat.runtime.api.shown import Bar, sheet
-from offbeat.runtime.commands import runs
+from offbeat.runtime.cli import runs
 from offbeat.runtime.experiment.experiment import from_table
 from offbeat.runtime.report import report, timeline, watch
 from offbeat.runtime.studies import table as tables
-from offbeat.workers.traces import local_steps
+from offbeat.workers.fleet.traces import local_steps
 
 MINE = """
 import networkx as nx
 from offbeat.algorithms.gossip.dsgd import dsgd
 from offbeat.workers.tasks import quadratic
-from offbeat.workers.work import WORK
+from offbeat.workers.work.contract import WORK
 open("marker", "w").close()
 def graph(n: int): return nx.path_graph(n)
 def method(lr: float = 0.1, unused: int = 1): return dsgd(lr=lr)

@@ -9,11 +9,11 @@ from cells import Scored
 
 import offbeat
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StepSize
-from offbeat.runtime.base.errors import ConfigError
+from offbeat.core.errors import ConfigError
 from offbeat.runtime.report.whatif import predict, shown
 from offbeat.runtime.run.records import column
-from offbeat.workers.fleet import Fleet
-from offbeat.workers.traces import recorded_times
+from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.traces import recorded_times
 
 FLEET = "8 lognormal(0.8, 1..4)"
 LEVEL = 0.4

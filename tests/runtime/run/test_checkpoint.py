@@ -16,10 +16,10 @@ import offbeat
 from offbeat import ConfigError, StorageError
 from offbeat.algorithms.server import Algorithm
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StepSize
+from offbeat.core import state as trees
 from offbeat.runtime.api import api
 from offbeat.runtime.api.api import load_experiment
-from offbeat.runtime.base import trees
-from offbeat.runtime.commands.cli import app
+from offbeat.runtime.cli.commands import app
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import from_table
 from offbeat.runtime.run import checkpoint, records
@@ -426,7 +426,7 @@ READ = """
 import resource, sys
 from pathlib import Path
 from offbeat.runtime.run import checkpoint
-from offbeat.runtime.base.errors import StorageError
+from offbeat.core.errors import StorageError
 before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 resource.setrlimit(resource.RLIMIT_AS, (2**33, 2**33))
 for folder in sorted(Path(sys.argv[1]).iterdir()):

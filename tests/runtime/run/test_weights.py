@@ -11,7 +11,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.nn.utils import parametrizations, prune
 
 import offbeat
-from offbeat.runtime.base import shapes
+from offbeat.core import shapes
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.loop_model import average_buffers
 from offbeat.runtime.run.model_files import CONSTANTS, write_model_files

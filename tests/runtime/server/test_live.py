@@ -12,18 +12,18 @@ from servers import METHODS, WORKS, N, make
 
 import offbeat
 from offbeat.algorithms.server import pure
+from offbeat.core.errors import ComputeError
 from offbeat.extend import Algorithm
-from offbeat.runtime.base.errors import ComputeError
 from offbeat.runtime.compute.backend import Back, ComputeBackend, Failed, Gone, Runner
+from offbeat.runtime.engines.zmq.transport.metrics import Exporter
 from offbeat.runtime.experiment.engines import ENGINES, Virtual
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.server.ledger import Ledger
 from offbeat.runtime.server.live import LiveWorkers
-from offbeat.runtime.transport.metrics import Exporter
-from offbeat.workers.compressed import SENT
+from offbeat.runtime.server.scheduler import Ledger
 from offbeat.workers.tasks import quadratic
-from offbeat.workers.work import WORK
+from offbeat.workers.work.compressed import SENT
+from offbeat.workers.work.contract import WORK
 
 EVERY = pytest.mark.parametrize("name", METHODS)
 
@@ -351,7 +351,9 @@ def test_a_run_folder_that_does_not_speak_of_moments_has_them(tmp_path):
 def test_a_result_over_zeromq_is_one_vector_where_moments_stay(
     kept, vectors, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("offbeat.runtime.transport.nursery.HEAVY", ())  # other tests' torch
+    monkeypatch.setattr(
+        "offbeat.runtime.engines.zmq.transport.launcher.HEAVY", ()
+    )  # other tests' torch
 
     class Seen(offbeat.Callback):
         def on_progress(self, status):

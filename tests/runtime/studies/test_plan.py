@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 import offbeat
 from offbeat import ConfigError, Fleet, Outage
 from offbeat.algorithms.compression import COMPRESSORS
-from offbeat.runtime.commands.cli import app
+from offbeat.runtime.cli.commands import app
 from offbeat.runtime.experiment.experiment import from_table
 from offbeat.runtime.studies.plan import chosen, plan, said, weight
 

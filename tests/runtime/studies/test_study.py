@@ -13,9 +13,9 @@ import pytest
 from cells import work
 
 import offbeat
+from offbeat.core.errors import ConfigError, StorageError
 from offbeat.runtime.api import api
-from offbeat.runtime.base.errors import ConfigError, StorageError
-from offbeat.runtime.commands import cli
+from offbeat.runtime.cli import commands as cli
 from offbeat.runtime.report import report
 from offbeat.runtime.studies import cell, judge, lines, pool, study, table
 from offbeat.runtime.studies.study import Study
@@ -252,7 +252,7 @@ grid.algorithm = ["pure", "shuffled"]
     words = [
         sys.executable,
         "-m",
-        "offbeat.runtime.commands.cli",
+        "offbeat.runtime.cli.commands",
         "study",
         str(path),
         "--out",

@@ -1,0 +1,45 @@
+"""The version of the rules by which graphs and data files are read and their nodes numbered.
+
+A run records the version in ``experiment.toml``, so that it keeps the numbering it was made with.
+
+Version 1 numbers networkx nodes in insertion order, ignores self-loop weights, pairs data, traces
+and graphs by position, and keeps spaces and Unicode forms in names apart. Version 2 is described
+in the manual's pages on graphs and data.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from offbeat.core.errors import ConfigError
+
+KEY = "input_rules"  # in experiment.toml and study.toml
+LEGACY, CURRENT = 1, 2
+
+_VERSION = ContextVar("input_rules", default=CURRENT)
+
+
+def get_version() -> int:
+    """Return the version that applies here, for a part that reads its files later."""
+    return _VERSION.get()
+
+
+def is_legacy() -> bool:
+    """Return whether what is being built belongs to a run that was stored under version 1."""
+    return _VERSION.get() == LEGACY
+
+
+@contextmanager
+def use(version: object) -> Iterator[None]:
+    """Read all inputs within the block by the rules of ``version``.
+
+    Raises:
+        ConfigError: There is no such version.
+    """
+    if type(version) is not int or version not in (LEGACY, CURRENT):
+        raise ConfigError(f"{KEY} must be {LEGACY} or {CURRENT}, not {version!r}.")
+    token = _VERSION.set(version)
+    try:
+        yield
+    finally:
+        _VERSION.reset(token)

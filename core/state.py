@@ -1,0 +1,231 @@
+"""State as a tree: numbers, text, arrays, lists and dictionaries, for checkpoints.
+
+An object becomes the dictionary of its fields; loading fills the fields of an object of the same
+make, so that only state is stored and the object itself is built from its settings.
+"""
+
+import hashlib
+import inspect
+import json
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from itertools import zip_longest
+from typing import Any
+
+import numpy as np
+import safetensors.numpy as safetensors
+from numpy.typing import NDArray
+
+from offbeat.core.errors import ConfigError, StorageError
+from offbeat.core.tensors import fetch, is_tensor
+
+log = logging.getLogger("offbeat")
+
+LEAVES = (bool, int, float, str, type(None), np.ndarray)
+MARK = "\0array"  # stands for an array in the tree; no field has such a name
+
+
+class Stateful:
+    """Says itself what its state is: the fields in ``_STATE``, or else all without underscore."""
+
+    _STATE: Sequence[str] = ()
+    _HAS_USER_FIELDS = False  # whether other code adds fields, which a new object lacks
+
+    def state(self) -> dict[str, Any]:
+        """What a checkpoint has of it, as a tree."""
+        return {name: dump(getattr(self, name)) for name in self._list_state()}
+
+    def restore(self, state: Mapping[str, Any]) -> Any:
+        """Load what ``state`` returned; raises StorageError if its keys are not this class's."""
+        declared = self._STATE or [*self._list_state(), *dir(type(self))]
+        known = state if self._HAS_USER_FIELDS else declared
+        check_keys(type(self).__name__, state, self._list_state(), known)
+        for name, tree in state.items():
+            setattr(self, name, load(getattr(self, name, None), tree))
+
+    def _list_state(self) -> Sequence[str]:
+        return self._STATE or [name for name in vars(self) if not name.startswith("_")]
+
+
+def check_keys(
+    owner: str,
+    stored: Collection[str],
+    required: Collection[str],
+    known: Collection[str] | None = None,
+) -> None:
+    """Raise StorageError unless a checkpoint has exactly the state that ``owner`` has.
+
+    Otherwise a renamed attribute would silently keep its initial value.
+
+    Args:
+        owner: What the state is of, for the message.
+        stored: The keys in the checkpoint.
+        required: The keys that it must have.
+        known: The keys that it may have; by default the required ones.
+    """
+    missing = [key for key in required if key not in stored]
+    unknown = [key for key in stored if key not in (required if known is None else known)]
+    problems = [f"lacks {', '.join(missing)}"] if missing else []
+    problems += [f"has the unknown {', '.join(unknown)}"] if unknown else []
+    if problems:
+        raise StorageError(
+            f"The checkpoint's state of {owner} {' and '.join(problems)}. Other code or other "
+            "settings wrote it: resume with those, or start a new run."
+        )
+
+
+def is_offbeat_class(cls: type) -> bool:
+    """Return whether this package defines ``cls``."""
+    return cls.__module__.partition(".")[0] == "offbeat"
+
+
+def _list_attributes(cls: type) -> set[str]:
+    """Return what a class declares and what its methods name: ``start`` may create attributes."""
+    names = set(dir(cls))
+    for base in cls.__mro__:
+        names.update(inspect.get_annotations(base))
+        for method in filter(inspect.isfunction, vars(base).values()):
+            names.update(inspect.unwrap(method).__code__.co_names)
+    return names
+
+
+def _check_fields(target: object, stored: Collection[str]) -> None:
+    """Check the fields in a checkpoint against those of the object that loads them."""
+    cls = type(target)
+    required = [name for name in vars(target) if name != "spec"]
+    known = {*required, *_list_attributes(cls)}
+    if is_offbeat_class(cls):
+        check_keys(cls.__name__, stored, required, known)
+        return
+    # A user's class may be given attributes by other code, and may have gained some since.
+    missing = [name for name in required if name not in stored]
+    if missing and not known.issuperset(stored):
+        check_keys(cls.__name__, stored, required, known)
+    elif missing:
+        log.warning(
+            "The checkpoint's state of %s lacks %s, which start at their initial values.",
+            cls.__name__,
+            ", ".join(missing),
+        )
+
+
+def dump(value: Any, where: str = "the algorithm") -> Any:
+    """``value`` as a tree.
+
+    Raises:
+        ConfigError: a field holds something else, such as a set or a generator.
+    """
+    if isinstance(value, np.generic):
+        return {"scalar": np.asarray(value)}
+    if isinstance(value, LEAVES):
+        return value
+    if is_tensor(value):
+        return fetch(value)
+    if isinstance(value, bytes):
+        return {"bytes": np.frombuffer(value, np.uint8)}
+    if isinstance(value, tuple):
+        return {"tuple": [dump(item, where) for item in value]}
+    if isinstance(value, list):
+        return [dump(item, where) for item in value]
+    if isinstance(value, dict):
+        return {"dict": [[dump(key, where), dump(item, where)] for key, item in value.items()]}
+    if isinstance(value, Stateful):
+        return {"state": value.state()}
+    if not hasattr(value, "__dict__"):
+        raise ConfigError(
+            f"{where} holds a {type(value).__name__}, which cannot be written to a checkpoint; "
+            "keep state in numbers, text, arrays, lists and dictionaries"
+        )
+    return {"fields": {k: dump(v, f"{where}.{k}") for k, v in vars(value).items() if k != "spec"}}
+
+
+def digest(value: Any) -> str:
+    """What tells ``value`` from others; raises ConfigError as ``dump`` does."""
+    return hash_tree(dump(value))
+
+
+def hash_tree(tree: Any) -> str:
+    """Return the digest of what ``dump`` returned."""
+    return hashlib.blake2b(dumps({"tree": tree}), digest_size=8).hexdigest()
+
+
+def load(target: Any, tree: Any, where: str = "the algorithm", strict: bool = True) -> Any:
+    """``tree`` as a value; objects are filled in place, everything else is made anew.
+
+    Raises:
+        ConfigError: there is no object to fill, since the program made it only after the start.
+        StorageError: with ``strict``, an object's fields are not those in the tree.
+    """
+    if isinstance(tree, list):
+        olds = target if isinstance(target, list) else []
+        pairs = zip_longest(olds[: len(tree)], tree)
+        return [load(old, item, where, strict) for old, item in pairs]
+    if not isinstance(tree, dict):
+        return tree
+    ((kind, inner),) = tree.items()
+    if kind == "scalar":
+        return inner[()]
+    if kind == "bytes":
+        return inner.tobytes()
+    if kind == "tuple":
+        return tuple(load(None, item, where) for item in inner)
+    if kind == "dict":
+        return {load(None, key, where): load(None, item, where) for key, item in inner}
+    if target is None:
+        raise ConfigError(
+            f"{where} holds an object that was made during the run, which a resumed run could not "
+            "make again; make it in __init__, or keep arrays and numbers instead"
+        )
+    if kind == "state":
+        target.restore(inner)
+        return target
+    if strict:
+        _check_fields(target, inner)
+    for key, item in inner.items():
+        setattr(target, key, load(getattr(target, key, None), item, f"{where}.{key}", strict))
+    return target
+
+
+def split(tree: Any, arrays: dict[str, NDArray]) -> Any:
+    """``tree`` with its arrays moved to ``arrays``."""
+    places: dict[int, str] = {}  # id -> key: a model that a job in flight has, too, is kept once
+
+    def strip(tree: Any) -> Any:
+        if isinstance(tree, np.ndarray):
+            if id(tree) not in places:
+                key = places[id(tree)] = f"{len(arrays):06d}"
+                arrays[key] = np.asarray(tree, order="C")
+            return {MARK: places[id(tree)]}
+        if isinstance(tree, dict):
+            return {key: strip(item) for key, item in tree.items()}
+        if isinstance(tree, list | tuple):
+            return [strip(item) for item in tree]
+        return tree
+
+    return strip(tree)
+
+
+def fill(tree: Any, arrays: dict[str, NDArray]) -> Any:
+    """``tree`` with its arrays put back from ``arrays``."""
+    if isinstance(tree, dict):
+        if tree.keys() == {MARK}:
+            return arrays[tree[MARK]]
+        return {key: fill(item, arrays) for key, item in tree.items()}
+    if isinstance(tree, list):
+        return [fill(item, arrays) for item in tree]
+    return tree
+
+
+def dumps(state: dict[str, Any]) -> bytes:
+    """``state`` as bytes, to be sent."""
+    arrays: dict[str, NDArray] = {}
+    tree = json.dumps(split(state, arrays)).encode()
+    return safetensors.save({MARK: np.frombuffer(tree, np.uint8), **arrays})
+
+
+def loads(data: bytes) -> dict[str, Any]:
+    """What ``dumps`` was given."""
+    arrays = safetensors.load(data)
+    state = fill(json.loads(arrays.pop(MARK).tobytes()), arrays)
+    assert isinstance(state, dict)
+    return state

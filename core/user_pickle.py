@@ -1,0 +1,81 @@
+"""Pickling of objects whose code comes from a user's folder, for another process.
+
+A plain pickle names a class as ``layers.Net``, which the receiver may not find, or may find in the
+wrong folder. Here the name includes the folder. Where the receiver's machine does not have that
+folder, it imports the plain name.
+"""
+
+import io
+from collections.abc import Callable
+from functools import reduce
+from types import FunctionType, ModuleType
+from typing import Any
+
+from offbeat.core.user_code import CodeFolder
+
+
+def has_helper_modules() -> bool:
+    """Return whether this process has imported modules from beside a user's file."""
+    return any(folder.modules for folder in CodeFolder.known.values())
+
+
+def dump_with_folders(value: object, cloudpickle: ModuleType) -> bytes:
+    """Pickle ``value`` with the given cloudpickle module; ``pickle.loads`` reads the result."""
+
+    class FolderPickler(cloudpickle.CloudPickler):  # type: ignore[name-defined]
+        def reducer_override(self, part: Any) -> Any:
+            """Name a folder's modules, classes and functions by folder; leave the rest as usual."""
+            if type(part).__module__ == "torch.nn.utils.parametrize" and hasattr(
+                part, "parametrizations"
+            ):
+                # A torch module with weight_norm or the like refuses to be pickled, because its
+                # class is made at run time. cloudpickle sends such a class by value.
+                return object.__new__, (type(part),), vars(part)
+            if not isinstance(part, ModuleType | type | FunctionType):
+                return super().reducer_override(part)
+            if (reference := _find_reference(part)) is not None:
+                return _load_reference, reference
+            reduced = super().reducer_override(part)
+            if isinstance(part, FunctionType) and reduced is not NotImplemented:
+                for folder in CodeFolder.known.values():
+                    if part.__globals__.get("__builtins__") is folder.builtins:
+                        return _load_function, (folder, *reduced[:2]), *reduced[2:]
+            return reduced
+
+    file = io.BytesIO()
+    FolderPickler(file).dump(value)
+    return file.getvalue()
+
+
+def _find_reference(part: Any) -> tuple[CodeFolder, list[str], list[str]] | None:
+    """Return the arguments of ``_load_reference`` for ``part``, if a helper module defines it."""
+    if isinstance(part, ModuleType):
+        name, attributes = part.__name__, []
+    else:
+        name, attributes = part.__module__, part.__qualname__.split(".")
+    for folder in CodeFolder.known.values():
+        found = folder.modules.get(name)
+        for attribute in attributes:
+            found = getattr(found, attribute, None)
+        if found is part:
+            submodules = [other for other in folder.modules if other.startswith(f"{name}.")]
+            return folder, [name, *([] if attributes else submodules)], attributes
+    return None
+
+
+def _load_reference(folder: CodeFolder, modules: list[str], attributes: list[str]) -> Any:
+    """Import ``modules``, a module and its submodules, and look up ``attributes`` in the first."""
+    imported = [folder.import_module(name) for name in modules]
+    return reduce(getattr, attributes, imported[0])
+
+
+def _load_function(
+    folder: CodeFolder, create: Callable[..., FunctionType], arguments: tuple[Any, ...]
+) -> FunctionType:
+    """Recreate a function that was pickled by value, so that it imports from its own folder."""
+    plain = create(*arguments)
+    folder.make_current()  # for importlib.import_module, which does not go through the builtins
+    plain.__globals__["__builtins__"] = folder.builtins
+    return FunctionType(
+        plain.__code__, plain.__globals__, plain.__name__, plain.__defaults__, plain.__closure__
+    )

@@ -1,1 +1,0 @@
-"""Ground that every room may use: errors, registry, randomness, arrays, logs, text tables."""

@@ -1,0 +1,361 @@
+"""The command line."""
+
+import logging
+import os
+import sys
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Annotated, Any
+
+import numpy as np
+import typer
+from rich.console import Console
+from rich.logging import RichHandler
+from rich.table import Table
+from rich.text import Text
+
+from offbeat.algorithms.attacks import ATTACKS
+from offbeat.algorithms.compression import COMPRESSORS
+from offbeat.algorithms.gossip import ALGORITHMS
+from offbeat.algorithms.manifolds import MANIFOLDS
+from offbeat.algorithms.robust import AGGREGATORS
+from offbeat.core.deprecation import show_deprecations
+from offbeat.core.errors import ConfigError, OffbeatError, StorageError, nearest
+from offbeat.core.logs import telling
+from offbeat.deploy.cli import deploy, doctor
+from offbeat.runtime.api import api
+from offbeat.runtime.cli import ABOUT
+from offbeat.runtime.cli import network as net
+from offbeat.runtime.cli.demo import demo
+from offbeat.runtime.cli.new import new
+from offbeat.runtime.cli.runs import (
+    RUNS,
+    console,
+    fresh,
+    go_on,
+    parts_of,
+    prepare_all,
+    replaced,
+    say,
+)
+from offbeat.runtime.cli.scale import scale
+from offbeat.runtime.cli.strict import StrictGroup
+from offbeat.runtime.cli.studies import mount
+from offbeat.runtime.cli.threads import limit_threads, release_torch_threads
+from offbeat.runtime.experiment.engines import ENGINES
+from offbeat.runtime.experiment.experiment import from_table, make_part, read, read_toml
+from offbeat.runtime.experiment.overrides import change
+from offbeat.runtime.formats.corrections import REVISION
+from offbeat.runtime.gossip.replayed import ReplayStalled
+from offbeat.topologies import TOPOLOGIES, WEIGHTS, facts
+from offbeat.workers.data import images
+from offbeat.workers.data.datasets import BUNDLED, TAKEN
+from offbeat.workers.data.hub import KNOWN
+from offbeat.workers.data.partition import PARTITIONS
+from offbeat.workers.feedback import FEEDBACK
+from offbeat.workers.fleet.availability import AVAILABILITY
+from offbeat.workers.fleet.links import LINKS
+from offbeat.workers.fleet.speeds import SPEEDS
+from offbeat.workers.probes import PROBES
+from offbeat.workers.schedules import SCHEDULES
+from offbeat.workers.tasks import TASKS
+from offbeat.workers.work.contract import INNERS, WORK
+
+LISTS = {
+    "algorithms": ALGORITHMS,
+    "tasks": TASKS,
+    "work": WORK,
+    "inners": INNERS,
+    "schedulers": SCHEDULES,
+    "speeds": SPEEDS,
+    "availability": AVAILABILITY,
+    "links": LINKS,
+    "partitions": PARTITIONS,
+    "compressors": COMPRESSORS,
+    "feedback": FEEDBACK,
+    "aggregators": AGGREGATORS,
+    "manifolds": MANIFOLDS,
+    "attacks": ATTACKS,
+    "probes": PROBES,
+    "topologies": TOPOLOGIES,
+    "weights": WEIGHTS,
+    "engines": ENGINES,
+}
+
+app = typer.Typer(cls=StrictGroup, help=ABOUT, no_args_is_help=True, pretty_exceptions_enable=False)
+Set = Annotated[
+    list[str] | None,
+    typer.Option("--set", metavar="KEY=VALUE", help="Override a setting, as fleet.workers=20."),
+]
+
+ALGORITHM = 'A method, as shuffled or "pure(lr=0.5)"; several are compared.'
+TOPOLOGY = "Of gossip, as ring:16; several are compared."
+MODE = "Of gossip: synchronous, asynchronous, or both."
+JOB = 'What a job is: gradient, "local-steps(adamw, steps=50)".'
+OPTIMIZER = 'A torch.optim class for the local steps, as "SGD(lr=0.1, momentum=0.9)".'
+SCHEDULER = (
+    'A learning-rate schedule, as "cosine(warmup=0.5, unit=epochs)" or '
+    '"MultiStepLR(milestones=[300, 400])".'
+)
+BUFFERS = "Whether BatchNorm statistics and other buffers stay with each worker: local or average."
+PACE = "Real seconds a second of the fleet's, on a real clock."
+OUT = "A new folder for records and picture (else runs/NAME-NNN)."
+EngineOption = Annotated[
+    str | None, typer.Option(help='Where jobs are computed: virtual, "ray(workers_per_actor=4)".')
+]
+
+
+def option(help_: str, *names: str) -> Any:
+    """An option of the command line."""
+    return typer.Option(*names, help=help_)
+
+
+@app.command()
+def run(
+    file: Annotated[Path | None, typer.Argument(help="An experiment (TOML).")] = None,
+    algorithm: Annotated[list[str] | None, option(ALGORITHM)] = None,
+    task: Annotated[str | None, option("As logistic:digits or quadratic(5).")] = None,
+    topology: Annotated[list[str] | None, option(TOPOLOGY)] = None,
+    mode: Annotated[list[str] | None, option(MODE)] = None,
+    workers: Annotated[int | None, option("How many workers.")] = None,
+    speeds: Annotated[str | None, option('Seconds a job: "lognormal(1.0)", 1..10, ...')] = None,
+    stragglers: Annotated[str | None, option("2x10: two workers ten times slower.")] = None,
+    work: Annotated[str | None, option(JOB)] = None,
+    optimizer: Annotated[str | None, option(OPTIMIZER)] = None,
+    scheduler: Annotated[str | None, option(SCHEDULER)] = None,
+    weight_decay: Annotated[float | None, option("L2 weight decay, for any method.")] = None,
+    buffers: Annotated[str | None, option(BUFFERS)] = None,
+    steps: Annotated[int | None, option("Stop after so many server steps, or rounds.")] = None,
+    epochs: Annotated[float | None, option("Stop after so many passes over the data.")] = None,
+    seconds: Annotated[float | None, option("Stop after virtual seconds.")] = None,
+    seed: Annotated[int | None, option("Of everything that is drawn.")] = None,
+    engine: EngineOption = None,
+    clock: Annotated[str | None, option("What orders arrivals: virtual or real.")] = None,
+    pace: Annotated[float | None, option(PACE)] = None,
+    overrides: Set = None,
+    out: Annotated[Path | None, option(OUT)] = None,
+    overwrite: Annotated[bool, option("Replace a run that is in --out.", "--overwrite")] = False,
+    metrics: net.Metrics = "",
+) -> None:
+    """Run an experiment, from a file or from options, and draw it."""
+    release_torch_threads()
+    named: dict[str, Any] = {
+        "task": task,
+        "algorithm": algorithm,
+        "topology": topology,
+        "mode": mode,
+        "work": work,
+    }
+    named |= {"engine": engine, "clock": clock, "pace": pace, "seed": seed}
+    named |= {"fleet.workers": workers, "fleet.speeds": speeds, "fleet.stragglers": stragglers}
+    named |= {"stop.steps": steps, "stop.epochs": epochs, "stop.seconds": seconds}
+    named |= {"optimizer": optimizer, "scheduler": scheduler}
+    named |= {"weight_decay": weight_decay, "buffers": buffers}
+    given = {key: value for key, value in named.items() if value is not None}
+    if file is None:
+        table: dict[str, Any] = {}
+        change(table, given, overrides or [])
+        experiments, stem = from_table(table), "run"
+    else:
+        if clash := [key for key in ("task", "algorithm", "topology", "mode") if key in given]:
+            how = "mode=asynchronous" if clash[0] == "mode" else f"{clash[0]}.KEY=VALUE"
+            raise ConfigError(f"{file} has its own {clash[0]}; change it with --set {how}")
+        experiments, stem = read(file, given, overrides or []), file.stem
+    if overwrite and out is None:
+        raise ConfigError("--overwrite needs --out: it says what may be replaced")
+    folder = out or fresh(stem)
+    with replaced(folder) if overwrite else nullcontext():
+        if len(experiments) == 1:
+            called = str(experiments[0].algorithm.spec.called)  # type: ignore[union-attr]
+            go_on({called: folder}, folder, experiments[0], metrics)
+        else:
+            go_on(prepare_all(experiments, folder), folder, metrics=metrics)
+
+
+@app.command()
+def resume(
+    folder: Annotated[Path, typer.Argument(help="The folder of a run.")],
+    overrides: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="KEY=VALUE", help="Another end, as stop.steps=20000."),
+    ] = None,
+    engine: EngineOption = None,
+    changed: Annotated[
+        bool, typer.Option("--changed", help="Though settings or files are not those of the run.")
+    ] = False,
+    metrics: net.Metrics = "",
+) -> None:
+    """Go on with a run that was stopped; it ends as if it had not been."""
+    parts = parts_of(folder)
+    _restore_threads(parts or [folder])
+    labels = {part.name: part for part in parts} or {folder.name: folder}
+    served = net.own_engine(folder / "experiment.toml") and engine is None
+    with telling("text") if served else nullcontext():  # it may wait for others
+        go_on(labels, folder, metrics=metrics, overrides=overrides, engine=engine, changed=changed)
+
+
+@app.command()
+def replay(folder: Annotated[Path, typer.Argument(help="The folder of a run.")]) -> None:
+    """Run a recorded run again from its trace and compare the models bit for bit."""
+    parts = parts_of(folder) or [folder]
+    _restore_threads(parts)
+    for part in parts:
+        _compare_replay(part)
+
+
+def _compare_replay(folder: Path) -> None:
+    """Replay a run; raise StorageError if it differs and no correction explains that."""
+    is_corrected = api.explain_replay(folder) is not None
+    try:
+        replayed = api.replay(folder).x  # which logs the explanation if it applies
+    except ReplayStalled as error:
+        if not is_corrected:
+            raise
+        say(str(error))
+        return
+    recorded = api.recorded(folder)
+    if np.array_equal(recorded, replayed):
+        say(f"{folder}: the replay ends at the same bits ({len(replayed)} parameters)")
+        return
+    apart = float(np.abs(recorded - replayed).max())
+    difference = f"{folder}: the replay differs from the run (by up to {apart:.3g})"
+    if is_corrected:
+        say(f"{difference}, as expected after that correction")
+    elif api.read_revision(folder) < REVISION:
+        raise StorageError(
+            f"{difference}. An earlier release started it: see the corrected results in "
+            "docs/upgrading.md."
+        )
+    else:
+        raise StorageError(difference)
+
+
+def _restore_threads(folders: list[Path]) -> None:
+    """Give torch all cores if the runs record how they compute, so that the results are the same.
+
+    Folders without that record were written by a command line that used one thread.
+    """
+    paths = [folder / "experiment.toml" for folder in folders]
+    if all(path.is_file() and "execution" in read_toml(path) for path in paths):
+        release_torch_threads()
+
+
+@app.command()
+def topology(
+    text: Annotated[str, typer.Argument(help='As ring:16 or "torus(4, 5)".')],
+    weights: Annotated[
+        str | None, typer.Option(help='Mixing weights, as metropolis or "lazy(best-constant)".')
+    ] = None,
+    seed: Annotated[int | None, typer.Option(help="Of a random graph.")] = None,
+    rounds: Annotated[int, typer.Option(help="Rounds of a sequence to draw.", min=1)] = 8,
+    out: Annotated[
+        Path | None, typer.Option(help="The picture's file (else runs/topology-NAME-N.png).")
+    ] = None,
+) -> None:
+    """Print what is to know about a topology, and draw it."""
+    given = {k: v for k, v in {"weights": weights, "seed": seed}.items() if v is not None}
+    graph = make_part(TOPOLOGIES, text, **given)
+    if unused := [key for key, value in given.items() if graph.spec.options.get(key) != value]:
+        raise ConfigError(f"--{unused[0]}: {graph.spec} does not take it, or says it itself")
+    table = Table(box=None, show_header=False, pad_edge=False)
+    for key, value in facts(graph).items():
+        table.add_row(key.replace("_", " "), _said(value))
+    console.print(str(graph.spec), style="bold", highlight=False, markup=False)
+    console.print(table)
+    from offbeat.runtime.api.plots import draw_topology
+
+    path = out or RUNS / f"topology-{graph.spec.called}-{graph.n}.png"
+    drawn = draw_topology(graph, path, rounds)
+    say(f"picture: {drawn}")
+
+
+@app.command()
+def partition(
+    task: Annotated[str, typer.Argument(help='As "logistic(digits, partition=classes(2))".')],
+    workers: Annotated[int | None, option("How many workers.")] = None,
+    seed: Annotated[int | None, option("Of the division.")] = None,
+    out: Annotated[Path, option("The picture's file.")] = RUNS / "partition.png",
+) -> None:
+    """Print how a task's data are divided among workers, and draw who has what."""
+    given = {k: v for k, v in {"workers": workers, "seed": seed}.items() if v is not None}
+    made = make_part(TASKS, task, **given)
+    if not hasattr(made, "held"):
+        raise ConfigError(f"{made.spec.called} has no samples of classes; logistic and mlp have")
+    held = made.held()
+    sizes, shares = held.sum(axis=1), held / held.sum(axis=1, keepdims=True)
+    apart = abs(shares - held.sum(axis=0) / held.sum()).sum(axis=1) / 2
+    for key, values in {"samples": sizes, "classes": (held > 0).sum(axis=1)}.items():
+        say(f"{key} a worker: {values.min():,} to {values.max():,}, mean {values.mean():,.1f}")
+    say(f"distance of a worker's classes from those of all: {apart.mean():.2f} of at most 1")
+    from offbeat.runtime.api.plots import draw_partition
+
+    say(f"picture: {draw_partition(held, out, str(made.spec.options.get('partition', '')))}")
+
+
+def _said(value: Any) -> str:
+    if value is None:
+        return "never"
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return f"{value:.6g}" if isinstance(value, float) else f"{value:,}"
+
+
+@app.command("list")
+def list_(what: Annotated[str, typer.Argument(help=", ".join(LISTS) + " or data")]) -> None:
+    """List what can be named."""
+    if what == "data":
+        known = {name: f"{one.about}; fetched once" for name, one in KNOWN.items()}
+        for name, about in {**BUNDLED, **known}.items():
+            console.print(Text.assemble((name, "bold"), f"  {about}"))
+        say(f"or {TAKEN}")
+        say(f"cnn and resnet take {', '.join(images.NAMES)}, or {images.ACCEPTED}")
+        return
+    if what not in LISTS:
+        raise ConfigError(f'cannot list "{what}"{nearest(what, [*LISTS, "data"])}')
+    for name, arguments, about in LISTS[what].describe():
+        console.print(Text.assemble((name, "bold"), f"({arguments})"), soft_wrap=True)
+        console.print(f"    {about}", highlight=False, soft_wrap=True)
+
+
+# In the order in which --help lists them.
+mount(app)
+app.add_typer(net.keyring, name="keys")
+for command in (net.serve, net.join, net.relay, net.peer, net.status):
+    app.command()(command)
+app.command()(doctor)
+app.command()(scale)
+app.command()(demo)
+app.command()(new)
+app.add_typer(deploy, name="deploy")
+
+
+def main() -> None:
+    """Entry point: one sentence and an exit code for every mistake."""
+    for number in range(3):  # closed, what is opened next would be taken for a standard stream
+        try:
+            os.fstat(number)
+        except OSError:
+            os.open(os.devnull, os.O_RDWR)
+    limit_threads()
+    logging.basicConfig(
+        level="WARNING",
+        format="%(message)s",
+        handlers=[RichHandler(console=console, show_path=False)],
+    )
+    show_deprecations()
+    try:
+        app()
+    except OffbeatError as error:
+        Console(stderr=True, soft_wrap=True, emoji=False).print(
+            f"offbeat: {error}", highlight=False, markup=False
+        )
+        sys.exit(error.exit_code)
+    except MemoryError as error:  # numpy says of what size
+        Console(stderr=True, soft_wrap=True, emoji=False).print(
+            f"offbeat: not enough memory: {error}", highlight=False, markup=False
+        )
+        sys.exit(OffbeatError.exit_code)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,145 @@
+"""``offbeat new``: a starter experiment, or a custom method with its tests."""
+
+import re
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from offbeat.core.errors import ConfigError, StorageError, nearest
+
+METHOD = '''"""{name}: which paper it is, and which algorithm box."""
+
+from offbeat.extend import Algorithm, Positive
+
+
+class {name}(Algorithm):
+    """x <- x - lr g with each gradient that arrives, whose worker gets the next job."""
+
+    def __init__(self, lr: Positive = 0.1):
+        self.lr = lr
+
+    def arrive(self, server, update):
+        server.apply(self.lr * update.payload)
+        server.assign(update.worker)
+'''
+GOSSIP = '''"""{name}: which paper it is, and which algorithm box."""
+
+from offbeat.extend import Channel, Gossip, Positive
+
+
+class {name}(Gossip):
+    """x <- sum_j w_ij (x_j - lr g_j): a step, then the average with the neighbours."""
+
+    def __init__(self, lr: Positive = 0.1):
+        super().__init__({{"x": Channel()}})
+        self.lr = lr
+
+    def init(self, node):
+        node.publish("x", node.x)
+
+    def ask(self, node):
+        node.x = node.average("x")
+        return node.x
+
+    def tell(self, node, gradient):
+        node.x = node.x - self.lr * gradient
+        node.publish("x", node.x)
+'''
+TEST = '''"""What every method promises, and what only {name} does."""
+
+from pathlib import Path
+
+import offbeat
+from offbeat.testing import {tests}
+
+METHOD = f"{{Path(__file__).with_name('{path}')}}:{name}"
+
+
+class Test{name}({tests}):
+    method = f"{{METHOD}}(lr=0.05)"
+
+
+def test_it_gets_better():
+    result = offbeat.run("quadratic(5)", METHOD, 4{more}, stop={{"steps": 50}})
+    assert result.final["loss"] < 0.1 * result.metrics[0]["loss"]
+'''
+EXPERIMENT = """\
+# Run it with:            offbeat run {path}
+# Change a setting with:  offbeat run {path} --set fleet.workers=16
+seed = 0
+
+# Where jobs are computed: "virtual" simulates the workers in this process; "ray" and "zmq" start
+# real processes, which take as long as [fleet] says, times pace.
+engine = "virtual"
+
+# The methods to compare (offbeat list algorithms).
+algorithm = ["pure(lr=0.1)", "shuffled(lr=0.1)"]
+
+# For decentralised training, use gossip methods and graphs instead (offbeat list topologies):
+# algorithm = ["dsgd(lr=0.1)", "motef(lr=0.1, gamma=0.2)"]
+# topology = ["ring", "one-peer-exponential"]
+
+# What is trained (offbeat list tasks). For your own PyTorch model, replace this table with
+# name = "torch" and file = "model.py", where make() returns (model, loss function, dataset).
+[task]
+name = "mlp"
+data = "digits"
+partition = "dirichlet(0.3)"  # non-IID data; "iid" gives all workers the same distribution
+batch = 32
+holdout = 0.2                 # the share of the data on which accuracy is measured
+
+# The workers and their speeds.
+[fleet]
+workers = 8
+speeds = "lognormal(0.5)"     # seconds per gradient (offbeat list speeds)
+stragglers = "1x10"           # one worker is ten times slower
+# latency_s = 0.05            # of each message
+# bandwidth = 1.25e7          # bytes per second of each worker's link
+
+# When to stop: seconds (simulated), steps, epochs or gradients, and optionally accuracy = 0.9.
+[stop]
+seconds = 3000
+"""
+KINDS = {  # its text, its tests, and what more a run needs
+    "method": (METHOD, "ServerMethod", ""),
+    "gossip": (GOSSIP, "GossipMethod", ', "ring"'),
+}
+
+
+def new(
+    kind: Annotated[str, typer.Argument(help=f"experiment, {', '.join(KINDS)}")],
+    name: Annotated[
+        str, typer.Argument(help="An experiment's file name, or a method's class, as MyMethod.")
+    ] = "",
+) -> None:
+    """Write a starter experiment, or a custom method with its tests."""
+    if kind == "experiment":
+        path = Path(f"{(name or 'experiment').removesuffix('.toml')}.toml")
+        _create(path, EXPERIMENT.format(path=path))
+        typer.echo(f"{path}: run it with: offbeat run {path}")
+        return
+    if kind not in KINDS:
+        raise ConfigError(f'cannot make a new "{kind}"{nearest(kind, ["experiment", *KINDS])}')
+    if not name.isidentifier():
+        raise ConfigError(f'"{name}" is not a Python name. Name the class, as in MyMethod.')
+    words = re.findall(r"[A-Z]*[a-z0-9]*", name.replace("_", " "))
+    stem = "_".join(word.lower() for word in words if word)
+    called = "".join(word[0].upper() + word[1:] for word in words if word)
+    path, test = Path(f"{stem}.py"), Path(f"test_{stem}.py")
+    method, tests, more = KINDS[kind]
+    parts = {"name": called, "path": path, "tests": tests, "more": more}
+    for file, text in ((path, method), (test, TEST)):
+        _create(file, text.format(**parts))
+    rest = f'--task logistic:digits --algorithm "{path}:{called}"' + " --topology ring" * bool(more)
+    typer.echo(f"{path}: run it with: offbeat run {rest}")
+    typer.echo(f"{test}: test it with: pytest {test}")
+
+
+def _create(path: Path, text: str) -> None:
+    """Write a new file; an existing one is never replaced."""
+    try:
+        with path.open("x") as file:
+            file.write(text)
+    except OSError as error:
+        raise StorageError(f"{path}: cannot be written ({error.strerror})") from None

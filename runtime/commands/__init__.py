@@ -1,3 +1,0 @@
-"""The command line."""
-
-ABOUT = "Asynchronous and decentralised training on workers of unequal speed."

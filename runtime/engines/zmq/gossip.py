@@ -1,0 +1,248 @@
+"""Peers on this machine, watched: ``offbeat run`` of a gossip method with ``engine = "zmq"``.
+
+They are the processes that ``offbeat peer`` starts, and speak to one another alone.  Who began them
+asks each what it did since it was asked last, and says how far it may go; one that dies is begun
+again, and its neighbours take it back.
+"""
+
+import json
+import math
+import shutil
+import tempfile
+import time
+import tomllib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import tomli_w
+import zmq
+
+from offbeat.core import state as trees
+from offbeat.core.errors import ComputeError, ConfigError, StorageError
+from offbeat.runtime.compute.backend import Back, Gone
+from offbeat.runtime.engines.zmq.protocol.messages import WATCHING, Told, Watch
+from offbeat.runtime.engines.zmq.protocol.wire import Reader, pack, parcels
+from offbeat.runtime.engines.zmq.transport import sockets
+from offbeat.runtime.engines.zmq.transport.launcher import Nursery
+from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.gossip.driver import Carrier, Command, States
+from offbeat.runtime.gossip.node_loop import NodeReport
+from offbeat.runtime.run import checkpoint
+
+if TYPE_CHECKING:
+    from offbeat.runtime.experiment.engines import Zmq
+    from offbeat.runtime.experiment.experiment import Experiment
+
+START_S = 120.0  # for all peers to be there
+LOOK_S = 0.1  # between two looks at who has started
+WATCH_S = 0.05  # between two questions to a peer,
+SHARE_S = 0.001  # or so long for each of them, where messages wait until shared links are free
+ASK_S = 2.0  # without an answer, a question is asked again
+MOST_REPORT = 2**34  # bytes
+PLAN = "plan.json"
+WATCHER = "watcher"
+Event = NodeReport | Gone | Back
+
+
+def planned(folder: Path) -> tuple[list[str], Callable[[str], object]]:
+    """The names of the peers that ``folder`` has a plan for, and what runs one of them."""
+    from offbeat.runtime.engines.zmq.alike import PeerAddress
+    from offbeat.runtime.engines.zmq.peer import PeerProcess
+    from offbeat.runtime.engines.zmq.policies import Driven
+    from offbeat.runtime.experiment.experiment import read
+
+    plan, file = json.loads((folder / PLAN).read_text()), folder / "experiment.toml"
+    device = tomllib.loads(file.read_text())["task"].get("device", "cpu")
+    # Read once for all, but where it would begin CUDA: what is forked after that cannot use it.
+    shared = read(file) if device == "cpu" else None
+    seats = [PeerAddress(*seat) for seat in plan["seats"]]
+    names = [seat.name for seat in seats]
+
+    def run(name: str) -> None:
+        (experiment,) = shared or read(file)
+        PeerProcess(
+            experiment,
+            seats,
+            names.index(name),
+            folder / name,
+            suspect_after_s=plan["suspect_after_s"],
+            policy=Driven,
+        ).run()
+
+    return names, run
+
+
+class PeerSlot:
+    """A peer, and the socket over which it is asked."""
+
+    def __init__(self, name: str, socket: zmq.Socket) -> None:
+        self.name, self.socket = name, socket
+        self.commands: list[Command] = []  # to go with the next question
+        self.asked: list[Any] | None = None  # the question that has no answer yet
+        self.question, self.asked_s = 0, -math.inf
+        self.data = bytearray()  # of the answer that is coming
+        self.incarnation = 0  # 0: it was not heard yet
+        self.began = False
+
+
+class ZmqGossip(Carrier):
+    """The peer processes of a gossip run.
+
+    Args:
+        experiment: what to run.
+        options: see ``engines.zmq``.
+
+    Raises:
+        ConfigError: the experiment cannot be sent as text, or wants more than this machine.
+    """
+
+    def __init__(self, experiment: "Experiment", options: "Zmq") -> None:
+        from offbeat.runtime.engines.zmq.alike import PeerAddress, lines
+
+        n = experiment.fleet.workers
+        if options.keys or not options.bind.startswith("tcp://127.0.0.1:"):
+            raise ConfigError(
+                "offbeat run starts all peers of a gossip method on this machine, where they need "
+                "no keys; on several machines, start each with offbeat peer"
+            )
+        if options.processes not in (None, n):
+            raise ConfigError(f"a gossip run has a process for each of its {n} nodes")
+        self._liveness, self._nursery = Liveness(options.suspect_after_s), None
+        links = experiment.fleet.links
+        self._watch_s = min(WATCH_S, SHARE_S * n) if links and links.capacity else WATCH_S
+        self.nodes = [[i] for i in range(n)]
+        self._folder = Path(tempfile.mkdtemp(prefix="offbeat-"))
+        self._context = zmq.Context()
+        try:
+            names = [f"node-{i}" for i in range(n)]
+            seats = [PeerAddress(name, f"ipc://{self._folder}/{name}.ipc") for name in names]
+            lines(experiment, seats)
+            plan = {"seats": seats, "suspect_after_s": options.suspect_after_s}
+            (self._folder / PLAN).write_text(json.dumps(plan))
+            table, graph_files = experiment.serialize()
+            for name, data in graph_files.items():
+                (self._folder / name).write_bytes(data)
+            (self._folder / "experiment.toml").write_text(tomli_w.dumps(table))
+            self._slots = [PeerSlot(s.name, self._connected(s.endpoint)) for s in seats]
+        except BaseException:
+            self.close()
+            raise
+        self._reader = Reader("", WATCHING)
+        self._poller = zmq.Poller()
+        for slot in self._slots:
+            self._poller.register(slot.socket, zmq.POLLIN)
+        self._check_s = 0.0
+
+    _nursery: Nursery | None
+
+    def _connected(self, endpoint: str) -> zmq.Socket:
+        socket = sockets.limited(self._context, zmq.DEALER, self._liveness)
+        socket.linger, socket.immediate = 0, 0
+        socket.reconnect_ivl_max = 500
+        sockets.connected(socket, endpoint)
+        return socket
+
+    def start(self, states: States | None, incarnations: Sequence[int]) -> None:
+        for i, state in (states or {}).items():
+            folder = self._folder / self._slots[i].name
+            folder.mkdir()
+            standing = {"step": 0, "time_s": 0.0, "records": {"flushed": 0}}  # nobody reads these
+            checkpoint.write(folder / "checkpoint", 0, {"node": state, **standing})
+            (folder / "exact").touch()
+        self._nursery = Nursery("peer", str(self._folder))
+        end_s = time.monotonic() + START_S
+        while absent := [slot.name for slot in self._slots if not slot.incarnation]:
+            if time.monotonic() > end_s:
+                raise ComputeError(f"{', '.join(absent[:4])} did not start within {START_S:.0f} s")
+            self.poll(LOOK_S)
+
+    # -- Questions and answers -------------------------------------------------------------------
+
+    def send(self, process: int, *commands: Command) -> None:
+        self._slots[process].commands += commands
+
+    def poll(self, timeout_s: float) -> list[tuple[int, Event]]:
+        end_s = time.monotonic() + timeout_s
+        while True:
+            now_s = time.monotonic()
+            for slot in self._slots:
+                self._question(slot, now_s)
+            ready = self._poller.poll(max(1, round(1000 * min(self._watch_s, end_s - now_s))))
+            answered = {socket for socket, _ in ready}
+            events = [
+                (process, event)
+                for process, slot in enumerate(self._slots)
+                if slot.socket in answered
+                for event in self._read(process, slot)
+            ]
+            if now_s >= self._check_s:
+                self._check_s = now_s + self._liveness.heartbeat_s
+                if self._nursery is not None:
+                    self._nursery.check()
+            if events or now_s >= end_s:
+                return events
+
+    def _question(self, slot: PeerSlot, now_s: float) -> None:
+        if slot.asked is None:
+            if now_s < slot.asked_s + self._watch_s and not slot.commands:
+                return
+            slot.question += 1
+            commands, slot.commands = slot.commands, []
+            text = json.dumps([slot.incarnation, commands])
+            (parcel,) = parcels("watch", Watch(slot.question, text))
+            slot.asked = pack(parcel, run="", node=WATCHER, incarnation=0)
+        elif now_s < slot.asked_s + ASK_S:
+            return
+        slot.asked_s = now_s
+        with suppress(zmq.Again):
+            slot.socket.send_multipart(slot.asked, zmq.NOBLOCK)
+
+    def _read(self, process: int, slot: PeerSlot) -> Iterator[Event]:
+        """What is in the answer that has come, if it is whole."""
+        with suppress(zmq.Again):
+            while True:
+                frames = slot.socket.recv_multipart(zmq.NOBLOCK, copy=False)
+                message = self._reader.read([frame.buffer for frame in frames])
+                piece = message.body
+                if not isinstance(piece, Told) or piece.question != slot.question:
+                    continue
+                if piece.offset == 0:
+                    slot.data.clear()
+                part = message.arrays["part"]
+                if piece.offset != len(slot.data) or part is None:
+                    continue
+                slot.data += part.data
+                if len(slot.data) > MOST_REPORT:
+                    raise ComputeError(f"{slot.name} reports more than {MOST_REPORT} bytes")
+                if piece.last and slot.asked is not None:
+                    slot.asked = None
+                    fields = trees.load(None, trees.loads(bytes(slot.data)))
+                    yield from self._reported(process, slot, fields)
+
+    def _reported(self, process: int, slot: PeerSlot, fields: dict[str, Any]) -> Iterator[Event]:
+        incarnation = fields.pop("incarnation")
+        if incarnation != slot.incarnation:  # another process speaks as this node
+            if slot.began:
+                yield Gone(process, "its process died")
+            slot.incarnation, slot.commands = incarnation, []
+            yield Back(process)
+        report = NodeReport()
+        vars(report).update(fields)
+        report.rows = [tuple(row) for row in fields["rows"].tolist()]
+        slot.began = report.began
+        yield report
+
+    def close(self) -> None:
+        if self._context.closed:
+            return
+        if self._nursery is not None:
+            self._nursery.close()
+        self._context.destroy(0)
+        try:
+            shutil.rmtree(self._folder)
+        except OSError as error:
+            raise StorageError(
+                f"{self._folder}: cannot be removed ({error.strerror}); nothing in it is needed"
+            ) from None

@@ -1,0 +1,1 @@
+"""One gossip node as a state machine, without a clock or a socket."""

@@ -1,0 +1,1 @@
+"""Fast paths of asynchronous gossip. Their results equal those of the reference loop."""

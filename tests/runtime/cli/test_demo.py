@@ -1,0 +1,90 @@
+"""The demo shows what its text claims, and the starter experiment runs."""
+
+import json
+import tomllib
+
+import pytest
+from typer.testing import CliRunner
+
+from offbeat.core.install import format_install_command
+from offbeat.runtime.cli import demo
+from offbeat.runtime.cli.commands import app
+from offbeat.runtime.experiment.experiment import from_table
+
+
+def invoke(*words):
+    result = CliRunner().invoke(app, words, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+def run_part(name, folder):
+    part = next(part for part in (*demo.PARTS, demo.ON_RAY) if part.name == name)
+    demo.run_part(part, folder)
+    assert (folder / "picture.png").exists()
+    labels = (folder / "runs.txt").read_text().splitlines()
+    return {label: json.loads((folder / label / "summary.json").read_text()) for label in labels}
+
+
+@pytest.mark.wide
+def test_shuffling_reaches_a_lower_loss_with_fewer_steps(tmp_path):
+    ends = run_part("stragglers", tmp_path)
+    assert ends["shuffled"]["loss"] < 0.8 * ends["pure"]["loss"]
+    assert ends["pure"]["step"] > 10 * ends["shuffled"]["step"]
+
+
+@pytest.mark.wide
+def test_delayed_nesterov_keeps_devices_busy_and_gets_further(tmp_path):
+    ends = run_part("local-sgd", tmp_path)
+    assert ends["delayed-nesterov"]["busy"] > 0.9 > 0.5 > ends["diloco"]["busy"]
+    assert ends["delayed-nesterov"]["perplexity"] < 0.7 * ends["diloco"]["perplexity"]
+
+
+def test_motef_beats_dsgd_with_a_quarter_of_the_traffic(tmp_path):
+    ends = run_part("gossip", tmp_path)
+    for graph in ("ring", "one-peer-exponential"):
+        assert ends[f"motef {graph}"]["loss"] < ends[f"dsgd {graph}"]["loss"]
+        assert ends[f"motef {graph}"]["bytes"] < 0.26 * ends[f"dsgd {graph}"]["bytes"]
+    assert ends["motef one-peer-exponential"]["bytes"] < 0.51 * ends["motef ring"]["bytes"]
+
+
+@pytest.mark.soak
+def test_the_demo_runs_on_ray_actors_and_replays(tmp_path):
+    assert run_part("ray", tmp_path)["shuffled"]["accuracy"] > 0.85
+    assert "the same bits" in invoke("replay", str(tmp_path))
+
+
+def test_the_demo_replaces_an_earlier_one_and_says_how_to_get_ray(tmp_path, monkeypatch):
+    short = demo.PARTS[0]._replace(experiment=demo.PARTS[0].experiment | {"stop": {"steps": 20}})
+    monkeypatch.setattr(demo, "PARTS", (short,))
+    monkeypatch.setattr(demo, "find_spec", lambda name: None)
+    for _ in range(2):
+        output = invoke("demo", "--out", str(tmp_path))
+    assert "pip install" in output
+    assert (tmp_path / "stragglers" / "picture.png").exists()
+
+
+def test_the_starter_experiment_and_its_commented_alternatives_are_valid(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    invoke("new", "experiment", "first")
+    assert "shuffled" in invoke("run", "first.toml", "--set", "stop.seconds=20")
+    text = (tmp_path / "first.toml").read_text().replace('\nalgorithm = ["pure', "\n#")
+    for key in ("algorithm", "topology", "latency_s", "bandwidth"):
+        text = text.replace(f"\n# {key} =", f"\n{key} =")
+    assert len(from_table(tomllib.loads(text))) == 4
+
+
+@pytest.mark.parametrize(
+    ("source", "command"),
+    [
+        ({}, '"PATH/TO/offbeat[ray]"'),
+        ({"url": "file:///a%20b", "dir_info": {"editable": True}}, '-e "/a b[ray]"'),
+        ({"url": "file:///offbeat.whl", "archive_info": {}}, '"/offbeat.whl[ray]"'),
+        (
+            {"url": "https://example.org/o.git", "vcs_info": {"vcs": "git", "commit_id": "abc"}},
+            '"offbeat[ray] @ git+https://example.org/o.git@abc"',
+        ),
+    ],
+)
+def test_an_install_hint_names_where_offbeat_came_from(source, command):
+    assert format_install_command("ray", source) == f"pip install {command}"

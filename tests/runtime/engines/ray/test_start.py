@@ -1,0 +1,32 @@
+"""How Ray is started."""
+
+from types import SimpleNamespace
+
+import pytest
+
+import offbeat
+from offbeat.runtime.engines.ray import start
+
+
+@pytest.mark.parametrize(
+    ("errors", "tried"), [(["timed out"], 2), (["timed out"] * 3, 2), (["no memory"], 1)]
+)
+def test_ray_that_is_late_is_started_again(monkeypatch, errors, tried):
+    calls = []
+
+    def init(*args, _temp_dir, **options):
+        calls.append(_temp_dir)
+        if len(calls) <= len(errors):
+            raise RuntimeError(f"The node {errors[len(calls) - 1]} during startup")
+
+    constants = SimpleNamespace(ray_constants=SimpleNamespace())
+    ray = SimpleNamespace(
+        init=init, shutdown=lambda: None, is_initialized=lambda: False, _private=constants
+    )
+    monkeypatch.setattr(start, "load", lambda: ray)
+    if len(errors) < tried:
+        start.start().stop()
+    else:
+        with pytest.raises(offbeat.ConfigError, match=f"does not start .*{errors[-1]}"):
+            start.start()
+    assert len(set(calls)) == tried  # each in a folder of its own

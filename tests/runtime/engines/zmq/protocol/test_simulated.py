@@ -1,0 +1,32 @@
+"""The protocol under a simulated network; see ``simnet``."""
+
+from collections import Counter
+
+import pytest
+from simnet import simulate
+
+
+def seeds(first, last):
+    happened = Counter()
+    for seed in range(first, last):
+        happened.update(simulate(seed).happened)
+    return happened
+
+
+@pytest.mark.each(10)
+@pytest.mark.parametrize("first", range(0, 200, 20))
+def test_a_few_hundred_seeds(first):
+    happened = seeds(first, first + 20)
+    assert min(happened.values()) > 1, happened  # every kind of fault happened
+
+
+@pytest.mark.parametrize("seed", [2674, 6682])
+def test_seeds_of_which_a_worker_once_called_for_ever(seed):
+    assert simulate(seed).run.step > 0
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("block", range(20))
+def test_ten_thousand_seeds(block):
+    happened = seeds(1000 + 500 * block, 1500 + 500 * block)
+    assert min(happened.values()) > 20, happened

@@ -1,0 +1,265 @@
+"""What can go wrong with a folder that several machines write to."""
+
+import errno
+import os
+import shutil
+import threading
+import time
+from collections import Counter
+from contextlib import ExitStack, closing
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import zmq
+from fsspec.implementations.local import LocalFileSystem
+from loops import together, working
+from peering import Ring, made, table
+
+import offbeat
+from offbeat.core.errors import ConfigError, Fenced
+from offbeat.runtime.engines.zmq.alike import PeerAddress
+from offbeat.runtime.engines.zmq.peer import PeerProcess
+from offbeat.runtime.engines.zmq.routes import mailbox_store as letters
+from offbeat.runtime.engines.zmq.routes.mailbox import Sender
+from offbeat.runtime.engines.zmq.routes.mailbox_store import Lease, Letters
+from offbeat.runtime.engines.zmq.routes.resolve import inward, outward
+from offbeat.runtime.engines.zmq.transport import sockets
+
+LIMIT_S = 20.0
+
+
+def until(condition):
+    end_s = time.monotonic() + LIMIT_S
+    while not (found := condition()):
+        assert time.monotonic() < end_s
+        time.sleep(0.005)
+    return found
+
+
+def test_a_letter_that_is_torn_or_doubled_changes_nothing(tmp_path, monkeypatch):
+    monkeypatch.setattr(letters, "TORN_S", 0.1)
+    reader, writer = Letters(str(tmp_path)), Letters(str(tmp_path))
+    writer.write({reader.box: [(b"1", [b"head", b"frame"])]})
+    writer.write({reader.box: [(b"1", [b"next"])]})
+    first, second = sorted((tmp_path / reader.box).iterdir())
+    whole, copy = second.read_bytes(), first.with_name(f"{first.name} (copy)")
+    copy.write_bytes(first.read_bytes())
+    second.write_bytes(whole[:-3])
+    assert reader.read() == [(writer.box, [(b"1", [b"head", b"frame"])])]
+    assert reader.read() == []
+    second.write_bytes(whole)  # its writer was not done
+    assert reader.read() == [(writer.box, [(b"1", [b"next"])])]
+    first.write_bytes(whole[:-3])  # its writer is dead
+    until(lambda: not reader.read() and reader.torn)
+    assert [*copy.parent.iterdir()] == [copy]
+
+
+@pytest.fixture
+def hub():
+    """Makes a ROUTER that is reached over a mailbox; answers it, and its end of the way."""
+    with ExitStack() as stack:
+
+        def made(address, run="a", incarnation=1, suspect_after_s=0.5):
+            way, context = inward(address, None, "server"), zmq.Context()
+            stack.callback(way.close)
+            stack.callback(context.destroy, 0)
+            router = stack.enter_context(context.socket(zmq.ROUTER))
+            router.bind(way.endpoint)
+            claim = SimpleNamespace(run=run, incarnation=incarnation)
+            assert way.open(way.endpoint, claim, suspect_after_s) == address
+            return router, way
+
+        yield made
+
+
+def test_a_lease_that_is_being_written_is_one(tmp_path, monkeypatch):
+    """Else a second run would take over the mailbox of one that is served."""
+    box, lease = Letters(str(tmp_path)), Lease("0" * 16, "a", 1, 0.75)
+    box.take(lease)
+    whole = (tmp_path / "lease").read_bytes()
+    reads = iter([b"", whole[:9], whole])
+    monkeypatch.setattr(box._fs, "cat_file", lambda path: next(reads))
+    assert box.lease() == lease
+
+
+def test_letters_that_take_long_do_not_end_the_lease(tmp_path, hub):
+    _, held = hub(str(tmp_path / "box"))
+    read, over = held.letters.read, threading.Event()
+    held.letters.read = lambda: read() if over.wait(LIMIT_S) else []  # a slow line
+    count = held.letters.lease().count
+    try:
+        until(lambda: held.letters.lease().count > count + 4)
+    finally:
+        over.set()
+
+
+def test_a_server_that_was_taken_over_does_not_take_back(tmp_path, hub):
+    _, held = hub(str(tmp_path / "box"), incarnation=2)
+    old = Lease("0" * 16, "a", 1, 0.75)
+    held.letters.take(old)  # it had looked before it was taken over
+    until(lambda: (there := held.letters.lease()) and there != old)
+    held.check()
+    held.letters.take(new := Lease("0" * 16, "a", 3, 0.75))
+    held.close()
+    assert held.letters.lease() == new
+
+
+def test_a_letter_that_may_not_be_read_is_said(tmp_path):
+    reader = Letters(str(tmp_path))
+    (tmp_path / reader.box / f"{reader.box}-{1:012}").mkdir(parents=True)
+    assert reader.read() == []
+    assert "IsADirectoryError" in reader.fault
+
+
+class LateStore(Letters):
+    """Lists letters only when it was asked some times, and still when they are gone."""
+
+    def _listed(self, box):
+        self.asked = getattr(self, "asked", {})
+        for entry in super()._listed(box):
+            self.asked.setdefault(entry, 0)
+        for entry in self.asked:
+            self.asked[entry] += 1
+        return [entry for entry, times in self.asked.items() if 3 < times < 9]
+
+
+@pytest.mark.parametrize("store", [Letters, LateStore])
+def test_messages_arrive_and_a_server_that_is_gone_is_not_there(tmp_path, monkeypatch, store, hub):
+    monkeypatch.setattr("offbeat.runtime.engines.zmq.routes.mailbox.Letters", store)
+    address = str(tmp_path / "box")
+    router, held = hub(address)
+    with closing(outward(address)) as way, zmq.Context() as context:
+        dealer = context.socket(zmq.DEALER)
+        dealer.linger, dealer.immediate, dealer.reconnect_ivl = 0, 1, 20
+        dealer.connect(way.endpoint)
+        sent = [[b"%d" % k, b"x" * k] for k in range(50)]
+        for message in sent:
+            dealer.send_multipart(message)
+        came = [router.recv_multipart() for _ in sent]
+        assert sorted((c[1:] for c in came), key=lambda m: int(m[0])) == sent
+        router.send_multipart([came[0][0], b"answer"])
+        assert dealer.recv_multipart() == [b"answer"]
+        held.letters.take = held.letters.release = lambda *_: None  # as if it were killed
+        until(lambda: not dealer.poll(0, zmq.POLLOUT))
+        router, _ = hub(address, incarnation=2)
+        dealer.send(b"hello")
+        assert router.recv_multipart()[1:] == [b"hello"]
+        until(lambda: held.fate)
+        with pytest.raises(Fenced, match="another process has taken this mailbox over"):
+            held.check()
+        with pytest.raises(Fenced, match="another run is served there"):
+            hub(address, run="b")
+        dealer.close()
+
+
+def test_where_nothing_can_be_written_or_read(tmp_path, hub):
+    """Letters are read on a full disk, which makes room; a store that is away is a server's end."""
+    router, held = hub(str(tmp_path / "box"))
+    with closing(outward(str(tmp_path / "box"))) as way, zmq.Context() as context:
+        dealer = context.socket(zmq.DEALER)
+        dealer.linger, dealer.immediate, dealer.reconnect_ivl = 0, 1, 20
+        dealer.connect(way.endpoint)
+        dealer.send(b"first")
+        address, _ = router.recv_multipart()
+
+        def fails(*_, **__):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+        ours, theirs = (LocalFileSystem(skip_instance_cache=True) for _ in range(2))
+        held.letters._fs, ours.pipe = ours, fails
+        router.send_multipart([address, b"answer"])
+        until(lambda: "No space left" in held.why)
+        dealer.send(b"second")
+        assert router.poll(1000 * LIMIT_S)
+        del ours.pipe
+        assert dealer.recv() == b"answer"
+        way.letters._fs, theirs.ls = theirs, fails
+        until(lambda: not dealer.poll(0, zmq.POLLOUT))
+        del theirs.ls
+        dealer.close()
+
+
+def test_what_can_be_no_mailbox_is_refused(tmp_path, hub):
+    for address, why in {"s4://b/run": "Protocol not known", "/tmp/a[1]": "has none of"}.items():
+        with pytest.raises(ConfigError, match=why):
+            outward(address)
+    with pytest.raises(ConfigError, match="a mailbox has no keys"):
+        inward(str(tmp_path), tmp_path, "server")
+    with pytest.raises(ConfigError, match="a mailbox has no keys"):
+        outward(str(tmp_path), tmp_path, "w1")
+    with pytest.raises(ConfigError, match="bear more silence than 1e-06 s"):
+        hub(str(tmp_path), suspect_after_s=1e-6)
+
+
+@pytest.mark.wide
+def test_what_letters_said_that_are_lost_is_said_again_soon(tmp_path, monkeypatch):
+    """Much sooner than a piece of a model may take on a slow line."""
+    write, written, lost = Letters.write, Counter(), []
+
+    def loses(box, posts):
+        write(box, posts)
+        written[box] += 1
+        if written[box] == 12:
+            lost.extend(path for reader in posts for path in box.waiting(reader))
+            box._remove(lost)
+
+    monkeypatch.setattr(Letters, "write", loses)
+    began_s = time.monotonic()
+    test_a_run_over_a_folder_is_the_run(tmp_path)
+    assert len(lost) > 1
+    assert time.monotonic() - began_s < sockets.PIECE_S
+
+
+def test_a_run_over_a_folder_is_the_run(tmp_path):
+    """Whoever computes, and however it travels."""
+    task = "quadratic(5, noise=0.3)", "pure(lr=0.05)", "1 lognormal(1.0)"
+    address, options = str(tmp_path / "box"), {"stop": {"steps": 40}, "seed": 3}
+    engine = {"name": "zmq", "bind": address, "processes": 0}
+    with working(address):
+        result = offbeat.run(*task, engine=engine, clock="virtual", **options)
+    np.testing.assert_array_equal(result.x, offbeat.run(*task, **options).x)
+
+
+def test_a_folder_that_is_emptied_in_a_run_changes_nothing(tmp_path):
+    """What was in it is sent again, as soon as the lease is missed."""
+    task, address = ("quadratic(5, noise=0.3)", "pure(lr=0.05)", "1 0.01"), str(tmp_path / "box")
+    options = {"stop": {"steps": 40}, "evaluate": {"steps": 10}, "seed": 3}
+
+    class Empties(offbeat.Callback):
+        def on_evaluation(self, row):
+            shutil.rmtree(address, ignore_errors=True)
+
+    engine, began_s = {"name": "zmq", "bind": address, "processes": 0}, time.monotonic()
+    with working(address):
+        result = offbeat.run(*task, engine=engine, callbacks=[Empties()], **options)
+    assert time.monotonic() < began_s + sockets.PIECE_S / 2
+    np.testing.assert_array_equal(result.x, offbeat.run(*task, **options).x)
+
+
+def test_peers_that_share_only_a_folder_end_where_the_virtual_run_does(tmp_path):
+    of = {**table(8, "dsgd(lr=0.1)"), "fleet": "2 0.002"}
+    ring = Ring(of, tmp_path, n=2)
+    (tmp_path / "box").mkdir()
+    seats = [PeerAddress(name, str(tmp_path / "box" / name)) for name in ring.names]
+    peers = [PeerProcess(made(of), seats, i, tmp_path / ring.names[i]) for i in range(2)]
+    try:
+        assert together(*[peer.attend for peer in peers]) == ["steps"] * 2
+    finally:
+        for peer in peers:
+            peer.close()
+    x = np.mean([ring.state(i)["x"] for i in range(2)], axis=0)
+    np.testing.assert_allclose(x, offbeat.run(**of).x, rtol=0, atol=1e-12)
+
+
+def test_an_end_that_is_seen_before_its_thread_is_woken(tmp_path, monkeypatch):
+    end, write, raised = Sender(str(tmp_path)), os.eventfd_write, []
+
+    def late(*words):
+        end._thread.join(10.0)
+        write(*words)
+
+    monkeypatch.setattr(os, "eventfd_write", late)
+    monkeypatch.setattr("threading.excepthook", raised.append)
+    end.close()
+    assert raised == []

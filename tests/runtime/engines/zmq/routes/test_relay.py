@@ -1,0 +1,273 @@
+"""Processes that only dial out, and what the relay between them sees."""
+
+import asyncio
+import socket
+import threading
+import time
+from pathlib import Path
+
+import numpy as np
+import pytest
+from loops import together, working
+from peering import Ring, keyring, made, table
+
+import offbeat
+from offbeat.core.errors import ConfigError, Fenced, Refused
+from offbeat.runtime.engines.zmq.alike import PeerAddress
+from offbeat.runtime.engines.zmq.peer import PeerProcess
+from offbeat.runtime.engines.zmq.routes import relay as relays
+from offbeat.runtime.engines.zmq.routes import tunnel
+from offbeat.runtime.engines.zmq.routes.relay import (
+    CLOSE,
+    DATA,
+    GONE_S,
+    HELD,
+    HERE,
+    HOLD,
+    Relay,
+    Switch,
+)
+from offbeat.runtime.engines.zmq.routes.resolve import inward, outward
+from offbeat.runtime.engines.zmq.transport import keys, sockets
+from offbeat.runtime.engines.zmq.worker import Worker
+
+RUN = {"stop": {"steps": 50}, "clock": "virtual", "seed": 3}
+
+
+def test_a_run_through_a_relay_that_cannot_read_it(tmp_path):
+    for name in ("relay", "server", "w0"):
+        keys.new(tmp_path, name)
+        keys.authorize(tmp_path, name, keys.show(tmp_path, name))
+    relay, said, over = Relay("tcp://127.0.0.1:*", tmp_path), [], threading.Event()
+    receive = relay.switch.receive
+
+    def seen(address, node, frames, now_s):
+        said.append(bytes(frames[3]))
+        return receive(address, node, frames, now_s)
+
+    relay.switch.receive = seen
+
+    def turn():
+        while not over.is_set():
+            relay.turn()
+
+    thread = threading.Thread(target=turn)
+    thread.start()
+    try:
+        address = relay.endpoint.replace("tcp", "relay")
+        engine = {"name": "zmq", "bind": address, "keys": str(tmp_path), "processes": 0}
+        task = "quadratic(5, noise=0.3)", "pure(lr=0.05)", "1 lognormal(1.0)"
+        with working(address, "w0", tmp_path):
+            result = offbeat.run(*task, engine=engine, **RUN)
+        stranger = tmp_path / "stranger"
+        for name in ("relay", "server"):
+            keys.authorize(stranger, name, keys.show(tmp_path, name))
+        keys.new(stranger, "w1")
+        with pytest.raises(Refused, match="is not in the list of the relay at tcp://"):
+            Worker(address, "w1", stranger).run()
+    finally:
+        over.set()
+        thread.join()
+        relay.close()
+    np.testing.assert_array_equal(result.x, offbeat.run(*task, **RUN).x)
+    told = b"".join(said)
+    assert b"CURVE" in told  # how the two ends begin,
+    assert b"quadratic" not in told  # and what the server tells each worker
+
+
+@pytest.mark.wide
+def test_a_relay_that_is_begun_again_in_a_run(tmp_path):
+    """What was on its way through the old one is lost, and said again at once."""
+    for name in ("relay", "server", "w0"):
+        keys.new(tmp_path, name)
+        keys.authorize(tmp_path, name, keys.show(tmp_path, name))
+    here, over = [Relay("tcp://127.0.0.1:*", tmp_path)], threading.Event()
+    again, endpoint = threading.Event(), here[0].endpoint
+
+    def turn():
+        while not over.is_set():
+            if again.is_set():
+                here[0].close()
+                here[0] = Relay(endpoint, tmp_path)
+                again.clear()
+            here[0].turn()
+        here[0].close()
+
+    class Ends(offbeat.Callback):
+        def on_evaluation(self, row):
+            again.set()
+
+    thread, began_s = threading.Thread(target=turn), time.monotonic()
+    thread.start()
+    address = endpoint.replace("tcp", "relay")
+    engine = {"name": "zmq", "bind": address, "keys": str(tmp_path), "processes": 0}
+    task = "quadratic(5, noise=0.3)", "pure(lr=0.05)", "1 0.01"
+    options = {**RUN, "evaluate": {"steps": 10}}
+    try:
+        with working(address, "w0", tmp_path):
+            result = offbeat.run(*task, engine=engine, callbacks=[Ends()], **options)
+    finally:
+        over.set()
+        thread.join()
+    assert time.monotonic() < began_s + sockets.PIECE_S / 2
+    np.testing.assert_array_equal(result.x, offbeat.run(*task, **options).x)
+
+
+def test_a_name_is_its_key_s_and_one_process_has_it():
+    switch = Switch()
+
+    def says(address, node, *frames, now_s=0.0):
+        switch.receive(address, node, frames, now_s)
+        switch.outbox, out = [], switch.outbox
+        return out
+
+    assert says(b"\0a", "server", b"", b"", HOLD, b"") == [(b"\0a", [b"", b"", HELD, b""])]
+    assert says(b"\0b", "server", b"", b"", HOLD, b"") == [(b"\0b", [b"", b"", HELD, b"another"])]
+    data = b"server", b"1", DATA, b"x"
+    assert says(b"\0w", "w1", *data) == [(b"\0a", [b"\0w", *data[1:]])]
+    assert says(b"\0a", "server", b"\0w", b"", HERE, b"") == [(b"\0w", [b"\0a", b"", HERE, b""])]
+    late = says(b"\0b", "server", b"", b"", HOLD, b"", now_s=2 * GONE_S)
+    assert late == [(b"\0b", [b"", b"", HELD, b""])]
+    assert says(b"\0w", "", *data) == []
+    assert [address for address, _ in switch.cuts] == [b"\0w"]
+
+
+def test_a_relay_wants_keys(tmp_path):
+    with pytest.raises(ConfigError, match="give --keys FOLDER"):
+        inward("relay://host:5556", None, "server")
+    for address in ("relay://host", "relay://host:port"):
+        with pytest.raises(ConfigError, match="write it as relay://host:5556"):
+            inward(address, tmp_path, "server")
+
+
+def test_a_connection_that_lacks_a_piece_ends_on_both_sides(tmp_path, monkeypatch):
+    keys.new(tmp_path, "relay")
+    relay = Relay("tcp://127.0.0.1:*", tmp_path)
+    monkeypatch.setattr(relay._ears, "route", lambda *_: "slow")
+    monkeypatch.setattr(relays, "MOST_LATE", 100)
+    try:
+        for size in (90, 90):
+            relay.switch.outbox.append((b"\0a", [b"\0w", b"1", DATA, bytes(size)]))
+            relay._send()
+    finally:
+        relay.close()
+    assert [frames[2] for frames in relay._late[b"\0a"]] == [DATA, CLOSE]
+    assert relay.switch.outbox == [(b"\0w", [b"\0a", b"1", CLOSE, b""])]
+
+
+def test_a_relay_that_is_not_there_is_said(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(tunnel, "GONE_S", 0.1)
+    monkeypatch.setattr(tunnel, "HOLD_S", 0.05)
+    for name in ("relay", "server"):
+        keys.new(tmp_path, name)
+        keys.authorize(tmp_path, name, keys.show(tmp_path, name))
+    way, end_s = inward("relay://127.0.0.1:9", tmp_path, "server"), time.monotonic() + 10
+    way.open("tcp://127.0.0.1:9", None, 1.0)
+    while not caplog.records and time.monotonic() < end_s:
+        time.sleep(0.01)
+    way.close()
+    assert "nobody is led here: the relay does not answer" in caplog.text
+
+
+def test_who_connects_anew_waits_for_its_name(tmp_path):
+    """The relay takes a lost connection for another process, for a while."""
+    for name in ("relay", "server"):
+        keys.new(tmp_path, name)
+        keys.authorize(tmp_path, name, keys.show(tmp_path, name))
+    way = inward("relay://127.0.0.1:9", tmp_path, "server")
+    way._held_s = time.monotonic()
+    asyncio.run(way._told(b"", b"", HELD, b"another"))
+    way.check()
+    way._held_s -= 4 * GONE_S
+    asyncio.run(way._told(b"", b"", HELD, b"another"))
+    with pytest.raises(Fenced, match="another process is reached there"):
+        way.check()
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("slow", ["server", "w0"])
+def test_a_line_that_is_slow_is_not_gone(slow, tmp_path, monkeypatch):
+    """What says that the other side is there waits behind a window of data, longer than counts."""
+    for module in (relays, tunnel):
+        monkeypatch.setattr(module, "GONE_S", 0.4)
+        monkeypatch.setattr(module, "HOLD_S", 0.1)
+    names, rate, sent = ("relay", "server", "w0"), 2**21, bytes(2**22)  # 1 s a window
+    for name in names:
+        keys.new(tmp_path, name)
+        keys.authorize(tmp_path, name, keys.show(tmp_path, name))
+    relay, over, free_s = Relay("tcp://127.0.0.1:*", tmp_path), threading.Event(), [0.0]
+    route, ears = relay._ears.route, {}
+    receive = relay.switch.receive
+
+    def heard(address, node, frames, now_s):
+        ears[node] = address
+        return receive(address, node, frames, now_s)
+
+    def slowly(address, frames):
+        if address == ears.get(slow):
+            if time.monotonic() < free_s[0]:
+                return "slow"
+            free_s[0] = time.monotonic() + len(frames[3]) / rate
+        return route(address, frames)
+
+    relay.switch.receive, relay._ears.route = heard, slowly
+    thread = threading.Thread(target=lambda: [relay.turn() for _ in iter(over.is_set, True)])
+    thread.start()
+    address = relay.endpoint.replace("tcp", "relay")
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.socket(socket.AF_UNIX) as one:
+        server.settimeout(10)
+        callee, caller = inward(address, tmp_path, "server"), outward(address, tmp_path, "w0")
+        try:
+            callee.open(f"tcp://127.0.0.1:{server.getsockname()[1]}", None, 1.0)
+            path, end_s = caller.endpoint.removeprefix("ipc://"), time.monotonic() + 10
+            while not Path(path).exists():
+                assert time.monotonic() < end_s
+                time.sleep(0.01)
+            one.connect(path)
+            other = server.accept()[0]
+            speaks, hears = (one, other) if slow == "server" else (other, one)
+            threading.Thread(target=speaks.sendall, args=(sent,), daemon=True).start()
+            hears.settimeout(10)
+            came = 0
+            while came < len(sent) and (part := hears.recv(2**20)):
+                came += len(part)
+            assert came == len(sent)
+            other.close()
+        finally:
+            one.close()
+            caller.close()
+            callee.close()
+            over.set()
+            thread.join()
+            relay.close()
+
+
+@pytest.mark.soak
+def test_peers_through_a_relay_end_where_the_virtual_run_does(tmp_path):
+    of = {**table(8, "dsgd(lr=0.1)"), "fleet": "2 0.002"}
+    ring = Ring(of, tmp_path, n=2)
+    folder = tmp_path / "keys"
+    keyring(folder, ["relay", *ring.names])
+    relay, over = Relay("tcp://127.0.0.1:*", folder / "relay"), threading.Event()
+
+    def turn():
+        while not over.is_set():
+            relay.turn()
+
+    thread = threading.Thread(target=turn)
+    thread.start()
+    place, peers = relay.endpoint.replace("tcp", "relay"), []
+    seats = [PeerAddress(name, f"{place}/{name}") for name in ring.names]
+    try:
+        for i, name in enumerate(ring.names):
+            own = {"keys_folder": folder / name, "suspect_after_s": 3.0}
+            peers.append(PeerProcess(made(of), seats, i, tmp_path / name, **own))
+        assert together(*[peer.attend for peer in peers]) == ["steps"] * 2
+    finally:
+        for peer in peers:
+            peer.close()
+        over.set()
+        thread.join()
+        relay.close()
+    x = np.mean([ring.state(i)["x"] for i in range(2)], axis=0)
+    np.testing.assert_allclose(x, offbeat.run(**of).x, rtol=0, atol=1e-12)

@@ -1,0 +1,105 @@
+"""Messages that go over several TCP connections."""
+
+import socket
+from contextlib import ExitStack
+
+import numpy as np
+import pytest
+from loops import together, working
+from peering import made, table
+from sites import Proxy, free_port
+
+import offbeat
+from offbeat.core.errors import ConfigError
+from offbeat.runtime.api import api
+from offbeat.runtime.engines.zmq.alike import PeerAddress
+from offbeat.runtime.engines.zmq.peer import PeerProcess
+from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, ReliableChannel
+from offbeat.runtime.engines.zmq.routes.resolve import outward
+from offbeat.runtime.engines.zmq.transport import sockets
+from offbeat.runtime.engines.zmq.transport.sockets import UNSENT_BYTES
+
+RUN = {"stop": {"steps": 9}, "evaluate": {"steps": 3}, "clock": "virtual", "seed": 3}
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("work", ["gradient", "compressed(absmax(block=2))"])
+def test_models_of_several_pieces_go_over_streams_that_break(work):
+    address = f"tcp://127.0.0.1:{free_port()}"
+    engine = {"name": "zmq", "bind": address, "processes": 0}
+    task = "quadratic(300_000, noise=0.3)", "pure(lr=0.05)", "1 lognormal(1.0)"
+
+    class Breaks(offbeat.Callback):
+        def on_evaluation(self, row):
+            proxy.cut(1)
+
+    with ExitStack() as stack:
+        proxy = Proxy(address, stack)
+        stack.enter_context(working(f"{proxy.address}?streams=4"))
+        result = offbeat.run(*task, engine=engine, callbacks=[Breaks()], work=work, **RUN)
+        assert proxy.cuts >= 3
+        assert sum(len(said) > 2**20 for said in proxy.recorded) >= 4
+    np.testing.assert_array_equal(result.x, offbeat.run(*task, work=work, **RUN).x)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("streams", [1, 4])
+def test_no_piece_is_refused_after_a_stream_broke_with_a_window_in_flight(monkeypatch, streams):
+    address, send, answers = f"tcp://127.0.0.1:{free_port()}", sockets.send, []
+    engine = {"name": "zmq", "bind": address, "processes": 0, "suspect_after_s": 5.0}
+    lost, since = ReliableChannel.lost, []
+
+    def watched(one, frames):
+        why = send(one, frames)
+        if len(frames[-1]) == 2**12:
+            answers.append(why)
+            if len(answers) == 700:  # in the first update
+                proxy.cut(1 if streams > 1 else None)
+        return why
+
+    def noticed(link, now_s):
+        since.append(len(answers))
+        lost(link, now_s)
+
+    monkeypatch.setattr("offbeat.runtime.engines.zmq.protocol.wire.PIECE_BYTES", 2**12)
+    monkeypatch.setattr(sockets, "send", watched)
+    monkeypatch.setattr(ReliableChannel, "lost", noticed)
+    with ExitStack() as stack:
+        proxy = Proxy(address, stack)
+        stack.enter_context(working(f"{proxy.address}?streams={streams}"))
+        stop = {"steps": 3, "wall_s": 30.0}
+        result = offbeat.run("quadratic(256_000)", "pure", "1 real", engine=engine, stop=stop)
+    assert result.reason == "steps"
+    assert "slow" not in answers[next(at for at in since if at >= 700) :]
+    assert len(answers) <= 7 * 500 + len(since) * WINDOW
+
+
+def test_peers_speak_over_streams(tmp_path):
+    of = {**table(8, "dsgd(lr=0.1)"), "fleet": "2 0.002", "task": "quadratic(300_000)"}
+    folders = [tmp_path / f"n{i}" for i in range(2)]
+    seats = [
+        PeerAddress(folder.name, f"tcp://127.0.0.1:{free_port()}?streams=3") for folder in folders
+    ]
+    with ExitStack() as stack:
+        peers = []
+        for i, folder in enumerate(folders):
+            peers.append(PeerProcess(made(of), seats, i, folder, suspect_after_s=3.0))
+            stack.callback(peers[i].close)
+        assert together(*[peer.attend for peer in peers]) == ["steps"] * 2
+        spoke = [len(peer.sockets.guard._by_address) for peer in peers]
+        list(peers[0].sockets.knock(0.0))  # the run may be over before it has looked
+        ours = [one.socket for one in peers[0].sockets.guard._table.values()]
+        unsent = [one.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT) for one in ours]
+    assert unsent.count(UNSENT_BYTES) == 3
+    assert spoke == [4, 4]  # three streams, and beats
+    x = np.mean([api.checkpointed(folder)["x"] for folder in folders], axis=0)
+    np.testing.assert_allclose(x, offbeat.run(**of).x, rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize(
+    "address",
+    ["tcp://host:5555?streams=0", "tcp://host:5555?streams=17", "relay://host:5556?streams=8"],
+)
+def test_streams_that_cannot_be(address, tmp_path):
+    with pytest.raises(ConfigError, match="1 to 16, over TCP alone; write it as"):
+        outward(address, tmp_path)

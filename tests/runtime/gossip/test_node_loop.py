@@ -1,0 +1,300 @@
+"""Nodes of one process, as several threads speak to them."""
+
+import sys
+import threading
+import time
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from canonical import METHODS, N, canonical
+from simulated import experiment
+from threaded import Threaded, Threads
+
+import offbeat
+from offbeat.core.errors import ComputeError
+from offbeat.runtime.gossip.driver import GossipDriver, Standing
+from offbeat.runtime.gossip.node.node import HELLO
+from offbeat.runtime.gossip.node.synchronous import MAIL
+from offbeat.runtime.gossip.node_loop import Envelope, NodeLoop, NodeReport
+from offbeat.runtime.run.records import Records
+
+NOISY = canonical(noise=0.1)
+
+
+@pytest.fixture
+def often():
+    """Threads take turns wherever they can."""
+    before_s = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    yield
+    sys.setswitchinterval(before_s)
+
+
+def run(method, engine, fleet=f"{N} 1..3", topology="ring", task=NOISY, **more):
+    more = {"stop": {"steps": 20}, "evaluate": {"steps": 10}, "seed": 0, "pace": 1e-3, **more}
+    return offbeat.run(task, method, fleet, topology, engine=engine, **more)
+
+
+@pytest.mark.each(4)
+@pytest.mark.parametrize("name", METHODS)
+def test_however_threads_take_turns_it_is_the_virtual_run(name, often):
+    whole = run(METHODS[name], "virtual", pace=1.0)
+    for actors in (2, N):
+        ours = run(METHODS[name], Threads(actors))
+        np.testing.assert_allclose(ours.x, whole.x, rtol=0, atol=1e-12)
+        for key in ("messages", "bytes"):
+            assert ours.facts[key] == whole.facts[key]
+
+
+class Resting(GossipDriver):
+    """Counts nodes that have something under way when all are said to rest."""
+
+    rested = busy = 0
+
+    def _rest(self):
+        super()._rest()
+        self.rested += 1
+        nodes = [node for loop in self._carrier.loops for node in loop.nodes.values()]
+        self.busy += sum(not node.quiet for node in nodes)
+
+
+def test_who_rested_before_others_offered_an_exchange_rests_again(tmp_path):
+    """One node rests; the other is done later, and turns to it: the answer is on its way."""
+    engine = Threads(2, watch_s=1.0, driver=Resting)
+    task = offbeat.workers.tasks.quadratic(5, workers=2, noise=0.1)
+    fleet = offbeat.Fleet(workers=2, speeds=[0.03, 0.3], latency_s=0.05)
+    options = {"mode": "asynchronous", "pace": 1.0, "stop": {"seconds": 0.65}}
+    folder = tmp_path / "run"
+    result = run("dsgd(lr=0.1)", engine, fleet, "complete", task, folder=folder, **options)
+    assert engine.loop.rested == 2
+    assert engine.loop.busy == 0
+    again = offbeat.replay(tmp_path / "run", task=task)
+    np.testing.assert_array_equal(again.x, result.x)
+
+
+class Bringing(Threaded):
+    """Counts the gradients that a thread which brings mail computes before it brings more."""
+
+    computed = ()
+
+    def _bring(self, process):
+        mine = threading.current_thread()
+        while (parcels := self._mail[process].get()) is not None:
+            before = LONG.by.count(mine)
+            self.loops[process].bring(parcels)
+            self.computed = (*self.computed, LONG.by.count(mine) - before)
+
+
+class Long:
+    """A task whose gradients take a while; ``by`` are the threads that computed them."""
+
+    spec = None
+    workers, dim = N, NOISY.dim
+
+    def __init__(self):
+        self.by = []
+
+    def initial(self, seed):
+        return NOISY.initial(seed)
+
+    def evaluate(self, x):
+        return NOISY.evaluate(x)
+
+    def gradient(self, x, worker, draw):
+        time.sleep(0.02)
+        self.by.append(threading.current_thread())
+        return NOISY.gradient(x, worker, draw)
+
+
+LONG = Long()
+
+
+@pytest.mark.wide
+def test_who_brings_mail_is_not_kept_for_several_jobs():
+    """What is told and asked meanwhile waits behind it."""
+    engine = Threads(2, carrier=Bringing)
+    run("dsgd(lr=0.03)", engine, f"{N} real", "complete", LONG, pace=1.0)
+    assert max(engine.carrier.computed) == 1
+
+
+def test_processes_that_have_yet_to_join_are_not_the_run():
+    """Each of two is replaced; the second dies before the first has the run's model."""
+    made = experiment(NOISY, METHODS["dsgd"], "ring")
+    carrier = Threaded(made, 2, 0.1)
+    carrier.send = lambda process, *commands: None
+    driver = GossipDriver(made, carrier, Records(made.fleet, None))
+
+    def reports(slot, nodes):
+        report = NodeReport()
+        report.began, report.rounds = True, dict.fromkeys(nodes, 5)
+        driver._take(slot, report)
+
+    one, other = driver._slots
+    reports(one, one.nodes)
+    reports(other, other.nodes)
+    driver._lose(one, "killed")
+    reports(one, [])
+    with pytest.raises(ComputeError, match="all nodes that had the run's model are gone"):
+        driver._lose(other, "killed")
+
+
+def test_what_a_dead_process_sent_leaves_shared_links_to_others():
+    """Two messages of 100 bytes share 100 a second; after 1 s, who sent the first is gone."""
+    links = f"direct(regions={{'a': [0], 'b': {[*range(1, N)]}}}, shared={{'a': 100.0}})"
+    fleet = offbeat.Fleet(workers=N, links=links)
+    made = replace(experiment(NOISY, METHODS["dsgd"], "complete"), fleet=fleet)
+    carrier, said, clock = Threaded(made, N, 0.1), [], [0.0]
+    carrier.send = lambda process, *commands: said.extend(commands)
+    carrier.replace = lambda *process: None
+    driver = GossipDriver(made, carrier, Records(fleet, None))
+    driver._clock_s = lambda: clock[0]
+    driver._rounds = dict.fromkeys(range(N), 0)
+    driver._sent = [(1, 0, 7, 100, 0.0), (2, 0, 8, 100, 0.0)]
+    for slot in driver._slots:
+        slot.standing = Standing.HERE
+    for clock[0] in (1.0, 1.4, 1.6):
+        driver._pass_on()
+        assert said == ([("through", 2, 0, 8, 1.5)] if clock[0] == 1.6 else [])
+        if clock[0] == 1.0:
+            driver._lose(driver._slots[1], "killed")
+
+
+# -- Nodes that are to rest ------------------------------------------------------------------------
+
+
+class Slow(Long):
+    """A task whose gradients take longer than a process may be silent."""
+
+    def gradient(self, x, worker, draw):
+        time.sleep(0.3)
+        return NOISY.gradient(x, worker, draw)
+
+
+@pytest.mark.wide
+def test_a_checkpoint_waits_for_as_long_as_a_job_takes(monkeypatch, tmp_path):
+    monkeypatch.setattr("offbeat.runtime.gossip.driver.SILENT_S", 0.2)
+    engine = Threads(N, watch_s=0.02, driver=Resting)
+    saved = {"folder": tmp_path / "run", "record": {"save_every_s": 0.1}, "stop": {"steps": 3}}
+    run("dsgd(lr=0.03)", engine, f"{N} real", task=Slow(), pace=1.0, **saved)
+    assert engine.loop.rested > 2
+    assert engine.loop.busy == 0
+
+
+class Mute(GossipDriver):
+    """Node 3 says nothing any more, though it is there."""
+
+    def _take(self, slot, report):
+        if slot.nodes != [3]:
+            super()._take(slot, report)
+
+
+def test_a_process_that_says_nothing_is_not_waited_for(monkeypatch):
+    monkeypatch.setattr("offbeat.runtime.gossip.driver.SILENT_S", 0.2)
+    with pytest.raises(ComputeError, match="node 3 did not come to rest: its process said nothing"):
+        run("dsgd(lr=0.03)", Threads(N, watch_s=0.02, driver=Mute))
+
+
+# -- What is lost ----------------------------------------------------------------------------------
+
+
+class Pair:
+    """Two nodes, each in a process of its own, at the end of their rounds; ``lose`` is asked."""
+
+    def __init__(self, lose):
+        self.lost, self.lose = [], lose
+        task = canonical(n=2, noise=0.1)
+        made = replace(experiment(task, METHODS["dsgt"], "complete"), pace=1e-3)
+        self.ends = [NodeLoop(made, [i], self.carry) for i in range(2)]
+        for end in self.ends:
+            end.begin(0.0, 3)
+
+    def carry(self, parcels):
+        for parcel in parcels:
+            if self.lose(parcel) and not self.lost:
+                self.lost.append(parcel)
+            else:
+                self.ends[parcel.to].deliver([parcel])
+
+    def until(self, condition):
+        end_s = time.monotonic() + 10.0
+        while not all(condition(end, i) for i, end in enumerate(self.ends)):
+            assert time.monotonic() < end_s, "it did not happen in time"
+            time.sleep(0.01)
+
+    def end(self):
+        for end in self.ends:
+            end.end(10.0)
+
+
+def rests(end, i):
+    return end.report(0.0).rests
+
+
+@pytest.fixture
+def soon(monkeypatch):
+    monkeypatch.setattr("offbeat.runtime.gossip.node_loop.AGAIN_S", 0.2)
+    monkeypatch.setattr("offbeat.runtime.gossip.node_loop.MOST_WAIT_S", 0.05)
+
+
+@pytest.mark.parametrize("far", [1, 2])
+def test_a_greeting_that_was_lost_is_said_again_by_who_is_done(soon, far):
+    """Else one end would have given back what the other has not, for as long as both rest."""
+    pair = Pair(lambda parcel: parcel.kind == HELLO and parcel.items[0][2] == far)
+    pair.until(rests)
+    pair.ends[0].tell("down", 1)
+    pair.ends[0].tell("up", 1)
+    pair.until(lambda end, i: end.nodes[i].counts["opened"])
+    pair.end()
+    assert len(pair.lost) == 1
+
+
+def test_the_last_mail_that_was_lost_is_sent_again_by_who_is_done(soon):
+    pair = Pair(lambda parcel: parcel.kind == MAIL and parcel.number == 2)
+    pair.until(rests)
+    pair.end()
+    assert len(pair.lost) == 1
+    assert [end.nodes[i].round for i, end in enumerate(pair.ends)] == [3, 3]
+
+
+# -- The end ---------------------------------------------------------------------------------------
+
+
+def alone(carry):
+    return NodeLoop(experiment(NOISY, METHODS["dsgd"], "ring"), [0], carry)
+
+
+def test_nothing_is_handled_or_sent_after_the_end():
+    sent, begun = [], threading.Event()
+    ours = alone(lambda parcels: (sent.append(parcels), begun.set()))
+    ours.begin(0.0, 2)
+    assert begun.wait(10.0)
+    mail = [Envelope(0, 1, 0, 0, "mail", 0, (NOISY.initial(0),))]
+    with ours._turns:  # while it sleeps
+        ours._put("end")
+        ours.deliver(mail)
+    ours.end(10.0)
+    ours.bring(mail)
+    assert not ours._thread.is_alive()
+    assert ours.nodes[0].mail == {}
+    assert len(sent) == 1
+
+
+def test_what_never_began_can_end():
+    ours = alone(lambda parcels: None)
+    ours.end(1.0)
+    assert not ours._thread.is_alive()
+
+
+def test_a_state_has_all_jobs_that_are_told_with_it():
+    """Else who goes on from it does the last of them again."""
+    made = experiment(NOISY, METHODS["dsgd"], "ring", mode="asynchronous")
+    loop = NodeLoop(made, range(N), lambda parcels: None)
+    loop.ask(0, "state")
+    loop.begin(0.0, limit=3)
+    while not loop._rests:
+        time.sleep(0.001)
+    report = loop.report(0.0)
+    loop.end()
+    rounds = {i: state["node"]["fields"]["round"] for i, state in report.answers[0].items()}
+    assert rounds == report.rounds == dict.fromkeys(range(N), 3)

@@ -1,0 +1,76 @@
+"""Gossip in one process as actors have it: messages and reports come from other threads."""
+
+import queue
+import threading
+
+from offbeat.runtime.experiment.engines import ENGINES
+from offbeat.runtime.gossip.driver import Carrier, GossipDriver
+from offbeat.runtime.gossip.node_loop import NodeLoop
+
+
+class Threaded(Carrier):
+    """A process is a node loop, a thread that brings its mail, one that takes its reports."""
+
+    def __init__(self, experiment, actors, watch_s):
+        n = experiment.task.workers
+        self.experiment, self._watch_s, self._ended = experiment, watch_s, False
+        self.nodes = [list(range(first, n, actors)) for first in range(actors)]
+        self._reports, self.loops, self.threads = queue.Queue(), [], []
+        self._mail = [queue.SimpleQueue() for _ in self.nodes]
+
+    def start(self, states, incarnations):
+        for nodes in self.nodes:
+            mine = None if states is None else {i: states[i] for i in nodes}
+            self.loops.append(NodeLoop(self.experiment, nodes, self._carry, states=mine))
+        for process in range(len(self.nodes)):
+            for work in (self._bring, self._watch):
+                self.threads.append(threading.Thread(target=work, args=(process,), daemon=True))
+                self.threads[-1].start()
+
+    def _carry(self, parcels):
+        for nodes, mail in zip(self.nodes, self._mail, strict=True):
+            if mine := [p for p in parcels if p.to in nodes]:
+                mail.put(mine)
+
+    def _bring(self, process):
+        while (parcels := self._mail[process].get()) is not None:
+            self.loops[process].bring(parcels)
+
+    def _watch(self, process):
+        while not self._ended:
+            self._reports.put((process, self.loops[process].report(self._watch_s)))
+
+    def send(self, process, *commands):
+        for name, *arguments in commands:
+            getattr(self.loops[process], name)(*arguments)
+
+    def poll(self, timeout_s):
+        reports = []
+        try:
+            reports.append(self._reports.get(timeout=timeout_s))
+            while True:
+                reports.append(self._reports.get_nowait())
+        except queue.Empty:
+            return reports
+
+    def close(self):
+        self._ended = True
+        for mail in self._mail:
+            mail.put(None)
+        for loop in self.loops:
+            loop.end(2.0)
+
+
+class Threads:
+    """The engine of it; ``loop`` is its last run."""
+
+    def __init__(self, actors=2, watch_s=0.1, carrier=Threaded, driver=GossipDriver):
+        self.made = ENGINES["ray"]()
+        self.spec, self.clocks, self.backend = self.made.spec, self.made.clocks, self.made.backend
+        self._kinds, self._options = (carrier, driver), (actors, watch_s)
+
+    def gossip(self, experiment, records, **around):
+        carrier, driver = self._kinds
+        self.carrier = carrier(experiment, *self._options)
+        self.loop = driver(experiment, self.carrier, records, **around)
+        return self.loop

@@ -1,0 +1,148 @@
+"""Traces of other programs: what is a job in each, and what is refused."""
+
+import json
+import random
+from pathlib import Path
+
+import pytest
+
+import offbeat
+from offbeat import ConfigError, Fleet
+from offbeat.runtime.report.timeline import export
+from offbeat.workers.fleet.traces import recorded_times, recorded_workers
+
+HERE = Path(__file__).parent / "traces"
+SWF = """; Version: 2.2
+; MaxNodes: 4
+1 0 5 30 1 -1 -1 1 -1 -1 1 7 1 -1 1 -1 -1 -1
+2 1 0 -1 1 -1 -1 1 -1 -1 0 7 1 -1 1 -1 -1 -1
+3 9 1 20 1 -1 -1 1 -1 -1 1 12 1 -1 1 -1 -1 -1
+4 2 1 40 1 -1 -1 1 -1 -1 1 7 1 -1 1 -1 -1 -1
+"""
+ISO = """host,start,end
+b,2026-01-01T00:00:09Z,2026-01-01 01:00:10+01:00
+a,2026-01-01T00:00Z,2026-01-01T00:00:03Z
+"""
+RATES = {"__name__": "offbeat_worker_jobs_per_second", "worker": "w0"}
+PROMETHEUS = {
+    "status": "success",
+    "data": {
+        "resultType": "matrix",
+        "result": [
+            {"metric": {"__name__": "up"}, "values": []},
+            {"metric": RATES, "values": [[0, "2"], [1, "0"], [9, "0.5"], [10, "1"]]},
+        ],
+    },
+}
+
+TWICE = {
+    "data": {
+        "result": [
+            {"metric": RATES | {"instance": port}, "values": [[0, "2"], [1, "0"]]} for port in "ab"
+        ]
+    }
+}
+
+
+@pytest.mark.parametrize(
+    ("text", "times"),
+    [
+        (SWF, [[40.0, 30.0], [20.0]]),
+        (ISO, [[3.0], [1.0]]),
+        ("node,elapsed\n9,1-00:00:01\n4,00:00:02\n", [[2.0], [86401.0]]),
+        (json.dumps(PROMETHEUS), [[0.5, 0.5, 2.0]]),
+    ],
+)
+def test_what_other_programs_write_is_read(tmp_path, text, times):
+    path = tmp_path / "trace.txt"
+    path.write_text(text)
+    assert recorded_times(path, recorded_workers(path)) == times
+    assert Fleet.parse(f"trace:{path}").workers == len(times)
+
+
+def test_files_that_the_programs_wrote():
+    """A job of Slurm counts once a node, whatever its steps; one of an array is one."""
+    assert recorded_workers(HERE / "slurm.txt") == 2
+    slurm = recorded_times(HERE / "slurm.txt", 2)
+    assert slurm == [[2.0, 3.0, 1.0, 2.0, 3.0, 2.0], [2.0, 3.0, 1.0, 2.0, 3.0]]
+    # A task of Ray has four spans, and its submission; a step of torch has operators.
+    assert recorded_workers(HERE / "ray.json") == 3
+    ray = recorded_times(HERE / "ray.json", 3)
+    later = [seconds for mine in ray for seconds in mine[1:]]  # the first ones load what they need
+    assert later == pytest.approx([0.1, 0.03, 0.03, 0.15, 0.05], abs=0.002)
+    torch = recorded_times(HERE / "torch.json", 1)
+    assert torch[0] == pytest.approx([0.02, 0.03, 0.04], abs=0.002)
+    rates = recorded_times(HERE / "prometheus.json", 2)
+    assert [len(mine) for mine in rates] == [52, 26]
+    assert [mine[5] for mine in rates] == pytest.approx([0.25, 0.5], rel=0.01)
+    # Written by evalys 4.0.7, of a simulation by Batsim; nobody knows whose job 60 was.
+    users = [[265.8, 35.932, 88.51, 593.59, 593.59], [279.99, 279.99, 26.481, 290.53]]
+    assert recorded_times(HERE / "swf.txt", 2) == users
+
+
+def test_shuffled_rows_are_the_same_fleet(tmp_path):
+    head, *rows = [f"{w},{t * 7 % 5},{t % 3 + t * 7 % 5 + 1}" for t in range(20) for w in "ab"]
+    times = []
+    for seed in range(3):
+        random.Random(seed).shuffle(rows)
+        (tmp_path / "t.csv").write_text("\n".join(["worker,start,end", head, *rows]))
+        times.append(recorded_times(tmp_path / "t.csv", 2))
+    assert times[0] == times[1] == times[2]
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("JobID|State\n1|FAILED\n", "--format=JobID,NodeList,Start,End"),
+        ("JobID  NodeList  Start\n------ -------- -----\n", "write it by sacct --parsable2"),
+        ("JobID|NodeList|Start|End\n1.0|a|2026-01-01|2026-01-02\n", "no job that began and ended"),
+        ("JobID|NodeList|Start|End\n1|a|b|c|d\n", "has 5 columns, and its header 4"),
+        ("; log\n1 2 3\n", "which has 18 numbers"),
+        ("1 0 5 30 1 -1 -1 1 -1 -1 1 -1 -1 -1 -1 -1 -1 -1\n", "says of no job whose it was"),
+        ('{"traceEvents": [{"ph": "X", "name": "aten::mm", "cat": "cpu_op"}]}', "with steps"),
+        ('{"nodes": []}', "is no timeline of Ray"),
+        ("[1, 2", "is no timeline of Ray"),
+        ("host,start,end\na,5,2026-01-01\n", 'written as "5" and as "2026-01-01"'),
+        (json.dumps(TWICE), 'worker "w0" is of several instances'),
+        ("a,1700000000000,1700000001000\n", "its start is too large; times are in seconds"),
+        ("1.5,0\n2.5,1\n", '"1.5" is no worker; a trace has worker,seconds'),
+        ("host,seconds\na,2026-01-01\n", 'its seconds "2026-01-01" is no time'),
+    ],
+)
+def test_another_file_is_refused_in_a_sentence(tmp_path, text, said):
+    (tmp_path / "file").write_text(text)
+    with pytest.raises(ConfigError) as caught:
+        recorded_workers(tmp_path / "file")
+    assert said in str(caught.value)
+
+
+def test_the_wrong_file_of_a_run_is_refused(tmp_path):
+    (tmp_path / "metrics.jsonl").write_text('{"time_s": 0, "loss": 1}\n')
+    with pytest.raises(ConfigError, match="no job that began and ended"):
+        recorded_workers(tmp_path / "metrics.jsonl")
+
+
+def test_an_exported_run_is_the_trace_of_another(tmp_path):
+    fleet = "3 lognormal(1.0) latency_s=0.5 availability=failures(20, 5) on_outage=lose"
+    options = {"work": "local-steps(sgd, steps=5)", "stop": {"steps": 60}}
+    offbeat.run("quadratic(3)", "async-local-sgd", fleet, folder=tmp_path / "a", **options)
+    count = export(tmp_path / "a", path := tmp_path / "timeline.json")
+    events = json.loads(path.read_text())
+    assert len(events) == count
+    assert sum(event["ph"] == "b" for event in events) == 60
+    assert {event["name"] for event in events if event["ph"] == "i"} == {"left", "joined"}
+    for one, other in zip(recorded_times(path, 3), recorded_times(tmp_path / "a", 3), strict=True):
+        assert one == pytest.approx(other, abs=1e-8)
+    (tmp_path / "runs.txt").write_text("a\na\n")  # as a comparison
+    export(tmp_path, path)
+    with pytest.raises(ConfigError, match="has the jobs of several runs"):
+        recorded_workers(path)
+
+
+def test_a_run_whose_jobs_have_steps_of_their_own_is_refused(tmp_path):
+    folder, path = tmp_path / "a", tmp_path / "timeline.json"
+    offbeat.run("quadratic(3)", "scaffnew(p=0.3)", "3 1..3", stop={"steps": 9}, folder=folder)
+    export(folder, path)
+    for trace in (folder, path):
+        with pytest.raises(ConfigError, match="how many local steps each of its jobs has"):
+            recorded_workers(trace)

@@ -1,0 +1,164 @@
+"""Works that see and move a part of a model: what they minimise, what they send."""
+
+import numpy as np
+import pytest
+
+import offbeat
+from offbeat import ConfigError, PeerError
+from offbeat.algorithms.compression import decode
+from offbeat.algorithms.compression.identity import Dense
+from offbeat.algorithms.compression.low_rank import Basis, Link
+from offbeat.testing import ServerMethod
+from offbeat.workers.tasks import Quadratic, mlp, quadratic
+from offbeat.workers.work.sketched import low_rank, mast
+
+LINK = "low-rank(2, 'local-steps(sgd(lr=1.0), steps=1)', chain={})"
+
+
+def run(task, method, work, steps, **more):
+    return offbeat.run(task, method, task.workers, work=work, stop={"steps": steps}, **more)
+
+
+def one_job(work, task, x, draw):
+    job = np.array([0]), np.array([draw]), np.array([work.steps])
+    return work.coded(task, x[None], *job, {})
+
+
+@pytest.mark.wide
+def test_a_chain_of_low_ranks_reaches_the_minimum_and_one_of_them_does_not():
+    """1e-17, where one B for ever leaves the distance 3.7: most of x is out of its reach."""
+    task = quadratic(12, workers=4, condition=2, spread=2, axes=1)
+    ends = [run(task, "local-sgd", LINK.format(c), 300).final for c in ("true", "false")]
+    assert ends[0]["distance2"] < 1e-11
+    assert ends[1]["distance2"] > 1
+
+
+def test_a_link_is_a_projected_step_and_workers_in_step_have_one_b():
+    """x - lr H grad f with H an orthogonal projection of rank r, of which the mean is r / m."""
+    task = quadratic(9, workers=2, spread=1)
+    x, g = np.ones(9), task.gradient(np.ones((2, 9)), np.arange(2), np.zeros(2, int))[1]
+    work = low_rank(3, "local-steps(sgd(lr=0.1), steps=1)")
+    total = np.zeros((9, 9))
+    for draw in range(400):
+        basis = work.along(task, x, 0, draw)[1](np.zeros((1, 3))).basis
+        h = np.array([basis.place(basis.take(row)) for row in np.eye(9)])
+        total += h / 400
+    np.testing.assert_allclose(h @ h, h, atol=1e-12)
+    np.testing.assert_allclose(total, np.eye(9) / 3, atol=0.08)
+    jobs = np.arange(2), np.full(2, 399), np.ones(2, int)
+    np.testing.assert_allclose(work.update(task, np.ones((2, 9)), *jobs, {})[1], 0.1 * g @ h)
+
+
+def test_only_matrices_are_trained_and_their_columns_travel():
+    task = mlp("digits", workers=2, hidden=[16])
+    work = "low-rank(4, 'local-steps(sgd(lr=1.0), steps=5, fresh=true)')"
+    result = run(task, "local-sgd", work, 40, seed=3)
+    assert result.final["loss"] < 0.5 * result.metrics[0]["loss"]
+    for name, part in task.parts.items():
+        still = np.array_equal(result.x[part], task.initial(3)[part])
+        assert still == name.endswith("bias")
+    a, overhead = 4 * (4 * 16 + 4 * 10), 8 + 16 + 2 * 12 + 8
+    assert result.final["bytes"] == 2 * 40 * (a + overhead)
+
+
+def test_frames_of_low_rank_are_checked():
+    sent = Link(Basis(7, [(2, 4, 3)], 2, 20), Dense(np.arange(6.0)[None]))
+    (frame,) = sent.encode()
+    assert len(frame) == sent.nbytes
+    np.testing.assert_array_equal(decode([frame], 20).dense(), sent.dense()[0])
+    spoilt = {16: 0, 24: 30, 28: 0, 32: 5}  # byte -> value: rank, first entry, rows, columns
+    for at, value in spoilt.items():
+        with pytest.raises(PeerError):
+            decode([frame[:at] + bytes([value]) + frame[at + 1 :]], 20)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("sketch", ["randk", "permk", "bernoulli"])
+def test_mast_is_sgd_on_the_loss_of_submodels(sketch):
+    """Its mean answer is E[S A S] x - A c: d / K times the diagonal; the rest as often as two meet.
+
+    With independent coordinates that is A + (d / K - 1) diag A.
+    """
+    d, k = 6, 3
+    task, x = quadratic(d, workers=1, condition=5, axes=2), np.linspace(-1, 1, d)
+    work, jobs = mast(0.5, sketch=sketch), np.arange(8000)
+    answers = work.coded(task, np.tile(x, (8000, 1)), 0 * jobs, jobs, 0 * jobs + 1, {})[1]
+    a = np.array([task.gradient(row[None], [0], [0])[1][0] for row in np.eye(d)])
+    slope = task.gradient(np.zeros((1, d)), [0], [0])[1][0]
+    a -= slope
+    off = 1 if sketch == "bernoulli" else d / k * (k - 1) / (d - 1)
+    expected = (off * a + (d / k - off) * np.diag(np.diag(a))) @ x + slope
+    assert np.linalg.norm(answers.mean(axis=0) - expected) < 0.03 * np.linalg.norm(expected)
+
+
+@pytest.mark.wide
+def test_the_more_workers_the_nearer_mast_ends():
+    """How far x still moves, where no single submodel is best, goes with n^-1/2."""
+    work, spread = mast(0.5), []
+    for n in (1, 16):
+        task, seen = quadratic(10, workers=n, condition=5, spread=0, axes=2), []
+        task.centers += 1
+        jobs, x = np.arange(n), np.zeros(10)
+        for k in range(500):
+            job = jobs, 0 * jobs + k, 0 * jobs + 1
+            x = x - 0.1 * work.coded(task, np.tile(x, (n, 1)), *job, {})[1].mean(axis=0)
+            seen.append(x)
+        spread.append(np.linalg.norm(np.std(seen[100:], axis=0)))
+    assert spread[0] / spread[1] == pytest.approx(4, rel=0.25)
+
+
+def test_dealt_coordinates_are_everybodys_once_and_any_number_may_be_drawn():
+    """The mean of m answers is then the gradient itself; of 3 coordinates none may be left."""
+    task, jobs = quadratic(7, workers=4, spread=0.0), np.arange(4)
+    x = task.initial(0)
+    whole = task.gradient(x[None], jobs[:1], jobs[:1])[1][0]
+    work = mast(0.25, sketch="permk")
+    answers = work.coded(task, np.tile(x, (4, 1)), jobs, 0 * jobs + 5, 0 * jobs + 1, {})[1]
+    np.testing.assert_allclose(answers.mean(axis=0), whole, rtol=1e-12)
+    few, small = mast(0.2, sketch="bernoulli"), Quadratic(np.ones((4, 3)))
+    sizes = [len(few.drawn(3, 0, draw)[0]) for draw in range(2000)]
+    assert np.mean(sizes) == pytest.approx(0.6, rel=0.1)
+    assert np.mean(np.equal(sizes, 0)) == pytest.approx(0.8**3, rel=0.1)
+    x, ones = small.initial(0), np.ones(4, int)
+    for k in range(9):  # half of whose messages say nothing
+        x = x - 0.1 * few.coded(small, np.tile(x, (4, 1)), jobs, k * ones, ones, {})[1].mean(axis=0)
+    ours = run(small, "local-sgd(lr=0.1)", few, 9)
+    np.testing.assert_allclose(ours.x, x, rtol=1e-12)
+
+
+def test_mast_with_all_coordinates_is_sgd_and_stays_where_submodels_are_best():
+    task = quadratic(5, workers=4, noise=0.1)
+    runs = [run(task, "minibatch(lr=0.1)", work, 50) for work in ("mast(1.0)", "gradient")]
+    np.testing.assert_array_equal(runs[0].x, runs[1].x)
+    alike = Quadratic(np.tile(np.arange(5.0), (4, 1)))
+    result = run(alike, "minibatch(lr=0.1)", "mast(0.4)", 300)
+    np.testing.assert_allclose(result.x, 0.4 * np.arange(5.0), atol=1e-9)  # and not x*
+
+
+@pytest.mark.each(2)
+@pytest.mark.parametrize(
+    "part",
+    [
+        LINK.format("true"),
+        f"mast({[0.4, 1.0] * 4})",
+        "mast(0.5, sketch=permk)",
+        "extragradient(0.1, momentum=-0.2)",
+        "personal('3:5', fit=exact)",
+    ],
+)
+def test_they_resume_and_replay(part, tmp_path):
+    class Here(ServerMethod):
+        method, work = "local-sgd(lr=0.1)", part
+
+    assert Here().test_resumes_and_replays_to_the_same_bits(tmp_path) is None  # it asserts
+
+
+def test_what_would_be_kept_is_refused():
+    with pytest.raises(ConfigError, match="belongs to other directions; give it fresh = true"):
+        low_rank(2, "local-steps(adamw)")
+    with pytest.raises(ConfigError, match="what it sends is small already"):
+        mast(0.5, "compressed")
+    with pytest.raises(ConfigError, match=r"give share = 1 / m, not 0\.4"):
+        mast(0.4, sketch="permk")
+    with pytest.raises(ConfigError, match="2 shares for 5 workers; give one each"):
+        run(quadratic(3, workers=5), "minibatch", "mast([0.5, 1.0])", 1)

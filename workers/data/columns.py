@@ -1,0 +1,175 @@
+"""Tables with a header: which columns are features, which the label, which divides the rows."""
+
+import io
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.core.errors import ConfigError, extra, nearest
+from offbeat.core.input_rules import is_legacy
+from offbeat.core.logs import log
+from offbeat.core.names import list_names, normalize_name
+from offbeat.workers.data.csv_files import read_frame
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+__all__ = ["is_number", "read_csv", "read_parquet"]
+
+Columns = tuple[NDArray, NDArray, NDArray | None]  # features, labels, what a partition goes by
+
+
+def read_csv(
+    path: Path, separators: tuple[str, ...], target: str | None, column: str | None
+) -> Columns:
+    """The columns of a text table; see ``_parted``."""
+    target, column = (name and normalize_name(name) for name in (target, column))
+    return _parted(path, read_frame(path, separators, target), target, column)
+
+
+def read_parquet(
+    paths: Sequence[Path], target: str | None, column: str | None, texts: bool = False
+) -> Columns:
+    """The columns of a table in parquet files, one below the other; see ``_parted``.
+
+    A column of images is the only feature. A column of lists of numbers is joined with the numeric
+    columns. Columns that are left out are named in a warning, unless ``texts`` is set: then it is
+    a known data set, whose features may be one column of texts, which are returned as they are.
+    """
+    pandas = extra("pandas", "data", f"{paths[0]}")
+    extra("pyarrow", "data", f"{paths[0]}")
+    try:
+        frame = pandas.concat([pandas.read_parquet(path) for path in paths])
+    except (OSError, ValueError) as error:  # pyarrow's are
+        raise ConfigError(f"{paths[0]}: cannot be read: {error}") from None
+    # pandas turns the columns that were its index into an index again.
+    indexed = [name for name in frame.index.names if name is not None and name not in frame]
+    if wanted := [name for name in indexed if name in (target, column)]:
+        frame = frame.reset_index(wanted)
+    _warn_unused(paths[0], [name for name in indexed if name not in wanted], "the table's index")
+    return _parted(paths[0], frame.reset_index(drop=True), target, column, texts)
+
+
+def _warn_unused(path: Path, names: Sequence[str], reason: str) -> None:
+    if names:
+        log.warning("%s: not used as features: %s (%s).", path, list_names(names), reason)
+
+
+def _parted(
+    path: Path, frame: Any, target: str | None, column: str | None, texts: bool = False
+) -> Columns:
+    """``target``, ``column``, and of all others the features, which must be numbers."""
+    head = list(frame)
+    _check(path, head, target, column)
+    if frame.empty:
+        raise ConfigError(f"{path}: has no rows below its header")
+    missing = frame.isna().to_numpy()
+    if missing.any():
+        row, at = np.argwhere(missing)[0]
+        raise ConfigError(
+            f'{path}: row {row + 1}, column "{head[at]}": there is no value '
+            f"({int(missing.any(axis=1).sum())} such rows); remove or fill them. Empty cells and "
+            "NA, N/A, NaN and null count as missing."
+        )
+    labels, by = _values(frame[target]), None if column is None else _values(frame[column])
+    frame = frame.drop(columns={target, column} - {None})
+    if wide := [name for name in frame if isinstance(frame[name].iloc[0], dict | np.ndarray)]:
+        if len(wide) > 1:
+            raise ConfigError(f"{path}: {' and '.join(wide)} both hold arrays; leave one")
+        arrays = _arrays(path, frame[wide[0]])
+        known = texts or is_legacy()
+        return arrays if known else _join_columns(path, frame, wide[0], arrays), labels, by
+    if texts:
+        return _values(frame.iloc[:, 0]), labels, by
+    for name, values in frame.items():
+        if values.dtype.kind not in "biuf":
+            _refuse_text(path, name, values)
+    return frame.to_numpy(float), labels, by
+
+
+def _join_columns(path: Path, frame: "pd.DataFrame", wide: str, arrays: NDArray) -> NDArray:
+    """Return ``arrays``, of the column ``wide``, with the numeric columns in the table's order."""
+    others = [name for name in frame if name != wide]
+    if isinstance(frame[wide].iloc[0], dict):
+        _warn_unused(path, others, f'the images in "{wide}" are the features')
+        return arrays
+    numeric = [name for name in others if frame[name].dtype.kind in "biuf"]
+    _warn_unused(path, [name for name in others if name not in numeric], "not numbers")
+    if not numeric or arrays.dtype.kind not in "biuf":
+        return arrays
+    used = (name for name in frame if name == wide or name in numeric)
+    return np.column_stack(
+        [arrays if name == wide else frame[name].to_numpy(float) for name in used]
+    )
+
+
+def _values(column: Any) -> NDArray:
+    """Numbers, or text. Lists of one value are that value."""
+    if not is_legacy() and all(isinstance(cell, np.ndarray) and len(cell) == 1 for cell in column):
+        return np.array([cell.tolist()[0] for cell in column])
+    return np.array((column if column.dtype.kind in "biuf" else column.astype(str)).tolist())
+
+
+def _refuse_text(path: Path, name: str, values: Any) -> None:
+    cells = (str(value).replace(",", ".", 1) for value in values)  # a decimal comma is no fault
+    row = next((row for row, cell in enumerate(cells) if not is_number(cell)), 0)
+    raise ConfigError(
+        f'{path}: column "{name}" is text ("{values.iloc[row]}" in row {row + 1}), and features '
+        "must be numbers; make a column of 0 and 1 for each of its values, or leave it out"
+    )
+
+
+def _arrays(path: Path, column: Any) -> NDArray:
+    """``[N, f]`` of lists of numbers, or of images, whose pixels are bytes."""
+    pictures = isinstance(column.iloc[0], dict)
+    rows = map(_pixels, column) if pictures else (np.array(one.tolist()) for one in column)
+    try:
+        return np.stack([row.ravel() for row in rows])
+    except (KeyError, OSError, ValueError) as error:  # Pillow's are
+        raise ConfigError(f'{path}: column "{column.name}" cannot be read: {error}') from None
+
+
+def _pixels(picture: dict[str, Any]) -> NDArray:
+    image = extra("PIL.Image", "data", "an image").open(io.BytesIO(picture["bytes"]))
+    if image.mode not in ("L", "RGB"):
+        raise ValueError(f"an image is {image.mode}, neither grey nor RGB")
+    return np.asarray(image)
+
+
+def is_number(text: Any) -> bool:
+    """Whether ``text`` is one.
+
+    >>> is_number("4e1"), is_number("4,5")
+    (True, False)
+    """
+    try:
+        float(text)
+    except ValueError:
+        return False
+    return True
+
+
+def _check(path: Path, head: list[str], target: str | None, column: str | None) -> None:
+    """Raise ConfigError where names are not told apart, or one that is asked for is not there."""
+    if all(map(is_number, head)):
+        raise ConfigError(f"{path}: its first line has numbers; a header with names is needed")
+    if "" in head:
+        raise ConfigError(
+            f"{path}: column {head.index('') + 1} has no name; remove it where it only counts the "
+            "rows (pandas writes none with index=False)"
+        )
+    if twice := [name for name in head if head.count(name) > 1]:
+        raise ConfigError(f'{path}: two columns are called "{twice[0]}"')
+    if target is None:
+        raise ConfigError(
+            f'{path}: which column is the label? Give target = "{head[-1]}", or '
+            f"another one of {', '.join(head)}"
+        )
+    for name in (target, column):
+        if name is not None and name not in head:
+            raise ConfigError(f'{path}: no column is called "{name}"{nearest(name, head)}')
+    if not set(head) - {target, column}:
+        raise ConfigError(f'{path}: has no column besides "{target}"')

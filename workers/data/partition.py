@@ -1,0 +1,318 @@
+"""How a data set is divided among workers.
+
+A partition is a function of ``(labels [N], workers, seed)`` to a list of index arrays, one a
+worker, disjoint, none empty.  One by a column of the table is given that in place of labels.
+"""
+
+from collections.abc import Callable
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
+from offbeat.core.registry import Count, Positive, Registry
+
+__all__ = [
+    "Partition",
+    "classes",
+    "clusters",
+    "column",
+    "contiguous",
+    "dirichlet",
+    "dirichlet_equal",
+    "divided",
+    "held",
+    "held_out",
+    "iid",
+    "quantity",
+    "sorted_by_label",
+]
+
+PARTITIONS = Registry("partition")
+Parts = list[NDArray[np.int64]]
+MAX_DIRICHLET_TRIES = 1000
+MIN_PROPORTION = 1e-12  # lets a worker continue after all of its own classes have run out
+TURNS_PER_BLOCK = 1024
+
+
+class Partition:
+    """A way to divide; ``spec`` says which.
+
+    Args:
+        divide: the labels ``[N]``, for so many workers.
+        labelled: whether it looks at them.
+        column: of the table, whose values it wants in their place; None: the labels.
+        inputs: whether it wants the features ``[N, f]`` in their place.
+    """
+
+    spec: object = None
+
+    def __init__(
+        self,
+        divide: Callable[[NDArray, int, np.random.Generator], Parts],
+        *,
+        labelled: bool = True,
+        column: str | None = None,
+        inputs: bool = False,
+    ) -> None:
+        self._divide, self.labelled, self.column = divide, labelled, column
+        self.inputs = inputs
+
+    def __call__(
+        self, labels: NDArray, workers: int, seed: int, by: NDArray | None = None
+    ) -> Parts:
+        """Index arrays, one a worker; ``by [N, ...]`` is what it wants beside labels, if known.
+
+        Raises:
+            ConfigError: more workers than samples, or a division that leaves a worker empty.
+        """
+        if self.column is not None:
+            if by is None:
+                raise ConfigError(f'there is no table whose column "{self.column}" could divide it')
+            labels = by
+        if self.inputs:
+            if not isinstance(by, np.ndarray):
+                raise ConfigError(f"partition {self.spec} needs dense features, not sparse ones")
+            labels = by
+        if workers > len(labels):
+            raise ConfigError(
+                f"{workers} workers but only {len(labels)} samples: each worker needs at least one"
+            )
+        parts = self._divide(labels, workers, rng(seed, "partition"))
+        if empty := [w for w, part in enumerate(parts) if len(part) == 0]:
+            raise ConfigError(
+                f"partition {self.spec} leaves worker {empty[0]} without samples; "
+                "take fewer workers or a milder skew"
+            )
+        return parts
+
+
+def held_out(count: int, fraction: float, seed: int) -> tuple[NDArray, NDArray]:
+    """Which of ``count`` samples are kept, and which fraction is held out, at random; both sorted.
+
+    Raises:
+        ConfigError: a side is empty.
+    """
+    away = round(fraction * count)
+    if fraction and away in (0, count):
+        raise ConfigError(f"holdout={fraction} of {count} samples leaves a side empty")
+    order = rng(seed, "holdout").permutation(count) if fraction else np.arange(count)
+    return np.sort(order[away:]), np.sort(order[:away])
+
+
+def divided(
+    partition: str,
+    kept: NDArray,
+    workers: int,
+    seed: int,
+    labels: Callable[[], NDArray],
+    features: Callable[[NDArray], NDArray] | None = None,
+) -> Parts:
+    """Divide the samples ``kept``.
+
+    ``labels()`` returns the labels of all samples, and ``features(rows)`` the features of some.
+    Each is called only if the partition looks at them.
+    """
+    division = PARTITIONS.parse(partition)
+    if division.inputs and features is not None:
+        return [kept[part] for part in division(np.zeros(len(kept)), workers, seed, features(kept))]
+    known = labels()[kept] if division.labelled else np.zeros(len(kept))
+    return [kept[part] for part in division(known, workers, seed)]
+
+
+def held(labels: NDArray, sizes: NDArray) -> NDArray[np.int64]:
+    """``[n, C]``: how many of each class a worker has; ``labels [N]`` go worker by worker.
+
+    >>> held(np.array([3, 3, 5, 5]), np.array([1, 3])).tolist()
+    [[1, 0], [1, 2]]
+    """
+    known, classes = np.unique(labels, return_inverse=True)
+    at = np.repeat(np.arange(len(sizes)), sizes) * len(known) + classes
+    return np.bincount(at, minlength=len(sizes) * len(known)).reshape(len(sizes), -1)
+
+
+def _cut(order: NDArray, workers: int) -> Parts:
+    """Equal shares of ``order``: the first ones are one longer where it does not divide."""
+    return [np.asarray(part) for part in np.array_split(order, workers)]
+
+
+def _split(order: NDArray, sizes: NDArray) -> Parts:
+    """Shares of ``order`` of those sizes."""
+    return np.split(order, np.cumsum(sizes)[:-1])
+
+
+@PARTITIONS.register("iid")
+def iid() -> Partition:
+    """Every worker gets an equal random share."""
+    return Partition(lambda labels, n, rng: _cut(rng.permutation(len(labels)), n), labelled=False)
+
+
+@PARTITIONS.register("contiguous")
+def contiguous() -> Partition:
+    """Equal blocks of consecutive rows, in file order; the remainder N mod n is left out."""
+    return Partition(
+        lambda labels, n, rng: _cut(np.arange(len(labels) - len(labels) % n), n), labelled=False
+    )
+
+
+@PARTITIONS.register("sorted")
+def sorted_by_label() -> Partition:
+    """Equal blocks after a stable sort by label: each worker sees as few classes as possible."""
+    return Partition(lambda labels, n, rng: _cut(np.argsort(labels, kind="stable"), n))
+
+
+@PARTITIONS.register("classes")
+def classes(per_worker: Count = 2) -> Partition:
+    """Every worker gets shards of about ``per_worker`` classes (McMahan et al. 2017).
+
+    The samples are sorted by label, cut into ``workers * per_worker`` shards, and each worker
+    is dealt ``per_worker`` of them at random; a shard that spans a border adds a class.
+    """
+
+    def divide(labels: NDArray, n: int, rng: np.random.Generator) -> Parts:
+        order = np.lexsort((rng.random(len(labels)), labels))
+        shards = _cut(order, n * per_worker)
+        dealt = rng.permutation(n * per_worker).reshape(n, per_worker)
+        return [np.concatenate([shards[s] for s in mine]) for mine in dealt]
+
+    return Partition(divide)
+
+
+@PARTITIONS.register("column")
+def column(name: str | None = None) -> Partition:
+    """All samples of a user, or of whatever a column names, are with one worker.
+
+    Worker 0 has the first value, in their order; where there are more than workers, each has
+    several.
+
+    Args:
+        name: of the table's column, which is no feature then; in LEAF's files "user".  None: the
+            labels themselves.
+    """
+
+    def divide(values: NDArray, n: int, rng: np.random.Generator) -> Parts:
+        known, which = np.unique(values, return_inverse=True)
+        if len(known) < n:
+            raise ConfigError(
+                f"{n} workers but only {len(known)} values to divide by; take workers={len(known)}"
+            )
+        worker = which * n // len(known)
+        return _split(np.argsort(worker, kind="stable"), np.bincount(worker))
+
+    return Partition(divide, column=name)
+
+
+@PARTITIONS.register("clusters")
+def clusters() -> Partition:
+    """Each worker has the samples that are nearest to its centre: k-means of the features.
+
+    So DiPaCo gives its paths their data (Douillard et al. 2024, arXiv:2403.10616). The features of
+    a torch task are its flattened inputs, or the counts of their first 32 tokens.
+    """
+
+    def divide(features: NDArray, n: int, rng: np.random.Generator) -> Parts:
+        from scipy.cluster.vq import kmeans2  # which takes long to load
+
+        seed = int(rng.integers(2**32))
+        which = kmeans2(features.astype(float), n, iter=50, minit="++", seed=seed)[1]
+        return _split(np.argsort(which, kind="stable"), np.bincount(which, minlength=n))
+
+    return Partition(divide, inputs=True)
+
+
+@PARTITIONS.register("quantity")
+def quantity(alpha: Positive = 0.5) -> Partition:
+    """Random shares, whose sizes are drawn from Dirichlet(alpha) (Li et al. 2022, quantity skew).
+
+    Small alpha is strong skew.  Each worker has one sample before the others are divided.
+    """
+
+    def divide(labels: NDArray, n: int, rng: np.random.Generator) -> Parts:
+        sizes = 1 + rng.multinomial(len(labels) - n, rng.dirichlet(np.full(n, alpha)))
+        return _split(rng.permutation(len(labels)), sizes)
+
+    return Partition(divide, labelled=False)
+
+
+@PARTITIONS.register("dirichlet")
+def dirichlet(alpha: Positive = 0.5) -> Partition:
+    """Each class is divided by proportions drawn from Dirichlet(alpha) (Hsu et al. 2019).
+
+    Small alpha is strong skew.  Redrawn until every worker has a sample.
+    """
+
+    def divide(labels: NDArray, n: int, rng: np.random.Generator) -> Parts:
+        for _ in range(MAX_DIRICHLET_TRIES):
+            parts: list[list[NDArray]] = [[] for _ in range(n)]
+            for label in np.unique(labels):
+                rows = rng.permutation(np.flatnonzero(labels == label))
+                ends = (np.cumsum(rng.dirichlet(np.full(n, alpha))) * len(rows)).astype(int)
+                for worker, share in enumerate(np.split(rows, ends[:-1])):
+                    parts[worker].append(share)
+            merged = [np.concatenate(shares) for shares in parts]
+            if min(len(part) for part in merged) > 0:
+                return merged
+        raise ConfigError(
+            f"dirichlet({alpha}) left a worker without samples {MAX_DIRICHLET_TRIES} times over; "
+            "take a larger alpha or fewer workers"
+        )
+
+    return Partition(divide)
+
+
+@PARTITIONS.register("dirichlet-equal")
+def dirichlet_equal(alpha: Positive = 0.5) -> Partition:
+    """Shards of equal size; each worker's class proportions are drawn from Dirichlet(alpha).
+
+    Workers take turns to draw one sample, choosing its class by their own proportions among the
+    classes that still have samples. Every sample is used, and shard sizes differ by at most one.
+
+    Args:
+        alpha: Concentration for each class. Small values give strongly non-IID shards.
+    """
+
+    def divide(labels: NDArray, n: int, rng: np.random.Generator) -> Parts:
+        _, class_of_sample, counts = np.unique(labels, return_inverse=True, return_counts=True)
+        proportions = rng.dirichlet(np.full(len(counts), alpha), n) + MIN_PROPORTION
+        class_of_turn = _draw_classes(proportions, counts, rng)
+        shuffled_by_class = np.lexsort((rng.random(len(labels)), class_of_sample))
+        sample_of_turn = np.empty(len(labels), np.int64)
+        sample_of_turn[np.argsort(class_of_turn, kind="stable")] = shuffled_by_class
+        return [sample_of_turn[worker::n].copy() for worker in range(n)]
+
+    return Partition(divide)
+
+
+def _draw_classes(proportions: NDArray, counts: NDArray, rng: np.random.Generator) -> NDArray:
+    """Draw the class of every turn; turn t belongs to worker t mod n.
+
+    The probabilities change only when a class runs out, so turns are drawn in blocks, and the
+    rest of a block is discarded at that point.
+
+    Args:
+        proportions: Positive class weights of each worker, ``[n, C]``.
+        counts: Number of samples in each class, ``[C]``.
+        rng: Source of randomness.
+
+    Returns:
+        ``counts.sum()`` class indices, in which class c occurs ``counts[c]`` times.
+    """
+    total, remaining = int(counts.sum()), counts.copy()
+    drawn = np.empty(total, np.int64)
+    start = 0
+    while start < total:
+        available = np.flatnonzero(remaining)
+        turns = np.arange(start, min(start + TURNS_PER_BLOCK, total))
+        workers, row = np.unique(turns % len(proportions), return_inverse=True)
+        cumulative = proportions[np.ix_(workers, available)].cumsum(axis=1)
+        thresholds = rng.random(len(turns)) * cumulative[row, -1]
+        block = available[(cumulative[row, :-1] <= thresholds[:, None]).sum(axis=1)]
+        wanted = np.bincount(block, minlength=len(counts))
+        exhausted = available[wanted[available] >= remaining[available]]
+        last_turns = [np.flatnonzero(block == c)[remaining[c] - 1] for c in exhausted]
+        block = block[: min(last_turns, default=len(block)) + 1]
+        drawn[start : start + len(block)] = block
+        remaining -= np.bincount(block, minlength=len(counts))
+        start += len(block)
+    return drawn

@@ -1,0 +1,3 @@
+"""A user's PyTorch model, loss and data set as a task."""
+
+__all__: list[str] = []

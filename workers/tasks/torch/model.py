@@ -1,0 +1,464 @@
+"""A user's module and loss, into which a job's parameters and buffers are loaded.
+
+This is the reference path of ``TorchTask``: the real module, called as a training loop calls it,
+and ordinary autograd. Hooks, activation checkpointing, pruning and tied weights therefore behave
+as they do in PyTorch. The module gets its own tensors back after every job.
+"""
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from copy import copy, deepcopy
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from torch.nn.utils.prune import BasePruningMethod
+from torch.nn.utils.weight_norm import WeightNorm
+
+from offbeat.core.errors import ConfigError, nearest
+from offbeat.workers.tasks.torch.buffers import BufferLayout
+
+__all__: list[str] = []
+
+LOSS_PREFIX = "<loss>."  # before the names of the loss's own parameters and buffers
+Place = tuple[nn.Module, str]  # the submodule that holds a tensor, and its key there
+Arguments = Callable[[Any, Any], tuple[tuple[Any, ...], dict[str, Any]]]
+
+
+class Objective(ABC):
+    """A loss that training minimises in place of the plain one, which evaluation still reports."""
+
+    name: str
+    is_random = True
+    """Whether it draws noise. If so, exact gradients are those of the plain loss."""
+
+    @abstractmethod
+    def compute(self, model: "TorchModel", inputs: object, targets: object) -> Tensor:
+        """Return the loss of the loaded ``model`` on a batch."""
+
+
+class TorchModel:
+    """A module with its loss.
+
+    Args:
+        module: The network.
+        loss: ``loss(outputs, targets)``, or None if the module returns its own loss.
+        arguments: Turns a batch's inputs and targets into the module's arguments.
+        autocast: The name of the dtype for ``torch.autocast``, or None.
+    """
+
+    objective: Objective | None = None
+
+    def __init__(
+        self,
+        module: nn.Module,
+        loss: Callable[[Any, Any], Any] | None,
+        arguments: Arguments,
+        autocast: str | None = None,
+    ) -> None:
+        self.module = module
+        self.loss = loss
+        self.arguments = arguments
+        self.autocast = autocast
+        self.device = torch.device("cpu")
+        trainable = self.trainable_parameters()
+        self.names = list(trainable)
+        self.shapes = [parameter.shape for parameter in trainable.values()]
+        self.sizes = [parameter.numel() for parameter in trainable.values()]
+        self.layout: BufferLayout | None = None
+        self._locate_tensors()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickling a parameter drops its gradient hooks, so they travel beside it."""
+        hooks = [
+            (
+                list((p._backward_hooks or {}).values()),
+                list((p._post_accumulate_grad_hooks or {}).values()),
+            )
+            for p in self.parameters()
+        ]
+        return vars(self) | {"_hooks": hooks}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        hooks = state.pop("_hooks")
+        vars(self).update(state)
+        for parameter, (before, after) in zip(self.parameters(), hooks, strict=True):
+            for hook in () if parameter._backward_hooks else before:
+                parameter.register_hook(hook)
+            for hook in () if parameter._post_accumulate_grad_hooks else after:
+                parameter.register_post_accumulate_grad_hook(hook)
+
+    # -- What it consists of -------------------------------------------------------------------
+
+    def roots(self) -> dict[str, nn.Module]:
+        """Return the module, and the loss if it is one, by the prefix of their tensors' names."""
+        owner = getattr(self.loss, "__self__", self.loss)  # of a bound method
+        if isinstance(owner, nn.Module) and owner is not self.module:
+            return {"": self.module, LOSS_PREFIX: owner}
+        return {"": self.module}
+
+    def submodules(self) -> dict[str, nn.Module]:
+        """Return all submodules by the prefix of their tensors' names."""
+        return {
+            f"{prefix}{name}." if name else prefix: part
+            for prefix, root in self.roots().items()
+            for name, part in root.named_modules()
+        }
+
+    def named_parameters(self) -> dict[str, Tensor]:
+        """Return all parameters; one that is tied appears under its first name."""
+        return self._named(lambda root: root.named_parameters())
+
+    def named_buffers(self) -> dict[str, Tensor]:
+        """Return all buffers; one that is shared appears under its first name."""
+        return self._named(lambda root: root.named_buffers())
+
+    def trainable_parameters(self) -> dict[str, Tensor]:
+        """Return the parameters that require gradients."""
+        return {name: p for name, p in self.named_parameters().items() if p.requires_grad}
+
+    def _named(self, tensors_of: Callable[[nn.Module], Any]) -> dict[str, Tensor]:
+        found: dict[int, tuple[str, Tensor]] = {}
+        for prefix, root in self.roots().items():
+            for name, tensor in tensors_of(root):
+                found.setdefault(id(tensor), (prefix + name, tensor))
+        return dict(found.values())
+
+    def _locate_tensors(self) -> None:
+        """Note who holds each tensor: users may replace the tensors themselves at any time."""
+        submodules = self.submodules()
+
+        def locate(name: str) -> Place:
+            key = name.rpartition(".")[2]
+            return submodules[name.removesuffix(key)], key
+
+        stateful = self.layout.names if self.layout else []
+        self._parameter_places = [locate(name) for name in self.names]
+        self._buffer_places = [locate(name) for name in stateful]
+        others = {name: locate(name) for name in self.named_buffers() if name not in stateful}
+        self._constant_places = {
+            name: (owner, key)
+            for name, (owner, key) in others.items()
+            if key not in getattr(owner, "_non_persistent_buffers_set", ())  # those are caches
+        }
+        everywhere = sum(
+            1
+            for root in self.roots().values()
+            for _ in root.named_parameters(remove_duplicate=False)
+        )
+        self._tied = everywhere > len(self.named_parameters())
+
+    def track_buffers(self, names: Sequence[str]) -> None:
+        """Make these buffers per-worker state, starting from their present values."""
+        buffers = self.named_buffers()
+        values = {}
+        for name in names:
+            if name not in buffers:
+                raise ConfigError(
+                    f'TorchTask: stateful_buffers names "{name}", which is not a buffer of the '
+                    f"model{nearest(name, buffers)}"
+                )
+            buffer = buffers[name].detach().cpu()
+            if buffer.is_complex():
+                raise ConfigError(
+                    f'TorchTask: the complex buffer "{name}" changes in training, which is not '
+                    "supported. Store it as real numbers with torch.view_as_real."
+                )
+            values[name] = (buffer.float() if buffer.dtype == torch.bfloat16 else buffer).numpy()
+        self.layout = BufferLayout(values) if values else None
+        self._locate_tensors()
+
+    def to(self, device: torch.device) -> None:
+        """Move the module and the loss."""
+        self.device = device
+        for root in self.roots().values():
+            root.to(device)
+
+    def parameters(self) -> list[Tensor]:
+        """Return the trainable parameters, in the order of the model vector."""
+        return [owner._parameters[key] for owner, key in self._parameter_places]
+
+    def split(self, x: Tensor) -> list[Tensor]:
+        """Return views of the vector ``x [d]`` in the shapes of the parameters."""
+        pieces = zip(x.split(self.sizes), self.shapes, strict=True)
+        return [piece.view(shape) for piece, shape in pieces]
+
+    def replicate(self) -> "TorchModel":
+        """Return a copy for another thread. It shares the memory of all tensors."""
+        shared: dict[int, Any] = {id(self.arguments): self.arguments}
+        for parameter in self.named_parameters().values():
+            if parameter.requires_grad:
+                shared[id(parameter)] = nn.Parameter(parameter.data)
+            else:
+                shared[id(parameter)] = parameter
+        for buffer in self.named_buffers().values():
+            shared[id(buffer)] = buffer.data
+        replica = copy(self)
+        for root in self.roots().values():
+            copy_module(root, shared)
+        replica.module = shared[id(self.module)]
+        if getattr(self.loss, "__self__", self.loss) in self.roots().values():
+            replica.loss = deepcopy(self.loss, shared)
+        replica._locate_tensors()
+        return replica
+
+    def copy_with(self, tensors: Mapping[str, NDArray], prefix: str = "") -> nn.Module:
+        """Return a copy of the module, or of the loss, whose tensors have the given values."""
+        if prefix not in self.roots():
+            raise ConfigError("the task's loss is not a torch module, so nothing of it is trained")
+        own = self.named_parameters() | self.named_buffers()
+        memo: dict[int, Any] = {}
+        module = copy_module(self.roots()[prefix], memo)
+        with torch.no_grad():
+            for name, value in tensors.items():
+                if id(own[name]) in memo:
+                    memo[id(own[name])].copy_(torch.tensor(value))
+            for part in module.modules():  # a pruned or normalised weight follows from these
+                for hook in part._forward_pre_hooks.values():
+                    if isinstance(hook, BasePruningMethod | WeightNorm):
+                        hook(part, None)
+        return module
+
+    # -- Computing -----------------------------------------------------------------------------
+
+    @contextmanager
+    def loaded(
+        self,
+        x: Tensor,
+        buffers: NDArray | None = None,
+        channels_last: bool = False,
+        guard_constants: bool = True,
+    ) -> Iterator[None]:
+        """Within the block, the module has the given parameters and buffers and no gradients.
+
+        Args:
+            x: The parameters ``[d]``. The module may write to this memory.
+            buffers: A worker's buffers, which are copied; None for the initial ones.
+            channels_last: Store convolution weights in the channels-last memory format.
+            guard_constants: Check that the other buffers do not change.
+
+        Raises:
+            ConfigError: A buffer that was taken to be constant has changed.
+        """
+        parameters = self.parameters()
+        stateful = [owner._buffers[key] for owner, key in self._buffer_places]
+        own_parameters = [(p.data, p.grad) for p in parameters]
+        own_buffers = [buffer.data for buffer in stateful]
+        constants = self._constant_versions()
+        try:
+            for parameter, piece in zip(parameters, self.split(x), strict=True):
+                if channels_last and piece.ndim == 4:
+                    piece = torch.empty_like(piece, memory_format=torch.channels_last).copy_(piece)
+                parameter.grad = None
+                parameter.data = piece
+            if self.layout is not None:
+                self._load_buffers(stateful, self.layout.initial if buffers is None else buffers)
+            with torch.enable_grad():
+                yield
+        finally:
+            for parameter, (data, grad) in zip(parameters, own_parameters, strict=True):
+                parameter.grad = None
+                parameter.data = data
+                parameter.grad = grad
+            for (owner, key), buffer, data in zip(
+                self._buffer_places, stateful, own_buffers, strict=True
+            ):
+                buffer.data = data
+                if owner._buffers[key] is not buffer:  # the module assigned a new tensor
+                    owner._buffers[key] = buffer
+        for name, version in self._constant_versions().items():
+            if guard_constants and version != constants[name]:
+                raise ConfigError(
+                    f'TorchTask: the buffer "{name}" changed during training but not in the first '
+                    f'steps, so it is not kept per worker. Pass stateful_buffers=["{name}"].'
+                )
+
+    def _constant_versions(self) -> dict[str, tuple[int, int]]:
+        buffers = {
+            name: owner._buffers[key] for name, (owner, key) in self._constant_places.items()
+        }
+        return {name: (id(buffer), buffer._version) for name, buffer in buffers.items()}
+
+    def _load_buffers(self, buffers: list[Tensor], row: NDArray) -> None:
+        assert self.layout is not None
+        layout = self.layout
+        whole = torch.tensor(row)
+        by_dtype: dict[torch.dtype, Sequence[Tensor]] = {}
+        for index, buffer in enumerate(buffers):
+            if buffer.dtype not in by_dtype:
+                by_dtype[buffer.dtype] = whole.to(self.device, buffer.dtype).split(layout.sizes)
+            buffer.data = by_dtype[buffer.dtype][index].view(layout.shapes[index])
+
+    def read_buffers(self) -> NDArray | None:
+        """Return the loaded module's stateful buffers as one vector; None if it has none."""
+        if self.layout is None:
+            return None
+        buffers = [owner._buffers[key] for owner, key in self._buffer_places]
+        for name, buffer, size in zip(self.layout.names, buffers, self.layout.sizes, strict=True):
+            if buffer.numel() != size:
+                raise ConfigError(describe_resized_buffer(name))
+        pieces = [buffer.detach().cpu().reshape(-1) for buffer in buffers]
+        row = np.empty(len(self.layout.initial))
+        floats = [piece for piece in pieces if piece.is_floating_point()]
+        others = pieces[len(floats) :]
+        if floats:
+            row[: self.layout.floats] = torch.cat(floats).double().numpy()
+        if others:
+            row[self.layout.floats :] = torch.cat(others).numpy()
+        return row
+
+    def read_parameters(self) -> Tensor:
+        """Return the loaded module's parameters as a new vector ``[d]``."""
+        return torch.cat([p.detach().reshape(-1) for p in self.parameters()])
+
+    def read_gradient(self, out: Tensor | None = None) -> Tensor:
+        """Return the loaded module's gradient ``[d]``; zero where the loss uses no parameter."""
+        pieces = []
+        for parameter in self.parameters():
+            grad = parameter.grad
+            if grad is None:
+                grad = torch.zeros_like(parameter)
+            elif grad.layout != torch.strided:
+                grad = grad.to_dense()
+            pieces.append(grad.detach().reshape(-1))
+        return torch.cat(pieces, out=out)
+
+    def precision(self) -> AbstractContextManager[Any]:
+        """Return the context in which the forward pass and the loss are computed."""
+        if self.autocast is None:
+            return nullcontext()
+        return torch.autocast(self.device.type, getattr(torch, self.autocast))
+
+    def forward(self, inputs: Any, targets: Any) -> Any:
+        """Return the module's outputs for a batch."""
+        args, kwargs = self.arguments(inputs, targets)
+        with self.precision():
+            return self.module(*args, **kwargs)
+
+    def compute_loss(self, outputs: Any, targets: Any) -> Any:
+        """Return the loss for the module's outputs."""
+        if self.loss is None:
+            return extract_loss(outputs)
+        with self.precision():
+            return self.loss(outputs, targets)
+
+    def plain_loss(self, inputs: object, targets: object) -> Tensor:
+        """Return the loss of a batch."""
+        loss: Tensor = self.compute_loss(self.forward(inputs, targets), targets)
+        return loss
+
+    def training_loss(self, inputs: object, targets: object) -> Tensor:
+        """Return the loss of a batch that training minimises."""
+        if self.objective is None:
+            return self.plain_loss(inputs, targets)
+        return self.objective.compute(self, inputs, targets)
+
+    def backward(self, batches: Sequence[tuple[Any, Any]]) -> Tensor:
+        """Add the mean gradient of the batches to ``.grad``, and return their mean loss."""
+        total = None
+        for inputs, targets in batches:
+            loss = self.training_loss(inputs, targets).reshape(())
+            if len(batches) > 1:
+                loss = loss / len(batches)
+            loss.backward()
+            loss = loss.detach()
+            if loss.device.type == "cpu" and math.isnan(loss) and self._has_finite_gradient():
+                # A batch whose labels are all ignored has the loss 0 / 0 and a zero gradient.
+                # PyTorch trains on. A model that has diverged has no finite gradient.
+                loss = torch.zeros_like(loss)
+            total = loss if total is None else total + loss
+        return total
+
+    def _has_finite_gradient(self) -> bool:
+        return bool(self.read_gradient().isfinite().all())
+
+    def multiply_hessian(self, batches: Sequence[tuple[Any, Any]], v: Tensor) -> Tensor:
+        """Return the Hessian of the batches' mean loss times ``v [d]``."""
+        for inputs, targets in batches:
+            loss = self.training_loss(inputs, targets) / len(batches)
+            gradients = torch.autograd.grad(
+                loss, self.parameters(), create_graph=True, allow_unused=True
+            )
+            pairs = zip(gradients, self.split(v), strict=True)
+            along = sum((gradient * u).sum() for gradient, u in pairs if gradient is not None)
+            if along.requires_grad:  # else the loss is linear
+                along.backward()
+        return self.read_gradient()
+
+    def functional_loss(self, x: Tensor, inputs: Any, targets: Any) -> Tensor:
+        """Return the loss as a pure function of ``x [d]``, for ``vmap``.
+
+        This is not the reference: it ignores gradient hooks, and anything that reads the module's
+        parameters after the forward pass sees the wrong ones.
+        """
+        args, kwargs = self.arguments(inputs, targets)
+        parameters = dict(zip(self.names, self.split(x), strict=True))
+        with self.precision():
+            outputs = torch.func.functional_call(
+                self.module, parameters, args, kwargs, tie_weights=self._tied
+            )
+        return self.compute_loss(outputs, targets)
+
+    @contextmanager
+    def evaluation_mode(self, batch_statistics: bool = False) -> Iterator[None]:
+        """Within the block the model is in eval mode; then each submodule has its mode back.
+
+        Args:
+            batch_statistics: Leave the submodules that have stateful buffers in training mode.
+        """
+        modes = [(part, part.training) for part in self.submodules().values()]
+        stateful = [owner for owner, _ in self._buffer_places if owner.training]
+        roots = [(root, root.training) for root in self.roots().values()]
+        for root, _ in roots:
+            root.eval()
+        if batch_statistics:
+            for part in stateful:
+                part.training = True
+        try:
+            yield
+        finally:
+            for root, training in roots:
+                root.train(training)  # a module may do more in train() than set the flag
+            for part, training in modes:
+                part.training = training
+
+
+def copy_module(module: nn.Module, memo: dict[int, Any] | None = None) -> nn.Module:
+    """Return a deep copy, also of a module with pruning or the old ``weight_norm``.
+
+    These keep a computed weight as an attribute, which ``deepcopy`` refuses.
+    """
+    memo = {} if memo is None else memo
+    for part in module.modules():
+        for value in vars(part).values():
+            if isinstance(value, Tensor) and not value.is_leaf:
+                memo.setdefault(id(value), value.detach().clone())
+    return deepcopy(module, memo)
+
+
+def extract_loss(outputs: Any) -> Any:
+    """Return the loss that a model computed itself, as Hugging Face models do."""
+    if isinstance(outputs, Mapping):
+        loss = outputs.get("loss")
+    elif isinstance(outputs, tuple | list) and not hasattr(outputs, "loss"):
+        loss = outputs[0]
+    else:
+        loss = getattr(outputs, "loss", outputs)
+    if not isinstance(loss, Tensor):
+        raise ConfigError(
+            "TorchTask: with loss=None the model must return its own loss, but it returned none. "
+            'Add "labels" to the samples, or pass a loss function.'
+        )
+    return loss
+
+
+def describe_resized_buffer(name: str) -> str:
+    """Return the error message for a stateful buffer whose size changes."""
+    return (
+        f'TorchTask: the buffer "{name}" changes its size in training, so it cannot be kept per '
+        "worker. If that happens only in the first step, pass one batch through the model first."
+    )

@@ -1,0 +1,488 @@
+"""Checks of a user's module, loss and data set on a few samples, before the run.
+
+They look at the shapes of one batch, its outputs and its loss; at which buffers change; and at
+whether a job gives the same result again after another job and after evaluations. They cannot see
+state that shows only later (a counter that first matters in the tenth epoch), files that change
+on disk, or another machine's environment.
+"""
+
+import math
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from logging import getLogger
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
+from offbeat.core.tensors import load
+from offbeat.workers.tasks.torch.samples import WholeBatch, drawn, generators, leaves, mapped
+from offbeat.workers.tasks.torch.scores import Hits, known, known_of_logits, said
+
+__all__ = ["Calls", "trainable", "tried"]
+
+log = getLogger("offbeat")
+FEW = 8  # the most samples in a trial batch
+DTYPES = ("torch.float32", "torch.float64")
+CLOSE = 1e-3  # relative difference of what is equal but for rounding
+STATE = (
+    "a job's result must follow from seed, worker and job alone; draw from the global generators "
+    "of torch, numpy or Python, which are seeded for each job, and keep counters and caches that "
+    "matter in buffers (register_buffer)"
+)
+
+
+class Calls(NamedTuple):
+    """A trial job: its batch, its results, and the generators' states after each."""
+
+    batch: list[Any]
+    fetched: tuple[Any, ...]
+    numbers: Any
+    drawn: tuple[Any, ...]
+
+
+class Trial(NamedTuple):
+    """What a trial needs.
+
+    Args:
+        model: The ``TorchModel``.
+        initial: The initial parameters ``[d]``.
+        load_batch: Returns the inputs and targets of the given rows of the data set.
+        rows: A few rows, spread over the data set.
+        job_rows: The rows of two jobs, each a training batch of at most ``FEW`` other samples.
+    """
+
+    model: Any
+    initial: NDArray
+    load_batch: Callable[[NDArray], tuple[Any, Any]]
+    rows: NDArray
+    job_rows: tuple[NDArray, NDArray]
+
+    @property
+    def x(self) -> Any:
+        """The initial parameters on the model's device; not to be changed."""
+        return load(self.initial, self.model.device)
+
+    def perturb(self, index: int = 0) -> Any:
+        """Return other parameters than the module's own, at which a shortcut's mistakes show."""
+        import torch
+
+        noise = rng(0, "trial", index).standard_normal(len(self.x), np.float32)
+        scale = 0.1 * float(self.x.std(correction=0)) + 0.01
+        return self.x + scale * torch.from_numpy(noise).to(self.x)
+
+    @contextmanager
+    def seeding(self) -> Iterator[Callable[[int], None]]:
+        """Within the block the global generators can be seeded, and warnings are not shown."""
+        with warnings.catch_warnings(), generators(self.model.device) as seed:
+            warnings.simplefilter("ignore")  # of shapes, which are checked here
+            seed(0)
+            yield seed
+
+
+class Findings(NamedTuple):
+    """What one batch shows.
+
+    Args:
+        hits: Tells which samples are classified correctly; None if that is unknown.
+        per_sample: The names of the custom metrics that return one value per sample.
+        sample_bytes: The size of one sample's outputs and targets.
+        whole_batch: Whether the module is passed dict batches whole.
+        foreign: Whether gradients also reach tensors that are not trained.
+    """
+
+    hits: Hits | None
+    per_sample: frozenset[str]
+    sample_bytes: int
+    whole_batch: bool
+    foreign: bool
+
+
+def choose_trial_rows(samples: int, batch: int | str) -> tuple[NDArray, tuple[NDArray, NDArray]]:
+    """Return ``Trial.rows`` and ``Trial.job_rows``, never many more than a training batch."""
+    few = FEW if isinstance(batch, str) else min(FEW, batch)
+    spread = np.linspace(0, samples - 1, 3 * max(few, 2)).astype(int)
+    return spread[0::3].copy(), (spread[1::3][:few].copy(), spread[2::3][:few].copy())
+
+
+def trainable(module: Any) -> dict[str, Any]:
+    """Return the module's trainable parameters by name.
+
+    Raises:
+        ConfigError: They cannot form a model vector.
+    """
+    check_module(module)
+    named = {name: p for name, p in module.named_parameters() if p.requires_grad}
+    check_parameters(named)
+    return named
+
+
+def check_module(module: Any) -> None:
+    """Raise ConfigError unless ``module`` is an initialised module on one device."""
+    import torch
+
+    if not isinstance(module, torch.nn.Module):
+        raise ConfigError(
+            f"TorchTask: the model must be a torch.nn.Module, not {type(module).__name__}. The "
+            "arguments are (model, loss, dataset)."
+        )
+    if any(isinstance(p, torch.nn.parameter.UninitializedParameter) for p in module.parameters()):
+        raise ConfigError(
+            "TorchTask: the module is lazy, its parameters are not made yet; give it a batch "
+            "first, module(inputs)"
+        )
+    parallel = torch.nn.DataParallel, torch.nn.parallel.DistributedDataParallel
+    if isinstance(module, parallel):
+        raise ConfigError(
+            f"TorchTask: a {type(module).__name__} is given; give its .module: a job is computed "
+            "on one device"
+        )
+
+
+def check_parameters(named: Mapping[str, Any]) -> None:
+    """Raise ConfigError unless there are trainable parameters, all float32 or all float64."""
+    if not named:
+        raise ConfigError(
+            "TorchTask: the model has no trainable parameters. Set requires_grad=True on at "
+            "least one."
+        )
+    examples = {str(p.dtype): name for name, p in named.items()}
+    if len(examples) > 1:
+        listed = ", ".join(f"{name} is {dtype}" for dtype, name in examples.items())
+        raise ConfigError(
+            f"TorchTask: the trainable parameters must have one dtype, but {listed}. Convert "
+            "them, for example with model.float()."
+        )
+    (dtype,) = examples
+    if dtype not in DTYPES:
+        raise ConfigError(
+            f"TorchTask: the module's parameters are {dtype}; keep them in torch.float32, and "
+            'pass autocast="bfloat16" to compute in lower precision'
+        )
+
+
+def tried(task: Any, accuracy: Hits | None) -> tuple[Hits | None, bool]:
+    """Check a ``TorchTask``; return its rule for accuracy, and whether it can be vmapped.
+
+    Raises:
+        ConfigError: Something is not understood, or keeps state outside its buffers.
+    """
+    trial = task.trial
+    findings = check_batch(trial, accuracy, {})
+    check_repeatability(trial)
+    return findings.hits, task.shortcuts.vmap
+
+
+def find_stateful_buffers(trial: Trial) -> list[str]:
+    """Return the buffers of all submodules that change one of them in training.
+
+    All of a submodule's buffers count, since a counter may be the only one that changes at first.
+    The buffers get their values back.
+    """
+    import torch
+
+    from offbeat.workers.tasks.torch.model import describe_resized_buffer
+
+    model = trial.model
+    names = [name for name, buffer in model.named_buffers().items() if not buffer.is_sparse]
+    if not names:
+        return []
+    originals = [(part, dict(part._buffers.items())) for part in model.submodules().values()]
+    buffers = model.named_buffers()
+    before = {name: buffers[name].detach().clone() for name in names}
+    try:
+        with trial.seeding(), model.loaded(trial.perturb(), guard_constants=False):
+            inputs, targets = _load(trial)
+            _compute_loss(model, inputs, targets)[1].backward()
+        after = {name: buffer.detach().clone() for name, buffer in model.named_buffers().items()}
+    finally:
+        for name in names:
+            if buffers[name].shape == before[name].shape:
+                buffers[name].data.copy_(before[name])
+            else:
+                buffers[name].data = before[name]
+        for part, held in originals:
+            for key, buffer in held.items():
+                if part._buffers[key] is not buffer:
+                    part._buffers[key] = buffer
+    persistent = {
+        prefix + key
+        for prefix, part in model.submodules().items()
+        for key, _ in part._buffers.items()
+        if key not in getattr(part, "_non_persistent_buffers_set", ())
+    }
+    owners = set()
+    for name, buffer in after.items():
+        if name not in before or buffer.shape != before[name].shape:
+            if name in persistent and name in before:
+                raise ConfigError(describe_resized_buffer(name))
+        elif not torch.equal(buffer.nan_to_num(), before[name].nan_to_num()):
+            owners.add(name.rpartition(".")[0])
+    return [name for name in names if name.rpartition(".")[0] in owners]
+
+
+def check_batch(trial: Trial, accuracy: Hits | None, metrics: Mapping[str, Hits]) -> Findings:
+    """Check one batch, its outputs, its loss and the metrics."""
+    import torch
+
+    model, count = trial.model, len(trial.rows)
+    with trial.seeding(), model.loaded(trial.x.clone()):
+        inputs, targets = _load(trial)
+        outputs, loss = _compute_loss(model, inputs, targets)
+        foreign = _warn_of_foreign_tensors(model, loss)
+        attempt("the backward pass fails", loss.backward)
+        with torch.no_grad():
+            tensors = torch.is_tensor(outputs) and torch.is_tensor(targets)
+            if tensors and model.loss is not None:
+                _mean(model.compute_loss, outputs.detach(), targets, float(loss))
+            if accuracy is not None:
+                hits = attempt(
+                    "accuracy cannot be computed", said, accuracy, outputs, targets, count
+                )
+            elif tensors and model.loss is not None:
+                hits = known(model.loss, outputs.float() if model.autocast else outputs, targets)
+            else:
+                hits = known_of_logits(outputs, targets) if model.loss is None else None
+            per_sample = frozenset(
+                name
+                for name, metric in metrics.items()
+                if _returns_each_sample(name, metric, outputs, targets)
+            )
+    nbytes = sum(leaf.nbytes for leaf in leaves([outputs, targets]) if not leaf.is_sparse)
+    return Findings(hits, per_sample, nbytes // count, isinstance(inputs, WholeBatch), foreign)
+
+
+def check_test_set(trial: Trial) -> None:
+    """Check that the model and the loss accept a batch of the test set."""
+    import torch
+
+    model = trial.model
+    with trial.seeding(), model.loaded(trial.x.clone()), model.evaluation_mode(), torch.no_grad():
+        inputs, targets = attempt("the test samples make no batch", trial.load_batch, trial.rows)
+        outputs = attempt("the model fails on the test set", model.forward, inputs, targets)
+        attempt("the loss fails on the test set", model.compute_loss, outputs, targets)
+
+
+def check_augmentation(trial: Trial, augment: Callable[[tuple[Any, Any]], Any]) -> None:
+    """Check that augmentation gives the same batch twice, and one that the model accepts."""
+    model, batches = trial.model, []
+    with trial.seeding() as seed, model.loaded(trial.x.clone()):
+        for _ in range(2):
+            seed(0)
+            batches.append(attempt("augment(inputs, generator) fails", augment, _load(trial)))
+        if not all(map(_equal, leaves(batches[0]), leaves(batches[1]))):
+            raise ConfigError(f"TorchTask: augment gives another batch each time; {STATE}")
+        attempt("the model fails on what augment returns", model.forward, *batches[0])
+
+
+def _load(trial: Trial) -> tuple[Any, Any]:
+    batch: tuple[Any, Any] = attempt(
+        f"{len(trial.rows)} samples make no batch", trial.load_batch, trial.rows
+    )
+    return batch
+
+
+def _compute_loss(model: Any, inputs: Any, targets: Any) -> tuple[Any, Any]:
+    """Return outputs and loss; a failure becomes an error that says which shapes were involved."""
+    import torch
+
+    hint = ""
+    if isinstance(inputs, WholeBatch):
+        hint = (
+            f"samples are dicts of {', '.join(map(str, inputs))}, which are all passed to the "
+            "module; if it does not take the labels, say which key is the target, for example "
+            f"target={str([*inputs][-1])!r}; "
+        )
+    sizes = ", ".join(_size(leaf) for leaf in leaves(inputs))
+    subject = f"{hint}the module cannot compute a batch of inputs {sizes}"
+    outputs = attempt(subject, model.forward, inputs, targets)
+    about = ", ".join(_size(leaf) for leaf in [*leaves(outputs), *leaves(targets)])
+    subject = f"the loss cannot be computed of outputs and targets {about}"
+    if isinstance(outputs, Mapping):
+        subject = f"for a model that returns its own loss, pass loss=None; {subject}"
+    loss = attempt(subject, model.compute_loss, outputs, mapped(torch.clone, targets))
+    if loss is None:
+        raise ConfigError(
+            "TorchTask: the loss function returned None. For a model that returns its own loss, "
+            "pass loss=None, so that it gets the labels."
+        )
+    if not torch.is_tensor(loss) or loss.numel() != 1:
+        shape = list(loss.shape) if torch.is_tensor(loss) else type(loss).__name__
+        count = len(leaves(inputs)[0]) if leaves(inputs) else len(inputs)
+        raise ConfigError(
+            f"TorchTask: the loss of a batch of {count} is {shape}, not one number; give its "
+            "mean over the batch"
+        )
+    if not loss.requires_grad:
+        raise ConfigError(
+            "TorchTask: the loss does not depend on the module's parameters. Look for detach() or "
+            "no_grad(); with reentrant activation checkpointing, an input must require gradients."
+        )
+    return outputs, loss
+
+
+def walk_graph(loss: Any) -> Iterator[Any]:
+    """Yield every node of the autograd graph that leads to ``loss``."""
+    seen, pending = set(), [loss.grad_fn]
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in seen:
+            seen.add(node)
+            pending += [following for following, _ in node.next_functions]
+            yield node
+
+
+def _warn_of_foreign_tensors(model: Any, loss: Any) -> bool:
+    """Warn if the loss depends on learnable tensors that are not trained; return whether so."""
+    import torch
+
+    own = {id(parameter) for parameter in model.parameters()}
+    foreign = []
+    for node in walk_graph(loss):
+        leaf = getattr(node, "variable", None)
+        if isinstance(leaf, torch.nn.Parameter) and id(leaf) not in own:
+            foreign.append(_size(leaf))
+    if foreign:
+        log.warning(
+            "TorchTask: the loss depends on %d parameters (%s, ...) that belong neither to the "
+            "model nor to the loss module, and they are not trained. To train them, make the loss "
+            "an nn.Module that holds them; otherwise set requires_grad=False.",
+            len(foreign),
+            foreign[0],
+        )
+    return bool(foreign)
+
+
+def _returns_each_sample(name: str, metric: Hits, outputs: Any, targets: Any) -> bool:
+    import torch
+
+    subject = f'the metric "{name}" must return a number, or a tensor of one value per sample'
+    value = attempt(subject, lambda: torch.as_tensor(metric(outputs, targets)))
+    return bool(value.ndim > 0 and value.numel() != 1)
+
+
+def _mean(loss: Hits, outputs: Any, targets: Any, value: float) -> None:
+    """Refuse sums over the batch, and outputs that meet all targets instead of their own."""
+    import torch
+
+    def of(outputs: Any, targets: Any) -> float:
+        try:
+            return float(loss(outputs.clone(), targets.clone()))
+        except Exception:  # it takes no such batch
+            return math.nan
+
+    twice = of(torch.cat([outputs, outputs]), torch.cat([targets, targets]))
+    if value and math.isclose(twice, 2 * value, rel_tol=1e-5):
+        raise ConfigError(
+            "TorchTask: the loss of a batch taken twice is twice as large: it is a sum over the "
+            'batch; give its mean, reduction="mean"'
+        )
+    shapes = outputs.shape, targets.shape
+    if shapes[0] == shapes[1] or outputs.numel() != targets.numel():
+        return
+    singly = np.array([[of(z[None], y[None]) for y in targets] for z in outputs])
+    crossed, beside, together = singly.mean(), singly.diagonal().mean(), of(outputs, targets)
+    if abs(together - crossed) <= CLOSE * abs(crossed) < abs(together - beside):
+        raise ConfigError(
+            f"TorchTask: outputs {list(shapes[0])} and targets {list(shapes[1])} differ in shape, "
+            "and the loss compares each output to every target; give them one shape"
+        )
+
+
+def check_repeatability(trial: Trial) -> None:
+    """Compute jobs a, a, b, an evaluation, b, a and an evaluation; repeats must be equal."""
+    import torch
+
+    model, rows = trial.model, trial.job_rows
+    few = len(rows[0])
+    points = [trial.x, trial.perturb()]  # state that follows the model shows where it moves
+    frozen = {name: p for name, p in model.named_parameters().items() if not p.requires_grad}
+    checksums = _checksums(frozen)
+    with trial.seeding() as seed:
+
+        def job(index: int) -> Calls:
+            seed(index + 1)
+            batch = trial.load_batch(rows[index])
+            tensors = [leaf.clone() for leaf in leaves(batch)]
+            fetched = drawn()
+            with model.loaded(points[index].clone()):
+                subject = f"a job of {len(rows[index])} samples cannot be computed"
+                loss = attempt(subject, model.backward, [batch])
+                numbers = torch.cat([loss.reshape(1).to(trial.x), model.read_gradient()])
+            return Calls(tensors, fetched, numbers, drawn())
+
+        def evaluate() -> Any:
+            # A number of samples that shares no divisor with a job's, so that no counter comes
+            # round to where it was.
+            count = next(c for c in range(2, few + 4) if math.gcd(c, few) == 1)
+            seed(0)
+            inputs, targets = trial.load_batch(np.resize(trial.rows, count))
+            with model.loaded(trial.x.clone()), model.evaluation_mode(), torch.no_grad():
+                return model.compute_loss(model.forward(inputs, targets), targets).reshape(1)
+
+        first, again, other = job(0), job(0), job(1)
+        before = attempt("the model cannot be evaluated in eval mode", evaluate)
+        pairs = [(first, again), (other, job(1)), (first, job(0))]
+        after = evaluate()
+    for one, two in pairs:
+        _compare(one, two)
+    if not _equal(before, after):
+        raise ConfigError(f"TorchTask: an evaluation done again gives another loss; {STATE}")
+    for name, now, was in zip(frozen, _checksums(frozen), checksums, strict=True):
+        if not _equal(now, was):
+            raise ConfigError(
+                f'TorchTask: the module changes its frozen parameter "{name}" as it computes, so '
+                "a job would depend on those before it. Make it a buffer (register_buffer), which "
+                "is kept per worker."
+            )
+
+
+def _checksums(tensors: Mapping[str, Any]) -> Sequence[Any]:
+    """Return two sums of each tensor: a copy of a large frozen model would double its memory."""
+    import torch
+
+    values = (tensor.detach().float() for tensor in tensors.values())
+    return [torch.stack([value.sum(), value.norm()]) for value in values]
+
+
+def _compare(one: Calls, two: Calls) -> None:
+    samples = len(one.batch) == len(two.batch) and all(
+        a.shape == b.shape and _equal(a, b) for a, b in zip(one.batch, two.batch, strict=True)
+    )
+    if not samples:
+        raise ConfigError(f"TorchTask: the same samples, asked for again, are others; {STATE}")
+    if one.fetched != two.fetched:
+        raise ConfigError(
+            "TorchTask: the data set draws for a sample only when it is first asked for, and "
+            f"remembers; {STATE}"
+        )
+    if not _equal(one.numbers, two.numbers) or one.drawn != two.drawn:
+        raise ConfigError(
+            f"TorchTask: module and loss, given the same again, answer otherwise; {STATE}"
+        )
+
+
+def _equal(one: Any, two: Any) -> bool:
+    """Return whether they are bitwise equal on a CPU, or equal to rounding elsewhere."""
+    if not one.is_floating_point() or one.device.type == "cpu":
+        both = one == two
+        return bool((both | (one != one) & (two != two)).all())
+    return bool((one - two).norm() <= CLOSE * one.norm()) or bool(one.isnan().any())
+
+
+def attempt(subject: str, call: Any, *args: Any) -> Any:
+    """Return ``call(*args)``; an exception of the user's code becomes a ConfigError."""
+    try:
+        return call(*args)
+    except ConfigError:
+        raise
+    except Exception as error:
+        reason = str(error).strip().split("\n")[0]
+        raise ConfigError(f"TorchTask: {subject} ({type(error).__name__}: {reason})") from error
+
+
+def _size(tensor: Any) -> str:
+    return f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}"

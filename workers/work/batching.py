@@ -1,0 +1,276 @@
+"""Whether custom tasks, work, feedback and compressors may compute several rows in one call.
+
+Their contracts take rows ``[k, d]`` that must not influence each other. Code such as
+``g / np.linalg.norm(g)`` breaks that silently, so a short trial before the run compares a batch
+with its single rows. Where they differ, the runtime passes one row at a time.
+"""
+
+from collections.abc import Callable, Sequence
+from copy import copy
+from functools import partial
+from typing import TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.algorithms.compression import Compressor
+from offbeat.core.capabilities import find_custom_parts, get_declared
+from offbeat.core.instances import copy_instance, find_changes
+from offbeat.core.tensors import fetch, joined
+from offbeat.core.trial import (
+    BATCHES,
+    MAX_COLUMNS,
+    ROWS,
+    SCALES,
+    draw_rows,
+    isolated_trial,
+    rows_agree,
+)
+from offbeat.workers.tasks import TorchTask
+from offbeat.workers.tasks.contract import Guarded, Task, ours
+from offbeat.workers.work.contract import Inner, Kept, Work, hears, updated
+from offbeat.workers.work.optimizers.custom import forget_verdicts
+
+__all__: list[str] = []
+
+# How far the trial's models are from the initial one, relative to its size: near it, and far enough
+# for gradients to be clipped.
+DISTANCES = (0.1, 100.0)
+TOLERANCES = {4: 1e-3, 8: 1e-8}  # by the bytes of a number
+
+Part = TypeVar("Part")
+Rows = Sequence[slice]
+Compute = Callable[[Rows], list[NDArray]]  # the outputs of a fresh copy, called on these batches
+
+
+def may_batch(part: object) -> bool:
+    """Return whether a task, work or compressor is known to be safe for batches."""
+    verdict = BATCHES.get(part)
+    if verdict is not None:
+        return verdict
+    declared = [get_declared(one) for one in _find_parts(part)]
+    return all(one is not None and one.batch_invariant for one in declared)
+
+
+def update_jobs(
+    work: Work, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+) -> tuple[NDArray, NDArray]:
+    """Return ``work.update`` of k jobs, computed one at a time if the trial asks for that."""
+    if BATCHES.get(work) is not False:
+        return updated(work, task, x, worker, draw, steps, kept)
+    return _update_batches(work, task, _split(len(x)), x, worker, draw, steps, kept)
+
+
+def choose_batching(task: Task, work: Work, seed: int) -> list[str]:
+    """Decide whether ``task`` and ``work`` get batches of jobs, and return warnings about them."""
+    for part in find_custom_parts(work):
+        forget_verdicts(part)
+    own = task.task if isinstance(task, Guarded) else task
+    if _needs_trial(own):
+        BATCHES.store(own, compare_task(own, seed) is not False)
+    if not _needs_trial(work):
+        return []
+    if names := _find_leaking_state(work, task, seed):
+        BATCHES.store(work, True)  # it may keep a row for each node of a synchronous round
+        return [
+            f"{names} changes from job to job and is shared by all workers, so one worker's job "
+            "affects another's, and a resumed run differs. Keep such state in the rows that keep() "
+            "or rows() returns."
+        ]
+    BATCHES.store(work, compare_work(work, task, seed) is not False)
+    return []
+
+
+def choose_compressor_batching(compressor: Compressor, d: int) -> list[str]:
+    """Decide whether ``compressor`` gets the rows of all nodes at once, and return warnings."""
+    if not _needs_trial(compressor):
+        return []
+    x = draw_rows(np.random.default_rng(0), SCALES[0], min(d, MAX_COLUMNS))
+
+    def compress(trial: Compressor, row: slice) -> list[NDArray]:
+        return [trial.compress(x[row], np.random.default_rng(0)).dense()]
+
+    if names := _find_leak(compressor, [], compress):
+        BATCHES.store(compressor, True)
+        return [
+            f"{names} changes from message to message and is shared by all nodes. A compressor "
+            "must keep no state; keep errors or public copies in the method's node fields."
+        ]
+    BATCHES.store(compressor, compare_compressor(compressor, d) is not False)
+    return []
+
+
+def compare_task(task: Task, seed: int) -> bool | None:
+    """Return whether a batch of gradients equals its single rows; None if rows alone fail."""
+    wrapped = _make_trial_task(task)
+    if isinstance(wrapped, Guarded):
+        BATCHES.forget(wrapped.task)
+    worker = np.arange(ROWS) % task.workers
+
+    def compute(distance: float, batches: Rows) -> list[NDArray]:
+        x = _spread_models(wrapped, seed, ROWS, distance)
+        results = [wrapped.gradient(x[row], worker[row], np.arange(ROWS)[row]) for row in batches]
+        return [fetch(joined(parts)) for parts in zip(*results, strict=True)]
+
+    return _compare([partial(compute, distance) for distance in DISTANCES], ROWS)
+
+
+def compare_work(work: Work, task: Task, seed: int) -> bool | None:
+    """Return whether two batches of jobs equal their single jobs; None if jobs alone fail."""
+    task, k = _make_trial_task(task), min(ROWS, task.workers)
+
+    def compute(distance: float, batches: Rows) -> list[NDArray]:
+        trial = copy_instance(work, [task])
+        x = _spread_models(task, seed, k, distance)
+        kept, outputs = trial.keep(k, x[0]), []
+        for job in range(2):
+            outputs += _run_jobs(trial, task, batches, x, job, kept)
+        return outputs
+
+    return _compare([partial(compute, distance) for distance in DISTANCES], k)
+
+
+def compare_compressor(compressor: Compressor, d: int) -> bool | None:
+    """Return whether rows are compressed together as they are alone; None if rows alone fail."""
+
+    def compute(scales: Sequence[float], batches: Rows) -> list[NDArray]:
+        trial = copy_instance(compressor)
+        x = draw_rows(np.random.default_rng(0), scales, min(d, MAX_COLUMNS))
+        rng = np.random.default_rng(1)
+        return [np.concatenate([trial.compress(x[row], rng).dense() for row in batches])]
+
+    return _compare([partial(compute, scales) for scales in SCALES], ROWS)
+
+
+def _make_trial_task(task: Task) -> Task:
+    """Return ``task`` for a trial. A custom one shares its data, but not its counters and logs."""
+    own = task.task if isinstance(task, Guarded) else task
+    if ours(own):
+        return own
+    trial = copy(own)
+    for name, value in getattr(own, "__dict__", {}).items():
+        if isinstance(value, list | dict | set):
+            vars(trial)[name] = copy(value)
+    if BATCHES.get(own) is False:
+        BATCHES.store(trial, False)
+    return Guarded(trial)
+
+
+def _find_parts(part: object) -> list[object]:
+    """Return the custom classes in ``part`` that see its rows."""
+    if isinstance(part, Guarded):
+        part = part.task
+    if isinstance(part, TorchTask) and type(part).gradient is TorchTask.gradient:
+        return []
+    if isinstance(part, Task):
+        return [] if ours(part) else [part]
+    return [one for one in find_custom_parts(part) if not isinstance(one, Inner)]
+
+
+def _needs_trial(part: object) -> bool:
+    """Return whether declarations leave the question open; if they settle it, store the answer."""
+    declared = [get_declared(one) for one in _find_parts(part)]
+    if any(one is not None and not one.batch_invariant for one in declared):
+        BATCHES.store(part, False)
+        return False
+    return None in declared
+
+
+def _compare(passes: Sequence[Compute], k: int) -> bool | None:
+    verdict = None
+    for compute in passes:
+        single = _attempt(partial(compute, _split(k)))
+        if single is None:
+            continue
+        batch = _attempt(partial(compute, [slice(None)]))
+        tolerance = TOLERANCES[4 if any(one.itemsize < 8 for one in single) else 8]
+        if batch is None or not rows_agree(_as_rows(single), _as_rows(batch), tolerance):
+            return False
+        verdict = True
+    return verdict
+
+
+def _attempt(compute: Callable[[], list[NDArray]]) -> list[NDArray] | None:
+    with isolated_trial():
+        try:
+            return compute()
+        except Exception:  # a finding; if the run meets it too, the run reports it
+            return None
+
+
+def _as_rows(outputs: list[NDArray]) -> list[NDArray]:
+    return [one if one.ndim > 1 else one[:, None] for one in map(np.atleast_1d, outputs)]
+
+
+def _split(k: int) -> list[slice]:
+    return [slice(job, job + 1) for job in range(k)]
+
+
+def _spread_models(task: Task, seed: int, k: int, distance: float) -> NDArray:
+    """Return k different models around the initial one."""
+    start = task.initial(seed)
+    size = float(np.abs(start).mean()) or 1.0
+    offsets = draw_rows(np.random.default_rng(0), SCALES[0][:k], len(start))
+    return (start + distance * size * offsets).astype(start.dtype)
+
+
+def _run_jobs(
+    work: Work, task: Task, batches: Rows, x: NDArray, job: int, kept: Kept
+) -> list[NDArray]:
+    k = len(x)
+    inputs = {
+        name: np.zeros((k, *shape), x.dtype) for name, shape in hears(work, x.shape[1]).items()
+    }
+    steps = np.full(k, min(2, work.steps))
+    results = _update_batches(
+        work, task, batches, x, np.arange(k), job * steps, steps, kept | inputs
+    )
+    return [fetch(one) for one in results]
+
+
+def _update_batches(
+    work: Work,
+    task: Task,
+    batches: Rows,
+    x: NDArray,
+    worker: NDArray,
+    draw: NDArray,
+    steps: NDArray,
+    kept: Kept,
+) -> tuple[NDArray, NDArray]:
+    results = []
+    for row in batches:
+        state = {name: rows[row].copy() for name, rows in kept.items()}
+        results.append(updated(work, task, x[row], worker[row], draw[row], steps[row], state))
+        for name in kept.keys() & state.keys():
+            kept[name][row] = state[name]
+    losses, updates = zip(*results, strict=True)
+    return joined(losses), joined(updates)
+
+
+def _find_leaking_state(work: Work, task: Task, seed: int) -> str:
+    if task.workers < 2:
+        return ""
+    task = _make_trial_task(task)
+
+    def run_job(trial: Work, row: slice) -> list[NDArray]:
+        x = _spread_models(task, seed, 2, DISTANCES[0])
+        return _run_jobs(trial, task, [row], x, 0, trial.keep(2, x[0]))
+
+    return _find_leak(work, [task], run_job)
+
+
+def _find_leak(
+    part: Part, shared: Sequence[object], compute: Callable[[Part, slice], list[NDArray]]
+) -> str:
+    """Return the attributes through which row 0 changes the result of row 1; "" if none do."""
+    fresh, used = copy_instance(part, shared), copy_instance(part, shared)
+    alone = _attempt(partial(compute, fresh, slice(1, 2)))
+    _attempt(partial(compute, used, slice(0, 1)))
+    after = _attempt(partial(compute, used, slice(1, 2)))
+    if alone is None or after is None or rows_agree(_as_rows(alone), _as_rows(after), 0.0):
+        return ""
+    pairs = zip(_find_parts(used), _find_parts(part), strict=False)
+    return ", ".join(
+        f"{type(one).__name__}.{name}" for one, given in pairs for name in find_changes(one, given)
+    )

@@ -1,0 +1,271 @@
+"""Adds a run's optimiser, schedule, weight decay and buffers to what its workers do."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from copy import copy
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.algorithms.compression import Message
+from offbeat.core.errors import ConfigError
+from offbeat.core.tensors import fetch, is_tensor, joined
+from offbeat.workers.schedules import LRSchedule, ScheduledRates
+from offbeat.workers.tasks.contract import Task, guarded
+from offbeat.workers.tasks.torch.buffers import BUFFERS, BufferLayout, JobBuffers, use_job_buffers
+from offbeat.workers.tasks.views import WithWeightDecay
+from offbeat.workers.work.compressed import Compressed
+from offbeat.workers.work.contract import (
+    Gradient,
+    Kept,
+    LocalSteps,
+    Work,
+    hears,
+    local_steps,
+    updated,
+    width,
+)
+from offbeat.workers.work.corrected import Corrected
+from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
+from offbeat.workers.work.subnetworks import NeuronSteps
+
+__all__: list[str] = []
+
+AVERAGE = "buffers.average"  # the server's input to a job: the workers' mean buffers
+MIN_FACTOR = 1e-3  # of a learning rate that control variates divide by
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkSettings:
+    """What a run adds to its work.
+
+    Args:
+        optimizer: Makes the local steps.
+        scheduler: Scales the learning rate of local steps. Work without one leaves it alone.
+        weight_decay: The factor of x that is added to each gradient.
+        averaged_by_server: Whether each job starts from buffers that the server sends.
+        synchronous_gossip: Whether job 0 is reserved for a method's first gradient.
+    """
+
+    optimizer: OptimizerFactory | None = None
+    scheduler: LRSchedule | None = None
+    weight_decay: float = 0.0
+    averaged_by_server: bool = False
+    synchronous_gossip: bool = False
+
+
+def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
+    """Return ``work`` with the settings applied; ``work`` itself if there is nothing to apply.
+
+    Raises:
+        ConfigError: The work cannot use the optimiser.
+    """
+    task = guarded(task)
+    work = _bind_to_task(work, task)
+    first_draw = work.steps if settings.synchronous_gossip else 0
+    weight_decay = settings.weight_decay
+    rule: Any = innermost(work)
+    if settings.optimizer is not None:
+        from offbeat.workers.work.torch_steps import TorchSteps  # which imports torch
+
+        like = _check_takes_optimizer(work)
+        steps = TorchSteps(
+            like, task, settings.optimizer, settings.scheduler, weight_decay, first_draw
+        )
+        work, weight_decay = _replace_innermost(work, steps), 0.0
+    elif settings.scheduler is not None and has_learning_rate(work):
+        per_epoch = task.gradients_per_epoch and task.gradients_per_epoch / task.workers
+        if isinstance(rule, LocalSteps):
+            scheduled: Any = copy(rule)
+            scheduled.lr_schedule = settings.scheduler.bind(per_epoch, rule.inner.lr)
+            scheduled.first_draw = first_draw
+        else:
+            scheduled = ScheduledWork(rule, settings.scheduler.bind(per_epoch, rule.lr), first_draw)
+        work = _replace_innermost(work, scheduled)
+    if not weight_decay and task.buffer_layout is None:
+        return work
+    extras = JobExtras(task.buffer_layout, settings.averaged_by_server, weight_decay)
+    if isinstance(work, Compressed):
+        return CompressedWithExtras(work, extras)
+    return WorkWithExtras(work, extras)
+
+
+def _bind_to_task(work: Any, task: Task) -> Any:
+    """Return the work with the model's layers made known to the parts that depend on them."""
+    if hasattr(work, "work") and (inner := _bind_to_task(work.work, task)) is not work.work:
+        work = copy(work)
+        work.work = inner
+    return work.for_task(task) if isinstance(work, Compressed | NeuronSteps) else work
+
+
+def innermost(work: Any) -> Any:
+    """Return the update rule within compression and the other wrappers."""
+    while hasattr(work, "work"):
+        work = work.work
+    return work
+
+
+def has_learning_rate(work: Work) -> bool:
+    """Return whether the work makes local steps with a learning rate that can be scheduled."""
+    rule = innermost(work)
+    return isinstance(rule, LocalSteps) or (isinstance(rule, Corrected) and hasattr(rule, "lr"))
+
+
+def _replace_innermost(work: Any, rule: Any) -> Any:
+    if not hasattr(work, "work"):
+        return rule
+    wrapper = copy(work)
+    wrapper.work = _replace_innermost(work.work, rule)
+    return wrapper
+
+
+def _check_takes_optimizer(work: Any) -> LocalSteps:
+    """Return the local steps that a torch optimiser takes over."""
+    rule, name = innermost(work), work.spec.name if work.spec else type(work).__name__
+    own_messages = isinstance(work, Compressed) and type(work) is not Compressed
+    if own_messages or type(rule) not in (Gradient, LocalSteps):
+        raise ConfigError(
+            f'optimizer: the work "{name}" has an update rule of its own. Remove optimizer, or use '
+            'work="local-steps(steps=...)".'
+        )
+    if type(rule) is Gradient:
+        steps = local_steps(steps=1)
+        steps.spec = rule.spec
+        return steps
+    if rule.spec is None or rule.spec.options["inner"] != "sgd":
+        raise ConfigError(
+            "optimizer: the work names an inner optimiser too. Name only one, as in "
+            f'work="local-steps(steps={rule.steps})" with optimizer=...'
+        )
+    if rule.last_lr:
+        raise ConfigError(
+            'optimizer cannot be combined with last_lr. Use scheduler="cosine(final=...)" instead.'
+        )
+    return rule
+
+
+class WorkWrapper:
+    """Work that does what ``work`` does, apart from what a subclass defines."""
+
+    def __init__(self, work: Any) -> None:
+        self.work = work
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "work":  # while it is unpickled
+            raise AttributeError(name)
+        return getattr(self.work, name)
+
+
+class ScheduledWork(WorkWrapper):
+    """Local steps whose learning rate follows a schedule from job to job.
+
+    It is constant within a job, and at least ``MIN_FACTOR`` times the work's own, since control
+    variates such as SCAFFOLD's divide by it.
+    """
+
+    def __init__(self, work: Corrected, rates: ScheduledRates, first_draw: int) -> None:
+        super().__init__(work)
+        self._rates = rates
+        self._first_draw = first_draw
+
+    def update(
+        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+    ) -> tuple[NDArray, NDArray]:
+        results = []
+        for job in range(len(x)):
+            one = slice(job, job + 1)
+            factor = self._rates.factor(max(0, int(draw[job]) - self._first_draw))
+            state = {name: rows[one] for name, rows in kept.items()}
+            work = self.work.with_lr_factor(max(factor, MIN_FACTOR))
+            results.append(work.update(task, x[one], worker[one], draw[one], steps[one], state))
+            for name, rows in kept.items():
+                rows[one] = state[name]
+        losses, updates = zip(*results, strict=True)
+        return joined(losses), joined(updates)
+
+
+@dataclass(frozen=True)
+class JobExtras:
+    """What any work needs around it for a task with buffers, or for weight decay."""
+
+    layout: BufferLayout | None
+    averaged_by_server: bool
+    weight_decay: float
+
+    def initial_state(self, n: int) -> Kept:
+        """Return the buffers of n workers at the start."""
+        return {} if self.layout is None else {BUFFERS: np.tile(self.layout.initial, (n, 1))}
+
+    def server_inputs(self) -> dict[str, tuple[int, ...]]:
+        """Return the shape of what the server sends with each job for the buffers."""
+        if self.layout is None or not self.averaged_by_server:
+            return {}
+        return {AVERAGE: (self.layout.floats,)}
+
+    @contextmanager
+    def around(self, task: Task, worker: NDArray, draw: NDArray, kept: Kept) -> Iterator[Any]:
+        """Yield the task for these jobs. Within the block, ``kept`` is the work's own state."""
+        view = WithWeightDecay(task, self.weight_decay) if self.weight_decay else task
+        if self.layout is None:
+            yield view
+            return
+        stored: Any = kept.pop(BUFFERS)
+        rows = fetch(stored)
+        if AVERAGE in kept:
+            rows[:, : self.layout.floats] = fetch(kept.pop(AVERAGE))
+        try:
+            with use_job_buffers(JobBuffers(rows, worker.copy(), draw.copy())):
+                yield view
+        finally:
+            kept[BUFFERS] = stored.new_tensor(rows) if is_tensor(stored) else rows
+
+
+class WorkWithExtras(WorkWrapper):
+    """``work`` with ``JobExtras``."""
+
+    def __init__(self, work: Work, extras: JobExtras) -> None:
+        super().__init__(work)
+        self._extras = extras
+
+    def keep(self, n: int, x: NDArray) -> Kept:
+        return dict(self.work.keep(n, x)) | self._extras.initial_state(n)
+
+    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
+        return hears(self.work, d) | self._extras.server_inputs()
+
+    def update(
+        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+    ) -> tuple[NDArray, NDArray]:
+        with self._extras.around(task, worker, draw, kept) as view:
+            return updated(self.work, view, x, worker, draw, steps, kept)
+
+
+class CompressedWithExtras(Compressed):
+    """Compressed work with ``JobExtras``. The buffers are not compressed."""
+
+    def __init__(self, compressed: Compressed, extras: JobExtras) -> None:
+        super().__init__(
+            compressed.compressor, compressed.work, compressed.feedback, compressed.seed
+        )
+        self._compressed = compressed
+        self._extras = extras
+        self.spec, self.steps = compressed.spec, compressed.steps
+        if hasattr(compressed, "reads"):
+            self.reads = compressed.reads
+
+    def keep(self, n: int, x: NDArray) -> Kept:
+        return self._compressed.keep(n, x) | self._extras.initial_state(n)
+
+    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
+        return hears(self._compressed, d) | self._extras.server_inputs()
+
+    def width(self, d: int) -> int:
+        return width(self._compressed, d)
+
+    def coded(
+        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+    ) -> tuple[NDArray, NDArray, Message]:
+        with self._extras.around(task, worker, draw, kept) as view:
+            return self._compressed.coded(view, x, worker, draw, steps, kept)

@@ -1,0 +1,163 @@
+"""The workers' half of independent subnetwork training on neural networks."""
+
+import logging
+from collections.abc import Iterator
+from functools import partial
+from itertools import pairwise
+from operator import itemgetter
+from typing import TYPE_CHECKING
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.algorithms.server.neurons import Axis, HiddenLayer, NeuronLayout
+from offbeat.core.registry import Count, Positive
+from offbeat.core.tensors import fetch
+from offbeat.workers.layout import find_module, find_tensor_shapes, is_network, unwrap_task
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.mlp import MLP
+from offbeat.workers.work.contract import WORK, Kept
+from offbeat.workers.work.sketched import Along, SubnetworkSteps, moved, scattered
+
+if TYPE_CHECKING:
+    from torch import nn
+
+__all__ = ["subnetwork_steps"]
+
+log = logging.getLogger("offbeat")
+
+
+class NeuronSteps(SubnetworkSteps):
+    """Local steps on a worker's own neurons; on its own coordinates if the model has none.
+
+    Outgoing weights are multiplied by the number of parts during a job, so that the next layer's
+    input keeps its size. The learning rate applies to the weights without that factor.
+    """
+
+    neuron_layout: NeuronLayout | None = None
+
+    def for_task(self, task: Task) -> "NeuronSteps":
+        """Return this work with the hidden layers of ``task``."""
+        shapes = find_tensor_shapes(task)
+        layers = [layer for layer in find_hidden_layers(task) if layer.width >= self.parts]
+        bound = NeuronSteps(self.lr, self.steps, self.parts)
+        bound.spec = self.spec
+        if layers:
+            bound.neuron_layout = NeuronLayout(shapes, layers)
+        elif is_network(task):
+            log.warning(
+                "ist: the model has no hidden layer that can be divided among %d workers: two "
+                "linear or convolutional layers in a row, without normalisation between them. "
+                "Single coordinates are dealt out instead, which trains networks poorly.",
+                self.parts,
+            )
+        return bound
+
+    def width(self, d: int) -> int:
+        """Return the size of the largest subnetwork."""
+        if self.neuron_layout is None:
+            return super().width(d)
+        return len(self.neuron_layout.find_subnetwork(0, 0, self.parts).entries)
+
+    def reads(self, task: Task, x: NDArray, shard: int, note: Kept) -> NDArray:
+        """Return the parameters of the worker's subnetwork, padded to ``width``."""
+        if self.neuron_layout is None:
+            return super().reads(task, x, shard, note)
+        key, slot = int(note.get("key", 0)), int(note.get("slot", 0))
+        entries = self.neuron_layout.find_subnetwork(key, slot, self.parts).entries
+        return np.pad(x[entries], (0, self.width(x.size) - len(entries)))
+
+    def update(
+        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+    ) -> tuple[NDArray, NDArray]:
+        if self.neuron_layout is None:
+            return super().update(task, x, worker, draw, steps, kept)
+        x = fetch(x)
+        losses, updates = np.zeros(len(x)), np.zeros_like(x)
+        for j, row in enumerate(x):
+            job = slice(j, j + 1)
+            key, slot = int(kept["key"][j]), int(kept["slot"][j])
+            entries, scale, _ = self.neuron_layout.find_subnetwork(key, slot, self.parts)
+            start = scattered(entries, task.dim, (scale * row[: len(entries)]).astype(x.dtype))
+            place = partial(_scatter_scaled, entries, scale.astype(x.dtype), task.dim)
+            along = Along(task, start, place, itemgetter(entries))
+            losses[job], update = moved(self.inner, along, worker[job], draw[job], steps[job])
+            updates[j, : len(entries)] = update[0]
+        return losses, updates
+
+
+def _scatter_scaled(entries: NDArray, scale: NDArray, d: int, values: NDArray) -> NDArray:
+    return scattered(entries, d, scale * values)
+
+
+def find_hidden_layers(task: Task) -> list[HiddenLayer]:
+    """Return the hidden layers of a built-in perceptron or a torch module; none for other tasks."""
+    model = getattr(unwrap_task(task), "model", None)
+    if isinstance(model, MLP):  # weights are [in, out], each followed by its bias
+        return [
+            HiddenLayer(width, [Axis(2 * at, 1), Axis(2 * at + 1, 0)], Axis(2 * at + 2, 0))
+            for at, (_, width) in enumerate(model.shapes[:-1])
+        ]
+    module = find_module(task)
+    if module is None:
+        return []
+    tensors = {name: at for at, name in enumerate(unwrap_task(task).tensor_names)}
+    layers = []
+    for first, second in _find_connected_layers(module):
+        if f"{first}.weight" in tensors and f"{second}.weight" in tensors:  # trainable, not tied
+            names = [name for name in (f"{first}.weight", f"{first}.bias") if name in tensors]
+            incoming = [Axis(tensors[name], 0) for name in names]
+            width = len(module.get_parameter(f"{first}.weight"))
+            layers.append(HiddenLayer(width, incoming, Axis(tensors[f"{second}.weight"], 1)))
+    return layers
+
+
+def _find_connected_layers(module: "nn.Module") -> Iterator[tuple[str, str]]:
+    """Yield the names of each two layers of which the first feeds the second.
+
+    The order of definition stands in for the order of computation. It is trusted where the sizes
+    of all layers form one chain, within an ``nn.Sequential``, and in a feed-forward block that
+    widens and narrows.
+    """
+    from torch import nn
+
+    dense = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
+    norms = (nn.LayerNorm, nn.GroupNorm, nn.modules.batchnorm._NormBase)
+    stages = [
+        (name, layer)
+        for name, layer in module.named_modules()
+        if name and (isinstance(layer, norms) or list(layer.parameters(recurse=False)))
+    ]
+
+    def feeds(first: nn.Module, second: nn.Module) -> bool:
+        if not (isinstance(first, dense) and isinstance(second, dense)):
+            return False
+        if getattr(first, "groups", 1) > 1 or getattr(second, "groups", 1) > 1:
+            return False
+        outputs, inputs = first.weight.shape[0], second.weight.shape[1]
+        flattened = isinstance(second, nn.Linear) and not isinstance(first, nn.Linear)
+        return inputs % outputs == 0 if flattened else inputs == outputs
+
+    weighted = [layer for _, layer in stages if isinstance(layer, dense)]
+    one_chain = all(feeds(first, second) for first, second in pairwise(weighted))
+    for (first_name, first), (second_name, second) in pairwise(stages):
+        if not feeds(first, second):
+            continue
+        parent = first_name.rpartition(".")[0]
+        siblings = parent == second_name.rpartition(".")[0]
+        in_order = isinstance(module.get_submodule(parent), nn.Sequential)
+        widens = isinstance(first, nn.Linear) and first.out_features > first.in_features
+        if one_chain or (siblings and (in_order or widens)):
+            yield first_name, second_name
+
+
+@WORK.register("subnetwork-steps")
+def subnetwork_steps(lr: Positive = 0.1, *, steps: Count = 10, parts: Count = 4) -> NeuronSteps:
+    """The workers' half of ``ist``: steps on their own neurons, or else their own coordinates.
+
+    Args:
+        lr: The learning rate of a local step.
+        steps: The local steps of a job.
+        parts: The number of subnetworks.
+    """
+    return NeuronSteps(lr, steps, parts)
