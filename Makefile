@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-# One thread a process: two spinning thread pools on a small machine cost more than they give.
+# One thread per process: on a small machine, competing thread pools slow each other down.
 export OMP_NUM_THREADS ?= 1
 export OPENBLAS_NUM_THREADS ?= 1
 
@@ -13,36 +13,37 @@ $(VENV)/.installed: pyproject.toml constraints.txt deploy/packaging.py
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "offbeat needs Python 3.11 or newer: make PYTHON=python3.11 ...")'
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[dev]'
-	$(BIN)/python -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true  # pip has one core do it, to all
+	$(BIN)/python -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true  # on all cores; pip would use one
 	touch $@
 
 demo: $(VENV)/.installed  ## the three core methods; tables, and pictures in runs/demo
 	$(BIN)/offbeat demo
 
-# Three at a time, on two cores, too: many tests wait for processes.  A file is one worker's, so
-# its fixtures, such as a Ray, are made once.
+# Three workers, even on two cores: many tests wait for other processes. Each file goes to one
+# worker, so that fixtures such as a Ray cluster start once. (--dist loadgroup would be finer, but
+# pytest 9.2 with pytest-xdist 3.8 silently ignores the xdist_group mark.)
 SUITE := $(BIN)/python -m pytest -q -n 3 --dist loadfile --no-loadscope-reorder
 FAST := $(SUITE) -m "not soak and not wide"
 
-test: $(VENV)/.installed  ## the fast suite: some of each kind, and no claim that takes seconds
+test: $(VENV)/.installed  ## the fast suite: a sample of every kind of test
 	$(FAST)
 
-all: $(VENV)/.installed  ## the whole: every method on every graph, every claim
+all: $(VENV)/.installed  ## the fast and the wide suite: every method on every graph, every claim
 	$(SUITE) -m "not soak"
 
 $(VENV)/.soaked: $(VENV)/.installed
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[soak]'
 	touch $@
 
-soak: $(VENV)/.soaked  ## the long suite, with trackers, trainers and a bucket; then the fast one as it is hardest
-	$(BIN)/python -m pytest -q -m "soak or wide"
+soak: $(VENV)/.soaked  ## long fault tests, trackers, trainers and S3; then `make hard`
+	$(BIN)/python -m pytest -q -m soak
 	$(MAKE) hard
 
-hard: $(VENV)/.installed  ## the fast suite in any order, SIGINT ignored, beside two that burn
+hard: $(VENV)/.installed  ## the fast suite in random order, with SIGINT ignored and two busy processes
 	trap '' INT; yes > /dev/null & first=$$!; yes > /dev/null & trap "kill $$first $$!" EXIT; \
 	$(FAST) -p randomly
 
-storm: $(VENV)/.installed  ## an hour of kills, stops and partitions, by hand; STORM="--minutes 10" and more
+storm: $(VENV)/.installed  ## an hour of kills, pauses and network partitions; options: STORM="--minutes 10"
 	$(BIN)/python benchmarks/storm.py $(STORM)
 
 lint: $(VENV)/.installed

@@ -102,6 +102,7 @@ def finite(x: Any) -> bool:
         with np.errstate(all="ignore"):
             if math.isfinite(np.vecdot(blocks, blocks).sum() + rest.dot(rest)):
                 return True  # else it may be the product that is not
+    # Unlike dot and vecdot, vdot ignores np.errstate: it overflows to inf without a warning.
     elif x.dtype.char in "fd" and math.isfinite(np.vdot(x, x)):
         return True
     return bool(np.count_nonzero(np.isfinite(x)) == x.size)

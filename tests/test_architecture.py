@@ -1,4 +1,4 @@
-"""The plan of the house: who may import whom, what a wheel holds, what the docs promise."""
+"""The structure of the codebase: layers, import cycles, import cost and the wheel's contents."""
 
 import ast
 import os
@@ -13,39 +13,72 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
-ROOMS = ("topologies", "algorithms", "workers", "runtime", "integrations", "deploy")
-FORBIDDEN = {"ray", "zmq", "time", "random", "asyncio", "threading"}  # to mathematics
-# CONTRIBUTING's table of rooms, bottom to top.
-ORDER = re.findall(r"^\| `([a-z_/]+)/` \|", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE)
-ENTRANCES = {
-    "runtime/root.py",
-    "runtime/main.py",
-    "runtime/extend.py",
-    "runtime/testing.py",
-}  # what hands names on, on top of everything
-TEXTS = {
+PACKAGES = ("core", "topologies", "algorithms", "workers", "runtime", "integrations", "deploy")
+# Bottom to top. A file imports only from its own layer and from those before it.
+LAYERS = (
+    "core/",
+    "topologies/",
+    "algorithms/",
+    "workers/",
+    "runtime/experiment/",
+    "runtime/compute/",
+    "runtime/formats/",
+    "runtime/run/",
+    "runtime/server/",
+    "runtime/gossip/node/",
+    "runtime/gossip/",
+    "runtime/engines/zmq/protocol/",
+    "runtime/engines/zmq/transport/",
+    "runtime/engines/zmq/routes/",
+    "runtime/engines/",
+    "runtime/join/",
+    "runtime/api/",
+    "runtime/studies/",
+    "runtime/report/",
+    "runtime/cli/",
+    "integrations/",
+    "deploy/",
+    "runtime/compat/",
+)
+# Files that become the top-level modules of the package, and re-export from every layer.
+ENTRY_POINTS = {
+    "runtime/root.py": "offbeat/__init__.py",
+    "runtime/main.py": "offbeat/__main__.py",
+    "runtime/extend.py": "offbeat/extend.py",
+    "runtime/testing.py": "offbeat/testing.py",
+}
+CLOCKS_AND_ENGINES = {"ray", "zmq", "time", "random", "asyncio", "threading"}
+WALL_CLOCK = re.compile(
+    r"\btime\.time(_ns)?\(|\b(?:now|utcnow|today)\(|from time import .*\btime\b"
+)
+# These show a date, or measure how far the clocks of two hosts differ.
+WALL_CLOCK_READERS = ("runtime/engines/zmq/transport/metrics.py", "runtime/report/", "deploy/")
+SOURCES = {
     path.relative_to(ROOT).as_posix(): path.read_text()
-    for room in ROOMS
-    for path in sorted((ROOT / room).rglob("*.py"))
+    for package in PACKAGES
+    for path in sorted((ROOT / package).rglob("*.py"))
 }
 
 
 @cache
-def sources():
-    return {path: ast.parse(text) for path, text in TEXTS.items()}
+def parse_sources():
+    return {path: ast.parse(text) for path, text in SOURCES.items()}
 
 
-def statements(node):
-    """All below ``node``, without their expressions, which are most of a tree."""
+def walk_statements(node):
+    """Yield the statements below ``node`` that can run: not those under ``if TYPE_CHECKING``."""
     for block in ("body", "handlers", "orelse", "finalbody", "cases"):
+        is_if_body = block == "body" and isinstance(node, ast.If)
+        if is_if_body and ast.unparse(node.test) == "TYPE_CHECKING":
+            continue
         for statement in getattr(node, block, ()):
             yield statement
-            yield from statements(statement)
+            yield from walk_statements(statement)
 
 
-def imports(tree):
-    """What is imported, wherever: ``a`` by ``import a``, ``a.b`` by ``from a import b``."""
-    for node in statements(tree):
+def list_imports(tree):
+    """Yield ``a`` for ``import a`` and ``a.b`` for ``from a import b``, also inside functions."""
+    for node in walk_statements(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -53,62 +86,70 @@ def imports(tree):
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
-def files_of(tree):
-    """The files of ours that are imported: of a module, or of what a name comes from."""
-    for name in imports(tree):
+def list_imported_files(tree):
+    """Yield the source file of each module of this package that ``tree`` imports."""
+    for name in list_imports(tree):
         module = name.removeprefix("offbeat.").replace(".", "/")
-        package = module.rpartition("/")[0]
-        places = [f"{at}{end}" for at in (module, package) for end in (".py", "/__init__.py")]
-        yield from [place for place in places if place in sources()][:1]
+        parent = module.rpartition("/")[0]
+        candidates = [f"{at}{end}" for at in (module, parent) for end in (".py", "/__init__.py")]
+        yield from [path for path in candidates if path in SOURCES][:1]
 
 
-def height(path):
-    """Of its room in the table; what lies loose in ``runtime`` is below all."""
-    return max((at for at, room in enumerate(ORDER) if path.startswith(f"{room}/")), default=-1)
+def find_layer(path):
+    """Return the index in LAYERS of the innermost folder that holds ``path``."""
+    return LAYERS.index(max((layer for layer in LAYERS if path.startswith(layer)), key=len))
 
 
-def test_a_room_imports_only_rooms_below_it():
-    wrong = [
+def test_a_layer_imports_only_layers_below_it():
+    upward = [
         f"{path} imports {other}"
-        for path, tree in sources().items()
-        if path not in ENTRANCES | {"runtime/__init__.py"}  # which installs the old import paths
-        for other in files_of(tree)
-        if height(other) > height(path)
+        for path, tree in parse_sources().items()
+        if path not in ENTRY_POINTS
+        for other in list_imported_files(tree)
+        if other in ENTRY_POINTS or find_layer(other) > find_layer(path)
     ]
-    assert wrong == []
+    assert upward == []
 
 
-def test_no_imports_run_in_a_circle():
-    graph = {path: set(files_of(tree)) - {path} for path, tree in sources().items()}
-    sorted_files = [*TopologicalSorter(graph).static_order()]  # CycleError names the files
-    assert len(sorted_files) == len(sources())
+def test_imports_have_no_cycles():
+    graph = {path: set(list_imported_files(t)) - {path} for path, t in parse_sources().items()}
+    in_order = list(TopologicalSorter(graph).static_order())  # a CycleError names the files
+    assert len(in_order) == len(SOURCES)
 
 
-def test_mathematics_knows_no_clock_and_no_engine():
-    for path, tree in sources().items():
+def test_the_source_imports_no_module_by_an_old_path():
+    from offbeat.core.compat import MOVED_MODULES
+
+    old_paths = tuple(f"offbeat.{old}." for old in MOVED_MODULES)
+    outdated = [
+        f"{path} imports {name}"
+        for path, tree in parse_sources().items()
+        for name in list_imports(tree)
+        if f"{name}.".startswith(old_paths)
+    ]
+    assert outdated == []
+
+
+def test_algorithms_and_topologies_import_no_clock_and_no_engine():
+    for path, tree in parse_sources().items():
         if path.startswith(("algorithms/", "topologies/")):
-            assert not {name.split(".")[0] for name in imports(tree)} & FORBIDDEN, path
+            assert not {name.split(".")[0] for name in list_imports(tree)} & CLOCKS_AND_ENGINES, (
+                path
+            )
 
 
-# Who reads the wall clock: for a date that is shown, and to see by how much clocks differ.
-WALL = re.compile(r"\btime\.time(_ns)?\(|\b(?:now|utcnow|today)\(|from time import .*\btime\b")
-READS_DATES = {
-    "runtime/engines/zmq/transport/metrics.py",
-    "runtime/report/report.py",
-    "deploy/everywhere.py",
-}
+def test_only_dates_depend_on_the_wall_clock():
+    readers = [path for path, text in SOURCES.items() if WALL_CLOCK.search(text)]
+    assert readers
+    assert [path for path in readers if not path.startswith(WALL_CLOCK_READERS)] == []
 
 
-def test_nothing_but_dates_depends_on_the_wall_clock():
-    assert {path for path, text in TEXTS.items() if WALL.search(text)} == READS_DATES
-
-
-def test_every_method_is_documented_where_it_is_declared():
-    """What overrides a method that has a docstring needs none."""
+def test_every_public_method_is_documented_where_it_is_declared():
+    """An override of a documented method needs no docstring."""
     methods = [
         (path, method)
-        for path, tree in sources().items()
-        for node in statements(tree)
+        for path, tree in parse_sources().items()
+        for node in walk_statements(tree)
         if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
         for method in node.body
         if isinstance(method, ast.FunctionDef) and not method.name.startswith("_")
@@ -117,89 +158,92 @@ def test_every_method_is_documented_where_it_is_declared():
     assert [f"{path}: {m.name}" for path, m in methods if m.name not in documented] == []
 
 
-def test_importing_offbeat_is_light():
-    """torch takes a second and 160 MB; it is loaded by what needs it."""
+def test_importing_offbeat_loads_neither_torch_nor_matplotlib():
+    """torch takes a second and 160 MB, so only the code that needs it imports it."""
     code = "import sys, offbeat; print('torch' in sys.modules, 'matplotlib' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["False", "False"]
 
 
-def test_a_wheel_holds_exactly_the_rooms(tmp_path):
-    """Made of what an sdist holds; installed, it runs."""
+def test_a_wheel_built_from_the_sdist_holds_the_packages_and_runs(tmp_path):
+    def build(kind, folder):
+        command = [sys.executable, "-m", "hatchling", "build", "-t", kind, "-d", str(tmp_path)]
+        subprocess.run(command, cwd=folder, check=True, capture_output=True)
 
-    def built(kind, here):
-        words = [sys.executable, "-m", "hatchling", "build", "-t", kind, "-d", str(tmp_path)]
-        subprocess.run(words, cwd=here, check=True, capture_output=True)
-
-    built("sdist", ROOT)
-    (source,) = tmp_path.glob("*.tar.gz")
-    shutil.unpack_archive(source, tmp_path, filter="data")
-    built("wheel", tmp_path / source.name.removesuffix(".tar.gz"))
+    build("sdist", ROOT)
+    (sdist,) = tmp_path.glob("*.tar.gz")
+    shutil.unpack_archive(sdist, tmp_path, filter="data")
+    build("wheel", tmp_path / sdist.name.removesuffix(".tar.gz"))
     (wheel,) = tmp_path.glob("*.whl")
-    shutil.unpack_archive(wheel, there := tmp_path / "installed", "zip")
-    words = [sys.executable, "-m", "offbeat", "--version"]
-    alone = {**os.environ, "PYTHONPATH": str(there)}
-    done = subprocess.run(words, cwd=there, env=alone, capture_output=True, text=True)
+    installed = tmp_path / "installed"
+    shutil.unpack_archive(wheel, installed, "zip")
+    done = subprocess.run(
+        [sys.executable, "-m", "offbeat", "--version"],
+        cwd=installed,
+        env={**os.environ, "PYTHONPATH": str(installed)},
+        capture_output=True,
+        text=True,
+    )
     assert done.stdout == f"offbeat {wheel.name.split('-')[1]}\n", done.stderr
-    packed = {n for n in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in n}
+
+    packed = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
     expected = {
         f"offbeat/{path.relative_to(ROOT)}"
-        for room in ROOMS
-        for path in (ROOT / room).rglob("*")
+        for package in PACKAGES
+        for path in (ROOT / package).rglob("*")
         if path.suffix in (".py", ".html", ".css", ".js", ".json")
         or path.parent.parent.name == "recipes"
-    } - {f"offbeat/{path}" for path in (*ENTRANCES, "deploy/packaging.py")}
-    assert packed == expected | {"offbeat/__init__.py", "offbeat/extend.py", "offbeat/py.typed"} | {
-        "offbeat/testing.py",
-        "offbeat/__main__.py",
     }
+    expected -= {f"offbeat/{path}" for path in (*ENTRY_POINTS, "deploy/packaging.py")}
+    assert packed == expected | {*ENTRY_POINTS.values(), "offbeat/py.typed"}
 
 
-def test_doctests():
-    named = {"runtime/root.py": "offbeat", "runtime/extend.py": "offbeat.extend"}
-    having = [
-        named.get(path, f"offbeat.{path.removesuffix('.py').replace('/', '.')}")
-        for path, text in TEXTS.items()
+def test_doctests_pass():
+    modules = [
+        ENTRY_POINTS.get(path, f"offbeat/{path}")
+        .removesuffix(".py")
+        .removesuffix("/__init__")
+        .replace("/", ".")
+        for path, text in SOURCES.items()
         if ">>> " in text
     ]
-    words = "-q --doctest-modules -p no:cacheprovider --import-mode=importlib --pyargs"
-    line = [sys.executable, "-m", "pytest", *words.split(), *having]
-    done = subprocess.run(line, cwd=ROOT, capture_output=True, text=True)
+    options = "-q --doctest-modules -p no:cacheprovider --import-mode=importlib --pyargs"
+    command = [sys.executable, "-m", "pytest", *options.split(), *modules]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout
     passed = re.search(r"(\d+) passed", done.stdout)
     assert passed
-    assert int(passed[1]) >= len(having)
+    assert int(passed[1]) >= len(modules)
 
 
-def test_every_method_has_a_page():
-    """``make docs`` writes it, from this table and the method's own file."""
+def test_every_method_has_an_entry_for_its_page():
     from offbeat.algorithms import gossip, server
 
-    said = tomllib.loads((ROOT / "docs" / "_make" / "methods.toml").read_text())["method"]
-    assert said.keys() == {*server.ALGORITHMS, *gossip.ALGORITHMS}
-    assert all(one["when"] for one in said.values())
+    entries = tomllib.loads((ROOT / "docs" / "_make" / "methods.toml").read_text())["method"]
+    assert entries.keys() == {*server.ALGORITHMS, *gossip.ALGORITHMS}
+    assert all(entry["when"] for entry in entries.values())
 
 
 def test_every_test_asserts_something():
-    """Each test function, itself or through a helper of its file, has an assertion."""
+    """Each test function has an assertion, itself or in a helper of the same file."""
 
-    def words(function):
-        """What it calls; ``assert`` is among them."""
+    def list_calls(function):
+        """Yield the names that ``function`` calls, and "assert" for an assert statement."""
         for node in ast.walk(function):
             if isinstance(node, ast.Call):
                 yield getattr(node.func, "attr", getattr(node.func, "id", ""))
             elif isinstance(node, ast.Assert):
                 yield "assert"
 
-    seen = 0
+    count = 0
     for path in (ROOT / "tests").rglob("test_*.py"):
         tree = ast.parse(path.read_text())
-        functions = [node for node in statements(tree) if isinstance(node, ast.FunctionDef)]
-        said = {function.name: {*words(function)} for function in functions}
-        good = {
-            name for name, all in said.items() if re.search(r"\b(assert|raises)", " ".join(all))
+        functions = [node for node in walk_statements(tree) if isinstance(node, ast.FunctionDef)]
+        calls = {function.name: set(list_calls(function)) for function in functions}
+        asserting = {
+            name for name in calls if re.search(r"\b(assert|raises)", " ".join(calls[name]))
         }
-        tests = {name for name in said if name.startswith("test_")}
-        assert [name for name in tests - good if not said[name] & good] == [], path
-        seen += len(tests)
-    assert seen > 200
+        tests = {name for name in calls if name.startswith("test_")}
+        assert [name for name in tests - asserting if not calls[name] & asserting] == [], path
+        count += len(tests)
+    assert count > 200

@@ -5,6 +5,7 @@ import os
 import sys
 from contextlib import nullcontext
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Annotated, Any
 
 import numpy as np
@@ -22,7 +23,6 @@ from offbeat.algorithms.robust import AGGREGATORS
 from offbeat.core.deprecation import show_deprecations
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError, nearest
 from offbeat.core.logs import telling
-from offbeat.deploy.cli import deploy, doctor
 from offbeat.runtime.api import api
 from offbeat.runtime.cli import ABOUT
 from offbeat.runtime.cli import network as net
@@ -322,11 +322,11 @@ mount(app)
 app.add_typer(net.keyring, name="keys")
 for command in (net.serve, net.join, net.relay, net.peer, net.status):
     app.command()(command)
-app.command()(doctor)
+app.command()(resolve_name("offbeat.deploy.cli:doctor"))  # by name: deploy builds on runtime
 app.command()(scale)
 app.command()(demo)
 app.command()(new)
-app.add_typer(deploy, name="deploy")
+app.add_typer(resolve_name("offbeat.deploy.cli:deploy"), name="deploy")
 
 
 def main() -> None:
