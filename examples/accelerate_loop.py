@@ -1,9 +1,9 @@
-"""A loop with Hugging Face's accelerate as one worker of a run: a small net on the digits.
+"""A loop with Hugging Face's accelerate as one worker of a run: a small network on the digits.
 
     offbeat serve examples/served/own_loop.toml --out runs/accelerate
     python examples/accelerate_loop.py tcp://127.0.0.1:5555          # in two terminals
 
-What is offbeat's are the two lines marked below.
+Only the two marked lines differ from an ordinary script.
 """
 
 import sys
@@ -18,11 +18,11 @@ import offbeat
 
 
 def train(address, **options):
-    """Train until the run is over; answers the steps made.
+    """Train until the run is over, and return the number of steps.
 
     Args:
-        address: of the server.
-        options: more for ``offbeat.join``.
+        address: The server's address.
+        options: Further arguments of ``offbeat.join``.
     """
     images, labels = load_digits(return_X_y=True)
     data = TensorDataset(torch.from_numpy(images).float() / 16, torch.from_numpy(labels))
@@ -33,7 +33,7 @@ def train(address, **options):
     # [loop]
     model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
     steps = 0
-    with offbeat.join(address, model, optimizer, **options) as run:  # <- offbeat's
+    with offbeat.join(address, model, optimizer, **options) as run:  # <- offbeat
         while not run.over:
             for inputs, targets in loader:
                 with accelerator.accumulate(model):
@@ -41,9 +41,9 @@ def train(address, **options):
                     accelerator.backward(loss)
                     optimizer.step()
                     optimizer.zero_grad()
-                if accelerator.sync_gradients:  # else no step was made
+                if accelerator.sync_gradients:  # the optimiser made a step
                     steps += 1
-                    if not run.step(loss):  # <- offbeat's
+                    if not run.step(loss):  # <- offbeat
                         break
     # [end]
     return steps

@@ -1,11 +1,11 @@
-"""A Lightning Trainer as one worker of a run: a small net on the digits.
+"""A Lightning Trainer as one worker of a run: a small network on the digits.
 
-The server in one terminal, and the trainer in as many others as there are workers:
+Start the server in one terminal, and the trainer in two others:
 
     offbeat serve examples/served/own_loop.toml --out runs/lightning
     python examples/lightning_callback.py tcp://127.0.0.1:5555
 
-What is offbeat's is the callback.
+The callback is the only change to an ordinary script.
 """
 
 import sys
@@ -19,19 +19,19 @@ from offbeat.integrations.lightning import LightningCallback
 
 
 class Digits(LightningModule):
-    """The net of own_loop.py."""
+    """A classifier from 64 pixels to 10 classes."""
 
     def __init__(self):
-        """64 pixels to 10 classes."""
+        """Create the layers."""
         super().__init__()
         self.net = nn.Sequential(nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))
 
-    def training_step(self, batch, at):
-        """The loss of a batch."""
+    def training_step(self, batch, batch_idx):
+        """Return the loss of a batch."""
         return nn.functional.cross_entropy(self.net(batch[0]), batch[1])
 
     def configure_optimizers(self):
-        """One: what it steps is what the run averages."""
+        """Return the optimiser that makes the local steps."""
         return torch.optim.AdamW(self.parameters(), lr=3e-3)
 
 
@@ -39,8 +39,8 @@ def train(address, **options):
     """Train until the run is over.
 
     Args:
-        address: of the server.
-        options: more for ``offbeat.join``.
+        address: The server's address.
+        options: Further arguments of ``offbeat.join``.
     """
     images, labels = load_digits(return_X_y=True)
     data = torch.utils.data.TensorDataset(
@@ -49,7 +49,7 @@ def train(address, **options):
     trainer = Trainer(
         accelerator="cpu", max_epochs=-1, logger=False, enable_checkpointing=False,
         enable_progress_bar=False, enable_model_summary=False,
-        callbacks=[LightningCallback(address, **options)],  # <- offbeat's
+        callbacks=[LightningCallback(address, **options)],  # <- offbeat
     )  # fmt: skip
     trainer.fit(Digits(), torch.utils.data.DataLoader(data, 32, shuffle=True))
     return trainer

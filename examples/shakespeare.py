@@ -1,6 +1,6 @@
-"""LEAF's Shakespeare: the next character, from the eighty before it; a worker has whole roles.
+"""Next-character prediction on LEAF's Shakespeare, with whole roles on each worker.
 
-LEAF's own script makes the data (preprocess.sh -s niid --sf 0.2 -t sample); then
+Make the data with LEAF's script (preprocess.sh -s niid --sf 0.2 -t sample), and then run:
 
     offbeat run --task "torch('examples/shakespeare.py', partition=column)" --workers 100 \\
         --algorithm "shuffled(lr=0.5)"
@@ -18,7 +18,7 @@ FOLDER = Path("leaf/data/shakespeare/data/train")
 
 
 class Reader(nn.Module):
-    """LEAF's: an embedding of 8, and two layers of LSTM."""
+    """LEAF's model: an embedding of size 8 and two LSTM layers."""
 
     def __init__(self, letters, width=256):
         super().__init__()
@@ -27,14 +27,14 @@ class Reader(nn.Module):
         self.next = nn.Linear(width, letters)
 
     def forward(self, text):
-        """Scores of the next character."""
+        """Return the logits of the next character."""
         return self.next(self.lstm(self.embedding(text))[0][:, -1])
 
 
 def make():
-    """The module, its loss, the data, and whose they are."""
+    """Return the model, the loss, the data set, and the role of each sample."""
     before, after, roles = read_leaf(sorted(FOLDER.glob("*.json")))
-    text = np.char.add(before, after)  # [N], of 81 characters
+    text = np.char.add(before, after)  # [N] strings of 81 characters
     known, codes = np.unique(text.view(np.uint32), return_inverse=True)
     codes = torch.from_numpy(codes.reshape(len(text), -1))
     data = torch.utils.data.TensorDataset(codes[:, :-1], codes[:, -1])

@@ -1,8 +1,8 @@
-"""Any torch module under stragglers: a small convolutional net on the digits, three methods.
+"""Compare three methods under stragglers, with a small convolutional network on the digits.
 
     python examples/torch_module.py
 
-The same file is a task of experiment files, studies and the command line:
+The same file is also a task for experiment files, studies and the command line:
 
     offbeat run --task "torch('examples/torch_module.py', partition='dirichlet(0.3)', batch=16)" \\
         --workers 16 --speeds "lognormal(0.5)" --stragglers 2x10 --seconds 400 \\
@@ -15,11 +15,10 @@ from sklearn.datasets import load_digits
 from torch import nn
 
 import offbeat
-from offbeat.workers.tasks import TorchTask
 
 
 def make():
-    """The module, its loss, and the data."""
+    """Return the model, the loss and the data set."""
     images, labels = load_digits(return_X_y=True)
     dataset = torch.utils.data.TensorDataset(
         torch.from_numpy(images.astype(np.float32) / 16).reshape(-1, 1, 8, 8),
@@ -32,9 +31,9 @@ def make():
 
 
 if __name__ == "__main__":
-    torch.set_num_threads(1)  # as the command has it: products this small gain nothing from more
+    torch.set_num_threads(1)  # a model this small gains nothing from more threads
     torch.manual_seed(0)
-    task = TorchTask(*make(), workers=16, partition="dirichlet(0.3)", batch=16)
+    task = offbeat.TorchTask(*make(), workers=16, partition="dirichlet(0.3)", batch=16)
     fleet = offbeat.Fleet(workers=16, speeds="lognormal(0.5)", stragglers="2x10")
     results = []
     for method in ("pure(lr=0.05)", "minibatch(lr=0.05)", "rescaled(lr=0.05)"):

@@ -1,11 +1,11 @@
 """A Hugging Face Trainer as one worker of a run: a tiny language model on this file's own bytes.
 
-The server in one terminal, and the trainer in as many others as there are workers:
+Start the server in one terminal, and the trainer in two others:
 
     offbeat serve examples/served/own_loop.toml --set task=external(21984) --out runs/trainer
     python examples/trainer_callback.py tcp://127.0.0.1:5555
 
-What is offbeat's is the callback.
+The callback is the only change to an ordinary script.
 """
 
 import sys
@@ -17,15 +17,15 @@ from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
 from offbeat.integrations.transformers import TransformersCallback
 
-LENGTH = 32  # bytes a sample
+LENGTH = 32  # bytes per sample
 
 
 def train(address, **options):
     """Train until the run is over.
 
     Args:
-        address: of the server.
-        options: more for ``offbeat.join``.
+        address: The server's address.
+        options: Further arguments of ``offbeat.join``.
     """
     text = torch.frombuffer(bytearray(Path(__file__).read_bytes()), dtype=torch.uint8).long()
     samples = text[: len(text) // LENGTH * LENGTH].reshape(-1, LENGTH)
@@ -36,8 +36,10 @@ def train(address, **options):
             folder, max_steps=100_000, logging_steps=1, save_strategy="no", report_to="none",
             disable_tqdm=True, use_cpu=True,
         )  # fmt: skip
-        told = TransformersCallback(address, **options)  # <- offbeat's
-        trainer = Trainer(GPT2LMHeadModel(config), arguments, train_dataset=data, callbacks=[told])
+        callback = TransformersCallback(address, **options)  # <- offbeat
+        trainer = Trainer(
+            GPT2LMHeadModel(config), arguments, train_dataset=data, callbacks=[callback]
+        )
         trainer.train()
     return trainer
 

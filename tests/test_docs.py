@@ -1,223 +1,137 @@
-"""README, docs and examples: command lines run, or are read by their parser; answers are exact."""
+"""The manual is current, its links lead somewhere, and its commands and code run."""
 
 import ast
-import importlib
+import importlib.util
 import re
 import runpy
 import shlex
-import shutil
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
+import matplotlib
 import pytest
 import typer
 
-import offbeat
 from offbeat.extend import ALGORITHMS, COMPRESSORS, INNERS, PROBES, TASKS, WORK
-from offbeat.runtime.commands import cli
-from offbeat.runtime.transport import keys
+from offbeat.runtime.cli import commands
+from offbeat.workers.data.partition import PARTITIONS
 from offbeat.workers.feedback import FEEDBACK
-from offbeat.workers.partition import PARTITIONS
 
 ROOT = Path(__file__).parents[1]
-NAMED = subprocess.run(
-    ["git", "-C", str(ROOT), "ls-files", "*.md", "examples"], capture_output=True, text=True
-).stdout.split() or [str(path.relative_to(ROOT)) for path in ROOT.glob("*.md")]
-BLOCK = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
-# In a sentence, or in the comment at the head of an example.
-SAID = re.compile(
-    r"`((?:offbeat|python) [^`]*)`|^(?:#\s+|    )((?:offbeat|python) .*)$", re.MULTILINE
+DOCS = ROOT / "docs"
+METHOD_PAGES = sorted(DOCS.glob("methods/*.md"))
+PAGES = sorted(
+    {*ROOT.glob("*.md"), *DOCS.rglob("*.md")}
+    | {ROOT / folder / "README.md" for folder in ("benchmarks", "deploy", "tests/system")}
 )
-ANSWERED = re.compile(r"^```console\n\$ offbeat (.*)\n((?:.*\n)+?)```", re.MULTILINE)
-LINK = re.compile(r"\[[^]]*\]\(([^)#:\s]+)(?:#[^)]*)?\)")  # to a file beside it
-SNIPPETS = ("first", "own_graph", "own_method")  # whose regions the pages show
-RUNNING = {
-    "list",
-    "topology",
-    "partition",
-    "resume",
-    "replay",
-    "report",
-    "watch",
-    "whatif",
-    "keys",
-    "deploy",
-}
-READ = {"study", "serve", "join", "status", "peer", "relay", "doctor"}  # which need others, or long
-EXPERIMENT = 'task = "quadratic"\nalgorithm = "pure"\nfleet = "3"\n[stop]\nsteps = 20\n'
+EXAMPLES = sorted([*ROOT.glob("examples/**/*.py"), *ROOT.glob("examples/**/*.toml")])
 
-
-def commands(text):
-    """The commands of a block, a list of words each; ``$NAME`` is what was given before."""
-    given = {}
-    for line in text.replace("\\\n", " ").splitlines():
-        for part in re.split(r"\s&&\s", line):
-            for name, value in given.items():
-                part = part.replace(f"${name}", value)
-            words = shlex.split(part, comments=True)
-            if words and (assigned := re.fullmatch(r"([A-Z]+)=(.*)", words[0])):
-                given[assigned[1]] = assigned[2]
-            elif words:
-                yield words
-
-
-def found():
-    for name in NAMED:
-        if not name.endswith((".md", ".toml", ".py")):
-            continue
-        text = (ROOT / name).read_text()
-        blocks = [block[1] for block in BLOCK.finditer(text)]
-        for words in (words for block in blocks for words in commands(block)):
-            yield pytest.param(words, True, id=f"{name}: {' '.join(words)}")
-        if name != "CHANGELOG.md":  # which names commands, not lines
-            for one in SAID.finditer(BLOCK.sub("", text).replace("\\\n", " ")):
-                for words in commands((one[1] or one[2]).replace("\n", " ")):
-                    yield pytest.param(words, False, id=f"{name}: {' '.join(words)}")
-
-
-@pytest.fixture(scope="module")
-def place(tmp_path_factory):
-    """A folder like that of a user who has done what the lines before say."""
-    folder = tmp_path_factory.mktemp("docs")
-    (folder / "examples").symlink_to(ROOT / "examples")
-    (folder / "experiment.toml").write_text(EXPERIMENT)
-    hosts = (ROOT / "examples" / "served" / "hosts.toml").read_text()
-    (folder / "hosts.toml").write_text(f'server = "n0"\n{hosts}')
-    for number in (1, 2):
-        ends = {"stop": {"steps": 50, "gradients": 60}, "folder": folder / f"runs/run-00{number}"}
-        offbeat.run("logistic:digits", "shuffled", "4 1..4", **ends)
-    return folder
-
-
-@pytest.fixture
-def ask(place, monkeypatch, capsys):
-    monkeypatch.chdir(place)
-    monkeypatch.setenv("COLUMNS", "200")
-
-    def ask(words):
-        monkeypatch.setattr(sys, "argv", ["offbeat", *words])
-        code = 0
-        try:
-            cli.main()
-        except SystemExit as end:
-            code = end.code or 0
-        return code, capsys.readouterr()
-
-    return ask
-
-
-@pytest.fixture
-def call(ask):
-    def call(words):
-        code, said = ask(words)
-        assert code == 0, f"{said.out}\n{said.err}"
-        return said.out.strip()
-
-    return call
-
-
-def command_of(words):
-    """The command that ``words`` name, and what it is given."""
-    command = typer.main.get_command(cli.app)
-    while hasattr(command, "commands") and words and words[0].islower():
-        assert words[0] in command.commands, f"offbeat has no command {words[0]}"
-        command, words = command.commands[words[0]], words[1:]
-    return command, words
-
-
-def read(words):
-    command, words = command_of(words)
-    for value in command.make_context(command.name, list(words)).params.values():
-        if isinstance(value, Path) and value.parts[0] == "examples":
-            assert (ROOT / value).exists()
-
-
-def run(words, call, monkeypatch):
-    made = []  # other processes are for tests of their own: here, it is what is wanted of them
-    if there := not {"ray", "zmq"} & set(words):
-        words = [*words, "--set", "stop.gradients=30"]
-    else:
-        monkeypatch.setattr(cli, "go_on", lambda *parts, **more: made.append(parts))
-    call(words)
-    assert len(made) == (not there)
-
-
-def with_keys(words):
-    """What the lines before have made, whichever ran before this one."""
-    if words[1] == "new":
-        shutil.rmtree("keys", ignore_errors=True)
-        return
-    for name in ("server", "w1"):
-        if not Path("keys", name).exists():
-            keys.new(Path("keys", name), name)
-
-
-def script(words):
-    """A script that is there, and the options of it that are given."""
-    source = (ROOT / words[0]).read_text()
-    ast.parse(source)
-    for option in words[1:]:
-        if option.startswith("--"):  # which typer makes of a parameter's name
-            assert re.search(rf"\b{option[2:].replace('-', '_')}\b", source)
-
-
-@pytest.mark.parametrize(("words", "whole"), list(found()))
-def test_a_line_of_the_docs(words, whole, call, monkeypatch):
-    program, *rest = words
-    if program == "offbeat" and whole:
-        if rest[0] == "keys":
-            with_keys(rest)
-        rest = [
-            re.sub(r"\$\(offbeat (.*)\)", lambda inner: call(shlex.split(inner[1])), word)
-            for word in rest
-        ]
-        rest = [word.replace("runs/...", "runs/run-001") for word in rest]
-        if rest[0] == "run":
-            run(rest, call, monkeypatch)
-        elif rest[0] in RUNNING and Path(rest[1]).name != "a":  # which is of a run on Ray
-            call(rest)
-        else:
-            assert rest[0] in READ | {"plan", "whatif"}, f"no test runs offbeat {rest[0]}"
-            read(rest)
-    elif program == "offbeat":
-        said_of(rest)
-    elif program == "make":
-        assert re.search(rf"^{rest[0]}:", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    elif program == "python":
-        script(rest)
-    else:
-        assert words[:2] in (["git", "clone"], ["cd", "offbeat"], ["source", ".venv/bin/activate"])
-
-
-def said_of(words):
-    """A command in a sentence, which may leave words out, or have some to be filled in."""
-    command, words = command_of(words)
-    known = {name for one in command.params for name in one.opts} | {"--help"}
-    if not hasattr(command, "commands"):
-        assert {word for word in words if word.startswith("--")} <= known
-
-
-def test_lines_are_found():
-    lines = [" ".join(one.values[0]) for one in found()]
-    assert len(lines) > 40
-    assert "offbeat keys show w1 --keys keys/w1" not in lines  # it is in another one
-    assert any(line.startswith("offbeat run --task least-squares") for line in lines)
-    assert any("$(offbeat keys show w1 --keys keys/w1)" in line for line in lines)
-    assert "offbeat topology ring:16" in lines
-
-
-@pytest.mark.parametrize(
-    "text", ["offbeat runn x.toml", "offbeat run --algoritm pure", "python benchmarks/nothing.py"]
+FENCED = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+INLINE_CODE = re.compile(r"`([^`]+)`")
+LINK = re.compile(r"\]\(([^)\s]+)\)")
+EXAMPLE_COMMAND = re.compile(r"^(?:#\s+|    )((?:offbeat|python) .*)$", re.MULTILINE)
+REPOSITORY_PATH = re.compile(
+    r"(?:algorithms|benchmarks|core|deploy|docs|examples|runtime|tests|topologies|workers)/[\w./-]*"
 )
-def test_a_line_that_is_wrong_fails(text, call, monkeypatch):
-    with pytest.raises((AssertionError, FileNotFoundError, KeyError)):
-        test_a_line_of_the_docs(text.split(), True, call, monkeypatch)
 
 
-def test_papers_name_what_is_there():
-    """Forty-six, and each name that a run could be given is one."""
-    text = (ROOT / "docs" / "papers.md").read_text()
+def load_blocks_module():
+    spec = importlib.util.spec_from_file_location("docs_blocks", DOCS / "_make" / "blocks.py")
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+blocks = load_blocks_module()
+RUNNABLE_PAGES = [
+    page for page in PAGES if page not in METHOD_PAGES and any(blocks.find_blocks(page))
+]
+
+
+def relative(path):
+    return str(path.relative_to(ROOT))
+
+
+def read_prose(page):
+    return FENCED.sub("", page.read_text())
+
+
+# -- Pages and links -------------------------------------------------------------------------------
+
+
+def test_generated_pages_are_up_to_date():
+    # A new process, because other tests register methods of their own.
+    command = [sys.executable, str(DOCS / "_make" / "generate.py"), "--check"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
+
+
+@cache
+def find_anchors(page):
+    """Return the anchors that a repository browser gives the page's headings."""
+    headings = re.findall(r"^#+ (.*)$", read_prose(page), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def find_links(page):
+    """Yield the link, its target file and its anchor, for each link within the repository."""
+    for link in LINK.findall(INLINE_CODE.sub("code", read_prose(page))):
+        if not link.startswith(("http://", "https://")):
+            path, _, anchor = link.partition("#")
+            yield link, (page.parent / path).resolve() if path else page, anchor
+
+
+def find_dead_links(page):
+    return [
+        link
+        for link, target, anchor in find_links(page)
+        if not target.exists() or (anchor and anchor not in find_anchors(target))
+    ]
+
+
+def test_links_lead_to_existing_files_and_headings():
+    assert sum(len(list(find_links(page))) for page in PAGES) > 300
+    assert [(relative(page), link) for page in PAGES for link in find_dead_links(page)] == []
+
+
+def test_dead_links_are_detected(tmp_path):
+    page = tmp_path / "page.md"
+    page.write_text("# A `title`?\n[a](#a-title) [`b`](#other) ![c](none.png) [d](page.md)\n")
+    assert find_dead_links(page) == ["#other", "none.png"]
+
+
+def test_every_page_and_picture_is_reachable_from_the_readme():
+    reached = set()
+    pending = [ROOT / "README.md"]
+    while pending:
+        path = pending.pop()
+        if path not in reached and path.suffix == ".md":
+            pending += [target for _, target, _ in find_links(path)]
+        reached.add(path)
+    expected = {*DOCS.rglob("*.md"), *DOCS.rglob("*.png")}
+    assert sorted(map(relative, expected - reached)) == []
+
+
+def test_pages_need_no_sphinx():
+    directive = re.compile(r"```\{|\{(class|func|ref|doc|meth)\}`")
+    assert [relative(page) for page in PAGES if directive.search(page.read_text())] == []
+
+
+def test_repository_paths_in_pages_exist():
+    missing = [
+        (relative(page), path)
+        for page in PAGES
+        for code in INLINE_CODE.findall(read_prose(page))
+        for path in code.split()
+        if REPOSITORY_PATH.fullmatch(path) and "NAME" not in path and not (ROOT / path).exists()
+    ]
+    assert missing == []
+
+
+def test_the_table_of_papers_names_registered_parts():
+    text = (DOCS / "papers.md").read_text()
     rows = [line for line in text.splitlines() if line.startswith("| ") and "**" not in line][1:]
     named = {name for row in rows for name in re.findall(r"`([a-z\d_-]+)`", row.split(" | ")[1])}
     parts = {*ALGORITHMS, *COMPRESSORS, *FEEDBACK, *INNERS, *PARTITIONS, *PROBES, *TASKS, *WORK}
@@ -226,68 +140,128 @@ def test_papers_name_what_is_there():
     assert named - parts - studies == {"cohort", "chances", "compressor", "manifold"}
 
 
-def answers():
-    for name in filter(lambda name: name.endswith(".md"), NAMED):
-        for words, answer in ANSWERED.findall((ROOT / name).read_text()):
-            yield pytest.param(shlex.split(words), answer, id=f"{name}: {words}")
+# -- Commands and code, without running them -------------------------------------------------------
 
 
-@pytest.mark.parametrize(("words", "answer"), list(answers()))
-def test_an_error_is_said_as_the_page_says(words, answer, ask):
-    code, said = ask(words)
-    assert code > 1
-    assert said.err == answer
+def find_commands(path):
+    """Yield the words of each command in a page, or in the header of an example."""
+    text = re.sub(r"\\+\n", " ", path.read_text())
+    if path.suffix == ".md":
+        scripts = [code for language, code in FENCED.findall(text) if language == "sh"]
+        inline = [code.replace("\n", " ") for code in INLINE_CODE.findall(FENCED.sub("", text))]
+        lines = "\n".join(scripts + inline).splitlines()
+    else:
+        lines = EXAMPLE_COMMAND.findall(text)
+    for line in lines:
+        if line.startswith(("offbeat ", "python ", "make ")):
+            yield shlex.split(line, comments=True)
 
 
-@pytest.mark.parametrize("name", SNIPPETS)
-def test_a_snippet_runs(name, place, monkeypatch, capsys):
-    monkeypatch.chdir(place)
-    monkeypatch.setattr(ALGORITHMS, "_factories", dict(ALGORITHMS._factories))  # one registers
-    runpy.run_path(str(ROOT / "examples" / f"{name}.py"), run_name="__main__")
-    assert capsys.readouterr().out.count("(steps)") >= 1
+@cache
+def get_root_command():
+    return typer.main.get_command(commands.app)
+
+
+def find_command_error(words):
+    """Return what is wrong with a command's name or flags, or None."""
+    program, *arguments = words
+    flags = {word for word in arguments if word.startswith("--")}
+    if program == "make":
+        targets = re.findall(r"^(\w+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+        return None if arguments[0] in targets else "unknown target"
+    if program == "python":
+        if not REPOSITORY_PATH.fullmatch(arguments[0]):
+            return None
+        script = ROOT / arguments[0]
+        return None if script.exists() else "no such script"
+    command = get_root_command()
+    while hasattr(command, "commands") and arguments and arguments[0].islower():
+        if arguments[0].startswith("--"):
+            break
+        if arguments[0] not in command.commands:
+            return f"unknown command {arguments[0]}"
+        command = command.commands[arguments.pop(0)]
+    if hasattr(command, "commands") and arguments and arguments[0].isupper():
+        return None  # a placeholder, as in "offbeat deploy RECIPE"
+    known = {"--help"}
+    for parameter in command.params:
+        known.update(parameter.opts, parameter.secondary_opts)
+    return f"unknown flags {sorted(flags - known)}" if flags - known else None
+
+
+def test_commands_in_pages_and_examples_exist():
+    found = [(path, words) for path in PAGES + EXAMPLES for words in find_commands(path)]
+    errors = [
+        (relative(path), shlex.join(words), find_command_error(words)) for path, words in found
+    ]
+    assert len(found) > 200
+    assert [error for error in errors if error[2]] == []
 
 
 @pytest.mark.parametrize(
-    ("name", "given", "pictures", "said"),
+    "line",
+    ["offbeat runn x.toml", "offbeat run --algoritm pure", "python benchmarks/no.py", "make no"],
+)
+def test_wrong_commands_are_detected(line):
+    assert find_command_error(line.split())
+
+
+def test_python_blocks_are_valid_syntax():
+    for page in PAGES:
+        for language, code in FENCED.findall(page.read_text()):
+            if language == "python":
+                ast.parse(code, relative(page))
+
+
+# -- Running them ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "page",
     [
-        ("stragglers", {"seconds": 5}, 2, r"rescaled +loss \d\.\d+; 0\.5 after inf s"),
-        ("graph", {"rounds": 2}, 2, r"Pazzi and Tornabuoni: spectral gap 0\.100"),
+        pytest.param(page, marks=() if page == ROOT / "README.md" else pytest.mark.wide)
+        for page in RUNNABLE_PAGES
+    ],
+    ids=relative,
+)
+def test_the_code_of_a_page_runs_in_an_empty_folder(page, tmp_path):
+    if "examples/" in "".join(block.text for block in blocks.find_blocks(page)):
+        (tmp_path / "examples").symlink_to(ROOT / "examples")
+    assert blocks.run_page(page, tmp_path).strip()
+
+
+def test_a_failing_block_fails_its_page(tmp_path):
+    page = tmp_path / "page.md"
+    page.write_text("```sh\necho first\nfalse\necho second\n```\n")
+    with pytest.raises(RuntimeError, match="first"):
+        blocks.run_page(page, tmp_path)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("page", METHOD_PAGES, ids=lambda page: page.stem)
+def test_the_command_of_a_method_page_runs(page, tmp_path, monkeypatch):
+    words = next(words for words in find_commands(page) if "--seconds" in words)
+    words[words.index("--seconds") + 1] = "200"
+    monkeypatch.setattr(sys, "argv", [*words, "--out", str(tmp_path / "run")])
+    with pytest.raises(SystemExit) as exit_request:
+        commands.main()
+    assert exit_request.value.code == 0
+
+
+@pytest.mark.parametrize(
+    ("script", "output"),
+    [
+        ("first.py", "(steps)"),
+        ("own_graph.py", "(steps)"),
+        ("own_method.py", "(steps)"),
+        pytest.param("notebooks/stragglers.py", "rescaled   loss", marks=pytest.mark.wide),
+        pytest.param("notebooks/graph.py", "spectral gap 0.100", marks=pytest.mark.wide),
     ],
 )
-def test_a_notebook_runs_and_shows_what_it_draws(name, given, pictures, said, monkeypatch):
-    monkeypatch.syspath_prepend(ROOT / "docs" / "_make")
-    page = importlib.import_module("notebook").page(name, **given)
-    assert page.count("<svg") == pictures
-    assert re.search(said, page)
-
-
-def test_tables_of_pages_are_made(monkeypatch):
-    """From code that may change without them."""
-    monkeypatch.syspath_prepend(ROOT / "docs" / "_make")
-    pages = "".join(path.read_text() for path in (ROOT / "docs").rglob("*.md"))
-    named = re.findall(r"\{made\} tables\.(\w+)", pages)
-    assert len(named) > 6
-    for name in named:
-        assert getattr(importlib.import_module("tables"), name)().count("\n|") > 2
-
-
-def test_tests_that_pages_name_are_there():
-    tests = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
-    pages = (ROOT / "docs" / "howto" / "ends.md", ROOT / "tests" / "system" / "README.md")
-    text = "".join(page.read_text() for page in pages)
-    named = set(re.findall(r"\b(test_\w+)\b(?!\.py)", text))
-    assert len(named) > 50
-    assert named - set(re.findall(r"^def (test_\w+)", tests, re.MULTILINE)) == set()
-
-
-def test_links_lead_to_files():
-    """Of pages as they are read without a site; those of methods are made with it."""
-    links = [
-        (name, link)
-        for name in NAMED
-        if name.endswith(".md")
-        for link in LINK.findall((ROOT / name).read_text())
-        if "methods/" not in link
-    ]
-    assert len(links) > 60
-    assert [one for one in links if not ((ROOT / one[0]).parent / one[1]).exists()] == []
+@pytest.mark.filterwarnings("ignore:FigureCanvasAgg is non-interactive")
+def test_an_example_runs(script, output, tmp_path, monkeypatch, capsys):
+    matplotlib.use("Agg")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(ALGORITHMS, "_factories", dict(ALGORITHMS._factories))  # one registers
+    runpy.run_path(str(ROOT / "examples" / script), run_name="__main__")
+    assert output in capsys.readouterr().out

@@ -17,5 +17,5 @@ def to_markdown(docstring: str) -> str:
 
 
 def describe(module_name: str) -> str:
-    """Return the docstring of a module of ``offbeat.runtime``."""
-    return to_markdown(inspect.getdoc(import_module(f"offbeat.runtime.{module_name}")) or "")
+    """Return the docstring of the module ``offbeat.<module_name>``."""
+    return to_markdown(inspect.getdoc(import_module(f"offbeat.{module_name}")) or "")

@@ -9,15 +9,15 @@ A generated part of a page stands between ``<!-- generated: SOURCE ARGUMENTS -->
 
 import argparse
 import re
+import shlex
 import tempfile
 import textwrap
+from importlib import import_module
 from pathlib import Path
 
 import blocks
-import docstrings
 import methods
 import pictures
-import tables
 from drawing import Panels, save_image, save_panels
 from PIL import Image
 
@@ -32,6 +32,7 @@ PAGE_PICTURES = {
         "methods.png": "tutorial-stragglers",
         "local-sgd.png": "tutorial-local-sgd",
     },
+    "docs/howto/figures-and-tables.md": {"accuracy.png": "paper-figure"},
     "docs/tutorials/study-topologies.md": {
         "exponential.png": "tutorial-graph",
         "topologies.png": "tutorial-topologies",
@@ -44,6 +45,7 @@ def quote_example(path: str, start: str | None = None, end: str | None = None) -
     text = (ROOT / path).read_text()
     if start is not None:
         text = text.split(f"# [{start}]\n")[1].split(f"# [{end}]")[0].rstrip()
+    text = re.sub(r"  # noqa.*", "", text)
     language = {".py": "python", ".toml": "toml"}[Path(path).suffix]
     code = textwrap.dedent(text).strip("\n")
     return f"<!-- not run: tested as {path} -->\n```{language}\n{code}\n```"
@@ -51,14 +53,12 @@ def quote_example(path: str, start: str | None = None, end: str | None = None) -
 
 def generate_part(match: re.Match[str]) -> str:
     """Return a generated part of a page, with its markers."""
-    source, *arguments = match[2].split()
+    source, *arguments = shlex.split(match[2])
     if source == "example":
         function = quote_example
     else:
         module, name = source.split(".")
-        function = getattr(
-            {"docstrings": docstrings, "methods": methods, "tables": tables}[module], name
-        )
+        function = getattr(import_module(module), name)
     return f"{match[1]}\n{function(*arguments).strip()}\n\n<!-- end -->"
 
 
@@ -78,6 +78,11 @@ def draw_pictures() -> None:
         draw(panels)
         save_panels(panels, IMAGES / f"{name}.png")
     methods.draw_pictures(IMAGES / "methods")
+    draw_page_pictures()
+
+
+def draw_page_pictures() -> None:
+    """Run the pages that show their own output, and keep the pictures that they write."""
     for page, names in PAGE_PICTURES.items():
         with tempfile.TemporaryDirectory() as folder:
             blocks.run_page(ROOT / page, Path(folder))
@@ -85,11 +90,25 @@ def draw_pictures() -> None:
                 save_image(Image.open(Path(folder, file)), IMAGES / f"{name}.png")
 
 
-if __name__ == "__main__":
+def main() -> None:
+    """Update the pages, or with ``--check`` list those that are out of date."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--pictures", action="store_true", help="also draw the pictures")
-    if parser.parse_args().pictures:
+    parser.add_argument("--check", action="store_true", help="fail if a page is out of date")
+    options = parser.parse_args()
+    if options.pictures:
         draw_pictures()
-    for path, text in generate_pages().items():
-        path.parent.mkdir(exist_ok=True)
-        path.write_text(text)
+    pages = generate_pages()
+    stale = [path for path, text in pages.items() if not path.exists() or path.read_text() != text]
+    obsolete = sorted(set((DOCS / "methods").glob("*.md")) - pages.keys())
+    if options.check and (stale or obsolete):
+        names = ", ".join(str(path.relative_to(ROOT)) for path in stale + obsolete)
+        raise SystemExit(f"Out of date: {names}. Run make generate.")
+    for path in stale:
+        path.write_text(pages[path])
+    for path in obsolete:
+        path.unlink()
+
+
+if __name__ == "__main__":
+    main()

@@ -24,16 +24,18 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 BEST_RUNS = HERE / "method_runs.json"  # what each picture shows, so that pages need no runs
 NOTES = tomllib.loads((HERE / "methods.toml").read_text())
-# The common tasks: eight workers, the slowest eight times slower; with different or equal minimisers.
+# Every method runs on both tasks, on eight workers that take 1 to 8 seconds per gradient.
 TASKS = {"non-IID": "least-squares(noise=0.1)", "IID": "least-squares(noise=0.1, spread=0)"}
-WORKERS, SPEEDS, SECONDS = 8, "1..8", 2000
-RATES = (0.1, 0.03, 0.01, 0.003, 0.001)  # of which the best is shown
-WINDOW = 64  # seconds of the picture of who computes when
+WORKERS = 8
+SPEEDS = "1..8"
+SECONDS = 2000
+RATES = (0.1, 0.03, 0.01, 0.003, 0.001)  # the picture shows the best one
+WINDOW = 64  # the seconds that the timeline shows
 
 
 @dataclass(frozen=True)
-class Ran:
-    """A method on a common task, at its best step size."""
+class MethodRun:
+    """A method's run on one of the common tasks, at its best learning rate."""
 
     name: str
     call: str
@@ -41,18 +43,19 @@ class Ran:
     seconds: np.ndarray
     loss: np.ndarray
     jobs: np.ndarray
-    """``[jobs, 3]``: worker, start_s, end_s of those that ended in the window."""
+    """``[jobs, 3]``: worker, start_s and end_s of the jobs that started within the window."""
     steps: int
 
 
-def tried(name: str, task: str) -> Ran:
-    """Run it at smaller and smaller steps, keep the best."""
-    said = NOTES["method"][name]
-    options = {"topology": "ring"} if gossips(name) else {}
-    options |= {key: said[key] for key in ("work", "topology", "mode") if key in said}
-    best, least = None, np.inf
+def find_best_run(name: str, task: str) -> MethodRun:
+    """Run a method at decreasing learning rates, and return the best run."""
+    notes = NOTES["method"][name]
+    options = {"topology": "ring"} if is_gossip(name) else {}
+    options |= {key: notes[key] for key in ("work", "topology", "mode") if key in notes}
+    best = None
+    least = np.inf
     for rate in RATES:
-        call = said.get("run", f"{name}(lr=RATE)").replace("RATE", str(rate))
+        call = notes.get("run", f"{name}(lr=RATE)").replace("RATE", str(rate))
         work = {"work": options["work"].replace("RATE", str(rate))} if "work" in options else {}
         try:
             result = offbeat.run(
@@ -74,21 +77,23 @@ def tried(name: str, task: str) -> Ran:
     call, options, result = best
     jobs = result.trace[result.trace[:, 5] < WINDOW][:, [1, 5, 6]]
     time, loss = result.column("time_s"), result.column("loss")
-    return Ran(name, call, options, time, loss, jobs, int(result.final["step"]))
+    return MethodRun(name, call, options, time, loss, jobs, int(result.final["step"]))
 
 
-def gossips(name: str) -> bool:
-    """Whether it is a method without a server."""
+def is_gossip(name: str) -> bool:
+    """Return whether the method is a gossip method."""
     return isinstance(ALGORITHMS[name](), Gossip)
 
 
-def yardsticks(name: str) -> tuple[str, str]:
-    """What a method is drawn beside."""
-    return ("dsgd", "dsgt") if gossips(name) else ("minibatch", "pure")
+def get_baselines(name: str) -> tuple[str, str]:
+    """Return the two baselines that a method is compared with."""
+    return ("dsgd", "dsgt") if is_gossip(name) else ("minibatch", "pure")
 
 
-def draw_picture(runs: Mapping[str, Ran], beside: Mapping[str, list[Ran]], path: Path) -> None:
-    """Loss against time on both tasks beside two yardsticks, and who computed when."""
+def draw_picture(
+    runs: Mapping[str, MethodRun], beside: Mapping[str, list[MethodRun]], path: Path
+) -> None:
+    """Draw the loss on both tasks beside two baselines, and the workers' timeline."""
     panels: Panels = []
     for data, ran in runs.items():
         with panel(panels) as axes:
@@ -109,7 +114,7 @@ def draw_picture(runs: Mapping[str, Ran], beside: Mapping[str, list[Ran]], path:
 
 
 def values(annotation: Any) -> str:
-    """What an option can be, in a few signs."""
+    """Return a short description of the values that an option's annotation allows."""
     kind, inner = get_origin(annotation), get_args(annotation)
     if kind is Literal:
         return ", ".join(f'`"{one}"`' for one in inner)
@@ -132,7 +137,7 @@ def values(annotation: Any) -> str:
 
 
 def arguments(docstring: str | None) -> dict[str, str]:
-    """What the section ``Args:`` says of each option."""
+    """Return the description of each option in a docstring's ``Args:`` section."""
     section = re.search(r"^Args:\n((?:    .*\n?|\n)+)", inspect.cleandoc(docstring or ""), re.M)
     found = {}
     for item in re.split(r"\n(?=    \S)", section[1]) if section else []:
@@ -142,11 +147,11 @@ def arguments(docstring: str | None) -> dict[str, str]:
 
 
 def options(factory: Any) -> list[tuple[str, str, str, str]]:
-    """Each option: its name, its default, what it can be, what it is."""
+    """Return the name, default, allowed values and description of each option of a method."""
     made = inspect.unwrap(factory)
     module = inspect.getmodule(made)
     everywhere = dict(NOTES["option"])
-    for other in vars(module).values():  # "the other arguments are those of ..."
+    for other in vars(module).values():  # a factory may share options with its siblings
         if inspect.isfunction(other) and other.__module__ == module.__name__:
             everywhere |= arguments(other.__doc__)
     everywhere |= arguments(made.__doc__)
@@ -158,19 +163,19 @@ def options(factory: Any) -> list[tuple[str, str, str, str]]:
 
 
 def first(name: str) -> str:
-    """What a method is, in a line: the first of its docstring."""
+    """Return the first line of a method's docstring."""
     return inspect.cleandoc(ALGORITHMS[name].__doc__ or "").split("\n")[0]
 
 
 def papers(name: str) -> list[str]:
-    """The numbers of the papers that it names, or else its file."""
+    """Return the arXiv numbers in a method's docstring, or else in its module's."""
     texts = (ALGORITHMS[name].__doc__, module_of(name).__doc__)
     found = [re.findall(r"arXiv:(\d{4}\.\d{5})", text or "") for text in texts]
     return found[0] or found[1]
 
 
 def module_of(name: str) -> Any:
-    """The module that a method is in."""
+    """Return the module that defines a method."""
     return inspect.getmodule(inspect.unwrap(ALGORITHMS[name]))
 
 
@@ -214,7 +219,7 @@ def contents(kind: str) -> str:
         f"| [`{name}`](methods/{name}.md) | {first(name)} | "
         f"{', '.join(map(link.format, papers(name)))} |"
         for name in json.loads(BEST_RUNS.read_text())
-        if gossips(name) == (kind == "gossip")
+        if is_gossip(name) == (kind == "gossip")
     ]
     return "\n".join(["| Method | What it is | Papers |", "|---|---|---|", *rows])
 
@@ -225,11 +230,17 @@ def draw_pictures(folder: Path) -> None:
     if missing := set(names) ^ NOTES["method"].keys():
         raise ValueError(f"docs/_make/methods.toml and the methods differ in {missing}")
     with ProcessPoolExecutor(2) as pool:
-        both = {data: pool.map(tried, names, [task] * len(names)) for data, task in TASKS.items()}
+        both = {
+            data: pool.map(find_best_run, names, [task] * len(names))
+            for data, task in TASKS.items()
+        }
         runs = {data: dict(zip(names, some, strict=True)) for data, some in both.items()}
         own = [{data: some[name] for data, some in runs.items()} for name in names]
         beside = [
-            {data: [some[y] for y in yardsticks(name) if y != name] for data, some in runs.items()}
+            {
+                data: [some[y] for y in get_baselines(name) if y != name]
+                for data, some in runs.items()
+            }
             for name in names
         ]
         list(pool.map(draw_picture, own, beside, [folder / f"{name}.png" for name in names]))

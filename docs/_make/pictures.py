@@ -19,15 +19,17 @@ WIDE = 7.2  # inches
 ARROW = {"arrowstyle": "-|>", "shrinkA": 0, "shrinkB": 0, "lw": 1}
 
 
-def few(method: str, seconds: float, speeds: str = "[1.0, 1.6, 2.7]", **more: Any) -> Any:
-    """A short run whose every job can be seen."""
+def run_three_workers(
+    method: str, seconds: float, speeds: str = "[1.0, 1.6, 2.7]", **more: Any
+) -> Any:
+    """Return a run of three workers that is short enough to draw every job."""
     task = "least-squares(workers=3, noise=0.1)"
     fleet = {"workers": 3, "speeds": speeds}
     return offbeat.run(task, method, fleet, stop={"seconds": seconds}, **more)
 
 
-def bars(axes: plt.Axes, trace: np.ndarray, label: Callable[[np.void], str]) -> None:
-    """Jobs as bars, a lane a worker."""
+def draw_jobs(axes: plt.Axes, trace: np.ndarray, label: Callable[[np.void], str]) -> None:
+    """Draw jobs as bars, with one lane per worker."""
     read = ("worker", "start_s", "end_s")
     for row, worker, start, end in zip(trace, *(column(trace, key) for key in read), strict=True):
         colour = COLOURS[int(worker)]
@@ -35,8 +37,8 @@ def bars(axes: plt.Axes, trace: np.ndarray, label: Callable[[np.void], str]) -> 
         axes.text((start + end) / 2, worker, label(row), ha="center", va="center", color=GROUND)
 
 
-def lanes(axes: plt.Axes, names: list[str], seconds: float) -> None:
-    """Names of the lanes, and time below them."""
+def label_lanes(axes: plt.Axes, names: list[str], seconds: float) -> None:
+    """Label the lanes and the time axis."""
     axes.set(xlim=(0, seconds), ylim=(len(names) - 0.5, -0.6), xlabel="virtual seconds")
     axes.set_yticks(range(len(names)), names)
     axes.tick_params(axis="y", length=0)
@@ -45,20 +47,20 @@ def lanes(axes: plt.Axes, names: list[str], seconds: float) -> None:
 
 def virtual_time(panels: Panels) -> None:
     """Each arrival is an event; the clock jumps from one to the next."""
-    trace = few("pure", 7).trace
+    trace = run_three_workers("pure", 7).trace
     with panel(panels, WIDE, 2.4) as axes:
-        bars(axes, trace, lambda row: "")
+        draw_jobs(axes, trace, lambda row: "")
         for time, worker, step in zip(
             *(column(trace, key) for key in ("time_s", "worker", "step")), strict=True
         ):
             axes.plot([time, time], [worker, 3], color=COLOURS[int(worker)], lw=0.8)
             axes.text(time, 3.12, f"{step + 1:.0f}", ha="center", va="top")
-        lanes(axes, ["worker 0", "worker 1", "worker 2", "step"], 7.3)
+        label_lanes(axes, ["worker 0", "worker 1", "worker 2", "step"], 7.3)
 
 
 def staleness(panels: Panels) -> None:
     """One job's staleness, and the histogram of a run's."""
-    trace = few("pure", 9.5).trace
+    trace = run_three_workers("pure", 9.5).trace
     slow = trace[column(trace, "worker") == 2][1]
     read, step = (int(column(slow[None], key)[0]) for key in ("read_step", "step"))
     with panel(panels) as axes:
@@ -80,10 +82,10 @@ def staleness(panels: Panels) -> None:
 
 def versions(panels: Panels) -> None:
     """A job carries the model of its assignment, however long it waits in its worker's queue."""
-    trace = few("random", 16, seed=1).trace
+    trace = run_three_workers("random", 16, seed=1).trace
     times = np.r_[0.0, column(trace, "time_s")]
     with panel(panels, WIDE, 2.2) as axes:
-        bars(axes, trace, lambda row: f"{column(row[None], 'read_step')[0]:.0f}")
+        draw_jobs(axes, trace, lambda row: f"{column(row[None], 'read_step')[0]:.0f}")
         for row in trace:
             worker, read, start = (
                 column(row[None], key)[0] for key in ("worker", "read_step", "start_s")
@@ -94,27 +96,27 @@ def versions(panels: Panels) -> None:
             )
             axes.plot([given, start], [above] * 2, color=COLOURS[int(worker)], lw=1.2)
             axes.plot(given, above, ".", color=COLOURS[int(worker)])
-        lanes(axes, ["worker 0", "worker 1", "worker 2"], 16)
+        label_lanes(axes, ["worker 0", "worker 1", "worker 2"], 16)
 
 
 def gossip_round(panels: Panels) -> None:
-    """Who waits for whom in synchronous gossip, and nobody in asynchronous."""
+    """Draw the waiting in synchronous gossip beside asynchronous gossip."""
     for mode in ("synchronous", "asynchronous"):
-        trace = few("dsgd", 9.5, topology="path", mode=mode).trace
+        trace = run_three_workers("dsgd", 9.5, topology="path", mode=mode).trace
         with panel(panels, 3.7, 2.1) as axes:
-            bars(axes, trace[column(trace, "end_s") <= 9.5], lambda row: "")
+            draw_jobs(axes, trace[column(trace, "end_s") <= 9.5], lambda row: "")
             if mode == "synchronous":
                 for time, node in zip(column(trace, "end_s"), column(trace, "worker"), strict=True):
                     for other in {node - 1, node + 1} & {0, 1, 2}:
                         towards = np.sign(other - node)
                         ends = (time, other - 0.34 * towards), (time, node + 0.34 * towards)
                         axes.annotate("", *ends, arrowprops=ARROW | {"color": SOFT, "lw": 0.7})
-            lanes(axes, ["node 0", "node 1", "node 2"], 9.6)
+            label_lanes(axes, ["node 0", "node 1", "node 2"], 9.6)
             axes.set_title(mode)
 
 
 def neighbours(panels: Panels) -> None:
-    """What two ends of a link know of each other, three ways."""
+    """Draw the three ways in which nodes store their neighbours' state."""
     ways = {
         "one shared copy": ("h_j", "h_i", "sum of w h"),
         "one copy per link": ("h_ij", "h_ij", "both ends keep both"),
@@ -135,7 +137,7 @@ def neighbours(panels: Panels) -> None:
 
 
 def bytes_sent(panels: Panels) -> None:
-    """What a message costs, and what it buys."""
+    """Draw the message sizes of compressors, and the loss against traffic."""
     x = np.random.default_rng(0).standard_normal(1_000_000).astype(np.float32)
     texts = ("identity", "bf16", "natural", "qsgd(16)", "quantile(2)", "scaled-sign", "topk(0.01)")
     sizes = [
@@ -160,7 +162,7 @@ def bytes_sent(panels: Panels) -> None:
 
 
 def replay(panels: Panels) -> None:
-    """A run and its replay lie on each other."""
+    """Draw a trace, and the identical losses of its run and its replay."""
     with tempfile.TemporaryDirectory() as place:
         options = {"stop": {"steps": 400}, "folder": Path(place) / "run", "seed": 1}
         first = offbeat.run("logistic:digits", "pure(lr=0.5)", "6 lognormal(1.0)", **options)
@@ -169,8 +171,8 @@ def replay(panels: Panels) -> None:
     if not np.array_equal(first.x, again.x):
         raise AssertionError("a replay differs from its run")
     with panel(panels) as axes:
-        bars(axes, trace[column(trace, "end_s") < 12], lambda row: "")
-        lanes(axes, [f"worker {worker}" for worker in range(6)], 12)
+        draw_jobs(axes, trace[column(trace, "end_s") < 12], lambda row: "")
+        label_lanes(axes, [f"worker {worker}" for worker in range(6)], 12)
         axes.set_title("trace.jsonl: start and end of each job")
     with panel(panels) as axes:
         axes.plot(first.column("time_s"), first.column("loss"), color=COLOURS[4], lw=5, label="run")
@@ -180,7 +182,7 @@ def replay(panels: Panels) -> None:
 
 
 def partitions(panels: Panels) -> None:
-    """Who has how many of which class."""
+    """Draw the samples per class and worker under four partitions."""
     for at, text in enumerate(("iid", "classes(2)", "dirichlet(0.3)", "quantity(0.5)")):
         with panel(panels) as axes:
             bubbles(axes, logistic("digits", partition=text).held(), color=COLOURS[at])

@@ -11,40 +11,35 @@ import msgspec
 import numpy as np
 import typer
 
-from offbeat.runtime.base.errors import OffbeatError
-from offbeat.runtime.commands.cli import LISTS, app
-from offbeat.runtime.protocol import messages, wire
+from offbeat.core.errors import OffbeatError
+from offbeat.runtime.cli.commands import LISTS, app
+from offbeat.runtime.engines.zmq.protocol import messages, wire
 from offbeat.workers.tasks import quadratic
 from offbeat.workers.work import Gradient
 
 
-def cell(text: str) -> str:
-    """Text that can stand in a table."""
-    return text.replace("|", "\\|")
+def escape(text: str) -> str:
+    """Return text that is safe in a cell of a Markdown table."""
+    return " ".join(text.split()).replace("|", "\\|").replace("``", "`")
 
 
 def named() -> str:
-    """Each family of parts: name, options and defaults, what it is."""
-    parts = []
+    """Return a table for each family of built-in parts: name, options and description."""
+    lines = []
     for family, registry in LISTS.items():
-        if family != "algorithms":
-            rows = [
-                f"| `{name}` | {f'`{cell(given)}`' if given else ''} | {cell(about)} |"
-                for name, given, about in registry.describe()
-            ]
-            parts += [
-                f"## {family.capitalize()}",
-                "",
-                "| Name | Options | Description |",
-                "|---|---|---|",
-                *rows,
-                "",
-            ]
-    return "\n".join(parts)
+        if family == "algorithms":
+            continue
+        lines += [f"## {family.capitalize()}", ""]
+        lines += ["| Name | Options | Description |", "|---|---|---|"]
+        for name, options, summary in registry.describe():
+            shown = f"`{escape(options)}`" if options else ""
+            lines.append(f"| `{name}` | {shown} | {escape(summary)} |")
+        lines.append("")
+    return "\n".join(lines)
 
 
-def said_of_fields(struct: type) -> dict[str, str]:
-    """The text under each field of a class."""
+def read_field_docstrings(struct: type) -> dict[str, str]:
+    """Return the docstring under each field of a class."""
     (node,) = ast.parse(inspect.getsource(struct)).body
     body = node.body
     return {
@@ -54,70 +49,72 @@ def said_of_fields(struct: type) -> dict[str, str]:
     }
 
 
-def kind_of(hint: Any) -> str:
-    """What a field is in msgpack."""
+def describe_type(hint: Any) -> str:
+    """Return the msgpack type of a field's annotation."""
     if get_origin(hint) is Annotated:
-        return kind_of(get_args(hint)[0])
+        return describe_type(get_args(hint)[0])
     if get_origin(hint) is tuple:
-        return f"array of {kind_of(get_args(hint)[0])}"
+        return f"array of {describe_type(get_args(hint)[0])}"
     if inner := get_args(hint):
-        kinds = [kind_of(one) for one in inner] if not isinstance(inner[0], str) else inner
+        kinds = [describe_type(one) for one in inner] if not isinstance(inner[0], str) else inner
         return " or ".join(f"`{one}`" if isinstance(inner[0], str) else one for one in kinds)
     known = {int: "int", str: "str", float: "float", bool: "bool", bytes: "bin", bytearray: "bin"}
     return known.get(hint, "nil" if hint is type(None) else hint.__name__)
 
 
 def fields(struct: type[msgspec.Struct]) -> list[str]:
-    """A row a field, in their order on the wire."""
-    hints, said = get_type_hints(struct, include_extras=True), said_of_fields(struct)
-    return [
-        f"| {at} | `{name}` | {cell(kind_of(hints[name]))} | {cell(said.get(name, ''))} |"
-        for at, name in enumerate(struct.__struct_fields__)
-    ]
+    """Return one table row per field of a struct, in wire order."""
+    hints, descriptions = get_type_hints(struct, include_extras=True), read_field_docstrings(struct)
+    rows = []
+    for index, name in enumerate(struct.__struct_fields__):
+        kind = escape(describe_type(hints[name]))
+        rows.append(f"| {index} | `{name}` | {kind} | {escape(descriptions.get(name, ''))} |")
+    return rows
 
 
 def header() -> str:
-    """The header, and what it says of an array."""
+    """Return the tables of the message header and of an array descriptor."""
     head = ["| Index | Field | msgpack type | Meaning |", "|---|---|---|---|"]
     return "\n".join([*head, *fields(wire.Header), "", "An array:", "", *head, *fields(wire.Array)])
 
 
-def spoken(kinds: Iterable[tuple[str, wire.Kind]]) -> str:
-    """Each kind of message: the fields of its body, its arrays."""
+def tabulate_kinds(kinds: Iterable[tuple[str, wire.Kind]]) -> str:
+    """Return a table of message kinds, with their fields and arrays."""
     rows = ["| Kind | Body | Arrays | Meaning |", "|---|---|---|---|"]
     for name, kind in kinds:
         hints = get_type_hints(kind.body, include_extras=True)
-        body = ", ".join(f"`{key}` {kind_of(hints[key])}" for key in kind.body.__struct_fields__)
+        body = ", ".join(
+            f"`{key}` {describe_type(hints[key])}" for key in kind.body.__struct_fields__
+        )
         arrays = ", ".join(f"`{one}`" for one in kind.arrays if not one.isdecimal() or one == "0")
         about = " ".join((kind.body.__doc__ or "").split())
-        more = "".join(f" `{key}`: {text}" for key, text in said_of_fields(kind.body).items())
-        rows.append(f"| `{name}` | {body} | {arrays} | {cell(about + more)} |")
+        more = "".join(
+            f" `{key}`: {text}" for key, text in read_field_docstrings(kind.body).items()
+        )
+        rows.append(f"| `{name}` | {body} | {arrays} | {escape(about + more)} |")
     return "\n".join(rows)
 
 
 def server_kinds() -> str:
-    """What a server and its workers say."""
+    """Return the table of messages between a server and its workers."""
     kinds = messages.of_work(quadratic(8), np.zeros(8, np.float32), Gradient())
-    return spoken((kinds | messages.LOOP_KINDS).items())
+    return tabulate_kinds((kinds | messages.LOOP_KINDS).items())
 
 
 def peer_kinds() -> str:
-    """What peers say."""
-    return spoken(messages.spoken(np.zeros(8, np.float32)).items())
+    """Return the table of messages between gossip peers."""
+    return tabulate_kinds(messages.spoken(np.zeros(8, np.float32)).items())
 
 
 def limits() -> str:
-    """The limits of the wire, by their names."""
-    names = ("VERSION", "MOST_HEADER", "MOST_ARRAYS", "MOST_NAME", "MOST_RANK")
-    rows = [
-        f"| `{name}` | {getattr(wire, name):,} |"
-        for name in (*names, "INLINE_BYTES", "PIECE_BYTES")
-    ]
+    """Return the table of the wire format's numeric constants."""
+    constants = {name: value for name, value in vars(wire).items() if name.isupper()}
+    rows = [f"| `{name}` | {value:,} |" for name, value in constants.items() if type(value) is int]
     return "\n".join(["| Limit | Value |", "|---|---|", *rows])
 
 
 def exits() -> str:
-    """What the command line returns for each error."""
+    """Return the table of errors and their exit codes."""
 
     def below(error: type) -> Iterable[type]:
         for one in error.__subclasses__():
@@ -126,14 +123,14 @@ def exits() -> str:
 
     kinds = [one for one in below(OffbeatError) if one.__module__ == "offbeat"]
     rows = [
-        f"| {one.exit_code} | `offbeat.{one.__name__}` | {one.__doc__.splitlines()[0]} |"
+        f"| {one.exit_code} | `offbeat.{one.__name__}` | {escape(one.__doc__.splitlines()[0])} |"
         for one in sorted(kinds, key=lambda one: one.exit_code)
     ]
     return "\n".join(["| Exit code | Error | Meaning |", "|---|---|---|", *rows])
 
 
 def commands() -> str:
-    """Every command, its arguments and options."""
+    """Return a section for every command, with its arguments and options."""
     parts = []
 
     def add(command: Any, name: str) -> None:
@@ -144,7 +141,7 @@ def commands() -> str:
         given = [one for one in command.params if one.name != "help" and not one.hidden]
         rows = [
             f"| `{', '.join(one.opts) if one.param_type_name == 'option' else one.name}` "
-            f"| {cell(one.help or '')} |"
+            f"| {escape(one.help or '')} |"
             for one in given
         ]
         parts.extend(
@@ -172,5 +169,5 @@ def exports(module_name: str) -> str:
         value = getattr(module, name)
         if inspect.isclass(value) or inspect.isfunction(value):
             summary = (inspect.getdoc(value) or "").partition("\n")[0]
-            rows.append(f"| `{name}` | {cell(summary.replace('``', '`'))} |")
+            rows.append(f"| `{name}` | {escape(summary)} |")
     return "\n".join(["| Name | Summary |", "|---|---|", *rows])

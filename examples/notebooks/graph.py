@@ -1,10 +1,9 @@
 # %% [markdown]
 """
-# Gossip over my graph
+# Gossip on a custom graph
 
-In Florence around 1430, families dealt with those they had married into. Let each know a class or
-two of the digits, and learn all ten from its relatives. There is no server: what one family knows
-reaches another through those between.
+The graph is the marriage network of Florentine families around 1430. Each family is a node with one
+or two digit classes, and learns the others by gossip with its neighbours.
 """
 
 # %%
@@ -22,7 +21,7 @@ rounds = 300
 
 # %%
 def gap(graph):
-    """A round leaves at most 1 - gap of the differences between the nodes."""
+    """Return the spectral gap: one round leaves at most 1 - gap of the nodes' disagreement."""
     return spectral_gap(from_networkx(graph).matrix())
 
 
@@ -30,33 +29,32 @@ print(f"{len(florence)} families, {florence.size()} marriages, spectral gap {gap
 
 # %% [markdown]
 """
-**Which marriage would help most?** Any graph of networkx will do. Its gap takes a millisecond, so
-all can be tried:
+**Which new edge would help most?** A spectral gap takes a millisecond to compute, so we try all.
 """
 
 
 # %%
-def wed(link):
-    """Florence with one marriage more."""
+def add_link(link):
+    """Return the graph with one more edge."""
     graph = florence.copy()
     graph.add_edge(*link)
     return graph
 
 
-link = max(nx.non_edges(florence), key=lambda link: gap(wed(link)))
-print(f"{' and '.join(sorted(link))}: spectral gap {gap(wed(link)):.3f}")
+link = max(nx.non_edges(florence), key=lambda link: gap(add_link(link)))
+print(f"{' and '.join(sorted(link))}: spectral gap {gap(add_link(link)):.3f}")
 
 # %% [markdown]
 """
-**What is it worth?** With D-SGD each averages its model with its neighbours'. The new link brings
-the models a little closer together. Gradient tracking, `dsgt`, also sends an estimate of
-everybody's mean gradient, and needs no wedding.
+**How much does it help?** Under D-SGD, the new edge brings the nodes' models a little closer
+together. Gradient tracking, `dsgt`, also sends an estimate of the average gradient, and does better
+without it.
 """
 
 
 # %%
 def gossip(method, graph):
-    """A run in which each family has its own data, and its own model."""
+    """Run a method on a graph, with non-IID data."""
     task = "logistic(digits, partition=sorted, batch=16, l2=0.001)"
     settings = {"stop": {"steps": rounds}, "record": {"nodes": True}, "progress": False}
     return offbeat.run(task, f"{method}(lr=0.3)", len(graph), graph, **settings)
@@ -64,19 +62,19 @@ def gossip(method, graph):
 
 runs = {
     "dsgd": gossip("dsgd", florence),
-    "dsgd, one link more": gossip("dsgd", wed(link)),
+    "dsgd, one link more": gossip("dsgd", add_link(link)),
     "dsgt": gossip("dsgt", florence),
 }
 for name, run in runs.items():
     plt.plot(run.column("step"), run.column("consensus"), label=name)
 plt.xlabel("rounds")
-plt.title("how far the families' models are apart")
+plt.title("consensus distance")
 plt.legend()
 plt.show()
 
 # %% [markdown]
 """
-Who has few relatives, or distant ones, knows less. This is each family's own loss at the end:
+Poorly connected nodes learn less. This is the final loss of each node's own model:
 """
 
 # %%

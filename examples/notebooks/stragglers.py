@@ -1,9 +1,9 @@
 # %% [markdown]
 """
-# Which method copes with my stragglers?
+# Which method copes with stragglers?
 
-Sixteen workers have a class or two of the digits each. Most need about a second for a gradient,
-two of them ten times as long. Who waits for whom, and what does it cost?
+Sixteen workers have one or two digit classes each. Most take about a second per gradient, and two
+take ten times as long.
 """
 
 # %%
@@ -16,22 +16,22 @@ task = "logistic(digits, partition=sorted, batch=16, l2=0.001)"
 fleet = offbeat.Fleet(workers=16, speeds="lognormal(0.5)", stragglers="2x10")
 
 # %% tags=["parameters"]
-seconds = 400  # of the workers' time, which is emulated: it takes none of yours
+seconds = 400  # simulated
 
 # %% [markdown]
 """
-* `minibatch` waits for everybody in every step.
-* `pure` gives the next job to whoever is done.
-* `shuffled` has everybody do one job in turn, without a barrier.
-* `rescaled` never waits, but weighs each step by how seldom its worker comes.
+* `minibatch` waits for all workers in every step.
+* `pure` gives the next job to the worker that has just finished.
+* `shuffled` assigns jobs in shuffled order, without a barrier.
+* `rescaled` never waits, and takes larger steps for slow workers.
 
-Each gets the step size that suits it best.
+Each gets its best learning rate.
 """
 
 
 # %%
 def best(method):
-    """The run of ``method`` that ends lowest."""
+    """Return the run of ``method`` with the lowest final loss."""
     settings = {"stop": {"seconds": seconds}, "seed": 1, "progress": False}
     rates = 0.02, 0.05, 0.2
     runs = [offbeat.run(task, f"{method}(lr={lr})", fleet, **settings) for lr in rates]
@@ -53,8 +53,8 @@ for run in runs:
 
 # %% [markdown]
 """
-`pure` never waits, and ends too high: it minimises a mean in which fast workers count more. This is
-how many jobs each worker did:
+`pure` never waits, but ends at a higher loss, because fast workers count more in its objective.
+These are the numbers of jobs per worker:
 """
 
 # %%
@@ -66,5 +66,5 @@ plt.show()
 
 # %% [markdown]
 """
-For your own fleet, change one line: `speeds="trace('times.csv')"` takes measured times.
+For your own fleet, change one line: `speeds="trace('times.csv')"` uses measured times.
 """
