@@ -57,7 +57,7 @@ def step_size(rows: Rows) -> list[Claim]:
     for method, power in expected.items():
         rates = values(rows, "algorithm.lr")
         floors = [middle(rows, "floor", algorithm=method, algorithm__lr=lr) for lr in rates]
-        fit = fits.slope(rates, floors)
+        fit = fits.fit_slope(rates, floors)
         assert fit is not None
         close = abs(fit["slope"] - power) < 0.15
         made.append(Claim("step_size", f"{method}: error ~ lr^{power}", told(fit), close))
@@ -135,7 +135,7 @@ def gap_law(rows: Rows) -> dict[str, Any] | None:
     """
     least = max((r["gap"] for r in rows if not r["steps_to_target"]), default=0.0)
     marks = [r for r in rows if r["gap"] > least]
-    return fits.slope([r["gap"] for r in marks], [r["steps_to_target"] for r in marks])
+    return fits.fit_slope([r["gap"] for r in marks], [r["steps_to_target"] for r in marks])
 
 
 def told(fit: dict[str, Any] | None) -> str:
@@ -244,7 +244,7 @@ def error_feedback(rows: Rows) -> list[Claim]:
         for name in values(rows, "work.feedback")
     }  # fmt: skip
     for name, floors in left.items():
-        found = [fits.slope(noises, line) for line in floors]
+        found = [fits.fit_slope(noises, line) for line in floors]
         exact = name not in ("none", "ef14")
         power = 2 if exact else 0
         close = all(fit is not None and abs(fit["slope"] - power) < 0.2 for fit in found)
@@ -266,7 +266,7 @@ def noise_laws(rows: Rows) -> list[Claim]:
     noises = values(rows, "task.noise")
     for name, power in zip(values(rows, "work.compressor"), (2, 2, 1), strict=True):
         floors = [middle(rows, "floor", work__compressor=name, task__noise=s) for s in noises]
-        fit = fits.slope(noises, floors)
+        fit = fits.fit_slope(noises, floors)
         assert fit is not None
         close = abs(fit["slope"] - power) < 0.15
         made.append(Claim("noise_laws", f"{name}: loss ~ noise^{power}", told(fit), close))
@@ -338,7 +338,7 @@ def conditioned_graphs(rows: Rows) -> list[Claim]:
     }  # fmt: skip
     for method in methods:
         power = 1.0 if method.startswith("dsgt") else 0.5
-        fit = fits.slope(conditions, needed["quadratic", method].tolist())
+        fit = fits.fit_slope(conditions, needed["quadratic", method].tolist())
         close = fit is not None and abs(fit["slope"] - power) < 0.15
         said = f"{method}: rounds ~ condition^{power:g}, where the mean is as badly conditioned"
         made.append(Claim("conditioned_graphs", said, told(fit), close))
@@ -474,7 +474,7 @@ def main() -> None:
         folder = Path(options.out) / place
         began_s = time.perf_counter()
         cells = study.run(made, folder, jobs=options.jobs)
-        rows = table.rows(made, cells)
+        rows = table.build_rows(made, cells)
         table.write(rows, folder / "results.csv")
         wall_s = time.perf_counter() - began_s
         failed = sum(row["error"] is not None for row in rows)

@@ -11,7 +11,7 @@ from drawing import COLOURS, GROUND, INK, SOFT, Panels, panel
 
 import offbeat
 from offbeat.algorithms.compression import COMPRESSORS
-from offbeat.runtime.api.plots import bubbles
+from offbeat.runtime.api.plots import draw_class_counts
 from offbeat.runtime.run.records import column
 from offbeat.workers.tasks import logistic
 
@@ -185,7 +185,7 @@ def partitions(panels: Panels) -> None:
     """Draw the samples per class and worker under four partitions."""
     for at, text in enumerate(("iid", "classes(2)", "dirichlet(0.3)", "quantity(0.5)")):
         with panel(panels) as axes:
-            bubbles(axes, logistic("digits", partition=text).held(), color=COLOURS[at])
+            draw_class_counts(axes, logistic("digits", partition=text).held(), color=COLOURS[at])
             axes.set(title=text)
 
 

@@ -21,9 +21,9 @@ from offbeat.core.errors import ConfigError, Diverged, StorageError, nearest
 from offbeat.core.logs import log, tell
 from offbeat.core.registry import plain
 from offbeat.runtime.api.launch import Progress, loop
-from offbeat.runtime.api.plots import called
+from offbeat.runtime.api.plots import label_runs
 from offbeat.runtime.api.result import Result
-from offbeat.runtime.api.shown import shown
+from offbeat.runtime.api.shown import open_progress
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.engines import ENGINES, Engine, Zmq
 from offbeat.runtime.experiment.experiment import (
@@ -172,7 +172,7 @@ def run(
     several = {key: [given[key]] for key in SEVERAL if key in given}  # of which this run has one
     (experiment,) = from_table(given | several)
     place = None if folder is None else Path(folder)
-    with shown(progress, called([experiment])[0]) as told:
+    with open_progress(progress, label_runs([experiment])[0]) as told:
         result = execute(experiment, place, callbacks=callbacks, progress=told)
     # Studies and the command line mark it in their tables instead.
     if warning := describe_divergence(row.get("loss") for row in result.rows):
@@ -292,7 +292,7 @@ def resume(
     if overrides or engine is not None or changed:
         keep_old_files(folder)
         _record(experiment, folder)
-    with shown(progress, folder.name) as done:
+    with open_progress(progress, folder.name) as done:
         return _finish(loop(experiment, folder, done), folder, told, state, notes, changed)
 
 

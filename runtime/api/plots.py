@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from offbeat.core.errors import ConfigError, StorageError, extra
 from offbeat.core.names import replace_unprintable
 from offbeat.core.registry import Spec, told_apart
-from offbeat.runtime.api.scenes import places
+from offbeat.runtime.api.scenes import place_nodes
 from offbeat.runtime.api.trace_summary import COMMUNICATE, COMPUTE, QUEUE, summarize_timeline
 from offbeat.runtime.experiment.metrics import LOWER, describe
 from offbeat.runtime.experiment.splits import get_splits, merge_splits
@@ -51,13 +51,13 @@ LANES = (  # of a timeline: name, kind, colour, and where from a worker's middle
 )
 UNLIKE = 5.0  # ratio of run lengths from which their axis is logarithmic
 NODES_DRAWN = 200  # of a topology; beyond, its degrees and eigenvalues
-INSIDE = 4  # entries of a legend that fits in beside the curves
+MAX_INSIDE_LEGEND = 4  # entries of a legend that fits in beside the curves
 SPECTRUM_DRAWN = 2000  # nodes
 ROUNDS_DRAWN = 32
 STRIP = 8  # rounds a row
 
 
-def blank(size: tuple[float, float]) -> Any:
+def new_figure(size: tuple[float, float]) -> Any:
     """A figure of that size in inches, which no window and no notebook's settings know of."""
     figures = extra("matplotlib.figure", "report", "a picture")
     return figures.Figure(figsize=size, layout="constrained")
@@ -91,7 +91,7 @@ def label_legend(name: str) -> str:
     return f" {name}" if name.startswith("_") else name
 
 
-def save(figure: Any, path: Path, dpi: int = 130) -> Path:
+def save_figure(figure: Any, path: Path, dpi: int = 130) -> Path:
     """Write ``path``, whose ending says the format."""
     keep_text_literal(figure)
     try:
@@ -104,24 +104,26 @@ def save(figure: Any, path: Path, dpi: int = 130) -> Path:
     return path
 
 
-def picture(results: Sequence[Any], path: str | Path, labels: Sequence[str] | None = None) -> Path:
+def write_overview(
+    results: Sequence[Any], path: str | Path, labels: Sequence[str] | None = None
+) -> Path:
     """Draw some ``Result``s together and write ``path``."""
-    return save(drawn(results, labels), Path(path))
+    return save_figure(draw_overview(results, labels), Path(path))
 
 
-def drawn(results: Sequence[Any], labels: Sequence[str] | None = None) -> Any:
+def draw_overview(results: Sequence[Any], labels: Sequence[str] | None = None) -> Any:
     """The figure of some ``Result``s."""
-    names = list(labels or called([result.experiment for result in results]))
+    names = list(labels or label_runs([result.experiment for result in results]))
     shown = [r for r in results if any(map(len, r.read_trace_chunks()))]
     shown = shown[:TIMELINES] if len(shown) <= TIMELINES else []
     rows = (len(shown) + 1) // 2
     gossip = all(result.experiment.topology is not None for result in results)
     across = GOSSIP_AXES if gossip else AXES
-    lines = _lines(results)
+    lines = _style_runs(results)
     width = 15 if gossip else 11
     curves = ["loss", *(key for key in TEST_CURVES if any(key in r.final for r in results))]
     splits = merge_splits(get_splits(result.experiment) for result in results)
-    figure = blank((width, 3.6 + 2.6 * (len(curves) - 1) + 2.1 * rows))
+    figure = new_figure((width, 3.6 + 2.6 * (len(curves) - 1) + 2.1 * rows))
     heights = [1.7 + 1.25 * (len(curves) - 1), rows]
     parts: Any = [figure] if not rows else figure.subfigures(2, 1, height_ratios=heights)
     panels = parts[0].subplots(len(curves), len(across), squeeze=False)
@@ -139,14 +141,14 @@ def drawn(results: Sequence[Any], labels: Sequence[str] | None = None) -> Any:
             axes.set_xscale("log", nonpositive="mask")  # not from the start, which is at 0
         axes.set(xlabel=_seconds(label, results), ylabel=metric.label if at == 0 else "")
         axes.grid(alpha=0.25)
-    legend(parts[0], panels[0, -1])
+    add_legend(parts[0], panels[0, -1])
     found = (
         summarize_timeline(r.read_trace_chunks, r.experiment.fleet.workers, gossip) for r in shown
     )
     scenes = [scene for scene in found if scene is not None]
     for at, (result, scene) in enumerate(zip(shown, scenes, strict=True)):
         axes = parts[1].add_subplot(rows, 2, at + 1)
-        lanes(axes, scene, min(one["until_s"] for one in scenes))
+        draw_timeline(axes, scene, min(one["until_s"] for one in scenes))
         busy = f"{names[list(results).index(result)]}: busy {result.final['busy']:.0%}"
         axes.set_title(busy, fontsize=9, loc="left")
         axes.set_xlabel(_seconds("virtual seconds", [result]))
@@ -157,7 +159,7 @@ def drawn(results: Sequence[Any], labels: Sequence[str] | None = None) -> Any:
     return figure
 
 
-def called(experiments: Sequence["Experiment"]) -> list[str]:
+def label_runs(experiments: Sequence["Experiment"]) -> list[str]:
     """What each run is called: its method, and what else differs."""
     columns = [told_apart([_spec(e.algorithm) for e in experiments])]
     if all(e.topology is not None for e in experiments):
@@ -186,10 +188,10 @@ def _describe_factory(factory: Any) -> Spec:
     return Spec(options.pop("name", ""), options)
 
 
-def legend(figure: Any, axes: Any) -> None:
+def add_legend(figure: Any, axes: Any) -> None:
     """Name the lines of ``axes`` within it, or, where they are many, beside all of ``figure``."""
     handles, names = axes.get_legend_handles_labels()
-    if len(names) <= INSIDE:
+    if len(names) <= MAX_INSIDE_LEGEND:
         axes.legend(frameon=False)
     else:
         whole = axes.get_figure(root=True)
@@ -197,7 +199,7 @@ def legend(figure: Any, axes: Any) -> None:
         figure.legend(handles, names, frameon=False, fontsize=8, loc="outside right upper")
 
 
-def _lines(results: Sequence[Any]) -> list[dict[str, Any]]:
+def _style_runs(results: Sequence[Any]) -> list[dict[str, Any]]:
     """A colour for each method, a dash for each topology and mode."""
     methods = [
         f"{r.experiment.algorithm.spec or id(r)} {_describe_factory(r.experiment.optimizer)} "
@@ -209,15 +211,15 @@ def _lines(results: Sequence[Any]) -> list[dict[str, Any]]:
         for r in results
     ]
     colours, dashes = list(dict.fromkeys(methods)), list(dict.fromkeys(places))
-    return styles(
+    return choose_line_styles(
         [(colours.index(m), dashes.index(p)) for m, p in zip(methods, places, strict=True)]
     )
 
 
-def styles(lines: Sequence[tuple[int, int]]) -> list[dict[str, Any]]:
+def choose_line_styles(lines: Sequence[tuple[int, int]]) -> list[dict[str, Any]]:
     """How to draw lines by (number of the colour, number of the dash), no two of them alike.
 
-    >>> len({str(style) for style in styles([(c, d) for c in range(16) for d in range(6)])})
+    >>> len({str(style) for style in choose_line_styles([(c, d) for c in range(16) for d in range(6)])})
     96
     """
     rows = max((dash for _, dash in lines), default=0) + 1
@@ -234,7 +236,7 @@ def _seconds(label: str, results: Sequence[Any]) -> str:
     return label.removeprefix("virtual ") if results[0].experiment.real else label
 
 
-def lanes(axes: Any, one: dict[str, Any], until_s: float) -> None:
+def draw_timeline(axes: Any, one: dict[str, Any], until_s: float) -> None:
     """Who computed when, of ``scenes.timeline``: jobs are shaded in turn, who waits is empty."""
     for name, kind, colour, place, height in LANES:
         axes.plot([], [], color=COLOURS[colour], lw=5, label=name)
@@ -262,7 +264,7 @@ def draw_topology(topology: "Topology", path: Path, rounds: int = 8) -> Path:
     rows, columns = (1, 2) if large else (-(-shown // STRIP), min(shown, STRIP))
     side = 4.5 if max(rows, columns) <= 2 else 2.6
     size = side * columns, side * rows
-    figure = blank(size)
+    figure = new_figure(size)
     grid = figure.subplots(rows, columns, squeeze=False)
     if large:
         _degrees(grid[0, 0], topology)
@@ -278,7 +280,7 @@ def draw_topology(topology: "Topology", path: Path, rounds: int = 8) -> Path:
     figure.suptitle(
         title + (f", {topology.n} nodes: round 0" if large else ""), fontsize=10, wrap=True
     )
-    return save(figure, path)
+    return save_figure(figure, path)
 
 
 def _graph(axes: Any, topology: "Topology", k: int) -> None:
@@ -286,10 +288,10 @@ def _graph(axes: Any, topology: "Topology", k: int) -> None:
     edges = np.array(topology.graph(k).edges, int).reshape(-1, 2)
     weight = np.abs(topology.matrix(k).toarray()[edges[:, 1], edges[:, 0]])
     look = {"directed": topology.directed, "colour": COLOURS[0], "widths": 0.4 + 2 * weight}
-    network(axes, places(topology, k), edges, **look, color=COLOURS[1])
+    draw_network(axes, place_nodes(topology, k), edges, **look, color=COLOURS[1])
 
 
-def network(
+def draw_network(
     axes: Any,
     at: NDArray,
     edges: NDArray,
@@ -316,13 +318,13 @@ def network(
 def draw_partition(held: NDArray, path: Path, title: str = "") -> Path:
     """Draw who has how many samples of which class, ``held [n, C]``, to ``path``."""
     n, classes = held.shape
-    figure = blank((min(2 + 0.3 * n, 14), min(1.4 + 0.3 * classes, 10)))
-    bubbles(figure.subplots(), held, color=COLOURS[0])
+    figure = new_figure((min(2 + 0.3 * n, 14), min(1.4 + 0.3 * classes, 10)))
+    draw_class_counts(figure.subplots(), held, color=COLOURS[0])
     figure.suptitle(title, fontsize=10, wrap=True)
-    return save(figure, path)
+    return save_figure(figure, path)
 
 
-def bubbles(axes: Any, held: NDArray, **look: Any) -> None:
+def draw_class_counts(axes: Any, held: NDArray, **look: Any) -> None:
     """A circle for each worker and class, its area as the number of samples, ``held [n, C]``."""
     n, classes = held.shape
     box = axes.get_window_extent().transformed(axes.figure.dpi_scale_trans.inverted())

@@ -197,9 +197,9 @@ class Result:
 
     def _repr_html_(self) -> str:
         """The curves, where matplotlib is installed, and the final metrics."""
-        from offbeat.runtime.api.shown import page
+        from offbeat.runtime.api.shown import render_result
 
-        return page(self)
+        return render_result(self)
 
     def plot(self, path: str | Path, *others: "Result") -> Path:
         """Write the picture: loss against virtual time and steps, and the workers' timelines.
@@ -208,9 +208,9 @@ class Result:
             path: whose ending says the format.
             others: results to compare this one with.
         """
-        from offbeat.runtime.api.plots import picture
+        from offbeat.runtime.api.plots import write_overview
 
-        return picture([self, *others], path)
+        return write_overview([self, *others], path)
 
     def __str__(self) -> str:
         numbers = {k: v for k, v in self.final.items() if not isinstance(v, list)}

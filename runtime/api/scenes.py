@@ -18,7 +18,7 @@ ARRIVALS = 200  # of an asynchronous run, a frame each
 ROUNDS = 32  # of a sequence without period
 
 
-def assigned(trace: NDArray) -> NDArray:
+def find_assignment_times(trace: NDArray) -> NDArray:
     """``[arrivals]``: when the model that each job of a server's trace started from was made."""
     order = np.argsort(column(trace, "time_s"), kind="stable")
     step, time_s = column(trace, "step")[order], column(trace, "time_s")[order]
@@ -26,7 +26,7 @@ def assigned(trace: NDArray) -> NDArray:
     return np.concatenate([[0.0], time_s])[first]
 
 
-def graphs(
+def describe_graph(
     topology: Topology, metrics: Sequence[dict[str, Any]], trace: NDArray | None
 ) -> dict[str, Any] | None:
     """A graph and its frames; None if it is too large to be drawn.
@@ -80,7 +80,7 @@ def graphs(
     return {
         "n": n,
         "names": names,
-        "at": _on_page(places(topology)),
+        "at": _on_page(place_nodes(topology)),
         "directed": topology.directed,
         "rounds": rounds,
         "frames": frames,
@@ -109,7 +109,7 @@ def _short(values: Iterable[float]) -> list[float]:
     return [float(f"{value:.4g}") for value in values]
 
 
-def places(topology: Topology, k: int = 0) -> NDArray:
+def place_nodes(topology: Topology, k: int = 0) -> NDArray:
     """``[n, 2]``: where nodes are in round ``k``; else on a circle from the top, clockwise."""
     graph, angle = topology.graph(k), 2 * np.pi * np.arange(topology.n) / topology.n
     circle = np.column_stack([np.sin(angle), np.cos(angle)])

@@ -20,23 +20,23 @@ from rich.text import Text
 from offbeat.core.errors import ConfigError
 from offbeat.core.names import replace_unprintable
 from offbeat.runtime.api.launch import Progress
-from offbeat.runtime.api.plots import drawn, keep_text_literal
+from offbeat.runtime.api.plots import draw_overview, keep_text_literal
 from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.experiment.metrics import columns, said
 from offbeat.runtime.experiment.splits import get_splits
 
-AFTER_S = 1.0  # what is over sooner needs none
+BAR_DELAY_S = 1.0  # what is over sooner needs none
 COLUMN_GAP = 2  # characters between the columns of a sheet
-EVERY_S = 0.2  # between two pictures of it in a notebook
+NOTEBOOK_REFRESH_S = 0.2  # between two pictures of it in a notebook
 
 
-def notebook() -> bool:
+def in_notebook() -> bool:
     """Whether a notebook's cell shows what this process displays."""
     shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
     return hasattr(shell, "kernel")
 
 
-class Bar:
+class ProgressBar:
     """Call it with the fraction done; as a context it is gone at the end.
 
     Args:
@@ -45,7 +45,7 @@ class Bar:
     """
 
     def __init__(self, label: str, console: Console | None = None) -> None:
-        self._label, self._next_s = label, time.monotonic() + AFTER_S
+        self._label, self._next_s = label, time.monotonic() + BAR_DELAY_S
         self._cell: Any = None  # of a notebook
         self._console = console or Console(stderr=True)
         self._bar = RichProgress(
@@ -66,8 +66,8 @@ class Bar:
         """So much is done; ``note`` says more of it."""
         if time.monotonic() < self._next_s:
             return
-        if notebook():
-            self._next_s = time.monotonic() + EVERY_S
+        if in_notebook():
+            self._next_s = time.monotonic() + NOTEBOOK_REFRESH_S
             words = f"<progress value={fraction}></progress> {fraction:.0%} {escape(note)}"
             self._draw(f"{escape(self._label)} {words}")
             return
@@ -95,16 +95,16 @@ class Bar:
 
 
 @contextmanager
-def shown(progress: Progress | bool, label: str) -> Iterator[Progress | None]:
-    """What to call with the fraction done: a ``Bar`` where ``progress`` is True."""
+def open_progress(progress: Progress | bool, label: str) -> Iterator[Progress | None]:
+    """What to call with the fraction done: a ``ProgressBar`` where ``progress`` is True."""
     if progress is True:
-        with Bar(label) as bar:
+        with ProgressBar(label) as bar:
             yield bar
     else:
         yield progress or None
 
 
-def sheet(
+def build_table(
     heads: Sequence[str], rows: Iterable[Sequence[str]], words: int = 1, title: str | None = None
 ) -> Table:
     """A table for a terminal; its first ``words`` columns are text, the others numbers."""
@@ -151,7 +151,9 @@ def split_table_to_width(
         groups[-1].append(at)
     selections = [[*range(words), *group] for group in groups]
     return [
-        sheet([heads[at] for at in chosen], [[row[at] for at in chosen] for row in rows], words)
+        build_table(
+            [heads[at] for at in chosen], [[row[at] for at in chosen] for row in rows], words
+        )
         for chosen in selections
     ]
 
@@ -165,21 +167,23 @@ def _break_heading(heading: str) -> str:
     return f"{heading[:at]}\n{heading[at + 1 :]}"
 
 
-def grid(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def render_html_table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """A table in HTML."""
     lines = [("th", heads), *(("td", row) for row in rows)]
     cells = ("".join(f"<{kind}>{escape(one)}</{kind}>" for one in line) for kind, line in lines)
     return f"<table>{''.join(f'<tr>{line}</tr>' for line in cells)}</table>"
 
 
-def page(result: Any) -> str:
+def render_result(result: Any) -> str:
     """A result in HTML: its final metrics as a table, and its curves."""
     titles = columns(result.final, splits=get_splits(result.experiment))
-    table = grid([*titles.values()], [[said(key, result.final[key]) for key in titles]])
+    table = render_html_table(
+        [*titles.values()], [[said(key, result.final[key]) for key in titles]]
+    )
     status = f"{result.reason}, {DIVERGING}" if result.diverging else result.reason
     text = f"<b>{escape(result.name)}</b> ({escape(status)}){table}"
     try:
-        figure = drawn([result])
+        figure = draw_overview([result])
     except ConfigError:  # without matplotlib there is the table
         return text
     keep_text_literal(figure)

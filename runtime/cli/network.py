@@ -16,7 +16,7 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.logs import FORM, telling
 from offbeat.core.toml_files import load_toml
-from offbeat.runtime.api.shown import sheet
+from offbeat.runtime.api.shown import build_table
 from offbeat.runtime.cli.runs import INTERRUPTED, fresh, go_on
 from offbeat.runtime.engines.zmq.hosts import read_hosts
 from offbeat.runtime.engines.zmq.protocol import messages as say
@@ -306,7 +306,7 @@ def _peers(status: dict[str, Any]) -> Table:
         for row in status["neighbours"]
     ]
     heads = ("neighbour", "where", "state", "round", "silent s", "waiting")
-    return sheet(heads, rows, 3, title)
+    return build_table(heads, rows, 3, title)
 
 
 class asking:
@@ -391,4 +391,4 @@ def shown(status: dict[str, Any]) -> Table:
     ]
     heads = ["worker", "node", "where", "state"]
     heads += ["jobs", "jobs/s", "staleness", "train loss", "MB/s"]
-    return sheet(heads, rows, 4, title)
+    return build_table(heads, rows, 4, title)

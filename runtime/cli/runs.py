@@ -15,8 +15,8 @@ from offbeat.core.errors import ComputeError, ConfigError, Diverged, StorageErro
 from offbeat.core.logs import at_terminal
 from offbeat.core.names import replace_unprintable
 from offbeat.runtime.api import api
-from offbeat.runtime.api.plots import called
-from offbeat.runtime.api.shown import Bar, split_table_to_width
+from offbeat.runtime.api.plots import label_runs
+from offbeat.runtime.api.shown import ProgressBar, split_table_to_width
 from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.metrics import columns, said
@@ -88,7 +88,7 @@ def parts_of(folder: Path) -> list[Path]:
 
 def prepare_all(experiments: Sequence[Experiment], folder: Path) -> dict[str, Path]:
     """A folder for each run of a comparison, by label."""
-    labels = called(experiments)
+    labels = label_runs(experiments)
     names = name_folders(labels)
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -158,7 +158,7 @@ def _all(
     diverged: list[str] = []
     for label, part in parts.items():
         try:
-            with Bar(label, console) as progress:
+            with ProgressBar(label, console) as progress:
                 if experiment is not None:
                     result = api.execute(experiment, part, progress=progress, **options)
                 else:
@@ -185,7 +185,7 @@ JOBS = ("lost", "reassigned", "cancelled")
 
 def _report(results: dict[str, api.Result], folder: Path) -> None:
     """The table, the picture, and where things are."""
-    from offbeat.runtime.api.plots import picture
+    from offbeat.runtime.api.plots import write_overview
 
     gossip = any(result.experiment.topology is not None for result in results.values())
     left_out = {"gradients"} | ({"grad_norm", "staleness_max"} if gossip else set())
@@ -215,7 +215,7 @@ def _report(results: dict[str, api.Result], folder: Path) -> None:
         say(f"interrupted; go on with: offbeat resume {folder}")
         raise typer.Exit(INTERRUPTED)
     try:
-        drawn = picture(list(results.values()), folder / "picture.png", list(results))
+        drawn = write_overview(list(results.values()), folder / "picture.png", list(results))
         say(f"picture: {drawn}")
     except ConfigError as error:  # matplotlib is not here; the run is whole without
         say(f"no picture: {error}")

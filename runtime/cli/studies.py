@@ -9,7 +9,7 @@ import typer
 
 from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.api.shown import sheet, split_table_to_width
+from offbeat.runtime.api.shown import build_table, split_table_to_width
 from offbeat.runtime.cli.runs import INTERRUPTED, console, say
 from offbeat.runtime.cli.threads import release_torch_threads
 from offbeat.runtime.experiment.overrides import apply_override
@@ -49,7 +49,7 @@ def study(
 ) -> None:
     """Run the cells of a study that are not done yet; write its table and its report."""
     made = studies.Study.read(file, overrides or [], quick)
-    folder = studied.place(made, out)
+    folder = studied.find_study_folder(made, out)
     before = signal.signal(signal.SIGTERM, _interrupt)
     try:
         found = studied.study(made, folder, jobs=jobs, engine=engine, retry=retry, folders=folders)
@@ -104,7 +104,7 @@ def plan(
     if measure is not None:
         if made.speeds != 1.0:
             raise ConfigError("--measure says how long a step takes; leave speeds out of the fleet")
-        parameters, seconds = plans.measure(measure)
+        parameters, seconds = plans.measure_task(measure)
         say(f"{measure}: {parameters:,} parameters, {seconds:.3g} s a step")
         made = replace(made, speeds=seconds)
     elif made.speeds == 1.0:
@@ -114,10 +114,10 @@ def plan(
         say("messages take no time: the fleet has no latency_s, no bandwidth and no links")
     grid = (algorithm or plans.METHODS, local or plans.STEPS, compressor or plans.MESSAGES)
     found = plans.plan(made, int(parameters), out, *grid, wanted=steps, rounds=rounds)
-    best = plans.chosen(found, within)
+    best = plans.choose_setting(found, within)
     heads = ["method", "local steps", "compressor", "busy", "GB a day", f"days to {steps:,} steps"]
-    console.print(sheet(heads, [plans.said(one, one is best) for one in found], 3))
-    plans.write(best, made, measure, out / "chosen.toml")
+    console.print(build_table(heads, [plans.format_row(one, one is best) for one in found], 3))
+    plans.write_experiment(best, made, measure, out / "chosen.toml")
     say(f"chosen (*): {out / 'chosen.toml'}")
     say(f"picture: {plans.draw(found, best, out / 'plan.png')}")
 
@@ -173,7 +173,7 @@ def whatif(
     loss: Annotated[float | None, typer.Option(hidden=True)] = None,  # now --target loss=VALUE
 ) -> None:
     """Predict the time to a target with other methods, graphs or workers from a recorded trace."""
-    from offbeat.runtime.report.whatif import predict, shown
+    from offbeat.runtime.report.whatif import predict, tabulate_predictions
 
     release_torch_threads()
     goal: dict[str, Any] = {}
@@ -182,7 +182,7 @@ def whatif(
     if target is not None:
         apply_override(goal, target)
     rows = predict(folder, algorithm or [], topology or [], workers or [], goal or None, seeds)
-    console.print(shown(*rows, read_splits(recorded.settings(folder))))
+    console.print(tabulate_predictions(*rows, read_splits(recorded.read_settings(folder))))
 
 
 def export(
@@ -200,9 +200,9 @@ def _interrupt(number: int, frame: Any) -> None:
     raise KeyboardInterrupt
 
 
-def _print(found: studied.Studied) -> None:
+def _print(found: studied.StudyResult) -> None:
     """Medians over the seeds, a line for each setting."""
     heads, names, lines = found.summary()
-    console.print(*split_table_to_width(heads, lines[: studied.MOST_SHOWN], console.width, names))
-    if len(lines) > studied.MOST_SHOWN:
-        say(f"... and {len(lines) - studied.MOST_SHOWN} more settings")
+    console.print(*split_table_to_width(heads, lines[: studied.MAX_SHOWN], console.width, names))
+    if len(lines) > studied.MAX_SHOWN:
+        say(f"... and {len(lines) - studied.MAX_SHOWN} more settings")

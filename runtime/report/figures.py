@@ -10,13 +10,13 @@ import numpy as np
 from offbeat.runtime.api.plots import (
     COLOURS,
     MARKS,
-    blank,
+    add_legend,
+    draw_network,
+    draw_timeline,
     escape_text,
     label_legend,
-    lanes,
-    legend,
-    network,
-    save,
+    new_figure,
+    save_figure,
 )
 from offbeat.runtime.experiment.metrics import HIGHER
 
@@ -39,7 +39,7 @@ def draw(data: dict[str, Any], folder: Path) -> list[Path]:
         "staleness": _staleness,
     }
     return [
-        save(figure, folder / f"{name}.{kind}", DPI)
+        save_figure(figure, folder / f"{name}.{kind}", DPI)
         for name, drawer in drawers.items()
         if (figure := drawer(data)) is not None
         for kind in ("png", "svg")
@@ -65,7 +65,7 @@ def _progress(data: dict[str, Any], metric: str | None = None) -> Any:
     if not data["curves"] or not data["y"]:
         return None
     wide = len(data["x"])
-    figure = blank((1 + 4 * wide, 3.8))
+    figure = new_figure((1 + 4 * wide, 3.8))
     panels = figure.subplots(1, wide, squeeze=False, sharey=True)
     metric, columns, shown = metric or data["y"][0], data["columns"], _shown(data)
     curves = [one for one in data["curves"] if metric in one["bands"] and one["s"] in shown]
@@ -84,7 +84,7 @@ def _progress(data: dict[str, Any], metric: str | None = None) -> Any:
         axes.grid(alpha=0.25)
     panels[0, 0].set_ylabel(columns.get(metric, {}).get("label", metric))
     if len(shown) <= LEGEND:
-        legend(figure, panels[0, 0])  # where all are: bytes are not counted of every run
+        add_legend(figure, panels[0, 0])  # where all are: bytes are not counted of every run
     if fixed := _fixed(data):
         figure.suptitle(fixed, fontsize=9)
     return figure
@@ -99,7 +99,7 @@ def _targets(data: dict[str, Any]) -> Any:
     wide = [m for m in data["measures"] if m["key"] in there - REDUNDANT]
     if not wide or not 2 <= len(shown) <= LONGEST:
         return None
-    figure = blank((2.5 + 2.6 * len(wide), 1.1 + 0.19 * len(shown)))
+    figure = new_figure((2.5 + 2.6 * len(wide), 1.1 + 0.19 * len(shown)))
     panels = figure.subplots(1, len(wide), squeeze=False, sharey=True)
     places = {setting: place for place, setting in enumerate(shown)}
     for axes, measure in zip(panels[0], wide, strict=True):
@@ -132,7 +132,7 @@ def _targets(data: dict[str, Any]) -> Any:
 
 
 def _against(one: dict[str, Any], data: dict[str, Any]) -> Any:
-    figure = blank((6, 4 + 0.2 * len(one["series"])))  # the legend is above
+    figure = new_figure((6, 4 + 0.2 * len(one["series"])))  # the legend is above
     axes = figure.subplots()
     for series in one["series"]:
         line, fit = series["line"], series["fit"]
@@ -151,7 +151,7 @@ def _staleness(data: dict[str, Any]) -> Any:
     histograms = [one for one in data["staleness"] if one["s"] in shown]
     if not histograms:
         return None
-    figure = blank((7, 3.6))
+    figure = new_figure((7, 3.6))
     axes = figure.subplots()
     for one in histograms:
         label = f"{shown[one['s']]['short']} (mean {one['mean']:.3g})"
@@ -159,7 +159,7 @@ def _staleness(data: dict[str, Any]) -> Any:
     axes.set(yscale="log", xlabel="staleness, steps", ylabel="share of results")
     axes.grid(alpha=0.25)
     if len(histograms) <= LEGEND:
-        legend(figure, axes)
+        add_legend(figure, axes)
     return figure
 
 
@@ -167,10 +167,10 @@ def _timeline(data: dict[str, Any]) -> Any:
     shown: Sequence[dict[str, Any]] = data["timelines"][:6]
     if not shown:
         return None
-    figure = blank((9, 0.6 + 2.2 * len(shown)))
+    figure = new_figure((9, 0.6 + 2.2 * len(shown)))
     panels = figure.subplots(len(shown), 1, squeeze=False)
     for axes, one in zip(panels[:, 0], shown, strict=True):
-        lanes(axes, one, one["until_s"])
+        draw_timeline(axes, one, one["until_s"])
         axes.set_title(one["name"], fontsize=9, loc="left")
     panels[-1, 0].set_xlabel("seconds")
     if (every := data["timelines_of"]) > len(shown):
@@ -187,7 +187,7 @@ def _graphs(data: dict[str, Any]) -> Any:
         return None
     columns = min(4, len(shown))
     rows = -(-len(shown) // columns)
-    figure = blank((2.7 * columns, 3.1 * rows))
+    figure = new_figure((2.7 * columns, 3.1 * rows))
     panels = figure.subplots(rows, columns, squeeze=False)
     for axes in panels.flat:
         axes.set_axis_off()
@@ -195,10 +195,10 @@ def _graphs(data: dict[str, Any]) -> Any:
         frame, edges = one["frames"][-1], [edge for k in one["rounds"] for edge in k]
         at, lines = np.array(one["at"]) * [1, -1], np.array(edges, int).reshape(-1, 2)
         if "loss" in frame:
-            nodes = network(axes, at, lines, c=np.log10(frame["loss"]), cmap="cividis")
+            nodes = draw_network(axes, at, lines, c=np.log10(frame["loss"]), cmap="cividis")
             label = f"log10 of the {data['columns']['loss']['label']}"
             figure.colorbar(nodes, ax=axes, shrink=0.5, label=label)
         else:
-            network(axes, at, lines, color=COLOURS[0])
+            draw_network(axes, at, lines, color=COLOURS[0])
         axes.set_title(f"{one['name']}\ngap {one['gap']:.3g}", fontsize=8)
     return figure

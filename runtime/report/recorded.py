@@ -15,7 +15,7 @@ from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.gossip.replayed import PEER
 from offbeat.runtime.studies import table as tables
-from offbeat.runtime.studies.cell import topology
+from offbeat.runtime.studies.cell import describe_topology
 from offbeat.runtime.studies.study import FACTORIES
 from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.topologies.saved import SAVED
@@ -40,7 +40,7 @@ class RecordedRun:
     folder: Path | None = None
 
 
-def parts(folder: Path) -> list[Path]:
+def find_run_folders(folder: Path) -> list[Path]:
     """The run folders that ``folder`` holds (a comparison's, in its order, or peers'), or itself.
 
     Raises:
@@ -63,17 +63,17 @@ def parts(folder: Path) -> list[Path]:
     return folders or [folder]
 
 
-def settings(folder: Path) -> dict[str, Any]:
+def read_settings(folder: Path) -> dict[str, Any]:
     """What a run was: its experiment.toml."""
-    (part, *others) = parts(folder)
+    (part, *others) = find_run_folders(folder)
     if others or part != folder:
         raise ConfigError(f"{folder}: holds several runs; name one of them, as {part}")
     return read_toml(folder / "experiment.toml")
 
 
-def runs(folder: Path) -> list[RecordedRun]:
+def read_runs(folder: Path) -> list[RecordedRun]:
     """The runs of a folder, of a comparison, or of peers, as far as they are."""
-    there = [part for part in parts(folder) if (part / "metrics.jsonl").exists()]
+    there = [part for part in find_run_folders(folder) if (part / "metrics.jsonl").exists()]
     return [run for part in there if (run := _run(part)) is not None]
 
 
@@ -89,7 +89,9 @@ def _run(folder: Path) -> RecordedRun | None:
     own, splits = settings["task"].get("better", {}), read_splits(settings)
     curves = metrics.kept(final, [*own, *splits])
     gossip, n = "topology" in settings, settings["fleet"]["workers"]
-    its_graph = graph(settings["topology"], n, settings["seed"], folder) if gossip else None
+    its_graph = (
+        build_topology(settings["topology"], n, settings["seed"], folder) if gossip else None
+    )
     unknown = {"n": n, "gap": None} if gossip else None
     line = {
         "cell": folder.resolve().name,
@@ -98,23 +100,23 @@ def _run(folder: Path) -> RecordedRun | None:
         "final": {key: v for key, v in final.items() if isinstance(v, int | float)},
         "curve": {key: [row.get(key) for row in table] for key in curves},
         "histogram": histogram,
-        "topology": unknown if its_graph is None else topology(its_graph),
+        "topology": unknown if its_graph is None else describe_topology(its_graph),
         "asynchronous": gossip and _asynchronous(settings, final),
         "better": own,
         "splits": splits,
         "wall_s": None,
     }
-    axes: dict[str, Any] = {"algorithm": spec(settings["algorithm"]), "topology": None}
-    axes |= {key: spec(settings[key]) if key in settings else None for key in FACTORIES}
+    axes: dict[str, Any] = {"algorithm": read_spec(settings["algorithm"]), "topology": None}
+    axes |= {key: read_spec(settings[key]) if key in settings else None for key in FACTORIES}
     if gossip:
-        axes["topology"] = spec(settings["topology"])
+        axes["topology"] = read_spec(settings["topology"])
         axes["mode"] = "asynchronous" if line["asynchronous"] else "synchronous"
-    return RecordedRun(axes, settings["seed"], line, tables.row(line, None), folder)
+    return RecordedRun(axes, settings["seed"], line, tables.build_row(line, None), folder)
 
 
 def read_evaluations(folder: Path) -> list[dict[str, Any]]:
     """Return a run's rows of metrics, with its final evaluation if it has ended."""
-    table = rows(folder / "metrics.jsonl")
+    table = read_rows(folder / "metrics.jsonl")
     if not table or not (folder / "summary.json").exists():
         return table
     final = json.loads((folder / "summary.json").read_text())
@@ -125,7 +127,7 @@ def read_evaluations(folder: Path) -> list[dict[str, Any]]:
 
 
 @forbid_code()
-def graph(given: Any, n: int, seed: int, folder: Path | None = None) -> Topology | None:
+def build_topology(given: Any, n: int, seed: int, folder: Path | None = None) -> Topology | None:
     """Return the topology that a file names, or None if it cannot be built without running code.
 
     For one from a user's Python file, the copy in the run's ``folder`` is used.
@@ -133,7 +135,11 @@ def graph(given: Any, n: int, seed: int, folder: Path | None = None) -> Topology
     try:
         topology: Topology = make_part(TOPOLOGIES, given, n=n, seed=seed)
     except CodeForbidden:
-        return None if folder is None else graph({"name": SAVED, "path": folder / GRAPH}, n, seed)
+        return (
+            None
+            if folder is None
+            else build_topology({"name": SAVED, "path": folder / GRAPH}, n, seed)
+        )
     except ConfigError:
         return None
     return topology
@@ -149,14 +155,14 @@ def _asynchronous(settings: dict[str, Any], final: dict[str, Any]) -> bool:
         return "staleness_mean" in final  # which synchronous rounds do not record
 
 
-def spec(part: dict[str, Any]) -> Spec:
+def read_spec(part: dict[str, Any]) -> Spec:
     """What a part of a recorded experiment is called."""
     options = {key: value for key, value in part.items() if key not in ("name", "better")}
     name = part["name"].removeprefix(MADE_BY_HAND)
     return Spec("graph", {}) if name == SAVED else Spec(name, options)
 
 
-def rows(path: Path) -> list[Any]:
+def read_rows(path: Path) -> list[Any]:
     """The rows of a file that may be growing: a last one that is not whole is left out."""
     whole = path.read_bytes().rpartition(b"\n")[0]
     try:
@@ -165,7 +171,7 @@ def rows(path: Path) -> list[Any]:
         raise StorageError(f"{path}: cannot be read ({error})") from None
 
 
-def tell_apart(runs: Sequence[RecordedRun]) -> None:
+def label_recorded_runs(runs: Sequence[RecordedRun]) -> None:
     """Name recorded runs by method, topology and mode; by their folders where these are the same.
 
     Runs of the same settings but for the seed stay together, unless a part was made in Python: its
@@ -185,11 +191,11 @@ def tell_apart(runs: Sequence[RecordedRun]) -> None:
         for part in same.values():
             if isinstance(part, dict):
                 part.pop("seed", None)  # filled in from the run's
-        alike = settings.setdefault(tables.name(run.axes), {})
+        alike = settings.setdefault(tables.label_setting(run.axes), {})
         text = json.dumps(same, sort_keys=True, default=str)
         if MADE_BY_HAND in text or (run.folder is not None and (run.folder / PEER).exists()):
             text += str(run.folder)
         run.line["named"] = alike.setdefault(text, run.line["cell"])
     for run in runs:
-        if len(settings[tables.name(run.axes)]) > 1:
+        if len(settings[tables.label_setting(run.axes)]) > 1:
             run.axes["run"] = run.line["named"]

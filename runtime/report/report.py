@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, StorageError, forbid_code
 from offbeat.core.registry import Spec
-from offbeat.runtime.api.plots import styles
-from offbeat.runtime.api.scenes import ARRIVALS, graphs
+from offbeat.runtime.api.plots import choose_line_styles
+from offbeat.runtime.api.scenes import ARRIVALS, describe_graph
 from offbeat.runtime.api.trace_summary import find_first_arrivals, summarize_timeline
 from offbeat.runtime.experiment.divergence import DIVERGING, mark_diverging
 from offbeat.runtime.experiment.metrics import (
@@ -35,14 +35,14 @@ from offbeat.runtime.experiment.metrics import (
     is_final_only,
 )
 from offbeat.runtime.report import recorded
-from offbeat.runtime.report.recorded import RecordedRun, graph
+from offbeat.runtime.report.recorded import RecordedRun, build_topology
 from offbeat.runtime.run.checkpoint import write_whole
 from offbeat.runtime.run.records import read_trace_chunks
 from offbeat.runtime.studies import judge
 from offbeat.runtime.studies import study as studies
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.cell import VERSION
-from offbeat.runtime.studies.fits import MOST_LINES, against
+from offbeat.runtime.studies.fits import MAX_LINES, build_fit_figures
 from offbeat.runtime.studies.stored import describe_corrected_cells
 from offbeat.topologies import TOPOLOGIES
 from offbeat.topologies.saved import SAVED
@@ -68,10 +68,10 @@ def write(folders: Sequence[Path], path: Path, *, figures: bool = False) -> Path
     Raises:
         ConfigError: a folder is none of these; StorageError.
     """
-    content = data(folders)
+    content = collect_data(folders)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_whole(path, page(content).encode())
+        write_whole(path, render_page(content).encode())
     except OSError as error:
         raise StorageError(f"{path}: cannot be written ({error.strerror})") from None
     if figures:
@@ -81,7 +81,7 @@ def write(folders: Sequence[Path], path: Path, *, figures: bool = False) -> Path
     return path
 
 
-def page(content: dict[str, Any]) -> str:
+def render_page(content: dict[str, Any]) -> str:
     """The page that shows ``content``."""
     text = (HERE / "report.html").read_text()
     parts = {
@@ -103,7 +103,7 @@ def encode(content: dict[str, Any]) -> str:
 
 
 @forbid_code()
-def data(folders: Sequence[Path], live_s: float = 0.0) -> dict[str, Any]:
+def collect_data(folders: Sequence[Path], live_s: float = 0.0) -> dict[str, Any]:
     """What the page shows; with ``live_s``, it asks for newer data every so many seconds."""
     runs, notes, there = _gathered(folders)
     target = next((study.target for study in there if study.target is not None), None)
@@ -151,7 +151,7 @@ def data(folders: Sequence[Path], live_s: float = 0.0) -> dict[str, Any]:
         "target": None if target is None else {"metric": target.metric, "level": target.level},
         "measures": measures,
         "staleness": _staleness(runs, members),
-        "against": against(table, axes, settings, colour, falls, bounds),
+        "against": build_fit_figures(table, axes, settings, colour, falls, bounds),
         "timelines": _timelines(runs),
         "timelines_of": sum(_traced(run) for run in runs),
         "graphs": _graphs(runs),
@@ -175,10 +175,12 @@ def _gathered(folders: Sequence[Path]) -> tuple[list[RecordedRun], list[str], li
             notes += failed
             there.append(study)
         else:
-            records += recorded.runs(folder)
-    recorded.tell_apart(records)
+            records += recorded.read_runs(folder)
+    recorded.label_recorded_runs(records)
     runs += records
-    if diverging := list(dict.fromkeys(tables.name(r.axes) for r in runs if r.row[DIVERGING])):
+    if diverging := list(
+        dict.fromkeys(tables.label_setting(r.axes) for r in runs if r.row[DIVERGING])
+    ):
         names = ", ".join(diverging[:MOST_NAMES]) + (", ..." if diverging[MOST_NAMES:] else "")
         notes.append(f"Marked as {DIVERGING}, with a loss far above its start: {names}.")
     if not runs and not notes:
@@ -193,14 +195,14 @@ def _study(folder: Path, several: bool) -> tuple[studies.Study, list[RecordedRun
     for cell in wanted:
         if (line := done.get(cell.key)) is None:
             continue
-        axes = {key: tables.text(key, value) for key, value in cell.axes.items()}
+        axes = {key: tables.format_axis_value(key, value) for key, value in cell.axes.items()}
         if several:
             axes = {"study": study.name, **axes}
-        row = tables.row(line, study.target)
+        row = tables.build_row(line, study.target)
         for key in study.tune.grid if study.tune else ():
             row[key] = axes.pop(key)
         if row["error"]:
-            failed.append(f"{tables.name(axes)}, seed {cell.seed}: {row['error']}")
+            failed.append(f"{tables.label_setting(axes)}, seed {cell.seed}: {row['error']}")
             continue
         kept = folder / studies.FOLDERS / Path(line["cell"]).name
         runs.append(RecordedRun(axes, cell.seed, line, row, kept if kept.exists() else None))
@@ -225,7 +227,7 @@ def _settings(
             "key": key,
             "label": _label(key),
             "values": values[key],
-            "short": tables.shorts(key, values[key]),
+            "short": tables.label_axis_values(key, values[key]),
         }
         for key in keys
     ]
@@ -236,7 +238,7 @@ def _settings(
         at = tuple(values[key].index(str(run.axes.get(key, ""))) for key in keys)
         if at not in places:
             places[at] = len(settings)
-            settings.append({"at": list(at), "name": tables.name(run.axes), "runs": 0})
+            settings.append({"at": list(at), "name": tables.label_setting(run.axes), "runs": 0})
         members.append(places[at])
         settings[places[at]]["runs"] += 1
     return axes, settings, members
@@ -271,7 +273,7 @@ def _first_filters(
             one["first"] = all(
                 a["first"] in (None, v) for a, v in zip(axes, one["at"], strict=True)
             )
-        many = sum(one["first"] for one in settings) > MOST_LINES
+        many = sum(one["first"] for one in settings) > MAX_LINES
         if at not in (None, colour) and many and len(axes[at]["values"]) > 1:
             axes[at]["first"] = best[at]
 
@@ -288,7 +290,7 @@ def _style(axes: Sequence[dict[str, Any]], settings: Sequence[dict[str, Any]], c
         rest = tuple(one["at"][at] for at in free if at != colour)
         one["dash"] = dashes.setdefault(rest, len(dashes))
     for one, line in zip(
-        order, styles([(one["colour"], one["dash"]) for one in order]), strict=True
+        order, choose_line_styles([(one["colour"], one["dash"]) for one in order]), strict=True
     ):
         one["line"] = line
 
@@ -422,9 +424,9 @@ def _timelines(runs: Sequence[RecordedRun]) -> list[dict[str, Any]]:
         if len(timelines) == MOST_TIMELINES or run.folder is None or not _traced(run):
             continue
         chunks = partial(read_trace_chunks, run.folder / "trace.jsonl")
-        workers = recorded.settings(run.folder)["fleet"]["workers"]  # a study may not say it
+        workers = recorded.read_settings(run.folder)["fleet"]["workers"]  # a study may not say it
         if timeline := summarize_timeline(chunks, workers, run.line["topology"] is not None):
-            timelines.append({"name": tables.name(run.axes), **timeline})
+            timelines.append({"name": tables.label_setting(run.axes), **timeline})
     return timelines
 
 
@@ -437,16 +439,20 @@ def _graphs(runs: Sequence[RecordedRun]) -> list[dict[str, Any]]:
         facts = run.line["topology"]
         if facts is None:
             continue
-        if (topology := graph(settings["topology"], facts["n"], run.seed, run.folder)) is None:
+        if (
+            topology := build_topology(settings["topology"], facts["n"], run.seed, run.folder)
+        ) is None:
             continue
         metrics: list[dict[str, Any]] = []
         if run.folder is not None and settings.get("record", {}).get("nodes"):
             metrics = [
-                row for row in recorded.rows(run.folder / "metrics.jsonl") if "node_loss" in row
+                row
+                for row in recorded.read_rows(run.folder / "metrics.jsonl")
+                if "node_loss" in row
             ]
         name, own = _brief(topology.spec), topology.spec is None or topology.spec.name == SAVED
         if metrics or own:  # a graph of one's own has no name that tells it from others
-            name = f"{tables.name(run.axes)}: {name}"
+            name = f"{tables.label_setting(run.axes)}: {name}"
         if name not in kinds:
             family = topology.spec.name if topology.spec is not None else ""
             families[family] = families.get(family, 0) + 1
@@ -456,7 +462,7 @@ def _graphs(runs: Sequence[RecordedRun]) -> list[dict[str, Any]]:
         trace = None
         if run.line.get("asynchronous") and (run.folder / "trace.jsonl").exists():
             trace = find_first_arrivals(read_trace_chunks(run.folder / "trace.jsonl"), ARRIVALS)
-        if len(drawn) < MOST_GRAPHS and (seen := graphs(topology, metrics, trace)):
+        if len(drawn) < MOST_GRAPHS and (seen := describe_graph(topology, metrics, trace)):
             drawn.append({"name": name, **seen})
     return drawn
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from offbeat.core.errors import ConfigError, extra
 from offbeat.core.registry import plain
-from offbeat.runtime.api.shown import Bar, grid
+from offbeat.runtime.api.shown import ProgressBar, render_html_table
 from offbeat.runtime.experiment.divergence import mark_diverging
 from offbeat.runtime.experiment.metrics import TEST_METRICS, describe
 from offbeat.runtime.report import report
@@ -15,7 +15,7 @@ from offbeat.runtime.studies import study as studies
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.graphs import store_graphs
 
-MOST_SHOWN = 60  # settings; the table has all
+MAX_SHOWN = 60  # settings; the table has all
 SHOWN = {
     "steps_to_target": "steps to target",
     "seconds_to_target": "virtual s to target",
@@ -35,7 +35,7 @@ SHOWN = {
 
 
 @dataclass(frozen=True, repr=False)
-class Studied:
+class StudyResult:
     """What a study found.
 
     Args:
@@ -62,12 +62,14 @@ class Studied:
         """Medians over the seeds, a line a setting: heads, how many name the setting, lines."""
         study = self.study
         names = [*study.axes, *(key for group in study.zipped for key in group)]
-        groups = tables.grouped(self.rows, names)
+        groups = tables.group_rows(self.rows, names)
         tuned = list(study.tune.grid) if study.tune else []
         there = {key for row in self.rows for key in row}
         hidden = "busy" if "goodput" in there else ""  # nearly the same
         columns = [key for key in SHOWN if key in there and key != hidden]
-        cells = [tables.short([str(v) for v in column]) for column in zip(*groups, strict=True)]
+        cells = [
+            tables.drop_arguments([str(v) for v in column]) for column in zip(*groups, strict=True)
+        ]
         lines = []
         for at, group in enumerate(groups.values()):
             medians = []
@@ -89,13 +91,13 @@ class Studied:
 
     def _repr_html_(self) -> str:
         heads, _, lines = self.summary()
-        return grid(heads, lines[:MOST_SHOWN])
+        return render_html_table(heads, lines[:MAX_SHOWN])
 
     def __repr__(self) -> str:
         return f"<Studied {self.study.name}: {len(self.rows)} runs in {self.folder}>"
 
 
-def place(study: studies.Study, folder: Path | None) -> Path:
+def find_study_folder(study: studies.Study, folder: Path | None) -> Path:
     """Where the results of ``study`` are, ``folder`` if one is given."""
     return _find_folder(study.name, folder)
 
@@ -117,7 +119,7 @@ def study(
     retry: bool = False,
     folders: bool = False,
     progress: studies.Progress | bool = True,
-) -> Studied:
+) -> StudyResult:
     """Run the cells of a study that are not done yet, and write its table.
 
     Args:
@@ -144,8 +146,8 @@ def study(
     else:
         made = studies.Study.read(Path(source), overrides, quick)
     extra("pyarrow", "report", "a study's table")  # before hours of runs
-    folder = place(made, None if folder is None else Path(folder))
-    with Bar(made.name) as bar:
+    folder = find_study_folder(made, None if folder is None else Path(folder))
+    with ProgressBar(made.name) as bar:
 
         def show(done: int, of: int, failed: int) -> None:
             bar(done / of, f"{done:,} of {of:,}" + (f", {failed:,} failed" if failed else ""))
@@ -154,7 +156,7 @@ def study(
         cells = studies.run(
             made, folder, jobs=jobs, engine=engine, retry=retry, folders=folders, progress=told
         )
-    rows = tables.rows(made, cells)
+    rows = tables.build_rows(made, cells)
     for kind in ("csv", "parquet"):
         tables.write(rows, folder / f"results.{kind}")
-    return Studied(made, rows, folder, tables.collect_splits(line for _, line in cells))
+    return StudyResult(made, rows, folder, tables.collect_splits(line for _, line in cells))

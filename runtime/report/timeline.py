@@ -8,7 +8,7 @@ from typing import Any
 
 from offbeat.core.errors import ConfigError, StorageError
 from offbeat.runtime.experiment.metrics import METRICS
-from offbeat.runtime.report.recorded import parts, rows
+from offbeat.runtime.report.recorded import find_run_folders, read_rows
 from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace_chunks, read_trace_events
 from offbeat.workers.fleet.traces import JOB, UNEVEN, local_steps
 
@@ -22,7 +22,7 @@ def export(folder: Path, path: Path) -> int:
         ConfigError: a run has no trace.
         StorageError: the file cannot be written.
     """
-    runs = parts(folder)
+    runs = find_run_folders(folder)
     if lacking := [run for run in runs if not (run / "trace.jsonl").exists()]:
         raise ConfigError(f"{lacking[0]}: has no trace.jsonl; run with record.trace = true")
     count = 0
@@ -60,7 +60,7 @@ def _events(run: Path) -> Iterator[dict[str, Any]]:
             message = {"cat": "message", "name": "message", "id": f"{worker} {job}", "tid": worker}
             yield {"ph": "b", **message, "ts": end}
             yield {"ph": "e", **message, "ts": there}
-    for row in rows(run / "metrics.jsonl"):
+    for row in read_rows(run / "metrics.jsonl"):
         for key in METRICS.keys() & row.keys() - {"time_s"}:
             yield {"ph": "C", "name": key, "ts": _us(row["time_s"]), "args": {key: row[key]}}
 

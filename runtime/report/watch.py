@@ -36,7 +36,7 @@ def follow(folder: Path, every_s: float, console: Console) -> None:
     try:
         with Live(console=console, refresh_per_second=4) as live:
             while True:
-                shown, ended = look(folder, console.width)
+                shown, ended = render_status(folder, console.width)
                 live.update(shown)
                 if ended:
                     return
@@ -46,7 +46,7 @@ def follow(folder: Path, every_s: float, console: Console) -> None:
 
 
 @forbid_code()
-def look(folder: Path, width: int = DEFAULT_WIDTH) -> tuple[Group, bool]:
+def render_status(folder: Path, width: int = DEFAULT_WIDTH) -> tuple[Group, bool]:
     """What there is to see, and whether it has ended.
 
     Raises:
@@ -54,7 +54,7 @@ def look(folder: Path, width: int = DEFAULT_WIDTH) -> tuple[Group, bool]:
     """
     if not folder.is_file() and (folder / studies.FILE).exists():
         return _study(folder)
-    parts = recorded.parts(folder)
+    parts = recorded.find_run_folders(folder)
     metrics = [
         recorded.read_evaluations(part) if (part / "metrics.jsonl").exists() else []
         for part in parts
@@ -134,13 +134,15 @@ def make_server(folder: Path, port: int, every_s: float) -> ThreadingHTTPServer:
             if self.path not in ("/", "/data.json"):
                 return self._answer(HTTPStatus.NOT_FOUND, "text/plain", "there is / and /data.json")
             try:
-                content = report.data([folder], every_s)
+                content = report.collect_data([folder], every_s)
             except OffbeatError as error:  # nothing is recorded yet, or a file is being replaced
                 return self._answer(
                     HTTPStatus.SERVICE_UNAVAILABLE, "text/plain; charset=utf-8", str(error)
                 )
             if self.path == "/":
-                return self._answer(HTTPStatus.OK, "text/html; charset=utf-8", report.page(content))
+                return self._answer(
+                    HTTPStatus.OK, "text/html; charset=utf-8", report.render_page(content)
+                )
             return self._answer(
                 HTTPStatus.OK, "application/json", json.dumps(content, allow_nan=False)
             )

@@ -22,8 +22,8 @@ from offbeat.core.errors import ConfigError, Diverged, nearest
 from offbeat.core.randomness import rng
 from offbeat.core.registry import MADE_BY_HAND
 from offbeat.runtime.api import api
-from offbeat.runtime.api.scenes import assigned
-from offbeat.runtime.api.shown import sheet
+from offbeat.runtime.api.scenes import find_assignment_times
+from offbeat.runtime.api.shown import build_table
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.experiment import Experiment, make_fleet, make_part
@@ -91,7 +91,7 @@ def predict(
     Raises:
         ConfigError: nothing recorded, a target that was not reached, or a candidate that cannot be.
     """
-    table: Any = recorded.settings(folder)
+    table: Any = recorded.read_settings(folder)
     if not (folder / "trace.jsonl").exists() or not (folder / "metrics.jsonl").exists():
         raise ConfigError(f"{folder}: has no trace; run with record.trace = true")
     if checkpoint.exist(folder / "checkpoint"):
@@ -130,8 +130,8 @@ def predict(
             outages = [outage for outage in fleet.outages if outage.worker < size]
             mine = replace(fleet, workers=size, speeds=_law(times, size, seed), outages=outages)
             settings = {**changed, "fleet": mine, "seed": (table["seed"] + 1 + seed) % 2**32}
-            seconds.append(_seconds(cell.one(settings), goal))
-        name = str(recorded.spec(table["algorithm"])) if method is None else _named(method)
+            seconds.append(_seconds(cell.build_experiment(settings), goal))
+        name = str(recorded.read_spec(table["algorithm"])) if method is None else _named(method)
         name = name if topology is None else f"{name}, {_named(topology)}"
         as_it_was = (method, topology, size) == (None, None, was)
         predictions.append(Prediction(name, size, seconds, as_it_was))
@@ -170,7 +170,7 @@ def _goal(
         if not losses:
             raise ConfigError(f"{folder}: has no loss; name a target, as accuracy=0.9")
         target = {"loss": metrics.tail(losses)}
-    goal = judge.target(target)
+    goal = judge.parse_target(target)
     own = task.get("better", {}) if isinstance(task, Mapping) else metrics.own(task)
     better = metrics.better(goal.metric, own)
     if goal.metric == "grad_norm" and not any(goal.metric in row for row in rows[:-1]):
@@ -256,7 +256,7 @@ def _latency(folder: Path, table: dict[str, Any]) -> float:
     if not real or "topology" in table or "links" in table["fleet"] or not len(trace):
         return float(table["fleet"].get("latency_s", 0.0))
     up = column(trace, "time_s") - column(trace, "end_s")
-    down = column(trace, "start_s") - assigned(trace)
+    down = column(trace, "start_s") - find_assignment_times(trace)
     return max(0.0, float(np.median(up) + np.median(down[down >= 0])) / 2)
 
 
@@ -268,7 +268,7 @@ def _seconds(experiment: Experiment, goal: Target) -> float:
         return math.inf
 
 
-def shown(
+def tabulate_predictions(
     goal: Target,
     recorded_s: float,
     predictions: Sequence[Prediction],
@@ -287,4 +287,4 @@ def shown(
     title = (
         None if recorded_s else "The target is met at the start. Set a harder one with --target."
     )
-    return sheet(["", "workers", seconds, "least", "most", "of recorded"], rows, title=title)
+    return build_table(["", "workers", seconds, "least", "most", "of recorded"], rows, title=title)

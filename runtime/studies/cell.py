@@ -93,30 +93,30 @@ class CellJob(NamedTuple):
     """What the study judges by; its curve is kept even if it costs further computation."""
 
 
-def run(job: CellJob) -> bytes:
+def run_cell(job: CellJob) -> bytes:
     """Run a cell; answers its line in the study's file.  What fails is a line with its error."""
-    line = begun(job.cell, job.table)
+    line = start_line(job.cell, job.table)
     began_s = time.perf_counter()
     try:
         line |= _run(job)
     except OffbeatError as error:
         line["error"] = f"{type(error).__name__}: {error}"
     line["wall_s"] = time.perf_counter() - began_s
-    return encode(line)
+    return encode_line(line)
 
 
-def begun(cell: str, table: dict[str, Any]) -> dict[str, Any]:
+def start_line(cell: str, table: dict[str, Any]) -> dict[str, Any]:
     """What is known of a cell before it is run."""
     return {"cell": cell, "version": VERSION, "revision": REVISION, "settings": table}
 
 
-def encode(line: dict[str, Any]) -> bytes:
+def encode_line(line: dict[str, Any]) -> bytes:
     """A line of the study's file, with its digest; a number that is not finite is null there."""
     text = msgspec.json.encode(line)
     return text[:-1] + _end(text)
 
 
-def decode(text: bytes) -> dict[str, Any]:
+def decode_line(text: bytes) -> dict[str, Any]:
     """What ``encode`` was given; raises ValueError where it is not what was written."""
     before = text[: -len(_end(b""))] + b"}"
     if text == before[:-1] + _end(before):
@@ -133,14 +133,14 @@ def _end(text: bytes) -> bytes:
 
 
 def _run(job: CellJob) -> dict[str, Any]:
-    experiment = one(job.table)
+    experiment = build_experiment(job.table)
     folder = Path(job.folder) if job.folder is not None else None
     if folder is not None and (folder / "experiment.toml").exists():
         result = api.resume(folder, progress=False)  # the study was interrupted in its midst
     else:
         result = api.execute(experiment, folder)
     line = _kept(result, job.metric)
-    if (across := other(job.table)) is not None:
+    if (across := build_second_experiment(job.table)) is not None:
         found = api.execute(across, None).x
         way = between(experiment.task, result.x, found, POINTS)
         line["final"]["barrier"] = hill(way)
@@ -167,22 +167,22 @@ def _kept(result: Result, judged: str = "loss") -> dict[str, Any]:
         "final": {k: v for k, v in result.final.items() if isinstance(v, int | float)},
         "curve": curves,  # to six digits: half the size of the file
         "histogram": taus,
-        "topology": None if experiment.topology is None else topology(experiment.topology),
+        "topology": None if experiment.topology is None else describe_topology(experiment.topology),
         "better": own,
         "splits": splits,
     }
 
 
-def other(table: dict[str, Any]) -> Experiment | None:
+def build_second_experiment(table: dict[str, Any]) -> Experiment | None:
     """The second run of a cell, if there is one."""
     if "between" not in table:
         return None
     changed = make_settings(Between, table["between"])
     algorithm = table["algorithm"] if changed.algorithm is None else changed.algorithm
-    return one(table | {"algorithm": algorithm, "seed": table["seed"] + changed.seed})
+    return build_experiment(table | {"algorithm": algorithm, "seed": table["seed"] + changed.seed})
 
 
-def one(table: dict[str, Any]) -> Experiment:
+def build_experiment(table: dict[str, Any]) -> Experiment:
     """The only experiment that ``table`` describes."""
     experiments = from_table({key: part for key, part in table.items() if key != "between"})
     if len(experiments) != 1:
@@ -190,7 +190,7 @@ def one(table: dict[str, Any]) -> Experiment:
     return experiments[0]
 
 
-def topology(graph: Topology) -> dict[str, Any]:
+def describe_topology(graph: Topology) -> dict[str, Any]:
     """Its ``n`` and ``gap``, None if that was not computed."""
     gap = None
     if graph.spec is not None and graph.n <= MOST_GAP:
@@ -198,7 +198,7 @@ def topology(graph: Topology) -> dict[str, Any]:
     return {"n": graph.n, "gap": gap}
 
 
-def measures(experiment: Experiment) -> list[str]:
+def list_metrics(experiment: Experiment) -> list[str]:
     """The metrics that a run of it has, by a look at its beginning."""
     task = experiment.task
     gossip = [] if experiment.topology is None else ["consensus", "loss_worst"]
@@ -226,7 +226,7 @@ def _gap(spec: str) -> float:
 # -- Stacks -------------------------------------------------------------------------------------
 
 
-def stacks(work: Sequence[CellJob], jobs: int) -> list[list[CellJob]]:
+def group_into_stacks(work: Sequence[CellJob], jobs: int) -> list[list[CellJob]]:
     """Those of ``work`` that can run together; few enough in each to keep ``jobs`` cores busy."""
     most = min(MOST_STACKED, max(1, len(work) // (2 * jobs - 1)))
     groups: dict[str, list[CellJob]] = defaultdict(list)
@@ -275,7 +275,7 @@ def run_stack(stack: Sequence[CellJob]) -> dict[str, bytes]:
     """
     began_s, count = time.perf_counter(), len(stack)
     try:
-        first = one(stack[0].table)
+        first = build_experiment(stack[0].table)
         if 2 * first.task.dim > STACK_NUMBERS:
             return {}
         parts = _cut([*stack], STACK_NUMBERS // first.task.dim)
@@ -296,4 +296,6 @@ def run_stack(stack: Sequence[CellJob]) -> dict[str, bytes]:
     ]
     share = {"wall_s": (time.perf_counter() - began_s) / count, "stacked": count}
     pairs = zip(stack, lines, strict=True)
-    return {job.cell: encode(begun(job.cell, job.table) | line | share) for job, line in pairs}
+    return {
+        job.cell: encode_line(start_line(job.cell, job.table) | line | share) for job, line in pairs
+    }

@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 
 from offbeat.core.registry import Positive, settings
-from offbeat.runtime.api.plots import MARKS, styles
+from offbeat.runtime.api.plots import MARKS, choose_line_styles
 from offbeat.runtime.studies import table as tables
 
-MOST_LINES = 12  # shown together at first
+MAX_LINES = 12  # shown together at first
 FIT = 3  # marks from which a line is fitted
 COST, SENT = "bytes_to_target", "bytes to the target"
 APART = 3  # places among the marks between lines of one colour
@@ -35,12 +35,12 @@ class Bound:
     def series(self) -> dict[str, Any]:
         """As one of a figure's."""
         ends = {"x": self.x, "y": self.y}
-        look = styles([(0, 2)])[0] | {"color": "#777777"}
+        look = choose_line_styles([(0, 2)])[0] | {"color": "#777777"}
         drawn = {**ends, "lo": self.y, "hi": self.y, "labels": [self.name] * len(self.x)}
         return {**drawn, "fit": ends, "name": self.name, "mark": 0, "line": look}
 
 
-def against(
+def build_fit_figures(
     rows: dict[int, list[dict[str, Any]]],
     axes: Sequence[dict[str, Any]],
     settings: Sequence[dict[str, Any]],
@@ -117,7 +117,7 @@ def _series(
         name = " · ".join(filter(None, (axes[i]["short"][value[i]] for i in free))) or "run"
         rest = tuple(value[i] for i in free if i != colour)
         x, y, lo, hi, labels = map(list, zip(*line, strict=True))
-        fit = {"x": x, "y": y} if key == COST else slope(x, y)  # costs may have a least
+        fit = {"x": x, "y": y} if key == COST else fit_slope(x, y)  # costs may have a least
         drawn = {"x": x, "y": y, "lo": lo, "hi": hi, "labels": labels, "fit": fit}
         if fit and key != COST:
             name += f": slope {fit['slope']:.2f} ± {fit['error']:.2f}"
@@ -125,20 +125,20 @@ def _series(
         mark = (c + APART * dash) % len(MARKS)
         series.append({**drawn, "name": name, "colour": c, "dash": dash, "mark": mark})
     for one, look in zip(
-        series, styles([(s["colour"], s["dash"] + 1) for s in series]), strict=True
+        series, choose_line_styles([(s["colour"], s["dash"] + 1) for s in series]), strict=True
     ):
         one["line"] = look
     enough = any(len(set(drawn["x"])) >= FIT for drawn in series)
-    return series if enough and len(series) <= MOST_LINES else []
+    return series if enough and len(series) <= MAX_LINES else []
 
 
-def slope(x: Sequence[float], y: Sequence[float]) -> dict[str, Any] | None:
+def fit_slope(x: Sequence[float], y: Sequence[float]) -> dict[str, Any] | None:
     """Least squares of log y on log x: slope, its standard error, and the ends of the line.
 
-    >>> found = slope([0.1, 0.01, 0.001], [30.0, 300.0, 3000.0])
+    >>> found = fit_slope([0.1, 0.01, 0.001], [30.0, 300.0, 3000.0])
     >>> round(found["slope"], 6), round(found["error"], 6)
     (-1.0, 0.0)
-    >>> slope([1, 2, 4], [3, 3, 3])["error"]
+    >>> fit_slope([1, 2, 4], [3, 3, 3])["error"]
     0.0
     """
     if len(set(x)) < FIT:

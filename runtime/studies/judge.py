@@ -10,7 +10,7 @@ from offbeat.core.registry import Finite, settings
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.studies import cell
-from offbeat.runtime.studies.table import REACHED, row
+from offbeat.runtime.studies.table import REACHED, build_row
 
 
 @settings
@@ -21,7 +21,7 @@ class Target:
     level: Finite
 
 
-def target(table: Any) -> Target:
+def parse_target(table: Any) -> Target:
     """From the section of a study's file, ``accuracy = 0.9``."""
     if isinstance(table, Mapping) and "level" in table:
         table = load_wrapper("target level")(table)
@@ -77,8 +77,8 @@ class Judge:
             if kind in seen:
                 continue
             try:
-                experiment = cell.one(table)
-                known = {*cell.measures(experiment), *metrics.COSTS, "wall_s"}
+                experiment = cell.build_experiment(table)
+                known = {*cell.list_metrics(experiment), *metrics.COSTS, "wall_s"}
             except OffbeatError:
                 continue  # it is said of the cell
             seen.add(kind)
@@ -91,7 +91,9 @@ class Judge:
 
     def score(self, lines: Sequence[dict[str, Any]]) -> tuple[float, float]:
         """What tuning makes small; infinite where a run failed."""
-        return self.mark([row(line, self.target) for line in lines], lines[0].get("better", {}))
+        return self.mark(
+            [build_row(line, self.target) for line in lines], lines[0].get("better", {})
+        )
 
     def mark(self, rows: Sequence[dict[str, Any]], own: Mapping[str, str]) -> tuple[float, float]:
         """The same of ``rows`` of the table."""

@@ -24,7 +24,7 @@ def read_cells(folder: Path) -> Done:
             for number, text in enumerate(file, start=1):
                 if text.endswith(b"\n"):
                     try:
-                        line = cell.decode(text)
+                        line = cell.decode_line(text)
                         done[line["cell"]] = line
                     except (ValueError, KeyError, TypeError):
                         raise StorageError(

@@ -17,7 +17,7 @@ import tomli_w
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.runtime.api.plots import COLOURS, MARKS, blank, save
+from offbeat.runtime.api.plots import COLOURS, MARKS, new_figure, save_figure
 from offbeat.runtime.experiment.experiment import fleet_table, make_part
 from offbeat.runtime.run.checkpoint import write_whole
 from offbeat.runtime.studies import study as studies
@@ -66,7 +66,7 @@ class Planned(NamedTuple):
     error: float = 0.0
 
 
-def measure(text: str) -> tuple[int, float]:
+def measure_task(text: str) -> tuple[int, float]:
     """Parameters of a task, and the mean seconds of a gradient on this machine."""
     task: Task = make_part(TASKS, text)
     job = task.initial(0)[None], np.array([0]), np.array([0])
@@ -75,7 +75,7 @@ def measure(text: str) -> tuple[int, float]:
     return task.dim, seconds / count
 
 
-def weight(compressor: str, parameters: int) -> float:
+def estimate_message_bytes(compressor: str, parameters: int) -> float:
     """Bytes of a message of so many normal numbers; of very many, by the power law of fewer.
 
     Sizes that grow in steps, as those of ``natural``, are then off by up to an eighth.
@@ -124,7 +124,7 @@ def plan(
         ConfigError: a setting cannot be run.
     """
     shrunk = 4 * parameters / 8 / SMALL  # of the bytes of a model in single precision
-    weights = {c: weight(c, parameters) / shrunk for c in compressors}
+    weights = {c: estimate_message_bytes(c, parameters) / shrunk for c in compressors}
     seeds = min(SEEDS, max(MIN_SEEDS, MAX_JOBS // (rounds * fleet.workers)))
     timelines = [OutageTimeline(fleet, seed) for seed in range(seeds)] if fleet.unsteady else []
     experiment = {"task": f"quadratic({SMALL})", "fleet": _slower(fleet_table(fleet), shrunk)}
@@ -200,7 +200,7 @@ def _slower(table: Mapping[str, Any], factor: float) -> dict[str, Any]:
     return {**table, **slower}
 
 
-def chosen(found: Sequence[Planned], within: float) -> Planned:
+def choose_setting(found: Sequence[Planned], within: float) -> Planned:
     """Of those at most ``within`` less busy than the busiest, the one that departs least.
 
     What local steps and compression cost in learning is not planned: so the fewest steps, then the
@@ -219,30 +219,30 @@ def chosen(found: Sequence[Planned], within: float) -> Planned:
     )
 
 
-def gigabytes(count: float) -> str:
+def format_gigabytes(count: float) -> str:
     """Bytes, as people read them.
 
-    >>> gigabytes(1.0754e15), gigabytes(2.5e9)
+    >>> format_gigabytes(1.0754e15), gigabytes(2.5e9)
     ('1,075,400', '2.5')
     """
     return f"{count / 1e9:,.0f}" if count >= 1e11 else f"{count / 1e9:.3g}"
 
 
-def said(one: Planned, best: bool) -> list[str]:
+def format_row(one: Planned, best: bool) -> list[str]:
     """A line of the table."""
     percent = ceil(round(100 * one.error, 6))
     days = f"{one.seconds / DAY_S:,.3g} ± {percent}%" if one.seconds < inf else "never"
-    numbers = [f"{one.busy:.1%}", gigabytes(one.day), days]
+    numbers = [f"{one.busy:.1%}", format_gigabytes(one.day), days]
     return [one.algorithm + " *" * best, f"{one.steps:,}", one.compressor, *numbers]
 
 
-def write(one: Planned, fleet: Fleet, task: str | None, path: Path) -> None:
+def write_experiment(one: Planned, fleet: Fleet, task: str | None, path: Path) -> None:
     """An experiment of that setting; where ``task`` is None, its reader adds one."""
     work = f"local-steps(sgd, steps={one.steps})"
     if one.compressor != "identity":
         work = f"compressed({one.compressor}, {work})"
     parts = {"algorithm": one.algorithm, "work": work, "fleet": fleet_table(fleet)}
-    day = gigabytes(one.day)
+    day = format_gigabytes(one.day)
     head = f"# Busy {one.busy:.0%}, {day} GB a day. The step size is yours to choose.\n"
     if task is None:
         head += '# task = "..."  # add yours\n'
@@ -252,7 +252,7 @@ def write(one: Planned, fleet: Fleet, task: str | None, path: Path) -> None:
 
 def draw(found: Sequence[Planned], best: Planned, path: Path) -> Path:
     """How busy workers are against what is sent: a mark a setting, with its local steps."""
-    figure = blank((7.5, 4.5))
+    figure = new_figure((7.5, 4.5))
     axes = figure.subplots()
     methods, compressors = (
         list(dict.fromkeys(getattr(one, key) for one in found))
@@ -271,4 +271,4 @@ def draw(found: Sequence[Planned], best: Planned, path: Path) -> Path:
     axes.set_ylabel("busy share of the workers' time (numbers: local steps)")
     axes.grid(alpha=0.25)
     axes.legend(frameon=False, fontsize=8)
-    return save(figure, path)
+    return save_figure(figure, path)

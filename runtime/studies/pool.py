@@ -74,7 +74,7 @@ class Process:
         return self.process.exitcode
 
 
-def processes(
+def run_in_processes(
     function: Function, work: Sequence[Any], jobs: int, limit_s: float = math.inf
 ) -> Generator[tuple[int, Outcome], None, None]:
     """See ``CellRunner``; a process that dies or takes too long costs its cell, and is replaced."""
@@ -124,7 +124,7 @@ def _died(code: int | None) -> str:
 def _serve(pipe: Connection, function: Function) -> None:
     """What a process does: cells from the pipe until it is closed."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent
-    one_thread()
+    limit_to_one_thread()
     try:
         while True:
             index, item = pickle.loads(pipe.recv_bytes())
@@ -141,7 +141,7 @@ def attempt(function: Function, item: Any) -> Outcome:
         return None, f"{type(error).__name__}: {error}"
 
 
-def one_thread() -> None:
+def limit_to_one_thread() -> None:
     """Keep this process to one core."""
     threadpool_limits(1)
     os.environ["OMP_NUM_THREADS"] = "1"  # for torch, if a cell is the first to import it
@@ -149,7 +149,7 @@ def one_thread() -> None:
         sys.modules["torch"].set_num_threads(1)
 
 
-def ray_tasks(
+def run_on_ray(
     function: Function, work: Sequence[Any], jobs: int, limit_s: float = math.inf, where: str = ""
 ) -> Generator[tuple[int, Outcome], None, None]:
     """See ``CellRunner``; ``where`` is the address of a cluster, else Ray is begun here."""
@@ -186,11 +186,11 @@ def ray_tasks(
 
 
 def _on_one_core(function: Function, item: Any) -> Outcome:
-    one_thread()
+    limit_to_one_thread()
     return attempt(function, item)
 
 
-def engine(text: str) -> CellRunner:
+def find_runner(text: str) -> CellRunner:
     """What runs cells: "processes", "ray", or "ray:ADDRESS" of a cluster.
 
     Raises:
@@ -198,10 +198,10 @@ def engine(text: str) -> CellRunner:
     """
     name, _, where = text.partition(":")
     if name == "ray":
-        return functools.partial(ray_tasks, where=where)
+        return functools.partial(run_on_ray, where=where)
     if text != "processes":
         raise ConfigError(f'no engine of studies is called "{text}"{nearest(name, ENGINES)}')
-    return processes
+    return run_in_processes
 
 
 ENGINES = ("processes", "ray")

@@ -164,7 +164,7 @@ class Study:
             raise ConfigError(f"zip must be tables, as [[zip]], not {groups!r}")
         self.zipped = [_lists(group, "zip") for group in groups]
         self.seeds = _seeds(table.get("seeds", [0]))
-        self.target = judge.target(table["target"]) if "target" in table else None
+        self.target = judge.parse_target(table["target"]) if "target" in table else None
         self.tune = None
         if "tune" in table:
             tune = dict(_section(table, "tune"))
@@ -251,8 +251,8 @@ class Study:
     def _look(self, axes: Mapping[str, Any]) -> None:
         # Not ``_cell``: building may download data, which have no digest until then.
         table = self._table(axes, self.seeds[0])
-        self.judge.check(cell.one(table))
-        cell.other(table)
+        self.judge.check(cell.build_experiment(table))
+        cell.build_second_experiment(table)
         files.rewritten(table, self._content)
 
     def settings(self) -> list[dict[str, Any]]:
@@ -570,8 +570,8 @@ def run(
     Raises:
         ConfigError: unknown engine; StorageError.
     """
-    runner = pool.engine(engine)
-    if folders and runner is not pool.processes:
+    runner = pool.find_runner(engine)
+    if folders and runner is not pool.run_in_processes:
         raise ConfigError("run folders are kept of cells that run on this machine only")
     started = read_study_table(folder)[REVISION_KEY] if (folder / FILE).exists() else REVISION
     if started != study.revision:
@@ -600,7 +600,7 @@ def run(
             with closing(_lines(study, work, runner, jobs)) as lines:
                 for count, text in enumerate(lines, start=1):
                     file.add(text)
-                    line = cell.decode(text)
+                    line = cell.decode_line(text)
                     done[line["cell"]] = line
                     failed += "error" in line
                     progress(count, len(work), failed)
@@ -614,17 +614,17 @@ def _lines(
     """A line for each cell, in any order: of stacks, then of what these have left."""
     left, limit_s = {job.cell: job for job in work}, study.limits.cell_s
     timed = study.tune is not None and "wall_s" in (study.tune.by or "")
-    if not timed and (stacks := cell.stacks(work, jobs)):
+    if not timed and (stacks := cell.group_into_stacks(work, jobs)):
         with closing(runner(cell.run_stack, stacks, jobs, limit_s * min(map(len, stacks)))) as runs:
             for _, (texts, _) in runs:  # what went wrong, the cell that it is of will say
                 for key, text in (texts or {}).items():
                     del left[key]
                     yield text
     if work := [*left.values()]:
-        with closing(runner(cell.run, work, jobs, limit_s)) as runs:
+        with closing(runner(cell.run_cell, work, jobs, limit_s)) as runs:
             for index, (text, error) in runs:
                 key, table = work[index].cell, work[index].table
-                yield text or cell.encode(cell.begun(key, table) | {"error": error})
+                yield text or cell.encode_line(cell.start_line(key, table) | {"error": error})
 
 
 def _job(study: Study, one: Cell, folder: Path, folders: bool) -> cell.CellJob:

@@ -28,7 +28,7 @@ REACHED = {
 }
 
 
-def row(line: dict[str, Any], target: Any) -> dict[str, Any]:
+def build_row(line: dict[str, Any], target: Any) -> dict[str, Any]:
     """What came of a cell; see ``study.run`` for ``line``.
 
     ``floor`` is the mean of the target's metric (else the loss) over the last fifth of the
@@ -81,7 +81,7 @@ def label_floor(metric: str, splits: Mapping[str, str]) -> str:
     return f"{label}, last fifth" if prefix or base in splits else "last fifth"
 
 
-def text(key: str, value: Any) -> Any:
+def format_axis_value(key: str, value: Any) -> Any:
     """The value of axis ``key`` as a cell of a table: numbers as they are, the rest in words."""
     if value == "":
         return f"no {key.rpartition('.')[2]}"
@@ -93,17 +93,17 @@ def text(key: str, value: Any) -> Any:
     return value
 
 
-def short(values: Sequence[str]) -> list[str]:
+def drop_arguments(values: Sequence[str]) -> list[str]:
     """Texts without their arguments, where the names alone tell them apart.
 
-    >>> short(["dsgd(lr=0.1)", "beer(lr=0.1)"]), short(["dsgd(lr=0.1)", "dsgd(lr=0.2)"])
+    >>> drop_arguments(["dsgd(lr=0.1)", "beer(lr=0.1)"]), short(["dsgd(lr=0.1)", "dsgd(lr=0.2)"])
     (['dsgd', 'beer'], ['dsgd(lr=0.1)', 'dsgd(lr=0.2)'])
     """
     names = [value.partition("(")[0] for value in values]
     return names if len({*names}) == len({*values}) else list(values)
 
 
-def shorts(key: str, values: Sequence[str]) -> list[str]:
+def label_axis_values(key: str, values: Sequence[str]) -> list[str]:
     """Values of axis ``key`` as they stand in a legend: numbers and flags say what they are."""
     last = "n" if key == "fleet.workers" else key.rsplit(".", 1)[-1]
     bare = [v.replace(".", "").replace("e-", "") for v in values]
@@ -111,22 +111,22 @@ def shorts(key: str, values: Sequence[str]) -> list[str]:
         f"{last} {v}" if b.isdigit() or b in ("True", "False") else v
         for v, b in zip(values, bare, strict=True)
     ]
-    return short(full) if len(full) > 1 else full
+    return drop_arguments(full) if len(full) > 1 else full
 
 
-def name(axes: Mapping[str, Any]) -> str:
+def label_setting(axes: Mapping[str, Any]) -> str:
     """What a setting is called."""
-    words = [shorts(key, [str(value)])[0] for key, value in axes.items()]
+    words = [label_axis_values(key, [str(value)])[0] for key, value in axes.items()]
     return " · ".join(filter(None, words)) or "run"
 
 
-def rows(study: Any, cells: Sequence[tuple[Any, dict[str, Any]]]) -> list[dict[str, Any]]:
+def build_rows(study: Any, cells: Sequence[tuple[Any, dict[str, Any]]]) -> list[dict[str, Any]]:
     """The table: for each cell its axes, its seed, and ``row``."""
     table = []
     for cell, line in cells:
-        axes = {key: text(key, value) for key, value in cell.axes.items()}
+        axes = {key: format_axis_value(key, value) for key, value in cell.axes.items()}
         tuned = {"tuned_at_edge": study.edge(cell.axes)} if study.tune else {}
-        table.append(axes | {"seed": cell.seed} | tuned | row(line, study.target))
+        table.append(axes | {"seed": cell.seed} | tuned | build_row(line, study.target))
     return table
 
 
@@ -167,7 +167,7 @@ def _disarm_formula(cell: T) -> T | str:
     return cell
 
 
-def grouped(
+def group_rows(
     table: Sequence[dict[str, Any]], names: Sequence[str]
 ) -> dict[tuple[Any, ...], list[dict[str, Any]]]:
     """The rows by their values of ``names``: what differs by the seed is together."""

@@ -90,11 +90,11 @@ def test_stop_takes_a_metric_and_its_level():
 
 def test_a_study_takes_a_targets_metric_and_level():
     with pytest.warns(DeprecationWarning, match=r"\[target\] distance2 = 0\.2"):
-        assert judge.target({"metric": "distance2", "level": 0.2}) == judge.target(
+        assert judge.parse_target({"metric": "distance2", "level": 0.2}) == judge.parse_target(
             {"distance2": 0.2}
         )
     with pytest.raises(offbeat.ConfigError, match="level cannot be combined with accuracy"):
-        judge.target({"level": 0.2, "accuracy": 0.9})
+        judge.parse_target({"level": 0.2, "accuracy": 0.9})
 
 
 def test_whatif_takes_loss_and_the_command_shows_the_warning(tmp_path):

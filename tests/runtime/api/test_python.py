@@ -163,9 +163,9 @@ def test_a_notebook_shows_how_far_a_run_is(monkeypatch):
     python = SimpleNamespace(get_ipython=lambda: SimpleNamespace(kernel=None))
     monkeypatch.setitem(sys.modules, "IPython", python)
     monkeypatch.setitem(sys.modules, "IPython.display", shell)
-    monkeypatch.setattr(shown, "AFTER_S", 0.0)
-    monkeypatch.setattr(shown, "EVERY_S", 0.0)
-    with shown.shown(True, "a < b") as progress:
+    monkeypatch.setattr(shown, "BAR_DELAY_S", 0.0)
+    monkeypatch.setattr(shown, "NOTEBOOK_REFRESH_S", 0.0)
+    with shown.open_progress(True, "a < b") as progress:
         progress(0.25)
         progress(0.5)
     assert seen[0].startswith("a &lt; b <progress value=0.25>")

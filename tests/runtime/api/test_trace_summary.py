@@ -55,7 +55,7 @@ def test_the_memory_of_a_report_does_not_grow_with_the_run(tmp_path, monkeypatch
         parts = "quadratic(2)", "pure(lr=0.001)", "20 lognormal(1.0)"
         offbeat.run(*parts, stop={"steps": steps}, folder=folder)
         tracemalloc.start()
-        report.data([folder])
+        report.collect_data([folder])
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
     assert (peaks[1] - peaks[0]) / 45_000 < 8  # bytes per step: not even one column

@@ -11,7 +11,7 @@ from image_files import write_idx
 import offbeat
 from offbeat import ConfigError
 from offbeat.deploy.plan import _shipped
-from offbeat.runtime.api.plots import called
+from offbeat.runtime.api.plots import label_runs
 from offbeat.runtime.cli import commands as cli
 from offbeat.runtime.cli.threads import THREAD_VARIABLES
 from offbeat.runtime.report import report, whatif
@@ -84,7 +84,7 @@ def test_a_grid_over_optimizers_and_schedules_equals_single_runs(tmp_path, task)
     assert found.rows[-1]["test_loss"] == pytest.approx(offbeat.run(**single).final["test_loss"])
     assert found.rows[-1]["epoch"] == 2
     assert 0 < found.rows[-1]["epochs_to_target"] < 2
-    content = report.data([found.folder])
+    content = report.collect_data([found.folder])
     assert content["y"][0] == "test_loss_node_worst"
     assert "grad_norm" not in content["y"]
 
@@ -112,7 +112,9 @@ def test_cells_with_training_settings_are_not_stacked(setting):
     def count_stacks(more):
         base = {"task": "logistic(iris)", "algorithm": "pure", "stop": {"steps": 9}} | more
         cells, _ = Study({"experiment": base, "grid": {"algorithm.lr": [0.1, 0.2]}}).plan({})
-        return len(cell.stacks([cell.CellJob(one.key, one.table, None) for one in cells], 1))
+        return len(
+            cell.group_into_stacks([cell.CellJob(one.key, one.table, None) for one in cells], 1)
+        )
 
     assert (count_stacks({}), count_stacks(setting)) == (1, 0)
 
@@ -138,8 +140,8 @@ def test_runs_are_told_apart_by_their_optimizer(tmp_path, task):
         )
         for name in ("SGD", "Adam")
     ]
-    assert called([result.experiment for result in results]) == ["dsgd SGD", "dsgd Adam"]
-    content = report.data([result.folder for result in results])
+    assert label_runs([result.experiment for result in results]) == ["dsgd SGD", "dsgd Adam"]
+    content = report.collect_data([result.folder for result in results])
     assert [setting["short"] for setting in content["settings"]] == ["SGD", "Adam"]
 
 

@@ -49,7 +49,7 @@ def test_result_table_and_report_mark_the_diverging_run_only(tmp_path, capsys):
     table = capsys.readouterr().out
     assert "unstable (diverging)" in table
     assert table.count("(diverging)") == 1
-    page = report.data([tmp_path / label for label in METHODS])
+    page = report.collect_data([tmp_path / label for label in METHODS])
     assert [row[-1] for row in page["table"]["rows"]] == ["diverging", ""]
     assert "lr=2.1" in page["notes"][0]
 

@@ -104,8 +104,8 @@ def test_a_run_of_external_loops_and_a_node_that_returns_after_its_end(tmp_path,
     assert told[-1]["step"] == 6
     assert told[-1]["loss"] == 2.0  # as the loops said
     assert not caplog.records
-    assert report.data([tmp_path / "n1"])["curves"][0]["bands"]["loss"][0][-1] == 2.0
-    shown = report.data([tmp_path])["settings"]  # a folder of all their folders
+    assert report.collect_data([tmp_path / "n1"])["curves"][0]["bands"]["loss"][0][-1] == 2.0
+    shown = report.collect_data([tmp_path])["settings"]  # a folder of all their folders
     assert sum(one["runs"] for one in shown) == N
     net, began_s = little(), time.monotonic()
     with offbeat.join(address, net, sgd(net), **place(tmp_path, "n1", hosts)) as late:

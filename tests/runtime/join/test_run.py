@@ -119,7 +119,7 @@ def test_the_first_loop_brings_the_model(tmp_path):
     np.testing.assert_array_equal(np.concatenate(pieces), result.x)
     assert api.checkpointed(folder)["step"] == 3
     report.write([folder], tmp_path / "page.html", figures=True)  # the first loss is not known
-    (loss,) = report.data([folder])["curves"][0]["bands"]["loss"]
+    (loss,) = report.collect_data([folder])["curves"][0]["bands"]["loss"]
     assert loss[0] is None
     assert loss[-1] == pytest.approx(result.final["loss"], rel=1e-4)
     with pytest.raises(offbeat.ConfigError, match="only training loops that join can compute"):

@@ -25,7 +25,7 @@ from offbeat import topologies as offbeat_topologies
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StepSize
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.api import api, plots
-from offbeat.runtime.api.scenes import graphs
+from offbeat.runtime.api.scenes import describe_graph
 from offbeat.runtime.api.trace_summary import COMMUNICATE, COMPUTE, QUEUE, summarize_timeline
 from offbeat.runtime.cli import runs
 from offbeat.runtime.experiment.experiment import from_table
@@ -168,7 +168,7 @@ def test_a_page_needs_nothing_else(folders, tmp_path):
 
 
 def test_curves_are_what_was_recorded(folders):
-    found = report.data([folders / "study"])
+    found = report.collect_data([folders / "study"])
     assert (found["x"], found["y"][0]) == (["step", "time_s", "bytes"], "loss")
     assert runs_of(found) == [2] * 8
     results = [
@@ -192,9 +192,11 @@ def test_numbers_of_the_page_are_those_of_the_table(folders):
     """Medians over the seeds, in the page's units."""
     made = Study(GOSSIP)
     done = lines.read_cells(folders / "study")
-    frame = pandas.DataFrame(tables.rows(made, [(c, done[c.key]) for c in made.plan(done)[1]]))
+    frame = pandas.DataFrame(
+        tables.build_rows(made, [(c, done[c.key]) for c in made.plan(done)[1]])
+    )
     middle = frame.groupby(["algorithm", "topology"]).median(numeric_only=True)
-    shown = report.data([folders / "study"])["table"]
+    shown = report.collect_data([folders / "study"])["table"]
     names = [name for name, _ in shown["columns"]]
     assert len(shown["rows"]) == len(middle) == 8
     for row in shown["rows"]:
@@ -224,23 +226,23 @@ def test_a_study_is_shown_where_its_data_are_no_longer(tmp_path, monkeypatch):
     )
     study.run(made, tmp_path / "out")
     data.unlink()
-    assert runs_of(report.data([tmp_path / "out"])) == [1]
-    assert watch.look(tmp_path / "out")[1]
+    assert runs_of(report.collect_data([tmp_path / "out"])) == [1]
+    assert watch.render_status(tmp_path / "out")[1]
 
 
 def test_runs_of_another_version_are_shown(folders, tmp_path):
     shutil.copytree(folders / "study", tmp_path / "study")
     monkey = tmp_path / "study" / lines.CELLS
     first, *others = monkey.read_bytes().splitlines(keepends=True)
-    other = cell.decode(first) | {"version": "9.0", "cell": "0"}
-    monkey.write_bytes(b"".join([cell.encode(other), *others]))
-    found = report.data([tmp_path / "study"])
+    other = cell.decode_line(first) | {"version": "9.0", "cell": "0"}
+    monkey.write_bytes(b"".join([cell.encode_line(other), *others]))
+    found = report.collect_data([tmp_path / "study"])
     assert sum(runs_of(found)) == 16
 
 
 def test_what_differs_in_kind_is_named_by_what_it_has(folders):
     """No empty words in the names, and server steps are no rounds."""
-    found = report.data([folders / "comparison", folders / "synchronous"])
+    found = report.collect_data([folders / "comparison", folders / "synchronous"])
     assert found["columns"]["step"]["label"] == "steps"
     names = [one["short"] for one in found["settings"]]
     assert len(names) == 3
@@ -254,19 +256,19 @@ def test_runs_that_differ_in_the_seed_alone_are_one_setting(tmp_path):
             offbeat.run(
                 "quadratic(3)", f"pure(lr={lr})", stop={"steps": 50}, seed=seed, folder=folder
             )
-    found = report.data(sorted(tmp_path.iterdir()))
+    found = report.collect_data(sorted(tmp_path.iterdir()))
     assert [one["name"] for one in found["settings"]] == ["pure lr=0.1", "pure lr=0.2"]
     assert runs_of(found) == [2, 2]
 
 
 def test_the_slope_of_rounds_against_the_gap_is_fitted():
     gaps = np.array([0.5, 0.1, 0.02, 0.004])
-    fit = fits.slope(gaps, 30 * gaps**-1.5)
+    fit = fits.fit_slope(gaps, 30 * gaps**-1.5)
     assert fit["slope"] == pytest.approx(-1.5)
     assert fit["error"] == pytest.approx(0, abs=1e-6)
     noisy = 30 * gaps**-1.0 * np.array([1.1, 0.9, 1.1, 0.9])
-    assert abs(fits.slope(gaps, noisy)["slope"] + 1) < 3 * fits.slope(gaps, noisy)["error"]
-    assert fits.slope([0.1, 0.2], [1.0, 2.0]) is None
+    assert abs(fits.fit_slope(gaps, noisy)["slope"] + 1) < 3 * fits.fit_slope(gaps, noisy)["error"]
+    assert fits.fit_slope([0.1, 0.2], [1.0, 2.0]) is None
 
 
 def test_the_time_of_workers_is_computing_sending_and_waiting():
@@ -288,15 +290,15 @@ def test_the_time_of_workers_is_computing_sending_and_waiting():
 
 
 def test_graphs_have_their_edges_round_by_round_and_losses_where_recorded(folders):
-    graphs = {one["name"]: one for one in report.data([folders / "study"])["graphs"]}
+    graphs = {one["name"]: one for one in report.collect_data([folders / "study"])["graphs"]}
     changing = graphs["one-peer-exponential(n=8)"]
     assert [len(edges) for edges in changing["rounds"]] == [8, 8, 8]
     assert "not recorded" in changing["facts"]
     assert all("loss" not in frame for frame in changing["frames"])
-    (ring,) = report.data([folders / "synchronous"])["graphs"]
-    metrics = recorded.rows(folders / "synchronous" / "metrics.jsonl")
+    (ring,) = report.collect_data([folders / "synchronous"])["graphs"]
+    metrics = recorded.read_rows(folders / "synchronous" / "metrics.jsonl")
     assert ring["frames"][-1]["loss"] == pytest.approx(metrics[-1]["node_loss"], rel=1e-3)
-    (pairs,) = report.data([folders / "asynchronous"])["graphs"]
+    (pairs,) = report.collect_data([folders / "asynchronous"])["graphs"]
     assert {len(frame["active"]) for frame in pairs["frames"]} == {1}
 
 
@@ -317,9 +319,9 @@ def test_every_figure_is_also_a_file(folders, tmp_path):
 
 def test_a_long_legend_covers_no_curve():
     figure, axes = plt.subplots(layout="constrained")
-    for name in range(plots.INSIDE + 1):
+    for name in range(plots.MAX_INSIDE_LEGEND + 1):
         axes.plot([1, 2], label=f"setting {name}")
-    plots.legend(figure, axes)
+    plots.add_legend(figure, axes)
     figure.canvas.draw()
     (beside,) = figure.legends
     assert beside.get_window_extent().x0 > axes.get_window_extent().x1
@@ -348,7 +350,7 @@ def test_no_two_ticks_overlap(ratio):
 
 def test_a_folder_that_is_no_run_is_told(tmp_path):
     with pytest.raises(ConfigError, match="neither a run"):
-        report.data([tmp_path])
+        report.collect_data([tmp_path])
 
 
 # -- Of what was made in Python -----------------------------------------------------------------
@@ -389,20 +391,20 @@ def by_hand(tmp_path_factory):
 
 def test_a_page_needs_what_was_recorded_and_nothing_else(by_hand, tmp_path):
     folders = sorted(by_hand.iterdir())
-    found = report.data(folders)
+    found = report.collect_data(folders)
     report.write(folders, tmp_path / "page.html")
     names = [one["name"] for one in found["settings"]]
     assert sum(runs_of(found)) == len(set(names)) == 7
     mine = [name for name in names if name.startswith("Method")]
     assert mine == ["Method · method", "Method · other"]
     losses = {names[one["s"]]: one["bands"]["loss"][0][-1] for one in found["curves"]}
-    told = recorded.rows(by_hand / "other" / "metrics.jsonl")[-1]["loss"]
+    told = recorded.read_rows(by_hand / "other" / "metrics.jsonl")[-1]["loss"]
     assert losses["Method · other"] == pytest.approx(told, rel=1e-4)
     assert "auc" in found["y"]
     assert found["columns"]["auc"]["better"] == "higher"
     drawn = {len(one["at"]): sum(map(len, one["rounds"])) for one in found["graphs"]}
     assert drawn == {9: 12, 4: 10, 3: 3}
-    assert watch.look(by_hand / "task")[1]
+    assert watch.render_status(by_hand / "task")[1]
 
 
 def test_a_graph_made_in_python_needs_no_argument_again(by_hand, tmp_path):
@@ -437,7 +439,9 @@ def test_advice_names_arguments_that_there_are(by_hand, tmp_path):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("ask", [lambda at: report.data([at]), watch.look, recorded.settings])
+@pytest.mark.parametrize(
+    "ask", [lambda at: report.collect_data([at]), watch.render_status, recorded.read_settings]
+)
 def test_a_file_in_a_folder_is_answered_with_the_folder(ask, folders):
     for path in (folders / "study" / "study.toml", folders / "synchronous" / "metrics.jsonl"):
         with pytest.raises(ConfigError, match=rf"is a file; name the folder .* {path.parent}$"):
@@ -461,7 +465,7 @@ def grid(tmp_path_factory):
     """Sixteen settings; the smallest step size, the first value, is the worst."""
     root = tmp_path_factory.mktemp("grid")
     study.run(Study(GRID), root)
-    return report.data([root])
+    return report.collect_data([root])
 
 
 def test_of_many_settings_the_best_is_shown_and_the_rest_is_counted(grid):
@@ -470,7 +474,7 @@ def test_of_many_settings_the_best_is_shown_and_the_rest_is_counted(grid):
     assert len(shown) < 16
     assert min(floors, key=floors.get) in shown
     assert figures._fixed(grid).endswith(f"(of the best setting): {len(shown)} of 16 runs")
-    assert "Shown: ${runs} of ${every} runs" in report.page(grid)
+    assert "Shown: ${runs} of ${every} runs" in report.render_page(grid)
 
 
 def test_no_two_settings_are_shown_alike(grid):
@@ -483,7 +487,7 @@ def test_a_line_is_fitted_through_marks_that_differ_in_nothing_else(folders, gri
     names = sorted(series["name"].partition(": slope")[0] for series in one["series"])
     assert names == ["pure · n 4", "pure · n 6", "shuffled · n 4", "shuffled · n 6"]
     assert all(series["x"] == [1e-6, 0.01, 0.02, 0.1] for series in one["series"])
-    (gap,) = report.data([folders / "study"])["against"]
+    (gap,) = report.collect_data([folders / "study"])["against"]
     assert [series["name"].partition(": slope")[0] for series in gap["series"]] == ["dsgd", "dsgt"]
 
 
@@ -499,7 +503,7 @@ def test_epsilon_is_a_cost_and_a_bound_one_more_line(tmp_path):
     }
     table["experiment"] |= {"stop": {"steps": 100}, "evaluate": {"steps": 2}}
     study.run(Study(table), tmp_path)
-    found = report.data([tmp_path])
+    found = report.collect_data([tmp_path])
     assert "epsilon" in found["x"]
     assert "epsilon to target" in [name for name, _ in found["table"]["columns"]]
     (figure,) = [one for one in found["against"] if one["x"] == "algorithm.lr"]
@@ -515,7 +519,7 @@ def test_a_floor_that_rises_is_fitted_by_nothing(tmp_path):
         "target": {"accuracy": 0.5},
     }
     study.run(Study(rising), tmp_path)
-    found = report.data([tmp_path])
+    found = report.collect_data([tmp_path])
     assert found["against"] == []
     assert found["measures"][-1]["better"] == "higher"
     figure = figures._progress(found)
@@ -531,8 +535,8 @@ def test_no_two_lines_are_drawn_alike():
         for name in names
         for method in ("dsgd", "dsgt")
     ]
-    assert len({str(style) for style in plots._lines(results)}) == 16
-    assert len(set(plots.called([result.experiment for result in results]))) == 16
+    assert len({str(style) for style in plots._style_runs(results)}) == 16
+    assert len(set(plots.label_runs([result.experiment for result in results]))) == 16
     assert len(set(plots.DASHES)) == len(plots.DASHES) >= 8
 
 
@@ -541,7 +545,7 @@ def test_an_axis_of_unlike_runs_has_no_kink():
     short, long = (
         offbeat.run("quadratic(3)", "pure", stop={"steps": steps}) for steps in (50, 1000)
     )
-    axes = plots.drawn([short, long]).subfigs[0].axes[1]
+    axes = plots.draw_overview([short, long]).subfigs[0].axes[1]
     assert axes.get_xscale() == "log"
     x = axes.lines[0].get_transform().transform(np.column_stack(axes.lines[0].get_data()))
     assert np.isnan(x[0]).any()
@@ -558,21 +562,21 @@ def test_a_run_that_goes_on_is_shown_as_far_as_it_is(folders, tmp_path):
     path = tmp_path / "run" / "metrics.jsonl"
     lines = path.read_bytes().splitlines(keepends=True)
     path.write_bytes(b"".join(lines[:51]) + lines[51][:20])  # it is just being written
-    _, ended = watch.look(tmp_path / "run")
+    _, ended = watch.render_status(tmp_path / "run")
     assert not ended
-    assert watch._fraction(tmp_path / "run", recorded.rows(path)[-1]) == pytest.approx(0.5)
-    assert watch.look(whole)[1]
-    found = report.data([tmp_path / "run"])
+    assert watch._fraction(tmp_path / "run", recorded.read_rows(path)[-1]) == pytest.approx(0.5)
+    assert watch.render_status(whole)[1]
+    found = report.collect_data([tmp_path / "run"])
     assert found["curves"][0]["at"][-1] == 100
 
 
 def test_a_study_that_goes_on_is_counted(folders, tmp_path):
-    assert watch.look(folders / "study")[1]
+    assert watch.render_status(folders / "study")[1]
     made = Study(GOSSIP)
     shutil.copytree(folders / "study", tmp_path / "study")
     path = tmp_path / "study" / lines.CELLS
     path.write_bytes(b"".join(path.read_bytes().splitlines(keepends=True)[:5]))
-    shown, ended = watch.look(tmp_path / "study")
+    shown, ended = watch.render_status(tmp_path / "study")
     assert not ended
     assert "5 runs done, 11 to go" in str(shown.renderables[0])
     assert len(made.plan(lines.read_cells(tmp_path / "study"))[0]) == 11
@@ -602,7 +606,7 @@ def test_the_server_is_for_this_machine_only(folders):
 def test_a_page_calls_nodes_by_their_names():
     cities = offbeat_topologies.from_networkx(nx.path_graph(["oslo", "bern", "rome"]))
     trace = np.array([[2.0, 1, 0, 0, 0, 0.0, 2.0]])
-    made = graphs(cities, [], trace)
+    made = describe_graph(cities, [], trace)
     assert list(made["names"]) == ["oslo", "bern", "rome"]
     assert made["frames"][0]["said"] == "2 s: node bern ends its job 0"
     page = (Path(report.__file__).parent / "report.js").read_text()

@@ -9,7 +9,7 @@ from rich.console import Console
 
 import offbeat
 from offbeat import ConfigError
-from offbeat.runtime.api.plots import drawn
+from offbeat.runtime.api.plots import draw_overview
 from offbeat.runtime.api.shown import split_table_to_width
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.splits import read_splits
@@ -67,13 +67,15 @@ def get_headings(content):
 )
 def test_every_view_of_a_run_names_the_split(tmp_path, task, loss, accuracy):
     result = offbeat.run(task, **RUN, folder=tmp_path / "run")
-    content = report.data([tmp_path / "run"])
-    assert drawn([result]).axes[0].get_ylabel() == loss == content["columns"]["loss"]["label"]
+    content = report.collect_data([tmp_path / "run"])
+    assert (
+        draw_overview([result]).axes[0].get_ylabel() == loss == content["columns"]["loss"]["label"]
+    )
     for label in filter(None, (loss, accuracy)):
         assert label in get_headings(content)
         assert f", {label} " in str(result)
         assert f"<th>{label}</th>" in result._repr_html_()
-        assert f"  {label} " in render(watch.look(tmp_path / "run")[0])
+        assert f"  {label} " in render(watch.render_status(tmp_path / "run")[0])
 
 
 def test_a_folder_without_recorded_splits_is_labelled_by_its_task(tmp_path):
@@ -92,17 +94,17 @@ def test_an_unknown_split_is_rejected(tmp_path, bowl):
 def test_runs_that_differ_in_their_split_do_not_share_one_label(tmp_path):
     for name, holdout in (("a", 0.0), ("b", 0.2)):
         offbeat.run(f"logistic(iris, holdout={holdout})", **RUN, folder=tmp_path / name)
-    headings = get_headings(report.data([tmp_path / "a", tmp_path / "b"]))
+    headings = get_headings(report.collect_data([tmp_path / "a", tmp_path / "b"]))
     assert {"train loss", "train or held-out accuracy"} <= set(headings)
 
 
 def test_pictures_and_reports_draw_the_test_curves(tmp_path, bowl):
     result = offbeat.run(bowl, **RUN, folder=tmp_path / "run")
-    panels = {axes.get_ylabel(): axes for axes in drawn([result]).axes}
+    panels = {axes.get_ylabel(): axes for axes in draw_overview([result]).axes}
     assert list(panels)[:4] == ["train loss", "", "test loss", "test accuracy"]
     drawn_accuracy = panels["test accuracy"].lines[0].get_ydata()
     np.testing.assert_array_equal(drawn_accuracy, result.column("test_accuracy"))
-    content = report.data([tmp_path / "run"])
+    content = report.collect_data([tmp_path / "run"])
     assert content["columns"]["loss"]["label"] == "train loss"
     assert content["test_y"] == ["test_loss", "test_accuracy"]
     assert {"test loss", "test accuracy", "test f1"} <= set(get_headings(content))
@@ -115,7 +117,7 @@ def test_a_metric_of_the_last_row_alone_is_a_number_and_no_curve(tmp_path):
     path = tmp_path / "run" / "metrics.jsonl"
     text = path.read_text()
     path.write_text(text.replace('"grad_norm"', '"other"', text.count('"grad_norm"') - 1))
-    content = report.data([tmp_path / "run"])
+    content = report.collect_data([tmp_path / "run"])
     assert "grad_norm" not in content["y"]
     assert "train grad norm" in get_headings(content)
 
@@ -127,7 +129,7 @@ def test_a_study_reaches_a_test_target_and_labels_its_table(tmp_path, bowl):
     assert 0 < row["steps_to_target"] < 20
     assert row["test_loss"] == pytest.approx(row["loss"] + 1)
     assert {"train loss", "test accuracy", "test f1, last fifth"} <= set(found.summary()[0])
-    assert "train f1" in get_headings(report.data([found.folder]))
+    assert "train f1" in get_headings(report.collect_data([found.folder]))
 
 
 def test_test_and_node_forms_follow_their_base_metric(bowl):

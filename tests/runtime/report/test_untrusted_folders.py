@@ -17,7 +17,7 @@ import tomli_w
 from rich.console import Console
 
 import offbeat
-from offbeat.runtime.api.shown import Bar, sheet
+from offbeat.runtime.api.shown import ProgressBar, build_table
 from offbeat.runtime.cli import runs
 from offbeat.runtime.experiment.experiment import from_table
 from offbeat.runtime.report import report, timeline, watch
@@ -49,10 +49,10 @@ def read_in_every_way(folder):
     """Return the report's data, after all readers have had the chance to leave a marker."""
     Path("marker").unlink(missing_ok=True)
     report.write([folder], Path("page.html"))
-    assert watch.look(folder)[1]
+    assert watch.render_status(folder)[1]
     if (folder / "trace.jsonl").exists():
         timeline.export(folder, Path("timeline.json"))
-    found = report.data([folder])
+    found = report.collect_data([folder])
     assert not Path("marker").exists()
     return found
 
@@ -90,9 +90,9 @@ def test_a_directed_function_is_not_called_by_a_report():
 
 def test_terminal_tables_and_progress_bars_show_names_as_they_are(monkeypatch):
     console = Console(file=io.StringIO(), width=200, force_terminal=True, color_system=None)
-    console.print(sheet(NAMES, [[f"{name}!" for name in NAMES], ["\x1b[2J"]], title="[red]t"))
-    monkeypatch.setattr("offbeat.runtime.api.shown.AFTER_S", 0)
-    with Bar("[/bar]{x}", console) as bar:
+    console.print(build_table(NAMES, [[f"{name}!" for name in NAMES], ["\x1b[2J"]], title="[red]t"))
+    monkeypatch.setattr("offbeat.runtime.api.shown.BAR_DELAY_S", 0)
+    with ProgressBar("[/bar]{x}", console) as bar:
         bar(0.5, "[/note]")
     text = console.file.getvalue()
     for name in (*NAMES, *(f"{name}!" for name in NAMES), "[red]t", "[/bar]{x}", "[/note]"):
@@ -116,7 +116,7 @@ def test_figures_show_names_as_they_are():
     result = offbeat.run("quadratic(3)", "pure", 2, stop={"steps": 10})
     with mpl.rc_context({"svg.fonttype": "none"}):
         report.write(run_under_each_name(), Path("page.html"), figures=True)
-        offbeat.runtime.api.plots.picture([result] * len(NAMES), "picture.svg", NAMES)
+        offbeat.runtime.api.plots.write_overview([result] * len(NAMES), "picture.svg", NAMES)
     for path in ("page-figures/progress.svg", "page-figures/targets.svg", "picture.svg"):
         text = html.unescape(Path(path).read_text())
         assert [name for name in NAMES if name.rpartition(":")[2] not in text] == [], path
@@ -144,7 +144,7 @@ def test_exported_csv_has_no_formulas():
 
 def test_the_runs_of_a_comparison_stay_inside_its_folder(monkeypatch):
     labels = ["../../a", "/b", "..", "runs.txt", "c\nd", "é" * 300, "é" * 301, "A", "a"]
-    monkeypatch.setattr(runs, "called", lambda experiments: labels)
+    monkeypatch.setattr(runs, "label_runs", lambda experiments: labels)
     experiments = from_table({"task": "quadratic(2)", "algorithm": ["pure"] * len(labels)})
     parts = runs.prepare_all(experiments, Path("x/y/out"))
     stored = {path.parent for path in Path().rglob("experiment.toml")}

@@ -10,7 +10,7 @@ from cells import Scored
 import offbeat
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StepSize
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.report.whatif import predict, shown
+from offbeat.runtime.report.whatif import predict, tabulate_predictions
 from offbeat.runtime.run.records import column
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.traces import recorded_times
@@ -192,4 +192,4 @@ def test_a_target_that_is_met_at_the_start_is_shown_as_such(tmp_path):
     offbeat.run("quadratic(5)", "pure", stop={"steps": 10}, folder=tmp_path)
     goal, recorded, found = predict(tmp_path, ["shuffled"], target={"loss": 1000}, seeds=1)
     assert (recorded, found[-1].middle) == (0, 0)
-    assert "met at the start" in shown(goal, recorded, found).title
+    assert "met at the start" in tabulate_predictions(goal, recorded, found).title

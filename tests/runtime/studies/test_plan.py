@@ -11,7 +11,7 @@ from offbeat import ConfigError, Fleet, Outage
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.experiment.experiment import from_table
-from offbeat.runtime.studies.plan import chosen, plan, said, weight
+from offbeat.runtime.studies.plan import choose_setting, estimate_message_bytes, format_row, plan
 
 
 @pytest.mark.parametrize(
@@ -26,14 +26,14 @@ def test_a_synchronous_round_takes_its_steps_and_two_messages(network, tmp_path)
     fleet = Fleet.parse(f"3 0.5 {network}")
     found = plan(fleet, 10**9, tmp_path, ["diloco"], [1, 20], ["identity", "topk(0.01)"], rounds=20)
     for one in found:
-        message = weight(one.compressor, 10**9)
+        message = estimate_message_bytes(one.compressor, 10**9)
         work_s, round_s = one.steps * 0.5, 0.2 + (4e9 + message) / 1e9
         assert one.busy == pytest.approx(work_s / (work_s + round_s), rel=1e-6)
         assert one.day == pytest.approx(86400 * 3 * (4e9 + message) / (work_s + round_s), rel=1e-6)
         assert one.seconds == pytest.approx(100_000 / one.steps * (work_s + round_s), rel=1e-6)
-    assert chosen(found, 1.0) == found[0]
-    assert chosen(found, 0.0) == found[3]
-    assert chosen(found, found[3].busy - found[2].busy) == found[2]
+    assert choose_setting(found, 1.0) == found[0]
+    assert choose_setting(found, 0.0) == found[3]
+    assert choose_setting(found, found[3].busy - found[2].busy) == found[2]
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_large_messages_are_weighed_by_smaller_ones(compressor, error, monkeypat
     monkeypatch.setattr("offbeat.runtime.studies.plan.WEIGHED", (2**16, 2**18))
     x = np.random.default_rng(1).standard_normal((1, 2**20)).astype(np.float32)
     there = COMPRESSORS.parse(compressor).compress(x, np.random.default_rng(2)).nbytes
-    assert weight(compressor, 2**20) == pytest.approx(there, rel=error)
+    assert estimate_message_bytes(compressor, 2**20) == pytest.approx(there, rel=error)
 
 
 def test_the_command_writes_an_experiment_and_a_picture(tmp_path):
@@ -106,6 +106,6 @@ def test_a_plan_agrees_with_full_runs(outages, algorithm, tmp_path):
 def test_a_worker_that_never_returns_is_reported(tmp_path):
     fleet = Fleet(workers=2, outages=[Outage(worker=0, from_s=10)])
     found = plan_rounds(fleet, tmp_path)
-    assert said(found, False)[-1] == "never"
+    assert format_row(found, False)[-1] == "never"
     with pytest.raises(ConfigError, match="waits forever"):
-        chosen([found], 0.05)
+        choose_setting([found], 0.05)

@@ -33,7 +33,7 @@ def jobs(of):
 
 def timeless(line):
     """With the order of its keys, which is that of a table's columns."""
-    return cell.encode({key: line[key] for key in line if key not in ("wall_s", "stacked")})
+    return cell.encode_line({key: line[key] for key in line if key not in ("wall_s", "stacked")})
 
 
 @pytest.mark.parametrize(
@@ -46,10 +46,10 @@ def timeless(line):
     ids=str,
 )
 def test_a_stack_has_the_bits_of_its_cells(changed):
-    (stack,) = cell.stacks(jobs(made(**changed)), 1)
-    together = [timeless(cell.decode(text)) for text in cell.run_stack(stack).values()]
-    assert together == [timeless(cell.decode(cell.run(job))) for job in stack]
-    assert len({cell.decode(text)["final"]["loss"] for text in together}) == 3
+    (stack,) = cell.group_into_stacks(jobs(made(**changed)), 1)
+    together = [timeless(cell.decode_line(text)) for text in cell.run_stack(stack).values()]
+    assert together == [timeless(cell.decode_line(cell.run_cell(job))) for job in stack]
+    assert len({cell.decode_line(text)["final"]["loss"] for text in together}) == 3
 
 
 @pytest.mark.parametrize(
@@ -67,23 +67,23 @@ def test_a_stack_has_the_bits_of_its_cells(changed):
     ids=str,
 )
 def test_what_looks_at_a_model_or_its_size_is_not_stacked(changed):
-    assert cell.stacks(jobs(made(**changed)), 1) == []
+    assert cell.group_into_stacks(jobs(made(**changed)), 1) == []
 
 
 def test_stacks_of_drawn_times_are_of_one_seed_and_leave_no_core_idle():
     work = jobs(made([0.001 * k for k in range(1, 11)], seeds=2))
-    assert [[job.table["seed"] for job in stack] for stack in cell.stacks(work, 1)] == [
+    assert [[job.table["seed"] for job in stack] for stack in cell.group_into_stacks(work, 1)] == [
         [seed] * 5 for seed in (0, 0, 1, 1)
     ]
-    assert len(cell.stacks(work, 4)) == 10
-    assert cell.stacks(work, 16) == []
-    assert cell.stacks([job._replace(folder="runs") for job in work], 1) == []
+    assert len(cell.group_into_stacks(work, 4)) == 10
+    assert cell.group_into_stacks(work, 16) == []
+    assert cell.group_into_stacks([job._replace(folder="runs") for job in work], 1) == []
 
 
 @pytest.mark.parametrize(("dim", "sizes"), [(10_000, [3, 3, 3, 2, 2]), (20_000, [])])
 def test_larger_models_make_smaller_stacks(dim, sizes):
     work = jobs(made([0.001 * k for k in range(1, 6)], task=f"quadratic({dim})"))
-    assert [cell.decode(text)["stacked"] for text in cell.run_stack(work).values()] == sizes
+    assert [cell.decode_line(text)["stacked"] for text in cell.run_stack(work).values()] == sizes
 
 
 def test_a_step_size_that_diverges_costs_its_own_cell_alone(tmp_path):
@@ -91,8 +91,10 @@ def test_a_step_size_that_diverges_costs_its_own_cell_alone(tmp_path):
     lines = [line for _, line in study.run(of, tmp_path, jobs=2)]
     assert [line.get("stacked") for line in lines] == [2, 2, 2, 2, None, None]
     assert lines[-1]["error"].startswith("Diverged")
-    assert [*map(timeless, lines)] == [timeless(cell.decode(cell.run(job))) for job in jobs(of)]
+    assert [*map(timeless, lines)] == [
+        timeless(cell.decode_line(cell.run_cell(job))) for job in jobs(of)
+    ]
 
 
 def test_cells_of_different_seeds_are_not_stacked():
-    assert cell.stacks(jobs(made([0.01], 3, fleet="6 1..3")), 1) == []
+    assert cell.group_into_stacks(jobs(made([0.01], 3, fleet="6 1..3")), 1) == []

@@ -59,7 +59,7 @@ def test_a_cell_is_named_by_its_complete_settings():
 
 def test_a_cell_is_the_run_that_its_settings_describe(tmp_path):
     ((one, line), *_) = study.run(small(), tmp_path, jobs=1)
-    alone = api.execute(cell.one(one.table))
+    alone = api.execute(cell.build_experiment(one.table))
     assert line["final"] == alone.final
     assert line["curve"]["loss"][-1] == float(f"{alone.final['loss']:.6g}")
 
@@ -153,8 +153,8 @@ def test_a_torn_line_is_run_again_and_a_damaged_one_is_told(tmp_path):
 
 
 def test_a_flipped_bit_in_a_row_is_told_wherever_it_is(tmp_path):
-    whole = cell.encode({"cell": "a", "final": {"loss": 0.25}, "reason": "steps"})
-    assert cell.decode(whole)["final"] == {"loss": 0.25}
+    whole = cell.encode_line({"cell": "a", "final": {"loss": 0.25}, "reason": "steps"})
+    assert cell.decode_line(whole)["final"] == {"loss": 0.25}
     for at in range(8 * (len(whole) - 1)):
         data = bytearray(whole)
         data[at // 8] ^= 1 << at % 8
@@ -216,7 +216,7 @@ def test_a_folder_has_one_study_at_a_time(tmp_path):
 def test_a_failed_cell_is_a_row_and_is_run_again_only_when_asked(tmp_path):
     made = small(grid={"algorithm": ["pure(lr=0.1)", "pure(lr=1e200)"]})
     cells = study.run(made, tmp_path)
-    rows = table.rows(made, cells)
+    rows = table.build_rows(made, cells)
     assert [row["error"] is None for row in rows] == [True, True, False, False]
     assert "Diverged" in rows[2]["error"]
     before = (tmp_path / lines.CELLS).read_bytes()
@@ -229,7 +229,7 @@ def test_a_failed_cell_is_a_row_and_is_run_again_only_when_asked(tmp_path):
 def test_a_process_that_raises_dies_or_hangs_costs_its_cell_only():
     kinds = ["fine", "raise", "fine", "die", "fine", "fine", "hang", "fine", "fine", "fine"]
     items = list(zip(kinds, range(len(kinds)), strict=True))
-    found = dict(pool.processes(work, items, 2, limit_s=3.0))
+    found = dict(pool.run_in_processes(work, items, 2, limit_s=3.0))
     assert sorted(found) == list(range(len(kinds)))
     for index, (answer, error) in found.items():
         if kinds[index] == "fine":
@@ -313,7 +313,7 @@ def test_a_target_that_rises_is_reached_when_it_is_there(tmp_path):
         }
     )
     ((one, line),) = study.run(made, tmp_path, jobs=1)
-    (found,) = table.rows(made, [(one, line)])
+    (found,) = table.build_rows(made, [(one, line)])
     values, steps = line["curve"]["accuracy"], line["curve"]["step"]
     at = next(at for at, value in enumerate(values) if value >= 0.9)
     part = (0.9 - values[at - 1]) / (values[at] - values[at - 1])
@@ -335,7 +335,7 @@ def test_tuning_takes_the_highest_of_what_rises(tune, tmp_path):
     ((one, _),) = study.run(made, tmp_path, jobs=1)
     floors = {}
     for line in lines.read_cells(tmp_path).values():
-        floors[line["settings"]["algorithm"]["lr"]] = table.row(line, made.target)["floor"]
+        floors[line["settings"]["algorithm"]["lr"]] = table.build_row(line, made.target)["floor"]
     assert floors[1e-9] > floors[0.2] + 0.1
     assert one.axes["algorithm.lr"] == 1e-9
 
@@ -377,7 +377,7 @@ def test_run_folders_where_asked(tmp_path):
     ((one, line),) = study.run(made, tmp_path, folders=True)
     folder = tmp_path / study.FOLDERS / one.key
     assert api.replay(folder).final["loss"] == line["final"]["loss"]
-    (drawn,) = report.data([tmp_path])["timelines"]
+    (drawn,) = report.collect_data([tmp_path])["timelines"]
     assert drawn["workers"] == 2
 
 
@@ -392,7 +392,7 @@ def test_a_second_run_says_whether_both_are_in_one_basin(tmp_path):
     made = Study({**table, "grid": {"between.seed": [0, 7]}})
     same, apart = (line["final"]["barrier"] for _, line in study.run(made, tmp_path, jobs=1))
     assert abs(same) < 1e-6 < 0.01 < apart
-    assert report.data([tmp_path])["measures"][0]["key"] == "barrier"  # no curve has it
+    assert report.collect_data([tmp_path])["measures"][0]["key"] == "barrier"  # no curve has it
     for wrong, said in (({"algorithm": "pur"}, 'called "pur"'), ({"task": "mlp"}, "task")):
         with pytest.raises(ConfigError, match=said):
             Study({**table, "between": {**table["between"], **wrong}})
@@ -405,7 +405,7 @@ def test_what_a_probe_measures_can_be_the_target(tmp_path):
     base = {"task": "logistic(iris)", "algorithm": "pure(lr=0.1)", "evaluate": probe}
     base |= {"fleet": {"workers": 4}, "stop": {"steps": 200}}
     made = Study({"seeds": 1, "experiment": base, "grid": {}, "target": {"certified": 0.6}})
-    (row,) = table.rows(made, study.run(made, tmp_path, jobs=1))
+    (row,) = table.build_rows(made, study.run(made, tmp_path, jobs=1))
     assert 0 < row["steps_to_target"] < 200
     assert 0.6 < row["floor"] <= 1
 
@@ -414,13 +414,13 @@ def test_each_setting_takes_its_best_candidate(tmp_path):
     values = [0.5, 0.1, 0.02, 1e200]
     made = small(seeds=[0, 1], tune={"grid": {"algorithm.lr": values}, "by": "floor"})
     cells = study.run(made, tmp_path)
-    rows = table.rows(made, cells)
+    rows = table.build_rows(made, cells)
     done = lines.read_cells(tmp_path)
     for axes in made.settings():
         floors = {}
         for lr in values:
             line = done[made._cell(axes | {"algorithm.lr": lr}, 0).key]
-            floors[lr] = table.row(line, None).get("floor", float("inf"))
+            floors[lr] = table.build_row(line, None).get("floor", float("inf"))
         best = min(floors, key=floors.get)
         mine = [row for row in rows if all(row[key] == axes[key] for key in axes)]
         assert {row["algorithm.lr"] for row in mine} == {best}
@@ -451,13 +451,13 @@ def test_what_was_not_finite_is_no_number_of_the_table():
         "cell": "a", "reason": "steps", "wall_s": 1.0, "topology": None, "final": {"step": 30},
         "curve": {"step": [0, 10, 20, 30], "loss": [None, None, 0.1, None]},
     }  # fmt: skip
-    found = table.row(line, judge.Target(metric="loss", level=0.5))
+    found = table.build_row(line, judge.Target(metric="loss", level=0.5))
     assert (found["steps_to_target"], found["floor"]) == (20, None)
 
 
 def test_numbers_are_kept_to_six_digits():
     settings = {"task": "quadratic(3)", "algorithm": "pure", "stop": {"steps": 60}}
-    kept = cell.decode(cell.run(cell.CellJob("a", settings, None)))["curve"]["loss"]
+    kept = cell.decode_line(cell.run_cell(cell.CellJob("a", settings, None)))["curve"]["loss"]
     whole = offbeat.run("quadratic(3)", "pure", stop={"steps": 60}).column("loss")
     assert kept == [float(f"{value:.6g}") for value in whole]
     assert kept != whole.tolist()
@@ -472,7 +472,7 @@ def test_a_table_is_tidy_and_read_in_one_line(tmp_path):
             "target": {"loss": 0.05},
         }
     )
-    rows = table.rows(made, study.run(made, tmp_path))
+    rows = table.build_rows(made, study.run(made, tmp_path))
     for read, ending in ((pandas.read_csv, "csv"), (pandas.read_parquet, "parquet")):
         frame = read(table.write(rows, tmp_path / f"t.{ending}"))
         assert len(frame) == 8
@@ -490,10 +490,10 @@ def test_a_table_is_tidy_and_read_in_one_line(tmp_path):
 
 
 def test_a_value_that_is_no_word_is_told_in_words():
-    assert table.text("fleet.stragglers", "") == "no stragglers"
-    assert table.text("fleet.stragglers", "2x10") == "2x10"
-    assert table.text("fleet.workers", 8) == 8
-    assert table.text("evaluate.probe", ["certify(0.5)"]) == "certify(0.5)"
+    assert table.format_axis_value("fleet.stragglers", "") == "no stragglers"
+    assert table.format_axis_value("fleet.stragglers", "2x10") == "2x10"
+    assert table.format_axis_value("fleet.workers", 8) == 8
+    assert table.format_axis_value("evaluate.probe", ["certify(0.5)"]) == "certify(0.5)"
 
 
 STUDIES = sorted((Path(__file__).parents[3] / "examples" / "studies").glob("*.toml"))
