@@ -22,9 +22,9 @@ from common import arguments, finish, where
 
 import offbeat
 from offbeat.core import tensors
-from offbeat.runtime.compute.backend import Runner
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.compute.moments import stamped
+from offbeat.runtime.compute.moments import replace_with_stamps
+from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.run.records import column
 from offbeat.workers.tasks import TorchTask, lm
 from offbeat.workers.tasks.lm import BYTES, SHAPES
@@ -96,7 +96,7 @@ def steps(device: Any, size: str, repeats: int) -> tuple[dict[str, float], dict[
     def ours(kept: Any = None) -> None:
         runner.compute([Job(0, 0, 0, x).addressed(0, next(draw), STEPS, kept)])
 
-    ours(stamped(work, work.keep(1, x)))  # from now on its moments stay
+    ours(replace_with_stamps(work, work.keep(1, x)))  # from now on its moments stay
 
     spent: dict[str, list[float]] = {"bare": [], "ours": []}
     for _ in range(repeats):

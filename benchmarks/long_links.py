@@ -35,7 +35,7 @@ from common import arguments, finish, where
 from zmq_engine import Echo, forked, reap
 
 from offbeat.algorithms.compression import COMPRESSORS
-from offbeat.runtime.compute.backend import Back
+from offbeat.runtime.compute.backend import ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq import worker
 from offbeat.runtime.engines.zmq.protocol.messages import kinds
@@ -177,7 +177,7 @@ def exchanged(
     (experiment,) = from_table(table)
     engine = ENGINES["zmq"](address, keys=str(folder), processes=0, suspect_after_s=5.0)
     backend = ZmqBackend(experiment, engine, None)
-    while not any(isinstance(event, Back) for event in backend.collect(1.0)):
+    while not any(isinstance(event, ProcessReady) for event in backend.collect(1.0)):
         pass
     models = [np.zeros(d) for _ in range(AT_ONCE + 1)]  # it is not sent one twice in a row
 

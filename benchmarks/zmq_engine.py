@@ -28,8 +28,9 @@ import zmq
 from common import arguments, finish, where
 
 from offbeat.core.tensors import keep_freed
-from offbeat.runtime.compute.backend import Back, Runner
+from offbeat.runtime.compute.backend import ProcessReady
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq import worker
 from offbeat.runtime.engines.zmq.protocol.messages import kinds
 from offbeat.runtime.engines.zmq.server import ZmqBackend
@@ -184,7 +185,7 @@ def ours(n: int, d: int, jobs: int, folder: Path | None) -> float:
     backend = ZmqBackend(experiment, engine, None)
     here = 0
     while here < n:
-        here += sum(isinstance(event, Back) for event in backend.collect(1.0))
+        here += sum(isinstance(event, ProcessReady) for event in backend.collect(1.0))
     models = [np.zeros(d) for _ in range(3)]
     turns = [cycle(models) for _ in range(n)]  # a worker is not sent one twice in a row
     serial, done, began_s = 0, -warm(n, jobs), 0.0

@@ -1,16 +1,16 @@
-"""From an experiment to the loop that runs it."""
+"""Builds the training loop of an experiment on the engine that it names."""
 
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError, StorageError
 from offbeat.core.logs import tell
 from offbeat.runtime.compute.backend import ComputeBackend
-from offbeat.runtime.experiment.engines import Ray, Virtual, Zmq
+from offbeat.runtime.experiment.engines import Engine, LoopHooks, Ray, Virtual, Zmq
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.asynchronous import Pairs
 from offbeat.runtime.gossip.driver import Carrier, GossipDriver
@@ -22,10 +22,10 @@ from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.folders import keep_old_files
 from offbeat.runtime.run.loop import Loop, Save
 from offbeat.runtime.run.records import Records, Trace
-from offbeat.runtime.server.linked import LinkedLive, LinkedVirtual
-from offbeat.runtime.server.live import LiveWorkers
+from offbeat.runtime.server.linked import LinkedLiveScheduler, LinkedVirtualScheduler
+from offbeat.runtime.server.live import LiveScheduler
 from offbeat.runtime.server.loop import ServerLoop
-from offbeat.runtime.server.virtual import RecordedWorkers, VirtualWorkers
+from offbeat.runtime.server.virtual import ReplayScheduler, VirtualScheduler
 from offbeat.workers.tasks.contract import Guarded, guarded
 
 Progress = Callable[[float], None]
@@ -37,118 +37,137 @@ def loop(
     progress: Progress | None,
     trace: Trace | None = None,
 ) -> Loop:
-    """What runs ``experiment``; with its jobs timed as in ``trace``, if there is one."""
-    e = experiment
-    with ExitStack() as begun:  # what ends again where the rest cannot begin
-        records = Records(e.fleet, folder, e.record.trace, e.record.nodes, e.seed)
-        begun.enter_context(closing(records))
+    """Return the loop that runs ``experiment``, with its backend started.
+
+    Args:
+        experiment: The run's settings.
+        folder: The run directory, or None to keep nothing on disk.
+        progress: Called regularly with the fraction of the run that is done.
+        trace: Replay the job times of this trace in this process instead.
+    """
+    with ExitStack() as cleanup:  # closes what was started if a later step fails
+        record = experiment.record
+        records = Records(experiment.fleet, folder, record.trace, record.nodes, experiment.seed)
+        cleanup.enter_context(closing(records))
         if trace is None:
-            save = None if folder is None else _saver(e, folder)
-            made = _launched(e, folder, begun, records, save=save, progress=progress)
-        elif isinstance(e.algorithm, Gossip):
-            again = Pairs(e, records) if e.asynchronous else Rounds(e, records)
-            again.timing.clock = RecordedClock(trace.rows)
-            made = again
+            save = None if folder is None else _make_saver(experiment, folder)
+            built = _launch(experiment, folder, cleanup, records, save=save, progress=progress)
         else:
-            made = ServerLoop(e, RecordedWorkers(e, trace), records)
-        begun.pop_all()
-    return made
+            built = _build_replay(experiment, records, trace)
+        cleanup.pop_all()
+    return built
 
 
-def _saver(e: Experiment, folder: Path) -> Save:
-    """Writes checkpoints of a run."""
-    identity = e.identity()
+def _make_saver(experiment: Experiment, folder: Path) -> Save:
+    """Return the function that writes the run's checkpoints."""
+    identity = experiment.identity()
+    path = folder / "checkpoint"
 
     def save(state: dict[str, Any]) -> None:
         state["experiment"] = identity
         keep_old_files(folder)
         try:
-            checkpoint.write(folder / "checkpoint", state["records"]["flushed"], state)
+            checkpoint.write(path, state["records"]["flushed"], state)
             tell("saved", f"saved a checkpoint of step {state['step']}", step=state["step"])
         except OSError as error:
-            kept = checkpoint.exist(folder / "checkpoint")
+            if checkpoint.exist(path):
+                situation = "the last checkpoint is intact"
+            else:
+                situation = "nothing is saved yet"
             raise StorageError(
-                f"{folder / 'checkpoint'}: cannot be written ({error.strerror}); "
-                + ("the last checkpoint is intact" if kept else "nothing is saved yet")
-                + ": make room or mend the rights, then resume the run"
+                f"{path}: cannot be written ({error.strerror}); {situation}. Free some disk space "
+                "or fix the permissions, then resume the run."
             ) from None
 
     return save
 
 
-def _launched(
-    e: Experiment, folder: Path | None, begun: ExitStack, records: Records, **around: Any
+def _launch(
+    experiment: Experiment,
+    folder: Path | None,
+    cleanup: ExitStack,
+    records: Records,
+    **hooks: Unpack[LoopHooks],
 ) -> Loop:
-    """The loop of ``e`` on the engine it names; what that has begun is closed with ``begun``."""
-    _try_out(e)
-    if isinstance(e.algorithm, Gossip):
-        made: Loop | None = e.engine.gossip(e, records, **around)
-        if made is not None:
-            return made
-        if e.real and (carrier := _carrier(e, folder)) is not None:
-            begun.enter_context(closing(carrier))
-            made = GossipDriver(e, carrier, records, **around)
-            made.loop_model = carrier.loop_model
-            return made
-    if (backend := _backend(e, folder)) is not None:
-        begun.enter_context(closing(backend))
-    made = _build_loop(e, backend, records, **around)
-    if isinstance(backend, ComputeBackend):  # a custom engine's need not derive from it
-        made.loop_model, made.on_diverged = backend.loop_model, backend.diverged
-    return made
+    """Start the engine's backend, register it with ``cleanup``, and return the loop."""
+    _check_task_is_repeatable(experiment)
+    engine = experiment.engine
+    if isinstance(experiment.algorithm, Gossip):
+        custom_loop = engine.gossip(experiment, records, **hooks)
+        if custom_loop is not None:
+            return custom_loop
+        gossip_backend = _start_gossip_backend(experiment, folder) if experiment.real else None
+        if gossip_backend is not None:
+            cleanup.enter_context(closing(gossip_backend))
+            driver = GossipDriver(experiment, gossip_backend, records, **hooks)
+            driver.loop_model = gossip_backend.loop_model
+            return driver
+    backend = _start_backend(experiment, folder)
+    if backend is not None:
+        cleanup.enter_context(closing(backend))
+    built = _build_loop(experiment, backend, records, **hooks)
+    if isinstance(backend, ComputeBackend):  # a custom backend need not derive from it
+        built.loop_model = backend.loop_model
+        built.on_diverged = backend.diverged
+    return built
 
 
 def _build_loop(
-    e: Experiment, backend: ComputeBackend | None, records: Records, **around: Any
+    experiment: Experiment,
+    backend: ComputeBackend | None,
+    records: Records,
+    **hooks: Unpack[LoopHooks],
 ) -> Loop:
-    """Return the loop of ``e`` whose jobs ``backend`` computes, or this process if it is None."""
-    if isinstance(e.algorithm, Gossip):
-        return (planned if e.asynchronous else Rounds)(e, records, backend, **around)
-    if e.real and backend is not None:
-        live = LiveWorkers if e.fleet.links is None else LinkedLive
-        return ServerLoop(e, live(e, backend), records, **around)
-    virtual = VirtualWorkers if e.fleet.links is None else LinkedVirtual
-    return ServerLoop(e, virtual(e, backend), records, **around)
+    """Return a loop whose jobs ``backend`` computes, or this process if it is None."""
+    if isinstance(experiment.algorithm, Gossip):
+        if experiment.asynchronous:
+            return planned(experiment, records, backend, **hooks)
+        return Rounds(experiment, records, backend, **hooks)
+    has_links = experiment.fleet.links is not None
+    if experiment.real and backend is not None:
+        live_class = LinkedLiveScheduler if has_links else LiveScheduler
+        return ServerLoop(experiment, live_class(experiment, backend), records, **hooks)
+    virtual_class = LinkedVirtualScheduler if has_links else VirtualScheduler
+    return ServerLoop(experiment, virtual_class(experiment, backend), records, **hooks)
 
 
-def _backend(e: Experiment, folder: Path | None) -> ComputeBackend | None:
-    """Who computes the jobs of ``e``; None: this process."""
+def _build_replay(experiment: Experiment, records: Records, trace: Trace) -> Loop:
+    if not isinstance(experiment.algorithm, Gossip):
+        return ServerLoop(experiment, ReplayScheduler(experiment, trace), records)
+    replay = Pairs(experiment, records) if experiment.asynchronous else Rounds(experiment, records)
+    replay.timing.clock = RecordedClock(trace.rows)
+    return replay
+
+
+def _start_backend(experiment: Experiment, folder: Path | None) -> ComputeBackend | None:
+    """Return the engine's compute backend, or None to compute in this process."""
+    engine = experiment.engine
+    # In the first release the method was called ``crew``. It overrides a built-in ``backend``.
+    has_crew = hasattr(engine, "crew")
+    method = getattr(type(engine), "backend", Engine.backend)
     backend: ComputeBackend | None = None
-    if hasattr(e.engine, "backend"):
-        backend = e.engine.backend(e, folder)
-    if backend is None and hasattr(e.engine, "crew"):  # its name in the first release
-        backend = load_wrapper("crew engine")(e, folder)
-    if backend is None and isinstance(e.engine, Ray):
-        from offbeat.runtime.engines.ray.server import RayBackend
-
-        return RayBackend(e, e.engine, folder)
-    if backend is None and isinstance(e.engine, Zmq):
-        from offbeat.runtime.engines.zmq.server import ZmqBackend
-
-        return ZmqBackend(e, e.engine, folder)
+    if hasattr(engine, "backend") and not (has_crew and method in (Ray.backend, Zmq.backend)):
+        backend = engine.backend(experiment, folder)
+    if backend is None and has_crew:
+        backend = load_wrapper("crew engine")(experiment, folder)
     return backend
 
 
-def _carrier(e: Experiment, folder: Path | None) -> Carrier | None:
-    """Of the processes that have the live nodes of ``e``; None: its engine has none."""
-    gossip_node(e, 0)  # what only virtual time can do is refused before anything begins
-    if isinstance(e.engine, Ray):
-        from offbeat.runtime.engines.ray.gossip import RayGossip
-
-        return RayGossip(e, e.engine, folder)
-    if isinstance(e.engine, Zmq):
-        from offbeat.runtime.engines.zmq.gossip import ZmqGossip
-
-        return ZmqGossip(e, e.engine)
-    return None
+def _start_gossip_backend(experiment: Experiment, folder: Path | None) -> Carrier | None:
+    """Return the backend that hosts the live nodes, or None if the engine has none."""
+    gossip_node(experiment, 0)  # rejects settings that need the virtual clock, before any start
+    if not hasattr(experiment.engine, "gossip_backend"):  # it need not derive from ``Engine``
+        return None
+    return experiment.engine.gossip_backend(experiment, folder)
 
 
-def _try_out(e: Experiment) -> None:
-    """Have a task of the user's own show that its jobs repeat, if it can be computed here."""
-    if isinstance(task := guarded(e.task), Guarded):
+def _check_task_is_repeatable(experiment: Experiment) -> None:
+    """Check that a custom task gives the same result for the same job, if it can run here."""
+    task = guarded(experiment.task)
+    if isinstance(task, Guarded):
         try:
-            task.repeat(e.seed)
+            task.repeat(experiment.seed)
         except Exception as error:
-            # Where others compute, they may have what this machine lacks.
-            if isinstance(error, ConfigError) or isinstance(e.engine, Virtual):
+            # Remote workers may have data or devices that this machine lacks.
+            if isinstance(error, ConfigError) or isinstance(experiment.engine, Virtual):
                 raise

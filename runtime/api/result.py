@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, extra, nearest
 from offbeat.core.shapes import bare
-from offbeat.runtime.compute.flat import filled
+from offbeat.runtime.compute.flat import load_into_module
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.experiment import Experiment
@@ -166,7 +166,7 @@ class Result:
                 )
             if self._loop_model is not None and module is not None:
                 return load_loop_model(module, self._loop_model, self.x)
-            return filled(task, self.x, module)
+            return load_into_module(task, self.x, module)
         buffers = self._buffers
         if recompute_buffers is None:
             recompute_buffers = task.recompute_buffers
@@ -180,7 +180,9 @@ class Result:
             return trained
         shapes = task.shapes[: sum(p.requires_grad for p in trained.parameters())]  # not the loss's
         size = sum(math.prod(shape) for _, shape in shapes)
-        return filled(SimpleNamespace(module=trained, shapes=shapes), self.x[:size], module)
+        return load_into_module(
+            SimpleNamespace(module=trained, shapes=shapes), self.x[:size], module
+        )
 
     def loss_module(self) -> Any:
         """Return a copy of a ``TorchTask``'s loss module with its trained parameters.

@@ -8,7 +8,13 @@ from typing import Any, NamedTuple, cast
 from numpy.typing import NDArray
 
 from offbeat.core.deprecation import warn_deprecated
-from offbeat.runtime.compute.backend import Back, ComputeBackend, ComputeEvent, Failed, Gone
+from offbeat.runtime.compute.backend import (
+    ComputeBackend,
+    ComputeEvent,
+    JobFailed,
+    ProcessLost,
+    ProcessReady,
+)
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.transport.keys import SERVER
 from offbeat.runtime.engines.zmq.transport.metrics import Exporter
@@ -45,16 +51,16 @@ class CrewBackend(ComputeBackend):
     def collect(self, timeout_s: float) -> Sequence[ComputeEvent]:
         events: list[ComputeEvent] = []
         for event in self._crew.collect(timeout_s):
-            if isinstance(event, Gone | Back):
+            if isinstance(event, ProcessLost | ProcessReady):
                 events.append(event)
                 continue
-            # A crew puts the serial number where ``Failed`` now has the job.
-            serial = cast(int, event.job) if isinstance(event, Failed) else event.serial
+            # A crew puts the serial number where ``JobFailed`` now has the job.
+            serial = cast(int, event.job) if isinstance(event, JobFailed) else event.serial
             job = self._awaited.pop(serial, None)
             if job is None:  # it was cancelled
                 continue
-            if isinstance(event, Failed):
-                events.append(Failed(job, event.why))
+            if isinstance(event, JobFailed):
+                events.append(JobFailed(job, event.why))
             else:
                 job.nbytes = event.nbytes
                 events.append(job.answered(event.loss, event.payload, event.kept, event.spent_s))

@@ -1,1 +1,1 @@
-"""Who computes: jobs, and the compute backends that take them."""
+"""Jobs, the backends that compute them, and the worker-side code that all engines share."""

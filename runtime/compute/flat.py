@@ -1,8 +1,10 @@
 """Copies between a module's trainable parameters and one flat vector, on the CPU or a GPU."""
 
+from __future__ import annotations
+
 import math
 from copy import deepcopy
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,80 +18,90 @@ from offbeat.core.shapes import Shapes, difference
 from offbeat.core.tensors import load, memory
 from offbeat.runtime.compute.local_state import LocalState
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.external import External
 
+if TYPE_CHECKING:
+    from torch import Tensor, nn
 DTYPES = ("torch.float32", "torch.float64")
 
 
-def names(module: Any) -> dict[str, str]:
-    """Its parameters' names, without what wrappers add -> with it.
+def map_parameter_names(module: nn.Module) -> dict[str, str]:
+    """Map each parameter's name without wrapper prefixes to its full name in ``module``.
 
     ``torch.compile`` adds ``_orig_mod``, around the module or any part of it; ``DataParallel`` and
-    ``DistributedDataParallel`` add ``module``.  A part that is called so otherwise stays.
+    ``DistributedDataParallel`` add ``module``. A real submodule with such a name keeps it.
 
     >>> import torch
-    >>> names(torch.nn.DataParallel(torch.nn.Linear(2, 1)))
+    >>> map_parameter_names(torch.nn.DataParallel(torch.nn.Linear(2, 1)))
     {'weight': 'module.weight', 'bias': 'module.bias'}
     """
     return unwrap_names(module, (name for name, _ in module.named_parameters()))
 
 
-def named(layout: Shapes, x: NDArray, module: Any = None) -> dict[str, NDArray]:
-    """The parameters in ``x [d]`` by name.
+def unflatten(layout: Shapes, x: NDArray, module: nn.Module | None = None) -> dict[str, NDArray]:
+    """Split the flat model ``x [d]`` into its parameters, by name.
 
     Args:
-        layout: names and shapes of what x is made of, in order.
-        x: the model.
-        module: whose names they shall have; None: those of the layout.
+        layout: The names and shapes of the parameters, in order.
+        x: The model.
+        module: Use this module's names instead of those in the layout.
 
     Raises:
-        ConfigError: it has other parameters.
+        ConfigError: The module has other parameters.
     """
     ends = np.cumsum([math.prod(shape) for _, shape in layout])
     pieces = np.split(x, ends[:-1])
-    state = {name: part.reshape(s) for (name, s), part in zip(layout, pieces, strict=True)}
+    state = {name: part.reshape(shape) for (name, shape), part in zip(layout, pieces, strict=True)}
     if module is None:
         return state
     return {full: state[name] for name, full in match_parameters(layout, module).items()}
 
 
-def match_parameters(layout: Shapes, module: Any) -> dict[str, str]:
+def match_parameters(layout: Shapes, module: nn.Module) -> dict[str, str]:
     """Map each name in ``layout`` to the name of the same parameter in ``module``.
 
     Raises:
         ConfigError: The module lacks one of them, or has it in another shape.
     """
-    called = names(module)
-    here = [(name, tuple(module.get_parameter(full).shape)) for name, full in called.items()]
+    full_names = map_parameter_names(module)
+    own = [(name, tuple(module.get_parameter(full).shape)) for name, full in full_names.items()]
     # A layout may have wrapper prefixes, or lack that of a real submodule called "module".
     bare = shapes.bare(layout)
-    for mine, theirs in ((here, layout), (here, bare), (shapes.bare(here), bare)):
-        if dict(theirs).keys() <= dict(mine).keys():
+    for actual, expected in ((own, layout), (own, bare), (shapes.bare(own), bare)):
+        if dict(expected).keys() <= dict(actual).keys():
             break
-    wanted = dict(theirs)
-    if reason := shapes.difference([one for one in mine if one[0] in wanted], theirs):
-        raise ConfigError(f"the model is another than the run's: {reason}")
-    full = dict(zip(dict(mine), called.values(), strict=True))
+    wanted = dict(expected)
+    mismatch = shapes.difference([entry for entry in actual if entry[0] in wanted], expected)
+    if mismatch:
+        raise ConfigError(f"the model differs from the run's: {mismatch}")
+    full = dict(zip(dict(actual), full_names.values(), strict=True))
     return {name: full[matched] for name, matched in zip(dict(layout), wanted, strict=True)}
 
 
-def filled(task: Any, x: NDArray, module: Any = None) -> Any:
-    """``module``, or a copy of the task's own, with the parameters in ``x [d]``.
+def load_into_module(task: Task, x: NDArray, module: nn.Module | None = None) -> nn.Module:
+    """Load the flat model ``x [d]`` into ``module``, or into a copy of the task's, and return it.
 
     Raises:
-        ConfigError: neither is there, or they differ.
+        ConfigError: There is no module, or its parameters differ from the task's.
     """
     import torch
 
-    own, layout = getattr(task, "module", None), getattr(task, "shapes", ())
-    if not layout or (own is None and module is None):
-        missing = "no torch module" if not layout else "its module in other processes: give yours"
-        raise ConfigError(f"the task {task.spec or type(task).__name__} has {missing}")
+    task_module: nn.Module | None = getattr(task, "module", None)
+    layout: Shapes = getattr(task, "shapes", [])
+    task_name = task.spec or type(task).__name__
+    if not layout:
+        raise ConfigError(f"the task {task_name} has no torch module")
     if module is None:
-        module = deepcopy(own)
-    state = {} if own is None else own.state_dict()  # frozen parameters, and buffers
+        if task_module is None:
+            raise ConfigError(
+                f"the module of the task {task_name} exists only in other processes. Pass your own."
+            )
+        module = deepcopy(task_module)
+    # The task's state supplies the frozen parameters and the buffers.
+    state = {} if task_module is None else task_module.state_dict()
     with torch.no_grad():
-        parts = named(layout, x, module)
+        parts = unflatten(layout, x, module)
         state = {key: value for key, value in state.items() if key in module.state_dict()}
         module.load_state_dict(state, strict=False)
         for name, part in parts.items():
@@ -97,39 +109,45 @@ def filled(task: Any, x: NDArray, module: Any = None) -> Any:
     return module
 
 
-def trained(module: Any) -> list[tuple[str, Any]]:
-    """The trainable parameters of a module with their names, in order of these.
+def list_trainable(module: nn.Module) -> list[tuple[str, nn.Parameter]]:
+    """Return the trainable parameters of ``module`` with their unwrapped names, sorted by name.
 
     Raises:
-        ConfigError: there are none, or of several types or devices.
+        ConfigError: There are none, or they have several devices or an unsupported dtype.
     """
     import torch
 
     if any(isinstance(p, torch.nn.UninitializedParameter) for p in module.parameters()):
         raise ConfigError(
-            "the model is lazy, its parameters are not made yet; give it a batch first, "
-            "model(inputs), and make the optimiser then"
+            "the model is lazy and its parameters are uninitialised. Call model(inputs) once, "
+            "before creating the optimiser."
         )
-    all_of_them = dict(module.named_parameters())
-    named = sorted((bare, all_of_them[name]) for bare, name in names(module).items())
-    named = [(name, p) for name, p in named if p.requires_grad]
-    if not named:
-        raise ConfigError("the model has no trainable parameters")
-    for attribute in ("dtype", "device"):
-        if len(kinds := sorted({str(getattr(p, attribute)) for _, p in named})) > 1:
-            raise ConfigError(
-                f"the model's parameters are of several {attribute}s ({', '.join(kinds)}); "
-                "give them one, for example with model.to(...)"
-            )
-    if (dtype := str(named[0][1].dtype)) not in DTYPES:
+    by_full_name = dict(module.named_parameters())
+    parameters = [
+        (name, by_full_name[full]) for name, full in sorted(map_parameter_names(module).items())
+    ]
+    parameters = [(name, p) for name, p in parameters if p.requires_grad]
+    if not parameters:
         raise ConfigError(
-            f"the model's parameters are {dtype}; keep them in torch.float32, and "
-            "compute in less with torch.autocast"
+            "the model has no trainable parameters. Set requires_grad=True on at least one."
         )
-    return named
+    for attribute in ("dtype", "device"):
+        values = sorted({str(getattr(p, attribute)) for _, p in parameters})
+        if len(values) > 1:
+            raise ConfigError(
+                f"the model's parameters have several {attribute}s ({', '.join(values)}). "
+                "Convert them to one, for example with model.to(...)."
+            )
+    dtype = str(parameters[0][1].dtype)
+    if dtype not in DTYPES:
+        raise ConfigError(
+            f"the model's parameters are {dtype}. Keep them in torch.float32, and use "
+            "torch.autocast for lower precision."
+        )
+    return parameters
 
 
-class Flat:
+class FlatParameters:
     """The trainable parameters of a module as one vector, in alphabetical order of their names.
 
     The parameters keep their own storage. They are looked up by name and copied at the start and
@@ -138,37 +156,41 @@ class Flat:
 
     Args:
         module: The loop's model. It is not changed.
-        bf16: Whether differences travel as bfloat16, converted on the device.
-        save_frozen: See ``LocalState``.
+        bf16: Whether differences are sent as bfloat16, converted on the device.
+        save_frozen: Whether frozen parameters and large buffers are sent to the run.
 
     Raises:
         ConfigError: There are no trainable parameters, or they have several dtypes or devices.
     """
 
-    def __init__(self, module: Any, bf16: bool = False, save_frozen: bool = True) -> None:
+    def __init__(self, module: nn.Module, bf16: bool = False, save_frozen: bool = True) -> None:
         import torch
 
         self._measure(module)
-        self._out = memory(self.dim, self._torch_dtype, self._device)  # in which differences leave,
-        self._half = memory(self.dim, torch.int16, self._device) if bf16 else None  # or here
+        # Host memory for outgoing differences, in full and in half precision.
+        self._out = memory(self.dim, self._torch_dtype, self._device)
+        self._half = memory(self.dim, torch.int16, self._device) if bf16 else None
         self.local = LocalState(module, dict(self.shapes), save_frozen)
 
-    def _measure(self, module: Any) -> None:
+    def _measure(self, module: nn.Module) -> None:
         """Record which parameters the run shares."""
         import torch
 
-        self._torch, self._module = torch, module
-        named, called = trained(module), names(module)
-        first = named[0][1]
-        self.shapes = [(name, tuple(p.shape)) for name, p in named]
-        self.parameters = [p for _, p in named]
+        self._torch = torch
+        self._module = module
+        trainable = list_trainable(module)
+        full_names = map_parameter_names(module)
+        first = trainable[0][1]
+        self.shapes = [(name, tuple(p.shape)) for name, p in trainable]
+        self.parameters = [p for _, p in trainable]
         self.dim = sum(p.numel() for p in self.parameters)
-        self._full_names = [called[name] for name, _ in named]
-        self._known_names = set(called.values())
-        self._device, self._torch_dtype = first.device, first.dtype
+        self._full_names = [full_names[name] for name, _ in trainable]
+        self._known_names = set(full_names.values())
+        self._device = first.device
+        self._torch_dtype = first.dtype
         self._gpu = first.device.type != "cpu"
         self.dtype = np.dtype(str(first.dtype).removeprefix("torch."))
-        self._base: Any = None  # the model received
+        self._base: Tensor | None = None  # the model that the current job started from
 
     def _find_parameters(self) -> None:
         """Look the shared parameters up again: the loop may have replaced some.
@@ -196,7 +218,7 @@ class Flat:
             )
         self.parameters = [current[name] for name in self._full_names]
 
-    def _pair_with(self, vector: Any) -> list[tuple[Any, Any]]:
+    def _pair_with(self, vector: Tensor) -> list[tuple[Tensor, Tensor]]:
         """Return each parameter's data with its piece of ``vector [d]``."""
         pieces = vector.split([p.numel() for p in self.parameters])
         pairs = zip(self.parameters, pieces, strict=True)
@@ -215,21 +237,22 @@ class Flat:
         return self.local.encode_constants()
 
     def collect_buffers(self) -> Arrays:
-        """Return the buffers that go with a result; see ``LocalState``."""
+        """Return the small buffers and any other changed entries, to send with a result."""
         return self.local.collect_buffers()
 
     def memory(self, nbytes: int) -> NDArray[np.uint8]:
-        """A buffer in which a model can be received."""
+        """Return host memory to receive a model in; it is page-locked if the model is on a GPU."""
         buffer: NDArray[np.uint8] = memory(nbytes, self._torch.uint8, self._device).numpy()
         return buffer
 
     def receive(self, x: NDArray) -> None:
-        """``x [d]`` is what the next difference is from; it is not to be changed before."""
+        """Set the job's starting model ``x [d]``, which must not change until the job ends."""
         self._base = load(x, self._device)
 
     def load(self) -> None:
         """Copy the model that was received into the parameters, in place."""
         self._find_parameters()
+        assert self._base is not None
         for data, piece in self._pair_with(self._base):
             data.copy_(piece)
 
@@ -241,8 +264,9 @@ class Flat:
             exact: Whether to ignore ``bf16``.
         """
         self._find_parameters()
+        assert self._base is not None
         out = memory(self.dim, self._torch_dtype, self._device) if fresh else self._out
-        # On a GPU the model received is a private copy, which is not needed any more.
+        # On a GPU the received model is a private copy, so it can be overwritten.
         change = self._base if self._gpu else out
         pairs = zip(self._pair_with(self._base), self._pair_with(change), strict=True)
         for (data, received), (_, piece) in pairs:
@@ -250,43 +274,44 @@ class Flat:
         self._base = None
         return self._packed(change, out, exact)
 
-    def _packed(self, change: Any, out: Any, exact: bool) -> NDArray | bytes:
-        """``change [d]`` as it leaves, in the memory ``out``."""
+    def _packed(self, change: Tensor, out: Tensor, exact: bool) -> NDArray | bytes:
+        """Return ``change [d]`` as bfloat16 bytes, or as an array in the host memory ``out``."""
         torch = self._torch
         if self._half is not None and not exact:
-            short = change.to(torch.bfloat16)
-            if bool(torch.isfinite(short).all()):  # else the server is to see what it is
-                self._half.copy_(short.view(torch.int16))
-                upper = self._half.numpy().view(np.uint16)
-                return BFloat(upper[None], np.dtype(self.dtype)).encode()[0]
+            rounded = change.to(torch.bfloat16)
+            if bool(torch.isfinite(rounded).all()):  # non-finite values are sent unchanged
+                self._half.copy_(rounded.view(torch.int16))
+                bits = self._half.numpy().view(np.uint16)
+                return BFloat(bits[None], np.dtype(self.dtype)).encode()[0]
         if change is not out:
             out.copy_(change)
         difference: NDArray = out.numpy()
         return difference
 
 
-def fit(experiment: Experiment, shapes_here: Shapes, x: NDArray, frozen: Digests) -> None:
-    """Let the experiment's model be the loop's.
+def adopt_loop_model(experiment: Experiment, layout: Shapes, x: NDArray, frozen: Digests) -> None:
+    """Make a training loop's model the model of an experiment.
 
     Args:
-        experiment: of loops.
-        shapes_here: names and shapes of the loop's parameters.
-        x: these ``[d]``.
+        experiment: An experiment whose workers are training loops.
+        layout: The names and shapes of the loop's parameters.
+        x: Their values ``[d]``.
         frozen: Checksums of its frozen parameters.
 
     Raises:
-        ConfigError: it is another.
+        ConfigError: The experiment specifies a different model.
     """
-    task, like = experiment.task, experiment.task.initial(experiment.seed)
-    reason = ""
-    if (x.dtype, x.size) != (like.dtype, like.size):
-        reason = f"{x.dtype}[{x.size}], not {like.dtype}[{like.size}]"
+    task = experiment.task
+    expected = task.initial(experiment.seed)
+    mismatch = ""
+    if (x.dtype, x.size) != (expected.dtype, expected.size):
+        mismatch = f"{x.dtype}[{x.size}], not {expected.dtype}[{expected.size}]"
     elif isinstance(task, External) and task.shapes:
-        reason = difference(shapes_here, list(task.shapes))
-    if reason:
-        raise ConfigError(f"the loop's model is another than the experiment's: {reason}")
+        mismatch = difference(layout, list(task.shapes))
+    if mismatch:
+        raise ConfigError(f"the loop's model differs from the experiment's: {mismatch}")
     if isinstance(task, External):
-        task.arrange(shapes_here)
+        task.arrange(layout)
         task.frozen = frozen
         if task.start is None:
             task.begin(x)

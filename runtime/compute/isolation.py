@@ -1,11 +1,11 @@
-"""What methods of a user's own are given: memory that nobody else reads."""
+"""Wrappers that give custom algorithms copies, so that in-place edits cannot corrupt a run."""
 
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.errors import ConfigError, nearest
@@ -20,82 +20,93 @@ from offbeat.workers.tasks.contract import copied
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip import Gossip, Points
+    from offbeat.algorithms.server import Update
+    from offbeat.runtime.server.context import ServerState
 
-CALLS = {"init", "begin", "ask", "tell"}  # of a method
-VERBS = {"publish", "mix", "average", "push", "pushed"}  # what a node does for a method
+NODE_HOOKS = {"init", "begin", "ask", "tell"}  # of a gossip method
+CHANNEL_METHODS = {"publish", "mix", "average", "push", "pushed"}  # of a node
 INSTANCE = "_instance"  # the attribute of a node that holds its instance of a custom method
-PRIVATE = "private:"  # before a method's field with an underscore, which is state like any other
+PRIVATE = "private:"  # prefixes a method's underscore fields, so that they are saved like others
 
 
-class Facade:
-    """A server as a method of a user's own sees it: models given and taken are copies.
+class IsolatedServer:
+    """The server as a custom algorithm sees it: models are copied in both directions.
 
-    Args:
-        server: all else is its.
+    All other attributes are forwarded to ``server``.
     """
 
-    def __init__(self, server: Any) -> None:
+    def __init__(self, server: "ServerState") -> None:
         vars(self).update(_server=server)
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._server, name)
         return value.copy() if name == "x" else value
 
-    def __setattr__(self, name: str, value: Any) -> None:
+    def __setattr__(self, name: str, value: object) -> None:
         raise ConfigError(
-            f"the method sets server.{name}, which changes nothing; "
-            "server.apply(delta) takes the step x - delta"
+            f"the method sets server.{name}, which has no effect. "
+            "Call server.apply(delta) to take the step x - delta."
         )
 
-    def apply(self, delta: Any) -> None:
-        """See ``Server``; the model keeps its precision."""
+    def apply(self, delta: ArrayLike) -> None:
+        """Take the step ``x - delta``, in the model's precision."""
         x = self._server.x
         step = np.asarray(delta, x.dtype)
         if step.shape != x.shape:
             raise ConfigError(
-                f"the method applied a step of shape {list(step.shape)}; the model's is "
+                f"the method applied a step of shape {list(step.shape)}, but the model has shape "
                 f"{list(x.shape)}"
             )
         self._server.apply(step)
 
-    def assign(self, worker: int, like: Any = None, *, at: Any = None, **job: Any) -> None:
-        if at is not None or like is not None:
-            job["at"] = np.array(like.x if at is None else at)
-        self._server.assign(worker, like, **job)
+    def assign(
+        self,
+        worker: int,
+        like: "Update | None" = None,
+        *,
+        at: ArrayLike | None = None,
+        **options: Any,
+    ) -> None:
+        """Assign a job, copying any model that the algorithm supplies."""
+        if at is not None:
+            options["at"] = np.array(at)
+        elif like is not None:
+            options["at"] = np.array(like.x)
+        self._server.assign(worker, like, **options)
 
 
-class OwnNode:
-    """A node as a method of a user's own sees it: what it says and is told are copies.
+class IsolatedNode:
+    """A node as a custom gossip method sees it: channel values are copied in both directions.
 
     Args:
-        node: whose fields it has.
-        channels: that there are.
+        node: Holds the fields and the channels.
+        channels: The valid channel names.
     """
 
-    def __init__(self, node: Any, channels: Collection[str]) -> None:
+    def __init__(self, node: object, channels: Collection[str]) -> None:
         vars(self).update(_node=node, _channels=channels)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_") and hasattr(self._node, PRIVATE + name):
             name = PRIVATE + name
         value = getattr(self._node, name)
-        if name not in VERBS:
+        if name not in CHANNEL_METHODS:
             return value
 
-        def does(channel: str, *values: Any) -> Any:
+        def call_with_copies(channel: str, *values: ArrayLike) -> NDArray:
             if channel not in self._channels:
                 raise ConfigError(
                     f'the method has no channel "{channel}"{nearest(channel, self._channels)}'
                 )
             return copied(value(channel, *map(np.array, values)))
 
-        return does
+        return call_with_copies
 
-    def __setattr__(self, name: str, value: Any) -> None:
+    def __setattr__(self, name: str, value: object) -> None:
         setattr(self._node, PRIVATE + name if name.startswith("_") else name, value)
 
 
-class OwnGossip:
+class IsolatedGossip:
     """A custom gossip method, of which each node has its own instance.
 
     The method may change a node's fields in place: they are copied before each call, so the points
@@ -116,7 +127,8 @@ class OwnGossip:
         scheduled: bool = False,
         copies: bool | None = None,
     ) -> None:
-        self.template, self.shared = template, shared
+        self.template = template
+        self.shared = shared
         self._scheduled = scheduled
         declared = get_declared(template) or Capabilities()
         self._copies = declared.mutates_inputs if copies is None else copies
@@ -125,7 +137,7 @@ class OwnGossip:
     def __getattr__(self, name: str) -> Any:
         if name == "template":  # while it is unpickled
             raise AttributeError(name)
-        if name in CALLS:
+        if name in NODE_HOOKS:
             return partial(self._call, name)
         return getattr(self.template, name)
 
@@ -146,18 +158,18 @@ class OwnGossip:
         return instance
 
     def speaks(self, k: int, rng: np.random.Generator) -> bool:
-        """See ``Gossip``."""
+        """Return whether the nodes communicate in round ``k``."""
         return (self.template if self._first is None else self._first).speaks(k, rng)
 
-    def models(self, node: Any) -> NDArray:
-        """See ``Gossip``; the fields stay as they were."""
+    def models(self, node: object) -> NDArray:
+        """Return a copy of the node's model, leaving its fields unchanged."""
         instance = self.get_instance(node)
-        held = dict(vars(node))
+        fields = dict(vars(node))
         try:
             return np.array(instance.models(self._view(node)))
         finally:
             vars(node).clear()
-            vars(node).update(held)
+            vars(node).update(fields)
 
     def dump_state(self, node: object) -> dict[str, list[Any]]:
         """Return what the instance of ``node`` keeps on ``self``, for a checkpoint."""
@@ -171,10 +183,10 @@ class OwnGossip:
     def _view(self, node: Any) -> Any:
         if not self._copies:
             return node
-        for name, held in list(vars(node).items()):
+        for name, value in list(vars(node).items()):
             if not name.startswith("_"):
-                setattr(node, name, copied(held))
-        return OwnNode(node, self.template.channels)
+                setattr(node, name, copied(value))
+        return IsolatedNode(node, self.template.channels)
 
 
 def list_shared(method: "Gossip", task: object, topology: object) -> list[object]:

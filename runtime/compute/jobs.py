@@ -1,63 +1,75 @@
-"""Jobs, and what else happens in a run with a server: what its loop is told of, in order."""
+"""Jobs, and the other events that the loop of a parameter-server run receives."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple, final
 
 from numpy.typing import NDArray
 
-from offbeat.workers.work.contract import Kept
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.work.contract import Kept, Work
 
-Note = dict[str, NDArray]
-"""Name -> what a server tells a work, of the shape that this hears; see ``workers.work.hears``."""
+ServerInputs = dict[str, NDArray]
+"""Named arrays that the server sends with a job, in addition to the model."""
 
 
-def read(work: Any, task: Any, x: NDArray, shard: int = 0, note: Note | None = None) -> NDArray:
-    """What of the model ``x [d]`` goes to a worker with a job on ``shard``, by ``work.reads``.
+def select_model_part(
+    work: Work, task: Task, x: NDArray, shard: int = 0, inputs: ServerInputs | None = None
+) -> NDArray:
+    """Return the part of the model ``x [d]`` that is sent with a job on ``shard``.
 
-    That is the same number of numbers for every job; for most works all.
+    It is the whole model unless the work defines ``reads``, and has the same size for every job.
     """
-    part: NDArray = work.reads(task, x, shard, note or {}) if hasattr(work, "reads") else x
+    part: NDArray = work.reads(task, x, shard, inputs or {}) if hasattr(work, "reads") else x
     return part
 
 
 @final
 @dataclass(slots=True, init=False, repr=False, eq=False)
 class Job:
-    """One assigned computation, and after it its result; what a method sees as ``Update``.
+    """One assigned computation and, once it is computed, its result.
 
-    The same on both sides: who computes it has what is needed for that, and writes the result.
+    Algorithms receive it as an ``Update``. Workers use the same class, and fill in the result.
+
+    Args:
+        serial: Index among all jobs of the run.
+        worker: Index of the worker, from 0 to n - 1. A worker computes its jobs in order.
+        number: Index among that worker's jobs.
+        x: The model ``[d]`` to start from. It is never modified.
+        step: The server step of that model.
+        assigned_s: The time of assignment.
     """
 
-    serial: int  # its number among all jobs of the run
-    worker: int  # whose job it is, 0..n-1; a worker's jobs are computed in their order
-    shard: int
-    draw: int
-    steps: int
-    step: int  # the server step of the model: jobs of one step mostly have one model
-    x: Any  # the model [d], never changed, the same object where it is the same; None once dropped
-    kept: Kept | None  # rows [1, ...] that its worker has kept; None: its process knows
-
-    note: Note | None  # what its worker hears with it
+    # The field names are checkpoint keys.
+    serial: int
+    worker: int
+    shard: int  # the data shard to use
+    draw: int  # index of the first minibatch
+    steps: int  # local steps
+    step: int
+    x: Any  # array [d], shared by jobs on the same model; None once the job is dropped
+    # The worker's state, as rows [1, ...]; None if its process already has it. In a result it is
+    # the new state, without the error-feedback sum h, which the server derives.
+    kept: Kept | None
+    note: ServerInputs | None  # the server inputs
 
     # The result
-    loss: float | None  # not a number where it or the payload is not finite; None: nobody said it
-    payload: Any  # [d], or the compressor's frame that stands for it; None: not computed yet
-    # ``kept`` is then what its worker keeps from now on, but for h of compressed work
+    loss: float | None  # NaN if the loss or the payload is not finite; None if not reported
+    payload: Any  # the update [d], or its compressed bytes; None until it is computed
     nbytes: int  # of the compressed update
-    spent_s: float  # real seconds of computing
-    # Set only in the results of users' training loops; see ``runtime.base.model_state``
+    spent_s: float  # wall time of the computation
+    # Set only in the results of users' training loops; see ``core.model_state``
     buffers: dict[str, NDArray] | None
     constants: bytes | None
 
-    # Of the run
-    number: int  # among its worker's
+    # Set by the scheduler
+    number: int
     assigned_s: float
-    order: int  # of start, among all jobs: breaks ties; -1: it waits in its worker's queue
+    order: int  # of start among all jobs, which breaks ties; -1 while the job is queued
     start_s: float
     end_s: float
-    time_s: float
-    late: bool  # it took longer than its worker would have
-    dropped: bool
+    time_s: float  # of arrival at the server
+    late: bool  # whether the real computation took longer than the emulated one
+    dropped: bool  # whether it was cancelled or lost
 
     def __init__(
         self,
@@ -68,20 +80,42 @@ class Job:
         step: int = 0,
         assigned_s: float = 0.0,
     ) -> None:
-        self.serial, self.worker, self.number = serial, worker, number
-        self.shard, self.draw, self.steps = worker, number, 1  # as for one gradient
-        self.x, self.step, self.assigned_s = x, step, assigned_s
+        self.serial = serial
+        self.worker = worker
+        self.number = number
+        self.x = x
+        self.step = step
+        self.assigned_s = assigned_s
+        # By default a job is one gradient on the worker's own shard.
+        self.shard = worker
+        self.draw = number
+        self.steps = 1
         self.payload = self.kept = self.note = self.buffers = self.constants = None
-        self.nbytes, self.order, self.dropped = 0, -1, False
+        self.nbytes = 0
+        self.order = -1
+        self.dropped = False
 
     @property
     def note_bytes(self) -> int:
-        """Of its note."""
+        """The size of the server inputs in bytes."""
         return sum(value.nbytes for value in (self.note or {}).values())
 
     def addressed(self, shard: int, draw: int, steps: int, kept: Kept | None = None) -> "Job":
-        """This job, with so many steps on the data of ``shard`` from sample ``draw`` on."""
-        self.shard, self.draw, self.steps, self.kept = shard, draw, steps, kept
+        """Set what the job computes.
+
+        Args:
+            shard: The data shard.
+            draw: Index of the first minibatch.
+            steps: The number of local steps.
+            kept: The worker's state, if its process does not have it.
+
+        Returns:
+            This job.
+        """
+        self.shard = shard
+        self.draw = draw
+        self.steps = steps
+        self.kept = kept
         return self
 
     def answered(
@@ -91,40 +125,53 @@ class Job:
         kept: Kept | None = None,
         spent_s: float = 0.0,
     ) -> "Job":
-        """This job, with its result."""
-        self.loss, self.payload, self.kept, self.spent_s = loss, payload, kept, spent_s
+        """Set the job's result.
+
+        Args:
+            loss: The training loss, or None if it is unknown.
+            payload: The update ``[d]``, or its compressed bytes.
+            kept: The worker's state after the job.
+            spent_s: Wall time of the computation.
+
+        Returns:
+            This job.
+        """
+        self.loss = loss
+        self.payload = payload
+        self.kept = kept
+        self.spent_s = spent_s
         return self
 
 
 class JobOptions(NamedTuple):
-    """What a job can say beside its model."""
+    """The ways in which an assignment may differ from the worker's next plain job."""
 
-    steps: int | None = None  # None: the work's own number
-    shard: int | None = None  # None: the worker's own data
-    since_s: float | None = None  # it counts as begun then, before now
-    note: Note | None = None  # what it says to its work
+    steps: int | None = None  # local steps; None for the work's default
+    shard: int | None = None  # None for the worker's own data
+    since_s: float | None = None  # backdates the assignment to this time
+    note: ServerInputs | None = None  # the server inputs
 
 
 class Left(NamedTuple):
-    """A worker went away; ``jobs`` are what it had not finished."""
+    """A worker became unavailable and lost the unfinished ``jobs``."""
 
     worker: int
     jobs: list[Job]
 
 
 class Joined(NamedTuple):
-    """A worker is back."""
+    """A worker is available again."""
 
     worker: int
 
 
 class Timer(NamedTuple):
-    """A time that the method asked to be told of; ``token`` is its own."""
+    """A timer has expired. ``token`` is the value that the algorithm set it with."""
 
     token: int
 
 
 class TraceNote(NamedTuple):
-    """Something that is no business of the method, for the records."""
+    """An event that is recorded in the trace but not passed to the algorithm."""
 
     row: dict[str, Any]

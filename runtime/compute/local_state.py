@@ -46,8 +46,10 @@ class LocalState:
     ) -> None:
         import torch
 
-        self._module, self._shared = module, set(shared)
-        self._fetch, self._unite = fetch, unite
+        self._module = module
+        self._shared = set(shared)
+        self._fetch = fetch
+        self._unite = unite
         state = module.state_dict(keep_vars=True)
         stored_as = model_state.find_stored_names(module, shared)
         self._names = {  # unwrapped key -> key of the module
@@ -104,8 +106,10 @@ class LocalState:
 
     def _note_changes(self, tensors: dict[str, Tensor]) -> None:
         watched = [key for key in self._checksums if key in tensors]
-        here = {key for key in watched if _compute_checksum(tensors[key]) != self._checksums[key]}
-        changed = sorted(self._unite(here))
+        changed_locally = {
+            key for key in watched if _compute_checksum(tensors[key]) != self._checksums[key]
+        }
+        changed = sorted(self._unite(changed_locally))
         frozen = [key for key in changed if key in self.digests]
         trained = [k for k in frozen if tensors[k].requires_grad or tensors[k].grad is not None]
         if trained:

@@ -1,41 +1,45 @@
-"""An inner optimiser's moments stay with their worker: a stamp travels in their place.
+"""Keeps an inner optimiser's moments on the worker, and sends only a stamp that identifies them.
 
-Each result has a new stamp, a random number.  Where the server is not sure of a process, it sends
-the stamp of the last result that counted.  The process has the moments before and after its last
-job, so a job that is taken back leaves no trace.  If neither has that stamp, the moments are lost:
-they begin at zero, and the result says so.  The run records that, and a replay does the same.
+Each result has a new random stamp. When the server is unsure of a process's state, it sends the
+stamp of the last result that counted. The process keeps the moments from before and after its
+last job, so a cancelled job leaves no trace. If neither matches the stamp, the moments are lost:
+they restart at zero and the result reports it. The run records this, so that a replay does the
+same.
 """
 
 import secrets
-from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from offbeat.workers.tasks.contract import ours
 from offbeat.workers.work.contract import Kept, LocalSteps
 
-STAMP = "moments.stamp"  # among what is kept; 0: of the moments at the start
-LOST = "moments.lost"  # 1: the last job began without the moments that it should have had
+# Keys in the worker state.
+STAMP = "moments.stamp"  # 0 stands for the initial moments
+LOST = "moments.lost"  # 1 if the last job started without the moments it should have had
 LOST_EVENT = "moments_lost"
 
 
-def names(work: Any) -> tuple[str, ...]:
-    """What of all that ``work`` keeps is its inner optimiser's; of a user's own work nothing."""
+def list_moment_names(work: object) -> tuple[str, ...]:
+    """Return the state keys that belong to the inner optimiser; none for a custom work."""
     if not ours(work):
         return ()
     if not isinstance(work, LocalSteps):
-        return names(work.work) if hasattr(work, "work") else ()
+        return list_moment_names(work.work) if hasattr(work, "work") else ()
     return work.optimizer_state_names
 
 
-def stamped(work: Any, kept: Kept) -> Kept:
-    """Rows ``[n, ...]`` that ``work`` keeps at the start, with stamps in place of moments."""
-    if not (staying := names(work)):
-        return kept
-    rest = {name: rows for name, rows in kept.items() if name not in staying}
-    return rest | {name: np.zeros(len(kept[staying[0]]), np.int64) for name in (STAMP, LOST)}
+def replace_with_stamps(work: object, state: Kept) -> Kept:
+    """Return the initial ``state`` of all workers with stamps instead of the moments."""
+    moment_names = list_moment_names(work)
+    if not moment_names:
+        return state
+    n = len(state[moment_names[0]])
+    others = {name: rows for name, rows in state.items() if name not in moment_names}
+    return others | {name: np.zeros(n, np.int64) for name in (STAMP, LOST)}
 
 
-def stamps(k: int) -> Any:
-    """``[k]`` new ones.  No seed gives them: a resumed run does a job again, at another model."""
+def draw_stamps(k: int) -> NDArray:
+    """Return k new stamps. They are unseeded: a resumed run may redo a job on another model."""
     return np.array([1 + secrets.randbits(62) for _ in range(k)], np.int64)

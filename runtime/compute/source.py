@@ -1,4 +1,4 @@
-"""Where a training loop gets its jobs in its own process, from another thread."""
+"""Job sources: how a user's training loop receives jobs from another thread."""
 
 import threading
 import time
@@ -6,88 +6,89 @@ from abc import abstractmethod
 from collections.abc import Callable
 from contextvars import ContextVar
 from importlib import import_module
-from typing import Any, Protocol
+from typing import Protocol
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.logs import FIRST_S, REMIND_S, log
 from offbeat.core.model_state import Digests, compare_frozen
-from offbeat.runtime.compute.flat import Flat
+from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.jobs import Job
 
-WAIT_S = 0.5  # a wait is cut short after so long, to look at signals
+POLL_S = 0.5  # a wait is interrupted this often, to handle signals
 
 
 class Source(Protocol):
-    """Who gives a loop its jobs."""
+    """Supplies a training loop with jobs and takes its results."""
 
     def start(self) -> None:
-        """The loop is ready."""
+        """Called when the loop is ready for its first job."""
         return
 
     @property
     def over(self) -> bool:
-        """Whether the run is; what went wrong is raised here."""
+        """Whether the run has ended. Raises the run's error if it failed."""
 
-    def next(self, patience_s: float | None) -> Job | None:
-        """The next job, waiting for it; None: the run is over.
+    def next_job(self, timeout_s: float | None) -> Job | None:
+        """Wait for the next job and return it, or None once the run has ended.
 
         Raises:
-            ComputeError: there was nobody to give one for ``patience_s``.
+            ComputeError: The run was unreachable for ``timeout_s``.
         """
 
-    def replaced(self, job: Job) -> bool:
-        """Whether another job waits, since the result of ``job`` would not count any more."""
+    def is_superseded(self, job: Job) -> bool:
+        """Return whether the result of ``job`` would no longer count and another job waits."""
         return False
 
     @property
     def delivered(self) -> bool:
-        """Whether all that was answered may be changed."""
+        """Whether all results have been delivered, so that their memory may be reused."""
         return False
 
-    def answer(self, job: Job) -> None:
-        """Have ``job`` taken away, which has its result."""
+    def send_result(self, job: Job) -> None:
+        """Pass a computed job back to the run."""
 
     @abstractmethod
     def abandon(self, error: BaseException) -> None:
-        """Give back what is not computed, and raise ``error`` in the loop; for any thread."""
+        """Give up unfinished jobs and raise ``error`` in the loop. Any thread may call it."""
 
     def leave(self, why: str) -> None:
-        """The loop gives back what it has not computed; may be called twice."""
+        """Give up unfinished jobs because the loop exits. It may be called more than once."""
 
 
 class JobSource(Source):
-    """A source in this process.
+    """A source whose jobs come from another thread of this process.
 
     Args:
-        answered: called, in the loop's thread, with what came of a job.
+        on_result: Called in the loop's thread with each computed job.
     """
 
-    def __init__(self, answered: Callable[[Job], None]) -> None:
-        self._answered = answered
+    def __init__(self, on_result: Callable[[Job], None]) -> None:
+        self._on_result = on_result
         self._changed = threading.Condition()
-        self._job: Job | None = None  # to be taken,
-        self._taken: Job | None = None  # and not answered
+        self._job: Job | None = None  # waits for the loop
+        self._taken: Job | None = None  # is being computed
         self._ended = False
         self._failure: BaseException | None = None
 
-    # -- For who has the jobs ----------------------------------------------------------------------
+    # -- Called by the run -----------------------------------------------------------------------
 
     def put(self, job: Job) -> None:
-        """A job; the one before is answered."""
+        """Offer the loop a job. The previous one must be finished."""
         with self._changed:
             self._job = job
             self._changed.notify_all()
 
     def end(self, failure: BaseException | None = None) -> None:
-        """There will be no more; ``failure`` is raised in the loop."""
+        """Signal that no more jobs will come. ``failure`` is raised in the loop."""
         with self._changed:
-            self._ended, self._failure = True, self._failure or failure
+            self._ended = True
+            self._failure = self._failure or failure
             self._changed.notify_all()
 
     def abandon(self, error: BaseException) -> None:
         self.end(error)
 
-    # -- For the loop; see ``Source`` --------------------------------------------------------------
+    # -- Called by the training loop -------------------------------------------------------------
 
     @property
     def over(self) -> bool:
@@ -95,91 +96,91 @@ class JobSource(Source):
             raise self._failure
         return self._ended
 
-    def next(self, patience_s: float | None) -> Job | None:
+    def next_job(self, timeout_s: float | None) -> Job | None:
         began_s = time.monotonic()
         remind_s = began_s + FIRST_S
         with self._changed:
             while not self.over:
                 if self._job is not None:
-                    self._taken, self._job = self._job, None
+                    self._taken = self._job
+                    self._job = None
                     return self._taken
                 now_s = time.monotonic()
-                whom, alone_s = self._awaited(began_s, now_s)
-                if patience_s is not None and alone_s > patience_s:
+                awaited, silent_s = self._describe_wait(began_s, now_s)
+                if timeout_s is not None and silent_s > timeout_s:
                     raise ComputeError(
-                        f"nobody of {whom} was heard for {alone_s:.0f} s; give join a longer "
-                        "patience_s, where that may be"
+                        f"no message from {awaited} for {silent_s:.0f} s. If that is expected, "
+                        "pass a longer patience_s to offbeat.join."
                     )
-                if alone_s and now_s >= remind_s:
+                if silent_s and now_s >= remind_s:
                     remind_s = now_s + REMIND_S
-                    log.warning("waiting for %s; after the end of a run there are none", whom)
-                self._changed.wait(WAIT_S)
+                    log.warning("waiting for %s; they may already have finished the run", awaited)
+                self._changed.wait(POLL_S)
         return None
 
-    def _awaited(self, began_s: float, now_s: float) -> tuple[str, float]:
-        """Who has the jobs, and for how long nothing was heard of them."""
+    def _describe_wait(self, began_s: float, now_s: float) -> tuple[str, float]:
+        """Return what the loop is waiting for, and how long that has been silent."""
         return "the run", 0.0
 
-    def answer(self, job: Job) -> None:
+    def send_result(self, job: Job) -> None:
         self._taken = None
-        self._answered(job)
+        self._on_result(job)
 
     def leave(self, why: str) -> None:
-        """See ``Source``: the loop is given it again when it is back."""
+        """Put the current job back, for when the loop joins again."""
         with self._changed:
-            self._job, self._taken = self._job or self._taken, None
+            self._job = self._job or self._taken
+            self._taken = None
 
 
 class ActorSource(JobSource):
-    """The desk of a loop that is run here; ``join("ray", ...)`` in its thread finds it.
+    """The source of a loop that runs inside a Ray actor, where ``join("ray", ...)`` finds it.
 
     Args:
-        answered: See ``JobSource``.
+        on_result: Called in the loop's thread with each computed job.
         frozen: Checksums of the run's frozen parameters, or None if they are not known.
     """
 
-    def __init__(self, answered: Callable[[Job], None], frozen: Digests | None = None) -> None:
-        super().__init__(answered)
+    def __init__(self, on_result: Callable[[Job], None], frozen: Digests | None = None) -> None:
+        super().__init__(on_result)
         self._frozen = frozen
 
-    def seat(self, flat: Flat) -> "ActorSource":
-        """A loop with these parameters sits down.
+    def attach(self, parameters: FlatParameters) -> "ActorSource":
+        """Check the parameters of a joining loop, and return this source.
 
         Raises:
-            ConfigError: they are not the run's.
+            ConfigError: They differ from the run's.
         """
         job = self._job
-        if job is not None and (like := (job.x.dtype, job.x.size)) != (flat.dtype, flat.dim):
+        if job is not None and (job.x.dtype, job.x.size) != (parameters.dtype, parameters.dim):
             raise ConfigError(
-                f"the model is another than the run's: {flat.dtype}[{flat.dim}] here, "
-                f"{like[0]}[{like[1]}] there"
+                f"the model differs from the run's: it is {parameters.dtype}[{parameters.dim}], "
+                f"but the run has {job.x.dtype}[{job.x.size}]"
             )
-        if self._frozen is not None and (why := compare_frozen(flat.local.digests, self._frozen)):
-            raise ConfigError(f"this loop cannot take part: {why}")
+        if self._frozen is not None:
+            mismatch = compare_frozen(parameters.local.digests, self._frozen)
+            if mismatch:
+                raise ConfigError(f"this loop cannot take part: {mismatch}")
         return self
 
 
-HERE: ContextVar[ActorSource] = ContextVar("desk")
+CURRENT_ACTOR_SOURCE: ContextVar[ActorSource] = ContextVar("actor_source")
 
 
-def called(loop: str | Callable[[str], object]) -> Callable[[str], Any]:
-    """The function that ``loop`` names.
+def resolve_loop(loop: str | Callable[[str], object]) -> Callable[[str], object]:
+    """Return the training function that ``loop`` is, or names as "module:function".
 
-    >>> called("offbeat.runtime.compute.source:lost")
-    Traceback (most recent call last):
-    ...
-    offbeat.ConfigError: own-loop: there is no "offbeat.runtime.compute.source:lost" here \
-(module 'offbeat.runtime.compute.source' has no attribute 'lost'); it must be importable where \
-the loop runs
+    Raises:
+        ConfigError: It cannot be imported.
     """
     if callable(loop):
         return loop
     module, _, name = loop.partition(":")
     try:
-        function: Callable[[str], Any] = getattr(import_module(module), name)
+        function: Callable[[str], object] = getattr(import_module(module), name)
     except (ImportError, AttributeError) as error:
         raise ConfigError(
-            f'own-loop: there is no "{loop}" here ({error}); it must be importable where the loop '
-            "runs"
+            f'own-loop: cannot import "{loop}" ({error}). It must be importable where the loop '
+            "runs."
         ) from None
     return function

@@ -1,65 +1,125 @@
-"""Where a run's jobs are computed: in this process, on Ray actors, or by machines over ZeroMQ."""
+"""Engines: where a run's jobs are computed. Built in are this process, Ray and ZeroMQ."""
 
+from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
+from importlib import import_module
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Count, Natural, NonNegative, Positive, Registry, Spec
+
+if TYPE_CHECKING:
+    from offbeat.runtime.compute.backend import ComputeBackend
+    from offbeat.runtime.experiment.experiment import Experiment
+    from offbeat.runtime.gossip.backend import GossipBackend
+    from offbeat.runtime.run.loop import Loop
+    from offbeat.runtime.run.records import Records
 
 ENGINES = Registry("engine")
 
 
 class Liveness:
-    """Every time of a run on a network, from one.
+    """The timeouts of a networked run, all derived from one setting.
 
     Args:
-        suspect_after_s: silence after which a node is suspected: it gets no new work.
+        suspect_after_s: Silence after which a node is suspected and gets no new work.
+
+    Attributes:
+        heartbeat_s: Time between a node's heartbeats.
+        down_after_s: Silence after which a node counts as failed and loses its jobs.
+        resend_s: Time after which an unacknowledged message is retransmitted.
+        tick_s: Time between checks of these timeouts.
     """
 
     suspect_after_s = 1.0
 
     def __init__(self, suspect_after_s: float = suspect_after_s) -> None:
-        if not 0.05 <= suspect_after_s <= 3600:  # no network could meet that
+        if not 0.05 <= suspect_after_s <= 3600:
             raise ConfigError(f"suspect_after_s must be from 0.05 to 3600, not {suspect_after_s}")
         self.suspect_after_s = suspect_after_s
-        self.heartbeat_s = suspect_after_s / 4  # how often a node says that it is alive
-        # Silence after which a node is dead, and its jobs are someone else's.
+        self.heartbeat_s = suspect_after_s / 4
         self.down_after_s = 1.5 * suspect_after_s
-        self.resend_s = suspect_after_s / 2  # until what was not acknowledged is sent again
-        self.tick_s = suspect_after_s / 10  # how often whoever runs this looks at the clock
+        self.resend_s = suspect_after_s / 2
+        self.tick_s = suspect_after_s / 10
+
+
+class LoopHooks(TypedDict, total=False):
+    """The keyword arguments that a training loop takes from its caller. Pass them on unchanged.
+
+    Attributes:
+        save: Writes a checkpoint of the given state; None if the run has no folder.
+        progress: Called regularly with the fraction of the run that is done.
+    """
+
+    save: Callable[[dict[str, Any]], None] | None
+    progress: Callable[[float], None] | None
 
 
 class Engine:
-    """Where a run's jobs are computed; ``spec`` is how a file names it.
+    """Decides where a run's jobs are computed. Subclass it and register it in ``ENGINES``.
 
-    What this package's own begin is known to ``runtime.api.launch``; another says it here.
+    Override ``backend`` to compute jobs in other processes. To run the nodes of a gossip method in
+    other processes under the real clock, also override ``gossip_backend``.
+
+    Attributes:
+        spec: The engine's name and options, if it was built from a spec string.
+        clocks: The clocks that it supports, "virtual" or "real". The first is the default.
     """
 
     spec: Spec | None = None
     clocks: tuple[str, ...] = ("virtual",)
-    """The clocks it can keep; the first is the one it keeps where nothing is said."""
 
-    def backend(self, experiment: Any, folder: Path | None = None) -> Any:
-        """The compute backend of a run; None: this process computes.
+    def backend(
+        self, experiment: "Experiment", folder: Path | None = None
+    ) -> "ComputeBackend | None":
+        """Start the backend that computes a run's jobs.
 
         Args:
-            experiment: whose jobs.
-            folder: of the run, if it has one.
+            experiment: The run's settings.
+            folder: The run directory, if there is one.
+
+        Returns:
+            The backend, or None to compute in this process.
         """
         return None
 
-    def gossip(self, experiment: Any, records: Any, **around: Any) -> Any:
-        """The loop of a gossip run; None: this process, whose gradients ``backend`` computes.
-
-        For processes of another kind it is a ``GossipDriver`` with a ``Carrier`` of theirs.
+    def gossip_backend(
+        self, experiment: "Experiment", folder: Path | None = None
+    ) -> "GossipBackend | None":
+        """Create the backend that hosts the nodes of a gossip run under the real clock.
 
         Args:
-            experiment: what to run.
-            records: where everything is written.
-            around: see ``Loop``.
+            experiment: The run's settings.
+            folder: The run directory, if there is one.
+
+        Returns:
+            The backend, or None to simulate the nodes here, with gradients from ``backend``.
         """
         return None
+
+    def gossip(
+        self, experiment: "Experiment", records: "Records", **hooks: Unpack[LoopHooks]
+    ) -> "Loop | None":
+        """Create the whole loop of a gossip run, such as a subclass of ``GossipDriver``.
+
+        Args:
+            experiment: The run's settings.
+            records: Receives the trace and the metrics.
+            **hooks: Callbacks to pass on to the loop.
+
+        Returns:
+            The loop, or None to use the standard one with ``gossip_backend`` or ``backend``.
+        """
+        return None
+
+
+def _import_backend(module: str, name: str) -> Callable[..., Any]:
+    """Import a built-in backend on first use, since Ray and ZeroMQ are slow to import."""
+    backend_class: Callable[..., Any] = getattr(
+        import_module(f"offbeat.runtime.engines.{module}"), name
+    )
+    return backend_class
 
 
 class Virtual(Engine):
@@ -68,17 +128,18 @@ class Virtual(Engine):
 
 @dataclass
 class Ray(Engine):
-    """Ray actors, on this machine or a cluster, under a real clock or the virtual one.
+    """Ray actors, on this machine or a cluster, under the real or the virtual clock.
 
     Args:
-        workers_per_actor: how many workers share one process.
-        address: "local" begins a Ray of this run's own; "auto" or "host:port" joins a cluster.
-        num_cpus, num_gpus, resources: what Ray sets aside for each actor; with 0 CPUs as many
-            actors as memory holds fit on a machine.
-        placement: over all machines, or on as few as possible.
-        restarts: how often each actor is replaced when its process dies.
-        device: where a torch task computes, "cpu" or "cuda"; with ``num_gpus=1`` each actor has a
-            GPU of its own.
+        workers_per_actor: How many workers share one process.
+        address: "local" starts a private Ray instance; "auto" or "host:port" joins a cluster.
+        num_cpus: CPUs that Ray reserves for each actor. With 0, only memory limits their number.
+        num_gpus: GPUs that Ray reserves for each actor.
+        resources: Custom resources that Ray reserves for each actor.
+        placement: "spread" uses all machines, "pack" as few as possible.
+        restarts: How many times each actor is replaced after its process dies.
+        device: Where a torch task computes, "cpu" or "cuda". With ``num_gpus=1`` each actor has
+            its own GPU.
     """
 
     clocks = "real", "virtual"
@@ -93,19 +154,28 @@ class Ray(Engine):
     restarts: Natural = 10
     device: str = "cpu"
 
+    def backend(self, experiment: "Experiment", folder: Path | None = None) -> "ComputeBackend":
+        return _import_backend("ray.server", "RayBackend")(experiment, self, folder)
+
+    def gossip_backend(
+        self, experiment: "Experiment", folder: Path | None = None
+    ) -> "GossipBackend":
+        return _import_backend("ray.gossip", "RayGossip")(experiment, self, folder)
+
 
 @dataclass
 class Zmq(Engine):
-    """Processes that share nothing but a network, on this machine and others.
+    """Processes that share only a network, on this machine and others, connected by ZeroMQ.
 
     Args:
-        bind: where the server listens; another address than this machine's own needs keys.  Or a
-            folder that all can write to, "/shared/run" or "s3://bucket/run"; or "relay://host:5556".
-        keys: a folder of keys; see ``offbeat keys``.
-        processes: workers begun on this machine; None: as many as the fleet has.
-        suspect_after_s: silence after which a worker gets no new jobs; all other times follow.
-        most_idle_s: without any worker for so long, the run ends; None: it waits.
-        metrics: deprecated; use the ``--metrics`` flag. Where Prometheus reads the run's metrics.
+        bind: Where the server listens. Any address but loopback requires keys. It may also be a
+            shared folder, such as "/shared/run" or "s3://bucket/run", or "relay://host:5556".
+        keys: A folder of keys; see ``offbeat keys``.
+        processes: How many workers to start on this machine; None starts the whole fleet.
+        suspect_after_s: Silence after which a worker gets no new jobs. All other timeouts derive
+            from it.
+        most_idle_s: The run ends after this long without any worker; None waits forever.
+        metrics: Deprecated; use the ``--metrics`` flag. The address of the Prometheus endpoint.
     """
 
     clocks = "real", "virtual"
@@ -119,8 +189,15 @@ class Zmq(Engine):
     metrics: str | None = None
 
     def __post_init__(self) -> None:
-        """A time that no network could meet is refused."""
-        Liveness(self.suspect_after_s)
+        Liveness(self.suspect_after_s)  # validates the range
+
+    def backend(self, experiment: "Experiment", folder: Path | None = None) -> "ComputeBackend":
+        return _import_backend("zmq.server", "ZmqBackend")(experiment, self, folder)
+
+    def gossip_backend(
+        self, experiment: "Experiment", folder: Path | None = None
+    ) -> "GossipBackend":
+        return _import_backend("zmq.gossip", "ZmqGossip")(experiment, self)
 
 
 virtual = ENGINES.register("virtual")(Virtual)

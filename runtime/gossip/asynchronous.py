@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, not_finite
 from offbeat.core.tensors import finite
-from offbeat.runtime.compute.backend import ALONE_BYTES, STACK_BYTES, THERE
+from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, MAX_BATCH_BYTES, PARALLEL_BATCH_FACTOR
 from offbeat.runtime.gossip.loop import VirtualGossip
 from offbeat.runtime.gossip.node.asynchronous import ANSWER, OFFER, SHARES, PairingNode
 from offbeat.runtime.gossip.node.channels import Spoken
@@ -54,7 +54,9 @@ class Pairs(VirtualGossip):
         self.uplinks = [Uplink(self.fleet, seed, i) for i in range(self.n)]
         self.kept = self.work.keep(self.n, network.start)  # by the nodes, between rounds
         self._lend_buffers()
-        self._batch_factor = THERE if computes_in_threads(self.experiment.task) else 1
+        self._batch_factor = (
+            PARALLEL_BATCH_FACTOR if computes_in_threads(self.experiment.task) else 1
+        )
         self.now_s = 0.0
         self.gradients_done = 0  # of all nodes: the records' arrivals, at hand
         self.order = 0  # of events
@@ -272,13 +274,13 @@ class Pairs(VirtualGossip):
         """Compute every gradient that is missing, or only the one due where models are large."""
         size = due["points"][0].nbytes
         jobs = {i: job for i, job in self.jobs.items() if job is due}
-        if size < self._batch_factor * ALONE_BYTES:
+        if size < self._batch_factor * LARGE_MODEL_BYTES:
             missing = {
                 i: job
                 for i, job in self.jobs.items()
                 if job["gradients"] is None and len(job["points"]) == len(due["points"])
             }
-            most = max(1, self._batch_factor * STACK_BYTES // size)
+            most = max(1, self._batch_factor * MAX_BATCH_BYTES // size)
             jobs = dict([*jobs.items(), *missing.items()][:most])
         worker = np.array(list(jobs))
         numbers = np.array([job["number"] for job in jobs.values()])

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.logs import Reminder, tell
-from offbeat.runtime.compute.backend import Back, Gone
+from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.experiment.checks import called
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
@@ -76,10 +76,12 @@ class Carrier(ABC):
         """Have a process that is there do ``commands``, in their order; does not block."""
 
     @abstractmethod
-    def poll(self, timeout_s: float) -> Sequence[tuple[int, NodeReport | Gone | Back]]:
+    def poll(
+        self, timeout_s: float
+    ) -> Sequence[tuple[int, NodeReport | ProcessLost | ProcessReady]]:
         """What came of which process, waiting for at most so long where nothing has.
 
-        A process that is ``Gone`` reports nothing until it is ``Back``, and was told to begin.
+        A process that is ``ProcessLost`` reports nothing until it is ``ProcessReady``, and was told to begin.
 
         Raises:
             ComputeError: the run cannot go on.
@@ -273,7 +275,7 @@ class GossipDriver(GossipLoop):
             slot = self._slots[process]
             if isinstance(event, NodeReport):
                 self._take(slot, event)
-            elif isinstance(event, Gone):
+            elif isinstance(event, ProcessLost):
                 self._lose(slot, event.why)
             else:
                 self._there(slot)

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.runtime.compute.backend import ComputeBackend
-from offbeat.runtime.compute.remote_gradients import FarmedWork
+from offbeat.runtime.compute.remote_gradients import RemoteWork
 from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
@@ -138,7 +138,7 @@ class VirtualGossip(GossipLoop):
     ) -> None:
         super().__init__(experiment, records, **around)
         e, self._backend, self._initial = experiment, backend, initial
-        self.work: Work = e.work if backend is None else FarmedWork(e.work, backend)
+        self.work: Work = e.work if backend is None else RemoteWork(e.work, backend)
         self.network = Network(e)
         self.method, self.fleet = self.network.method, e.fleet
         self.timing = e.fleet.timing(e.seed, 0)

@@ -16,7 +16,7 @@ from offbeat.algorithms.gossip import Points
 from offbeat.core import state as trees
 from offbeat.core.capabilities import get_declared
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.compute.isolation import OwnGossip
+from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.gossip.node.channels import Line, MethodNode
 from offbeat.runtime.gossip.node.method_trial import try_method
 from offbeat.runtime.gossip.node.network import NOTHING, Network, RoundGraph
@@ -28,7 +28,7 @@ log = logging.getLogger("offbeat")
 def needs_separate_nodes(network: Network) -> bool:
     """Return whether the method of a synchronous run must be called one node at a time."""
     method = network.method
-    if not isinstance(method, OwnGossip):
+    if not isinstance(method, IsolatedGossip):
         return False
     if (declared := get_declared(method.template)) is not None:
         return not declared.batch_invariant
@@ -98,7 +98,7 @@ class SeparateNodes(trees.Stateful):
         stacked: The nodes at their start, whose wires carry the messages.
     """
 
-    def __init__(self, method: OwnGossip, stacked: Stacked) -> None:
+    def __init__(self, method: IsolatedGossip, stacked: Stacked) -> None:
         self._method, self._stacked = method, stacked
         self._wires: Mapping[str, Wire] = stacked._lines
         self._name = type(method.template).__name__

@@ -25,7 +25,7 @@ from offbeat.algorithms.compression.contract import HEADER, Message, together
 from offbeat.algorithms.gossip import Points
 from offbeat.core.errors import ConfigError, not_finite
 from offbeat.core.tensors import fetch, finite, keep_freed
-from offbeat.runtime.compute.isolation import OwnGossip
+from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.gossip.loop import COUNTS, VirtualGossip
 from offbeat.runtime.gossip.node.network import Crossing, RoundGraph
 from offbeat.runtime.gossip.separate import SeparateNodes, needs_separate_nodes
@@ -102,7 +102,7 @@ class Rounds(VirtualGossip):
         return (
             (self.task.apart and self._backend is None and plain and self.n <= MOST_THERE)
             and (method.exact and not method.pushes)
-            and type(method) is not OwnGossip
+            and type(method) is not IsolatedGossip
         )
 
     def _wire(self, name: str, seed: int) -> Wire:
@@ -382,7 +382,7 @@ class Rounds(VirtualGossip):
         if self._separate is not None:
             del state["loop"]["node"]
             state["separate_nodes"] = self._separate.state()
-        elif isinstance(self.method, OwnGossip) and (own := self.method.dump_state(self.node)):
+        elif isinstance(self.method, IsolatedGossip) and (own := self.method.dump_state(self.node)):
             state["instance"] = own
         return state
 

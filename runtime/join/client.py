@@ -72,7 +72,7 @@ class Courier(Worker):
             raise self._failure
         return self.spoke.state == "over"
 
-    def next(self, patience_s: float | None) -> Job | None:
+    def next_job(self, patience_s: float | None) -> Job | None:
         """The next job, waiting for it; None: the run is over.
 
         Raises:
@@ -102,7 +102,7 @@ class Courier(Worker):
                 self._changed.wait(WAIT_S)
         return None
 
-    def replaced(self, job: Job) -> bool:
+    def is_superseded(self, job: Job) -> bool:
         """See ``Source``: a server that was gone is back, and has no use for this job."""
         return bool(self.spoke.jobs) and not self.spoke.wants(job)
 

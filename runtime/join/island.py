@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.compute.flat import Flat
+from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import Source
 from offbeat.runtime.join.process_group import Bond, portable
@@ -16,19 +16,19 @@ GO, OVER, REPLACED, RAISED = range(4)  # what follows a step
 
 def seated(
     module: Any,
-    made: Callable[[Flat], Source],
+    made: Callable[[FlatParameters], Source],
     bf16: bool,
     owns: bool,
     group: Any,
     silence_s: float,
     save_frozen: bool = True,
-) -> tuple[Flat, Source]:
+) -> tuple[FlatParameters, Source]:
     """The parameters of a loop, and who gives it jobs.
 
     Args:
         module: of the loop.
         made: makes who gives jobs to a process that is alone, or speaks for others.
-        bf16, owns, save_frozen: see ``Flat`` and ``Spread``.
+        bf16, owns, save_frozen: see ``FlatParameters`` and ``Spread``.
         group: those that hold the model together; None: all, where ``torch.distributed`` runs.
         silence_s: after which one of them is gone.
     """
@@ -44,7 +44,7 @@ def seated(
             raise ConfigError("this process is not in the group that it gives to join")
         alone = dist.get_world_size(group) == 1
     if alone:
-        flat = Flat(module, bf16, save_frozen)
+        flat = FlatParameters(module, bf16, save_frozen)
         return flat, made(flat)
     bond = Bond(group, silence_s)
     try:
@@ -67,7 +67,9 @@ class Island(Source):
         made: makes the source of the one that speaks.
     """
 
-    def __init__(self, bond: Bond, spread: Spread, made: Callable[[Flat], Source]) -> None:
+    def __init__(
+        self, bond: Bond, spread: Spread, made: Callable[[FlatParameters], Source]
+    ) -> None:
         self._bond, self._spread = bond, spread
         self._job: Job | None = None
         self._next = GO  # what follows the step that was made
@@ -116,16 +118,16 @@ class Island(Source):
 
     def _look(self, inner: Source) -> int:
         assert self._job is not None
-        return OVER if inner.over else REPLACED if inner.replaced(self._job) else GO
+        return OVER if inner.over else REPLACED if inner.is_superseded(self._job) else GO
 
-    def replaced(self, job: Job) -> bool:
+    def is_superseded(self, job: Job) -> bool:
         return self._next == REPLACED
 
-    def next(self, patience_s: float | None) -> Job | None:
+    def next_job(self, patience_s: float | None) -> Job | None:
         """See ``Source``; from now on all have the speaker's buffers, too."""
 
         def ask(inner: Source) -> Any:
-            self._job = job = inner.next(patience_s)
+            self._job = job = inner.next_job(patience_s)
             return job and (job.serial, job.worker, job.step, job.shard, job.draw, job.steps)
 
         if (said := self._told(ask)) is None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import finite
-from offbeat.runtime.compute.flat import Flat, fit
+from offbeat.runtime.compute.flat import FlatParameters, adopt_loop_model
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import JobSource, log
 from offbeat.runtime.engines.zmq.alike import PeerAddress
@@ -39,7 +39,7 @@ class LoopSource(JobSource):
         seats: Sequence[PeerAddress],
         me: int,
         folder: Path,
-        flat: Flat,
+        flat: FlatParameters,
         **options: Any,
     ) -> None:
         super().__init__(self._take)
@@ -49,7 +49,7 @@ class LoopSource(JobSource):
                 'for a training loop of your own the run needs work = "own-loop(steps=50)", not '
                 f'work = "{experiment.work.spec}"'
             )
-        fit(experiment, flat.shapes, flat.values(), flat.local.digests)
+        adopt_loop_model(experiment, flat.shapes, flat.values(), flat.local.digests)
         self._over = _finished(experiment, folder)
         self._peer = PeerProcess(experiment, seats, me, folder, elsewhere=self._give, **options)
         self._thread = threading.Thread(target=self._attend, name="peer", daemon=True)
@@ -91,7 +91,7 @@ class LoopSource(JobSource):
         finally:
             self.end(failure)
 
-    def _awaited(self, began_s: float, now_s: float) -> tuple[str, float]:
+    def _describe_wait(self, began_s: float, now_s: float) -> tuple[str, float]:
         neighbours = self._peer.mesh.neighbours.values()
         heard_s = max((n.heard_s for n in neighbours), default=math.inf)
         silent = now_s - heard_s > self._peer.liveness.down_after_s

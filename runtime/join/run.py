@@ -30,9 +30,9 @@ import numpy as np
 from offbeat.algorithms.compression.absmax import Absmax, absmax
 from offbeat.core import shapes
 from offbeat.core.errors import ConfigError, nearest
-from offbeat.runtime.compute.flat import Flat
+from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.compute.source import HERE, Source, log
+from offbeat.runtime.compute.source import CURRENT_ACTOR_SOURCE, Source, log
 from offbeat.runtime.engines.zmq.protocol.messages import MOST_TEXT
 from offbeat.runtime.join.client import Courier
 from offbeat.runtime.join.island import seated
@@ -59,7 +59,11 @@ class Run:
     """
 
     def __init__(
-        self, source: Callable[[Flat], Source], model: Any, patience_s: float | None, **options: Any
+        self,
+        source: Callable[[FlatParameters], Source],
+        model: Any,
+        patience_s: float | None,
+        **options: Any,
     ) -> None:
         self._made, self._model = source, model
         self._patience_s, self._options = patience_s, options
@@ -154,7 +158,7 @@ class Run:
         elif self._done >= self._job.steps:
             self._finish(self._job)
             self._next()
-        elif self._source.replaced(self._job):
+        elif self._source.is_superseded(self._job):
             self._next()
         return not self.over
 
@@ -188,7 +192,7 @@ class Run:
         """Begin the next job, once it is here."""
         self._job = None
         self._began_s = time.perf_counter()
-        while (job := self._source.next(self._patience_s)) is not None:
+        while (job := self._source.next_job(self._patience_s)) is not None:
             self._flat.receive(job.x)
             if job.steps:
                 break
@@ -289,7 +293,7 @@ def join(
         )
     if bits not in (None, 8, 4) or (bits and bf16):
         raise ConfigError(f"bits = {bits!r}: give 8 or 4, and no bf16 beside it")
-    source: Callable[[Flat], Source]
+    source: Callable[[FlatParameters], Source]
     if server:
         source = partial(_courier, address, name, own_keys, absmax(bits) if bits else None)
     elif address == "ray":
@@ -306,12 +310,12 @@ def join(
     return Run(source, model, patience_s, bf16=bf16, owns=server, save_frozen=save_frozen, **island)
 
 
-def _host(flat: Flat) -> Source:
+def _host(flat: FlatParameters) -> Source:
     """The desk of the loop that is run in this thread."""
     if isinstance(flat, Spread):
         raise ConfigError('join("ray") is for single processes, not for one of a group')
     try:
-        return HERE.get().seat(flat)
+        return CURRENT_ACTOR_SOURCE.get().attach(flat)
     except LookupError:
         raise ConfigError(
             'join("ray") belongs into a function that Ray runs: name it in the experiment, '
@@ -325,7 +329,7 @@ def _peering(
     name: str,
     folder: str | Path | None,
     options: dict[str, Any],
-) -> Callable[[Flat], Source]:
+) -> Callable[[FlatParameters], Source]:
     """Makes the peer of a node."""
     from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
     from offbeat.runtime.engines.zmq.hosts import read_hosts
@@ -350,7 +354,7 @@ def _peering(
 
 
 def _courier(
-    address: str, name: str, keys: Path | None, compressor: Absmax | None, flat: Flat
+    address: str, name: str, keys: Path | None, compressor: Absmax | None, flat: FlatParameters
 ) -> Source:
     if len(text := shapes.write(flat.shapes)) > MOST_TEXT:
         raise ConfigError(

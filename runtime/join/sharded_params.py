@@ -10,12 +10,12 @@ from offbeat.core import shapes
 from offbeat.core.errors import ConfigError
 from offbeat.core.model_state import fetch_tensor
 from offbeat.core.tensors import load, memory
-from offbeat.runtime.compute.flat import Flat
+from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.local_state import LocalState
 from offbeat.runtime.join.process_group import Bond
 
 
-class Spread(Flat):
+class Spread(FlatParameters):
     """The trainable parameters of a module that processes train together.
 
     They stay where they are, whole or as DTensors.  One after the other is put together and given
@@ -24,7 +24,7 @@ class Spread(Flat):
     the difference is written that goes back.
 
     Args:
-        module, bf16, save_frozen: see ``Flat``.
+        module, bf16, save_frozen: see ``FlatParameters``.
         owns: whether the models received may be overwritten.
         bond: between the processes; all call the same methods, but ``values`` and ``receive``.
 
@@ -66,7 +66,7 @@ class Spread(Flat):
         return set().union(*self._bond.heard(names))
 
     def encode_constants(self) -> bytes:
-        """See ``Flat``; collective in a run with a server, and for the speaker alone in gossip."""
+        """See ``FlatParameters``; collective in a run with a server, and for the speaker alone in gossip."""
         constants, self._constants = self._constants, None
         return self.local.encode_constants() if constants is None else constants
 
@@ -198,7 +198,7 @@ class Spread(Flat):
                 (p.to_local() if shared else p).copy_(self._part(p, whole) if shared else whole)
 
     def moved(self, fresh: bool = False, exact: bool = False) -> NDArray | bytes:
-        """See ``Flat``; nothing, but for the speaker."""
+        """See ``FlatParameters``; nothing, but for the speaker."""
         base, self._base = self._base, None
         self._read("after a job", lambda at, part: base[at].sub_(part))
         return self._packed(base, base, exact) if self._bond.speaks else b""

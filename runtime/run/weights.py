@@ -16,7 +16,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.model_state import Arrays
 from offbeat.core.modules import unwrap_names
 from offbeat.core.shapes import Shapes
-from offbeat.runtime.compute.flat import match_parameters, named
+from offbeat.runtime.compute.flat import match_parameters, unflatten
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION
 from offbeat.runtime.run import checkpoint, model_files
 from offbeat.runtime.run.loop_model import LoopModel
@@ -135,7 +135,7 @@ def assemble_state(
         constants: A constants file; None for a run that has none.
         module: The model whose keys to use, or None.
     """
-    pieces = {k: v for k, v in named(layout, x).items() if not k.startswith(LOSS_PREFIX)}
+    pieces = {k: v for k, v in unflatten(layout, x).items() if not k.startswith(LOSS_PREFIX)}
     if constants is None:
         state = pieces | buffers
     else:

@@ -1,1 +1,1 @@
-"""A run with a server: its ledger of jobs, its clock, its loop."""
+"""Parameter-server runs: the training loop and the job schedulers for each kind of clock."""

@@ -12,13 +12,13 @@ from offbeat.workers.tasks.torch.buffers import BufferLayout
 class BufferMean:
     """Averages the buffers that the workers last reported.
 
-    A worker that never reported does not count. Where the server also hands the mean to workers,
-    only the most recent reporters count, as many as work at a time. In rounds that is the last
-    round's cohort, as in FedAvg, and the buffers of workers from long ago are left out.
+    A worker that never reported does not count. If the server also sends the mean to workers,
+    only the most recent reporters count, as many as work concurrently. For a method with rounds,
+    that is the last round's cohort, as in FedAvg.
 
     Args:
-        layout: Of the buffers.
-        weights: ``[n]``, what each worker counts; None for equal weights.
+        layout: The names and shapes of the buffers.
+        weights: The weight of each worker, ``[n]``; None for equal weights.
         shared: Whether jobs start from the mean.
     """
 
@@ -33,17 +33,17 @@ class BufferMean:
         self.reporters.pop(worker, None)
         self.reporters[worker] = None
 
-    def compute(self, rows: NDArray, concurrency: int, away: Collection[int]) -> NDArray:
+    def compute(self, rows: NDArray, concurrency: int, unavailable: Collection[int]) -> NDArray:
         """Return the mean of the workers' ``rows [n, size]``.
 
         Args:
             rows: The buffers that each worker last reported.
             concurrency: The most jobs that were outstanding at a time.
-            away: The workers that are unavailable; they count only if no other has reported.
+            unavailable: Workers that count only if no other has reported.
         """
         recent = islice(reversed(self.reporters), concurrency if self.shared else None)
         workers = sorted(recent)
-        workers = [worker for worker in workers if worker not in away] or workers
+        workers = [worker for worker in workers if worker not in unavailable] or workers
         if not workers:
             return self.layout.initial.copy()
         weights = None if self._weights is None else np.asarray(self._weights)[workers]

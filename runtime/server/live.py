@@ -1,4 +1,4 @@
-"""Real time: results count in the order in which they come."""
+"""The job scheduler for the real clock: results count in the order in which they are received."""
 
 import math
 import time
@@ -11,185 +11,204 @@ from typing import Any
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import tell
 from offbeat.runtime.compute import moments
-from offbeat.runtime.compute.backend import ComputeBackend, Gone
+from offbeat.runtime.compute.backend import ComputeBackend, ProcessLost
 from offbeat.runtime.compute.jobs import Job, Joined, Left, TraceNote
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.server.scheduler import Ledger, ServerEvent
+from offbeat.runtime.server.scheduler import JobScheduler, ServerEvent
 
-LOOK_S = 0.1  # seconds after which a wait is interrupted for signals and checkpoints
+POLL_S = 0.1  # a wait is interrupted this often, to handle signals and checkpoints
 
 
-class LiveWorkers(Ledger):
-    """Time is real: results count in the order in which they come.
+class LiveScheduler(JobScheduler):
+    """A scheduler that follows the wall clock, scaled by the experiment's ``pace``.
 
-    A worker whose speed is emulated is never waited for, nor slowed down: its result is withheld
-    until the time has passed that its speed law and its links would have taken.
+    A worker with an emulated speed is never slowed down. Instead, its result is withheld until the
+    time that its compute-time model and its links would have taken has passed.
 
     Args:
-        experiment, backend: see ``Ledger``; its pace is real seconds a second of this run.
+        experiment: The run's settings.
+        backend: Computes the jobs.
+
+    Attributes:
+        record_event: Writes an event and its time to the trace at once, so that no checkpoint can
+            separate it from the arrival that caused it. The loop sets it.
     """
 
     def __init__(self, experiment: Experiment, backend: ComputeBackend) -> None:
         super().__init__(experiment, backend)
-        fleet = experiment.fleet
-        self._pace, self._measured = experiment.pace, fleet.law().measured
-        self._waits = fleet.on_outage == "pause"  # jobs wait for their worker's return
-        self._came: list[Callable[[], ServerEvent | None]] = []  # to be told, oldest first
-        self._without: set[int] = set()  # workers whose process is gone, and may be back
-        self._began_s, self._before_s = time.monotonic(), 0.0
+        self._time_scale = experiment.pace
+        self._speeds_are_measured = experiment.fleet.law().measured
+        self._jobs_wait_for_worker = experiment.fleet.on_outage == "pause"
+        # Membership events, oldest first. Each takes effect when ``pop_event`` calls it.
+        self._deferred: list[Callable[[], ServerEvent | None]] = []
+        self._without_process: set[int] = set()
+        self._wall_start_s = time.monotonic()
+        self._resumed_at_s = 0.0
         if experiment.moments_stay and backend.kept is None:
-            self._kept = moments.stamped(self.work, self._kept)
-        # Takes an event and its time at once: no checkpoint is between it and its arrival.
-        self.record: Callable[[dict[str, Any], float], None] = lambda row, time_s: None
+            self.store.rows = moments.replace_with_stamps(self.work, self.store.rows)
+        self.record_event: Callable[[dict[str, Any], float], None] = lambda row, time_s: None
 
     def clock_s(self) -> float:
-        """Seconds of this run up to this moment."""
-        return self._before_s + (time.monotonic() - self._began_s) / self._pace
+        """Return the run's time according to the wall clock."""
+        return self._resumed_at_s + (time.monotonic() - self._wall_start_s) / self._time_scale
 
-    def present(self) -> tuple[int, int]:
-        """How many workers are there, as far as was heard, and how many of them have a job."""
-        alive = set(range(self.n)) - self._without - self._away
-        return len(alive), sum(job.worker in alive for job in self.running())
+    def count_workers(self) -> tuple[int, int]:
+        """Return how many workers are known to be alive, and how many of those have a job."""
+        alive = set(range(self.n)) - self._without_process - self.outages.unavailable
+        return len(alive), sum(job.worker in alive for job in self.running_jobs())
 
-    def reach(self, mark_s: float) -> None:
-        self.now_s = max(self.now_s, min(mark_s, self.clock_s()))
+    def advance_to(self, time_s: float) -> None:
+        self.now_s = max(self.now_s, min(time_s, self.clock_s()))
 
-    def idle(self) -> bool:
-        awaited = any(map(self._awaits, self.jobs()))
-        return super().idle() and not (awaited or self._came or self._without)
+    def is_idle(self) -> bool:
+        awaits_results = any(map(self._awaits_result, self.jobs()))
+        return super().is_idle() and not (awaits_results or self._deferred or self._without_process)
 
-    def pop(self, before_s: float) -> ServerEvent | None:
-        """The next event, waiting for it for a little while; None where none came by then."""
+    def pop_event(self, before_s: float) -> ServerEvent | None:
+        """Return the next event, or None if none occurs before ``before_s`` or within POLL_S."""
         heap = self._heap
-        look_s = time.monotonic() + LOOK_S
+        deadline_s = time.monotonic() + POLL_S
         while True:
             while heap and heap[0][2].dropped:
                 heappop(heap)
             now_s = self.clock_s()
-            ready_s = heap[0][0] if heap else math.inf
-            if self._came:
+            arrival_s = heap[0][0] if heap else math.inf
+            if self._deferred:
                 self._tick(now_s)
-                return self._came.pop(0)()
-            if self._change_s <= min(ready_s, now_s):
-                event = self._change()
+                return self._deferred.pop(0)()
+            if self._next_change_s <= min(arrival_s, now_s):
+                event = self._pop_change()
                 self._tick(now_s)
                 return event
-            if ready_s <= now_s:
+            if arrival_s <= now_s:
                 self._tick(now_s)
                 return self._deliver(heappop(heap)[2])
-            left_s = look_s - time.monotonic()
-            if before_s <= now_s or left_s <= 0:
+            remaining_s = deadline_s - time.monotonic()
+            if before_s <= now_s or remaining_s <= 0:
                 return None
-            until_s = min(ready_s, self._change_s, before_s)
-            for heard in self.backend.collect(min(left_s, (until_s - now_s) * self._pace)):
-                self._hear(heard)
+            until_s = min(arrival_s, self._next_change_s, before_s)
+            timeout_s = min(remaining_s, (until_s - now_s) * self._time_scale)
+            for backend_event in self.backend.collect(timeout_s):
+                self._handle_backend_event(backend_event)
 
     def _tick(self, now_s: float) -> None:
-        """No two events share a time, so that a trace tells their order."""
+        """Advance the clock strictly, so that the times in a trace determine the order."""
         self.now_s = max(now_s, math.nextafter(self.now_s, math.inf))
 
     def _deliver(self, job: Job) -> Job:
+        """Complete a job's times, free its worker, and return it as an arrival."""
         worker = job.worker
         job.time_s = self.now_s
-        if job.end_s == math.inf:  # nobody knew
-            job.start_s = max(job.start_s, job.time_s - job.spent_s / self._pace)
+        if job.end_s == math.inf:  # its duration was measured, not emulated
+            job.start_s = max(job.start_s, job.time_s - job.spent_s / self._time_scale)
         if job.end_s == math.inf or job.late:
             job.end_s = job.time_s
         self._free_s[worker] = job.end_s
         self.outstanding -= 1
         self._running[worker] = None
-        self._changed(worker)
-        if not self._plain:
-            self._arrived(job)
+        self._mark_load_changed(worker)
+        if not self._is_plain_gradient:
+            self._commit(job)
         if queue := self._queues.get(worker):
-            self._start(queue.popleft(), job.end_s)
+            self._start_job(queue.popleft(), job.end_s)
         return job
 
-    def _arrived(self, job: Job) -> None:
-        super()._arrived(job)
-        if moments.LOST in self._kept and self._kept[moments.LOST][job.worker]:
-            which: dict[str, Any] = {"worker": job.worker, "job": job.number}
-            self.record({"event": moments.LOST_EVENT, **which}, self.now_s)
-            text = (
-                f"worker {job.worker} has lost its optimiser's moments, and began job {job.number} "
-                "with new ones; a run with record.moments = true keeps them at the server"
+    def _commit(self, job: Job) -> None:
+        super()._commit(job)
+        rows = self.store.rows
+        if moments.LOST in rows and rows[moments.LOST][job.worker]:
+            fields: dict[str, Any] = {"worker": job.worker, "job": job.number}
+            self.record_event({"event": moments.LOST_EVENT, **fields}, self.now_s)
+            message = (
+                f"worker {job.worker} lost its optimiser's moments and started job {job.number} "
+                "with new ones. Set record.moments = true to keep them on the server."
             )
-            tell(moments.LOST_EVENT, text, WARNING, **which)
+            tell(moments.LOST_EVENT, message, WARNING, **fields)
 
-    def _start(self, job: Job, start_s: float) -> None:
-        """Its result is due when its worker would have it at the server."""
-        free_s = self._free_s[job.worker]
-        job.start_s, job.end_s, job.time_s = self._plan(
-            job.worker, job.number, self._sent_s(job), free_s, job.steps
+    def _start_job(self, job: Job, start_s: float) -> None:
+        job.start_s, job.end_s, job.time_s = self._plan_times(
+            job.worker, job.number, self._model_sent_s(job), self._free_s[job.worker], job.steps
         )
-        if self._measured:
-            job.end_s = math.inf  # nobody knows
+        if self._speeds_are_measured:
+            job.end_s = math.inf  # unknown until the result is received
         self._running[job.worker] = job
-        job.order, job.late = self._order, False
+        job.order = self._order
+        job.late = False
         self._order += 1
-        if self._kept:
-            self._hand(job)
+        if self.store.rows:
+            self._submit_with_state(job)
         elif job.payload is not None:
-            self._answered(job)
+            self._on_result(job)
 
-    def _answered(self, job: Job) -> None:
-        if job.order < 0:  # its turn comes later
+    def _on_result(self, job: Job) -> None:
+        if job.order < 0:  # still queued; ``_start_job`` calls this again
             return
-        if self._byte_s:
-            self._charge(job)
+        if self._upload_byte_s:
+            self._add_upload_time(job)
         now_s = self.clock_s()
         job.late = now_s > job.time_s
         heappush(self._heap, (max(now_s, job.time_s), job.order, job))
 
-    # -- Processes that come and go --------------------------------------------------------------
+    # -- Processes that fail and rejoin ----------------------------------------------------------
 
-    def _gone(self, event: Gone) -> None:
-        self._without.add(event.worker)
-        gone = TraceNote({"event": "gone", "worker": event.worker, "why": event.why})
-        self._came.append(lambda: gone)
-        if not self._waits:
-            self._came.append(partial(self._leave, event.worker))
+    def _on_process_lost(self, event: ProcessLost) -> None:
+        self._without_process.add(event.worker)
+        note = TraceNote({"event": "gone", "worker": event.worker, "why": event.why})
+        self._deferred.append(lambda: note)
+        if not self._jobs_wait_for_worker:
+            self._deferred.append(partial(self._leave, event.worker))
 
-    def _back(self, worker: int) -> None:
-        super()._back(worker)
-        self._without.discard(worker)
-        back = TraceNote({"event": "back", "worker": worker})
-        self._came.append((lambda: back) if self._waits else partial(self._return, worker))
+    def _on_process_ready(self, worker: int) -> None:
+        super()._on_process_ready(worker)
+        self._without_process.discard(worker)
+        if self._jobs_wait_for_worker:
+            note = TraceNote({"event": "back", "worker": worker})
+            self._deferred.append(lambda: note)
+        else:
+            self._deferred.append(partial(self._rejoin, worker))
 
     def _leave(self, worker: int) -> Left | None:
-        """See ``Ledger``; its process may be gone and its outage go on, both at once."""
-        return None if worker in self._away else super()._leave(worker)
+        """Report a departure once, even if a lost process and an emulated outage overlap."""
+        return None if worker in self.outages.unavailable else super()._leave(worker)
 
-    def _return(self, worker: int) -> Joined | None:
-        """See ``Ledger``; it is back when neither keeps it away."""
-        out = self._absences[worker].back_s(self.now_s) > self.now_s
-        if worker not in self._away or worker in self._without or out:
+    def _rejoin(self, worker: int) -> Joined | None:
+        """Let a worker rejoin only when it has a process and no emulated outage."""
+        in_outage = self.outages.is_in_outage(worker, self.now_s)
+        if worker not in self.outages.unavailable or worker in self._without_process or in_outage:
             return None
-        return super()._return(worker)
+        return super()._rejoin(worker)
 
-    def _unfinished(self, worker: int) -> list[Job]:
-        """See ``Ledger``; what was not answered in time is not on its way either."""
-        done = [j for j in self._jobs_of(worker) if j.order >= 0 and j.payload is not None]
-        sent = [j for j in done if j.end_s <= self.now_s and not j.late]
-        return [j for j in self._jobs_of(worker) if j not in sent]
+    def _list_unfinished(self, worker: int) -> list[Job]:
+        """Count a result as in transit only if it was received on time."""
 
-    # -- Checkpoints ---------------------------------------------------------------------------
+        def is_in_transit(job: Job) -> bool:
+            has_result = job.order >= 0 and job.payload is not None
+            return has_result and job.end_s <= self.now_s and not job.late
+
+        return [job for job in self._list_jobs(worker) if not is_in_transit(job)]
+
+    # -- Checkpoints -----------------------------------------------------------------------------
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """See ``Ledger``: what was being computed is computed again, by new processes."""
-        if (stayed := moments.STAMP in state["counters"]["_kept"]) != (moments.STAMP in self._kept):
+        """Load a checkpoint, and have new processes recompute the jobs that were in progress."""
+        saved_stamps = moments.STAMP in state["counters"]["_kept"]
+        if saved_stamps != (moments.STAMP in self.store.rows):
             raise ConfigError(
-                f"the run's checkpoint is {'without' if stayed else 'with'} its workers' moments; "
-                f"go on with the same work, and record.moments = {str(not stayed).lower()}"
+                f"the checkpoint was saved {'without' if saved_stamps else 'with'} its workers' "
+                "optimiser moments. Resume with the same work and "
+                f"record.moments = {str(not saved_stamps).lower()}."
             )
         super().restore(state)
-        self._began_s, self._before_s = time.monotonic(), self.now_s
+        self._wall_start_s = time.monotonic()
+        self._resumed_at_s = self.now_s
         self._heap.clear()
-        for job in self.running():
+        for job in self.running_jobs():
             job.late = False
             if job.payload is not None:
-                self._answered(job)
-        for event in self.backend.collect(0.0):  # whose process is not there
-            self._hear(event)
-        self._came += [partial(self._return, w) for w in sorted(self._away)]  # it was not, but is
-        self._hand_all()
+                self._on_result(job)
+        for event in self.backend.collect(0.0):  # reports the workers that have no process
+            self._handle_backend_event(event)
+        # A worker that was unavailable when the checkpoint was saved may be available now.
+        for worker in sorted(self.outages.unavailable):
+            self._deferred.append(partial(self._rejoin, worker))
+        self._resubmit_all()

@@ -81,17 +81,17 @@ class Watched:
     """What the workers of a run keep, at each of its jobs."""
 
     def __init__(self, monkeypatch):
-        from offbeat.runtime.server.scheduler import Ledger
+        from offbeat.runtime.server.scheduler import JobScheduler
 
-        self.sums, arrived = [], Ledger._arrived
+        self.sums, arrived = [], JobScheduler._commit
 
         def seen(ledger, job):
             arrived(ledger, job)
-            self.kept = ledger._kept
+            self.kept = ledger.store.rows
             if not ledger.outstanding:
-                self.sums.append(np.abs(ledger._kept["h"].sum(axis=0)).max())
+                self.sums.append(np.abs(ledger.store.rows["h"].sum(axis=0)).max())
 
-        monkeypatch.setattr(Ledger, "_arrived", seen)
+        monkeypatch.setattr(JobScheduler, "_commit", seen)
 
 
 @pytest.mark.each(2)

@@ -151,15 +151,15 @@ def test_5gcs_by_hand():
 @pytest.mark.wide
 @pytest.mark.parametrize("options", [{"cohort": 3}, {"chances": [0.2, 0.5] * 4}])
 def test_the_sum_of_duals_is_the_servers(options, monkeypatch):
-    from offbeat.runtime.server.scheduler import Ledger
+    from offbeat.runtime.server.scheduler import JobScheduler
 
-    apart, arrived = [], Ledger._arrived
+    apart, arrived = [], JobScheduler._commit
 
     def seen(ledger, job):
         arrived(ledger, job)
-        ledger.watched = ledger._kept["own"].sum(axis=0)
+        ledger.watched = ledger.store.rows["own"].sum(axis=0)
 
-    monkeypatch.setattr(Ledger, "_arrived", seen)
+    monkeypatch.setattr(JobScheduler, "_commit", seen)
 
     class Watching(type(fivegcs())):
         def close(self, server, got):

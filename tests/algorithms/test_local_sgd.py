@@ -29,7 +29,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.run.records import Records, column
 from offbeat.runtime.server.loop import ServerLoop
-from offbeat.runtime.server.virtual import VirtualWorkers
+from offbeat.runtime.server.virtual import VirtualScheduler
 from offbeat.workers.fleet.speeds import Changing, Law
 from offbeat.workers.tasks import Quadratic, logistic, mlp, quadratic
 from offbeat.workers.work.contract import WORK
@@ -369,9 +369,9 @@ def test_what_a_worker_keeps_stays_with_it_whatever_shard_it_is_given():
     task = logistic("digits", workers=4)
     method, options = Watched(plan, [StepSize(0.1)]), {"evaluate": Evaluate(steps=60), "work": work}
     e = Experiment(task=task, algorithm=method, fleet=fleet, stop=Stop(steps=60), **options)
-    workers = VirtualWorkers(e)
+    workers = VirtualScheduler(e)
     ServerLoop(e, workers, Records(fleet, None)).run()
-    assert workers._kept["steps"].tolist() == [steps[w] for w in range(4)]
+    assert workers.store.rows["steps"].tolist() == [steps[w] for w in range(4)]
     assert min(len(seen) for seen in shards.values()) > 1
 
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from offbeat.algorithms.compression import COMPRESSORS
-from offbeat.runtime.compute.backend import Back, Failed, Gone
+from offbeat.runtime.compute.backend import JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.protocol import wire
 from offbeat.runtime.engines.zmq.protocol.channel import MOST_QUEUED, WINDOW
@@ -104,13 +104,13 @@ class Run:
             self.step += 1
             if self.step < self.target:
                 self.assign(event.worker, hub, now_s)
-        elif isinstance(event, Failed):
+        elif isinstance(event, JobFailed):
             if event.job.serial in self.sent:
                 self.unaware.add(event.job.worker)
                 self.submit(event.job, hub, now_s)
-        elif isinstance(event, Gone):
+        elif isinstance(event, ProcessLost):
             self.unaware.add(event.worker)
-        elif isinstance(event, Back):
+        elif isinstance(event, ProcessReady):
             self.unaware.add(event.worker)
             mine = [job for _, job in sorted(self.sent.items()) if job.worker == event.worker]
             for job in mine:

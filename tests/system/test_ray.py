@@ -19,7 +19,7 @@ from offbeat.core.errors import ComputeError
 from offbeat.runtime.engines.ray.server import RayBackend, ServerActor, why
 from offbeat.runtime.engines.ray.start import start
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.server.scheduler import Ledger
+from offbeat.runtime.server.scheduler import JobScheduler
 from offbeat.workers.tasks import TASKS, Quadratic, TorchTask, quadratic
 from offbeat.workers.work.contract import WORK
 
@@ -284,13 +284,13 @@ def test_what_became_of_an_actor(error, said):
 
 @pytest.mark.wide
 def test_what_a_worker_keeps_does_not_keep_what_others_do(monkeypatch):
-    sizes, hear = [], Ledger._hear
+    sizes, hear = [], JobScheduler._handle_backend_event
 
     def heard(self, event):
         sizes.extend(row.base is None or row.base.size == row.size for row in event.kept.values())
         hear(self, event)
 
-    monkeypatch.setattr(Ledger, "_hear", heard)
+    monkeypatch.setattr(JobScheduler, "_handle_backend_event", heard)
     run("local-sgd", Borrowed(), clock="virtual")
     assert len(sizes) > 100
     assert all(sizes)

@@ -15,7 +15,7 @@ from threadpoolctl import threadpool_limits
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.model_state import Arrays
 from offbeat.core.tensors import keep_freed
-from offbeat.runtime.compute.backend import Back, Gone
+from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.ray.loops import Loops, farewell, meet
 from offbeat.runtime.engines.ray.server import INLINE_BYTES, START_EACH_S, START_S, places, why
@@ -200,7 +200,7 @@ class RayGossip(Carrier):
     def send(self, process: int, *commands: Command) -> None:
         self._slots[process].actor.do.remote(commands)
 
-    def poll(self, timeout_s: float) -> list[tuple[int, NodeReport | Gone | Back]]:
+    def poll(self, timeout_s: float) -> list[tuple[int, NodeReport | ProcessLost | ProcessReady]]:
         self._session.check()
         waits = {}
         for process, slot in enumerate(self._slots):
@@ -215,10 +215,10 @@ class RayGossip(Carrier):
         begun = [process for process, slot in enumerate(self._slots) if slot.ready is not None]
         for process in begun:
             if time.monotonic() > self._slots[process].limit_s + START_EACH_S * len(begun):
-                events.append((process, Gone(process, "it did not start again")))
+                events.append((process, ProcessLost(process, "it did not start again")))
         return events
 
-    def _event(self, process: int, answer: Any) -> NodeReport | Gone | Back:
+    def _event(self, process: int, answer: Any) -> NodeReport | ProcessLost | ProcessReady:
         """What came of an actor, which was waited for."""
         slot = self._slots[process]
         try:
@@ -226,7 +226,7 @@ class RayGossip(Carrier):
         except self._ray.exceptions.RayError as error:
             if getattr(error, "actor_init_failed", False):
                 raise ComputeError(f"Ray actors cannot start: {last_line(error)}") from None
-            return Gone(process, why(error))
+            return ProcessLost(process, why(error))
         if answer is not slot.ready:
             slot.report = None
             if self.loop_model is not None:
@@ -240,7 +240,7 @@ class RayGossip(Carrier):
             self._slots[other].actor.meet.remote([(slot.actor, self.nodes[process])])
             self._tell(other, "up", self.nodes[process])
         self._tell(process, "up", [i for other in [process, *others] for i in self.nodes[other]])
-        return Back(process)
+        return ProcessReady(process)
 
     def replace(self, process: int, incarnation: int, why: str) -> None:
         slot, nodes = self._slots[process], self.nodes[process]

@@ -22,10 +22,10 @@ from offbeat.core import shapes
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.model_state import decode_metadata
 from offbeat.core.tensors import finite
-from offbeat.runtime.compute.backend import Runner
-from offbeat.runtime.compute.flat import Flat, fit
+from offbeat.runtime.compute.flat import FlatParameters, adopt_loop_model
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.compute.source import HERE, ActorSource, called
+from offbeat.runtime.compute.runner import Runner
+from offbeat.runtime.compute.source import CURRENT_ACTOR_SOURCE, ActorSource, resolve_loop
 from offbeat.runtime.engines.ray.start import last_line
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.workers.tasks.contract import Task
@@ -53,7 +53,7 @@ class Loops:
 
     def __init__(self, work: OwnLoop, came: Came, task: Task | None = None) -> None:
         self._frozen = task.frozen if isinstance(task, External) else None
-        self._loop, self._came = called(work.loop), came
+        self._loop, self._came = resolve_loop(work.loop), came
         self._desks: dict[int, ActorSource] = {}
         self._threads: dict[int, threading.Thread] = {}
 
@@ -72,7 +72,7 @@ class Loops:
     def _run(self, worker: int) -> None:
         desk = self._desks[worker]
         try:
-            HERE.set(desk)
+            CURRENT_ACTOR_SOURCE.set(desk)
             self._loop(ADDRESS)
             reason = "the loop ended before its run did"
         except BaseException:  # of the user's code: whoever waits for the answer is told
@@ -126,7 +126,7 @@ class Seen(BaseException):
 class Scout(ActorSource):
     """A desk at which nobody works."""
 
-    def seat(self, flat: Flat) -> ActorSource:
+    def attach(self, flat: FlatParameters) -> ActorSource:
         """Look at the parameters."""
         self.seen = shapes.write(flat.shapes), flat.values(), flat.encode_constants()
         raise Seen
@@ -137,8 +137,8 @@ def scouted(work: OwnLoop) -> tuple[str, NDArray, bytes]:
     scout = Scout(lambda job: None)
 
     def look() -> None:
-        HERE.set(scout)
-        called(work.loop)(ADDRESS)
+        CURRENT_ACTOR_SOURCE.set(scout)
+        resolve_loop(work.loop)(ADDRESS)
 
     try:
         copy_context().run(look)
@@ -197,6 +197,6 @@ def meet(
     except ray.exceptions.RayError as error:
         raise ComputeError(f"own-loop: the loop's process dies: {last_line(error)}") from None
     layout, loop_model = shapes.read(text), LoopModel(folder)
-    fit(experiment, layout, x, decode_metadata(constants).digests)
+    adopt_loop_model(experiment, layout, x, decode_metadata(constants).digests)
     loop_model.start(layout, constants)
     return loop_model

@@ -22,15 +22,14 @@ from threadpoolctl import threadpool_limits
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.compute.backend import (
-    ALONE_BYTES,
-    Back,
     ComputeBackend,
     ComputeEvent,
-    Failed,
-    Gone,
-    Runner,
+    JobFailed,
+    ProcessLost,
+    ProcessReady,
 )
-from offbeat.runtime.compute.jobs import Job, Note
+from offbeat.runtime.compute.jobs import Job, ServerInputs
+from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, Runner
 from offbeat.runtime.engines.ray.loops import LoopRunner, farewell, meet
 from offbeat.runtime.engines.ray.start import last_line, load, private, start
 from offbeat.workers.tasks.torch import device as devices
@@ -62,7 +61,9 @@ class Reply(NamedTuple):
     buffers: list[dict[str, NDArray] | None] | None = None  # of users' training loops
 
 
-Row = tuple[int, int, int, int, int, Kept | None, Note | None]  # worker, shard, draw, steps, model
+Row = tuple[
+    int, int, int, int, int, Kept | None, ServerInputs | None
+]  # worker, shard, draw, steps, model
 # One argument is sent at half the cost of two: jobs, and their models [m, d] where these are small.
 Asked = tuple[list[Row], NDArray | None]
 
@@ -214,7 +215,7 @@ class RayBackend(ComputeBackend):
         waiting = seat.waiting
         nbytes = waiting[0].x.nbytes
         most = 1
-        if nbytes < ALONE_BYTES and self._order_s is not None:
+        if nbytes < LARGE_MODEL_BYTES and self._order_s is not None:
             fast = int(CALL_S / max(self._order_s, 1e-9))
             most = max(1, min(MOST_ORDERS, MOST_BYTES // max(nbytes, 1), fast))
         jobs = [waiting.popleft() for _ in range(min(most, len(waiting)))]
@@ -281,7 +282,7 @@ class RayBackend(ComputeBackend):
         except self._ray.exceptions.RayTaskError as error:  # of no order in particular
             del self._calls[answered]
             seat.calls -= 1
-            self._events += [Failed(job, str(error)) for job in jobs]
+            self._events += [JobFailed(job, str(error)) for job in jobs]
             return
         except self._ray.exceptions.RayError as error:
             self._lose(seat, why(error))
@@ -305,7 +306,7 @@ class RayBackend(ComputeBackend):
             if reply.buffers is not None:
                 self.loop_model.update(job.worker, reply.buffers[j])
             self._events.append(job)
-        self._events += [Failed(jobs[at], text) for at, text in reply.failed.items()]
+        self._events += [JobFailed(jobs[at], text) for at, text in reply.failed.items()]
 
     # -- Actors that come and go -----------------------------------------------------------------
 
@@ -340,12 +341,12 @@ class RayBackend(ComputeBackend):
             self._lose(seat, why(error))
             return
         seat.ready = None
-        self._events += [Back(worker) for worker in seat.workers]
+        self._events += [ProcessReady(worker) for worker in seat.workers]
 
     def _lose(self, seat: ActorSlot, why: str, refill: bool = True) -> None:
         """An actor is dead: another takes its seat, or its workers go to other seats."""
         if seat.ready is None:
-            self._events += [Gone(worker, why) for worker in seat.workers]
+            self._events += [ProcessLost(worker, why) for worker in seat.workers]
         for answered in [a for a, (whose, _) in self._calls.items() if whose is seat]:
             del self._calls[answered]
         seat.calls = 0
@@ -366,7 +367,7 @@ class RayBackend(ComputeBackend):
             other.workers.append(worker)
             self._seat[worker] = other
             if other.ready is None:
-                self._events.append(Back(worker))
+                self._events.append(ProcessReady(worker))
         seat.workers = []
 
     def _room(self) -> bool:

@@ -21,7 +21,7 @@ import zmq
 
 from offbeat.core import state as trees
 from offbeat.core.errors import ComputeError, ConfigError, StorageError
-from offbeat.runtime.compute.backend import Back, Gone
+from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.engines.zmq.protocol.messages import WATCHING, Told, Watch
 from offbeat.runtime.engines.zmq.protocol.wire import Reader, pack, parcels
 from offbeat.runtime.engines.zmq.transport import sockets
@@ -43,7 +43,7 @@ ASK_S = 2.0  # without an answer, a question is asked again
 MOST_REPORT = 2**34  # bytes
 PLAN = "plan.json"
 WATCHER = "watcher"
-Event = NodeReport | Gone | Back
+Event = NodeReport | ProcessLost | ProcessReady
 
 
 def planned(folder: Path) -> tuple[list[str], Callable[[str], object]]:
@@ -225,9 +225,9 @@ class ZmqGossip(Carrier):
         incarnation = fields.pop("incarnation")
         if incarnation != slot.incarnation:  # another process speaks as this node
             if slot.began:
-                yield Gone(process, "its process died")
+                yield ProcessLost(process, "its process died")
             slot.incarnation, slot.commands = incarnation, []
-            yield Back(process)
+            yield ProcessReady(process)
         report = NodeReport()
         vars(report).update(fields)
         report.rows = [tuple(row) for row in fields["rows"].tolist()]

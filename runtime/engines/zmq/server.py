@@ -18,7 +18,7 @@ from offbeat.core import shapes
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.logs import REMIND_S, Reminder, identify, tell
 from offbeat.core.tensors import finite
-from offbeat.runtime.compute.backend import Back, ComputeBackend, ComputeEvent, Gone
+from offbeat.runtime.compute.backend import ComputeBackend, ComputeEvent, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.alike import portable
 from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
@@ -128,7 +128,7 @@ class ZmqBackend(ComputeBackend):
         absent, hub.events = hub.events, []
         while len(here) < count and time.monotonic() < end_s:
             for event in self.collect(sockets.LINGER_MS / 1000):
-                (here.add if isinstance(event, Back) else here.discard)(event.worker)  # type: ignore[union-attr]
+                (here.add if isinstance(event, ProcessReady) else here.discard)(event.worker)  # type: ignore[union-attr]
         hub.events[:0] = [event for event in absent if event.worker not in here]  # type: ignore[union-attr]
 
     def _meet(self, experiment: "Experiment", folder: Path | None) -> None:
@@ -161,9 +161,9 @@ class ZmqBackend(ComputeBackend):
         result: Job | None = None
         while result is None:
             for event in self.collect(WAIT_S):
-                if isinstance(event, Back):
+                if isinstance(event, ProcessReady):
                     here.add(event.worker)
-                elif isinstance(event, Gone):
+                elif isinstance(event, ProcessLost):
                     here.discard(event.worker)
                     asked = None if asked == event.worker else asked
                 elif isinstance(event, Job) and result is None:
@@ -229,7 +229,7 @@ class ZmqBackend(ComputeBackend):
         """
         hub = self._hub
         events = [*takewhile(lambda one: type(one) is Job, hub.events)]
-        if not events or any(type(one) is not Gone for one in hub.events[len(events) :]):
+        if not events or any(type(one) is not ProcessLost for one in hub.events[len(events) :]):
             events = hub.events
         hub.events = hub.events[len(events) :]
         return events

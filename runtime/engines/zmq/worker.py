@@ -26,8 +26,8 @@ import zmq
 
 from offbeat.core.errors import ComputeError, ConfigError, OffbeatError, Refused
 from offbeat.core.logs import FIRST_S, REMIND_S, identify, tell
-from offbeat.runtime.compute.backend import Runner
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
 from offbeat.runtime.engines.zmq.protocol.messages import Welcome, of_work
 from offbeat.runtime.engines.zmq.protocol.worker import WorkerProtocol

@@ -25,7 +25,7 @@ from offbeat.core.trial import (
     read_counters,
     rows_agree,
 )
-from offbeat.runtime.compute.isolation import OwnGossip
+from offbeat.runtime.compute.isolation import IsolatedGossip
 
 EARLY_ROUNDS = 5
 LATE_ROUNDS = 4  # after the method's counters were advanced
@@ -101,7 +101,7 @@ class _Pass:
         self, method: Gossip, shared: Sequence[object], form: Form, scales: Sequence[float], d: int
     ) -> None:
         self._template = copy_instance(method, shared)
-        self._method = OwnGossip(self._template, shared, copies=True)
+        self._method = IsolatedGossip(self._template, shared, copies=True)
         self._scales, self._d = scales, d
         self._rng = np.random.default_rng(0)
         self._outputs: list[NDArray] = []

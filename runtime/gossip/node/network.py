@@ -16,7 +16,7 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.core.instances import copy_instance
 from offbeat.core.randomness import Streams, rng
 from offbeat.core.state import Stateful
-from offbeat.runtime.compute.isolation import OwnGossip, list_shared
+from offbeat.runtime.compute.isolation import IsolatedGossip, list_shared
 from offbeat.runtime.experiment.checks import dropping
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.method_trial import adopt_class_state
@@ -189,7 +189,7 @@ class Network:
             shared = list_shared(self._algorithm, e.task, e.topology)
             self._algorithm = copy_instance(self._algorithm, shared)
             adopt_class_state(self._algorithm, shared, e.task.dim)
-            self.method = OwnGossip(self._algorithm, shared, scheduled=self._rates is not None)
+            self.method = IsolatedGossip(self._algorithm, shared, scheduled=self._rates is not None)
         topology, self._pushes, self._asynchronous = e.topology, self.method.pushes, e.asynchronous
         self.dropping = dropping(e.fleet)
         steady = not (self.loss or self.dropping or self.method.pauses)

@@ -46,7 +46,7 @@ from offbeat.algorithms.gossip import Points
 from offbeat.core import state as trees
 from offbeat.core.errors import ConfigError, PeerError, not_finite
 from offbeat.core.tensors import finite
-from offbeat.runtime.compute.isolation import OwnGossip
+from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.gossip.node.channels import Item, read
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
@@ -460,7 +460,7 @@ class GossipNode(ABC, trees.Stateful):
 
     def state(self) -> dict[str, Any]:
         worker_state = {name: row.copy() for name, row in self.worker_state.items()}
-        custom = isinstance(self.method, OwnGossip) and not self.joining
+        custom = isinstance(self.method, IsolatedGossip) and not self.joining
         instance = self.method.dump_state(self.node) if custom else {}
         return {
             **({"instance": instance} if instance else {}),

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.capabilities import find_custom_parts, get_declared
 from offbeat.core.tensors import finite
-from offbeat.runtime.compute.isolation import OwnGossip
+from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.asynchronous import Pairs
 from offbeat.runtime.gossip.node.asynchronous import (
@@ -81,7 +81,7 @@ class PlannedPairs(Pairs):
     def _may_stack_method(self) -> bool:
         """Return whether one instance of the method may compute any rows of nodes together."""
         method = self.method
-        if not isinstance(method, OwnGossip):
+        if not isinstance(method, IsolatedGossip):
             return True
         declared = get_declared(method.template)
         if declared is None or not declared.batch_invariant:

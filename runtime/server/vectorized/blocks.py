@@ -1,8 +1,9 @@
-"""Many arrivals at once, for methods whose jobs go where they go whatever the gradients say.
+"""Vectorised arrivals: a fast path for methods whose schedule does not depend on the gradients.
 
-Who arrives when is known first.  Gradients are computed when one is due, as ever, and the steps up
-to the next that is missing are made in a row, so x has the bits of one arrival at a time.  Every x
-of a block is kept until its end, so evaluations that were due on the way are made then.
+A block first determines which jobs arrive and when. Gradients are computed in a batch when a
+missing one is due, as in the reference loop, and all steps up to the next missing gradient are
+applied in one call. The model is bitwise identical to that of one arrival at a time. A block keeps
+every intermediate model, so evaluations that fall inside it are made at its end.
 """
 
 import math
@@ -12,47 +13,92 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush, heapreplace
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import NamedTuple, NoReturn, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.server import Algorithm, Server
 from offbeat.algorithms.server.method import Finisher, Method, Permuted, Schedule, Uniform, stacks
 from offbeat.core.tensors import finite
-from offbeat.runtime.compute.backend import ALONE_BYTES, STACK_BYTES, InProcess, checked
+from offbeat.runtime.compute.in_process import InProcessBackend
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.server.scheduler import Ledger
-from offbeat.runtime.server.vectorized.running import running_difference
-from offbeat.runtime.server.vectorized.timeline import Timeline, grouped
-from offbeat.runtime.server.virtual import VirtualWorkers
+from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, MAX_BATCH_BYTES, mark_non_finite
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.server.context import ScheduledServerState, ServerState
+from offbeat.runtime.server.scheduler import JobScheduler
+from offbeat.runtime.server.vectorized.running import choose_running_difference
+from offbeat.runtime.server.vectorized.timeline import Timeline, group_by_worker
+from offbeat.runtime.server.virtual import PendingJobs, VirtualScheduler
+from offbeat.workers.tasks import TorchTask
 from offbeat.workers.work.contract import Gradient
 
-FEWEST = 16  # arrivals that are worth a block
-BLOCK_S = 0.1  # real seconds of a block, about: signals wait so long
-BLOCK_BYTES = 2**20  # of the models in a block, or as much as those of the jobs in flight
-MOST_BYTES = 2**24  # of the models of jobs in flight
-COLUMNS = "serial", "worker", "number", "step", "assigned_s", "order", "start_s", "end_s"
+MIN_ARRIVALS = 16  # fewer are not worth a block
+BLOCK_S = 0.1  # target wall time of a block; signals wait this long
+BLOCK_BYTES = 2**20  # of a block's models, unless those of the outstanding jobs are larger
+MAX_OUTSTANDING_BYTES = 2**24  # of the models of all outstanding jobs
+COLUMNS = ("serial", "worker", "number", "step", "assigned_s", "order", "start_s", "end_s")
+
+# (models, workers, minibatch indices) -> (losses or None, gradients)
+GradientFunction = Callable[[NDArray, NDArray, NDArray], tuple[NDArray | None, NDArray]]
 
 
-class Looks(NamedTuple):
-    """The evaluations of a run."""
+def find_obstacle(
+    experiment: Experiment, scheduler: JobScheduler, method: Algorithm, server: ServerState
+) -> str | None:
+    """Return why a run's arrivals cannot be vectorised, or None if they can.
 
-    due: Callable[[], tuple[float, float]]  # after how many arrivals the next is, or at what time
-    make: Callable[[], None]
+    Every arrival must make exactly one step and assign exactly one job.
+    """
+    if isinstance(server, ScheduledServerState):
+        return "the server follows a learning-rate schedule"
+    if isinstance(experiment.task, TorchTask):
+        return "the gradients of a torch model dominate the time"
+    if type(scheduler) is not VirtualScheduler:
+        return "the run has a real clock, simulated links or a recorded trace"
+    if type(scheduler.backend) is not InProcessBackend:
+        return "jobs are computed in other processes"
+    if type(scheduler.work) is not Gradient:
+        return "a job is more than one gradient"
+    if type(method) is not Method or type(method.schedule) is not Schedule:
+        return "the algorithm assigns jobs by its own logic"
+    if type(method.schedule.order) not in (Finisher, Uniform, Permuted):
+        return "the choice of the next worker cannot be computed in advance"
+    if method.schedule.wait != 1 or method.schedule.synchronous:
+        return "the algorithm waits for several results"
+    if not all(map(stacks, method.rules)):
+        return "an update rule cannot process several gradients at once"
+    if scheduler.job_end_s is None:
+        return "the fleet has network delays"
+    if scheduler.outages.absences or scheduler.has_timers:
+        return "the run has outages or timers"
+    if server.x.nbytes >= min(LARGE_MODEL_BYTES, MAX_OUTSTANDING_BYTES // scheduler.n):
+        return "the model is too large"
+    return None
+
+
+class LoopCallbacks(NamedTuple):
+    """The parts of the server loop that a block calls."""
+
+    record: Callable[[NDArray], None]  # takes trace rows ``[k, 7]``
+    next_evaluation: Callable[[], tuple[float, float]]  # after how many arrivals, or at what time
+    evaluate: Callable[[], None]
+    raise_diverged: Callable[[Job], NoReturn]
 
 
 class ArrivalBlocks:
-    """All outstanding jobs as columns, oldest first, while nothing but arrivals happens.
+    """Holds all outstanding jobs as arrays, oldest first, and processes arrivals in blocks.
+
+    A job's *index* is its position in those arrays. ``find_obstacle`` must have returned None.
 
     Args:
-        workers: whose jobs they are.
-        method: of the run.
-        server: its state, changed here as ``method`` would.
-        record: takes arrivals ``[k, 7]``.
-        diverged: is told of a job whose gradient is not finite, and raises.
+        scheduler: Owns the jobs outside the fast path.
+        method: The run's algorithm.
+        server: Its model and step are updated as ``method`` would update them.
+        callbacks: Record, evaluate and report divergence.
     """
 
-    # See ``Job``; what a job that waits in a queue has for its start and end means nothing.
+    # The fields of ``Job``. The start and end of a queued job are meaningless.
     serial: NDArray
     worker: NDArray
     number: NDArray
@@ -61,307 +107,378 @@ class ArrivalBlocks:
     order: NDArray
     start_s: NDArray
     end_s: NDArray
+    x: NDArray  # the model of each job
+    g: NDArray  # the gradients that are known, which belong to the oldest jobs
+    loss: NDArray  # their losses
 
-    def __init__(self, workers: Any, method: Any, server: Any, record: Any, diverged: Any) -> None:
-        self.workers, self.method, self.server = workers, method, server
-        self._record, self._diverged = record, diverged
-        self._subtract = running_difference(server.x.dtype)
-        self._pace = 0.0  # arrivals a real second
-        self._past = np.empty(0, int)  # jobs that have arrived, and are still in the columns
-        self._spoilt = False  # whether a gradient or loss was not finite
-        self._timeline: Timeline | None = None  # where it knows who arrives; when jobs end, too
+    def __init__(
+        self,
+        scheduler: JobScheduler,
+        method: Algorithm,
+        server: ServerState,
+        callbacks: LoopCallbacks,
+    ) -> None:
+        assert isinstance(scheduler, VirtualScheduler)
+        assert isinstance(method, Method)
+        self._scheduler = scheduler
+        self._method = method
+        self._server = server
+        self._callbacks = callbacks
+        self._running_difference = choose_running_difference(server.x.dtype)
+        self._arrivals_per_s = 0.0  # of wall time, in the last block
+        self._arrived = np.empty(0, int)  # indices of jobs that arrived in the current block
+        self._saw_non_finite = False
+        # Replaces the heap while every worker has one job; ``end_s`` is then out of date.
+        self._timeline: Timeline | None = None
 
-    @staticmethod
-    def fit(workers: Ledger, method: Any, x: NDArray) -> bool:
-        """Whether every arrival of this run is one step, and its job replaced by one."""
-        if not (type(workers) is VirtualWorkers and type(method) is Method):
-            return False
-        plan, backend = method.schedule, type(workers.backend)
-        return (
-            (type(plan), backend, type(workers.work)) == (Schedule, InProcess, Gradient)
-            and type(plan.order) in (Finisher, Uniform, Permuted)
-            and (plan.wait, plan.synchronous) == (1, False)
-            and all(map(stacks, method.rules))
-            and workers.undisturbed
-            and x.nbytes < min(ALONE_BYTES, MOST_BYTES // workers.n)
-        )
+    # -- Entering and leaving the fast path ------------------------------------------------------
 
-    # -- Jobs as columns, and back -------------------------------------------------------------
+    def prepare(self, max_arrivals: float) -> bool:
+        """Enter the fast path if ``max_arrivals`` are worth a block, else leave it; return which."""
+        is_active = self._scheduler.fast_path is not None
+        worthwhile = max_arrivals >= max(MIN_ARRIVALS, self._scheduler.outstanding / 8)
+        if worthwhile and not is_active:
+            self.enter()
+        elif is_active and not worthwhile:
+            self.leave()
+        return worthwhile
 
-    def hold(self) -> None:
-        """Take the jobs over."""
-        workers, x = self.workers, self.server.x
-        jobs = workers.jobs()
+    def enter(self) -> None:
+        """Take over the scheduler's jobs."""
+        pending = self._scheduler.export_pending(self)
+        self._next_numbers = np.array(pending.next_numbers)
+        self._next_serial = pending.next_serial
+        self._next_order = pending.next_order
+        jobs = pending.jobs
         for job in jobs:
             if job.order < 0:
                 job.start_s = job.end_s = math.nan
         for name in COLUMNS:
-            kind = float if name.endswith("_s") else int
-            setattr(self, name, np.fromiter(map(attrgetter(name), jobs), kind))
-        self.numbers = np.array(workers._numbers)  # of the workers' next jobs
+            dtype = float if name.endswith("_s") else int
+            setattr(self, name, np.fromiter(map(attrgetter(name), jobs), dtype))
+        model = self._server.x
+        computed = [job for job in jobs if job.payload is not None]
         self.x = np.array([job.x for job in jobs])
-        done = [job for job in jobs if job.payload is not None]  # these are the oldest
-        self.g = np.array([job.payload for job in done], x.dtype).reshape(-1, x.size)
-        self.loss = np.array([job.loss for job in done], float)
-        self._untold = False  # whether nobody asked for some of the losses, which are finite
-        workers._popped, workers.columns = False, self
-        self._empty()
-        ahead = getattr(workers.clock, "ahead", None)  # a user's own may have none
-        if ahead is not None and type(self.method.schedule.order) is Finisher:
-            by = np.argsort(self.worker)
-            if np.array_equal(self.worker[by], np.arange(workers.n)):  # each has one
-                now = (column[by] for column in (self.number, self.start_s, self.end_s))
-                self._timeline = Timeline(ahead, *now)
+        self.g = np.array([job.payload for job in computed], model.dtype).reshape(-1, model.size)
+        self.loss = np.array([job.loss for job in computed], float)
+        self._skipped_losses = False  # whether the task left out losses that it knew were finite
 
-    def settle(self) -> None:
-        """Make jobs of them again."""
-        workers, server = self.workers, self.server
-        self._end_timeline()
-        if self._untold:
-            self._compute(0, len(self.g), workers.task.gradient)
-        models = {server.step: server.x}  # jobs of one step share theirs
+        draw_durations = getattr(self._scheduler.clock, "ahead", None)  # optional in custom clocks
+        if draw_durations is not None and type(self._method.schedule.order) is Finisher:
+            by_worker = np.argsort(self.worker)
+            if np.array_equal(self.worker[by_worker], np.arange(self._scheduler.n)):
+                self._timeline = Timeline(
+                    draw_durations,
+                    self.number[by_worker],
+                    self.start_s[by_worker],
+                    self.end_s[by_worker],
+                )
+
+    def leave(self) -> None:
+        """Turn the arrays back into jobs and return them to the scheduler."""
+        self._drop_timeline()
+        if self._skipped_losses:
+            self._compute_gradients(0, len(self.g), self._scheduler.task.gradient)
+        models = {self._server.step: self._server.x}  # jobs of the same step share their model
         columns = (getattr(self, name).tolist() for name in COLUMNS)
         jobs = []
-        for at, row in enumerate(zip(*columns, strict=True)):
+        for index, row in enumerate(zip(*columns, strict=True)):
             serial, worker, number, step, assigned_s, order, start_s, end_s = row
             if step not in models:
-                models[step] = self.x[at].copy()
+                models[step] = self.x[index].copy()
                 models[step].flags.writeable = False
-            jobs.append(job := Job(serial, worker, number, models[step], step, assigned_s))
-            if at < len(self.g):
-                job.loss, job.payload = self.loss.item(at), self.g[at]
-            if order < 0:
-                workers._queues[worker].append(job)
-                continue
-            job.order, job.start_s, job.end_s, job.time_s = order, start_s, end_s, end_s
-            workers._running[worker] = job
-            workers._heap.append((end_s, order, job))
-        heapify(workers._heap)
-        workers.backend.missing[:] = jobs[len(self.g) :]
-        workers._numbers = self.numbers.tolist()
-        workers.columns = None
+            job = Job(serial, worker, number, models[step], step, assigned_s)
+            if index < len(self.g):
+                job.loss = self.loss.item(index)
+                job.payload = self.g[index]
+            if order >= 0:
+                job.order = order
+                job.start_s = start_s
+                job.end_s = job.time_s = end_s
+            jobs.append(job)
+        self._scheduler.import_pending(
+            PendingJobs(jobs, self._next_numbers.tolist(), self._next_serial, self._next_order)
+        )
 
-    def _empty(self) -> None:
-        """Have the workers let go of their jobs, and of the models that these hold."""
-        workers = self.workers
-        workers._heap, workers._running = [], [None] * workers.n
-        workers._queues.clear()
-        workers.backend.missing.clear()
-
-    def spans(self) -> list[tuple[int, float, float]]:
-        """See ``Ledger``; they end no sooner than now, and nobody asks when."""
-        out = np.ones(self.workers.outstanding + len(self._past), bool)
-        out[self._past] = False
-        left = out.nonzero()[0][::-1]  # a worker is at its oldest
-        begun = dict(zip(self.worker[left].tolist(), self.start_s[left].tolist(), strict=True))
-        return [(worker, begun[worker], math.inf) for worker in sorted(begun)]
-
-    def _end_timeline(self) -> None:
-        """Go on without it, which knew when jobs end."""
+    def _drop_timeline(self) -> None:
         if self._timeline is not None:
-            self.end_s = self._timeline.ends()[self.worker]
+            self.end_s = self._timeline.current_ends()[self.worker]
         self._timeline = None
 
-    def worth(self, most: float) -> bool:
-        """Whether so many arrivals are; if not, jobs are jobs."""
-        if most >= max(FEWEST, self.workers.outstanding / 8):
-            if self.workers.columns is None:
-                self.hold()
-            return True
-        if self.workers.columns is not None:
-            self.settle()
-        return False
+    def running_spans(self) -> list[tuple[int, float, float]]:
+        """Return (worker, start time, infinity) of each running job; none ends before now."""
+        is_outstanding = np.ones(self._scheduler.outstanding + len(self._arrived), bool)
+        is_outstanding[self._arrived] = False
+        newest_first = is_outstanding.nonzero()[0][::-1]  # so that each worker's oldest job wins
+        workers = self.worker[newest_first].tolist()
+        starts = dict(zip(workers, self.start_s[newest_first].tolist(), strict=True))
+        return [(worker, starts[worker], math.inf) for worker in sorted(starts)]
 
-    # -- A block -------------------------------------------------------------------------------
+    def outstanding_steps(self) -> list[int]:
+        """Return the server step of each outstanding job's model, oldest job first."""
+        return self.step.tolist()
 
-    def run(self, most: float, mark_s: float, looks: Looks) -> int:
-        """At most so many arrivals, those before ``mark_s``; answers how many."""
+    # -- One block -------------------------------------------------------------------------------
+
+    def run(self, max_arrivals: float, before_s: float) -> int:
+        """Process at most ``max_arrivals`` arrivals before ``before_s``; return their number."""
         began_s = time.perf_counter()
-        workers, server, m, fresh = self.workers, self.server, len(self.worker), len(self.g)
-        few = max(m, BLOCK_BYTES // server.x.nbytes)
-        paced = max(min(m, looks.due()[0]), BLOCK_S * self._pace)
-        at, time_s = self._arrivals(int(min(most, few, paced)), mark_s)
-        if not (k := len(at)):
+        server = self._server
+        m = len(self.worker)  # jobs outstanding before the block
+        computed = len(self.g)
+        memory_limit = max(m, BLOCK_BYTES // server.x.nbytes)
+        until_evaluation, _ = self._callbacks.next_evaluation()
+        time_limit = max(min(m, until_evaluation), BLOCK_S * self._arrivals_per_s)
+        limit = int(min(max_arrivals, memory_limit, time_limit))
+        arriving, time_s = self._plan_arrivals(limit, before_s)
+        k = len(arriving)
+        if not k:
             return 0
+
+        # Arrival j assigns job m + j, on the model after that arrival.
         steps = np.arange(server.step, server.step + k)
         self.step = np.append(self.step, steps + 1)
         self.assigned_s = np.append(self.assigned_s, time_s)
-        self.serial = np.append(self.serial, workers._serial + np.arange(k))
-        workers._serial += k
-        # A new job's model is x after the arrival that it answers, as that of the newest so far.
-        self.x, self.g = _grown(self.x, m + k), _grown(self.g, m + k)
-        self.loss = np.append(self.loss, np.zeros(m + k - fresh))
-        read = self.step[at]
-        tau, newest, last = steps - read, np.maximum.accumulate(at).tolist(), 0
-        cuts = [bisect_left(newest, fresh)]  # the first arrival whose gradient is missing, ...
-        while cuts[-1] < k:
-            cuts.append(bisect_left(newest, m + cuts[-1], cuts[-1]))
-        if len(cuts) > 1:
-            coming = slice(fresh, m + cuts[-2])
-            workers.task.expect(self.worker[coming], self.number[coming])
-        good = k  # arrivals before the first whose result is not finite
-        for cut in cuts:
-            if self._spoilt and (bad := np.isnan(self.loss[at[last:cut]])).any():
-                good = cut = last + int(bad.argmax())
-            if cut > last:
-                self._step(self.x[m + last - 1 : m + cut], at[last:cut], tau[last:cut])
-                server.step += cut - last
-            if cut == good:
-                break
-            self._compute(fresh, m + cut, workers.task.slopes)
-            fresh, last = m + cut, cut
-        server.step -= good
-        row = time_s, self.worker[at], self.number[at], read, steps, self.start_s[at], time_s
-        self._pass(at[:good], np.stack(row, axis=1)[: good + 1], looks)
+        self.serial = np.append(self.serial, self._next_serial + np.arange(k))
+        self._next_serial += k
+        self.x = _grow(self.x, m + k)
+        self.g = _grow(self.g, m + k)
+        self.loss = np.append(self.loss, np.zeros(m + k - computed))
+
+        read_steps = self.step[arriving]
+        good, computed = self._compute_models(arriving, steps - read_steps, m, computed)
+        workers = self.worker[arriving]
+        numbers = self.number[arriving]
+        trace = np.stack(
+            (time_s, workers, numbers, read_steps, steps, self.start_s[arriving], time_s), axis=1
+        )
+        self._commit(arriving[:good], trace[: good + 1])
         if good < k:
-            job = Job(0, row[1].item(good), row[2].item(good), server.x, read.item(good))
+            job = Job(0, workers.item(good), numbers.item(good), server.x, read_steps.item(good))
             job.time_s = time_s.item(good)
-            self._diverged(job)
-        self._forget(at, fresh)
-        self._pace = k / (time.perf_counter() - began_s)
+            self._callbacks.raise_diverged(job)
+        self._remove_jobs(arriving, computed)
+        self._arrivals_per_s = k / (time.perf_counter() - began_s)
         return k
 
-    def _pass(self, at: NDArray, trace: NDArray, looks: Looks) -> None:
-        """Have jobs ``at`` arrive, and evaluate where that is due before a row of ``trace``."""
-        workers, server, times, done = self.workers, self.server, trace[:, 0].tolist(), 0
+    def _compute_models(
+        self, arriving: NDArray, staleness: NDArray, m: int, computed: int
+    ) -> tuple[int, int]:
+        """Fill in the model after each arrival, computing gradients as they become due.
+
+        Args:
+            arriving: Indices of the arriving jobs, in order.
+            staleness: Of each arrival.
+            m: The number of jobs outstanding before the block.
+            computed: The number of jobs that have a gradient.
+
+        Returns:
+            The number of arrivals before the first non-finite result, and the new ``computed``.
+        """
+        server = self._server
+        task = self._scheduler.task
+        k = len(arriving)
+        # A cut is an arrival whose gradient is missing. All jobs assigned so far are then computed.
+        newest_needed = np.maximum.accumulate(arriving).tolist()
+        cuts = [bisect_left(newest_needed, computed)]
+        while cuts[-1] < k:
+            cuts.append(bisect_left(newest_needed, m + cuts[-1], cuts[-1]))
+        if len(cuts) > 1:
+            upcoming = slice(computed, m + cuts[-2])
+            task.expect(self.worker[upcoming], self.number[upcoming])
+
+        good = k
+        done = 0
+        for cut in cuts:
+            if self._saw_non_finite:
+                is_bad = np.isnan(self.loss[arriving[done:cut]])
+                if is_bad.any():
+                    good = cut = done + int(is_bad.argmax())
+            if cut > done:
+                models = self.x[m + done - 1 : m + cut]
+                self._apply_steps(models, arriving[done:cut], staleness[done:cut])
+                server.step += cut - done  # update rules may read it
+            if cut == good:
+                break
+            self._compute_gradients(computed, m + cut, task.slopes)
+            computed = m + cut
+            done = cut
+        server.step -= good  # ``_commit`` advances it again, between evaluations
+        return good, computed
+
+    def _commit(self, arriving: NDArray, trace: NDArray) -> None:
+        """Record the arrivals and advance the server, evaluating wherever that is due.
+
+        ``trace`` has one row more than ``arriving`` if the next result is not finite.
+        """
+        scheduler = self._scheduler
+        server = self._server
+        times = trace[:, 0].tolist()
+        done = 0
         while True:
-            most, mark_s = looks.due()
-            to = int(min(done + most, bisect_left(times, mark_s, done)))
-            if (end := min(to, len(at))) > done:
-                self._record(trace[done:end])
-                self._past, workers.now_s = at[:end], times[end - 1]
-                server.x = self.x[workers.outstanding + end - 1].copy()
+            until_evaluation, evaluation_s = self._callbacks.next_evaluation()
+            stop = int(min(done + until_evaluation, bisect_left(times, evaluation_s, done)))
+            end = min(stop, len(arriving))
+            if end > done:
+                self._callbacks.record(trace[done:end])
+                self._arrived = arriving[:end]
+                scheduler.now_s = times[end - 1]
+                server.x = self.x[scheduler.outstanding + end - 1].copy()
                 server.x.flags.writeable = False
                 server.step += end - done
-            if to == len(times):
+            if stop == len(times):
                 return
-            if to < done + most:
-                workers.now_s = mark_s
-            looks.make()
-            done = to
+            if stop < done + until_evaluation:  # the evaluation is due by time
+                scheduler.now_s = evaluation_s
+            self._callbacks.evaluate()
+            done = stop
 
-    def _arrivals(self, most: int, mark_s: float) -> tuple[NDArray, NDArray]:
-        """Who arrives (places in the columns), and when.
-
-        Columns get who computes the new jobs, their numbers, starts and ends.
-        """
-        found, workers = None, self.workers
+    def _plan_arrivals(self, limit: int, before_s: float) -> tuple[NDArray, NDArray]:
+        """Return the indices and times of the next arrivals, and append the jobs they assign."""
+        plan = None
         if self._timeline is not None:
-            place = np.argsort(self.worker)  # of each one's job: no other has two
-            found = self._timeline.take(most, mark_s, place)
-        if found is None:
-            self._end_timeline()
-            found = self._queued(most, mark_s)
-        else:  # jobs begin as they are assigned
-            self.order = np.append(self.order, workers._order + np.arange(len(found[0])))
-            self.start_s = np.append(self.start_s, found[2])
-            workers._order += len(found[0])
-        who, at, time_s = found
-        by, new = grouped(who)
-        first = np.flatnonzero(new)
-        count = np.diff(first, append=len(who))
-        number = np.empty(len(who), int)
-        number[by] = self.numbers[who[by]] + np.arange(len(who)) - np.repeat(first, count)
-        self.numbers[who[by[first]]] += count
-        self.worker, self.number = np.append(self.worker, who), np.append(self.number, number)
-        return at, time_s
+            plan = self._timeline.take(limit, before_s, np.argsort(self.worker))
+        if plan is None:
+            self._drop_timeline()
+            assignees, arriving, time_s = self._plan_with_queues(limit, before_s)
+        else:  # each new job starts as soon as it is assigned
+            assignees, arriving, time_s = plan
+            self.order = np.append(self.order, self._next_order + np.arange(len(assignees)))
+            self.start_s = np.append(self.start_s, time_s)
+            self._next_order += len(assignees)
 
-    def _queued(self, most: int, mark_s: float) -> tuple[NDArray, NDArray, NDArray]:
-        """Who gets the next jobs, who arrives and when, where jobs may wait for their workers."""
-        workers, server, m = self.workers, self.server, len(self.worker)
-        finish: Any = workers._finish
-        pick = self.method.schedule.order.next
-        begun = self.order >= 0
-        running, waiting = np.flatnonzero(begun), np.flatnonzero(~begun)
-        busy = np.isin(np.arange(workers.n), self.worker[running]).tolist()
-        # Of each worker's jobs the next that begins.
-        numbers = (self.numbers - np.bincount(self.worker[waiting], minlength=workers.n)).tolist()
-        entries = self.end_s[running], self.order[running], running
+        # Number each worker's new jobs consecutively.
+        k = len(assignees)
+        by_worker, starts_group = group_by_worker(assignees)
+        group_starts = np.flatnonzero(starts_group)
+        group_sizes = np.diff(group_starts, append=k)
+        offsets = np.arange(k) - np.repeat(group_starts, group_sizes)
+        numbers = np.empty(k, int)
+        numbers[by_worker] = self._next_numbers[assignees[by_worker]] + offsets
+        self._next_numbers[assignees[by_worker[group_starts]]] += group_sizes
+        self.worker = np.append(self.worker, assignees)
+        self.number = np.append(self.number, numbers)
+        return arriving, time_s
+
+    def _plan_with_queues(self, limit: int, before_s: float) -> tuple[NDArray, NDArray, NDArray]:
+        """Simulate the scheduler on plain numbers, for jobs that may queue behind others.
+
+        Returns:
+            The worker of each new job, the index of each arriving job, and the arrival times.
+        """
+        n = self._scheduler.n
+        m = len(self.worker)
+        server = cast(Server, self._server)
+        job_end_s = self._scheduler.job_end_s
+        assert job_end_s is not None
+        pick_worker = self._method.schedule.order.next
+
+        running = np.flatnonzero(self.order >= 0)
+        waiting = np.flatnonzero(self.order < 0)
+        is_busy = np.isin(np.arange(n), self.worker[running]).tolist()
+        # The number of the next job that each worker starts.
+        numbers = (self._next_numbers - np.bincount(self.worker[waiting], minlength=n)).tolist()
+        entries = (self.end_s[running], self.order[running], running)
         heap = list(zip(*(column.tolist() for column in entries), strict=True))
         heapify(heap)
-        worker, order = self.worker.tolist(), workers._order
+        workers = self.worker.tolist()
+        order = self._next_order
         queues: defaultdict[int, deque[int]] = defaultdict(deque)
-        for at in waiting.tolist():
-            queues[worker[at]].append(at)
+        for index in waiting.tolist():
+            queues[workers[index]].append(index)
+
         arrived: list[int] = []
         times: list[float] = []
-        late: list[int] = []  # jobs that waited,
-        late_s: list[float] = []  # and when they began
-        put_first: Any = heapreplace
-        for new in range(m, m + most):
-            time_s, _, at = heap[0]
-            if time_s >= mark_s:
+        dequeued: list[int] = []
+        dequeued_s: list[float] = []
+        for new_index in range(m, m + limit):
+            time_s, _, index = heap[0]
+            if time_s >= before_s:
                 break
-            arrived.append(at)
+            arrived.append(index)
             times.append(time_s)
-            done = worker[at]
-            put = put_first  # in place of the job that arrived
-            if queue := queues.get(done):
-                late.append(at := queue.popleft())
-                late_s.append(time_s)
-                number = numbers[done]
-                numbers[done] = number + 1
-                put(heap, (finish(done, number, time_s), order, at))
+            finisher = workers[index]
+            top_is_used = True  # the next entry replaces that of the arrived job
+            if queue := queues.get(finisher):
+                index = queue.popleft()
+                dequeued.append(index)
+                dequeued_s.append(time_s)
+                number = numbers[finisher]
+                numbers[finisher] = number + 1
+                heapreplace(heap, (job_end_s(finisher, number, time_s), order, index))
                 order += 1
-                put = heappush
+                top_is_used = False
             else:
-                busy[done] = False
-            worker.append(who := pick(server, done))
-            if busy[who]:
-                queues[who].append(new)
-                if put is put_first:
+                is_busy[finisher] = False
+
+            assignee = pick_worker(server, finisher)
+            workers.append(assignee)
+            if is_busy[assignee]:
+                queues[assignee].append(new_index)
+                if top_is_used:
                     heappop(heap)
+                continue
+            is_busy[assignee] = True
+            number = numbers[assignee]
+            numbers[assignee] = number + 1
+            entry = (job_end_s(assignee, number, time_s), order, new_index)
+            if top_is_used:
+                heapreplace(heap, entry)
             else:
-                busy[who] = True
-                number = numbers[who]
-                numbers[who] = number + 1
-                put(heap, (finish(who, number, time_s), order, new))
-                order += 1
-        workers._order, k = order, len(arrived)
+                heappush(heap, entry)
+            order += 1
+
+        self._next_order = order
         self.start_s = np.append(self.start_s, times)
-        self.start_s[late] = late_s
-        self.order, self.end_s = np.full(m + k, -1), np.full(m + k, math.nan)
-        end_s, orders, left = zip(*heap, strict=True)
-        self.order[[*left]], self.end_s[[*left]] = orders, end_s
-        return np.array(worker[m:], int), np.array(arrived, int), np.array(times)
+        self.start_s[dequeued] = dequeued_s
+        end_s, orders, still_running = map(list, zip(*heap, strict=True))
+        self.order = np.full(m + len(arrived), -1)
+        self.order[still_running] = orders
+        self.end_s = np.full(m + len(arrived), math.nan)
+        self.end_s[still_running] = end_s
+        return np.array(workers[m:], int), np.array(arrived, int), np.array(times)
 
-    def _compute(self, first: int, end: int, oracle: Any) -> None:
-        """The gradients of the jobs from ``first`` on, by the task's ``gradient`` or ``slopes``."""
-        most = max(1, STACK_BYTES // self.server.x.nbytes)
-        for low in range(first, end, most):
-            some = slice(low, min(end, low + most))
-            losses, g = oracle(self.x[some], self.worker[some], self.number[some])
-            self.g[some] = g
+    def _compute_gradients(self, first: int, end: int, compute: GradientFunction) -> None:
+        """Compute the gradients of the jobs with indices from ``first`` to ``end - 1``."""
+        batch_size = max(1, MAX_BATCH_BYTES // self._server.x.nbytes)
+        for start in range(first, end, batch_size):
+            batch = slice(start, min(end, start + batch_size))
+            losses, gradients = compute(self.x[batch], self.worker[batch], self.number[batch])
+            self.g[batch] = gradients
             if losses is None:
-                self._untold = True
+                self._skipped_losses = True
             else:
-                self.loss[some] = losses
-            if not (finite(g) and (losses is None or math.isfinite(losses.sum()))):
-                self.loss[some] = checked(self.loss[some], g)
-                self._spoilt = True
+                self.loss[batch] = losses
+            if not (finite(gradients) and (losses is None or math.isfinite(losses.sum()))):
+                self.loss[batch] = mark_non_finite(self.loss[batch], gradients)
+                self._saw_non_finite = True
 
-    def _step(self, x: NDArray, at: NDArray, tau: NDArray) -> None:
-        """Make of ``x [k + 1, d]``, from the first on, what each gradient of ``at [k]`` leaves."""
-        g = self.g.take(at, axis=0, out=x[1:], mode="clip")  # else numpy has a buffer between
-        for rule in self.method.rules:
-            rule.rows(self.server, g, tau)
-        self._subtract(x)
+    def _apply_steps(self, models: NDArray, arriving: NDArray, staleness: NDArray) -> None:
+        """Given ``models[0]``, fill in ``models[1:]`` with the model after each arrival."""
+        # With the default mode="raise", NumPy would copy through a temporary buffer.
+        deltas = self.g.take(arriving, axis=0, out=models[1:], mode="clip")
+        for rule in self._method.rules:
+            rule.rows(self._server, deltas, staleness)  # type: ignore[attr-defined]
+        self._running_difference(models)
 
-    def _forget(self, at: NDArray, fresh: int) -> None:
-        """Let go of the jobs that arrived."""
-        out = np.ones(len(self.worker), bool)
-        out[at], self._past = False, at[:0]
-        left = np.flatnonzero(out)
+    def _remove_jobs(self, arrived: NDArray, computed: int) -> None:
+        """Remove the arrived jobs from the arrays. The first ``computed`` jobs have gradients."""
+        is_outstanding = np.ones(len(self.worker), bool)
+        is_outstanding[arrived] = False
+        self._arrived = arrived[:0]
+        remaining = np.flatnonzero(is_outstanding)
         if self._timeline is not None:
-            self.end_s = self.start_s  # it knows better
+            self.end_s = self.start_s  # a placeholder of the right length
         for name in COLUMNS:
-            setattr(self, name, getattr(self, name)[left])
-        done = left[: np.searchsorted(left, fresh)]
-        self.x, self.g, self.loss = self.x[left], self.g[done], self.loss[done]
+            setattr(self, name, getattr(self, name)[remaining])
+        with_gradient = remaining[: np.searchsorted(remaining, computed)]
+        self.x = self.x[remaining]
+        self.g = self.g[with_gradient]
+        self.loss = self.loss[with_gradient]
 
 
-def _grown(rows: NDArray, count: int) -> NDArray:
-    """``[count, d]`` that begin with ``rows``; the others are yet to be written."""
+def _grow(rows: NDArray, count: int) -> NDArray:
+    """Return an array ``[count, d]`` that starts with ``rows`` and is otherwise uninitialised."""
     grown = np.empty((count, rows.shape[1]), rows.dtype)
     grown[: len(rows)] = rows
     return grown

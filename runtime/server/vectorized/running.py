@@ -1,8 +1,8 @@
-"""Many steps in a row, in one call: x, x - g_1, (x - g_1) - g_2, and so on.
+"""Applies many steps in one call: x, x - g_1, (x - g_1) - g_2, and so on.
 
-numpy's ``accumulate`` goes down one column at a time.  scipy's kernel of Y += A X goes row by row,
-ten times sooner; with A = I, and Y the memory of X one row on, it makes the same sums.  scipy
-promises neither the kernel nor that order, so it is tried before it is used.
+NumPy's ``accumulate`` processes one column at a time. SciPy's kernel for Y += A X processes one row
+at a time, about ten times faster. With A = I, and Y the memory of X shifted by one row, it computes
+the same sums. The kernel is private and its order is not guaranteed, so it is tested before use.
 """
 
 from collections.abc import Callable
@@ -12,30 +12,33 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy import sparse
 
-ROWS = 1024  # a call
+ROWS_PER_CALL = 1024
 
 
-def by_columns(x: NDArray) -> None:
-    """``x[j] = x[j - 1] - x[j]`` for j = 1, ..., k in turn, of ``x [k + 1, d]``."""
+def subtract_by_columns(x: NDArray) -> None:
+    """Set ``x[j] = x[j - 1] - x[j]`` for j = 1, ..., k in turn, in place on ``x [k + 1, d]``."""
     np.subtract.accumulate(x, axis=0, out=x)
 
 
 @cache
-def running_difference(dtype: np.dtype) -> Callable[[NDArray], None]:
-    """``by_columns``, or what gives its bits sooner, for contiguous arrays of ``dtype``."""
-    index, ones = np.arange(ROWS + 1), np.ones(ROWS, dtype)
+def choose_running_difference(dtype: np.dtype) -> Callable[[NDArray], None]:
+    """Return ``subtract_by_columns``, or a faster equivalent for contiguous arrays of ``dtype``."""
+    index = np.arange(ROWS_PER_CALL + 1)
+    ones = np.ones(ROWS_PER_CALL, dtype)
 
-    def by_rows(x: NDArray) -> None:
-        for first in range(1, len(x), ROWS):
-            g = x[first : first + ROWS]
-            k, d = g.shape
-            kernel(k, k, d, index, index, ones, x[first - 1 :], np.negative(g, g))
+    def subtract_by_rows(x: NDArray) -> None:
+        for first in range(1, len(x), ROWS_PER_CALL):
+            rows = x[first : first + ROWS_PER_CALL]
+            k, d = rows.shape
+            np.negative(rows, out=rows)
+            kernel(k, k, d, index, index, ones, x[first - 1 :], rows)
 
-    tried, wanted = (np.sin(np.arange(999, dtype=dtype)).reshape(27, 37) for _ in range(2))
-    by_columns(wanted)
+    expected = np.sin(np.arange(999, dtype=dtype)).reshape(27, 37)
+    actual = expected.copy()
+    subtract_by_columns(expected)
     try:
         kernel = sparse._sparsetools.csr_matvecs
-        by_rows(tried)
-    except (AttributeError, TypeError, ValueError):  # another scipy, or a dtype that it has not
-        return by_columns
-    return by_rows if np.array_equal(tried, wanted) else by_columns
+        subtract_by_rows(actual)
+    except (AttributeError, TypeError, ValueError):  # another SciPy, or an unsupported dtype
+        return subtract_by_columns
+    return subtract_by_rows if np.array_equal(actual, expected) else subtract_by_columns

@@ -18,8 +18,8 @@ import offbeat
 from offbeat.algorithms.compression.identity import Identity
 from offbeat.algorithms.gossip import Channel, Gossip
 from offbeat.algorithms.server import Algorithm
-from offbeat.runtime.compute.backend import Runner
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.compute.runner import Runner
 from offbeat.workers.fleet.speeds import Constant, Law
 from offbeat.workers.tasks.contract import guarded
 from offbeat.workers.tasks.empirical import EmpiricalRisk

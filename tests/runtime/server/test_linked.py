@@ -10,12 +10,13 @@ from threaded import Threads
 
 import offbeat
 from offbeat.algorithms.server import pure
-from offbeat.runtime.compute.backend import ComputeBackend, Runner
+from offbeat.runtime.compute.backend import ComputeBackend
+from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.experiment.engines import ENGINES, Engine
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.run.records import column
-from offbeat.runtime.server.linked import LinkedLive
+from offbeat.runtime.server.linked import LinkedLiveScheduler
 from offbeat.workers.tasks import quadratic
 
 TASK = "quadratic(5, noise=0.3)"
@@ -162,15 +163,15 @@ def test_a_real_clock_withholds_what_the_links_would_not_have_brought_yet(speeds
     fleet = offbeat.Fleet(workers=2, speeds=speeds, links="direct(shared={'server': 40.0})")
     ends = {"stop": Stop(steps=1), "evaluate": Evaluate(steps=1), "engine": ENGINES.parse("zmq")}
     experiment = Experiment(task=task, algorithm=pure(), fleet=fleet, **ends)
-    workers = LinkedLive(experiment, Prompt(task, experiment.work))
+    workers = LinkedLiveScheduler(experiment, Prompt(task, experiment.work))
     workers.clock_s = lambda: clock[0]
     for worker in (0, 1):
-        workers.take(worker, task.initial(0), 0)
+        workers.assign(worker, task.initial(0), 0)
     for job in workers.backend.collect(0.0):
         job.spent_s = 1.0
-        workers._hear(job)
+        workers._handle_backend_event(job)
     for clock[0], come in ((0.5, 0), (2.5, 0), (4.9, 0), (5.1, 2)):
-        events = [workers.pop(clock[0]) for _ in range(6)]
+        events = [workers.pop_event(clock[0]) for _ in range(6)]
         assert sum(event is not None for event in events) == come
     assert [job.end_s for job in events if job] == [3.0, 3.0]
 

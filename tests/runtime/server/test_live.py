@@ -14,13 +14,14 @@ import offbeat
 from offbeat.algorithms.server import pure
 from offbeat.core.errors import ComputeError
 from offbeat.extend import Algorithm
-from offbeat.runtime.compute.backend import Back, ComputeBackend, Failed, Gone, Runner
+from offbeat.runtime.compute.backend import ComputeBackend, JobFailed, ProcessLost, ProcessReady
+from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq.transport.metrics import Exporter
 from offbeat.runtime.experiment.engines import ENGINES, Virtual
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.server.live import LiveWorkers
-from offbeat.runtime.server.scheduler import Ledger
+from offbeat.runtime.server.live import LiveScheduler
+from offbeat.runtime.server.scheduler import JobScheduler
 from offbeat.workers.tasks import quadratic
 from offbeat.workers.work.compressed import SENT
 from offbeat.workers.work.contract import WORK
@@ -54,7 +55,7 @@ class HereCrew(ComputeBackend):
 
     def collect(self, timeout_s):
         if self.away and self.random.random() < 0.5:
-            return [Back(self.away.pop(0))]
+            return [ProcessReady(self.away.pop(0))]
         workers = sorted({job.worker for job in self.pending.values()})
         if not workers:
             time.sleep(timeout_s)
@@ -67,7 +68,7 @@ class HereCrew(ComputeBackend):
                 del self.pending[serial]
             self.away.append(worker)
             self.killed.append(worker)
-            return [Gone(worker, "the test killed it")]
+            return [ProcessLost(worker, "the test killed it")]
         mine = [serial for serial, job in self.pending.items() if job.worker == worker]
         return self.runners[worker].compute([self.pending.pop(min(mine))])
 
@@ -152,7 +153,7 @@ class AllAtOnce(HereCrew):
             return super().collect(timeout_s)
         self.pending.clear()
         self.away, self.killed = list(range(N)), list(range(N))
-        return [Gone(worker, "the test killed it") for worker in range(N)]
+        return [ProcessLost(worker, "the test killed it") for worker in range(N)]
 
 
 @pytest.mark.parametrize("policy", ["pause", "lose", "reassign"])
@@ -170,7 +171,7 @@ class Two(HereCrew):
     def collect(self, timeout_s):
         if not self.killed:
             self.killed = [N - 2, N - 1]
-            return [Gone(worker, "the test killed it") for worker in self.killed]
+            return [ProcessLost(worker, "the test killed it") for worker in self.killed]
         return super().collect(timeout_s)
 
 
@@ -251,7 +252,7 @@ class Broken(HereCrew):
         for job in self.pending.values():
             if job.worker == 3:
                 del self.pending[job.serial]
-                return [Failed(job, "ZeroDivisionError: division by zero")]
+                return [JobFailed(job, "ZeroDivisionError: division by zero")]
         return super().collect(timeout_s)
 
 
@@ -382,20 +383,20 @@ OVER_LINKS = f"{N} lognormal(1.0) latency_s=0.1 bandwidth=50.0"
 @pytest.fixture
 def both_ends(monkeypatch):
     """How often a worker was trusted to have h; whenever it is, both ends have the same."""
-    seen, hand = [], Ledger._hand
+    seen, hand = [], JobScheduler._submit_with_state
 
     def handed(self, job):
-        sure = SENT in self._kept and job.worker not in self._unaware
+        sure = SENT in self.store.rows and job.worker not in self.store._out_of_sync
         if (
             hasattr(self.backend, "runners")
             and sure
             and (mine := self.backend.runners[job.worker]._kept.get(job.worker)) is not None
         ):
-            np.testing.assert_array_equal(mine[SENT][0], self._kept[SENT][job.worker])
+            np.testing.assert_array_equal(mine[SENT][0], self.store.rows[SENT][job.worker])
             seen.append(job.worker)
         hand(self, job)
 
-    monkeypatch.setattr(Ledger, "_hand", handed)
+    monkeypatch.setattr(JobScheduler, "_submit_with_state", handed)
     return seen
 
 
@@ -434,8 +435,8 @@ def test_a_real_run_with_compressed_updates_is_resumed_and_replayed(
 
 def test_a_withheld_result_takes_the_time_of_its_bytes():
     workers, clock = live("lose", work="compressed(topk(2))")
-    workers._byte_s = 0.5
-    workers.take(0, workers.task.initial(0), 0)
+    workers._upload_byte_s = 0.5
+    workers.assign(0, workers.task.initial(0), 0)
     (job,) = Runner(workers.task, workers.work).compute(workers.jobs())
     due_s = 1.0 + 0.5 * len(job.payload)
     assert happens(workers, job) == []
@@ -471,7 +472,7 @@ def live(policy, *outages, work="gradient", n=1):
     fleet = offbeat.Fleet(workers=n, outages=spans, on_outage=policy)
     parts = {"task": task, "algorithm": pure(), "fleet": fleet, "work": WORK.parse(work)}
     e = Experiment(**parts, stop=Stop(steps=1), evaluate=Evaluate(steps=1))
-    workers = LiveWorkers(e, Scripted())
+    workers = LiveScheduler(e, Scripted())
     workers.clock_s = lambda: clock[0]
     return workers, clock
 
@@ -480,15 +481,15 @@ def happens(workers, *events):
     """What the run is told when its backend says ``events``: kinds, without notes."""
     workers.backend.events += events
     told = []
-    while (event := workers.pop(np.inf)) is not None or workers._came:
+    while (event := workers.pop_event(np.inf)) is not None or workers._deferred:
         told.append(type(event).__name__)
     return [name for name in told if name not in ("TraceNote", "NoneType")]
 
 
 def test_a_worker_is_back_when_its_outage_is_over_and_its_process_is_there():
     workers, clock = live("lose", (1.0, 2.0), (5.0, 6.0), (7.0, 8.0))
-    workers.take(0, workers.task.initial(0), 0)
-    gone, back = Gone(0, "the test killed it"), Back(0)
+    workers.assign(0, workers.task.initial(0), 0)
+    gone, back = ProcessLost(0, "the test killed it"), ProcessReady(0)
     assert happens(workers, gone) == ["Left"]
     for clock[0] in (1.5, 2.5):
         assert happens(workers) == []
@@ -507,23 +508,23 @@ def test_a_worker_is_back_when_its_outage_is_over_and_its_process_is_there():
 
 def test_a_run_in_which_nothing_can_happen_any_more_is_idle():
     workers, clock = live("pause", (0.5, None))
-    workers.take(0, workers.task.initial(0), 0)
+    workers.assign(0, workers.task.initial(0), 0)
     assert happens(workers) == []
-    assert not workers.idle()  # an answer is awaited
+    assert not workers.is_idle()  # an answer is awaited
     clock[0] = 9.0
     assert happens(workers, workers.jobs()[0].answered(1.0, np.zeros(5))) == []
-    assert workers.idle()
+    assert workers.is_idle()
 
 
 def test_jobs_that_were_taken_back_leave_nothing():
     workers, _ = live("lose", work="local-steps(momentum(lr=0.2), steps=3)")
     for _ in range(3):
-        workers.take(0, workers.task.initial(0), 0)
-    workers._hear(Failed(workers.jobs()[0], "no traceback"))
+        workers.assign(0, workers.task.initial(0), 0)
+    workers._handle_backend_event(JobFailed(workers.jobs()[0], "no traceback"))
     assert workers.cancel(0) == 3
-    workers.take(0, workers.task.initial(0), 0)
+    workers.assign(0, workers.task.initial(0), 0)
     assert len(workers.jobs()) == 1
-    assert workers._failures == {}
+    assert workers._failure_counts == {}
 
 
 class Leaving(HereCrew):
@@ -533,7 +534,7 @@ class Leaving(HereCrew):
         if not self.killed and 40 in self.pending:
             self.killed, self.away = [3], [3]
             self.pending = {s: o for s, o in self.pending.items() if o.worker != 3}
-            return [Gone(3, "the test killed it")]
+            return [ProcessLost(3, "the test killed it")]
         self.away, away = [], self.away
         events = super().collect(timeout_s)
         self.away = away

@@ -2,12 +2,12 @@
 
 from random import Random
 
-from offbeat.runtime.server.loads import Loads
+from offbeat.runtime.server.loads import WorkerLoads
 
 
 def test_the_least_is_that_of_all_who_are_there():
     draw, jobs, away = Random(0), [0] * 9, set()
-    loads = Loads(lambda worker: range(jobs[worker]), range(9))
+    loads = WorkerLoads(lambda worker: range(jobs[worker]), range(9))
     for _ in range(3000):
         worker = draw.randrange(9)
         if draw.random() < 0.4:
@@ -17,4 +17,4 @@ def test_the_least_is_that_of_all_who_are_there():
         loads.changed.add(worker)
         if draw.random() < 0.3:
             there = [(jobs[one], one) for one in range(9) if one not in away]
-            assert loads.least(away) == min(there, default=(0, None))[1]
+            assert loads.find_least_loaded(away) == min(there, default=(0, None))[1]

@@ -9,8 +9,8 @@ from matplotlib import image
 import offbeat
 from offbeat import ConfigError, Diverged, Stop
 from offbeat.algorithms.server import Algorithm
-from offbeat.runtime.compute.backend import ALONE_BYTES
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES
 from offbeat.runtime.run.records import column
 from offbeat.workers.tasks import logistic, mlp, quadratic
 
@@ -52,7 +52,7 @@ def test_lazy_batches_keep_every_bit(kind, speeds, dtype):
 
 
 def test_large_models_are_computed_when_due():
-    task = quadratic(ALONE_BYTES // 8, workers=3)
+    task = quadratic(LARGE_MODEL_BYTES // 8, workers=3)
     sizes, once = [], task.gradient
     task.gradient = lambda x, w, d: sizes.append(len(x)) or once(x, w, d)
     result = offbeat.run(task, "pure", "3 1..3", stop={"steps": 10}, evaluate={"steps": 10})

@@ -309,13 +309,13 @@ def test_cancelled_jobs_do_not_pile_up():
     from offbeat.runtime.server import virtual
 
     made = []
-    init = virtual.VirtualWorkers.__init__
-    virtual.VirtualWorkers.__init__ = lambda self, *a: (init(self, *a), made.append(self))[0]
+    init = virtual.VirtualScheduler.__init__
+    virtual.VirtualScheduler.__init__ = lambda self, *a: (init(self, *a), made.append(self))[0]
     try:
         fleet = Fleet(workers=4, speeds=[1.0, 1.0, 1.0, 1e7])
         result = offbeat.run(task, method, fleet, stop={"steps": 3000})
     finally:
-        virtual.VirtualWorkers.__init__ = init
+        virtual.VirtualScheduler.__init__ = init
     assert result.facts["cancelled"] > 500
     assert len(made[0]._heap) < 200
 

@@ -9,12 +9,12 @@ import offbeat
 from offbeat import ConfigError, Diverged, Fleet
 from offbeat.algorithms.compression import COMPRESSORS, decode
 from offbeat.algorithms.server import Algorithm, pure
-from offbeat.runtime.compute.backend import ALONE_BYTES, Runner
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, Runner
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.run.records import column
-from offbeat.runtime.server.virtual import VirtualWorkers
+from offbeat.runtime.server.virtual import VirtualScheduler
 from offbeat.workers.tasks import quadratic
 from offbeat.workers.work.compressed import SENT, compressed
 from offbeat.workers.work.contract import WORK
@@ -154,35 +154,35 @@ def workers(work, dim=20, bandwidth=None, n=1):
     task = quadratic(dim, workers=n, noise=0.1)
     fleet = Fleet(workers=n, bandwidth=bandwidth)
     options = {"work": WORK.parse(work), "stop": Stop(steps=1), "evaluate": Evaluate(steps=1)}
-    return VirtualWorkers(Experiment(task=task, algorithm=pure(), fleet=fleet, **options))
+    return VirtualScheduler(Experiment(task=task, algorithm=pure(), fleet=fleet, **options))
 
 
 @pytest.mark.parametrize("bandwidth", [None, 1e9])
-@pytest.mark.parametrize("dim", [20, ALONE_BYTES // 8])
+@pytest.mark.parametrize("dim", [20, LARGE_MODEL_BYTES // 8])
 def test_a_job_that_is_taken_back_has_not_changed_what_was_sent(dim, bandwidth):
     made = workers(TOPK, dim, bandwidth)
     x = made.task.initial(0)
-    made.take(0, x, 0)
-    first = made.pop(np.inf)
-    np.testing.assert_array_equal(made._kept[SENT][0], first.payload)
+    made.assign(0, x, 0)
+    first = made.pop_event(np.inf)
+    np.testing.assert_array_equal(made.store.rows[SENT][0], first.payload)
     held = first.payload.copy()
-    made.take(0, x, 0)
+    made.assign(0, x, 0)
     job = made.running()[0]
     if dim == 20 or bandwidth:  # it is computed, and nobody has it yet
         made._compute(job)
         assert not np.array_equal(job.payload, held)
     assert made.cancel(0) == 1
-    np.testing.assert_array_equal(made._kept[SENT][0], held)
-    made.take(0, x, 0)
-    again = made.pop(np.inf)
-    np.testing.assert_array_equal(made._kept[SENT][0], again.payload)
+    np.testing.assert_array_equal(made.store.rows[SENT][0], held)
+    made.assign(0, x, 0)
+    again = made.pop_event(np.inf)
+    np.testing.assert_array_equal(made.store.rows[SENT][0], again.payload)
     np.testing.assert_array_equal(first.payload, held)  # the method may still look at it
 
 
 # -- Bytes and time --------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("dim", [50, ALONE_BYTES // 8 + 8])
+@pytest.mark.parametrize("dim", [50, LARGE_MODEL_BYTES // 8 + 8])
 @pytest.mark.parametrize(
     ("name", "speeds"),
     [("pure", "lognormal"), ("ringmaster", "lognormal"), ("random", "lognormal(mean=0.001)")],

@@ -7,8 +7,8 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 from numpy.typing import NDArray
 
-from offbeat.runtime.compute.jobs import read
-from offbeat.runtime.compute.moments import stamped
+from offbeat.runtime.compute.jobs import select_model_part
+from offbeat.runtime.compute.moments import replace_with_stamps
 from offbeat.runtime.engines.zmq.protocol.wire import (
     MOST_ARRAYS,
     MOST_STREAMS,
@@ -175,8 +175,8 @@ LOOP_KINDS = {
 
 def of_work(task: Task, x: NDArray, work: Work, moments_stay: bool = False) -> dict[str, Kind]:
     """All that is spoken in a run with models like ``x [d]`` and workers that do ``work``."""
-    kept = stamped(work, work.keep(1, x)) if moments_stay else work.keep(1, x)
-    common = kinds(read(work, task, x), kept, hears(work, x.size), width(work, x.size))
+    kept = replace_with_stamps(work, work.keep(1, x)) if moments_stay else work.keep(1, x)
+    common = kinds(select_model_part(work, task, x), kept, hears(work, x.size), width(work, x.size))
     return common | LOOP_KINDS if isinstance(work, OwnLoop) else common
 
 

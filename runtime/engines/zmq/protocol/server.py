@@ -20,7 +20,7 @@ from offbeat.core import errors, model_state, shapes
 from offbeat.core.errors import PeerError
 from offbeat.core.logs import Note
 from offbeat.core.tensors import finite
-from offbeat.runtime.compute.backend import Back, ComputeEvent, Failed, Gone
+from offbeat.runtime.compute.backend import ComputeEvent, JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.protocol import messages as say
 from offbeat.runtime.engines.zmq.protocol import wire
@@ -88,7 +88,7 @@ class ServerProtocol(Fed):
         self.members = self.roster.members
         self._slots: list[Member | None] = [None] * slots  # who is ready
         self.events: list[ComputeEvent] = [
-            Gone(slot, "nobody has joined yet") for slot in range(slots)
+            ProcessLost(slot, "nobody has joined yet") for slot in range(slots)
         ]
         self.unsent: Callable[[bytes], int] = lambda address: 0  # bytes that wait there
         self.cuts: list[tuple[bytes, str]] = []  # addresses to be cut off, and why
@@ -321,7 +321,7 @@ class ServerProtocol(Fed):
                 member.ready, member.forgets = True, body.forgets
                 member.takes_notices = frozen is not None
                 self._slots[member.slot] = member
-                self.events.append(Back(member.slot))
+                self.events.append(ProcessReady(member.slot))
                 fields = {"member": member.node, "worker": member.slot, "where": member.where}
                 text = f"{member.node} ({member.where}) is worker {member.slot}"
                 self.notes.append(Note("joined", text, fields))
@@ -330,7 +330,7 @@ class ServerProtocol(Fed):
             self.counts["failures"] += 1
             fields = {"member": member.node, "job": body.job, "why": body.why}
             self.notes.append(Note("raised", f"{member.node}, job {body.job}: {body.why}", fields))
-            self.events.append(Failed(job, body.why))
+            self.events.append(JobFailed(job, body.why))
         elif kind == "leave":
             link = member.link
             self._post(member.address, "pulse", say.Pulse(), member.incarnation, link.acknowledged)
@@ -515,10 +515,10 @@ class ServerProtocol(Fed):
         for job in jobs:
             if (doubted := self._opinions.pop(job, None)) is not None:
                 reason = f"it was not finite at {doubted}, and {member.node}, asked then, is gone"
-                self.events.append(Failed(job, reason))  # whose it was computes it again
+                self.events.append(JobFailed(job, reason))  # whose it was computes it again
         if was_ready:
             self._slots[member.slot] = None
-            self.events.append(Gone(member.slot, why))
+            self.events.append(ProcessLost(member.slot, why))
             text = f"{member.node} (worker {member.slot}) is gone: {why}"
             fields = {"member": member.node, "worker": member.slot, "jobs": len(jobs)}
             self.notes.append(Note(event, text, {**fields, "why": why}))

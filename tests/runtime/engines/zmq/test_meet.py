@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from offbeat.core import shapes
-from offbeat.runtime.compute.backend import Back, Gone
+from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.server import FIRST, ZmqBackend
 from offbeat.runtime.run import checkpoint
@@ -37,14 +37,21 @@ def model(x):
 
 
 def test_one_loop_is_asked_and_another_where_it_goes():
-    backend = meeting([[Back(0)], [Back(1)], [Gone(0, "")], [model([1, 2])]])
+    backend = meeting([[ProcessReady(0)], [ProcessReady(1)], [ProcessLost(0, "")], [model([1, 2])]])
     np.testing.assert_array_equal(begun(backend), [1, 2])
     assert backend.asked == [(FIRST, 0, 0), (FIRST, 1, 0)]
     assert backend._hub.dim == 2
 
 
 def test_a_model_that_is_not_finite_is_not_begun_with(caplog):
-    backend = meeting([[Back(0)], [model([1, np.nan])], [Gone(0, ""), Back(1)], [model([3, 4])]])
+    backend = meeting(
+        [
+            [ProcessReady(0)],
+            [model([1, np.nan])],
+            [ProcessLost(0, ""), ProcessReady(1)],
+            [model([3, 4])],
+        ]
+    )
     np.testing.assert_array_equal(begun(backend), [3, 4])
     assert "the model of worker 0 is not finite" in caplog.text
 
@@ -55,7 +62,7 @@ def test_a_run_that_stopped_before_it_saved_asks_again(tmp_path, saved):
     if saved:
         (tmp_path / "checkpoint").mkdir()
         checkpoint.write(tmp_path / "checkpoint", 1, {"x": np.ones(2)})
-    backend = meeting([[Back(0)], [model([1, 2])]])
+    backend = meeting([[ProcessReady(0)], [model([1, 2])]])
     start = begun(backend, tmp_path)
     assert (start is None) == saved
     assert len(backend.asked) == (not saved)

@@ -4,11 +4,15 @@ import numpy as np
 import pytest
 from scipy.sparse import _sparsetools
 
-from offbeat.runtime.server.vectorized.running import ROWS, by_columns, running_difference
+from offbeat.runtime.server.vectorized.running import (
+    ROWS_PER_CALL,
+    choose_running_difference,
+    subtract_by_columns,
+)
 
 
 @pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
-@pytest.mark.parametrize("shape", [(1, 4), (2, 123), (50, 1), (50, 3), (2 * ROWS + 2, 17)])
+@pytest.mark.parametrize("shape", [(1, 4), (2, 123), (50, 1), (50, 3), (2 * ROWS_PER_CALL + 2, 17)])
 def test_the_bits_are_those_of_one_at_a_time(shape, dtype):
     draw = np.random.default_rng(0)
     x = draw.standard_normal(shape).astype(dtype)
@@ -16,14 +20,18 @@ def test_the_bits_are_those_of_one_at_a_time(shape, dtype):
     wanted = x.copy()
     for row in range(1, len(x)):
         wanted[row] = wanted[row - 1] - wanted[row]
-    running_difference(x.dtype)(x)
+    choose_running_difference(x.dtype)(x)
     assert x.tobytes() == wanted.tobytes()
 
 
 def test_a_kernel_that_is_gone_or_copies_its_input_is_not_used(monkeypatch):
-    choose, kernel, double = running_difference.__wrapped__, _sparsetools.csr_matvecs, np.dtype("d")
-    assert choose(double) is not by_columns
+    choose, kernel, double = (
+        choose_running_difference.__wrapped__,
+        _sparsetools.csr_matvecs,
+        np.dtype("d"),
+    )
+    assert choose(double) is not subtract_by_columns
     monkeypatch.setattr(_sparsetools, "csr_matvecs", lambda *a: kernel(*a[:6], a[6].copy(), a[7]))
-    assert choose(double) is by_columns
+    assert choose(double) is subtract_by_columns
     monkeypatch.delattr(_sparsetools, "csr_matvecs")
-    assert choose(double) is by_columns
+    assert choose(double) is subtract_by_columns

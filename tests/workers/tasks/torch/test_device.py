@@ -18,8 +18,8 @@ import offbeat
 from offbeat.algorithms.compression import decode
 from offbeat.core import tensors
 from offbeat.runtime.compute import backend
-from offbeat.runtime.compute.backend import Runner
-from offbeat.runtime.compute.jobs import Job, read
+from offbeat.runtime.compute.jobs import Job, select_model_part
+from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq.worker import Worker
 from offbeat.workers.tasks import TorchTask, lm, logistic, mixtures, mlp, quadratic
 from offbeat.workers.tasks.torch import device
@@ -335,7 +335,7 @@ def test_language_models_in_one_call_are_what_they_are_one_by_one(name):
 
 @pytest.mark.parametrize(("name", "most"), [("cpu", 1), ("cpu:0", 20)])
 def test_a_device_computes_larger_models_together(monkeypatch, name, most):
-    monkeypatch.setattr(backend, "ALONE_BYTES", 100)
+    monkeypatch.setattr(backend, "LARGE_MODEL_BYTES", 100)
     task, sizes = tables(name, 20), []
     computed = task._computed
     monkeypatch.setattr(
@@ -359,7 +359,7 @@ def test_the_workers_half_of_a_method_is_the_same_there(monkeypatch, name, metho
     for task in (tables(workers=N), tables(name, N)):
         found.append([offbeat.run(task, made, N, stop={"steps": 4}).x])
         work = WORK.parse(made.needs[0])
-        x = read(work, task, task.initial(0))
+        x = select_model_part(work, task, task.initial(0))
         if task.apart:  # as a GPU's
             monkeypatch.setattr(torch.Tensor, "__array__", None)
         runner = Runner(task, work)

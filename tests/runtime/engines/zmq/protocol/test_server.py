@@ -14,7 +14,7 @@ from offbeat.core import model_state
 from offbeat.core.errors import ConfigError, Fenced, PeerError, Refused
 from offbeat.core.tensors import keep_freed
 from offbeat.runtime.cli.network import shown
-from offbeat.runtime.compute.backend import Back, Failed, Gone
+from offbeat.runtime.compute.backend import JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.protocol import messages as say
 from offbeat.runtime.engines.zmq.protocol import wire
@@ -91,8 +91,8 @@ def slot(site, name):
 
 def test_an_order_is_answered():
     site = Site()
-    assert [gone.worker for gone in site.heard(Gone)] == [0, 1]
-    assert {back.worker for back in site.heard(Back)} == {0, 1}
+    assert [gone.worker for gone in site.heard(ProcessLost)] == [0, 1]
+    assert {back.worker for back in site.heard(ProcessReady)} == {0, 1}
     site.order(7, slot(site, "a"))
     site.answer("a")
     (answer,) = site.heard(Job)
@@ -132,7 +132,7 @@ def test_a_bad_attachment_shuts_its_sender_out(name, data, why, monkeypatch):
     site.spokes["a"]._attach(name, data, site.now_s)
     site.answer("a")
     assert not site.heard(Job)
-    assert why in site.heard(Gone)[-1].why
+    assert why in site.heard(ProcessLost)[-1].why
     assert isinstance(site.spokes["a"].fate, Refused)
 
 
@@ -194,12 +194,12 @@ def test_code_that_raises_is_told():
     spoke = site.spokes["a"]
     spoke.failed(spoke.take(), "Traceback: here", site.now_s)
     site.settle()
-    assert [(f.job.serial, f.why) for f in site.heard(Failed)] == [(7, "Traceback: here")]
+    assert [(f.job.serial, f.why) for f in site.heard(JobFailed)] == [(7, "Traceback: here")]
 
 
 def test_who_leaves_hands_back():
     site = Site()
-    site.heard(Gone)
+    site.heard(ProcessLost)
     mine = slot(site, "a")
     site.order(7, mine)
     site.spokes["a"].leave("its machine is wanted", site.now_s)
@@ -207,7 +207,7 @@ def test_who_leaves_hands_back():
     for frames in left.outbox:
         site.receive("a", frames)
     site.settle()
-    assert site.heard(Gone) == [Gone(mine, "its machine is wanted")]
+    assert site.heard(ProcessLost) == [ProcessLost(mine, "its machine is wanted")]
     assert site.hub.jobs.outstanding == {}
 
 
@@ -263,7 +263,7 @@ def test_what_is_not_finite_is_computed_again_where_the_second_node_is_gone():
         site.receive(asked, frames)
     site.settle()
     assert site.heard(Job) == []
-    (failed,) = site.heard(Failed)
+    (failed,) = site.heard(JobFailed)
     assert failed.job.serial == 7
     assert "not finite at a" in failed.why
     site.order(7, slot(site, "a"))
@@ -283,7 +283,7 @@ def test_one_node_twice_is_no_second_opinion():
         spoke = site.spokes["b"]
         spoke.failed(spoke.take(), "Traceback: here", site.now_s)
         site.settle()
-        assert [(f.job.serial, f.why) for f in site.heard(Failed)] == [(7, "Traceback: here")]
+        assert [(f.job.serial, f.why) for f in site.heard(JobFailed)] == [(7, "Traceback: here")]
 
 
 def test_a_node_whose_results_alone_are_not_finite_is_shut_out():
@@ -348,7 +348,7 @@ def test_a_result_that_does_not_count_has_a_name(name, changes, job):
     given = site.order(7, slot(site, "a"))
     if name == "stale_job":
         site.hub.cancel(given, site.now_s)
-    site.heard(Gone)
+    site.heard(ProcessLost)
     forged(site, "a", "result", say.ResultMessage(job, 1.0, 0.1), RESULT, **changes)
     assert site.hub.counts[name] == 1
     assert site.heard(Job) == []
@@ -647,7 +647,7 @@ def test_the_shapes_of_a_loop_make_its_model():
         ready = spoke.ready
         spoke.ready = lambda kinds, now_s, ready=ready, text=text: ready(kinds, now_s, text)
         site.settle()
-        assert (site.hub.shapes, site.heard(Back)) == ("", [])
+        assert (site.hub.shapes, site.heard(ProcessReady)) == ("", [])
 
 
 @pytest.mark.parametrize("spent_s", [float("nan"), float("inf"), -1.0])

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from offbeat.runtime.compute.backend import Back, Gone
+from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq import server
 from offbeat.runtime.engines.zmq.worker import Worker
@@ -40,7 +40,7 @@ def answered(monkeypatch):
                 if worker.spoke.welcome is not None:
                     worker._build(worker.spoke.welcome)
                 worker._send()
-            here += sum(isinstance(event, Back) for event in backend.collect(0.01))
+            here += sum(isinstance(event, ProcessReady) for event in backend.collect(0.01))
         assert not backend.collect(ARRIVED_S)
         for serial in range(3):
             backend.submit(job(serial))
@@ -70,7 +70,7 @@ def test_the_last_result_of_who_leaves_is_told_before_that(answered):
     workers[0]._send()
     time.sleep(ARRIVED_S)
     events = [event for _ in range(4) for event in backend.collect(1.0)]
-    assert [type(event) for event in events if event.worker == 0] == [Job, Gone]
+    assert [type(event) for event in events if event.worker == 0] == [Job, ProcessLost]
 
 
 def test_results_do_not_wait_for_who_talks_on(answered):
@@ -86,13 +86,13 @@ def test_results_do_not_wait_for_who_talks_on(answered):
 def test_who_is_back_is_told_before_it_can_be_given_a_job(answered):
     """Else that job would go without what its worker has kept."""
     backend, _ = answered
-    backend._hub.events = [*collect_results(backend), Back(1)]
-    assert [*map(type, backend.collect(0.0))] == [Job, Job, Job, Back]
+    backend._hub.events = [*collect_results(backend), ProcessReady(1)]
+    assert [*map(type, backend.collect(0.0))] == [Job, Job, Job, ProcessReady]
 
 
 def test_the_run_hears_of_who_leaves_right_after_the_first_model(answered):
     backend, _ = answered
-    hub, gone = backend._hub, Gone(0, "it is done")
+    hub, gone = backend._hub, ProcessLost(0, "it is done")
     results = collect_results(backend)
 
     def drain(*_, **__):

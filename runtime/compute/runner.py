@@ -1,0 +1,183 @@
+"""Computes jobs on the worker's side, in batches where that is faster."""
+
+import math
+import time
+from collections.abc import Callable, Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.algorithms.compression import Message
+from offbeat.core.tensors import fetch, finite, is_tensor, joined, keep_freed
+from offbeat.runtime.compute import moments
+from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.compute.moments import LOST, STAMP
+from offbeat.workers.tasks.contract import Task, guarded
+from offbeat.workers.work.batching import may_batch
+from offbeat.workers.work.compressed import SENT, Compressed
+from offbeat.workers.work.contract import Gradient, Kept, Work, hears, updated
+
+LARGE_MODEL_BYTES = 2**20  # models of this size are computed one at a time
+MAX_BATCH_BYTES = 2**22  # of the models in one batched call
+# Multiplies both limits on a GPU or a thread pool, where one model does not use all cores.
+PARALLEL_BATCH_FACTOR = 2**6
+
+
+class Runner:
+    """Computes jobs in a worker process, and holds its workers' state between jobs.
+
+    Args:
+        task: Supplies the gradients.
+        work: The local update rule.
+    """
+
+    def __init__(self, task: Task, work: Work) -> None:
+        keep_freed()
+        self.task = guarded(task)
+        self.work = work
+        self._states: dict[int, Kept] = {}  # by worker, on the task's device
+        self._previous_moments: dict[int, Kept] = {}  # by worker, from before its last job
+        self._on_device = self.task.apart
+        self._moment_names = moments.list_moment_names(work)
+        self._may_batch = may_batch(task) and may_batch(work)
+
+    def compute(self, jobs: Sequence[Job]) -> list[Job]:
+        """Fill in the results of ``jobs`` and return them."""
+        is_large = jobs[0].x.nbytes >= LARGE_MODEL_BYTES
+        repeats_worker = len({job.worker for job in jobs}) < len(jobs)
+        must_be_ordered = repeats_worker and type(self.work) is not Gradient
+        if self._may_batch and not is_large and not must_be_ordered:
+            self._compute_batch(list(jobs))
+        else:
+            for job in jobs:
+                self._compute_batch([job])
+        return list(jobs)
+
+    def _compute_batch(self, jobs: list[Job]) -> None:
+        began_s = time.perf_counter()
+        states = [self._find_state(job) for job in jobs]
+        local_names = self._moment_names if STAMP in states[0] else ()  # never sent to the server
+        if local_names:
+            for job, state in zip(jobs, states, strict=True):
+                previous = {name: state[name] for name in (STAMP, *local_names)}
+                self._previous_moments[job.worker] = previous
+
+        # Work on copies, so that a job that raises changes nothing.
+        batch_state = {}
+        for name in states[0]:
+            if name == SENT and len(states) == 1:  # it is replaced, never modified
+                batch_state[name] = states[0][name]
+            else:
+                batch_state[name] = joined([state[name] for state in states])
+        losses, updates, message = compute_results(
+            self.task, self.work, jobs, batch_state, self._on_device
+        )
+        payloads = fetch(updates) if message is None else message.encode()
+
+        if local_names:
+            batch_state[STAMP] = moments.draw_stamps(len(jobs))
+        returned = {
+            name: fetch(rows)
+            for name, rows in batch_state.items()
+            if name not in (SENT, *local_names)
+        }
+        if local_names:
+            batch_state[LOST] = np.zeros_like(batch_state[LOST])  # report a loss only once
+        spent_s = (time.perf_counter() - began_s) / len(jobs)
+        for index, (job, loss) in enumerate(zip(jobs, losses, strict=True)):
+            if batch_state:
+                self._states[job.worker] = select_row(batch_state, index)
+            job.answered(loss, payloads[index], select_row(returned, index), spent_s)
+
+    def _find_state(self, job: Job) -> Kept:
+        """Return the state that ``job`` starts from: the server's, the stored one or a new one."""
+        if job.kept is None and job.worker in self._states:
+            return self._states[job.worker]
+        state = self.work.keep(1, job.x) if job.kept is None else job.kept
+        if STAMP in state:
+            state = self._add_moments(job, state)
+        if not self._on_device:
+            return state
+        to_move = {name for name, row in state.items() if row.ndim > 1 and not is_tensor(row)}
+        if isinstance(self.work, Compressed) and not self.work.there(self.task):
+            to_move -= {SENT}
+        return {
+            name: self.task.load(row) if name in to_move else row for name, row in state.items()
+        }
+
+    def _add_moments(self, job: Job, state: Kept) -> Kept:
+        """Add the stored moments that match the stamp in ``state``, or else initial ones."""
+        stamp = state[STAMP].item()
+        lost = False
+        for table in (self._states, self._previous_moments):
+            stored = table.get(job.worker, {})
+            if STAMP in stored and stored[STAMP].item() == stamp:
+                break
+        else:
+            lost = stamp != 0
+            stored = self.work.keep(1, job.x) | {STAMP: np.zeros(1, np.int64)}
+        found = {name: stored[name] for name in (STAMP, *self._moment_names)}
+        return state | found | {LOST: np.array([lost], np.int64)}
+
+
+def select_row(state: Kept, index: int) -> Kept:
+    """Return views ``[1, ...]`` of one worker's row in ``state``."""
+    return {name: rows[index : index + 1] for name, rows in state.items()}
+
+
+def stack_server_inputs(
+    jobs: Sequence[Job], work: Work, d: int, to_device: Callable[[NDArray], NDArray]
+) -> Kept:
+    """Return the jobs' server inputs as rows ``[k, ...]``, with zeros for missing ones."""
+    stacked: Kept = {}
+    for name, shape in hears(work, d).items():
+        zeros = np.zeros(shape, jobs[0].x.dtype)
+        rows = np.array([(job.note or {}).get(name, zeros) for job in jobs])
+        stacked[name] = to_device(rows) if shape else rows  # scalars stay on the host
+    return stacked
+
+
+def compute_results(
+    task: Task, work: Work, jobs: Sequence[Job], state: Kept, on_device: bool = False
+) -> tuple[list[float], NDArray, Message | None]:
+    """Compute k jobs in one call.
+
+    Args:
+        task: Supplies the gradients.
+        work: The local update rule.
+        jobs: The jobs.
+        state: Their workers' state ``[k, ...]``. It is updated to the state after the jobs.
+        on_device: Whether to move the models to the task's device and leave the updates there.
+
+    Returns:
+        The losses, NaN for results that are not finite; the updates ``[k, d]``; and their
+        compressed message if the work compresses.
+    """
+    x = np.array([job.x for job in jobs]) if len(jobs) > 1 else jobs[0].x[None]
+    if on_device:
+        x = task.load(x)
+    shards = np.array([job.shard for job in jobs])
+    draws = np.array([job.draw for job in jobs])
+    message = None
+    if type(work) is Gradient:
+        losses, updates = task.gradient(x, shards, draws)
+    else:
+        steps = np.array([job.steps for job in jobs])
+        to_device = task.load if on_device else np.asarray
+        rows = state | stack_server_inputs(jobs, work, task.dim, to_device)
+        if isinstance(work, Compressed):
+            losses, updates, message = work.coded(task, x, shards, draws, steps, rows)
+        else:
+            losses, updates = updated(work, task, x, shards, draws, steps, rows)
+        for name in state:
+            state[name] = rows[name]
+    return mark_non_finite(losses, updates), updates, message
+
+
+def mark_non_finite(losses: NDArray, updates: NDArray) -> list[float]:
+    """Return ``losses [k]`` with NaN wherever the loss or the update ``[d]`` is not finite."""
+    values = losses.tolist()
+    if not (math.isfinite(sum(values)) and finite(updates)):
+        is_finite = np.isfinite(fetch(updates)).all(axis=1) & np.isfinite(values)
+        values = np.where(is_finite, values, np.nan).tolist()
+    return values

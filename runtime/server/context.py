@@ -1,0 +1,248 @@
+"""The ``server`` object that a parameter-server algorithm receives in its hooks."""
+
+import math
+import operator
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from offbeat.algorithms.attacks import Attackers
+from offbeat.algorithms.server import Update
+from offbeat.algorithms.server.neurons import NeuronLayout
+from offbeat.core.errors import ConfigError
+from offbeat.core.randomness import rng
+from offbeat.runtime.compute.jobs import JobOptions, ServerInputs, select_model_part
+from offbeat.runtime.run.records import Records
+from offbeat.runtime.server.scheduler import JobScheduler
+from offbeat.workers.layout import find_embeddings, is_network
+from offbeat.workers.work.configured import innermost
+from offbeat.workers.work.contract import Gradient, LocalSteps
+
+MAX_SCHEDULED_STEPS = 2**40  # a learning-rate schedule counts as finished beyond this
+MAX_WARMUP_STEPS = 10**5  # searched for a schedule's peak
+
+
+class ServerState:
+    """Holds the model and forwards assignments to the job scheduler.
+
+    It implements the protocol ``offbeat.extend.Server``, which documents every member. The model is
+    read-only and is replaced at each step, because outstanding jobs refer to earlier versions.
+
+    Args:
+        x: The initial model ``[d]``.
+        scheduler: Receives the jobs and timers.
+        records: Supplies the workers' measured speeds.
+        seed: The run's seed.
+    """
+
+    __slots__ = (
+        "_embeddings",
+        "_scheduler",
+        "_seed",
+        "_sends_model_parts",
+        "attackers",
+        "cancel",
+        "carry",
+        "n",
+        "regions",
+        "shards",
+        "speed",
+        "step",
+        "steps",
+        "x",
+    )
+
+    def __init__(self, x: NDArray, scheduler: JobScheduler, records: Records, seed: int) -> None:
+        x.flags.writeable = False
+        self.x = x
+        self.step = 0
+        self.n = scheduler.n
+        self.shards = scheduler.task.workers
+        self.steps = scheduler.work.steps
+        self.regions = scheduler.regions
+        self.cancel = scheduler.cancel
+        self.carry = scheduler.transfer_model
+        self.speed = records.speed
+        self.attackers: Attackers | None = None
+        self._seed = seed
+        self._scheduler = scheduler
+        self._sends_model_parts = hasattr(scheduler.work, "reads")
+        self._embeddings: list[bool] | None = None
+
+    @property
+    def outstanding(self) -> int:
+        """The number of jobs that are assigned and have not arrived."""
+        return self._scheduler.outstanding
+
+    def apply(self, delta: NDArray) -> None:
+        """Take the step ``x - delta``."""
+        x = np.subtract(self.x, delta, dtype=self.x.dtype)  # delta may be double precision
+        x.setflags(write=False)
+        self.x = x
+        self.step += 1
+
+    def replace(self, x: NDArray) -> None:
+        """Take a step to a copy of ``x``."""
+        x = np.array(x, self.x.dtype)
+        x.setflags(write=False)
+        self.x = x
+        self.step += 1
+
+    def assign(self, worker: int, like: Update | None = None, **options: Any) -> None:
+        """Assign ``worker`` a job on the current model, or on the model of the update ``like``."""
+        if worker.__class__ is not int or not 0 <= worker < self.n:
+            worker = operator.index(worker)  # accepts NumPy integers
+            if not 0 <= worker < self.n:
+                raise ConfigError(
+                    f"the method assigned worker {worker}, but the workers are 0..{self.n - 1}"
+                )
+        if options or self._sends_model_parts:
+            self._assign_with_options(worker, like, **options)
+        elif like is None:
+            self._scheduler.assign(worker, self.x, self.step)
+        else:
+            self._scheduler.assign(worker, like.x, like.step)
+
+    def _assign_with_options(
+        self,
+        worker: int,
+        like: Update | None,
+        *,
+        steps: int | None = None,
+        shard: int | None = None,
+        at: NDArray | None = None,
+        since_s: float | None = None,
+        note: Mapping[str, ArrayLike] | None = None,
+    ) -> None:
+        steps = None if steps is None else operator.index(steps)
+        shard = None if shard is None else operator.index(shard)
+        if steps is not None and steps < 1:
+            raise ConfigError(f"the method assigned {steps} local steps; a job needs at least one")
+        work = self._scheduler.work
+        if (steps or 1) > 1 and work.steps == 1 and type(innermost(work)) is Gradient:
+            raise ConfigError(
+                f"the method assigned {steps} local steps to workers that compute one gradient per "
+                'job. Set work = "local-steps(adamw, steps=50)", for example.'
+            )
+        if shard is not None and not 0 <= shard < self.shards:
+            raise ConfigError(
+                f"the method assigned shard {shard}, but the shards are 0..{self.shards - 1}"
+            )
+        x = self.x if like is None else like.x
+        step = self.step if like is None else like.step
+        if at is not None:
+            x = np.asarray(at, self.x.dtype)
+        inputs = self._validate_inputs(note)
+        task = self._scheduler.task
+        x = select_model_part(work, task, x, worker if shard is None else shard, inputs)
+        x.flags.writeable = False
+        self._scheduler.assign(worker, x, step, JobOptions(steps, shard, since_s, inputs))
+
+    def tell(self, worker: int, note: Mapping[str, ArrayLike]) -> None:
+        """Send ``worker`` the server inputs ``note`` with its next job."""
+        inputs = self._validate_inputs(note) or {}
+        self._scheduler.store.queue_inputs(operator.index(worker), inputs)
+
+    def _validate_inputs(self, inputs: Mapping[str, ArrayLike] | None) -> ServerInputs | None:
+        """Return copies of ``inputs``, after checking their names and shapes against the work."""
+        if inputs is None:
+            return None
+        spec = self._scheduler.work.spec
+        shapes = self._scheduler.store.input_shapes
+        arrays = {}
+        for name, value in inputs.items():
+            arrays[name] = np.array(value, self.x.dtype)
+            if name not in shapes:
+                raise ConfigError(
+                    f'the method sends the input "{name}", which {spec} does not accept'
+                )
+            if arrays[name].shape != shapes[name]:
+                raise ConfigError(
+                    f'the method sends the input "{name}" with shape {list(arrays[name].shape)}, '
+                    f"but {spec} expects {list(shapes[name])}"
+                )
+        return arrays
+
+    def after(self, seconds: float, token: int = 0) -> None:
+        """Have the algorithm's ``timer`` hook called with ``token`` in ``seconds``."""
+        if seconds < math.inf:
+            self._scheduler.set_timer(max(0.0, seconds), token)
+
+    def loss(self, x: NDArray, shard: int) -> float:
+        """Return the loss of ``x`` on all data of ``shard``."""
+        losses, _ = self._scheduler.task.full(x[None], np.array([shard]))
+        return float(losses[0])
+
+    def answers(self, got: dict[int, NDArray]) -> dict[int, NDArray]:
+        """Return a round's updates by worker, with those of Byzantine workers replaced."""
+        return got if self.attackers is None else self.attackers.answer(self, got)
+
+    @property
+    def sizes(self) -> NDArray:
+        """The number of samples in each shard."""
+        return np.asarray(self._scheduler.task.sizes)
+
+    @property
+    def tensors(self) -> list[slice]:
+        """The position of each of the model's tensors in ``x``."""
+        return list(self._scheduler.task.parts.values())
+
+    @property
+    def embeddings(self) -> list[bool]:
+        """For each tensor, whether it is an embedding."""
+        if self._embeddings is None:
+            self._embeddings = find_embeddings(self._scheduler.task)
+        return self._embeddings
+
+    @property
+    def neuron_layout(self) -> NeuronLayout | None:
+        """The neurons of the model, if the work trains subnetworks."""
+        return getattr(innermost(self._scheduler.work), "neuron_layout", None)
+
+    @property
+    def is_network(self) -> bool:
+        """Whether the model is a neural network."""
+        return is_network(self._scheduler.task)
+
+    @property
+    def smoothness(self) -> float | None:
+        """The task's smoothness constant, if it has one."""
+        return getattr(self._scheduler.task, "smoothness", None)
+
+    @property
+    def paths(self) -> Sequence[Sequence[slice]]:
+        """For each shard, the parts of ``x`` that it trains."""
+        return self._scheduler.task.paths or [[slice(0, self.x.size)]] * self.shards
+
+    def rate(self, position: int) -> float:
+        """Return the inner learning rate at local step ``position``, or its peak during warm-up."""
+        work = innermost(self._scheduler.work)
+        if not isinstance(work, LocalSteps):
+            raise ConfigError(f"{work.spec} has no learning-rate schedule. Use local-steps.")
+        position = max(position, work.warmup)
+        if work.lr_schedule is not None:
+            if position > MAX_SCHEDULED_STEPS:  # a torch scheduler does not expose its end
+                return 0.0
+            last = position + MAX_WARMUP_STEPS
+            while position < last and work.rate(position + 1, 0) > work.rate(position, 0):
+                position += 1
+        return work.rate(position, 0)
+
+    def rng(self, purpose: str, index: int = 0) -> np.random.Generator:
+        """Return the random stream that the run's seed, ``purpose`` and ``index`` determine."""
+        return rng(self._seed, purpose, 0, index)
+
+
+class ScheduledServerState(ServerState):
+    """A server whose every step is multiplied by the factor of a learning-rate schedule."""
+
+    __slots__ = ("lr_factor",)
+    lr_factor: Callable[[], float]
+
+    def apply(self, delta: NDArray) -> None:
+        super().apply(self.lr_factor() * delta)
+
+    def replace(self, x: NDArray) -> None:
+        super().replace(self.x + self.lr_factor() * (x - self.x))
