@@ -112,7 +112,7 @@ class Courier(Worker):
         with self._changed:
             return not self.spoke.pending
 
-    def answer(self, job: Job) -> None:
+    def send_result(self, job: Job) -> None:
         """Have ``job`` taken to the server; its result is not to be changed before it is there."""
         # The loop's first model travels as it is, and so does what is not finite.
         if self._compressor is not None and job.steps and finite(job.payload):

@@ -148,12 +148,12 @@ class Island(Source):
     def delivered(self) -> bool:
         return self._inner is not None and self._inner.delivered
 
-    def answer(self, job: Job) -> None:
+    def send_result(self, job: Job) -> None:
         """See ``Source``; its loss is the mean of what the processes say."""
         losses = [loss for loss in self._bond.heard(job.loss) if loss is not None]
         if self._inner is not None:
             job.loss = sum(losses) / len(losses) if losses else None
-            self._inner.answer(job)
+            self._inner.send_result(job)
         self._job = None  # and its model, once it is sent
 
     def abandon(self, error: BaseException) -> None:

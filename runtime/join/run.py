@@ -186,7 +186,7 @@ class Run:
         else:
             job.constants = self._flat.encode_constants()
         spent_s = time.perf_counter() - self._began_s
-        self._source.answer(job.answered(loss, moved, spent_s=spent_s))
+        self._source.send_result(job.answered(loss, moved, spent_s=spent_s))
 
     def _next(self) -> None:
         """Begin the next job, once it is here."""

@@ -75,7 +75,7 @@ def test_what_was_on_its_way_cannot_be_changed_later():
     """A window's workers would begin again as if at its last result."""
     method = "async-local-sgd(grace_s=5.0, charged=false)"
     options = {"work": WORKS["local-sgd"], "stop": {"steps": 8}}
-    with pytest.raises(offbeat.ConfigError, match="cannot count as begun before now"):
+    with pytest.raises(offbeat.ConfigError, match="cannot be backdated"):
         offbeat.run(TASK, method, "3 [1.0, 1.0, 9.0] links=direct(latency_s=0.1)", **options)
 
 

@@ -7,7 +7,7 @@ import torch
 import offbeat
 from offbeat import ConfigError
 from offbeat.algorithms.server import Algorithm
-from offbeat.runtime.compute import backend
+from offbeat.runtime.compute import in_process
 from offbeat.runtime.run.records import column
 from offbeat.workers.tasks import Quadratic, logistic, mlp, quadratic
 from offbeat.workers.work.contract import INNERS, WORK, orthogonal
@@ -228,8 +228,8 @@ def test_what_is_computed_ahead_leaves_no_trace_if_it_is_dropped(on_outage, monk
     )
     runs, sizes, once = [], [], task.gradient
     task.gradient = lambda x, w, d: sizes.append(len(x)) or once(x, w, d)
-    for alone in (backend.LARGE_MODEL_BYTES, 0):
-        monkeypatch.setattr(backend, "LARGE_MODEL_BYTES", alone)
+    for alone in (in_process.LARGE_MODEL_BYTES, 0):
+        monkeypatch.setattr(in_process, "LARGE_MODEL_BYTES", alone)
         sizes.append(0)
         runs.append(offbeat.run(task, Restless(), fleet, work=ADAMW, stop={"seconds": 100}))
         assert (max(sizes[sizes.index(0) :]) > 1) == (alone > 0)

@@ -17,7 +17,7 @@ from servers import METHODS, N, make
 import offbeat
 from offbeat.algorithms.compression import decode
 from offbeat.core import tensors
-from offbeat.runtime.compute import backend
+from offbeat.runtime.compute import in_process
 from offbeat.runtime.compute.jobs import Job, select_model_part
 from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq.worker import Worker
@@ -335,7 +335,7 @@ def test_language_models_in_one_call_are_what_they_are_one_by_one(name):
 
 @pytest.mark.parametrize(("name", "most"), [("cpu", 1), ("cpu:0", 20)])
 def test_a_device_computes_larger_models_together(monkeypatch, name, most):
-    monkeypatch.setattr(backend, "LARGE_MODEL_BYTES", 100)
+    monkeypatch.setattr(in_process, "LARGE_MODEL_BYTES", 100)
     task, sizes = tables(name, 20), []
     computed = task._computed
     monkeypatch.setattr(

@@ -14,7 +14,7 @@ from offbeat import ConfigError
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression.contract import HEADER
 from offbeat.algorithms.gossip import Gossip
-from offbeat.runtime.compute import backend
+from offbeat.runtime.compute import in_process
 from offbeat.workers.tasks.convnets import build_resnet
 
 
@@ -262,7 +262,7 @@ def test_state_that_work_replaces_is_kept_for_large_models_too(monkeypatch):
     """They are computed one by one, on views of the workers' state."""
     options = {"task": "logistic(iris, partition=sorted)", "fleet": 3, "stop": {"steps": 4}}
     together = offbeat.run(algorithm="scaffold(steps=3)", **options)
-    monkeypatch.setattr(backend, "LARGE_MODEL_BYTES", 1)
+    monkeypatch.setattr(in_process, "LARGE_MODEL_BYTES", 1)
     np.testing.assert_array_equal(
         offbeat.run(algorithm="scaffold(steps=3)", **options).x, together.x
     )
