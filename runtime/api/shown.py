@@ -59,7 +59,7 @@ class ProgressBar:
             disable=not self._console.is_terminal,
         )
 
-    def __enter__(self) -> "Bar":
+    def __enter__(self) -> "ProgressBar":
         return self
 
     def __call__(self, fraction: float, note: str = "") -> None:
