@@ -33,7 +33,7 @@ from offbeat.algorithms.gossip import Gossip, beer, motef
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.gossip.stacked import Broadcast, RoundGraph
-from offbeat.runtime.gossip.synchronous import Rounds
+from offbeat.runtime.gossip.synchronous import SynchronousLoop
 from offbeat.runtime.run.records import Records
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.tasks import LeastSquares, Quadratic, Task
@@ -328,7 +328,7 @@ class PlainSum(Broadcast):
         return self.total - self.known
 
 
-class Plain(Rounds):
+class Plain(SynchronousLoop):
     """Rounds with plain sums, wrong as soon as weights change."""
 
     def _wire(self, name: str, seed: int) -> PlainSum:
@@ -345,13 +345,13 @@ def changing(quick: bool) -> list[Row]:
         "BEER": beer(lr=lr, gamma=0.2, compressor="topk(4)"),
         "MoTEF": motef(lr=lr, gamma=0.2, lam=0.2, compressor="topk(4)"),
     }
-    kinds: dict[str, tuple[type[Rounds], str]] = {
-        "link copies": (Rounds, "links"),
-        "global copies": (Rounds, "global"),
+    kinds: dict[str, tuple[type[SynchronousLoop], str]] = {
+        "link copies": (SynchronousLoop, "links"),
+        "global copies": (SynchronousLoop, "global"),
         "plain sum": (Plain, "links"),
     }
 
-    def error(method: Gossip, graph: str, kind: type[Rounds], replicas: str) -> float:
+    def error(method: Gossip, graph: str, kind: type[SynchronousLoop], replicas: str) -> float:
         fleet = offbeat.Fleet(workers=8)
         experiment = Experiment(
             task=task,

@@ -29,7 +29,7 @@ from scipy import sparse
 from offbeat.algorithms.gossip import Gossip, beer, choco, dsgd, motef
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.gossip.synchronous import Rounds
+from offbeat.runtime.gossip.synchronous import SynchronousLoop
 from offbeat.runtime.run.records import Records
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import Fleet
@@ -94,7 +94,7 @@ def bare(name: str, w: sparse.csr_array, task: Quadratic) -> Iterator[NDArray]:
         yield x
 
 
-def engine(name: str, graph: str, c: NDArray) -> Rounds:
+def engine(name: str, graph: str, c: NDArray) -> SynchronousLoop:
     n = len(c)
     fleet, topology = Fleet(workers=n), TOPOLOGIES.parse(GRAPHS[graph], n=n)
     experiment = Experiment(
@@ -105,10 +105,10 @@ def engine(name: str, graph: str, c: NDArray) -> Rounds:
         stop=Stop(steps=10**9),
         evaluate=Evaluate(steps=10**9),
     )
-    return Rounds(experiment, Records(fleet, None, trace=False))
+    return SynchronousLoop(experiment, Records(fleet, None, trace=False))
 
 
-def forward(run: Rounds, rounds: int) -> None:
+def forward(run: SynchronousLoop, rounds: int) -> None:
     """So many rounds, as a run without evaluations does them."""
     run.stop = Stop(steps=run.round + rounds)
     run._loop()

@@ -1,4 +1,4 @@
-"""What to build extensions with: methods, tasks, compressors, topologies, engines of one's own.
+"""Base classes and registries for custom methods, tasks, compressors, topologies and engines.
 
 >>> from offbeat.extend import ALGORITHMS, Algorithm, Positive
 >>> class Mine(Algorithm):
@@ -38,9 +38,22 @@ from offbeat.core.registry import (
     Share,
     Spec,
 )
-from offbeat.runtime.compute.backend import ComputeBackend
+from offbeat.runtime.compute.backend import ComputeBackend, JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.experiment.engines import ENGINES, Engine
+from offbeat.runtime.compute.runner import Runner
+from offbeat.runtime.experiment.engines import ENGINES, Engine, LoopHooks
+from offbeat.runtime.gossip.backend import GossipBackend
+from offbeat.runtime.gossip.driver import GossipDriver
+from offbeat.runtime.gossip.messages import (
+    Begin,
+    Command,
+    Envelope,
+    NodeReport,
+    Notify,
+    Query,
+    Transmitted,
+)
+from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.workers.fleet.availability import AVAILABILITY, Availability
 from offbeat.workers.fleet.links import LINKS, Links, Route
@@ -63,30 +76,44 @@ __all__ = [
     "WORK",
     "Algorithm",
     "Availability",
+    "Begin",
     "Capabilities",
     "Channel",
     "Clock",
+    "Command",
     "Compressor",
     "ComputeBackend",
     "Count",
     "Engine",
+    "Envelope",
     "File",
     "Finite",
     "Fraction",
     "Gossip",
+    "GossipBackend",
+    "GossipDriver",
     "Inner",
     "Job",
+    "JobFailed",
     "Law",
     "Links",
+    "LoopHooks",
     "Message",
     "Natural",
     "Node",
+    "NodeLoop",
+    "NodeReport",
     "NonNegative",
+    "Notify",
     "Positive",
     "Probe",
+    "ProcessLost",
+    "ProcessReady",
+    "Query",
     "Reads",
     "Registry",
     "Route",
+    "Runner",
     "Seed",
     "Server",
     "Share",
@@ -94,6 +121,7 @@ __all__ = [
     "Streams",
     "Task",
     "Topology",
+    "Transmitted",
     "Update",
     "Work",
     "rng",

@@ -43,7 +43,13 @@ from offbeat.runtime.formats.checkpoints import upgrade_checkpoint
 from offbeat.runtime.formats.corrections import describe_replay, describe_resume, find_corrections
 from offbeat.runtime.formats.originals import ORIGINALS
 from offbeat.runtime.formats.settings import stamp_settings, upgrade_settings
-from offbeat.runtime.gossip.replayed import Replayed, ReplayStalled, of_peers, peers, read_inputs
+from offbeat.runtime.gossip.replayed import (
+    ReplayLoop,
+    ReplayStalled,
+    find_peer_folders,
+    read_inputs,
+    read_peer_inputs,
+)
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.callbacks import Callback, Callbacks
 from offbeat.runtime.run.folders import begun, check_same, check_trace, check_whole, keep_old_files
@@ -321,7 +327,7 @@ def replay(folder: str | Path, **objects: Unpack[Objects]) -> Result:
 
 def explain_replay(folder: Path) -> str | None:
     """Return why a replay of the run in ``folder`` may differ from it, or None if it must not."""
-    first = (peers(folder) or [folder])[0]
+    first = (find_peer_folders(folder) or [folder])[0]
     path = first / "experiment.toml"
     if not (path.exists() and checkpoint.exist(first / "checkpoint")):
         return None
@@ -332,16 +338,16 @@ def explain_replay(folder: Path) -> str | None:
 
 def read_revision(folder: Path) -> int:
     """Return the revision that a run, or the first of several peers, started with."""
-    revision: int = checkpointed((peers(folder) or [folder])[0])["revision"]
+    revision: int = checkpointed((find_peer_folders(folder) or [folder])[0])["revision"]
     return revision
 
 
 def _replay(folder: Path, objects: Objects) -> Result:
-    if parts := peers(folder):
+    if parts := find_peer_folders(folder):
         experiment = load_experiment(parts[0], **objects)
-        inputs = of_peers(parts, experiment.fleet.workers)[0]
+        inputs = read_peer_inputs(parts, experiment.fleet.workers)[0]
         return _finish(
-            Replayed(experiment, inputs, Records(experiment.fleet, None, seed=experiment.seed))
+            ReplayLoop(experiment, inputs, Records(experiment.fleet, None, seed=experiment.seed))
         )
     experiment = load_experiment(folder, **objects)
     if not checkpoint.exist(folder / "checkpoint"):
@@ -355,7 +361,7 @@ def _replay(folder: Path, objects: Objects) -> Result:
         length = state["records"]["lengths"]["trace.jsonl"]
         inputs = read_inputs(folder / "trace.jsonl", length)
         return _finish(
-            Replayed(experiment, inputs, Records(experiment.fleet, None, seed=experiment.seed))
+            ReplayLoop(experiment, inputs, Records(experiment.fleet, None, seed=experiment.seed))
         )
     path = folder / "trace.jsonl"
     rows = read_trace(path)[: state["records"]["flushed"]]
@@ -370,9 +376,9 @@ def _replay(folder: Path, objects: Objects) -> Result:
 
 def recorded(folder: Path) -> NDArray:
     """The model that a run in ``folder`` reached; see ``replay``."""
-    if parts := peers(folder):
+    if parts := find_peer_folders(folder):
         n = load_experiment(parts[0]).fleet.workers
-        models: NDArray = of_peers(parts, n)[1].mean(axis=0)
+        models: NDArray = read_peer_inputs(parts, n)[1].mean(axis=0)
         return models
     model: NDArray = checkpointed(folder)["x"]
     return model

@@ -12,12 +12,13 @@ from offbeat.core.logs import tell
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.experiment.engines import Engine, LoopHooks, Ray, Virtual, Zmq
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.asynchronous import Pairs
-from offbeat.runtime.gossip.driver import Carrier, GossipDriver
-from offbeat.runtime.gossip.node.make import gossip_node
+from offbeat.runtime.gossip.asynchronous import AsynchronousLoop
+from offbeat.runtime.gossip.backend import GossipBackend
+from offbeat.runtime.gossip.driver import GossipDriver
+from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.replayed import RecordedClock
-from offbeat.runtime.gossip.synchronous import Rounds
-from offbeat.runtime.gossip.vectorized.planned import planned
+from offbeat.runtime.gossip.synchronous import SynchronousLoop
+from offbeat.runtime.gossip.vectorized.planned import build_asynchronous_loop
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.folders import keep_old_files
 from offbeat.runtime.run.loop import Loop, Save
@@ -121,8 +122,8 @@ def _build_loop(
     """Return a loop whose jobs ``backend`` computes, or this process if it is None."""
     if isinstance(experiment.algorithm, Gossip):
         if experiment.asynchronous:
-            return planned(experiment, records, backend, **hooks)
-        return Rounds(experiment, records, backend, **hooks)
+            return build_asynchronous_loop(experiment, records, backend, **hooks)
+        return SynchronousLoop(experiment, records, backend, **hooks)
     has_links = experiment.fleet.links is not None
     if experiment.real and backend is not None:
         live_class = LinkedLiveScheduler if has_links else LiveScheduler
@@ -134,7 +135,11 @@ def _build_loop(
 def _build_replay(experiment: Experiment, records: Records, trace: Trace) -> Loop:
     if not isinstance(experiment.algorithm, Gossip):
         return ServerLoop(experiment, ReplayScheduler(experiment, trace), records)
-    replay = Pairs(experiment, records) if experiment.asynchronous else Rounds(experiment, records)
+    replay = (
+        AsynchronousLoop(experiment, records)
+        if experiment.asynchronous
+        else SynchronousLoop(experiment, records)
+    )
     replay.timing.clock = RecordedClock(trace.rows)
     return replay
 
@@ -153,9 +158,9 @@ def _start_backend(experiment: Experiment, folder: Path | None) -> ComputeBacken
     return backend
 
 
-def _start_gossip_backend(experiment: Experiment, folder: Path | None) -> Carrier | None:
+def _start_gossip_backend(experiment: Experiment, folder: Path | None) -> GossipBackend | None:
     """Return the backend that hosts the live nodes, or None if the engine has none."""
-    gossip_node(experiment, 0)  # rejects settings that need the virtual clock, before any start
+    make_node(experiment, 0)  # rejects settings that need the virtual clock, before any start
     if not hasattr(experiment.engine, "gossip_backend"):  # it need not derive from ``Engine``
         return None
     return experiment.engine.gossip_backend(experiment, folder)

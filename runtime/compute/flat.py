@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from copy import deepcopy
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -79,7 +80,9 @@ def match_parameters(layout: Shapes, module: nn.Module) -> dict[str, str]:
     return {name: full[matched] for name, matched in zip(dict(layout), wanted, strict=True)}
 
 
-def load_into_module(task: Task, x: NDArray, module: nn.Module | None = None) -> nn.Module:
+def load_into_module(
+    task: Task | SimpleNamespace, x: NDArray, module: nn.Module | None = None
+) -> nn.Module:
     """Load the flat model ``x [d]`` into ``module``, or into a copy of the task's, and return it.
 
     Raises:

@@ -1,4 +1,4 @@
-"""A gossip run: all nodes stacked, events under a virtual clock, or live nodes with a driver."""
+"""Gossip runs: simulated under the virtual clock, or live in processes that a driver watches."""
 
 from offbeat.core.deprecation import old_private_names
 

@@ -1,195 +1,153 @@
-"""A gossip run under a real clock, watched by a driver that is in no message's way.
+"""The loop of a gossip run under the real clock.
 
-The driver collects the trace and the models that are to be evaluated, has all nodes come to rest
-for a checkpoint, and takes note of processes that are gone and replaced.  How it reaches the
-processes, a carrier knows.
+The nodes exchange messages directly, so the driver is on no message's path. It collects the
+trace and the models to evaluate, pauses all nodes for a checkpoint, and has failed processes
+replaced. It reaches the processes through a ``GossipBackend``.
 """
 
 import math
 import time
-from abc import ABC, abstractmethod
 from array import array
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from logging import WARNING
 from operator import itemgetter
-from typing import Any
+from typing import Any, Literal, NamedTuple, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.logs import Reminder, tell
-from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
+from offbeat.runtime.compute.backend import ProcessLost
 from offbeat.runtime.experiment.checks import called
+from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.gossip.backend import GossipBackend, States
 from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
-from offbeat.runtime.gossip.node.make import gossip_node
-from offbeat.runtime.gossip.node_loop import NodeReport
-from offbeat.runtime.run.loop_model import LoopModel
+from offbeat.runtime.gossip.messages import Begin, NodeReport, Notify, Query, Transmitted
+from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.run.records import ROWS_HELD, Records
 from offbeat.workers.fleet.traffic import Traffic
 
-LOOK_S = 0.1  # seconds after which a wait is interrupted for signals and checkpoints
-SILENT_S = 600.0  # without a word of a process that is waited for
-REMIND_S = 60.0  # between two sentences that say what is waited for
-
-Command = tuple[Any, ...]
-"""The name of a method of ``NodeLoop`` ("begin", "tell", "ask", "through"), and its arguments."""
+POLL_S = 0.1  # a wait is interrupted this often, to handle signals and checkpoints
+MAX_SILENCE_S = 600.0  # of a process that the driver is waiting for
+REMIND_S = 60.0  # between log messages about a long wait
 
 Snapshot = tuple[float, NDArray, NDArray | None]
 """A node's time, model ``[d]`` and buffers."""
 
-States = Mapping[int, dict[str, Any]]
-"""Node -> what it answered when it was asked for its state."""
+
+class CompletedRound(NamedTuple):
+    """A past round that all nodes have finished, while it is being evaluated."""
+
+    number: int
+    time_s: float
+    jobs: int  # in all rounds up to it
+    models: NDArray
+    buffers: NDArray | None
 
 
-class Carrier(ABC):
-    """Processes that have the nodes of a run, numbered from 0; each has a ``NodeLoop``.
+class ProcessStatus(Enum):
+    """The life cycle of a process."""
 
-    It hands on commands, and brings what they report.  What follows from that is the driver's
-    business.  How envelopes get from node to node, neither of them knows.
-    """
-
-    nodes: Sequence[list[int]]
-    """The nodes of each process."""
-
-    loop_model: LoopModel | None = None
-    """What it keeps up to date, if the nodes are users' training loops."""
-
-    @abstractmethod
-    def start(self, states: States | None, incarnations: Sequence[int]) -> None:
-        """Begin all processes, and wait until they are there.
-
-        Args:
-            states: where their nodes stand; None: at the beginning of the run.
-            incarnations: how often each process was replaced before.
-
-        Raises:
-            ComputeError: they do not start.
-        """
-
-    @abstractmethod
-    def send(self, process: int, *commands: Command) -> None:
-        """Have a process that is there do ``commands``, in their order; does not block."""
-
-    @abstractmethod
-    def poll(
-        self, timeout_s: float
-    ) -> Sequence[tuple[int, NodeReport | ProcessLost | ProcessReady]]:
-        """What came of which process, waiting for at most so long where nothing has.
-
-        A process that is ``ProcessLost`` reports nothing until it is ``ProcessReady``, and was told to begin.
-
-        Raises:
-            ComputeError: the run cannot go on.
-        """
-
-    def replace(self, process: int, incarnation: int, why: str) -> None:  # noqa: B027
-        """Begin another in place of one that is gone, unless that happens by itself.
-
-        Its nodes join the others.
-
-        Raises:
-            ComputeError: it was replaced too often.
-        """
-
-    @abstractmethod
-    def close(self) -> None:
-        """End all processes; may be called twice."""
-
-
-class Standing(Enum):
-    """How far a process is."""
-
-    ABSENT = auto()  # it is gone, or not there yet
-    BEGINS = auto()  # it is there, and was told to begin
-    HERE = auto()  # it reports
+    ABSENT = auto()  # lost, or not started yet
+    STARTING = auto()  # reachable, and was sent ``Begin``
+    RUNNING = auto()  # reporting
 
 
 class Slot:
-    """A process's place, and what is known of its nodes."""
+    """What the driver knows about one process and its replacements."""
 
     def __init__(self, process: int, nodes: list[int]) -> None:
-        self.process, self.nodes = process, nodes
-        self.standing, self.lost = Standing.ABSENT, False  # is it one that is replaced?
-        self.replaced = 0
-        self.limits = 0  # that were set since its process began
+        self.process = process
+        self.nodes = nodes
+        self.status = ProcessStatus.ABSENT
+        self.lost = False  # whether it is being replaced
+        self.replaced = 0  # how many times
+        self.limits = 0  # round limits sent to the current process
         self.report = NodeReport()  # the last one
-        self.heard_s = -math.inf  # when it came
+        self.reported_s = -math.inf
         self.answers: dict[int, Any] = {}
 
     @property
-    def here(self) -> bool:
-        """Whether its nodes are there."""
-        return self.standing is Standing.HERE
+    def is_running(self) -> bool:
+        """Whether its nodes have started."""
+        return self.status is ProcessStatus.RUNNING
 
 
 class GossipDriver(GossipLoop):
-    """See the module.
+    """Runs a gossip experiment whose nodes live in other processes, under the real clock.
 
     Args:
-        experiment, records, around: see ``Loop``.
-        carrier: of the processes that have its nodes; closed with this.
+        experiment: The run's settings.
+        backend: Hosts the nodes. It is closed with the driver.
+        records: Receives the trace and the metrics.
+        **hooks: Callbacks for checkpoints and progress.
     """
 
+    # These attribute names are checkpoint keys.
     _STATE = (*GossipLoop._STATE, "restarts", "_jobs")
 
     def __init__(
-        self, experiment: Experiment, carrier: Carrier, records: Records, **around: Any
+        self,
+        experiment: Experiment,
+        backend: GossipBackend,
+        records: Records,
+        **hooks: Unpack[LoopHooks],
     ) -> None:
-        super().__init__(experiment, records, **around)
-        self._carrier = carrier
-        self._slots = [Slot(process, nodes) for process, nodes in enumerate(carrier.nodes)]
-        self._bears = gossip_node(experiment, 0).bears
-        self._limit = 0.0  # of rounds the nodes may begin
-        self._rounds: dict[int, int] = {}  # of the nodes that are there
-        self._counts: dict[tuple[int, int], dict[str, int]] = {}  # slot, replaced -> what it counts
-        self._before: Counter[str] = Counter()  # counted before a resume
-        self._rows: list[tuple[float, ...]] = []  # that may not be the oldest yet
-        self._ends = array("d")  # when gradients were told, for the ages of asynchronous ones
+        super().__init__(experiment, records, **hooks)
+        self._backend = backend
+        self._slots = [Slot(process, nodes) for process, nodes in enumerate(backend.nodes)]
+        self._tolerates_failures = make_node(experiment, 0).tolerates_failures
+        self.restarts = 0
+        self._limit = 0.0  # nodes may begin rounds below it
+        self._rounds: dict[int, int] = {}  # completed, by running node
+        self._counts: dict[tuple[int, int], dict[str, int]] = {}  # by process and incarnation
+        self._counts_before_resume: Counter[str] = Counter()
+        self._rows: list[tuple[float, ...]] = []  # held back while older ones may still come
+        self._arrival_times = array("d")  # of all gradients, to compute their staleness
         self._snapshots: dict[int, dict[int, Snapshot]] = {}  # by round and node
-        self._jobs: Counter[int] = Counter()  # round -> jobs done in it; -1: in all before
-        # A round that is complete: its number, time, jobs up to then, models and buffers.
-        self._shown: tuple[int, float, int, NDArray, NDArray | None] | None = None
-        self._last: NDArray | None = None  # ``[n, d]``, the models that were asked for last
-        self._last_buffers: NDArray | None = None  # and their buffers
-        self._questions = self.restarts = 0
-        self._zero_s = 0.0  # of the monotonic clock, when the run began
+        self._jobs: Counter[int] = Counter()  # by round; -1 stands for all evaluated rounds
+        self._evaluating: CompletedRound | None = None
+        self._last_models: NDArray | None = None  # ``[n, d]``, from the last query
+        self._last_buffers: NDArray | None = None
+        self._questions = 0
+        self._zero_s = 0.0  # the monotonic clock at the start of the run
+        self._paused_at_s: float | None = None
         links = experiment.fleet.links
-        self._traffic = Traffic([] if links is None else links.capacity)  # where it is shared
-        self._sent: list[tuple[int, int, int, int, float]] = []  # that is not on its way yet
-        self._frozen_s: float | None = None  # the time, while the nodes rest
+        self._traffic = Traffic([] if links is None else links.capacity)
+        self._sent: list[tuple[int, int, int, int, float]] = []  # not yet in ``_traffic``
 
     # -- The run -------------------------------------------------------------------------------
 
     @property
     def step(self) -> int:
-        """Rounds done: by all, or asynchronously gradients told a node."""
-        if self._shown is not None:
-            return self._shown[0]
+        """Rounds that all nodes have completed or, if asynchronous, gradients per node."""
+        if self._evaluating is not None:
+            return self._evaluating.number
         if self.experiment.asynchronous:
             return self.records.arrivals // self.n
         return min(self._rounds.values(), default=0)
 
     @property
     def time_s(self) -> float:
-        """Real seconds so far, in those of the fleet."""
-        if self._shown is not None:
-            return self._shown[1]
-        return self._clock_s() if self._frozen_s is None else self._frozen_s
+        """Wall time so far, in the fleet's time scale."""
+        if self._evaluating is not None:
+            return self._evaluating.time_s
+        return self._clock_s() if self._paused_at_s is None else self._paused_at_s
 
     @property
     def gradients(self) -> int:
-        jobs = self.records.arrivals if self._shown is None else self._shown[2]
+        jobs = self.records.arrivals if self._evaluating is None else self._evaluating.jobs
         return jobs * self.work.steps
 
     @property
     def x(self) -> NDArray:
-        assert self._last is not None
-        return self._last.mean(axis=0)
+        assert self._last_models is not None
+        return self._last_models.mean(axis=0)
 
     def facts(self) -> dict[str, Any]:
         counts = self.counts()
@@ -197,116 +155,119 @@ class GossipDriver(GossipLoop):
         return super().facts() | {"restarts": self.restarts, "joined": counts["joined"]} | links
 
     def counts(self) -> Counter[str]:
-        return sum(map(Counter, self._counts.values()), Counter(self._before))
+        return sum(map(Counter, self._counts.values()), Counter(self._counts_before_resume))
 
     def _clock_s(self) -> float:
         return (time.monotonic() - self._zero_s) / self.experiment.pace
 
     def close(self) -> None:
-        self._carrier.close()
+        self._backend.close()
 
     def _start(self) -> None:
         self._launch(None, 0.0)
 
     def _launch(self, states: States | None, now_s: float) -> None:
-        """Have all nodes stand where the run begins."""
-        self._carrier.start(states, [slot.replaced for slot in self._slots])
+        """Start all processes and wait until their nodes are ready and paused."""
+        self._backend.start(states, [slot.replaced for slot in self._slots])
         self._zero_s = time.monotonic() - now_s * self.experiment.pace
         for slot in self._slots:
-            self._there(slot)
-        self._rest()
+            self._on_process_ready(slot)
+        self._pause()
 
     def _loop(self) -> str:
-        self._frozen_s = None
-        self._go()
+        self._paused_at_s = None
+        self._unpause()
         while True:
-            self._listen(LOOK_S)
+            self._poll(POLL_S)
             self._evaluate()
             reason = self._reached()
             if reason is None and time.monotonic() >= self._alarm_s:
                 reason = self._alarm()
             if reason is not None:
-                self._rest()
+                self._pause()
                 self._evaluate()
                 return reason
 
     def _evaluate(self) -> None:
-        """Look at what is due: at rounds that all have done, or at the models as they are."""
+        """Make the evaluations that are due, on completed rounds or on the current models."""
         if not self.experiment.asynchronous:
             while self._rounds and self._next_step <= self.step:
                 k = int(self._next_step)
                 models = self._snapshots.pop(k, {})
-                if not models:  # all joined later
+                if not models:  # all running nodes joined after that round
                     self._next_step += self.evaluate.steps or math.inf
                     continue
                 time_s = max(at_s for at_s, *_ in models.values())
                 jobs = sum(self._jobs.pop(done) for done in list(self._jobs) if done < k)
-                self._jobs[-1] = jobs  # of all rounds before
-                self._shown = k, time_s, jobs, *_stack_snapshots(models)
+                self._jobs[-1] = jobs
+                self._evaluating = CompletedRound(k, time_s, jobs, *_stack_snapshots(models))
                 self._look()
-                self._shown = None
+                self._evaluating = None
         elif self.step >= self._next_step:
             self._look()
         if self.time_s >= self._next_s or self.gradients >= self._next_gradients:
             self._look()
 
     def models(self) -> NDArray:
-        if self._shown is not None:
-            return self._shown[3]
-        return self._stacked(self._ask("model"))
+        if self._evaluating is not None:
+            return self._evaluating.models
+        return self._remember_models(self._query("model"))
 
     def node_buffers(self) -> NDArray | None:
-        return self._last_buffers if self._shown is None else self._shown[4]
+        return self._last_buffers if self._evaluating is None else self._evaluating.buffers
 
-    def _stacked(self, models: dict[int, Snapshot]) -> NDArray:
-        self._last, self._last_buffers = _stack_snapshots(models)
-        return self._last
+    def _remember_models(self, models: dict[int, Snapshot]) -> NDArray:
+        self._last_models, self._last_buffers = _stack_snapshots(models)
+        return self._last_models
 
     def _sound(self) -> bool:
-        return True  # nodes refuse what is not finite
+        return True  # nodes reject values that are not finite
 
-    # -- What processes say --------------------------------------------------------------------
+    # -- Reports ---------------------------------------------------------------------------------
 
-    def _listen(self, timeout_s: float) -> None:
-        """Wait for reports so long at most, and take all that are there."""
-        through_s = (self._traffic.next_s - self._clock_s()) * self.experiment.pace
-        timeout_s = min(timeout_s, max(0.0, through_s))
-        for process, event in self._carrier.poll(timeout_s):
+    def _poll(self, timeout_s: float) -> None:
+        """Process all available reports, waiting at most ``timeout_s`` for the first."""
+        next_transmission_s = (self._traffic.next_s - self._clock_s()) * self.experiment.pace
+        timeout_s = min(timeout_s, max(0.0, next_transmission_s))
+        for process, event in self._backend.poll(timeout_s):
             slot = self._slots[process]
             if isinstance(event, NodeReport):
-                self._take(slot, event)
+                self._on_report(slot, event)
             elif isinstance(event, ProcessLost):
-                self._lose(slot, event.why)
+                self._on_process_lost(slot, event.why)
             else:
-                self._there(slot)
-        self._pass_on()
-        self._arrive(min((s.report.now_s for s in self._slots if s.here), default=0.0))
+                self._on_process_ready(slot)
+        self._simulate_links()
+        running = [slot for slot in self._slots if slot.is_running]
+        self._record_arrivals(min((slot.report.now_s for slot in running), default=0.0))
 
-    def _pass_on(self) -> None:
-        """What nodes sent shares the fleet's links, and goes on once these are through with it."""
-        links, traffic = self.experiment.fleet.links, self._traffic
+    def _simulate_links(self) -> None:
+        """Put newly sent messages on the simulated shared links, and release finished ones."""
+        links = self.experiment.fleet.links
         if links is None:
             return
-        for i, to, serial, nbytes, at_s in sorted(self._sent, key=itemgetter(-1)):
-            self._carry(at_s)
-            route = links.route(i, to)
-            traffic.send(at_s, i, (i, to, serial), nbytes, route.bandwidth, route.shared)
+        for sender, receiver, serial, nbytes, sent_s in sorted(self._sent, key=itemgetter(-1)):
+            self._release_transmitted(sent_s)
+            route = links.route(sender, receiver)
+            key = (sender, receiver, serial)
+            self._traffic.send(sent_s, sender, key, nbytes, route.bandwidth, route.shared)
         self._sent.clear()
-        self._carry(self._clock_s())
+        self._release_transmitted(self._clock_s())
 
-    def _carry(self, until_s: float) -> None:
+    def _release_transmitted(self, until_s: float) -> None:
         while (now_s := self._traffic.next_s) <= until_s:
-            for i, *message in self._traffic.through():
-                (slot,) = (slot for slot in self._slots if i in slot.nodes)
-                self._carrier.send(slot.process, ("through", i, *message, now_s))
+            for sender, receiver, serial in self._traffic.through():
+                (slot,) = (slot for slot in self._slots if sender in slot.nodes)
+                self._backend.send(slot.process, Transmitted(sender, receiver, serial, now_s))
 
-    def _take(self, slot: Slot, report: NodeReport) -> None:
+    def _on_report(self, slot: Slot, report: NodeReport) -> None:
         report.check()
         if not report.began:
             return
-        if not slot.here:
-            self._begun(slot)
-        slot.report, slot.heard_s = report, time.monotonic()
+        if not slot.is_running:
+            self._on_nodes_started(slot)
+        slot.report = report
+        slot.reported_s = time.monotonic()
         slot.answers |= report.answers
         for loss in report.losses:
             self.experiment.task.report(loss)
@@ -322,168 +283,190 @@ class GossipDriver(GossipLoop):
         if report.inputs and self.experiment.record.trace:
             self.records.note({"inputs": report.inputs})
 
-    def _there(self, slot: Slot) -> None:
-        """A process is there: its nodes begin, or join the others."""
-        slot.standing = Standing.BEGINS
-        self._carrier.send(slot.process, ("begin", self._clock_s()))
+    def _on_process_ready(self, slot: Slot) -> None:
+        """Start the nodes of a process that has become reachable."""
+        slot.status = ProcessStatus.STARTING
+        self._backend.send(slot.process, Begin(self._clock_s()))
 
-    def _begun(self, slot: Slot) -> None:
-        """Its nodes are there: they are to go as far as all may."""
-        slot.standing, slot.limits = Standing.HERE, 0
-        self._extend(self._limit, slot)
+    def _on_nodes_started(self, slot: Slot) -> None:
+        """Send the current round limit to a process whose nodes have started."""
+        slot.status = ProcessStatus.RUNNING
+        slot.limits = 0
+        self._set_limit(self._limit, slot)
         if slot.lost:
             slot.lost = False
             self.restarts += 1
             for i in slot.nodes:
                 self.records.event({"event": "back", "worker": i}, self._clock_s())
 
-    def _lose(self, slot: Slot, why: str) -> None:
-        """A process is dead: another is begun, if the run can go on meanwhile."""
-        now_s, first = self._clock_s(), slot.nodes[0]
-        if slot.here:
+    def _on_process_lost(self, slot: Slot, why: str) -> None:
+        """Have a lost process replaced; raise ComputeError if the run cannot continue."""
+        now_s = self._clock_s()
+        first = slot.nodes[0]
+        if slot.is_running:
             for i in slot.nodes:
                 self.records.event({"event": "gone", "worker": i, "why": why}, now_s)
                 self._rounds.pop(i, None)
-        slot.standing, slot.lost = Standing.ABSENT, True
+        slot.status = ProcessStatus.ABSENT
+        slot.lost = True
         self._sent = [message for message in self._sent if message[0] not in slot.nodes]
         for i in slot.nodes:
             for key, *_ in list(self._traffic.lines.get(i, ())):
                 self._traffic.drop(now_s, i, key)
-        if not self._bears:
+        if not self._tolerates_failures:
             name = called(self.experiment.algorithm)
             raise ComputeError(
-                f"node {first} is gone ({why}), and {name} cannot go on without it here; resume "
-                "the run from its last checkpoint"
+                f"node {first} failed ({why}), and {name} cannot continue without it on this "
+                "graph. Resume the run from its last checkpoint."
             )
-        joined = self._rounds.keys()  # who is there and has yet to join has no model
-        if all(s.lost or (s.here and joined.isdisjoint(s.nodes)) for s in self._slots):
+        with_model = self._rounds.keys()  # a node that is still rejoining has none
+        if all(
+            other.lost or (other.is_running and with_model.isdisjoint(other.nodes))
+            for other in self._slots
+        ):
             raise ComputeError(
-                f"all nodes that had the run's model are gone, the last with node {first} ({why}); "
-                "resume the run from its last checkpoint"
+                f"all nodes that had the run's model have failed, most recently node {first} "
+                f"({why}). Resume the run from its last checkpoint."
             )
         slot.replaced += 1
         slot.report = NodeReport()
-        self._carrier.replace(slot.process, slot.replaced, why)
+        self._backend.replace(slot.process, slot.replaced, why)
 
-    def _ask(self, subject: str) -> dict[int, Any]:
-        """Node -> its "model" or "state"; of a process that is gone, its nodes do not answer."""
+    def _query(self, subject: Literal["model", "state"]) -> dict[int, Any]:
+        """Return each node's snapshot or state. The nodes of a lost process are left out."""
         self._questions += 1
         question = self._questions
-        asked = [(slot, slot.replaced) for slot in self._slots if slot.here]
+        asked = [(slot, slot.replaced) for slot in self._slots if slot.is_running]
         for slot, _ in asked:
-            self._carrier.send(slot.process, ("ask", question, subject))
-        self._await(
+            self._backend.send(slot.process, Query(question, subject))
+        self._wait_until(
             lambda: all(question in s.answers or s.replaced != times for s, times in asked),
             "answer",
         )
         return {i: x for slot, _ in asked for i, x in slot.answers.pop(question, {}).items()}
 
-    def _arrive(self, until_s: float) -> None:
-        """Arrivals up to then, which no older can follow, enter the records in order of time."""
+    def _record_arrivals(self, until_s: float) -> None:
+        """Record, in time order, the arrivals up to ``until_s``; no earlier one can follow."""
         self._rows.sort()
         count = bisect_right(self._rows, (until_s,))
         for row in self._rows[:count]:
             if self.experiment.asynchronous:
                 time_s, i, number, _, _, start_s, end_s = row
-                read = bisect_right(self._ends, start_s)
-                row = time_s, i, number, read, len(self._ends), start_s, end_s
-                self._ends.append(time_s)
+                read = bisect_right(self._arrival_times, start_s)
+                row = time_s, i, number, read, len(self._arrival_times), start_s, end_s
+                self._arrival_times.append(time_s)
             self.records.rows.append(row)
         del self._rows[:count]
         if len(self.records.rows) >= ROWS_HELD:
             self.records.flush()
 
-    def _await(self, done: Callable[[], bool], purpose: str) -> None:
-        """Wait for as long as jobs take, and their processes say that they are there."""
+    def _wait_until(self, done: Callable[[], bool], purpose: str) -> None:
+        """Wait until ``done()``, however long jobs take, while all processes keep reporting."""
         began_s, reminder = time.monotonic(), Reminder(REMIND_S, REMIND_S)
         while not done():
             now_s = time.monotonic()
             for slot in self._slots:
-                if now_s - max(began_s, slot.heard_s) > SILENT_S:
+                if now_s - max(began_s, slot.reported_s) > MAX_SILENCE_S:
                     raise ComputeError(
-                        f"node {slot.nodes[0]} did not {purpose}: its process said nothing for "
-                        f"{SILENT_S:.0f} s; resume the run from its last checkpoint"
+                        f"node {slot.nodes[0]} did not {purpose}: its process has been silent for "
+                        f"{MAX_SILENCE_S:.0f} s. Resume the run from its last checkpoint."
                     )
             if reminder.due(now_s):
-                text = f"waiting for jobs at hand, after which the nodes {purpose}"
+                text = f"waiting for the nodes to finish their current jobs and {purpose}"
                 tell("waiting", text, WARNING, here=[])
-            self._listen(LOOK_S)
+            self._poll(POLL_S)
 
-    def _extend(self, limit: float, *slots: Slot) -> None:
-        """Have the nodes of ``slots``, or all, begin rounds below ``limit``."""
+    def _set_limit(self, limit: float, *slots: Slot) -> None:
+        """Allow the nodes of ``slots``, or of all, to begin rounds below ``limit``."""
         self._limit = limit
         for slot in slots or self._slots:
-            if slot.here:
-                self._carrier.send(slot.process, ("tell", "extend", limit))
+            if slot.is_running:
+                self._backend.send(slot.process, Notify("extend", limit))
                 slot.limits += 1
 
-    def _go(self) -> None:
+    def _unpause(self) -> None:
         synchronous = not self.experiment.asynchronous
-        self._extend(self.stop.steps if synchronous and self.stop.steps else math.inf)
+        self._set_limit(self.stop.steps if synchronous and self.stop.steps else math.inf)
 
-    def _rest(self) -> None:
-        """Have all nodes stand between rounds, in the same one, with nothing under way."""
-        limit, slots, asynchronous = 0, self._slots, self.experiment.asynchronous
-        before: list[int] = []
-        while True:
-            self._extend(limit)
-            self._await(
-                lambda: (
-                    all(s.here and s.report.limits == s.limits for s in slots)
-                    and (all(s.report.rests for s in slots) or self._reached_most() > self._limit)
-                ),
-                "come to rest",
+    def _pause(self) -> None:
+        """Stop all nodes between the same two rounds, with no message or job in progress."""
+        slots = self._slots
+
+        def all_paused() -> bool:
+            return all(slot.report.rests for slot in slots)
+
+        def has_settled() -> bool:
+            acknowledged = all(
+                slot.is_running and slot.report.limits == slot.limits for slot in slots
             )
-            if all(s.report.rests for s in slots):
-                self._arrive(math.inf)
-                # Who rests may be offered an exchange by who does not yet, and say so later.  Once
-                # all have rested nobody offers one: who then says again that it rests, does.
-                now = [s.replaced for s in slots]
-                if now == before if asynchronous else len(set(self._rounds.values())) == 1:
-                    self._frozen_s = self._clock_s()
-                    return
-                before = now
-            limit = self._reached_most()  # who has begun a round needs the others in it
+            return acknowledged and (all_paused() or self._highest_round_begun() > self._limit)
 
-    def _reached_most(self) -> int:
+        limit = 0
+        previous_incarnations: list[int] = []
+        while True:
+            self._set_limit(limit)
+            self._wait_until(has_settled, "pause")
+            if all_paused():
+                self._record_arrivals(math.inf)
+                incarnations = [slot.replaced for slot in slots]
+                if self.experiment.asynchronous:
+                    # A paused node may be offered an exchange by one that has not paused yet. Once
+                    # all have paused nobody offers one, so a second confirmation is final.
+                    is_final = incarnations == previous_incarnations
+                else:
+                    is_final = len(set(self._rounds.values())) == 1
+                if is_final:
+                    self._paused_at_s = self._clock_s()
+                    return
+                previous_incarnations = incarnations
+            limit = (
+                self._highest_round_begun()
+            )  # a node that has begun a round needs the others in it
+
+    def _highest_round_begun(self) -> int:
         return 0 if self.experiment.asynchronous else max(s.report.reached for s in self._slots)
 
     # -- Checkpoints ---------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
-        """See ``Loop``; the nodes come to rest for it, and go on."""
-        if going := self._frozen_s is None:
-            self._rest()
-        while len(models := self._ask("model")) + len(states := self._ask("state")) < 2 * self.n:
-            self._rest()  # a process has died: until its nodes are there again
-        self._stacked(models)
+        """Return the run's state. The nodes are paused for it, and then continue."""
+        was_running = self._paused_at_s is None
+        if was_running:
+            self._pause()
+        while True:
+            models = self._query("model")
+            states = self._query("state")
+            if len(models) == len(states) == self.n:
+                break
+            self._pause()  # a process died, so wait for its replacement
+        self._remember_models(models)
         state = super().state() | {
             "time_s": self.time_s,
             "nodes": [states[i] for i in range(self.n)],
             "totals": dict(self.counts()),
             "replaced": [slot.replaced for slot in self._slots],
         }
-        if going:
-            self._frozen_s = None
-            self._go()
+        if was_running:
+            self._paused_at_s = None
+            self._unpause()
         return state
 
     def restore(self, state: Mapping[str, Any]) -> None:
         super().restore(state)
         self._jobs = Counter(self._jobs)
-        self._ends.extend([-math.inf] * self.records.arrivals)
-        before = state["replaced"]
-        if len(before) != len(self._slots):
-            if any(before):  # a node is known as that of its process
+        self._arrival_times.extend([-math.inf] * self.records.arrivals)
+        incarnations = state["replaced"]
+        if len(incarnations) != len(self._slots):
+            if any(incarnations):  # a node's incarnation is that of its process
                 raise ConfigError(
-                    f"its nodes were in {len(before)} processes, of which some were replaced, and "
-                    f"are to be in {len(self._slots)}; resume it with as many as it had"
+                    f"the run had {len(incarnations)} processes and some were replaced, so it "
+                    f"cannot resume with {len(self._slots)}. Use the same number as before."
                 )
-            before = [0] * len(self._slots)
-        for slot, replaced in zip(self._slots, before, strict=True):
-            slot.replaced = replaced
-        kept = sum((Counter(node["node"]["counts"]) for node in state["nodes"]), Counter())
-        self._before = Counter(state["totals"]) - kept
+            incarnations = [0] * len(self._slots)
+        for slot, incarnation in zip(self._slots, incarnations, strict=True):
+            slot.replaced = incarnation
+        in_nodes = sum((Counter(node["node"]["counts"]) for node in state["nodes"]), Counter())
+        self._counts_before_resume = Counter(state["totals"]) - in_nodes
         self._launch(dict(enumerate(state["nodes"])), state["time_s"])
 
 

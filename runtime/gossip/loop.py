@@ -1,9 +1,9 @@
-"""What runs of gossip methods share: who counts, what is measured, and the virtual clock's loop."""
+"""Base classes of gossip loops: the metrics of all runs, and the loop of the virtual clock."""
 
 import math
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,6 +12,7 @@ from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.remote_gradients import RemoteWork
 from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment import metrics
+from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.run.loop import Loop
@@ -19,23 +20,32 @@ from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.tasks.torch.scope import EvaluationScope, use_scope
 from offbeat.workers.work.batching import update_jobs
-from offbeat.workers.work.contract import Kept, Work
+from offbeat.workers.work.contract import Kept
 
-COUNTS = ("bytes", "messages", "messages_lost")  # of all nodes
-CHUNK = 2**20  # numbers looked at together where all nodes' models are measured
+COUNTS = ("bytes", "messages", "messages_lost")  # summed over all nodes
+CHUNK_SIZE = 2**20  # numbers processed at a time when distances between models are measured
 
 
 class GossipLoop(Loop):
-    """One run of a gossip method, whoever has its nodes; see ``Loop``."""
+    """One run of a gossip method, wherever its nodes are.
 
-    def __init__(self, experiment: Experiment, records: Records, **around: Any) -> None:
-        super().__init__(experiment, records, **around)
-        self.n, self.work = experiment.fleet.workers, experiment.work
-        self.lost_s = 0.0  # that nodes spent on gradients that they lost
+    Args:
+        experiment: The run's settings.
+        records: Receives the trace and the metrics.
+        **hooks: Callbacks for checkpoints and progress.
+    """
+
+    def __init__(
+        self, experiment: Experiment, records: Records, **hooks: Unpack[LoopHooks]
+    ) -> None:
+        super().__init__(experiment, records, **hooks)
+        self.n = experiment.fleet.workers
+        self.work = experiment.work
+        self.lost_s = 0.0  # spent on gradients that were lost to outages
 
     @abstractmethod
     def models(self) -> NDArray:
-        """``[n, d]``, of all nodes."""
+        """Return the models of all nodes, ``[n, d]``."""
 
     def node_buffers(self) -> NDArray | None:
         """Return the buffers ``[n, size]`` that go with the last ``models``, or None."""
@@ -43,7 +53,8 @@ class GossipLoop(Loop):
 
     @property
     def buffers(self) -> NDArray | None:
-        layout, rows = self.task.buffer_layout, self.node_buffers()
+        layout = self.task.buffer_layout
+        rows = self.node_buffers()
         if layout is None or rows is None:
             return None
         weights = self.task.worker_weights if len(rows) == self.n else None
@@ -51,7 +62,7 @@ class GossipLoop(Loop):
 
     @abstractmethod
     def counts(self) -> Mapping[str, int]:
-        """What all nodes sent; a message is all channels' over one link."""
+        """Return the nodes' total counters. One message holds all channels for one link."""
 
     @property
     def x(self) -> NDArray:
@@ -60,14 +71,14 @@ class GossipLoop(Loop):
 
     @property
     def gradients(self) -> int:
-        """Gradients of all nodes: as many a job as it has local steps."""
+        """Gradients of all nodes, counting each local step."""
         return self.records.arrivals * self.work.steps
 
     def facts(self) -> dict[str, Any]:
         return {key: self.counts()[key] for key in COUNTS}
 
     def _measured(self) -> dict[str, float]:
-        models = self.models()  # of live nodes, before all that came until then is counted
+        models = self.models()  # first, because querying live nodes also records arrivals
         mean = models.mean(axis=0)
         scope = self._scope(mean, self.buffers)
         row = self._row() | self._measure_models(models, mean, scope)
@@ -76,7 +87,9 @@ class GossipLoop(Loop):
         counts = self.counts()
         row |= {"bytes": counts["bytes"]}
         row |= {"bytes_edge": counts["bytes"] / max(counts["messages"], 1)}
-        row |= self._ages() | {"busy": self.records.busy(self.time_s, self._under_way())}
+        row |= self._measure_staleness() | {
+            "busy": self.records.busy(self.time_s, self._in_progress_s())
+        }
         row |= self.records.goodput(self.time_s, self.lost_s)
         return self.evaluations.defer_grad_norm(row, mean, scope)
 
@@ -96,36 +109,40 @@ class GossipLoop(Loop):
             with use_scope(scope._replace(buffers=own, grad_norm=False, **changes)):
                 return self._evaluated(models[node])
 
-        apart = distances2(models, mean)
+        distances = squared_distances(models, mean)
         with use_scope(scope):
             row: dict[str, Any] = dict(self._evaluated(mean))
         if "loss" in row:  # training loops may not have reported any yet
-            farthest = int(apart.argmax())
-            alike = (models[farthest] == mean).all()
-            row["loss_worst"] = (row if alike else evaluate_node(farthest, test_samples=0))["loss"]
-        row["consensus"] = math.sqrt(float(apart.mean()))
+            farthest = int(distances.argmax())
+            if (models[farthest] == mean).all():
+                row["loss_worst"] = row["loss"]
+            else:
+                row["loss_worst"] = evaluate_node(farthest, test_samples=0)["loss"]
+        row["consensus"] = math.sqrt(float(distances.mean()))
         if self.records.nodes:
             nodes = [evaluate_node(node) for node in range(len(models))]
             row["node_loss"] = [node["loss"] for node in nodes]
             row |= summarise_nodes(nodes, self.task.better)
         return row
 
-    def _ages(self) -> dict[str, float]:
-        """How old what nodes read was."""
+    def _measure_staleness(self) -> dict[str, float]:
+        """Return the metrics of staleness."""
         return self.records.staleness()
 
-    def _under_way(self) -> list[float]:
-        """Seconds spent on jobs that are not done."""
+    def _in_progress_s(self) -> list[float]:
+        """Return the seconds spent on unfinished jobs."""
         return []
 
 
-class VirtualGossip(GossipLoop):
-    """One run under the virtual clock, an event or a round at a time.
+class VirtualGossipLoop(GossipLoop):
+    """A gossip run under the virtual clock, which advances by events or by rounds.
 
     Args:
-        experiment, records, around: see ``Loop``.
-        backend: who computes gradients; None: this process.
-        initial: ``[n, d]``, where the nodes start; None: all at the task's initial point.
+        experiment: The run's settings.
+        records: Receives the trace and the metrics.
+        backend: Computes the gradients; None computes them in this process.
+        initial: The nodes' starting models ``[n, d]``; None uses the task's initial model.
+        **hooks: Callbacks for checkpoints and progress.
     """
 
     def __init__(
@@ -134,14 +151,17 @@ class VirtualGossip(GossipLoop):
         records: Records,
         backend: ComputeBackend | None = None,
         initial: NDArray | None = None,
-        **around: Any,
+        **hooks: Unpack[LoopHooks],
     ) -> None:
-        super().__init__(experiment, records, **around)
-        e, self._backend, self._initial = experiment, backend, initial
-        self.work: Work = e.work if backend is None else RemoteWork(e.work, backend)
-        self.network = Network(e)
-        self.method, self.fleet = self.network.method, e.fleet
-        self.timing = e.fleet.timing(e.seed, 0)
+        super().__init__(experiment, records, **hooks)
+        self._backend = backend
+        self._initial = initial
+        if backend is not None:
+            self.work = RemoteWork(experiment.work, backend)
+        self.network = Network(experiment)
+        self.method = self.network.method
+        self.fleet = experiment.fleet
+        self.timing = self.fleet.timing(experiment.seed, 0)
 
     @abstractmethod
     def _worker_state(self) -> Kept:
@@ -160,23 +180,23 @@ class VirtualGossip(GossipLoop):
         if self._backend is not None:
             self._backend.close()
 
-    def _answers(
+    def _compute_at_points(
         self, points: tuple[NDArray, ...], node: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> Iterator[tuple[NDArray, NDArray]]:
-        """Losses and gradients at each of ``points``, of k nodes ``[k, d]``.
+        """Yield the losses and gradients of k nodes at each of ``points``, each ``[k, d]``.
 
-        All start from what the nodes keep; ``kept [k, ...]`` becomes what the first leaves.
+        All points start from the same worker state. Only the first updates ``kept [k, ...]``.
         """
-        first = [{name: held.copy() for name, held in kept.items()} for _ in points[1:]]
-        for x, mine in zip(points, [kept, *first], strict=True):
-            yield update_jobs(self.work, self.task, x, node, draw, steps, mine)
+        copies = [{name: rows.copy() for name, rows in kept.items()} for _ in points[1:]]
+        for x, state in zip(points, [kept, *copies], strict=True):
+            yield update_jobs(self.work, self.task, x, node, draw, steps, state)
 
     @abstractmethod
     def _advance(self) -> bool:
-        """The next event or round; False if there is none."""
+        """Process the next events or round; return False if nothing is left to happen."""
 
     def _proceed(self) -> bool:
-        """Events up to the first after which something may be due; False if there is none."""
+        """Like ``_advance``, but a fast path may go on until an evaluation or the end is due."""
         return self._advance()
 
     def _loop(self) -> str:
@@ -185,7 +205,7 @@ class VirtualGossip(GossipLoop):
             if reason := self._reached():
                 return reason
             before = now
-            while now == before:  # nothing else is looked at below
+            while now == before:  # only time and gradients can make an evaluation due
                 if not self._proceed():
                     return "idle"
                 now = self.time_s, self.gradients
@@ -193,9 +213,10 @@ class VirtualGossip(GossipLoop):
                 return reason
 
 
-def stack_buffers(buffers: list[Any]) -> NDArray | None:
+def stack_buffers(buffers: list[NDArray | None]) -> NDArray | None:
     """Return the nodes' buffers as ``[n, size]``; None if the task has none."""
-    return None if not buffers or buffers[0] is None else np.stack(buffers)
+    rows = [row for row in buffers if row is not None]
+    return np.stack(rows) if rows else None
 
 
 def summarise_nodes(nodes: list[dict[str, float]], better: Mapping[str, str]) -> dict[str, float]:
@@ -212,8 +233,8 @@ def summarise_nodes(nodes: list[dict[str, float]], better: Mapping[str, str]) ->
     return summary
 
 
-def distances2(models: NDArray, mean: NDArray) -> NDArray:
-    """``[n]`` squared distances of ``models [n, d]`` from ``mean [d]``, in little memory."""
-    rows = max(1, CHUNK // len(mean))
+def squared_distances(models: NDArray, mean: NDArray) -> NDArray:
+    """Return the squared distances ``[n]`` of ``models [n, d]`` from ``mean``, in small chunks."""
+    rows = max(1, CHUNK_SIZE // len(mean))
     pieces = (models[at : at + rows] - mean for at in range(0, len(models), rows))
     return np.concatenate([np.vecdot(piece, piece) for piece in pieces]).astype(float)

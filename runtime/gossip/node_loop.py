@@ -1,8 +1,9 @@
-"""Gossip nodes of one process: what comes in is queued, and one thread does all the rest.
+"""Runs the gossip nodes of one process.
 
-The thread takes the mail, computes, keeps the nodes' emulated times by holding back what is done
-too soon (it goes on with other things meanwhile), and notes what there is to report.  While it
-sleeps, a thread that brings mail may do its work: one thread at a time does, under ``_turns``.
+Inputs are queued, and one thread handles messages, computes gradients and collects the report.
+It emulates speeds and links by holding back results that are ready too early, and does other
+work meanwhile. While it sleeps, a thread that delivers messages may do its work; ``_turn_lock``
+ensures that only one thread does at a time.
 """
 
 import heapq
@@ -13,444 +14,446 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any
 
-from numpy.typing import NDArray
-
-from offbeat.core import errors
-from offbeat.core.errors import ComputeError, OffbeatError, PeerError
+from offbeat.algorithms.gossip import Points
+from offbeat.core.errors import OffbeatError, PeerError
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.node.channels import Item
+from offbeat.runtime.gossip.messages import Begin, Command, Envelope, NodeReport, Notify, Query
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
-from offbeat.runtime.gossip.node.make import gossip_node
+from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.runtime.gossip.node.node import GossipNode
 
-AGAIN_S = 5.0  # real seconds without a new round after which messages are repeated
-MOST_MAIL = 256  # parcels handled before the thread computes again
-MOST_WAIT_S = 1.0  # of the thread for mail
-# Of a thread that brings mail, before it leaves the rest to the own one: what is told the nodes
-# meanwhile, and brought, waits behind it.
-MOST_TURNS, MOST_TURNS_S = 4, 0.005
+RETRANSMIT_S = 5.0  # wall time without progress after which a node repeats its messages
+MAX_EVENTS_PER_TURN = 256  # handled before the next gradient is computed
+MAX_SLEEP_S = 1.0
+# Limits on the work that a delivering thread does, since later deliveries wait behind it.
+MAX_BORROWED_TURNS = 4
+MAX_BORROWED_S = 0.005
 
-Input = list[Any]
-"""What a node was given, for a replay: a name and what came with it."""
-
-
-class Envelope(NamedTuple):
-    """A message on its way; ``serial`` numbers what ``frm`` sent to ``to``."""
-
-    to: int
-    frm: int
-    incarnation: int
-    serial: int
-    kind: str
-    number: int
-    items: tuple[Item, ...]
-    again: bool = False  # of no use while what was sent before is still on its way
-
-
-class NodeReport:
-    """What happened since the last report; ``rounds`` and ``counts`` are totals."""
-
-    def __init__(self) -> None:
-        self.rows: list[tuple[float, ...]] = []  # of the trace
-        # Round, node, time, model ``[d]``, buffers.
-        self.models: list[tuple[int, int, float, NDArray, NDArray | None]] = []
-        self.losses: list[float] = []  # of loops, that nobody else can say
-        self.loop_buffers: dict[int, dict[str, NDArray]] = {}  # of loops, the latest by node
-        self.inputs: dict[int, list[Input]] = {}
-        # Onto links that are shared: from, to, serial, bytes, when; a driver says what is through.
-        self.sent: list[tuple[int, int, int, int, float]] = []
-        self.answers: dict[int, Any] = {}  # to what was asked
-        self.rounds: dict[int, int] = {}
-        self.counts: dict[int, dict[str, int]] = {}
-        self.now_s = 0.0
-        self.limits = 0  # that were set since the process began
-        self.rests = False  # whether all nodes do, at the last of them
-        self.reached = 0  # rounds that any has begun
-        self.began = False  # whether the nodes have; else there is nothing in it
-        self.error: tuple[str, str] | None = None  # the name of ours that it is, or "", and why
-
-    def check(self) -> None:
-        """Raise what went wrong in the nodes' process."""
-        if self.error is not None:
-            name, why = self.error
-            raise getattr(errors, name, ComputeError)(why)
+Event = Callable[[], None]
 
 
 class NodeLoop:
-    """Some nodes of an experiment.
+    """Hosts some nodes of a gossip experiment on one thread.
+
+    The public methods may be called from any thread.
 
     Args:
-        experiment: of which they are.
-        nodes: their numbers.
-        carry: called with parcels for nodes elsewhere.
-        incarnation, joining: see ``GossipNode``.
-        states: what ``state`` answered for each, to go on from; None: the run begins.
-        refuse: called with who sent what no node sends, and why; None: that ends the run.
-        elsewhere: called with a node and its job, where they are not computed here; what comes of
-            it goes to ``computed`` or ``failed``.
+        experiment: The run's settings.
+        nodes: The indices of the nodes to host.
+        send: Called with messages for nodes in other processes.
+        incarnation: How many times this process has been replaced.
+        joining: Whether the nodes have lost their state and take their neighbours' models.
+        states: Each node's state to resume from; None for a new run.
+        on_invalid: Called with the sender and the error of an invalid message. If None, such a
+            message ends the run.
+        compute_elsewhere: Called with a node and its job, if gradients are not computed on this
+            thread. Pass the outcome to ``computed`` or ``failed``.
     """
 
     def __init__(
         self,
         experiment: Experiment,
         nodes: Sequence[int],
-        carry: Callable[[list[Envelope]], None],
+        send: Callable[[list[Envelope]], None],
         *,
         incarnation: int = 0,
         joining: bool = False,
         states: Mapping[int, dict[str, Any]] | None = None,
-        refuse: Callable[[int, PeerError], None] | None = None,
-        elsewhere: Callable[[int, Compute], None] | None = None,
+        on_invalid: Callable[[int, PeerError], None] | None = None,
+        compute_elsewhere: Callable[[int, Compute], None] | None = None,
     ) -> None:
-        self._carry, self._states, self._refuse = carry, states, refuse
-        self._elsewhere = elsewhere
-        self._given_s: dict[int, float] = {}  # node whose job is computed -> since when
+        self._send = send
+        self._states = states
+        self._on_invalid = on_invalid
+        self._compute_elsewhere = compute_elsewhere
         self.nodes: dict[int, GossipNode] = {
-            i: gossip_node(experiment, i, incarnation=incarnation, joining=joining) for i in nodes
+            i: make_node(experiment, i, incarnation=incarnation, joining=joining) for i in nodes
         }
+        self._steps = experiment.work.steps
+        self._snapshot_every = None if experiment.asynchronous else experiment.intervals.steps
+        self._tracing = experiment.record.trace
+        self._reports_losses = compute_elsewhere is not None and hasattr(experiment.task, "report")
+
+        # Emulated speeds and links
         fleet = experiment.fleet
         self._clock = fleet.timing(experiment.seed, 0).clock
-        self._measured, self._pace = fleet.law().measured, experiment.pace
-        self._steps = experiment.work.steps
-        self._every = experiment.intervals.steps if not experiment.asynchronous else None
-        self._tracing = experiment.record.trace
-        self._reports = elsewhere is not None and hasattr(experiment.task, "report")
-        self._queue: deque[tuple[Any, ...]] = deque()  # handled in order, under ``_turns``
-        self._rings = threading.Event()  # there is something in it for the thread
-        self._out: list[Envelope] = []
-        self._here: deque[Envelope] = deque()  # parcels between nodes of this process
-        self._timers: list[tuple[float, int, tuple[Any, ...]]] = []
-        self._order = itertools.count()
-        self._jobs: deque[tuple[int, Compute, float]] = deque()  # with when they were given
+        self._speeds_are_measured = fleet.law().measured
+        self._time_scale = experiment.pace
+        self._zero_s = 0.0  # the monotonic clock at the start of the run
         self._uplinks = {i: Uplink(fleet, experiment.seed, i) for i in nodes}
-        self._shared = fleet.links is not None and bool(fleet.links.capacity)
-        self._held: dict[tuple[int, int, int], tuple[float, Envelope]] = {}  # until it is through
-        self._moved_s = dict.fromkeys(nodes, math.inf)  # when it last did a round, really
-        self._report, self._lock = NodeReport(), threading.Condition()
-        self._asked: list[int] = []  # questions for the nodes' state
-        self._urgent, self._begun, self._ended = False, False, False
-        self._rests = False
-        self._turns = threading.Lock()
-        self._until_s = -math.inf  # until when the thread sleeps, if it does
-        self._limits = 0  # that were set
-        self._zero_s = 0.0  # of the monotonic clock, when the run began
-        self._thread = threading.Thread(target=self._work, daemon=True)
+        self._links_are_shared = fleet.links is not None and bool(fleet.links.capacity)
+        # (sender, receiver, serial) -> (latency, message), until the driver sends ``Transmitted``
+        self._held: dict[tuple[int, int, int], tuple[float, Envelope]] = {}
 
-    # -- From other threads --------------------------------------------------------------------
+        # Pending work
+        self._queue: deque[Event] = deque()
+        self._timers: list[tuple[float, int, Event]] = []
+        self._timer_order = itertools.count()
+        self._outgoing: list[Envelope] = []
+        self._local_mail: deque[Envelope] = deque()  # between nodes of this process
+        self._jobs: deque[tuple[int, Compute, float]] = deque()  # node, job, time of request
+        self._job_start_s: dict[int, float] = {}  # of nodes whose job is being computed
+        self._last_progress_s = dict.fromkeys(nodes, math.inf)  # wall time
+
+        # The next report, guarded by ``_lock``
+        self._lock = threading.Condition()
+        self._report = NodeReport()
+        self._report_is_urgent = False
+        self._state_questions: list[int] = []
+        self._limits = 0  # round limits received
+        self._begun = False
+        self._paused = False
+        self._ended = False
+
+        self._turn_lock = threading.Lock()
+        self._wake = threading.Event()
+        self._sleeps_until_s = -math.inf
+        self._thread = threading.Thread(target=self._run_thread, daemon=True)
+
+    # -- Called from other threads ---------------------------------------------------------------
+
+    def execute(self, command: Command) -> None:
+        """Carry out a command of the driver, without blocking."""
+        if isinstance(command, Begin):
+            self.begin(command.now_s)
+        elif isinstance(command, Notify):
+            self.notify(command.event, command.argument)
+        elif isinstance(command, Query):
+            self.query(command.question, command.subject)
+        else:
+            key = (command.sender, command.receiver, command.serial)
+            self._put(partial(self._release, key, command.time_s))
 
     def begin(self, now_s: float, limit: float = 0) -> None:
-        """The run is at ``now_s`` seconds; nodes may begin rounds below ``limit``."""
-        self._zero_s = time.monotonic() - now_s * self._pace
+        """Start the nodes with the run's clock at ``now_s``, allowing rounds below ``limit``."""
+        self._zero_s = time.monotonic() - now_s * self._time_scale
         for node in self.nodes.values():
             node.limit = limit
         self._thread.start()
 
-    def _put(self, *event: Any) -> None:
-        self._queue.append(event)
-        self._rings.set()
+    def deliver(self, envelopes: Sequence[Envelope]) -> None:
+        """Queue messages that have arrived for these nodes."""
+        self._put(partial(self._receive, envelopes))
 
-    def deliver(self, parcels: Sequence[Envelope]) -> None:
-        """Messages for nodes here have come."""
-        self._put(self._mail, parcels)
+    def deliver_and_process(self, envelopes: Sequence[Envelope]) -> None:
+        """Like ``deliver``, but handle the messages on the calling thread if the loop is asleep.
 
-    def bring(self, parcels: Sequence[Envelope]) -> None:
-        """The same, from a thread with time to spare: it does what comes of them, if nobody else.
-
-        To wake a thread for every message costs more than the message.
+        Waking a thread for every message costs more than handling the message.
         """
-        free = self._begun and not self._ended and self._turns.acquire(blocking=False)
-        if not free:
-            self.deliver(parcels)
+        is_free = self._begun and not self._ended and self._turn_lock.acquire(blocking=False)
+        if not is_free:
+            self.deliver(envelopes)
             return
-        self._queue.append((self._mail, parcels))
+        self._queue.append(partial(self._receive, envelopes))
         try:
-            self._safely(self._some)
+            self._report_errors(self._run_borrowed)
         finally:
-            self._turns.release()
+            self._turn_lock.release()
 
-    def tell(self, event: str, *args: Any) -> None:
-        """Have every node do ``event``: "down" or "up" with a node, "extend" with a limit."""
-        self._put(self._tell, event, args)
+    def notify(self, event: str, *args: float) -> None:
+        """Call the nodes' method ``event``: "extend" with a limit, or another with a neighbour."""
+        self._put(partial(self._notify_nodes, event, args))
 
-    def ask(self, question: int, subject: str) -> None:
-        """Have the next report answer by ``question``: "state" or "model" of every node."""
-        self._put(self._answer, question, subject)
+    def query(self, question: int, subject: str) -> None:
+        """Put every node's "state" or "model" in the next report, as ``answers[question]``."""
+        self._put(partial(self._answer, question, subject))
 
-    def through(self, i: int, to: int, serial: int, time_s: float) -> None:
-        """Shared links had all of message ``serial`` from ``i`` to ``to`` through at ``time_s``."""
-        self._put(self._carried, i, to, serial, time_s)
-
-    def computed(self, i: int, number: int, losses: list[float], gradient: Any) -> None:
-        """What came of node ``i``'s job, which was computed elsewhere."""
-        self._put(self._came, i, number, losses, gradient)
+    def computed(self, i: int, number: int, losses: list[float], gradient: Points) -> None:
+        """Deliver the result of job ``number`` of node ``i``, which was computed elsewhere."""
+        self._put(partial(self._on_result, i, number, losses, gradient))
 
     def failed(self, error: Exception) -> None:
-        """What was to be computed elsewhere cannot be: that ends the run."""
-        self._put(self._fail, error)
+        """End the run with ``error``, because a job could not be computed elsewhere."""
+        self._put(partial(self._raise, error))
 
     def report(self, wait_s: float) -> NodeReport:
-        """What happened, waiting so long unless there is something that cannot wait."""
+        """Return what happened since the last report, after ``wait_s`` or something urgent."""
         with self._lock:
-            self._lock.wait_for(lambda: self._urgent, timeout=wait_s)
-            report, self._report, self._urgent = self._report, NodeReport(), False
-            report.began, report.rests, report.limits = self._begun, self._rests, self._limits
+            self._lock.wait_for(lambda: self._report_is_urgent, timeout=wait_s)
+            report = self._report
+            self._report = NodeReport()
+            self._report_is_urgent = False
+            report.began = self._begun
+            report.rests = self._paused
+            report.limits = self._limits
             report.now_s = self.now_s()
             report.reached = max(node.reached for node in self.nodes.values())
             for i, node in self.nodes.items():
                 report.counts[i] = dict(node.counts)
                 if not node.joining:
                     report.rounds[i] = node.round
-            while self._asked:
-                report.answers[self._asked.pop()] = {
+            while self._state_questions:
+                report.answers[self._state_questions.pop()] = {
                     i: {"node": node.state(), "uplink": self._uplinks[i].state()}
                     for i, node in self.nodes.items()
                 }
             return report
 
-    def end(self, most_s: float | None = None) -> None:
-        """Stop, waiting so long at most for the job at hand."""
+    def end(self, timeout_s: float | None = None) -> None:
+        """Stop the thread, waiting at most ``timeout_s`` for its current job."""
         self._put(self._end)
         if self._thread.is_alive():
-            self._thread.join(most_s)
-
-    # -- The thread ----------------------------------------------------------------------------
+            self._thread.join(timeout_s)
 
     def now_s(self) -> float:
-        """Seconds of the run."""
-        return (time.monotonic() - self._zero_s) / self._pace
+        """Return the run's time."""
+        return (time.monotonic() - self._zero_s) / self._time_scale
 
-    def _work(self) -> None:
-        with self._turns:
-            self._safely(self._all)
+    def _put(self, event: Event) -> None:
+        self._queue.append(event)
+        self._wake.set()
 
-    def _all(self) -> None:
+    # -- The thread ------------------------------------------------------------------------------
+
+    def _run_thread(self) -> None:
+        with self._turn_lock:
+            self._report_errors(self._run_until_ended)
+
+    def _run_until_ended(self) -> None:
         with self._lock:
-            self._begin()  # before any mail that is there already
+            self._start_nodes()  # before any message that is already queued
         while not self._ended:
-            self._turn()
-            if self._idle and not self._ended:
-                self._rest()
+            self._take_turn()
+            if self._is_idle and not self._ended:
+                self._sleep()
 
-    def _some(self) -> None:
-        """See ``bring``: by another thread, while the own one sleeps."""
-        end_s = time.monotonic() + MOST_TURNS_S
-        for _ in range(MOST_TURNS):
-            self._turn()
-            if self._idle:
-                self._settle()
+    def _run_borrowed(self) -> None:
+        """Take a few turns on a delivering thread, and wake the loop's thread if work is left."""
+        deadline_s = time.monotonic() + MAX_BORROWED_S
+        for _ in range(MAX_BORROWED_TURNS):
+            self._take_turn()
+            if self._is_idle:
+                self._check_paused()
                 break
-            if time.monotonic() > end_s:
+            if time.monotonic() > deadline_s:
                 break
-        if not self._idle or self._ended or self._next_s() < self._until_s:
-            self._rings.set()
+        if not self._is_idle or self._ended or self._next_timer_s() < self._sleeps_until_s:
+            self._wake.set()
 
-    def _safely(self, work: Callable[..., None], *given: Any) -> None:
-        """What goes wrong ends the run, and is reported."""
+    def _report_errors(self, function: Callable[[], None]) -> None:
+        """Call ``function``. An exception ends the loop and goes into the report."""
         try:
-            work(*given)
+            function()
         except Exception as error:
-            if isinstance(error, OffbeatError):
-                failure = type(error).__name__, str(error)
-            else:
-                failure = "", traceback.format_exc()
             with self._lock:
-                self._report.error, self._urgent, self._ended = failure, True, True
-                self._lock.notify_all()
+                if isinstance(error, OffbeatError):
+                    self._report.error = (type(error).__name__, str(error))
+                else:
+                    self._report.error = ("", traceback.format_exc())
+                self._ended = True
+                self._request_report()
 
-    def _turn(self) -> None:
-        """Take the mail, do what is due, compute one gradient."""
+    def _request_report(self) -> None:
+        """Make a waiting ``report`` return now. The caller holds ``_lock``."""
+        self._report_is_urgent = True
+        self._lock.notify_all()
+
+    def _take_turn(self) -> None:
+        """Handle due timers and queued events, send messages, and compute one gradient."""
         now_s = self.now_s()
         while self._timers and self._timers[0][0] <= now_s:
             self._handle(heapq.heappop(self._timers)[2])
-        for _ in range(MOST_MAIL):
-            if self._here:
-                self._handle((self._mail, [self._here.popleft()]))
+        for _ in range(MAX_EVENTS_PER_TURN):
+            if self._local_mail:
+                self._handle(partial(self._receive, [self._local_mail.popleft()]))
             elif self._queue:
                 self._handle(self._queue.popleft())
             else:
                 break
-        if self._out and not self._ended:  # whoever carries may be gone
-            out, self._out = self._out, []
-            self._carry(out)
+        if self._outgoing and not self._ended:  # after the end, the transport may be closed
+            outgoing = self._outgoing
+            self._outgoing = []
+            self._send(outgoing)
         if self._jobs and not self._ended:
             self._compute(*self._jobs.popleft())
 
     @property
-    def _idle(self) -> bool:
-        """Whether there is nothing to do now."""
-        return not (self._jobs or self._here or self._out or self._queue)
+    def _is_idle(self) -> bool:
+        return not (self._jobs or self._local_mail or self._outgoing or self._queue)
 
-    def _next_s(self) -> float:
+    def _next_timer_s(self) -> float:
         return self._timers[0][0] if self._timers else math.inf
 
-    def _settle(self) -> None:
-        """Note whether all nodes rest."""
-        if not self._rests and all(node.quiet for node in self.nodes.values()):
+    def _check_paused(self) -> None:
+        """Report at once when all nodes have stopped at their limit."""
+        if not self._paused and all(node.is_paused for node in self.nodes.values()):
             with self._lock:
-                self._rests = self._urgent = True
-                self._lock.notify_all()
+                self._paused = True
+                self._request_report()
 
-    def _rest(self) -> None:
-        """Sleep until there is something to do; others may handle mail meanwhile."""
-        self._settle()
+    def _sleep(self) -> None:
+        """Wait for an event or a timer. Other threads may take turns meanwhile."""
+        self._check_paused()
         now_s = self.now_s()
-        self._until_s = min(self._next_s(), now_s + MOST_WAIT_S / self._pace)
-        wait_s = max(0.0, (self._until_s - now_s) * self._pace)
-        self._turns.release()
-        rang = self._rings.wait(wait_s)
-        self._turns.acquire()
-        self._rings.clear()
-        self._until_s = -math.inf
-        if not (rang or self._queue):
-            self._repeat()
+        self._sleeps_until_s = min(self._next_timer_s(), now_s + MAX_SLEEP_S / self._time_scale)
+        wait_s = max(0.0, (self._sleeps_until_s - now_s) * self._time_scale)
+        self._turn_lock.release()
+        was_woken = self._wake.wait(wait_s)
+        self._turn_lock.acquire()
+        self._wake.clear()
+        self._sleeps_until_s = -math.inf
+        if not (was_woken or self._queue):
+            self._retransmit()
 
-    def _repeat(self) -> None:
-        """Nodes that stand still repeat what may not have arrived; others may wait for it."""
+    def _retransmit(self) -> None:
+        """Have stalled nodes repeat messages that may have been lost."""
         now_s = time.monotonic()
         with self._lock:
             for i, node in self.nodes.items():
-                if now_s - self._moved_s[i] > AGAIN_S and i not in self._given_s:
-                    self._moved_s[i] = now_s
+                if now_s - self._last_progress_s[i] > RETRANSMIT_S and i not in self._job_start_s:
+                    self._last_progress_s[i] = now_s
                     if effects := node.again():
-                        self._note(i, "again")
-                        self._do(i, effects, again=True)
+                        self._record_input(i, "again")
+                        self._apply_effects(i, effects, is_repeat=True)
 
-    def _fail(self, error: Exception) -> None:
-        raise error
+    # -- Events ----------------------------------------------------------------------------------
 
-    def _handle(self, event: tuple[Any, ...]) -> None:
+    def _handle(self, event: Event) -> None:
         if self._ended:
             return
-        do, *arguments = event
-        self._rests = False
-        with self._lock:  # a report is of a moment between two events
-            do(*arguments)
+        self._paused = False
+        with self._lock:  # so that a report describes a moment between two events
+            event()
 
-    def _begin(self) -> None:
-        for i, node in self.nodes.items():
-            self._moved_s[i] = time.monotonic()
-            if self._states is None:
-                self._note(i, "start", node.incarnation, node.joining, node.limit)
-                self._do(i, node.start())
-            else:
-                state = self._states[i]
-                self._uplinks[i].restore({**state["uplink"], "free_s": 0.0})
-                self._note(i, "restore", node.limit)
-                self._do(i, node.restore(state["node"]))
-        self._states, self._begun = None, True
+    def _raise(self, error: Exception) -> None:
+        raise error
 
     def _end(self) -> None:
         self._ended = True
 
-    def _mail(self, parcels: Sequence[Envelope]) -> None:
-        for p in parcels:
-            try:
-                effects = self.nodes[p.to].receive(p.frm, p.kind, p.number, p.items, p.incarnation)
-            except PeerError as error:
-                if self._refuse is None:
-                    raise
-                self._refuse(p.frm, error)
-                continue
-            self._note(p.to, "mail", p.frm, p.incarnation, p.serial)
-            self._do(p.to, effects)
+    def _start_nodes(self) -> None:
+        for i, node in self.nodes.items():
+            self._last_progress_s[i] = time.monotonic()
+            if self._states is None:
+                self._record_input(i, "start", node.incarnation, node.joining, node.limit)
+                self._apply_effects(i, node.start())
+            else:
+                state = self._states[i]
+                self._uplinks[i].restore({**state["uplink"], "free_s": 0.0})
+                self._record_input(i, "restore", node.limit)
+                self._apply_effects(i, node.restore(state["node"]))
+        self._states = None
+        self._begun = True
 
-    def _tell(self, event: str, args: tuple[Any, ...]) -> None:
-        self._limits += event == "extend"
+    def _receive(self, envelopes: Sequence[Envelope]) -> None:
+        for mail in envelopes:
+            node = self.nodes[mail.to]
+            try:
+                effects = node.receive(
+                    mail.frm, mail.kind, mail.number, mail.items, mail.incarnation
+                )
+            except PeerError as error:
+                if self._on_invalid is None:
+                    raise
+                self._on_invalid(mail.frm, error)
+                continue
+            self._record_input(mail.to, "mail", mail.frm, mail.incarnation, mail.serial)
+            self._apply_effects(mail.to, effects)
+
+    def _notify_nodes(self, event: str, args: tuple[float, ...]) -> None:
+        if event == "extend":
+            self._limits += 1
         for i, node in self.nodes.items():
             if event == "extend" or args[0] in node.neighbours:
-                self._note(i, event, *args)
-                self._moved_s[i] = time.monotonic()
-                self._do(i, getattr(node, event)(*args))
+                self._record_input(i, event, *args)
+                self._last_progress_s[i] = time.monotonic()
+                self._apply_effects(i, getattr(node, event)(*args))
 
     def _answer(self, question: int, subject: str) -> None:
         if subject == "model":
-            now_s, nodes = self.now_s(), self.nodes.items()
+            now_s = self.now_s()
             self._report.answers[question] = {
-                i: (now_s, n.model, n.buffers) for i, n in nodes if not n.joining
+                i: (now_s, node.model, node.buffers)
+                for i, node in self.nodes.items()
+                if not node.joining
             }
-        else:
-            self._asked.append(question)  # answered with the report: its jobs are in the state, too
-        self._urgent = True
-        self._lock.notify_all()
+        else:  # taken when the report is made, so that it matches the report's trace rows
+            self._state_questions.append(question)
+        self._request_report()
 
-    def _note(self, i: int, *what: Any) -> None:
+    def _record_input(self, i: int, event: str, *args: object) -> None:
         if self._tracing:
-            self._report.inputs.setdefault(i, []).append(list(what))
+            self._report.inputs.setdefault(i, []).append([event, *args])
 
-    # -- Effects -------------------------------------------------------------------------------
+    # -- Effects ---------------------------------------------------------------------------------
 
-    def _do(self, i: int, effects: Sequence[Effect], again: bool = False) -> None:
+    def _apply_effects(self, i: int, effects: Sequence[Effect], is_repeat: bool = False) -> None:
         for effect in effects:
             if isinstance(effect, Send):
-                self._post(i, effect, again)
+                self._post(i, effect, is_repeat)
             elif isinstance(effect, Compute):
                 self._jobs.append((i, effect, self.now_s()))
-            elif self._every is not None and effect.round % self._every == 0:
-                snapshot = effect.round, i, self.now_s(), effect.model, effect.buffers
+            elif self._snapshot_every is not None and effect.round % self._snapshot_every == 0:
+                snapshot = (effect.round, i, self.now_s(), effect.model, effect.buffers)
                 self._report.models.append(snapshot)
 
-    def _post(self, i: int, send: Send, again: bool) -> None:
-        """Have a message on its way, or hold it for as long as an emulated link takes."""
-        uplink, now_s, incarnation = self._uplinks[i], self.now_s(), self.nodes[i].incarnation
-        serial, items = uplink.serial(send.to), send.items
-        parcel = Envelope(send.to, i, incarnation, serial, send.kind, send.number, items, again)
-        # Emulated links lose nothing by themselves: what is said again costs them nothing.
-        nbytes = 0 if again or self._shared else send.nbytes
+    def _post(self, i: int, send: Send, is_repeat: bool) -> None:
+        """Send a message now, or after the time that its emulated link takes."""
+        uplink = self._uplinks[i]
+        now_s = self.now_s()
+        serial = uplink.next_serial(send.to)
+        incarnation = self.nodes[i].incarnation
+        envelope = Envelope(
+            send.to, i, incarnation, serial, send.kind, send.number, send.items, is_repeat
+        )
+        # Emulated links lose nothing, so a retransmission uses none of their bandwidth.
+        nbytes = 0 if is_repeat or self._links_are_shared else send.nbytes
         delay_s = uplink.delay_s(now_s, send.to, nbytes, serial)
-        if self._shared and not again:
-            self._held[i, send.to, serial] = delay_s, parcel
+        if self._links_are_shared and not is_repeat:
+            self._held[i, send.to, serial] = (delay_s, envelope)
             self._report.sent.append((i, send.to, serial, send.nbytes, now_s))
-            self._urgent = True
-            self._lock.notify_all()
-        elif again and any(key[:2] == (i, send.to) for key in self._held):
-            return  # it would be there before what it repeats
+            self._request_report()
+        elif is_repeat and any(key[:2] == (i, send.to) for key in self._held):
+            return  # it would overtake the original
         elif delay_s:
-            self._later(now_s + delay_s, self._post_now, parcel)
+            self._schedule(now_s + delay_s, partial(self._route, envelope))
         else:
-            self._post_now(parcel)
+            self._route(envelope)
 
-    def _carried(self, i: int, to: int, serial: int, time_s: float) -> None:
-        delay_s, parcel = self._held.pop((i, to, serial))
-        self._later(time_s + delay_s, self._post_now, parcel)
+    def _release(self, key: tuple[int, int, int], transmitted_s: float) -> None:
+        delay_s, envelope = self._held.pop(key)
+        self._schedule(transmitted_s + delay_s, partial(self._route, envelope))
 
-    def _post_now(self, parcel: Envelope) -> None:
-        if parcel.to in self.nodes:
-            self._here.append(parcel)
+    def _route(self, envelope: Envelope) -> None:
+        if envelope.to in self.nodes:
+            self._local_mail.append(envelope)
         else:
-            self._out.append(parcel)
+            self._outgoing.append(envelope)
 
-    def _later(self, time_s: float, *event: Any) -> None:
-        heapq.heappush(self._timers, (time_s, next(self._order), event))
+    def _schedule(self, time_s: float, event: Event) -> None:
+        heapq.heappush(self._timers, (time_s, next(self._timer_order), event))
 
-    def _compute(self, i: int, job: Compute, given_s: float) -> None:
-        self._given_s[i] = self.now_s() if self._measured else given_s
-        if self._elsewhere is None:
-            self._came(i, job.number, *self.nodes[i].answer(job))
+    def _compute(self, i: int, job: Compute, requested_s: float) -> None:
+        self._job_start_s[i] = self.now_s() if self._speeds_are_measured else requested_s
+        if self._compute_elsewhere is None:
+            self._on_result(i, job.number, *self.nodes[i].compute_job(job))
         else:
-            self._elsewhere(i, job)
+            self._compute_elsewhere(i, job)
 
-    def _came(self, i: int, number: int, losses: list[float], gradient: Any) -> None:
-        """The node is told now, or when the job's emulated time has passed."""
-        if self._reports:
+    def _on_result(self, i: int, number: int, losses: list[float], gradient: Points) -> None:
+        """Give a node its gradient now, or once the job's emulated time has passed."""
+        if self._reports_losses:
             self._report.losses += losses
-        given_s = self._given_s.pop(i)
-        event = self._done, i, number, losses, gradient, given_s
-        due_s = self._clock.finish(i, number, given_s, self._steps)
+        start_s = self._job_start_s.pop(i)
+        event = partial(self._finish_job, i, number, losses, gradient, start_s)
+        due_s = self._clock.finish(i, number, start_s, self._steps)
         if due_s > self.now_s():
-            self._later(due_s, *event)
+            self._schedule(due_s, event)
         else:
             self._handle(event)
 
-    def _done(
-        self, i: int, number: int, losses: list[float], gradient: Any, given_s: float
+    def _finish_job(
+        self, i: int, number: int, losses: list[float], gradient: Points, start_s: float
     ) -> None:
-        node, now_s = self.nodes[i], self.now_s()
-        self._moved_s[i] = time.monotonic()
-        self._note(i, "done", number)
+        node = self.nodes[i]
+        now_s = self.now_s()
+        self._last_progress_s[i] = time.monotonic()
+        self._record_input(i, "done", number)
         step = node.round
         effects = node.computed(number, losses, gradient)
-        self._report.rows.append((now_s, i, number, step, step, given_s, now_s))
-        self._do(i, effects)
+        self._report.rows.append((now_s, i, number, step, step, start_s, now_s))
+        self._apply_effects(i, effects)

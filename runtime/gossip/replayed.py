@@ -1,12 +1,13 @@
-"""Runs again, from their traces: jobs end when they ended, and what gossip heard is heard.
+"""Replays gossip runs from their traces.
 
-Every node's inputs in a gossip run under a real clock are in its trace in their order: messages by
-sender and serial number, jobs that were done, links that went down and up.  A message is what its
-sender, replayed, has sent.  So the nodes compute what they computed, bit for bit, in one process
-and at any speed.
+The trace of a run under the real clock lists every node's inputs in order: messages by sender
+and serial number, finished jobs, and links that went down or up. The content of a message is
+whatever its replayed sender sent. The nodes therefore compute bitwise the same values, in one
+process and at any speed.
 
-Of a node whose process died, the last inputs are not known.  A synchronous one is given all mail
-there is, since the order does not matter to it; what it did in vain, nobody has heard.
+The last inputs of a node whose process died are unknown. A synchronous node is then given all
+messages that exist, since their order does not matter to it and nobody received what it computed
+in excess.
 """
 
 import json
@@ -23,20 +24,21 @@ from numpy.typing import NDArray
 from offbeat.core.errors import ConfigError, PeerError, StorageError
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
+from offbeat.runtime.gossip.messages import Input
 from offbeat.runtime.gossip.node.effects import Effect, Send
-from offbeat.runtime.gossip.node.make import gossip_node
+from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.node import HELLO, GossipNode
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.folders import check_trace
 from offbeat.runtime.run.records import Records, job_times
 from offbeat.workers.fleet.speeds import Clock
 
-Key = tuple[int, int, int]  # from, incarnation, serial
-PEER = "peer.json"  # of a peer's own folder
+Key = tuple[int, int, int]  # sender, its incarnation, serial
+PEER = "peer.json"  # marks the run directory of a single peer
 
 
 class RecordedClock(Clock):
-    """Jobs end when a trace says so; a job it does not have never does."""
+    """A clock whose jobs end at the times in a trace. A job that is not in it never ends."""
 
     def __init__(self, trace: NDArray) -> None:
         self._times = job_times(trace)
@@ -45,60 +47,60 @@ class RecordedClock(Clock):
         return self._times.get((worker, number), (0.0, np.inf, 0.0))[1]
 
 
-def read_inputs(path: Path, length: int) -> dict[int, deque[list[Any]]]:
-    """Node -> what it was given, from the first ``length`` bytes of a trace.jsonl."""
-    inputs: dict[int, deque[list[Any]]] = {}
+def read_inputs(path: Path, length: int) -> dict[int, deque[Input]]:
+    """Return each node's inputs from the first ``length`` bytes of a trace.jsonl."""
+    inputs: dict[int, deque[Input]] = {}
     try:
         with path.open("rb") as file:
             for line in file.read(length).splitlines():
                 if line.startswith(b'{"inputs"'):
-                    for node, given in json.loads(line)["inputs"].items():
-                        inputs.setdefault(int(node), deque()).extend(given)
+                    for node, recorded in json.loads(line)["inputs"].items():
+                        inputs.setdefault(int(node), deque()).extend(recorded)
     except (OSError, ValueError) as error:
         raise StorageError(f"{path}: cannot be read ({error})") from None
     return inputs
 
 
-def peers(folder: Path) -> list[Path]:
-    """The folders of single peers in ``folder``, where those are what it holds.
+def find_peer_folders(folder: Path) -> list[Path]:
+    """Return the peers' run directories inside ``folder``; none if it is an ordinary run.
 
     Raises:
-        ConfigError: it is such a folder itself, which alone says too little.
+        ConfigError: ``folder`` is the directory of one peer, which cannot be replayed alone.
     """
     if (folder / PEER).exists():
         raise ConfigError(
-            f"{folder}: is the folder of one peer; its trace says which messages came, and not "
-            "what was in them: put the folders of all peers into one folder, and replay that"
+            f"{folder}: this is the folder of one peer, whose trace records which messages arrived "
+            "but not their content. Put the folders of all peers into one folder and replay that."
         )
     if (folder / "experiment.toml").exists():
         return []
     return sorted(path.parent for path in folder.glob(f"*/{PEER}"))
 
 
-def of_peers(folders: Sequence[Path], n: int) -> tuple[dict[int, deque[list[Any]]], NDArray]:
-    """What all ``n`` nodes were given (see ``read_inputs``), and the models ``[n, d]`` they had.
+def read_peer_inputs(folders: Sequence[Path], n: int) -> tuple[dict[int, deque[Input]], NDArray]:
+    """Return the inputs of all ``n`` peers, and their final models ``[n, d]``.
 
     Raises:
-        ConfigError: that is not all there, or not from the beginning to the end.
+        ConfigError: A peer is missing, or did not run from start to end without interruption.
     """
-    inputs: dict[int, deque[list[Any]]] = {}
+    inputs: dict[int, deque[Input]] = {}
     models: dict[int, NDArray] = {}
     for folder in folders:
         state = checkpoint.read(folder / "checkpoint")[0]
         check_trace(folder, state)
-        given = read_inputs(folder / "trace.jsonl", state["records"]["lengths"]["trace.jsonl"])
+        by_node = read_inputs(folder / "trace.jsonl", state["records"]["lengths"]["trace.jsonl"])
         summary = json.loads((folder / "summary.json").read_text())
-        (began,) = [
-            [one for one in its if one[0] in ("start", "restore")] for its in given.values()
-        ]
-        fresh = len(began) == 1 and began[0][0] == "start" and not began[0][2]  # it joined nobody
-        if summary["reason"] != "steps" or not fresh:
+        (recorded,) = by_node.values()
+        starts = [entry for entry in recorded if entry[0] in ("start", "restore")]
+        # A start is recorded as ["start", incarnation, joining, limit].
+        started_once = len(starts) == 1 and starts[0][0] == "start" and not starts[0][2]
+        if summary["reason"] != "steps" or not started_once:
             raise ConfigError(
-                f"{folder}: was stopped or started again, and what it was given last is not known; "
-                "peers are replayed where all did their rounds without that"
+                f"{folder}: this peer was stopped or restarted, so its last inputs are unknown. "
+                "Peers can be replayed only if all finished their rounds without interruption."
             )
-        models |= dict.fromkeys(given, state["x"])
-        inputs |= given
+        models |= dict.fromkeys(by_node, state["x"])
+        inputs |= by_node
     if len(inputs) != n:
         raise ConfigError(f"{folders[0].parent}: has the folders of {len(inputs)} of {n} peers")
     return inputs, np.stack([models[i] for i in sorted(models)])
@@ -108,34 +110,38 @@ class ReplayStalled(StorageError):
     """A replay cannot follow the recorded events to their end."""
 
 
-class Replayed(GossipLoop):
-    """The run again.
+class ReplayLoop(GossipLoop):
+    """Recomputes a live gossip run by feeding each node its recorded inputs.
 
     Args:
-        experiment, records: see ``Loop``.
-        inputs: see ``read_inputs``.
+        experiment: The recorded run's settings.
+        inputs: Each node's inputs, in order.
+        records: Receives the metrics.
     """
 
     def __init__(
-        self, experiment: Experiment, inputs: dict[int, deque[list[Any]]], records: Records
+        self, experiment: Experiment, inputs: dict[int, deque[Input]], records: Records
     ) -> None:
         super().__init__(experiment, records)
         self._inputs = inputs
         self.nodes: dict[int, GossipNode] = {}
-        self._dead: list[GossipNode] = []
-        self._had: dict[int, int] = {}  # of which, how many messages it was given
-        self._sent: defaultdict[int, dict[Key, Send]] = defaultdict(dict)  # to whom
-        self._serials: defaultdict[Key, Iterator[int]] = defaultdict(count)  # by the line
-        self._done = 0
+        self._dead: list[GossipNode] = []  # earlier incarnations
+        self._fed_after_death: dict[
+            int, int
+        ] = {}  # id of a dead node -> messages fed to it after its death
+        self._sent: defaultdict[int, dict[Key, Send]] = defaultdict(dict)  # by receiver
+        # By sender, its incarnation and receiver.
+        self._serials: defaultdict[Key, Iterator[int]] = defaultdict(count)
+        self._done = 0  # finished jobs
 
     @property
     def step(self) -> int:
-        """Rounds done by all."""
+        """Rounds that all nodes have completed."""
         return min((node.round for node in self.nodes.values()), default=0)
 
     @property
     def time_s(self) -> float:
-        """No time passes."""
+        """Always 0: a replay has no clock."""
         return 0.0
 
     @property
@@ -152,76 +158,74 @@ class Replayed(GossipLoop):
         return sum((node.counts for node in self.nodes.values()), Counter())
 
     def _start(self) -> None:
-        """The first of what every node was given makes it."""
+        """Create the nodes, each from its first input."""
         for i in list(self._inputs):
-            self._give(i, self._inputs[i].popleft())
+            self._feed(i, self._inputs[i].popleft())
 
     def _loop(self) -> str:
-        going = True
-        while going:
-            going = False
-            for i, given in self._inputs.items():
-                # Mail can be given once its sender, replayed, has sent it.
-                while given and (given[0][0] != "mail" or (*given[0][1:],) in self._sent[i]):
-                    self._give(i, given.popleft())
-                    going = True
-            if not going:
-                going = any([self._give_dead(node) for node in self._dead])
-        if left := {i: given[0] for i, given in self._inputs.items() if given}:
+        progressed = True
+        while progressed:
+            progressed = False
+            for i, inputs in self._inputs.items():
+                # A message can be delivered once its replayed sender has sent it.
+                while inputs and (inputs[0][0] != "mail" or (*inputs[0][1:],) in self._sent[i]):
+                    self._feed(i, inputs.popleft())
+                    progressed = True
+            if not progressed:
+                progressed = any([self._feed_dead(node) for node in self._dead])
+        if remaining := {i: inputs[0] for i, inputs in self._inputs.items() if inputs}:
             raise ReplayStalled(
-                "a process died, and the trace does not have all that its nodes were given last: "
-                f"the run cannot be replayed beyond {left}"
+                "a process died before the last inputs of its nodes were recorded, so the run "
+                f"cannot be replayed beyond {remaining}"
             )
         return "steps"
 
-    def _give(self, i: int, given: list[Any]) -> None:
-        kind, *args = given
+    def _feed(self, i: int, entry: Input) -> None:
+        kind, *args = entry
         if kind == "start":
             incarnation, joining, limit = args
             if i in self.nodes:
                 self._dead.append(self.nodes[i])
-                self._had[id(self.nodes[i])] = 0
-            self.nodes[i] = gossip_node(
-                self.experiment, i, incarnation=incarnation, joining=joining
-            )
+                self._fed_after_death[id(self.nodes[i])] = 0
+            self.nodes[i] = make_node(self.experiment, i, incarnation=incarnation, joining=joining)
             self.nodes[i].limit = limit
-            self._do(self.nodes[i], self.nodes[i].start())
+            self._collect_messages(self.nodes[i], self.nodes[i].start())
             return
         node = self.nodes[i]
         if kind == "mail":
-            frm, incarnation, serial = args
-            send = self._sent[i][frm, incarnation, serial]
-            effects = node.receive(frm, send.kind, send.number, send.items, incarnation)
+            sender, incarnation, serial = args
+            send = self._sent[i][sender, incarnation, serial]
+            effects = node.receive(sender, send.kind, send.number, send.items, incarnation)
         elif kind == "done":
             assert node.job is not None
             self._done += 1
-            effects = node.computed(args[0], *node.answer(node.job))
+            effects = node.computed(args[0], *node.compute_job(node.job))
         elif kind == "restore":
             node.limit = args[0]
             effects = node.restore(node.state())
         else:
             effects = getattr(node, kind)(*args)
-        self._do(node, effects)
+        self._collect_messages(node, effects)
 
-    def _give_dead(self, node: GossipNode) -> bool:
-        """What a node may have done after its last input that is known; whether it did more."""
+    def _feed_dead(self, node: GossipNode) -> bool:
+        """Advance a dead node beyond its last recorded input; return whether it did anything."""
         if self.experiment.asynchronous:
             return False
-        mail = list(islice(self._sent[node.i].items(), self._had[id(node)], None))
-        self._had[id(node)] += len(mail)
-        for (frm, incarnation, _), send in mail:
+        mail = list(islice(self._sent[node.i].items(), self._fed_after_death[id(node)], None))
+        self._fed_after_death[id(node)] += len(mail)
+        for (sender, incarnation, _), send in mail:
             if send.kind != HELLO:
-                with suppress(PeerError):  # it was for the node that came after
-                    effects = node.receive(frm, send.kind, send.number, send.items, incarnation)
-                    self._do(node, effects)
+                with suppress(PeerError):  # the message was meant for its replacement
+                    effects = node.receive(sender, send.kind, send.number, send.items, incarnation)
+                    self._collect_messages(node, effects)
         if mail:
             return True
         if node.job is None:
             return False
-        self._do(node, node.computed(node.job.number, *node.answer(node.job)))
+        self._collect_messages(node, node.computed(node.job.number, *node.compute_job(node.job)))
         return True
 
-    def _do(self, node: GossipNode, effects: Sequence[Effect]) -> None:
+    def _collect_messages(self, node: GossipNode, effects: Sequence[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Send):
                 serial = next(self._serials[node.i, node.incarnation, effect.to])
@@ -236,4 +240,4 @@ class Replayed(GossipLoop):
         return True
 
     def state(self) -> dict[str, Any]:
-        raise TypeError("a replay is made from a run's trace, and is neither saved nor resumed")
+        raise TypeError("a replay cannot be saved or resumed")

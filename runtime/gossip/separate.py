@@ -17,10 +17,10 @@ from offbeat.core import state as trees
 from offbeat.core.capabilities import get_declared
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.compute.isolation import IsolatedGossip
-from offbeat.runtime.gossip.node.channels import Line, MethodNode
+from offbeat.runtime.gossip.node.channels import ChannelState, MethodNode
 from offbeat.runtime.gossip.node.method_trial import try_method
 from offbeat.runtime.gossip.node.network import NOTHING, Network, RoundGraph
-from offbeat.runtime.gossip.stacked import Broadcast, Stacked, Wire
+from offbeat.runtime.gossip.stacked import Broadcast, StackedChannel, StackedNodes
 
 log = logging.getLogger("offbeat")
 
@@ -34,7 +34,7 @@ def needs_separate_nodes(network: Network) -> bool:
         return not declared.batch_invariant
     name = type(method.template).__name__
     verdict = try_method(method.template, method.shared, network.topology.n, len(network.start))
-    # Rows of a node that is away are put back after each round, which side state would escape.
+    # Rows of an unavailable node are reverted after each round, but side state would not be.
     stacked = verdict.needs_rows or (
         verdict.agrees and not (verdict.has_side_state and network.dropping)
     )
@@ -53,35 +53,38 @@ def needs_separate_nodes(network: Network) -> bool:
     return not stacked
 
 
-class RowLine(Line):
+class RowChannel(ChannelState):
     """One node's end of a channel.
 
     Args:
-        compressing: A wire of this node alone, where the same compressed message goes to all.
+        compressing: Compresses this node's messages, if all neighbours get the same one.
     """
 
     def __init__(self, compressing: Broadcast | None) -> None:
         self.compressing = compressing
-        self.value: Any = None
+        self.value: Any = None  # [d], or None before the first publication
         self.is_common = False  # whether all know the value without a message, as at the start
         self._mixed: NDArray = NOTHING
         self._average: NDArray | None = None
 
     def start(self, value: NDArray) -> None:
         if self.compressing is None:
-            self.value, self.is_common = value, True
+            self.value = value
+            self.is_common = True
         else:
             self.compressing.start(value[None])
             self.value = self.compressing.value[0]
 
     def publish(self, value: NDArray) -> NDArray:
-        self._average, self.is_common = None, False
+        self._average = None
+        self.is_common = False
         self.value = value if self.compressing is None else self.compressing.publish(value[None])[0]
         return self.value
 
     def deliver(self, mixed: NDArray, average: NDArray | None) -> None:
-        """Store what this round's messages amount to."""
-        self._mixed, self._average = mixed, average
+        """Store the result of mixing this round's messages."""
+        self._mixed = mixed
+        self._average = average
 
     def mix(self) -> NDArray:
         return self._mixed
@@ -91,19 +94,20 @@ class RowLine(Line):
 
 
 class SeparateNodes(trees.Stateful):
-    """All nodes of a run, each on its own. ``Rounds`` uses it in place of ``Stacked``.
+    """All nodes of a run as separate objects. It replaces ``StackedNodes`` in a synchronous loop.
 
     Args:
         method: The custom method.
-        stacked: The nodes at their start, whose wires carry the messages.
+        stacked: The nodes at their start, whose channels carry the messages.
     """
 
-    def __init__(self, method: IsolatedGossip, stacked: Stacked) -> None:
-        self._method, self._stacked = method, stacked
-        self._wires: Mapping[str, Wire] = stacked._lines
+    def __init__(self, method: IsolatedGossip, stacked: StackedNodes) -> None:
+        self._method = method
+        self._stacked = stacked
+        self._wires: Mapping[str, StackedChannel] = stacked._lines
         self._name = type(method.template).__name__
         self._lines = [
-            {name: RowLine(self._split_wire(wire, i)) for name, wire in self._wires.items()}
+            {name: RowChannel(self._split_wire(wire, i)) for name, wire in self._wires.items()}
             for i in range(len(stacked.x))
         ]
         self._nodes = [
@@ -114,7 +118,7 @@ class SeparateNodes(trees.Stateful):
         self.present: NDArray | None = None  # a mask of the nodes that take part in this round
 
     @staticmethod
-    def _split_wire(wire: Wire, i: int) -> Broadcast | None:
+    def _split_wire(wire: StackedChannel, i: int) -> Broadcast | None:
         return wire.split_off(i) if isinstance(wire, Broadcast) else None
 
     @property
@@ -126,11 +130,12 @@ class SeparateNodes(trees.Stateful):
         for node in self._nodes:
             node.begun()
 
-    def exchange(self, now: RoundGraph) -> NDArray:
+    def exchange(self, graph: RoundGraph) -> NDArray:
+        """Deliver this round's messages, and return the bytes that each node sends."""
         self.begun()
         for name, wire in self._wires.items():
             self._gather(name, wire)
-        sent = self._stacked.exchange(now)
+        sent = self._stacked.exchange(graph)
         for name, wire in self._wires.items():
             if wire.value is None:
                 continue
@@ -140,7 +145,7 @@ class SeparateNodes(trees.Stateful):
                 lines[name].deliver(mixed[i], None if average is None else average[i])
         return sent
 
-    def _gather(self, name: str, wire: Wire) -> None:
+    def _gather(self, name: str, wire: StackedChannel) -> None:
         """Put what the nodes have published on ``wire``."""
         lines = [lines[name] for lines in self._lines]
         shapes = {None if line.value is None else np.shape(line.value) for line in lines}
@@ -191,7 +196,7 @@ class SeparateNodes(trees.Stateful):
         for i in np.flatnonzero(~self.present).tolist():
             for name, line in self._lines[i].items():
                 if line.value is None and first[name].value is not None:
-                    line.value = np.zeros_like(first[name].value)  # as ``Wire.keep`` has it
+                    line.value = np.zeros_like(first[name].value)  # as in ``revert``
                     line.is_common = True
 
     def models(self) -> NDArray:
@@ -246,7 +251,7 @@ class SeparateNodes(trees.Stateful):
         """Continue from the stacked nodes, which a checkpoint has restored.
 
         Args:
-            instance: What their one instance of the method kept on ``self``.
+            instance: The attributes of their shared instance of the method.
         """
         stacked, n = self._stacked, len(self._nodes)
         for i, (node, lines) in enumerate(zip(self._nodes, self._lines, strict=True)):

@@ -1,16 +1,21 @@
-"""All nodes of a synchronous run at once: fields are ``[n, d]``, mixing is one sparse product.
+"""All nodes of a synchronous run at once: fields are ``[n, d]`` and mixing is a sparse product.
 
-Three kinds of wire carry a channel:
+There are three kinds of channel:
 
-* ``Broadcast``: every node tells all its neighbours the same, so there is one public copy a node,
-  and mixing is H <- W H - H.  Right while W is fixed, and for channels that keep nothing.
-* ``PerEdge``: both ends of a link keep what went over it in either direction, so weights may change
-  and links fail: x_i gets w_ij h_ji and gives w_ji h_ij away; what one gains the other loses.
-* ``Shares``: a node gives away shares of all it has; running totals make up for lost messages.
+* ``Broadcast``: a node sends all neighbours the same message, so there is one public copy per
+  node and mixing is H <- W H - H. It is correct while W is fixed, and for channels without
+  memory.
+* ``PerEdge``: both ends of a link keep the sum of what crossed it in each direction, so weights
+  may change and links may fail. x_i gains w_ij h_ji and loses w_ji h_ij, which preserves the
+  sum.
+* ``Shares``: for push-sum, a node gives away shares of its value. Running totals make up for
+  lost messages.
+
+The public attribute names of these classes are checkpoint keys.
 """
 
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from copy import copy
 from functools import partial
 from typing import Any
@@ -26,112 +31,128 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.tensors import dtype_of, is_tensor, load
 from offbeat.core.trial import BATCHES
-from offbeat.runtime.gossip.node.channels import Line, MethodNode
+from offbeat.runtime.gossip.node.channels import ChannelState, MethodNode
 from offbeat.runtime.gossip.node.network import NOTHING, RoundGraph
 
-DENSE = 16  # nodes up to which a dense product is faster than a sparse one
-OWN_STREAM = 256  # nodes up to which each has generators of its own; beyond, one draws for all
-FEW = 2**16  # numbers of a message whose bytes may be counted later, with those of others
-MOST_LINKS_BYTES = 2**33  # of the copies that one channel's links keep
+MAX_DENSE_NODES = 16  # up to this many, a dense product is faster than a sparse one
+MAX_NODE_STREAMS = 256  # beyond this many nodes, one random stream serves all
+SMALL_MESSAGE_SIZE = 2**16  # entries of a message up to which its bytes are counted lazily
+MAX_LINK_BYTES = 2**33  # of the per-link copies of one channel
 
 
-class Product:
-    """x -> W x for ``x [n, d]``; W is kept as the last call wanted it."""
+class MixingProduct:
+    """Computes W x for ``x [n, d]``, caching W in the dtype and on the device of x."""
 
-    _of: Any = None
-    _like: Any = None
+    _matrix: sparse.csr_array | None = None
+    _signature: tuple[object, ...] | None = None
 
     def __call__(self, matrix: sparse.csr_array, x: Any) -> Any:
-        """``[n, d]``, new, and where ``x`` is."""
-        if self._of is not matrix or self._like != (x.dtype, x.shape):
-            self._of, self._like = matrix, (x.dtype, x.shape)
-            data = matrix.data.astype(dtype_of(x))  # indices are shared: they are as large
-            w: Any = sparse.csr_array((data, matrix.indices, matrix.indptr), matrix.shape)
-            if matrix.shape[0] <= DENSE or is_tensor(x):
+        """Return a new array, or a new tensor if ``x`` is one."""
+        if self._matrix is not matrix or self._signature != (x.dtype, x.shape):
+            self._matrix = matrix
+            self._signature = (x.dtype, x.shape)
+            data = matrix.data.astype(dtype_of(x))  # the indices are shared to save memory
+            w = sparse.csr_array((data, matrix.indices, matrix.indptr), matrix.shape)
+            if matrix.shape[0] <= MAX_DENSE_NODES or is_tensor(x):
                 w = w.toarray()
             if is_tensor(x):
                 w = load(w, x.device)
-            self._times = w.__matmul__
+            self._multiply = w.__matmul__
             if x.shape[:-1] == w.shape[1:]:  # skip scipy's checks, a quarter of a small product
-                self._times = getattr(w, "_matmul_multivector", self._times)
-        return self._times(x)
+                self._multiply = getattr(w, "_matmul_multivector", self._multiply)
+        return self._multiply(x)
 
 
-def compress(
-    compressor: Compressor, seed: int, purpose: str, own: bool, x: NDArray, nodes: Any, index: int
+def compress_rows(
+    compressor: Compressor,
+    seed: int,
+    purpose: str,
+    per_row_streams: bool,
+    x: NDArray,
+    stream_ids: NDArray,
+    index: int,
 ) -> Message:
-    """The messages of rows ``x [m, d]``.
+    """Compress the rows of ``x [m, d]``.
 
-    Row r draws from the address (seed, purpose, nodes[r], index) if it has its ``own``.
+    With ``per_row_streams``, row r uses the random stream (seed, purpose, stream_ids[r], index).
     """
-    generators: Any = None
-    if compressor.draws and own:
-        generators = [rng(seed, purpose, int(node), index) for node in nodes]
+    generators: np.random.Generator | list[np.random.Generator] | None = None
+    if compressor.draws and per_row_streams:
+        generators = [rng(seed, purpose, int(stream), index) for stream in stream_ids]
     elif compressor.draws:
         generators = rng(seed, f"{purpose} of all", 0, index)
     if len(x) == 1 or BATCHES.get(compressor) is not False:
         return compressor.compress(x, generators)
-    each = generators if isinstance(generators, list) else [generators] * len(x)
-    return together([compressor.compress(row[None], g) for row, g in zip(x, each, strict=True)])
+    by_row: Sequence[np.random.Generator | None]
+    by_row = generators if isinstance(generators, list) else [generators] * len(x)
+    return together([compressor.compress(row[None], g) for row, g in zip(x, by_row, strict=True)])
 
 
-class Wire(Line):
+class StackedChannel(ChannelState):
     """One channel of all nodes."""
 
     sizes: Any = 0
-    """Bytes of its message, ``[n]`` or of all, where all neighbours are sent the same."""
-    message: Any = None
-    """The last, while its bytes need not be counted yet."""
+    """Bytes of each node's broadcast message: ``[n]``, or one int for all."""
+    message: Message | None = None
+    """The last message, until its bytes are counted."""
 
     @abstractmethod
-    def exchange(self, now: RoundGraph) -> NDArray:
-        """Messages travel; answers the bytes that each node sends, ``[n]``."""
+    def exchange(self, graph: RoundGraph) -> NDArray:
+        """Deliver this round's messages, and return the bytes that each node sends."""
 
-    def keep(self, value: NDArray | None, sizes: Any, nodes: NDArray) -> None:
-        """Put ``nodes [n]`` (a mask) back to the ``value`` of before; zero if there was none."""
+    def revert(self, value: NDArray | None, sizes: NDArray, nodes: NDArray) -> None:
+        """Reset the nodes in the mask ``nodes`` to an earlier ``value``, or zero if it is None."""
         if self.value is not None:
             self.value = np.where(nodes[:, None], 0 if value is None else value, self.value)
         self.sizes = np.where(nodes, sizes, self.sizes)
 
 
-class Broadcast(Wire):
-    """See the module; ``exact`` channels are not compressed."""
+class Broadcast(StackedChannel):
+    """A channel with one public copy per node. If ``exact``, messages are not compressed."""
 
     _STATE = ("count", "value", "h", "sizes")
 
     def __init__(
         self, compressor: Compressor, channel: Channel, exact: bool, n: int, seed: int, name: str
     ) -> None:
-        own = n <= OWN_STREAM or channel.shared
-        self._address = compressor, seed, f"compress {name}"
-        self._compress = partial(compress, *self._address, own)
-        self._who = np.zeros(n, int) if channel.shared else np.arange(n)  # draws what
-        self._channel, self._exact, self._product = channel, exact, Product()
-        self.count = 0  # of what was published
-        self.value: Any = None  # [n, d], the public copies that neighbours mix with
-        self.h: Any = None  # [n, d], where differences are taken to others: damped copies
-        self._sizes: Any = 0 if exact else np.zeros(n, np.int64)
-        self._now: Any = None
+        per_row_streams = n <= MAX_NODE_STREAMS or channel.shared
+        self._compress_with = partial(compress_rows, compressor, seed, f"compress {name}")
+        self._compress = partial(self._compress_with, per_row_streams)
+        self._stream_ids = np.zeros(n, int) if channel.shared else np.arange(n)
+        self._channel = channel
+        self._exact = exact
+        self._product = MixingProduct()
+        self.count = 0  # of publications
+        self.value = None  # [n, d], the public copies that neighbours mix with
+        self.h: NDArray | None = None  # [n, d], the damped copies that differences refer to
+        self._sizes: NDArray | int | None = 0 if exact else np.zeros(n, np.int64)
+        self._graph: RoundGraph | None = None
 
     @property
     def sizes(self) -> Any:
-        """See ``Wire``; of few numbers they are counted when they are asked for."""
+        """Bytes of each node's message. Those of small messages are counted on first use."""
         if self._sizes is None:
-            exact = self._exact
-            self._sizes = HEADER + self.value[0].nbytes if exact else self.message.sizes
+            if self._exact:
+                self._sizes = HEADER + self.value[0].nbytes
+            else:
+                assert self.message is not None
+                self._sizes = self.message.sizes
         return self._sizes
 
     @sizes.setter
-    def sizes(self, sizes: Any) -> None:
-        self._sizes, self.message = sizes, None
+    def sizes(self, sizes: NDArray | int) -> None:
+        self._sizes = sizes
+        self.message = None
 
     def split_off(self, i: int) -> "Broadcast | None":
-        """Return a wire that compresses for node ``i`` alone; None if nothing is compressed."""
+        """Return a channel that compresses for node ``i`` alone; None if nothing is compressed."""
         if self._exact:
             return None
-        own, row = copy(self), slice(i, i + 1)
-        own._compress = partial(compress, *self._address, True)
-        own._who, own.sizes = self._who[row], self.sizes[row].copy()
+        row = slice(i, i + 1)
+        own = copy(self)
+        own._compress = partial(self._compress_with, True)
+        own._stream_ids = self._stream_ids[row]
+        own.sizes = self.sizes[row].copy()
         own.value = None if self.value is None else self.value[row].copy()
         own.h = None if self.h is None else self.h[row].copy()
         return own
@@ -146,19 +167,21 @@ class Broadcast(Wire):
 
     def publish(self, value: NDArray) -> NDArray:
         if self._exact:
-            self.value, self._sizes = value, None
+            self.value = value
+            self._sizes = None
             return value
         damped = self._channel.damping < 1
         h = self.h if damped else self.value
         if h is None:
             h = np.zeros_like(value)
-        apart = value - h if self._channel.memory else value
-        message = self._compress(apart, self._who, self.count)
+        difference = value - h if self._channel.memory else value
+        message = self._compress(difference, self._stream_ids, self.count)
         q = message.dense()
-        if value.size > FEW:
+        if value.size > SMALL_MESSAGE_SIZE:
             self.sizes = message.sizes
         else:
-            self.message, self._sizes = message, None
+            self.message = message
+            self._sizes = None
         self.count += 1
         if not self._channel.memory:
             self.value = q
@@ -170,9 +193,13 @@ class Broadcast(Wire):
             self.value = h
         return self.value
 
-    def exchange(self, now: RoundGraph) -> NDArray:
-        self._now = now
-        return now.alike(self.sizes) if isinstance(self.sizes, int) else self.sizes * now.out
+    def exchange(self, graph: RoundGraph) -> NDArray:
+        self._graph = graph
+        return (
+            graph.uniform_bytes(self.sizes)
+            if isinstance(self.sizes, int)
+            else self.sizes * graph.out
+        )
 
     def mix(self) -> NDArray:
         if self.value is None:
@@ -182,33 +209,35 @@ class Broadcast(Wire):
         return mixed
 
     def average(self) -> NDArray:
-        return self._product(self._now.matrix, self.value)
+        assert self._graph is not None
+        return self._product(self._graph.matrix, self.value)
 
 
-class Slots:
-    """A row for every directed link that was ever used, in memory that grows with them."""
+class LinkRows:
+    """Assigns a table row to every directed link that is ever used."""
 
     def __init__(self, n: int) -> None:
         self._n = n
-        self.keys = np.empty(0, np.int64)  # src n + dst, sorted
-        self.at = np.empty(0, np.int64)  # their rows
+        self.keys = np.empty(0, np.int64)  # src * n + dst, sorted
+        self.at = np.empty(0, np.int64)  # the row of each key
 
     def find(self, src: NDArray, dst: NDArray, *tables: NDArray) -> tuple[NDArray, list[NDArray]]:
-        """The rows ``[m]`` of links, and ``tables`` with new rows of zeros for new links."""
+        """Return the rows ``[m]`` of m links, and ``tables`` with zero rows for new links."""
         keys = src.astype(np.int64) * self._n + dst
         new = np.sort(np.setdiff1d(keys, self.keys, assume_unique=True))
         grown = list(tables)
         if len(new):
             rows = len(self.keys) + np.arange(len(new))
-            keys_all = np.concatenate([self.keys, new])
-            order = np.argsort(keys_all)
-            self.keys, self.at = keys_all[order], np.concatenate([self.at, rows])[order]
+            all_keys = np.concatenate([self.keys, new])
+            order = np.argsort(all_keys)
+            self.keys = all_keys[order]
+            self.at = np.concatenate([self.at, rows])[order]
             for place, table in enumerate(tables):
                 size = len(self.keys) * table.shape[1] * table.itemsize
-                if size > MOST_LINKS_BYTES:
+                if size > MAX_LINK_BYTES:
                     raise ConfigError(
-                        f"the copies that {len(self.keys):,} links keep would need "
-                        f"{size / 2**30:.1f} GiB a channel; take fewer nodes, a fixed graph, or "
+                        f"the copies kept for {len(self.keys):,} links would need "
+                        f"{size / 2**30:.1f} GiB per channel. Use fewer nodes, a fixed graph, or "
                         'replicas = "global"'
                     )
                 zeros = np.zeros((len(new), table.shape[1]), table.dtype)
@@ -216,37 +245,42 @@ class Slots:
         return self.at[np.searchsorted(self.keys, keys)], grown
 
 
-class PerEdge(Wire):
-    """See the module."""
+class PerEdge(StackedChannel):
+    """A compressed channel with one reference copy per directed link, for changing graphs."""
 
     def __init__(self, compressor: Compressor, n: int, seed: int, name: str) -> None:
-        self._compress = partial(compress, compressor, seed, f"compress {name}", n <= OWN_STREAM)
-        self.slots = Slots(n)
+        per_row_streams = n <= MAX_NODE_STREAMS
+        self._compress = partial(
+            compress_rows, compressor, seed, f"compress {name}", per_row_streams
+        )
+        self.slots = LinkRows(n)
         self.count = 0  # of exchanges
-        self.value: Any = None  # [n, d], what was published last
-        self.h: Any = None  # [links, d], what went over each link so far
-        self.mixed: Any = NOTHING  # [n, d]
+        self.value = None  # [n, d], the last publication
+        self.h: NDArray | None = None  # [links, d], the sum of what crossed each link
+        self.mixed: NDArray = NOTHING  # [n, d]
 
-    def exchange(self, now: RoundGraph) -> NDArray:
+    def exchange(self, graph: RoundGraph) -> NDArray:
         if self.value is None:
-            return np.zeros_like(now.out)
+            return np.zeros_like(graph.out)
         n, d = self.value.shape
         if self.h is None:
             self.h = np.zeros((0, d), self.value.dtype)
-        rows, (self.h,) = self.slots.find(now.src, now.dst, self.h)
-        sizes = np.zeros_like(now.out)
+        rows, (self.h,) = self.slots.find(graph.src, graph.dst, self.h)
+        sizes = np.zeros_like(graph.out)
         if len(rows):
-            apart = self.value[now.src] - self.h[rows]
-            edges = now.src.astype(np.int64) * n + now.dst
-            message = self._compress(apart, edges, self.count)
-            np.add.at(sizes, now.src, message.sizes)
-            rows = now.received(rows)
-            self.h[rows] += now.received(message.dense())
+            differences = self.value[graph.src] - self.h[rows]
+            edges = graph.src.astype(np.int64) * n + graph.dst
+            message = self._compress(differences, edges, self.count)
+            np.add.at(sizes, graph.src, message.sizes)
+            rows = graph.received(rows)
+            self.h[rows] += graph.received(message.dense())
         self.count += 1
-        src, dst, weight = map(now.received, (now.src, now.dst, now.weight))
+        src, dst, weight = map(graph.received, (graph.src, graph.dst, graph.weight))
         weight = weight.astype(self.value.dtype)
-        place = np.concatenate([dst, src]), np.concatenate([rows, rows])
-        gains = sparse.coo_array((np.concatenate([weight, -weight]), place), shape=(n, len(self.h)))
+        positions = np.concatenate([dst, src]), np.concatenate([rows, rows])
+        gains = sparse.coo_array(
+            (np.concatenate([weight, -weight]), positions), shape=(n, len(self.h))
+        )
         self.mixed = gains.tocsr() @ self.h
         return sizes
 
@@ -254,74 +288,83 @@ class PerEdge(Wire):
         return self.mixed
 
 
-class Shares(Wire):
-    """See the module; ``lossy`` where running totals are needed."""
+class Shares(StackedChannel):
+    """A push-sum channel. If ``lossy``, it sends running totals."""
 
     def __init__(self, n: int, lossy: bool) -> None:
-        self._lossy, self._product = lossy, Product()
-        self.slots = Slots(n)
-        self.value: Any = None  # [n, d], what was pushed last
-        self.given: Any = None  # [links, d], all that was ever given over each link
-        self.taken: Any = None  # [links, d], and what of it has arrived
+        self._lossy = lossy
+        self._product = MixingProduct()
+        self.slots = LinkRows(n)
+        # All are None until they are first used.
+        self.value = None  # [n, d], the last push
+        self.given: Any = None  # [links, d], the total sent over each link
+        self.taken: Any = None  # [links, d], the total received
         self.arrived: Any = None  # [n, d]
 
-    def exchange(self, now: RoundGraph) -> NDArray:
-        sizes = (HEADER + self.value[0].nbytes) * now.out
+    def exchange(self, graph: RoundGraph) -> NDArray:
+        sizes = (HEADER + self.value[0].nbytes) * graph.out
         if not self._lossy:
-            self.arrived = self._product(now.matrix, self.value)
+            self.arrived = self._product(graph.matrix, self.value)
             return sizes
         d = self.value.shape[1]
         if self.given is None:
             self.given = self.taken = np.zeros((0, d), self.value.dtype)
-        rows, (self.given, self.taken) = self.slots.find(now.src, now.dst, self.given, self.taken)
-        weight = now.weight.astype(self.value.dtype)[:, None]
-        self.given[rows] += weight * self.value[now.src]
-        self.arrived = now.matrix.diagonal().astype(self.value.dtype)[:, None] * self.value
-        rows, dst = now.received(rows), now.received(now.dst)
+        rows, (self.given, self.taken) = self.slots.find(
+            graph.src, graph.dst, self.given, self.taken
+        )
+        weight = graph.weight.astype(self.value.dtype)[:, None]
+        self.given[rows] += weight * self.value[graph.src]
+        self.arrived = graph.matrix.diagonal().astype(self.value.dtype)[:, None] * self.value
+        rows, dst = graph.received(rows), graph.received(graph.dst)
         np.add.at(self.arrived, dst, self.given[rows] - self.taken[rows])
         self.taken[rows] = self.given[rows]
         return sizes
 
     def mix(self) -> NDArray:
-        """What was kept and what arrived."""
+        """Return each node's own share plus the shares that it received."""
         return self.arrived
 
 
-class Stacked(MethodNode):
-    """All nodes at once; where ``x`` is a tensor of a device, all that they have is there."""
+# The method's fields, and each channel's value and sizes.
+Snapshot = tuple[dict[str, NDArray], list[tuple[NDArray | None, NDArray]]]
 
-    _lines: Mapping[str, Wire]
+
+class StackedNodes(MethodNode):
+    """All nodes as one. If ``x`` is a tensor, all their vectors are on its device."""
+
+    _lines: Mapping[str, StackedChannel]
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """See ``Stateful``."""
         device = self.x.device if is_tensor(self.x) else None
         super().restore(state)
-        for part in (self, *self._lines.values()) if device else ():
-            rows = {k: v for k, v in vars(part).items() if isinstance(v, np.ndarray) and v.ndim > 1}
-            for name, held in rows.items():
-                setattr(part, name, load(held, device))
+        if not device:
+            return
+        for owner in (self, *self._lines.values()):
+            for name, value in list(vars(owner).items()):
+                if isinstance(value, np.ndarray) and value.ndim > 1:
+                    setattr(owner, name, load(value, device))
 
-    def exchange(self, now: RoundGraph) -> NDArray:
-        """Messages travel on all channels; answers the bytes that each node sends, ``[n]``."""
+    def exchange(self, graph: RoundGraph) -> NDArray:
+        """Deliver the messages of all channels, and return the bytes that each node sends."""
         self._starting = False
         first, *others = self._lines.values()
-        sent = first.exchange(now)
+        sent = first.exchange(graph)
         for wire in others:
-            sent = sent + wire.exchange(now)
+            sent = sent + wire.exchange(graph)
         return sent
 
-    def said(self) -> list[Any]:
-        """The last message of each channel; None of one that is counted."""
+    def last_messages(self) -> list[Message | None]:
+        """Return each channel's last message, or None if its bytes are already counted."""
         return [wire.message for wire in self._lines.values()]
 
-    def snapshot(self) -> tuple[dict[str, Any], list[Any]]:
-        """What ``keep`` can put back."""
+    def snapshot(self) -> Snapshot:
+        """Return the state that ``revert`` restores."""
         return self.fields(), [(wire.value, np.copy(wire.sizes)) for wire in self._lines.values()]
 
-    def keep(self, snapshot: tuple[dict[str, Any], list[Any]], nodes: NDArray) -> None:
-        """Put ``nodes [n]`` (a mask) back to where they were: they have sat a round out."""
+    def revert(self, snapshot: Snapshot, nodes: NDArray) -> None:
+        """Undo a round for the unavailable nodes in the mask ``nodes``."""
         fields, values = snapshot
         for key, old in fields.items():
             setattr(self, key, np.where(nodes[:, None], old, getattr(self, key)))
         for wire, (value, sizes) in zip(self._lines.values(), values, strict=True):
-            wire.keep(value, sizes, nodes)
+            wire.revert(value, sizes, nodes)

@@ -16,7 +16,7 @@ from offbeat.core.logs import FIRST_S, REMIND_S, log
 from offbeat.core.model_state import Digests
 from offbeat.core.tensors import finite
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.compute.source import WAIT_S
+from offbeat.runtime.compute.source import POLL_S
 from offbeat.runtime.engines.zmq.protocol.messages import LOOP_KINDS, Welcome, kinds, manifest
 from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.engines.zmq.worker import FAREWELL_S, Worker
@@ -99,7 +99,7 @@ class Courier(Worker):
                     log.warning(
                         "waiting for %s at %s%s%s", awaited, self.endpoint, self._lack(), ended
                     )
-                self._changed.wait(WAIT_S)
+                self._changed.wait(POLL_S)
         return None
 
     def is_superseded(self, job: Job) -> bool:
@@ -169,7 +169,7 @@ class Courier(Worker):
                 with self._changed:
                     self._build(spoke.welcome)
                 continue
-            sockets.wait(self._socket, self._wake, min(due_s - time.monotonic(), WAIT_S))
+            sockets.wait(self._socket, self._wake, min(due_s - time.monotonic(), POLL_S))
 
     def _turn(self) -> float:
         """Read and send what there is; answers when there may be more to do."""

@@ -16,7 +16,7 @@ from offbeat.runtime.engines.zmq.alike import PeerAddress
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.effects import Compute
-from offbeat.runtime.gossip.node.make import loop_job
+from offbeat.runtime.gossip.node.make import make_loop_job
 from offbeat.runtime.run.loop_model import LoopModel
 
 
@@ -69,7 +69,7 @@ class LoopSource(JobSource):
 
     def _give(self, i: int, wanted: Compute) -> None:
         """From the node's thread: a job for the loop."""
-        self.put(loop_job(i, wanted, self._peer.experiment.work.steps))
+        self.put(make_loop_job(i, wanted, self._peer.experiment.work.steps))
 
     def _take(self, job: Job) -> None:
         """The job at hand has its result."""

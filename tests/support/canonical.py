@@ -25,11 +25,11 @@ from offbeat.algorithms.gossip import (
 )
 from offbeat.runtime.experiment.experiment import Experiment, make_work
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.gossip.asynchronous import Pairs
+from offbeat.runtime.gossip.asynchronous import AsynchronousLoop
 from offbeat.runtime.gossip.node.asynchronous import ANSWERED
 from offbeat.runtime.gossip.node.channels import NodeChannels
 from offbeat.runtime.gossip.node.network import LocalView, Network
-from offbeat.runtime.gossip.synchronous import Rounds
+from offbeat.runtime.gossip.synchronous import SynchronousLoop
 from offbeat.runtime.run.records import Records
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import Fleet
@@ -109,20 +109,20 @@ def experiment(task, method, topology="ring", fleet="8", **more):
 
 def engine(kind, *parts, steps=10**6, every=None, initial=None, **more):
     more |= {"stop": Stop(steps=steps), "evaluate": Evaluate(steps=every)}
-    more |= {"mode": "asynchronous" if kind is Pairs else "synchronous"}
+    more |= {"mode": "asynchronous" if kind is AsynchronousLoop else "synchronous"}
     made = experiment(*parts, **more)
     return kind(made, Records(made.fleet, None), initial=initial)
 
 
 def rounds(task, method, topology="ring", fleet=None, **more):
     """A synchronous engine, begun."""
-    made = engine(Rounds, task, method, topology, fleet or f"{task.workers}", **more)
+    made = engine(SynchronousLoop, task, method, topology, fleet or f"{task.workers}", **more)
     made._start()
     return made
 
 
 def pairs(task, method, topology="ring", fleet=None, **more):
-    return engine(Pairs, task, method, topology, fleet or f"{task.workers}", **more)
+    return engine(AsynchronousLoop, task, method, topology, fleet or f"{task.workers}", **more)
 
 
 def under_way(made, name):

@@ -14,9 +14,9 @@ from offbeat.runtime.engines.zmq.protocol import messages as say
 from offbeat.runtime.engines.zmq.protocol import peer as mesh
 from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Compute, Send
-from offbeat.runtime.gossip.node.make import gossip_node
-from offbeat.runtime.gossip.node_loop import Envelope
+from offbeat.runtime.gossip.node.make import make_node
 
 MOST_EVENTS = 400_000  # of one run: beyond, it hangs
 LIVENESS = Liveness(4.0)
@@ -30,10 +30,10 @@ class Party:
     def __init__(self, net, i, incarnation, state):
         self.net, self.i, self.state = net, i, state
         e = net.experiment
-        born = gossip_node(e, i)
+        born = make_node(e, i)
         parts = net.names, sorted(born.neighbours), net.kinds, LIVENESS
         options = {"incarnation": incarnation, "nonce": int(net.rng.integers(1, mesh.PROCESS))}
-        options |= {"saved": state is not None, "joins": born.bears, "now_s": net.now}
+        options |= {"saved": state is not None, "joins": born.tolerates_failures, "now_s": net.now}
         self.mesh = PeerProtocol(net.runs[i], net.texts[i], i, *parts, **options)
         self.node, self.serial, self.moved_s = None, itertools.count(), net.now
         self.address = b"%d" % i
@@ -56,7 +56,7 @@ class Party:
                 self.moved_s = net.now
                 self._do(self.node.again(), again=True)
             m.round, m.blank = self.node.round, self.node.joining
-            if m.standing == say.RUNNING and self.node.quiet:
+            if m.standing == say.RUNNING and self.node.is_paused:
                 m.leave(say.DONE, net.now)
         posts, m.outbox = m.outbox, []
         for to, _, frames in posts:
@@ -72,7 +72,7 @@ class Party:
         net.counts[how] += 1
         if how == mesh.OVER:
             return
-        node = self.node = gossip_node(
+        node = self.node = make_node(
             net.experiment, self.i, incarnation=m.incarnation, joining=how == mesh.JOIN
         )
         up = m.begin(how, net.now)
@@ -92,7 +92,7 @@ class Party:
     def computed(self, node, job):
         if self.node is node:
             self.moved_s = self.net.now
-            self._do(node.computed(job.number, *node.answer(job)))
+            self._do(node.computed(job.number, *node.compute_job(job)))
 
     def _do(self, effects, again=False):
         for e in effects:

@@ -22,7 +22,7 @@ from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.experiment.experiment import from_table
-from offbeat.runtime.gossip.node.make import gossip_node
+from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.node import OPEN
 from offbeat.runtime.run import checkpoint
 
@@ -139,7 +139,7 @@ class Ring:
         """All nodes as their last checkpoints have them."""
         nodes = {}
         for i in range(len(self.names)):
-            nodes[i] = gossip_node(made(self.table), i)
+            nodes[i] = make_node(made(self.table), i)
             nodes[i].limit = 0
             nodes[i].restore(self.state(i)["node"]["node"])
         return nodes

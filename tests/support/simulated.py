@@ -14,9 +14,9 @@ import numpy as np
 from offbeat.runtime.experiment.experiment import Experiment, make_work
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.gossip.node.asynchronous import IDLE
-from offbeat.runtime.gossip.node.channels import Copies, Public
+from offbeat.runtime.gossip.node.channels import LinkCopyChannel, PublicCopyChannel
 from offbeat.runtime.gossip.node.effects import Compute, RoundDone, Send
-from offbeat.runtime.gossip.node.make import gossip_node
+from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.node import OPEN
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import Fleet
@@ -67,7 +67,7 @@ class Simulation:
             task = copy.copy(experiment.task)
             task.initial = lambda seed: self.start[i]
             experiment = replace(experiment, task=task)
-        node = gossip_node(experiment, i, incarnation=incarnation, joining=joining)
+        node = make_node(experiment, i, incarnation=incarnation, joining=joining)
         node.limit = self.limit
         return node
 
@@ -90,7 +90,7 @@ class Simulation:
 
         While a link is not open at both ends, one may have given back what the other has not.
         """
-        if self.dead or self.cut or not all(node.quiet for node in self.nodes.values()):
+        if self.dead or self.cut or not all(node.is_paused for node in self.nodes.values()):
             return False
         return all(is_open(one, j) for i, one in self.nodes.items() for j in self.nodes if j != i)
 
@@ -124,7 +124,7 @@ class Simulation:
 
     def _compute(self, i, node, job):
         if self.nodes.get(i) is node:
-            self._do(i, node.computed(job.number, *node.answer(job)))
+            self._do(i, node.computed(job.number, *node.compute_job(job)))
 
     def _again(self, i):
         if i in self.nodes:
@@ -213,11 +213,11 @@ def copies_agree(simulation, i):
         if last < link.since or link.anew or back.anew:
             continue
         for mine, theirs in zip(node.node._lines.values(), other.node._lines.values(), strict=True):
-            if isinstance(mine, Public) and i in other._view(last).takes:
+            if isinstance(mine, PublicCopyChannel) and i in other._view(last).takes:
                 if mine.q is None and theirs.q is None and mine.h is not None:
                     assert np.array_equal(theirs.copies.get(i, theirs.first), mine.h)
                     simulation.counts["copies compared"] += 1
-            elif isinstance(mine, Copies) and j in mine.out:
+            elif isinstance(mine, LinkCopyChannel) and j in mine.out:
                 assert np.array_equal(mine.out[j], theirs.back[i])
                 simulation.counts["copies compared"] += 1
 

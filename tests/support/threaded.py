@@ -4,11 +4,12 @@ import queue
 import threading
 
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.gossip.driver import Carrier, GossipDriver
+from offbeat.runtime.gossip.backend import GossipBackend
+from offbeat.runtime.gossip.driver import GossipDriver
 from offbeat.runtime.gossip.node_loop import NodeLoop
 
 
-class Threaded(Carrier):
+class Threaded(GossipBackend):
     """A process is a node loop, a thread that brings its mail, one that takes its reports."""
 
     def __init__(self, experiment, actors, watch_s):
@@ -34,15 +35,15 @@ class Threaded(Carrier):
 
     def _bring(self, process):
         while (parcels := self._mail[process].get()) is not None:
-            self.loops[process].bring(parcels)
+            self.loops[process].deliver_and_process(parcels)
 
     def _watch(self, process):
         while not self._ended:
             self._reports.put((process, self.loops[process].report(self._watch_s)))
 
     def send(self, process, *commands):
-        for name, *arguments in commands:
-            getattr(self.loops[process], name)(*arguments)
+        for command in commands:
+            self.loops[process].execute(command)
 
     def poll(self, timeout_s):
         reports = []

@@ -19,7 +19,7 @@ from offbeat.runtime.api import api
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
 from offbeat.runtime.engines.zmq.transport import keys
-from offbeat.runtime.gossip.replayed import Replayed, read_inputs
+from offbeat.runtime.gossip.replayed import ReplayLoop, read_inputs
 from offbeat.runtime.run.records import Records
 
 
@@ -306,7 +306,7 @@ def test_what_asynchronous_peers_did_is_replayed_from_their_traces(tmp_path):
             length = ring.state(i)["records"]["lengths"]["trace.jsonl"]
             inputs |= read_inputs(tmp_path / name / "trace.jsonl", length)
         e, records = made(of), Records(made(of).fleet, None)
-        again = Replayed(e, inputs, records)
+        again = ReplayLoop(e, inputs, records)
         again.run()
         for i in range(4):
             np.testing.assert_array_equal(again.nodes[i].model, ring.state(i)["x"])

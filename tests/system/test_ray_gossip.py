@@ -157,16 +157,16 @@ class Killing(GossipDriver):
 
     def _evaluate(self):
         super()._evaluate()
-        there = all(slot.here for slot in self._slots)
+        there = all(slot.is_running for slot in self._slots)
         if there and self._kills and self.step >= self._kills[0][0]:
             _, at = self._kills.pop(0)
-            actor = self._carrier._slots[at].actor
+            actor = self._backend._slots[at].actor
             pid = ray.get(actor.__ray_call__.remote(lambda self: os.getpid()))
             os.kill(pid, signal.SIGKILL)
             self.killed.append(pid)
 
-    def _lose(self, slot, why):
-        super()._lose(slot, why)
+    def _on_process_lost(self, slot, why):
+        super()._on_process_lost(slot, why)
         self._extend(max(self._rounds.values()) + 30)  # the others go on, but not to the end
 
     def _begun(self, slot):
@@ -225,11 +225,11 @@ class DyingAsked(GossipDriver):
 
     killed = 0
 
-    def _ask(self, subject):
+    def _query(self, subject):
         if subject == "state" and self.step >= 10 and not self.killed:
             type(self).killed += 1
-            ray.kill(self._carrier._slots[1].actor)
-        return super()._ask(subject)
+            ray.kill(self._backend._slots[1].actor)
+        return super()._query(subject)
 
 
 @pytest.mark.wide

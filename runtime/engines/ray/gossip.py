@@ -20,11 +20,12 @@ from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.ray.loops import Loops, farewell, meet
 from offbeat.runtime.engines.ray.server import INLINE_BYTES, START_EACH_S, START_S, places, why
 from offbeat.runtime.engines.ray.start import last_line, load, private, start
-from offbeat.runtime.gossip.driver import Carrier, Command, States
-from offbeat.runtime.gossip.node.channels import size
+from offbeat.runtime.gossip.backend import GossipBackend, States
+from offbeat.runtime.gossip.messages import Command, Envelope, NodeReport, Notify
+from offbeat.runtime.gossip.node.channels import count_item_bytes
 from offbeat.runtime.gossip.node.effects import Compute
-from offbeat.runtime.gossip.node.make import loop_job
-from offbeat.runtime.gossip.node_loop import Envelope, NodeLoop, NodeReport
+from offbeat.runtime.gossip.node.make import make_loop_job
+from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.work.contract import OwnLoop
 
@@ -72,8 +73,8 @@ class GossipActor:
 
     def do(self, commands: Sequence[Command]) -> None:
         """Hand on ``commands``; an answer says that the actor is there."""
-        for name, *arguments in commands:
-            getattr(self._node_loop, name)(*arguments)
+        for command in commands:
+            self._node_loop.execute(command)
 
     def deliver(self, pickled: bytes, *large: Any) -> None:
         """Envelopes; items that are numbers stand for one of those that are ``large``."""
@@ -81,7 +82,7 @@ class GossipActor:
             Envelope._make((*head, tuple(large[x] if type(x) is int else x for x in items), again))
             for *head, items, again in pickle.loads(pickled)
         ]
-        self._node_loop.bring(parcels)
+        self._node_loop.deliver_and_process(parcels)
 
     def report(self, wait_s: float) -> NodeReport:
         report = self._node_loop.report(wait_s)
@@ -91,7 +92,7 @@ class GossipActor:
     def _give(self, i: int, wanted: Compute) -> None:
         """A job for a loop."""
         assert self._loops is not None
-        self._loops.give(loop_job(i, wanted, self._steps))
+        self._loops.give(make_loop_job(i, wanted, self._steps))
 
     def _came(self, i: int, came: Job | Exception) -> None:
         """From a loop's thread: what became of its job."""
@@ -117,7 +118,7 @@ class GossipActor:
             _, sent, large = calls.setdefault(id(post), (post, [], []))
             items: list[Any] = []
             for item in p.items:
-                if item is not None and size(item) > INLINE_BYTES:
+                if item is not None and count_item_bytes(item) > INLINE_BYTES:
                     if id(item) not in stored:
                         stored[id(item)] = self._ray.put(item)
                     large.append(stored[id(item)])
@@ -139,7 +140,7 @@ class GossipSlot:
         self.limit_s = math.inf  # until when its actor has to be there, before START_EACH_S
 
 
-class RayGossip(Carrier):
+class RayGossip(GossipBackend):
     """The actors of a gossip run.
 
     Args:
@@ -276,7 +277,7 @@ class RayGossip(Carrier):
 
     def _tell(self, process: int, event: str, nodes: Sequence[int]) -> None:
         """Let the nodes of an actor know that ``nodes`` are "up" or "down"."""
-        self.send(process, *(("tell", event, i) for i in nodes))
+        self.send(process, *(Notify(event, i) for i in nodes))
 
     def close(self) -> None:
         actors = [slot.actor for slot in self._slots if slot.actor is not None]

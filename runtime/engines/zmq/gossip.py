@@ -27,8 +27,8 @@ from offbeat.runtime.engines.zmq.protocol.wire import Reader, pack, parcels
 from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.engines.zmq.transport.launcher import Nursery
 from offbeat.runtime.experiment.engines import Liveness
-from offbeat.runtime.gossip.driver import Carrier, Command, States
-from offbeat.runtime.gossip.node_loop import NodeReport
+from offbeat.runtime.gossip.backend import GossipBackend, States
+from offbeat.runtime.gossip.messages import Command, NodeReport, encode_command
 from offbeat.runtime.run import checkpoint
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ class PeerSlot:
         self.began = False
 
 
-class ZmqGossip(Carrier):
+class ZmqGossip(GossipBackend):
     """The peer processes of a gossip run.
 
     Args:
@@ -189,7 +189,8 @@ class ZmqGossip(Carrier):
             if now_s < slot.asked_s + self._watch_s and not slot.commands:
                 return
             slot.question += 1
-            commands, slot.commands = slot.commands, []
+            commands = [encode_command(command) for command in slot.commands]
+            slot.commands = []
             text = json.dumps([slot.incarnation, commands])
             (parcel,) = parcels("watch", Watch(slot.question, text))
             slot.asked = pack(parcel, run="", node=WATCHER, incarnation=0)

@@ -46,10 +46,11 @@ from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.checkpoints import upgrade_checkpoint
 from offbeat.runtime.formats.corrections import describe_resume, find_corrections
+from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Compute
-from offbeat.runtime.gossip.node.make import gossip_node
+from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.node import GossipNode
-from offbeat.runtime.gossip.node_loop import Envelope, NodeLoop
+from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.run import checkpoint, folders
 from offbeat.runtime.run.lock import Claim
 from offbeat.workers.tasks.external import ELSEWHERE
@@ -115,7 +116,7 @@ class PeerProcess:
         except OSError as error:
             raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
         self._claim = Claim(folder, "peer")
-        node = gossip_node(experiment, me)
+        node = make_node(experiment, me)
         x = experiment.task.initial(experiment.seed)
         # An item of a message is a vector like the model, or the sender's buffers.
         spoken = say.spoken(np.empty(max(x.size, node.network.mixed_buffers), x.dtype))
@@ -165,7 +166,7 @@ class PeerProcess:
             incarnation=self._claim.incarnation,
             nonce=random.SystemRandom().randrange(1, mesh.PROCESS),
             saved=self._state is not None,
-            joins=node.bears,
+            joins=node.tolerates_failures,
             now_s=time.monotonic(),
             resend_s=sockets.PIECE_S,
         )
@@ -282,8 +283,8 @@ class PeerProcess:
             self._carry,
             incarnation=self.mesh.incarnation,
             joining=how == mesh.JOIN,
-            refuse=self._refuse,
-            elsewhere=self._elsewhere,
+            on_invalid=self._refuse,
+            compute_elsewhere=self._elsewhere,
             states=None if state is None else {self.me: state["node"]},
         )
         self.policy.begin(self._state)
@@ -292,18 +293,18 @@ class PeerProcess:
         hosted.begin(standing_s, 0 if apart else self.policy.limit)
         if how != mesh.JOIN:
             for j in up:
-                hosted.tell("meet", j, mesh.incarnation(self.mesh.neighbours[j].theirs))
+                hosted.notify("meet", j, mesh.incarnation(self.mesh.neighbours[j].theirs))
         if apart:
             for j in self.mesh.neighbours:
-                hosted.tell("down", j)
-                hosted.tell("forget", j)
+                hosted.notify("down", j)
+                hosted.notify("forget", j)
             for j in up:
-                hosted.tell("up", j)
+                hosted.notify("up", j)
             if self.policy.limit:  # else a driver says it
-                hosted.tell("extend", self.policy.limit)
+                hosted.notify("extend", self.policy.limit)
         elif how == mesh.RESTORE:
             for j in set(self.mesh.neighbours) - set(up):
-                hosted.tell("down", j)
+                hosted.notify("down", j)
         (self.folder / EXACT).unlink(missing_ok=True)
         self.policy.begun()
         self.began_s, self._reminder = now_s, Reminder()
@@ -339,7 +340,7 @@ class PeerProcess:
             tell(event, f"{self.seat.name}: {name} is {event}", neighbour=name)
             if event == "down":  # what is on its way is of no use, and TCP may try for long
                 self.sockets.reconnect(j, False)
-            self.hosted.tell(event, j)
+            self.hosted.notify(event, j)
             self.policy.records.event({"event": event, "node": j}, self.hosted.now_s())
         if self.mesh.mail:
             mail, self.mesh.mail = self.mesh.mail, []

@@ -18,8 +18,9 @@ from offbeat.runtime.experiment.checks import of_peers, refuse
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.formats.settings import stamp_settings
-from offbeat.runtime.gossip.node.make import gossip_node
-from offbeat.runtime.gossip.node_loop import NodeLoop, NodeReport
+from offbeat.runtime.gossip.messages import Begin, NodeReport, decode_command
+from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
@@ -79,13 +80,11 @@ class Driven:
         """What a driver wants of the process that was started as ``incarnation``."""
         if incarnation != self.peer.mesh.incarnation:
             return
-        for name, *arguments in commands:
-            if name == "begin":
-                self._zero_s = time.monotonic() - arguments[0] * self.experiment.pace
+        for command in map(decode_command, commands):
+            if isinstance(command, Begin):
+                self._zero_s = time.monotonic() - command.now_s * self.experiment.pace
             elif self.peer.hosted is not None:
-                hosted = self.peer.hosted
-                known = {"tell": hosted.tell, "ask": hosted.ask, "through": hosted.through}
-                known[name](*arguments)
+                self.peer.hosted.execute(command)
 
     def watched(self, address: bytes, node: str, body: say.Watch) -> None:
         """``node`` wants to drive this peer."""
@@ -179,7 +178,7 @@ class Keeping(Driven):
         self._keep(hosted.report(0.0))
         if now_s - self._save_s >= self._saves.wait_s and not self._saving:
             self._save_s = now_s
-            hosted.ask(0, "state")
+            hosted.query(0, "state")
 
     def _keep(self, report: NodeReport) -> None:
         """Write down what happened."""
@@ -234,7 +233,7 @@ class Keeping(Driven):
         }
 
     def _write(self, state: dict[str, Any]) -> None:
-        node = gossip_node(self.experiment, self.peer.me)
+        node = make_node(self.experiment, self.peer.me)
         node.limit = 0  # it is only looked at
         node.restore(state["node"]["node"])
         if node.joining:  # it has nothing yet, and an older checkpoint may
@@ -280,7 +279,7 @@ class Keeping(Driven):
         if self._saving is not None:
             self._saving.exception()  # whatever came of it: the state is saved once more
         self._saving = None
-        hosted.ask(1, "state")
+        hosted.query(1, "state")
         end_s = time.monotonic() + LEAVE_S
         while time.monotonic() < end_s:
             report = hosted.report(0.1)

@@ -1,1 +1,1 @@
-"""One gossip node as a state machine, without a clock or a socket."""
+"""One gossip node as a state machine, without a clock or sockets."""

@@ -1,139 +1,198 @@
-"""An asynchronous node: it computes without a pause, and exchanges over one link at a time.
+"""An asynchronous gossip node: it never waits, and exchanges values over each link separately.
 
-A node that is done with its gradient offers an exchange to each neighbour whose link is free, and
-goes on.  An exchange over {i, j} of weight w moves w (h_j - h_i) to i and the opposite to j,
-whatever either is doing: what a node gets while it computes waits for its next ``mix``, and counts
-at once in what it says.  So the sum over all nodes (and what is under way) is kept, of models and
-of tracked gradients alike, at any speeds; AD-PSGD is the case of one neighbour and w = 1/2.
+After each gradient, a node offers an exchange to every neighbour whose link is free, and
+continues. An exchange over {i, j} with weight w moves w (h_j - h_i) to i and the opposite to j,
+whatever either is doing. What a node receives while it computes is applied at its next ``mix``,
+but counts at once in what it sends. So the sum over all nodes, including what is in transit, is
+preserved at any speeds, for models and tracked gradients alike. AD-PSGD is the case of one
+neighbour and w = 1/2.
 
-Exchanges of a link are numbered, and each takes three messages:
+The exchanges of a link are numbered, and each takes three messages:
 
-    offer(number, w, what i says)      i goes on with its work, and offers nothing more to j
-    answer(number, what j says)        j has not moved yet; it will
-    confirm(number)                    i has moved, and so does j
+    offer(number, w, values of i)     i continues, and makes no further offer to j
+    answer(number, values of j)       j has not moved yet
+    confirm(number)                   i has moved, and now j does
 
-So what is offered or answered in vain has not happened, at either end.  Whatever is lost may be
-sent again: a number that is known is answered as before, and an offer of the next number confirms
-this one.  Nobody waits: who has an offer out, or has answered one, just does not use that link.
-Where both ends offer at once, the offer of the lower node counts, and the other is dropped.  If the
-link closes, the end that has answered takes it as not happened; it gives back what it had taken
-over the link anyway, where sums must be kept.
+An unfinished exchange has no effect at either end. Any message may be retransmitted: a known
+number gets the same reply as before, and an offer with the next number confirms the current one.
+A node with an open offer or answer simply does not use that link. If both ends offer at once,
+the offer of the lower index counts. If the link closes, the answering end treats the exchange as
+not having happened; on conserved channels it gives back everything that it took over the link
+anyway.
 
-Shares that are pushed are running totals: ``shares(number, totals)`` and ``got(number)``; what
-cannot be sent meanwhile is kept.
+Push-sum sends running totals, with ``shares(number, totals)`` and ``got(number)``. A node keeps
+the share of a link that is busy.
 
-A fleet's losses are a function of node, neighbour and round, so who sends knows of them: an
-exchange of which either message would be lost does not happen, and its link stays free.
+A fleet's simulated losses are a function of node, neighbour and round, so the sender knows them.
+An exchange does not start if either of its messages would be lost.
 """
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.gossip import Points
 from offbeat.core import state as trees
 from offbeat.core.errors import PeerError
 from offbeat.core.randomness import rng
 from offbeat.runtime.gossip.node.channels import (
+    ChannelValues,
     CodedVector,
     Item,
     LocalView,
     MethodNode,
-    Spoken,
-    read,
-    size,
-    squeezed,
+    compress_vector,
+    count_item_bytes,
+    decode_items,
 )
 from offbeat.runtime.gossip.node.effects import Effect, Send
-from offbeat.runtime.gossip.node.network import NOTHING
+from offbeat.runtime.gossip.node.network import NOTHING, Network
 from offbeat.runtime.gossip.node.node import OPEN, Edge, GossipNode
 from offbeat.runtime.gossip.node.synchronous import GOT
 
-OFFER, ANSWER, CONFIRM, SHARES = "offer", "answer", "confirm", "shares"
-MOST_WEIGHT = 1.0
-SENDERS_BUFFERS = "\0buffers"  # beside the channels in a message; no channel has such a name
+OFFER = "offer"
+ANSWER = "answer"
+CONFIRM = "confirm"
+SHARES = "shares"
+MAX_WEIGHT = 1.0
+SENDERS_BUFFERS = "\0buffers"  # a key beside the channels in a message; no channel has this name
 
 
 class Phase(Enum):
-    """What is under way over a link, as this end knows it."""
+    """The progress of the current exchange, as one end of the link sees it."""
 
     IDLE = 0
     OFFERED = 1
     ANSWERED = 2
 
 
-IDLE, OFFERED, ANSWERED = Phase  # read often
+IDLE, OFFERED, ANSWERED = Phase  # module-level names are faster to look up
 
 
 class Exchange:
-    """What one end knows of the exchanges over a link; ``number`` is of the one at hand."""
+    """One end's view of the current exchange over a link, which has the index ``number``."""
 
     __slots__ = ("mine", "number", "phase", "sent", "theirs", "weight")
 
     def __init__(self, number: int) -> None:
-        self.number, self.phase = number, IDLE
+        self.number = number
+        self.phase = IDLE
         self.weight = 0.0
-        self.mine: Spoken = {}  # what this end has said, as it is read
-        self.theirs: Spoken = {}
-        self.sent: Send | None = None  # the offer or answer, which may be lost
+        self.mine: ChannelValues = {}  # what this end sent, as the other end decodes it
+        self.theirs: ChannelValues = {}
+        self.sent: Send | None = None  # the offer or answer, for retransmission
 
 
-Speech = tuple[Spoken, list[Any], int]  # as it is read, as it is sent, and its bytes
+class LinkCopies(NamedTuple):
+    """What has crossed a link so far in each direction, by channel."""
+
+    sent: ChannelValues
+    received: ChannelValues
 
 
-class PairNode(MethodNode):
-    """One node that exchanges in pairs.
+# The decoded values, the items to send, and their size in bytes.
+MessageContent = tuple[ChannelValues, list[Item | CodedVector], int]
 
-    Its channels: the value published last, what was got since the last ``mix`` (where anything
-    was), and what went over each compressed link, out and back.
+
+class PairChannels(MethodNode):
+    """The node that a method sees in an asynchronous run.
+
+    Args:
+        x: The starting model.
+        names: The channels.
+        encode: Compresses a published value; returns None if it is sent as it is.
     """
 
+    # These attribute names are checkpoint keys.
     _HELD = ("_values", "_got", "_out", "_back")
     is_asynchronous = True
 
     def __init__(
-        self, x: NDArray, names: Sequence[str], code: Callable[[str, NDArray], CodedVector | None]
+        self,
+        x: NDArray,
+        names: Sequence[str],
+        encode: Callable[[str, NDArray], CodedVector | None],
     ) -> None:
         super().__init__(x, {}, common=False)
-        self._code = code
-        self._values: dict[str, NDArray] = {}
-        self._coded: dict[str, CodedVector | None] = {}  # the message of a value that is compressed
-        self._got: dict[str, NDArray] = {}
+        self._encode = encode
+        self._values: dict[str, NDArray] = {}  # the last publication
+        self._coded: dict[str, CodedVector | None] = {}  # its compressed message
+        self._got: dict[str, NDArray] = {}  # received since the last ``mix``
+        # By channel and neighbour: the reference copies or totals sent and received.
         self._out: dict[str, dict[int, NDArray]] = {name: {} for name in names}
         self._back: dict[str, dict[int, NDArray]] = {name: {} for name in names}
-        self._said: Speech | None = None  # to all alike, until something changes
+        self._cached_content: MessageContent | None = (
+            None  # reused for all neighbours until a value changes
+        )
 
-    def mix(self, channel: str) -> Any:
-        self._said, got = None, self._got.pop(channel, None)
-        if got is None:
+    def mix(self, channel: str) -> NDArray:
+        self._cached_content = None
+        received = self._got.pop(channel, None)
+        if received is None:
             return np.zeros_like(self._values[channel]) if channel in self._values else NOTHING
-        return got
+        return received
 
     def publish(self, channel: str, value: NDArray) -> NDArray:
-        coded = self._coded[channel] = self._code(channel, value)
+        coded = self._coded[channel] = self._encode(channel, value)
         self._values[channel] = value if coded is None else coded.value
-        self._said = None
+        self._cached_content = None
         return self._values[channel]
 
     def average(self, channel: str) -> NDArray:
         return self._values[channel] + self.mix(channel)
 
-    pushed, push = mix, publish
+    push = publish
+    pushed = mix
 
-    def get(self, channel: str, moved: NDArray) -> None:
-        """``moved`` has come."""
-        got = self._got.get(channel)
-        self._got[channel] = moved if got is None else got + moved
-        self._said = None
+    def add_received(self, channel: str, moved: NDArray) -> None:
+        """Add ``moved`` to what the next ``mix`` of ``channel`` returns."""
+        received = self._got.get(channel)
+        self._got[channel] = moved if received is None else received + moved
+        self._cached_content = None
 
     def forget(self, j: int) -> None:
-        """What went over the link to ``j``."""
+        """Discard the copies kept for the link to ``j``."""
         for table in (self._out, self._back):
             for links in table.values():
                 links.pop(j, None)
+
+    # -- State transfer for the vectorised path --------------------------------------------------
+
+    def published(self) -> ChannelValues:
+        """Return the last published value of each channel."""
+        return self._values
+
+    def export_channels(self, names: Sequence[str]) -> list[NDArray]:
+        """Return the published value of each channel, followed by what each has received."""
+        zero = np.zeros(self.x.shape, self.x.dtype)
+        published = [self._values[name] for name in names]
+        return published + [self._got.get(name, zero) for name in names]
+
+    def import_channels(self, names: Sequence[str], vectors: Sequence[NDArray]) -> None:
+        """Load vectors in the order of ``export_channels``."""
+        self._values = dict(zip(names, vectors[: len(names)], strict=True))
+        self._got = dict(zip(names, vectors[len(names) :], strict=True))
+        self._cached_content = None
+
+    def export_link(self, j: int) -> LinkCopies:
+        """Return the copies kept for the link to ``j``."""
+        return LinkCopies(
+            sent={name: links[j] for name, links in self._out.items() if j in links},
+            received={name: links[j] for name, links in self._back.items() if j in links},
+        )
+
+    def import_link(self, j: int, copies: LinkCopies) -> None:
+        """Replace those copies for the link to ``j`` that ``copies`` contains."""
+        for name, vector in copies.sent.items():
+            self._out[name][j] = vector
+        for name, vector in copies.received.items():
+            self._back[name][j] = vector
+
+    # -- Checkpoints -----------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
         held = {name: getattr(self, name) for name in self._HELD}
@@ -142,286 +201,326 @@ class PairNode(MethodNode):
         return {name: trees.dump(part) for name, part in parts.items()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        fields, held, frames = (trees.load(None, state[n]) for n in ("fields", "held", "frames"))
+        held = trees.load(None, state["held"])
         trees.check_keys(type(self).__name__, held, self._HELD)
-        vars(self).update(fields | held)
-        for name, frame in frames.items():
+        vars(self).update(trees.load(None, state["fields"]) | held)
+        for name, frame in trees.load(None, state["frames"]).items():
             self._coded[name] = frame and CodedVector(self._values[name], frame=frame)
 
 
-class PairingNode(GossipNode):
-    """See the module and ``GossipNode``."""
+class AsynchronousNode(GossipNode):
+    """A node that runs the exchange protocol. It takes the arguments of ``GossipNode``."""
 
-    node: PairNode
+    node: PairChannels
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self.begun = False  # whether its first gradient, if it needs one, is told
+    def __init__(
+        self,
+        network: Network,
+        i: int,
+        *,
+        incarnation: int = 0,
+        joining: bool = False,
+        closes: bool = True,
+    ) -> None:
+        super().__init__(network, i, incarnation=incarnation, joining=joining, closes=closes)
+        self.begun = False  # whether the method has its initial gradient, if it needs one
         self.count = 0  # of compressed messages
         self.exact = self.method.exact
         self.exchanges: defaultdict[int, Exchange] = defaultdict(lambda: Exchange(0))
         channels = self.method.channels
+        # By conserved channel and neighbour: the net amount taken, to give back if the link closes.
         self.flow: dict[str, dict[int, NDArray]] = {
-            name: {} for name, channel in channels.items() if channel.conserved and self.bears
+            name: {}
+            for name, channel in channels.items()
+            if channel.conserved and self.tolerates_failures
         }
-        self.remembers = {
+        self.channels_with_memory = {  # the channels that send compressed differences
             name for name, channel in channels.items() if channel.memory and not self.exact
         }
-        self.seen: dict[int, int] = {}  # node -> number of the last shares that came
+        self.seen: dict[int, int] = {}  # neighbour -> number of the last shares received
         self.unmixed: dict[int, tuple[float, NDArray]] = {}  # neighbour -> weight, its buffers
-        self._apart = self.joining
+        self._starts_differently = self.joining
 
-    def _make(self, x: NDArray, *, common: bool) -> None:
-        self._apart |= not common
-        self.node = PairNode(x, tuple(self.method.channels), self._code)
+    def _create_node(self, x: NDArray, *, common: bool) -> None:
+        self._starts_differently |= not common
+        self.node = PairChannels(x, tuple(self.method.channels), self._encode_published)
 
-    # -- Work ----------------------------------------------------------------------------------
+    # -- Gradients -------------------------------------------------------------------------------
 
-    def _begun(self) -> list[Effect]:
+    def _on_initialized(self) -> list[Effect]:
         self.begun = True
-        exchange = self._exchange() if self._apart or self.method.pushes else []
-        return exchange + self._step()
+        offers = self._make_offers() if self._starts_differently or self.method.pushes else []
+        return offers + self._advance()
 
-    def _computed(self, gradient: Any) -> list[Effect]:
+    def _on_gradient(self, gradient: Points) -> list[Effect]:
         if self.begun:
             self._tell(gradient)
         else:
             self._tell_first(gradient)
             self.begun = True
         self.round += 1
-        return [*self._exchange(), *self._step()]
+        return [*self._make_offers(), *self._advance()]
 
-    def _step(self) -> list[Effect]:
+    def _advance(self) -> list[Effect]:
         if not self.begun or self.job is not None or self.round >= self.limit:
             return []
-        if self.unmixed:  # the buffers that came during the last job, the newest of each neighbour
+        if self.unmixed:  # each neighbour's newest buffers, received during the last job
             received = [self.unmixed.pop(j) for j in sorted(self.unmixed)]
             weights = [abs(weight) for weight, _ in received]
             self._mix_buffers(max(1 - sum(weights), min(weights)), received)
         return [self._ask()]
 
     @property
-    def quiet(self) -> bool:
+    def is_paused(self) -> bool:
         idle = all(exchange.phase is IDLE for exchange in self.exchanges.values())
         return self.begun and self.job is None and self.round >= self.limit and idle
 
     # -- Exchanges -----------------------------------------------------------------------------
 
-    def _exchange(self) -> list[Effect]:
-        """Turn to the neighbours."""
-        view = self._view(self.round)
+    def _make_offers(self) -> list[Effect]:
+        """Offer exchanges, or push shares, to the neighbours whose links are free."""
+        view = self.view(self.round)
         if self.method.pushes:
-            return self._share(view)
+            return self._push_shares(view)
         weights = view.takes
         if self.method.partners == "one" and weights:
             weights = {self.partner(): 0.5}
         effects: list[Effect] = []
         for j, weight in weights.items():
-            at = self.exchanges[j]
-            if self.links[j].state is not OPEN or at.phase is not IDLE:
+            exchange = self.exchanges[j]
+            if self.links[j].state is not OPEN or exchange.phase is not IDLE:
                 continue
-            mine, items, nbytes = self._speak(j)
-            offer = self._sent(Send(j, OFFER, at.number, items, mine, weight, nbytes))
+            mine, items, nbytes = self._build_content(j)
+            offer = self._count_sent(Send(j, OFFER, exchange.number, items, mine, weight, nbytes))
             if self._arrives(j) and self._arrives(j, back=True):
-                at.phase, at.weight, at.mine, at.sent = OFFERED, weight, mine, offer
+                exchange.phase = OFFERED
+                exchange.weight = weight
+                exchange.mine = mine
+                exchange.sent = offer
                 effects.append(offer)
             else:
                 self.counts["messages_lost"] += 1
         return effects
 
     def partner(self) -> int:
-        """The one neighbour to whom it turns after this round."""
+        """Return the random neighbour to exchange with after this round."""
         draw = rng(self.seed, "partner", self.i, self.round).random()
-        return self._view(self.round).partner(draw)
+        return self.view(self.round).partner(draw)
 
     def _arrives(self, j: int, back: bool = False) -> bool:
-        """Whether what is sent to ``j`` after this round, or what comes ``back``, is not lost."""
+        """Return whether this round's message to ``j``, or ``back`` from it, is not lost."""
         if not self.network.loss:
             return True
-        return self.network.arrives(self.round, *((j, self.i) if back else (self.i, j)))
+        if back:
+            return self.network.arrives(self.round, j, self.i)
+        return self.network.arrives(self.round, self.i, j)
 
-    def _received(self, frm: int, kind: str, number: int, items: Sequence[Item]) -> list[Effect]:
+    def _on_message(
+        self, sender: int, kind: str, number: int, items: Sequence[Item]
+    ) -> list[Effect]:
         if kind not in ((SHARES, GOT) if self.method.pushes else (OFFER, ANSWER, CONFIRM)):
-            raise PeerError(f'node {frm} sent "{kind}", which no asynchronous node sends')
-        if self.links[frm].state is not OPEN or number < self.links[frm].since:
-            return self._dropped("closed")
+            raise PeerError(f'node {sender} sent "{kind}", which no asynchronous node sends')
+        if self.links[sender].state is not OPEN or number < self.links[sender].since:
+            return self._drop_message("closed")
         weight = 0.0
         if kind == OFFER:
-            weight, items = self._weight(frm, items), items[1:]
-            self._overtaken(frm, self.exchanges[frm], number)
-        theirs = self._read(frm, items) if kind in (OFFER, ANSWER, SHARES) else {}
-        return self.hear(frm, kind, number, weight, theirs)
+            weight = self._read_weight(sender, items)
+            items = items[1:]
+            self._confirm_implicitly(sender, self.exchanges[sender], number)
+        theirs = self._decode(sender, items) if kind in (OFFER, ANSWER, SHARES) else {}
+        return self.handle_decoded(sender, kind, number, weight, theirs)
 
-    def hear(self, j: int, kind: str, number: int, weight: float, theirs: Spoken) -> list[Effect]:
-        """What a message of ``j`` that is to be believed says: see ``Send``."""
-        at = self.exchanges[j]
-        if kind == OFFER:
-            return self._offered(j, at, number, weight, theirs)
-        if kind == ANSWER:
-            return self._answered(j, at, number, theirs)
-        if kind == CONFIRM:
-            return self._confirmed(j, at, number)
-        if kind == SHARES:
-            return self._shared(j, number, theirs)
-        return self._taken(at, number)
-
-    def _offered(
-        self, j: int, at: Exchange, number: int, weight: float, theirs: Spoken
+    def handle_decoded(
+        self, j: int, kind: str, number: int, weight: float, theirs: ChannelValues
     ) -> list[Effect]:
-        self._overtaken(j, at, number)
-        if number != at.number:
-            return self._dropped("stale")
-        if at.phase is OFFERED and self.i < j:
-            return self._dropped("crossed")
-        if at.phase is not ANSWERED:
-            at.phase, at.weight, at.theirs = ANSWERED, weight, theirs
-            at.mine, items, nbytes = self._speak(j)
-            at.sent = Send(j, ANSWER, number, items, at.mine, size=nbytes)
-        assert at.sent is not None
-        return [self._sent(at.sent)]
+        """Handle a message from ``j`` that is already validated and decoded."""
+        exchange = self.exchanges[j]
+        if kind == OFFER:
+            return self._on_offer(j, exchange, number, weight, theirs)
+        if kind == ANSWER:
+            return self._on_answer(j, exchange, number, theirs)
+        if kind == CONFIRM:
+            return self._on_confirm(j, exchange, number)
+        if kind == SHARES:
+            return self._on_shares(j, number, theirs)
+        return self._on_got(exchange, number)
 
-    def _overtaken(self, j: int, at: Exchange, number: int) -> None:
-        """Offer ``number`` has come: of the next exchange, it says that ``j`` has moved."""
-        if at.phase is ANSWERED and number == at.number + 1:
-            self._move(j, at)
+    def _on_offer(
+        self, j: int, exchange: Exchange, number: int, weight: float, theirs: ChannelValues
+    ) -> list[Effect]:
+        self._confirm_implicitly(j, exchange, number)
+        if number != exchange.number:
+            return self._drop_message("stale")
+        if exchange.phase is OFFERED and self.i < j:
+            return self._drop_message("crossed")
+        if exchange.phase is not ANSWERED:
+            exchange.phase = ANSWERED
+            exchange.weight = weight
+            exchange.theirs = theirs
+            exchange.mine, items, nbytes = self._build_content(j)
+            exchange.sent = Send(j, ANSWER, number, items, exchange.mine, nbytes=nbytes)
+        assert exchange.sent is not None
+        return [self._count_sent(exchange.sent)]
 
-    def _answered(self, j: int, at: Exchange, number: int, theirs: Spoken) -> list[Effect]:
-        if number == at.number - 1:  # it has not heard that this node has moved
-            self._dropped("doubled")
-        elif at.phase is not OFFERED or number != at.number:
-            return self._dropped("stale")
+    def _confirm_implicitly(self, j: int, exchange: Exchange, number: int) -> None:
+        """Treat an offer of the next exchange as the confirmation of the current one."""
+        if exchange.phase is ANSWERED and number == exchange.number + 1:
+            self._apply_exchange(j, exchange)
+
+    def _on_answer(
+        self, j: int, exchange: Exchange, number: int, theirs: ChannelValues
+    ) -> list[Effect]:
+        if number == exchange.number - 1:  # the confirmation was lost, so send it again
+            self._drop_message("doubled")
+        elif exchange.phase is not OFFERED or number != exchange.number:
+            return self._drop_message("stale")
         else:
-            at.theirs = theirs
-            self._move(j, at)
+            exchange.theirs = theirs
+            self._apply_exchange(j, exchange)
             self.counts["exchanges"] += 1
         return [Send(j, CONFIRM, number)]
 
-    def _confirmed(self, j: int, at: Exchange, number: int) -> list[Effect]:
-        if at.phase is not ANSWERED or number != at.number:
-            return self._dropped("stale")
-        self._move(j, at)
+    def _on_confirm(self, j: int, exchange: Exchange, number: int) -> list[Effect]:
+        if exchange.phase is not ANSWERED or number != exchange.number:
+            return self._drop_message("stale")
+        self._apply_exchange(j, exchange)
         return []
 
-    def _move(self, j: int, at: Exchange) -> None:
-        """The exchange at hand has happened; both ends find the same numbers."""
+    def _apply_exchange(self, j: int, exchange: Exchange) -> None:
+        """Apply the current exchange. Both ends compute the same amount, with opposite signs."""
         node = self.node
-        for name, mine in at.mine.items():
-            theirs = at.theirs.get(name)
+        for name, mine in exchange.mine.items():
+            theirs = exchange.theirs.get(name)
             if theirs is None:
                 continue
             if name == SENDERS_BUFFERS:
-                self.unmixed[j] = at.weight, theirs
+                self.unmixed[j] = exchange.weight, theirs
                 continue
-            if name in self.remembers:
-                node._out[name][j], node._back[name][j] = mine, theirs
+            if name in self.channels_with_memory:
+                node._out[name][j] = mine
+                node._back[name][j] = theirs
             moved = theirs - mine
-            moved *= at.weight
-            node.get(name, moved)
+            moved *= exchange.weight
+            node.add_received(name, moved)
             if name in self.flow:
                 self.flow[name][j] = self.flow[name].get(j, 0.0) + moved
-        at.phase, at.number, at.mine, at.theirs, at.sent = IDLE, at.number + 1, {}, {}, None
+        exchange.phase = IDLE
+        exchange.number += 1
+        exchange.mine = {}
+        exchange.theirs = {}
+        exchange.sent = None
 
-    def _speak(self, j: int) -> Speech:
-        """What this node says to ``j`` on each channel."""
-        if self.node._said is not None:
-            return self.node._said
-        node, spoken = self.node, {}
-        items: list[Any] = []
+    def _build_content(self, j: int) -> MessageContent:
+        """Return the content of this node's offer or answer to ``j``."""
+        node = self.node
+        if node._cached_content is not None:
+            return node._cached_content
+        values = {}
+        items: list[Item | CodedVector] = []
         for name, channel in self.method.channels.items():
             if name not in node._values:
                 items.append(None)
                 continue
-            got, item = node._got.get(name), node._coded[name]
-            level = node._values[name] if got is None else node._values[name] + channel.gain * got
-            if name in self.remembers:
+            received = node._got.get(name)
+            coded = node._coded[name]
+            value = node._values[name]
+            if received is not None:
+                value = value + channel.gain * received
+            if name in self.channels_with_memory:
                 h = node._out[name].get(j)
-                item = self._squeeze(name, level if h is None else level - h, j)
-                spoken[name] = item.value if h is None else h + item.value
-                items.append(item)
+                coded = self._compress(name, value if h is None else value - h, j)
+                values[name] = coded.value if h is None else h + coded.value
+                items.append(coded)
                 continue
-            if got is not None and item is not None:
-                # With what it got it is no longer what its message holds.
-                item = self._squeeze(name, level, j)
-            spoken[name] = level if item is None else item.value
-            items.append(level if item is None else item)
+            if received is not None and coded is not None:  # the stored message is out of date
+                coded = self._compress(name, value, j)
+            values[name] = value if coded is None else coded.value
+            items.append(value if coded is None else coded)
         for buffers in self._pack_buffers():
-            spoken[SENDERS_BUFFERS] = buffers
+            values[SENDERS_BUFFERS] = buffers
             items.append(buffers)
-        said = spoken, items, sum(map(size, items))
+        content = (values, items, sum(map(count_item_bytes, items)))
         if self.exact and not self.network.mixed_buffers:
-            node._said = said
-        return said
+            node._cached_content = content
+        return content
 
-    def _weight(self, j: int, items: Sequence[Item]) -> float:
+    def _read_weight(self, j: int, items: Sequence[Item]) -> float:
         weight = items[0] if items else None
-        fits = isinstance(weight, np.ndarray) and weight.shape == (1,)
-        if not fits or not abs(weight[0]) <= MOST_WEIGHT:  # type: ignore[index]
-            raise PeerError(f"node {j} offers an exchange without a weight")
-        return float(weight[0])  # type: ignore[index]
+        if isinstance(weight, np.ndarray) and weight.shape == (1,) and abs(weight[0]) <= MAX_WEIGHT:
+            return float(weight[0])
+        raise PeerError(f"node {j} offers an exchange without a weight")
 
-    def _read(self, j: int, items: Sequence[Item]) -> Spoken:
-        names, values = self.method.channels, self.node._values
-        sizes = [len(values.get(name, self.node.x)) for name in names]
+    def _decode(self, j: int, items: Sequence[Item]) -> ChannelValues:
+        names = self.method.channels
+        sizes = [len(self.node._values.get(name, self.node.x)) for name in names]
         items, buffers = self._unpack_buffers(items)
-        reads = read(items, sizes, self.node.x.dtype)
-        spoken = dict(zip(names, (one.value for one in reads), strict=True))
-        spoken[SENDERS_BUFFERS] = buffers
-        for name in self.remembers:
-            if spoken[name] is not None and j in self.node._back[name]:
-                spoken[name] = self.node._back[name][j] + spoken[name]
-        return {name: value for name, value in spoken.items() if value is not None}
+        decoded = decode_items(items, sizes, self.node.x.dtype)
+        values = dict(zip(names, (item.value for item in decoded), strict=True))
+        values[SENDERS_BUFFERS] = buffers
+        for name in self.channels_with_memory:
+            if values[name] is not None and j in self.node._back[name]:
+                values[name] = self.node._back[name][j] + values[name]
+        return {name: value for name, value in values.items() if value is not None}
 
-    def _code(self, name: str, value: NDArray) -> CodedVector | None:
-        """The message of a value that is published, where it is compressed without memory."""
-        if self.exact or name in self.remembers:
+    def _encode_published(self, name: str, value: NDArray) -> CodedVector | None:
+        """Compress a published value if its channel is compressed without memory."""
+        if self.exact or name in self.channels_with_memory:
             return None
-        return self._squeeze(name, value, self.i)
+        return self._compress(name, value, self.i)
 
-    def _squeeze(self, name: str, x: NDArray, j: int) -> CodedVector:
-        address = self.seed, f"compress {name}", self.i * self.n + j, self.count
+    def _compress(self, name: str, x: NDArray, j: int) -> CodedVector:
+        index = self.count
         self.count += 1
-        return squeezed(self.method.compressor, x, *address)
+        link = self.i * self.n + j
+        return compress_vector(
+            self.method.compressor, x, self.seed, f"compress {name}", link, index
+        )
 
-    def _sent(self, send: Send) -> Send:
+    def _count_sent(self, send: Send) -> Send:
         self.counts["messages"] += 1
         self.counts["bytes"] += send.nbytes
         return send
 
     # -- Shares --------------------------------------------------------------------------------
 
-    def _share(self, view: LocalView) -> list[Effect]:
-        """Keep this node's share of all it has and send the others."""
-        node, own = self.node, view.own
+    def _push_shares(self, view: LocalView) -> list[Effect]:
+        """Keep this node's share of its values, and send the other shares."""
+        node = self.node
+        own = view.own
         free = {}
         for j, share in view.shares.items():
             if self.links[j].state is OPEN and self.exchanges[j].phase is IDLE:
                 free[j] = share
-            else:  # kept: else all that a node has would soon be under way
+            else:  # keep it, or most of a fast node's mass would soon be in transit
                 own += share
         for name, value in node._values.items():
-            node.get(name, own * value)
+            node.add_received(name, own * value)
             out = node._out[name]
             for j, share in free.items():
                 out[j] = share * value if j not in out else share * value + out[j]
         effects: list[Effect] = []
         for j in free:
-            at, totals = self.exchanges[j], {name: node._out[name][j] for name in node._values}
+            exchange = self.exchanges[j]
+            totals = {name: node._out[name][j] for name in node._values}
             for buffers in self._pack_buffers():
                 totals[SENDERS_BUFFERS] = buffers
-            shares = self._sent(Send(j, SHARES, at.number, list(totals.values()), totals))
+            shares = self._count_sent(
+                Send(j, SHARES, exchange.number, list(totals.values()), totals)
+            )
             if self._arrives(j):
-                at.phase, at.sent = OFFERED, shares
+                exchange.phase = OFFERED
+                exchange.sent = shares
                 effects.append(shares)
-            else:  # the next make up for it
+            else:  # the next totals make up for it
                 self.counts["messages_lost"] += 1
         return effects
 
-    def _shared(self, j: int, number: int, totals: Spoken) -> list[Effect]:
+    def _on_shares(self, j: int, number: int, totals: ChannelValues) -> list[Effect]:
         node = self.node
         if totals.keys() - {SENDERS_BUFFERS} != node._values.keys():
             raise PeerError(f"node {j} sends shares of {len(totals)} channels")
         if number <= self.seen.get(j, -1):
-            self._dropped("doubled")
+            self._drop_message("doubled")
         else:
             self.seen[j] = number
             for name, given in totals.items():
@@ -429,53 +528,62 @@ class PairingNode(GossipNode):
                     self.unmixed[j] = 0.5, given  # a receiver does not know the sender's weights
                     continue
                 back = node._back[name]
-                node.get(name, given if j not in back else given - back[j])
+                node.add_received(name, given if j not in back else given - back[j])
                 back[j] = given
         return [Send(j, GOT, number)]
 
-    def _taken(self, at: Exchange, number: int) -> list[Effect]:
-        if at.phase is not OFFERED or number != at.number:
-            return self._dropped("stale")
-        at.phase, at.number, at.sent = IDLE, number + 1, None
+    def _on_got(self, exchange: Exchange, number: int) -> list[Effect]:
+        if exchange.phase is not OFFERED or number != exchange.number:
+            return self._drop_message("stale")
+        exchange.phase = IDLE
+        exchange.number = number + 1
+        exchange.sent = None
         return []
 
     # -- Links ---------------------------------------------------------------------------------
 
-    def _next(self, j: int) -> int:
+    def _promise(self, j: int) -> int:
         return self.exchanges[j].number + 2  # the other end may be one ahead
 
-    def _age(self, link: Edge) -> int:
+    def _joining_round(self, link: Edge) -> int:
         return self.round
 
-    def _close(self, j: int) -> None:
+    def _on_link_closed(self, j: int) -> None:
         self.exchanges[j] = Exchange(self.exchanges[j].number)
         if self.method.pushes:
             return
         for name, flow in self.flow.items():
             if j in flow:
-                self.node.get(name, -flow.pop(j))
+                self.node.add_received(name, -flow.pop(j))
         self.node.forget(j)
 
-    def _opened(self, j: int) -> None:
+    def _on_link_opened(self, j: int) -> None:
         self.exchanges[j] = Exchange(self.links[j].since)
 
-    def _forgotten(self, j: int) -> None:
+    def _on_neighbour_reset(self, j: int) -> None:
         self.seen.pop(j, None)
         self.node.forget(j)
 
-    def _unheard(self) -> list[Send]:
-        return [at.sent for at in self.exchanges.values() if at.sent is not None]
+    def _unacknowledged(self) -> list[Send]:
+        return [exchange.sent for exchange in self.exchanges.values() if exchange.sent is not None]
 
     # -- Checkpoints ---------------------------------------------------------------------------
 
+    # These attribute names are checkpoint keys.
     _STATE = (*GossipNode._STATE, "begun", "count", "flow", "seen")
 
     def _node_state(self) -> dict[str, Any]:
         exchanges = []
-        for j, at in self.exchanges.items():
-            sent = None if at.sent is None else [at.sent.kind, at.sent.items]
-            both = {"mine": at.mine, "theirs": at.theirs}
-            tree = [at.number, at.phase.value, at.weight, trees.dump(both), trees.dump(sent)]
+        for j, exchange in self.exchanges.items():
+            sent = None if exchange.sent is None else [exchange.sent.kind, exchange.sent.items]
+            both = {"mine": exchange.mine, "theirs": exchange.theirs}
+            tree = [
+                exchange.number,
+                exchange.phase.value,
+                exchange.weight,
+                trees.dump(both),
+                trees.dump(sent),
+            ]
             exchanges.append([j, tree])
         unmixed = {"unmixed": trees.dump(self.unmixed)} if self.unmixed else {}
         return {"pair": self.node.state(), "exchanges": exchanges, **unmixed}
@@ -484,9 +592,10 @@ class PairingNode(GossipNode):
         self.node.restore(state["pair"])
         self.unmixed = trees.load(None, state["unmixed"]) if "unmixed" in state else {}
         for j, (number, phase, weight, both, sent) in state["exchanges"]:
-            at = self.exchanges[j] = Exchange(number)
-            at.phase, at.weight = Phase(phase), weight
-            at.mine, at.theirs = trees.load(None, both).values()
+            exchange = self.exchanges[j] = Exchange(number)
+            exchange.phase = Phase(phase)
+            exchange.weight = weight
+            exchange.mine, exchange.theirs = trees.load(None, both).values()
             if (message := trees.load(None, sent)) is not None:
                 kind, items = message
-                at.sent = Send(j, kind, number, list(items), at.mine)
+                exchange.sent = Send(j, kind, number, list(items), exchange.mine)

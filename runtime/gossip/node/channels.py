@@ -1,24 +1,25 @@
-"""One node of a gossip run, with its own vectors ``[d]`` and only what neighbours tell it.
+"""The channels of one synchronous node, which has only its own vectors ``[d]`` and its messages.
 
-It computes what one row of ``runtime.gossip.stacked`` computes.  A round: ``outbox`` answers what
-to send to each node that hears this one, ``inbox`` takes what came, then the method's ``ask`` and
-``tell``.
+They compute what one row of ``gossip.stacked`` computes. In each round, ``outbox`` returns the
+messages to send and ``inbox`` takes the received ones; then the method's ``ask`` and ``tell``
+run.
 
-A link may be closed and opened again.  Its ends then forget what they kept for each other, and the
-first message over it says the whole copy instead of a difference.  What came over the link on a
-``conserved`` channel is given back when it closes, each end what it took itself: so the sum over
-the others is what they put in, whatever was under way (after the flow updating of Jesus, Baquero
-and Almeida, DAIS 2009).
+A link may close and reopen. Both ends then discard their copies for it, and the first message
+carries the whole value instead of a difference. On a ``conserved`` channel, each end gives back
+what it took over the link when it closes. The sum over the remaining nodes is then what they put
+in, whatever was in transit (after the flow updating of Jesus, Baquero and Almeida, DAIS 2009).
+
+The public attribute names of the channel classes are checkpoint keys.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression import Compressor
+from offbeat.algorithms.compression import Compressor, Message
 from offbeat.algorithms.compression.contract import HEADER, decode
 from offbeat.algorithms.gossip import Channel
 from offbeat.core.errors import PeerError
@@ -28,110 +29,129 @@ from offbeat.core.tensors import finite, in_pieces
 from offbeat.runtime.gossip.node.network import NOTHING, LocalView, Network
 
 Item = bytes | NDArray | None
-"""What one channel sends over one link: a compressor's frame, a vector, or nothing."""
+"""One channel's part of a message: compressed bytes, a vector, or nothing."""
 
-Spoken = dict[str, NDArray]
-"""What one node says to another: a vector a channel, as who hears it then knows it."""
+ChannelValues = dict[str, NDArray]
+"""The content of a message as its receiver decodes it: one vector per channel."""
+
+Compress = Callable[..., tuple[NDArray, bytes]]
+"""Takes a value, a message index and optionally a receiver; returns the decoded value and bytes."""
 
 
 class CodedVector:
-    """A compressed vector: the ``value`` that its receiver reads, and the message, or its frame."""
+    """A compressed vector: the ``value`` that its receiver decodes, and its message or bytes."""
 
     __slots__ = ("_frame", "message", "value")
 
-    def __init__(self, value: NDArray, message: Any = None, frame: bytes | None = None) -> None:
-        self.value, self.message, self._frame = value, message, frame
+    def __init__(
+        self, value: NDArray, message: Message | None = None, frame: bytes | None = None
+    ) -> None:
+        self.value = value
+        self.message = message
+        self._frame = frame
 
     @property
     def frame(self) -> bytes:
-        """The bytes that travel; they are made when they are asked for."""
+        """The encoded bytes, produced on first use."""
         if self._frame is None:
+            assert self.message is not None
             self._frame = self.message.encode()[0]
         return self._frame
 
     @property
     def nbytes(self) -> int:
-        """How many."""
+        """The size of ``frame``."""
         return len(self.frame) if self.message is None else int(self.message.nbytes)
 
 
-class Read(NamedTuple):
-    """An item as it was read: ``whole`` where it is no compressed difference but all there is."""
+class DecodedItem(NamedTuple):
+    """A decoded item. ``whole`` means that it is a full value, not a compressed difference."""
 
-    value: Any
+    value: Any  # [d], or None for an empty item
     whole: bool
 
 
-def squeezed(compressor: Compressor, x: NDArray, *address: Any) -> CodedVector:
-    """``x [d]`` compressed, with draws from the address (seed, purpose, node, index)."""
-    message = compressor.compress(x, rng(*address) if compressor.draws else None)
+def compress_vector(
+    compressor: Compressor, x: NDArray, seed: int, purpose: str, node: int, index: int
+) -> CodedVector:
+    """Compress ``x [d]`` with the random stream that the remaining arguments identify."""
+    generator = rng(seed, purpose, node, index) if compressor.draws else None
+    message = compressor.compress(x, generator)
     return CodedVector(message.dense(), message)
 
 
-class Line(ABC, Stateful):
-    """What carries a channel, of one node or of all."""
+class ChannelState(ABC, Stateful):
+    """The state of one channel, for one node or for all."""
 
     value: Any = None
-    """What was published last, ``[d]`` or ``[n, d]``."""
+    """The last published value, ``[d]`` or ``[n, d]``; None before the first."""
 
     def start(self, value: NDArray) -> None:
-        """Publish what all nodes know."""
+        """Publish an initial value that all nodes know without a message."""
         self.publish(value)
 
     def publish(self, value: NDArray) -> NDArray:
-        """See ``Node``."""
+        """Publish ``value``, and return it as the neighbours will see it."""
         self.value = value
         return value
 
     @abstractmethod
     def mix(self) -> NDArray:
-        """See ``Node``, or what was kept and arrived of what was pushed."""
+        """Return sum_j w_ij (h_j - h_i) or, for push-sum, the kept and received shares."""
 
     def average(self) -> NDArray:
+        """Return the weighted average of the published values, sum_j w_ij h_j."""
         return self.value + self.mix()
 
 
 class MethodNode(Stateful):
-    """What a method sees as ``Node``, one or all; the method's state is fields without underscore.
+    """Implements the ``Node`` that a gossip method sees, for one node or for all.
+
+    The method keeps its state in attributes without a leading underscore.
 
     Args:
-        x: ``[d]`` or ``[n, d]``, where it starts.
-        lines: by channel.
-        common: whether all start at one point.
+        x: The starting model, ``[d]`` or ``[n, d]``.
+        lines: The channels, by name.
+        common: Whether all nodes start from the same model.
     """
 
     _HAS_USER_FIELDS = True
-    _lines: Mapping[str, Line]
+    _lines: Mapping[str, ChannelState]
     is_asynchronous = False
 
-    def __init__(self, x: NDArray, lines: Mapping[str, Line], common: bool) -> None:
+    def __init__(self, x: NDArray, lines: Mapping[str, ChannelState], common: bool) -> None:
         self.x = x
-        self._lines, self._starting = lines, common
+        self._lines = lines
+        self._starting = common
 
-    if TYPE_CHECKING:  # it would slow every look at a field
+    if TYPE_CHECKING:  # at run time it would slow down every attribute access
 
         def __getattr__(self, field: str) -> Any: ...
 
     def mix(self, channel: str) -> NDArray:
+        """Return the weighted sum of the neighbours' differences from this node's value."""
         return self._lines[channel].mix()
 
     def publish(self, channel: str, value: NDArray) -> NDArray:
+        """Publish ``value``, and return it as the neighbours will see it."""
         if self._starting:
             self._lines[channel].start(value)
             return value
         return self._lines[channel].publish(value)
 
     def average(self, channel: str) -> NDArray:
+        """Return the weighted average of this node's and its neighbours' values."""
         return self._lines[channel].average()
 
-    push, pushed = publish, mix
+    push = publish
+    pushed = mix
 
     def begun(self) -> None:
-        """From now on, what is published has to be sent."""
+        """End the start phase: from now on, published values must be sent."""
         self._starting = False
 
     def fields(self) -> dict[str, Any]:
-        """The method's state."""
+        """Return the method's state."""
         return {key: value for key, value in vars(self).items() if not key.startswith("_")}
 
     def state(self) -> dict[str, Any]:
@@ -146,108 +166,108 @@ class MethodNode(Stateful):
             line.restore(state["lines"][name])
 
 
-class End(Line):
+class ChannelEnd(ChannelState):
     """One node's end of a channel.
 
     Args:
-        conserved: see ``Channel``.
+        conserved: Whether the sum over nodes must survive a link that closes.
     """
 
     def __init__(self, conserved: bool) -> None:
-        self.mixed: Any = NOTHING
-        # What was taken from each neighbour so far, and what is to be given back with the next mix.
-        self.flow: dict[int, NDArray] | None = {} if conserved else None
-        self.owed: Any = NOTHING
+        self.mixed: NDArray = NOTHING
+        self.flow: dict[int, NDArray] | None = {} if conserved else None  # taken, by neighbour
+        self.owed: NDArray = NOTHING  # to give back with the next mix
 
     @abstractmethod
-    def send(self, links: LocalView, anew: Sequence[int]) -> dict[int, Item]:
-        """What goes to each of ``links.shares``; all there is to those ``anew``."""
+    def send(self, view: LocalView, reopened: Sequence[int]) -> dict[int, Item]:
+        """Return the item for each neighbour in ``view.shares``; a full value for ``reopened``."""
 
     @abstractmethod
-    def receive(self, links: LocalView, got: Mapping[int, Read]) -> None:
-        """What came from each of ``links.takes``."""
+    def receive(self, view: LocalView, received: Mapping[int, DecodedItem]) -> None:
+        """Mix in the item received from each neighbour in ``view.takes``."""
 
     def mix(self) -> NDArray:
         return self.mixed
 
     def close(self, j: int) -> None:
-        """The link to ``j`` is out of use: forget what stood on it."""
+        """Discard the state of the link to ``j``, which has closed."""
         if self.flow is not None:
             self.owed = self.owed - self.flow.pop(j, NOTHING)
 
-    def fresh(self, j: int) -> None:
-        """The node ``j`` that comes back has forgotten all."""
+    def forget(self, j: int) -> None:
+        """Discard any remaining state for ``j``, which has restarted without its own."""
 
-    def _moved(self, j: int, moved: NDArray) -> NDArray:
+    def _track_flow(self, j: int, moved: NDArray) -> NDArray:
         if self.flow is not None:
             self.flow[j] = self.flow.get(j, NOTHING) + moved
         return moved
 
-    def _back(self, total: NDArray) -> None:
+    def _set_mixed(self, total: NDArray) -> None:
         self.mixed = total if self.owed is NOTHING else total + self.owed
         self.owed = NOTHING
 
 
-class Values(End):
-    """What is published is sent as it is, or compressed without memory (``squeeze``)."""
+class ValueChannel(ChannelEnd):
+    """A channel whose values are sent as they are or, given ``compress``, without memory."""
 
-    def __init__(self, squeeze: Any, conserved: bool) -> None:
+    def __init__(self, compress: Compress | None, conserved: bool) -> None:
         super().__init__(conserved)
-        self._squeeze = squeeze
-        self.count = 0
-        self.frame: Item = None  # what is sent
+        self._compress = compress
+        self.count = 0  # of publications
+        self.frame: Item = None  # the item to send
 
     def start(self, value: NDArray) -> None:
-        self.value = value if self._squeeze is None else self.publish(value)
+        self.value = value if self._compress is None else self.publish(value)
 
     def publish(self, value: NDArray) -> NDArray:
-        if self._squeeze is None:
+        if self._compress is None:
             self.value = self.frame = value
         else:
-            self.value, self.frame = self._squeeze(value, self.count)
+            self.value, self.frame = self._compress(value, self.count)
         self.count += 1
         return self.value
 
-    def send(self, links: LocalView, anew: Sequence[int]) -> dict[int, Item]:
-        return dict.fromkeys(links.shares, self.frame)
+    def send(self, view: LocalView, reopened: Sequence[int]) -> dict[int, Item]:
+        return dict.fromkeys(view.shares, self.frame)
 
-    def receive(self, links: LocalView, got: Mapping[int, Read]) -> None:
+    def receive(self, view: LocalView, received: Mapping[int, DecodedItem]) -> None:
         if self.value is None:
             return
-        heard = {j: got[j].value for j in links.takes if got[j].value is not None}
+        values = {j: received[j].value for j in view.takes if received[j].value is not None}
 
         def pull(mine: NDArray, *theirs: NDArray) -> NDArray:
             total = NOTHING
-            for j, other in zip(heard, theirs, strict=True):
+            for j, other in zip(values, theirs, strict=True):
                 moved = other - mine
-                moved *= links.takes[j]
-                self._moved(j, moved)
+                moved *= view.takes[j]
+                self._track_flow(j, moved)
                 total = moved if total is NOTHING else np.add(total, moved, out=total)
             return total
 
-        if self.frame is None or not heard:  # all start alike, or nobody has spoken
-            self._back(NOTHING)
+        if self.frame is None or not values:  # all start from the same value, or nothing came
+            self._set_mixed(NOTHING)
         elif self.flow is None:
-            self._back(in_pieces(pull, self.value, *heard.values()))
-        else:  # flows are kept whole
-            self._back(pull(self.value, *heard.values()))
+            self._set_mixed(in_pieces(pull, self.value, *values.values()))
+        else:  # flows need whole vectors
+            self._set_mixed(pull(self.value, *values.values()))
 
 
-class Public(End):
-    """Compressed differences on a fixed graph: the public copies of this node and its neighbours.
+class PublicCopyChannel(ChannelEnd):
+    """Compressed differences on a fixed graph, with public copies of this node and its neighbours.
 
-    Every message that is published goes to all, and changes the copy at every end alike.
+    Every message goes to all neighbours and changes all copies in the same way.
     """
 
-    def __init__(self, squeeze: Any, channel: Channel) -> None:
+    def __init__(self, compress: Compress, channel: Channel) -> None:
         super().__init__(channel.conserved)
-        self._squeeze, self._damping = squeeze, channel.damping
-        self.count = 0
-        self.first: Any = NOTHING  # the copy of whoever has not said more
-        self.h: Any = None
-        self.q: Any = None  # the message that is on its way
-        self.frame: Item = None
-        self.copies: dict[int, Any] = {}
+        self._compress = compress
+        self._damping = channel.damping
+        self.count = 0  # of publications
+        self.first: NDArray = NOTHING  # the copy of a neighbour that has sent nothing yet
+        self.h: Any = None  # [d], this node's public copy; None before the first publication
+        self.q: NDArray | None = None  # the compressed difference in transit
+        self.frame: Item = None  # its bytes
+        self.copies: dict[int, NDArray] = {}  # by neighbour
 
     def start(self, value: NDArray) -> None:
         self.h = self.first = value
@@ -255,30 +275,31 @@ class Public(End):
     def publish(self, value: NDArray) -> NDArray:
         if self.h is None:
             self.h = np.zeros_like(value)
-        self.q, self.frame = self._squeeze(value - self.h, self.count)
+        self.q, self.frame = self._compress(value - self.h, self.count)
         self.count += 1
         return self.h + self.q
 
-    def send(self, links: LocalView, anew: Sequence[int]) -> dict[int, Item]:
-        sent: dict[int, Item] = dict.fromkeys(links.shares, self.frame)
+    def send(self, view: LocalView, reopened: Sequence[int]) -> dict[int, Item]:
+        sent: dict[int, Item] = dict.fromkeys(view.shares, self.frame)
         if self.q is not None:
-            sent |= {j: self.h + self._damping * self.q for j in anew}
+            sent |= {j: self.h + self._damping * self.q for j in reopened}
         return sent
 
-    def receive(self, links: LocalView, got: Mapping[int, Read]) -> None:
+    def receive(self, view: LocalView, received: Mapping[int, DecodedItem]) -> None:
         total = NOTHING if self.q is None else np.zeros_like(self.q)
-        for j, weight in links.takes.items():
-            q, whole = got[j]
+        for j, weight in view.takes.items():
+            q, whole = received[j]
             if q is None:
                 continue
             if whole:
-                self.copies[j] = says = q
+                self.copies[j] = theirs = q
             else:
                 h = self.copies.get(j, self.first)
-                says, self.copies[j] = h + q, h + self._damping * q
+                theirs = h + q
+                self.copies[j] = h + self._damping * q
             if self.q is not None:
-                total += self._moved(j, weight * (says - self.h - self.q))
-        self._back(total)
+                total += self._track_flow(j, weight * (theirs - self.h - self.q))
+        self._set_mixed(total)
         if self.q is not None:
             self.h = self.h + self._damping * self.q
             self.q = self.frame = None
@@ -288,49 +309,50 @@ class Public(End):
         self.copies[j] = NOTHING
 
 
-class Copies(End):
-    """Compressed differences a link: what went over it, out and in.  Two vectors a neighbour."""
+class LinkCopyChannel(ChannelEnd):
+    """Compressed differences on a changing graph, with two reference copies per neighbour."""
 
-    def __init__(self, squeeze: Any, conserved: bool) -> None:
+    def __init__(self, compress: Compress, conserved: bool) -> None:
         super().__init__(conserved)
-        self._squeeze = squeeze
-        self.count = 0
-        self.out: dict[int, NDArray] = {}
-        self.back: dict[int, NDArray] = {}
-        self.sent: dict[int, NDArray] = {}  # their copies after the messages that are on their way
+        self._compress = compress
+        self.count = 0  # of rounds with messages
+        self.out: dict[int, NDArray] = {}  # each neighbour's copy of this node
+        self.back: dict[int, NDArray] = {}  # this node's copy of each neighbour
+        self.sent: dict[int, NDArray] = {}  # ``out`` once the messages in transit arrive
 
-    def send(self, links: LocalView, anew: Sequence[int]) -> dict[int, Item]:
-        items: dict[int, Item] = dict.fromkeys(links.shares)
+    def send(self, view: LocalView, reopened: Sequence[int]) -> dict[int, Item]:
+        items: dict[int, Item] = dict.fromkeys(view.shares)
         if self.value is None:
             return items
-        for j in links.shares:
-            if j in anew:
+        for j in view.shares:
+            if j in reopened:
                 self.sent[j] = items[j] = self.value
                 continue
             h = self.out.get(j)
-            q, items[j] = self._squeeze(self.value if h is None else self.value - h, self.count, j)
+            q, items[j] = self._compress(self.value if h is None else self.value - h, self.count, j)
             self.sent[j] = q if h is None else h + q
         self.count += 1
         return items
 
-    def receive(self, links: LocalView, got: Mapping[int, Read]) -> None:
-        sent, self.sent = self.sent, {}
-        for j in links.takes:
-            q, whole = got[j]
+    def receive(self, view: LocalView, received: Mapping[int, DecodedItem]) -> None:
+        sent = self.sent
+        self.sent = {}
+        for j in view.takes:
+            q, whole = received[j]
             if q is not None:
                 self.back[j] = q if whole or j not in self.back else self.back[j] + q
         if self.value is None:
             return
         total = np.zeros_like(self.value)
-        for j, weight in links.gives.items():
+        for j, weight in view.gives.items():
             if j in sent:
                 self.out[j] = sent[j]
-                if j not in got or got[j].value is not None:
-                    total += self._moved(j, -weight * sent[j])
-        for j, weight in links.takes.items():
-            if got[j].value is not None:
-                total += self._moved(j, weight * self.back[j])
-        self._back(total)
+                if j not in received or received[j].value is not None:
+                    total += self._track_flow(j, -weight * sent[j])
+        for j, weight in view.takes.items():
+            if received[j].value is not None:
+                total += self._track_flow(j, weight * self.back[j])
+        self._set_mixed(total)
 
     def close(self, j: int) -> None:
         super().close(j)
@@ -338,119 +360,131 @@ class Copies(End):
             table.pop(j, None)
 
 
-class Totals(End):
-    """Shares given away, as running totals, so that a later message makes up for a lost one."""
+class PushChannel(ChannelEnd):
+    """A push-sum channel. It sends running totals, so a later message makes up for a lost one."""
 
     def __init__(self) -> None:
         super().__init__(conserved=False)
         self.given: dict[int, NDArray] = {}
         self.taken: dict[int, NDArray] = {}
 
-    def send(self, links: LocalView, anew: Sequence[int]) -> dict[int, Item]:
-        for j, share in links.shares.items():
+    def send(self, view: LocalView, reopened: Sequence[int]) -> dict[int, Item]:
+        for j, share in view.shares.items():
             self.given[j] = self.given.get(j, NOTHING) + share * self.value
-        return {j: self.given[j] for j in links.shares}
+        return {j: self.given[j] for j in view.shares}
 
-    def receive(self, links: LocalView, got: Mapping[int, Read]) -> None:
-        self.mixed = links.own * self.value
-        for j in links.takes:
-            total = got[j].value
+    def receive(self, view: LocalView, received: Mapping[int, DecodedItem]) -> None:
+        self.mixed = view.own * self.value
+        for j in view.takes:
+            total = received[j].value
             self.mixed = self.mixed + total - self.taken.get(j, NOTHING)
             self.taken[j] = total
 
-    def fresh(self, j: int) -> None:
+    def forget(self, j: int) -> None:
         self.given.pop(j, None)
         self.taken.pop(j, None)
 
 
 class NodeChannels(MethodNode):
-    """One of n nodes.
+    """The node that a method sees in a synchronous run on separate processes.
 
     Args:
-        network: of which it is one node.
-        i: its number.
-        x: ``[d]``, where it starts.
-        common: whether all start at one point.
+        network: The run's graph and method.
+        i: The node's index.
+        x: Its starting model ``[d]``.
+        common: Whether all nodes start from the same model.
     """
 
-    _lines: Mapping[str, End]
+    _lines: Mapping[str, ChannelEnd]
 
     def __init__(self, network: Network, i: int, x: NDArray, common: bool) -> None:
-        method, n, seed = network.method, network.topology.n, network.experiment.seed
+        method = network.method
+        n = network.topology.n
+        seed = network.experiment.seed
         self._pushes = method.pushes
 
-        def end(name: str, channel: Channel) -> End:
-            def squeeze(value: NDArray, index: int, to: int | None = None) -> tuple[NDArray, bytes]:
-                node = 0 if channel.shared else i if to is None else i * n + to
-                coded = squeezed(method.compressor, value, seed, f"compress {name}", node, index)
+        def make_end(name: str, channel: Channel) -> ChannelEnd:
+            def compress(
+                value: NDArray, index: int, to: int | None = None
+            ) -> tuple[NDArray, bytes]:
+                own_stream = i if to is None else i * n + to
+                stream = 0 if channel.shared else own_stream
+                coded = compress_vector(
+                    method.compressor, value, seed, f"compress {name}", stream, index
+                )
                 return coded.value, coded.frame
 
             if method.pushes:
-                return Totals()
+                return PushChannel()
             if method.exact or not channel.memory:
-                return Values(None if method.exact else squeeze, channel.conserved)
-            return Public(squeeze, channel) if network.fixed else Copies(squeeze, channel.conserved)
+                return ValueChannel(None if method.exact else compress, channel.conserved)
+            return (
+                PublicCopyChannel(compress, channel)
+                if network.fixed
+                else LinkCopyChannel(compress, channel.conserved)
+            )
 
-        super().__init__(x, {k: end(k, channel) for k, channel in method.channels.items()}, common)
+        ends = {name: make_end(name, channel) for name, channel in method.channels.items()}
+        super().__init__(x, ends, common)
 
-    def outbox(self, links: LocalView, anew: Sequence[int] = ()) -> dict[int, list[Item]]:
-        """What goes to whom this round, an item a channel; all there is to those ``anew``."""
+    def outbox(self, view: LocalView, reopened: Sequence[int] = ()) -> dict[int, list[Item]]:
+        """Return this round's items for each neighbour; full values for those in ``reopened``."""
         self.begun()
-        sent = [end.send(links, anew) for end in self._lines.values()]
-        return {j: [items[j] for items in sent] for j in links.shares}
+        sent = [end.send(view, reopened) for end in self._lines.values()]
+        return {j: [items[j] for items in sent] for j in view.shares}
 
-    def read(self, items: Sequence[Item]) -> list[Read]:
-        """What a neighbour sent; see ``read``."""
+    def read(self, items: Sequence[Item]) -> list[DecodedItem]:
+        """Decode a neighbour's message, or raise PeerError if it is invalid."""
         values = [self.x if end.value is None else end.value for end in self._lines.values()]
-        reads = read(items, [len(value) for value in values], self.x.dtype)
-        if self._pushes and any(one.value is None for one in reads):
+        decoded = decode_items(items, [len(value) for value in values], self.x.dtype)
+        if self._pushes and any(one.value is None for one in decoded):
             raise PeerError("a share is missing")
-        return reads
+        return decoded
 
-    def inbox(self, links: LocalView, mail: Mapping[int, Sequence[Read]]) -> None:
-        """What came this round, of which ``links.takes`` says what counts."""
+    def inbox(self, view: LocalView, mail: Mapping[int, Sequence[DecodedItem]]) -> None:
+        """Mix in this round's messages from the neighbours in ``view.takes``."""
         for place, end in enumerate(self._lines.values()):
-            end.receive(links, {j: mail[j][place] for j in links.takes})
+            end.receive(view, {j: mail[j][place] for j in view.takes})
 
     def close(self, j: int) -> None:
-        """The link to ``j`` is out of use."""
+        """Discard the state of the link to ``j``, which has closed."""
         for end in self._lines.values():
             end.close(j)
 
-    def fresh(self, j: int) -> None:
-        """The node ``j`` has forgotten all."""
+    def forget(self, j: int) -> None:
+        """Discard any remaining state for ``j``, which has restarted without its own."""
         for end in self._lines.values():
-            end.fresh(j)
+            end.forget(j)
 
 
-def read(items: Sequence[Item], sizes: Sequence[int], dtype: np.dtype) -> list[Read]:
-    """One item a channel, of these sizes.
+def decode_items(items: Sequence[Item], sizes: Sequence[int], dtype: np.dtype) -> list[DecodedItem]:
+    """Decode one item per channel into vectors of the given sizes.
 
     Raises:
-        PeerError: it is not what a node of this run sends.
+        PeerError: An item has the wrong size or dtype, or is not finite.
     """
     if len(items) != len(sizes):
-        raise PeerError(f"a message has {len(items)} items, not one a channel")
-    reads = []
+        raise PeerError(f"a message has {len(items)} items, not one per channel")
+    decoded = []
     for item, d in zip(items, sizes, strict=True):
         if item is None:
-            reads.append(Read(None, False))
+            decoded.append(DecodedItem(None, False))
             continue
         whole = isinstance(item, np.ndarray)
         value = item if isinstance(item, np.ndarray) else decode([item], d).dense()
         if value.shape != (d,) or value.dtype != dtype:
             raise PeerError(
-                f"a vector is {value.dtype} of shape {list(value.shape)}, where {dtype} of shape "
-                f"[{d}] is right"
+                f"a vector is {value.dtype} of shape {list(value.shape)}, not {dtype} of shape "
+                f"[{d}]"
             )
         if not finite(value):
             raise PeerError("a vector is not finite")
-        reads.append(Read(value, whole))
-    return reads
+        decoded.append(DecodedItem(value, whole))
+    return decoded
 
 
-def size(item: Item | CodedVector) -> int:
-    """Bytes of an item in a message."""
+def count_item_bytes(item: Item | CodedVector) -> int:
+    """Return the size of an item in bytes."""
     if item is None or isinstance(item, bytes):
         return len(item or b"")
     return item.nbytes if isinstance(item, CodedVector) else HEADER + item.nbytes

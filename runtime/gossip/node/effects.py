@@ -1,4 +1,4 @@
-"""What a gossip node wants done: messages that are to be sent, jobs that are to be computed."""
+"""The actions that a gossip node requests from whatever runs it."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -7,24 +7,25 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import HEADER
-from offbeat.runtime.gossip.node.channels import CodedVector, Item, Spoken, size
+from offbeat.runtime.gossip.node.channels import ChannelValues, CodedVector, Item, count_item_bytes
 
 WEIGHT_BYTES = HEADER + 8
 
 
 class Send:
-    """A message: ``kind`` and ``number`` (of the round or exchange) say what the items are.
+    """A request to send a message.
 
     Args:
-        to: whom.
-        kind, number: see above.
-        items: one a channel.
-        spoken: the same as they are read, which saves who is in this process the reading.
-        weight: of the exchange that is offered; it travels before the items.
-        size: bytes of the items, where they are known.
+        to: The receiving node.
+        kind: The message type.
+        number: The round or exchange that it belongs to.
+        items: The content, one item per channel.
+        values: The decoded items, so that a receiver in this process need not decode them.
+        weight: The weight of an offered exchange. It is sent before the items.
+        nbytes: The size of the items, if it is known.
     """
 
-    __slots__ = ("_items", "_size", "kind", "number", "spoken", "to", "weight")
+    __slots__ = ("_items", "_size", "kind", "number", "to", "values", "weight")
 
     def __init__(
         self,
@@ -32,37 +33,41 @@ class Send:
         kind: str,
         number: int,
         items: Sequence[Item | CodedVector] = (),
-        spoken: Spoken | None = None,
+        values: ChannelValues | None = None,
         weight: float | None = None,
-        size: int | None = None,
+        nbytes: int | None = None,
     ) -> None:
-        self.to, self.kind, self.number, self._items = to, kind, number, items
-        self.spoken, self.weight = spoken or {}, weight
-        self._size = size
+        self.to = to
+        self.kind = kind
+        self.number = number
+        self.values = values or {}
+        self.weight = weight
+        self._items = items
+        self._size = nbytes
 
     @property
     def items(self) -> tuple[Item, ...]:
-        """What travels."""
+        """The items as they are transmitted."""
         items = tuple(item.frame if isinstance(item, CodedVector) else item for item in self._items)
         return items if self.weight is None else (np.array([self.weight]), *items)
 
     @property
     def nbytes(self) -> int:
-        """Bytes of its items."""
+        """The size of the items in bytes."""
         if self._size is None:
-            self._size = sum(map(size, self._items))
+            self._size = sum(map(count_item_bytes, self._items))
         return self._size if self.weight is None else self._size + WEIGHT_BYTES
 
 
 class Compute(NamedTuple):
-    """Job ``number`` of this node: gradients at ``points`` ([d] each), on one sample."""
+    """A request for job ``number``: the gradients at ``points``, each ``[d]``, on one minibatch."""
 
     number: int
     points: tuple[NDArray, ...]
 
 
 class RoundDone(NamedTuple):
-    """The node has done ``round`` rounds, and its model ``[d]`` and its buffers are these."""
+    """A notice that the node has completed ``round`` rounds, with its model and buffers."""
 
     round: int
     model: NDArray

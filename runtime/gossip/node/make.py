@@ -1,30 +1,30 @@
-"""One node of an experiment: synchronous or asynchronous, as it says."""
+"""Creates the nodes of a gossip run under the real clock."""
 
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.experiment.checks import of_live_nodes, refuse
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.node.asynchronous import PairingNode
+from offbeat.runtime.gossip.node.asynchronous import AsynchronousNode
 from offbeat.runtime.gossip.node.effects import Compute
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.node import GossipNode
-from offbeat.runtime.gossip.node.synchronous import RoundNode
+from offbeat.runtime.gossip.node.synchronous import SynchronousNode
 
 
-def gossip_node(
+def make_node(
     experiment: Experiment, i: int, *, incarnation: int = 0, joining: bool = False
 ) -> GossipNode:
-    """Node ``i`` of a run under a real clock.
+    """Return node ``i`` of ``experiment``, synchronous or asynchronous.
 
     Raises:
-        ConfigError: only virtual time can do that.
+        ConfigError: The experiment has settings that need the virtual clock.
     """
     refuse(of_live_nodes(experiment))
-    kind: type[GossipNode] = PairingNode if experiment.asynchronous else RoundNode
-    return kind(Network(experiment), i, incarnation=incarnation, joining=joining)
+    node_class: type[GossipNode] = AsynchronousNode if experiment.asynchronous else SynchronousNode
+    return node_class(Network(experiment), i, incarnation=incarnation, joining=joining)
 
 
-def loop_job(i: int, wanted: Compute, steps: int) -> Job:
-    """What node ``i`` wants computed, as a training loop is given it."""
-    (x,) = wanted.points
-    job = Job(wanted.number, i, wanted.number, x, wanted.number)
-    return job.addressed(i, steps * wanted.number, steps)
+def make_loop_job(i: int, request: Compute, steps: int) -> Job:
+    """Convert a request of node ``i`` into a job for a user's training loop."""
+    (x,) = request.points
+    job = Job(request.number, i, request.number, x, request.number)
+    return job.addressed(i, steps * request.number, steps)

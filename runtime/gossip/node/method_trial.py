@@ -55,7 +55,7 @@ class MethodVerdict:
 
 
 class TrialNode:
-    """One or several nodes without neighbours: what they hear follows from what they published."""
+    """One or several nodes without neighbours, whose mixing is a multiple of their own values."""
 
     is_asynchronous = False
 
@@ -81,7 +81,8 @@ class TrialNode:
     def average(self, channel: str) -> NDArray:
         return self._values[channel] + self.mix(channel)
 
-    push, pushed = publish, average
+    push = publish
+    pushed = average
 
 
 @dataclass
@@ -102,7 +103,8 @@ class _Pass:
     ) -> None:
         self._template = copy_instance(method, shared)
         self._method = IsolatedGossip(self._template, shared, copies=True)
-        self._scales, self._d = scales, d
+        self._scales = scales
+        self._d = d
         self._rng = np.random.default_rng(0)
         self._outputs: list[NDArray] = []
         self._rows: list[int | slice] = [slice(None)]
@@ -117,7 +119,8 @@ class _Pass:
 
     def run(self) -> Outcome:
         """Return what the method computes."""
-        method, nodes = self._method, self._nodes
+        method = self._method
+        nodes = self._nodes
         wanted = [method.init(node) for node in nodes]
         if wanted[0] is not None:
             self._answer("begin", wanted)
@@ -167,7 +170,7 @@ def try_method(method: Gossip, shared: Sequence[object], n: int, d: int) -> Meth
     """Compare the stacked and the node-by-node form of ``method``.
 
     Args:
-        method: A custom method, after its ``meet``.
+        method: A custom method that has been set up for the run.
         shared: Objects that copies of the method share, such as the task.
         n: The number of nodes in the run.
         d: The size of the model.
@@ -179,11 +182,15 @@ def try_method(method: Gossip, shared: Sequence[object], n: int, d: int) -> Meth
     columns = min(d, MAX_COLUMNS)
     if columns < d and run("vectors", SCALES[0], columns).error is not None:
         columns = d  # it has arrays of the model's size
-    agrees, uses_first_axis, has_side_state, mixes_own_round = True, False, False, False
+    agrees = True
+    uses_first_axis = False
+    has_side_state = False
+    mixes_own_round = False
     for scales in SCALES:
-        plain, stacked = run("vectors", scales, columns), run("stacked", scales, columns)
+        plain = run("vectors", scales, columns)
+        stacked = run("stacked", scales, columns)
         if isinstance(plain.error, SHAPE_ERRORS):
-            if stacked.error is not None and n != ROWS:  # it may have arrays with a row a node
+            if stacked.error is not None and n != ROWS:  # it may have arrays with one row per node
                 stacked = run("stacked", np.resize(scales, n).tolist(), columns)
             if stacked.error is None:
                 return MethodVerdict(needs_rows=True, mixes_own_round=stacked.mixes_own_round)
@@ -211,9 +218,9 @@ def adopt_class_state(method: Gossip, shared: Sequence[object], d: int) -> None:
         return
     adopting = copy_instance(method, shared)
     vars(adopting).update(own)
-    apart = _run_pass(adopting, shared, "vectors", SCALES[0], d)
-    together = _run_pass(method, shared, "vectors", SCALES[0], d)
-    if apart.error is None and not _is_same(apart, together, needs_finite=False):
+    with_copies = _run_pass(adopting, shared, "vectors", SCALES[0], d)
+    with_shared = _run_pass(method, shared, "vectors", SCALES[0], d)
+    if with_copies.error is None and not _is_same(with_copies, with_shared, needs_finite=False):
         vars(method).update(own)
 
 

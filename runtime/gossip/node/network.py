@@ -1,4 +1,4 @@
-"""The links of a gossip run: a topology; some messages are lost, some nodes are away."""
+"""Who sends to whom in each round of a gossip run, and when the messages arrive."""
 
 import math
 from bisect import bisect_right
@@ -26,20 +26,22 @@ from offbeat.workers.fleet.traffic import Layers
 from offbeat.workers.layout import find_tensor_shapes
 from offbeat.workers.tasks.contract import guarded, ours
 
-KEPT_ROUNDS = 64
-MOST_PADDED = 4  # entries of a table of neighbours, for each neighbour
-NOTHING: Any = 0.0  # what is mixed on a channel before anything is published
+KEPT_ROUNDS = 64  # cached
+MAX_PADDING = 4  # a padded neighbour table may have this many entries per message or node
+NOTHING: Any = 0.0  # stands for a vector of zeros before anything is published
 
 
 @dataclass(frozen=True)
 class RoundGraph:
-    """Who hears whom in one round: m messages, and the weights.
+    """The m messages of one round, and their mixing weights.
 
-    Args:
-        matrix: ``[n, n]``; the weights of links that fail are back on the diagonal.
-        src, dst, weight: ``[m]``, of the messages that are sent, by dst.
-        through: ``[m]``, those that are received; None for all.
-        reach: ``[n]``, to how many each node sends, if to more than hear it now.
+    Attributes:
+        matrix: The mixing matrix ``[n, n]``. The weights of failed links are moved to the diagonal.
+        src: The sender of each message, ``[m]``.
+        dst: The receiver of each message, in ascending order.
+        weight: The weight of each message.
+        through: A mask of the messages that are not lost; None if all arrive.
+        reach: ``[n]``, the number of receivers per node, if it sends to more than its neighbours.
     """
 
     matrix: sparse.csr_array
@@ -51,85 +53,88 @@ class RoundGraph:
 
     @cached_property
     def out(self) -> NDArray:
-        """``[n]``: how many messages each node sends."""
+        """The number of messages that each node sends, ``[n]``."""
         if self.reach is not None:
             return self.reach
         return np.bincount(self.src, minlength=self.matrix.shape[0])
 
     @cached_property
     def messages(self) -> int:
-        """How many all send together."""
+        """The total number of messages."""
         return int(self.out.sum())
 
-    def alike(self, size: int) -> NDArray:
-        """``[n]``: bytes that each sends if all messages have ``size``; made once."""
-        if size not in self._alike:
-            self._alike[size] = size * self.out
-        return self._alike[size]
+    def uniform_bytes(self, size: int) -> NDArray:
+        """Return the bytes that each node sends if every message has ``size``. It is cached."""
+        if size not in self._bytes_by_size:
+            self._bytes_by_size[size] = size * self.out
+        return self._bytes_by_size[size]
 
     @cached_property
-    def _alike(self) -> dict[int, NDArray]:
+    def _bytes_by_size(self) -> dict[int, NDArray]:
         return {}
 
     @cached_property
-    def _count(self) -> NDArray:
+    def _in_degree(self) -> NDArray:
         return np.bincount(self.dst, minlength=self.matrix.shape[0])
 
     @cached_property
-    def heard(self) -> bool:
-        """Whether each node hears another."""
-        return bool(self._count.all())
+    def all_receive(self) -> bool:
+        """Whether every node receives at least one message."""
+        return bool(self._in_degree.all())
 
     @cached_property
-    def _heard(self) -> NDArray:
-        """``[most, n]``: whom each node hears; n stands for nobody."""
-        n, count = self.matrix.shape[0], self._count
+    def _senders(self) -> NDArray:
+        """The senders to each node, ``[max in-degree, n]``, padded with n."""
+        n = self.matrix.shape[0]
+        count = self._in_degree
         first = np.cumsum(count) - count
-        heard = np.full((count.max(initial=0), n), n)
-        for place, row in enumerate(heard):
+        senders = np.full((count.max(initial=0), n), n)
+        for place, row in enumerate(senders):
             longer = count > place
             row[longer] = self.src[first[longer] + place]
-        return heard
+        return senders
 
     def latest(self, time_s: NDArray, sent_s: NDArray) -> NDArray:
-        """``[n]``: ``time_s``, or the last ``sent_s`` of whom each hears, if that is later."""
-        most = int(self._count.max(initial=0))
-        if most * len(time_s) > MOST_PADDED * (len(self.dst) + len(time_s)):  # there is a hub
+        """Return, for each node, the maximum of its ``time_s`` and its senders' ``sent_s``."""
+        max_degree = int(self._in_degree.max(initial=0))
+        if max_degree * len(time_s) > MAX_PADDING * (len(self.dst) + len(time_s)):  # there is a hub
             latest = time_s.copy()
             np.maximum.at(latest, self.dst, sent_s[self.src])
             return latest
-        if most * len(time_s) > len(self.dst):
+        if max_degree * len(time_s) > len(self.dst):
             sent_s = np.append(sent_s, -np.inf)
-        latest = np.maximum.reduce(sent_s.take(self._heard), axis=0, initial=-np.inf)
+        latest = np.maximum.reduce(sent_s.take(self._senders), axis=0, initial=-np.inf)
         return np.maximum(time_s, latest)
 
     def received(self, x: NDArray) -> NDArray:
-        """``x [m, ...]`` of the messages that are received."""
+        """Return the rows of ``x [m, ...]`` that belong to messages that are not lost."""
         return x if self.through is None else x[self.through]
 
 
 @dataclass
 class LocalView:
-    """What one node sees of a round."""
+    """One node's part of a round's graph."""
 
     gives: dict[int, float]
-    """The weights with which others take this node's vector."""
+    """The weight of this node's value at each neighbour that receives it."""
     shares: dict[int, float]
-    """The same, of all to whom messages are sent, whether they arrive or not."""
+    """The same for all neighbours that it sends to, even if the message is lost."""
     takes: dict[int, float]
-    """The weights with which this node takes theirs."""
+    """The weight of each neighbour's value that this node receives."""
     own: float
+    """The weight of its own value."""
 
     @classmethod
     def of(cls, graph: RoundGraph, node: int) -> "LocalView":
-        """What ``node`` sees of the round of all nodes."""
-        got = np.ones(len(graph.src), bool) if graph.through is None else graph.through
-        out, back = graph.src == node, graph.dst == node
-        # Plain numbers: numpy's own would make single precision double.
+        """Extract the view of ``node`` from ``graph``."""
+        arrives = np.ones(len(graph.src), bool) if graph.through is None else graph.through
+        outgoing = graph.src == node
+        incoming = graph.dst == node
+        # Python floats, because NumPy's float64 would promote a float32 model.
         return cls(
-            gives=_pairs(graph.dst, graph.weight, out & got),
-            shares=_pairs(graph.dst, graph.weight, out),
-            takes=_pairs(graph.src, graph.weight, back & got),
+            gives=_pairs(graph.dst, graph.weight, outgoing & arrives),
+            shares=_pairs(graph.dst, graph.weight, outgoing),
+            takes=_pairs(graph.src, graph.weight, incoming & arrives),
             own=float(graph.matrix.diagonal()[node]),
         )
 
@@ -140,13 +145,13 @@ class LocalView:
         return (total / total[-1]).tolist()
 
     def partner(self, draw: float) -> int:
-        """Whom a ``draw`` in [0, 1) picks of those it hears, by their weights."""
+        """Return the neighbour that ``draw`` in [0, 1) selects, in proportion to the weights."""
         return list(self.takes)[bisect_right(self._chances, draw)]
 
-    def without(self, gone: Sequence[int], pushes: bool) -> "LocalView":
-        """The same without some nodes: their weight is this node's own."""
+    def without(self, excluded: Sequence[int], pushes: bool) -> "LocalView":
+        """Return this view without the nodes in ``excluded``, whose weight becomes its own."""
         gives, shares, takes = (
-            {j: weight for j, weight in weights.items() if j not in gone}
+            {j: weight for j, weight in weights.items() if j not in excluded}
             for weights in (self.gives, self.shares, self.takes)
         )
         before, after = (self.shares, shares) if pushes else (self.takes, takes)
@@ -159,46 +164,60 @@ def _pairs(node: NDArray, weight: NDArray, which: NDArray) -> dict[int, float]:
 
 
 class Network:
-    """What all nodes of a gossip run share: it answers who hears whom in each round.
+    """What all nodes of a gossip run share: the method and the graph of each round.
 
     Args:
-        experiment: what is run.
+        experiment: The run's settings.
+
+    Attributes:
+        method: The gossip method, set up for this run; wrapped for isolation if it is custom.
+        loss: The probability of losing a message; with links, 1.0 if any route is lossy.
+        dropping: Whether nodes have outages that lose their jobs.
+        fixed: Whether every round has the same graph.
+        mixed_buffers: How many buffer entries a node sends with each message.
     """
 
     def __init__(self, experiment: Experiment) -> None:
-        e = self.experiment = experiment
-        assert e.topology is not None
-        assert isinstance(e.algorithm, Gossip)
-        self._rates = e.bind_method_schedule()
-        self._algorithm: Gossip = e.algorithm if self._rates is None else copy(e.algorithm)
-        compressor = e.algorithm.compressor.for_shapes(find_tensor_shapes(e.task))
-        if compressor is not e.algorithm.compressor:
-            self._algorithm = copy(self._algorithm)
-            self._algorithm.compressor = compressor
-        self._lr: Any = getattr(e.algorithm, "lr", None)
-        self.topology, self.loss = e.topology, e.fleet.loss
-        layout = guarded(e.task).buffer_layout
-        # How many numbers of its buffers a node sends with each message.
-        self.mixed_buffers = layout.floats if layout is not None and e.averages_buffers else 0
-        self._links = e.fleet.links
-        if self._links is not None:
-            self.loss = float(self._links.lossy)
-        self._algorithm.meet(e.topology, e.task)
-        self.method: Any = self._algorithm
-        if not ours(self._algorithm):
-            shared = list_shared(self._algorithm, e.task, e.topology)
-            self._algorithm = copy_instance(self._algorithm, shared)
-            adopt_class_state(self._algorithm, shared, e.task.dim)
-            self.method = IsolatedGossip(self._algorithm, shared, scheduled=self._rates is not None)
-        topology, self._pushes, self._asynchronous = e.topology, self.method.pushes, e.asynchronous
-        self.dropping = dropping(e.fleet)
-        steady = not (self.loss or self.dropping or self.method.pauses)
-        self.fixed = topology.period == 1 and steady
-        alike = self._asynchronous or not self.loss
-        self._one = topology.period == 1 and alike and not self.method.pauses  # kind of rounds
-        self._streams = Streams(e.seed, "loss", topology.n)
-        self._whole = lru_cache(maxsize=min(topology.period or 1, KEPT_ROUNDS))(self._round)
-        self._silent = lru_cache(maxsize=KEPT_ROUNDS)(self._nobody_speaks)
+        task = experiment.task
+        topology = experiment.topology
+        assert topology is not None
+        assert isinstance(experiment.algorithm, Gossip)
+        self.experiment = experiment
+        self.topology = topology
+        self._links = experiment.fleet.links
+        self.loss = experiment.fleet.loss if self._links is None else float(self._links.lossy)
+        self.dropping = dropping(experiment.fleet)
+        layout = guarded(task).buffer_layout
+        self.mixed_buffers = (
+            layout.floats if layout is not None and experiment.averages_buffers else 0
+        )
+
+        # The experiment's own algorithm is copied before anything in it is replaced.
+        algorithm = experiment.algorithm
+        self._lr_schedule = experiment.bind_method_schedule()
+        self._lr: float = getattr(algorithm, "lr", math.nan)  # used only with a schedule
+        compressor = algorithm.compressor.for_shapes(find_tensor_shapes(task))
+        if self._lr_schedule is not None or compressor is not algorithm.compressor:
+            algorithm = copy(algorithm)
+        if compressor is not algorithm.compressor:
+            algorithm.compressor = compressor
+        algorithm.meet(topology, task)
+        self.method: Any = algorithm  # a ``Gossip``, or a wrapper with the same members
+        if not ours(algorithm):
+            shared = list_shared(algorithm, task, topology)
+            algorithm = copy_instance(algorithm, shared)
+            adopt_class_state(algorithm, shared, task.dim)
+            self.method = IsolatedGossip(algorithm, shared, scheduled=self._lr_schedule is not None)
+        self._algorithm = algorithm
+
+        self._pushes = self.method.pushes
+        self._asynchronous = experiment.asynchronous
+        is_static = topology.period == 1 and not self.method.pauses
+        self.fixed = is_static and not (self.loss or self.dropping)
+        self._has_one_view = is_static and (self._asynchronous or not self.loss)
+        self._streams = Streams(experiment.seed, "loss", topology.n)
+        self._whole = lru_cache(maxsize=min(topology.period or 1, KEPT_ROUNDS))(self._build_graph)
+        self._is_silent = lru_cache(maxsize=KEPT_ROUNDS)(self._skips_communication)
 
     def add_note(self, note: str) -> None:
         """Add a warning to the run's notes, once."""
@@ -207,35 +226,39 @@ class Network:
 
     def set_learning_rate(self, k: int) -> None:
         """Give the method the scheduled learning rate of round ``k``, before it is called."""
-        if self._rates is not None:
-            algorithm: Any = self._algorithm  # one with a schedule has an ``lr``
-            algorithm.lr = self._lr * self._rates.factor(k)
+        if self._lr_schedule is not None:
+            self._algorithm.lr = self._lr * self._lr_schedule.factor(k)  # type: ignore[attr-defined]
 
     @cached_property
     def start(self) -> NDArray:
-        """``[d]``: where all nodes begin."""
+        """The initial model ``[d]`` of all nodes."""
         return self.experiment.task.initial(self.experiment.seed)
 
     def round(self, k: int, present: NDArray | None = None) -> RoundGraph:
-        """Round ``k`` among the nodes ``present [n]`` (a mask; None for all)."""
-        if self.method.pauses and self._silent(k):
+        """Return the graph of round ``k`` after losses, among the nodes in the mask ``present``."""
+        if self.method.pauses and self._is_silent(k):
             return self._silence
         whole = self.whole(k)
         if not self.loss and present is None:
             return whole
-        n, src, dst, weight = self.topology.n, whole.src, whole.dst, whole.weight
+        n = self.topology.n
+        src = whole.src
+        dst = whole.dst
+        weight = whole.weight
         diagonal = whole.matrix.diagonal()
         if present is not None:
-            there = present[src] & present[dst]
-            # Who keeps a weight that goes nowhere: the giver of a share, the taker of an average.
+            usable = present[src] & present[dst]
+            # An unused weight stays with the sender of a share, or the receiver of an average.
             owner = src if self._pushes else dst
-            np.add.at(diagonal, owner[~there], weight[~there])
-            src, dst, weight = src[there], dst[there], weight[there]
+            np.add.at(diagonal, owner[~usable], weight[~usable])
+            src = src[usable]
+            dst = dst[usable]
+            weight = weight[usable]
         through = np.ones(len(src), bool)
         if self.loss:
             through = self._arrives(k, src, dst)
             if not self._pushes:
-                through &= self._arrives(k, dst, src)  # paired: both ways, or neither
+                through &= self._arrives(k, dst, src)  # a link works both ways or not at all
                 np.add.at(diagonal, dst[~through], weight[~through])
         place = (
             np.concatenate([dst[through], np.arange(n)]),
@@ -246,26 +269,26 @@ class Network:
         return RoundGraph(matrix, src, dst, weight, through)
 
     def whole(self, k: int) -> RoundGraph:
-        """Round ``k`` if nothing is lost and nobody away."""
+        """Return the graph of round ``k`` without losses or outages."""
         return self._whole(k if self.topology.period is None else k % self.topology.period)
 
-    def place(self, k: int) -> int:
-        """Which round this is to who sees all losses: one for all that are alike, -1 if silent."""
-        if self._one:
+    def graph_key(self, k: int) -> int:
+        """Return a cache key that rounds with the same graph share; -1 if nobody communicates."""
+        if self._has_one_view:
             return 0
-        if self.method.pauses and self._silent(k):
+        if self.method.pauses and self._is_silent(k):
             return -1
         if self._asynchronous or not self.loss:
             return k if self.topology.period is None else k % self.topology.period
         return k
 
-    def seen(self, place: int) -> RoundGraph:
-        """What nodes see in such a round: between asynchronous ones, losses are of exchanges."""
-        if place < 0:
+    def graph_for_key(self, key: int) -> RoundGraph:
+        """Return the graph for a cache key. Asynchronous nodes apply losses to each exchange."""
+        if key < 0:
             return self._silence
-        return self.whole(place) if self._asynchronous or not self.loss else self.round(place)
+        return self.whole(key) if self._asynchronous or not self.loss else self.round(key)
 
-    def _nobody_speaks(self, k: int) -> bool:
+    def _skips_communication(self, k: int) -> bool:
         return not self.method.speaks(k, rng(self.experiment.seed, "coin", 0, k))
 
     @cached_property
@@ -275,21 +298,21 @@ class Network:
         return RoundGraph(alone, nobody, nobody, np.zeros(0))
 
     def arrives(self, k: int, src: int, dst: int) -> bool:
-        """Whether message ``k`` from ``src`` to ``dst`` is not lost."""
+        """Return whether the message of round ``k`` from ``src`` to ``dst`` is not lost."""
         return not self.loss or bool(self._arrives(k, np.array([src]), np.array([dst]))[0])
 
-    def _round(self, k: int) -> RoundGraph:
+    def _build_graph(self, k: int) -> RoundGraph:
         matrix = self.topology.matrix(k)
-        coo = matrix.tocoo(copy=False)  # by rows, as dst is to be
+        coo = matrix.tocoo(copy=False)  # sorted by row, which is the receiver
         other = coo.row != coo.col
         return RoundGraph(matrix, coo.col[other], coo.row[other], coo.data[other])
 
     def _arrives(self, k: int, src: NDArray, dst: NDArray) -> NDArray:
-        """Whether the message of round ``k`` over each link is not lost."""
+        """Return a mask of the links whose message of round ``k`` is not lost."""
         if not len(src):
             return np.zeros(0, bool)
         address = np.int64(k) * self.topology.n + dst
-        loss: Any = self.loss
+        loss: float | NDArray = self.loss
         if self._links is not None:
             pairs = zip(src.tolist(), dst.tolist(), strict=True)
             loss = np.array([self._links.route(i, j).loss for i, j in pairs])
@@ -297,98 +320,103 @@ class Network:
 
 
 class Uplink(Stateful):
-    """When what one node sends arrives: its link sends one message after the other.
+    """Computes the delays of one node's messages, which it sends one after the other.
 
     Args:
-        fleet: whose links it uses.
-        seed: of the run.
-        i: the node.
+        fleet: Specifies the links.
+        seed: The run's seed.
+        i: The node's index.
     """
 
     def __init__(self, fleet: Fleet, seed: int, i: int) -> None:
-        self._fleet, self._seed, self._i = fleet, seed, i
-        alike = Route(fleet.latency_s, fleet.bandwidth or math.inf, fleet.jitter_s)
-        self._alike = alike if fleet.links is None else None
-        self.free_s = 0.0  # until when what it sends keeps its link busy
-        self.serials: dict[int, int] = {}  # to whom -> of the next message
+        self._fleet = fleet
+        self._seed = seed
+        self._i = i
+        self._common_route = Route(fleet.latency_s, fleet.bandwidth or math.inf, fleet.jitter_s)
+        # These attribute names are checkpoint keys.
+        self.free_s = 0.0  # when the link has transmitted all messages so far
+        self.serials: dict[int, int] = {}  # of the next message, by receiver
 
-    def serial(self, to: int) -> int:
-        """The number of the message at hand among those to this node."""
+    def next_serial(self, to: int) -> int:
+        """Return the serial number for a new message to node ``to``."""
         serial = self.serials.get(to, 0)
         self.serials[to] = serial + 1
         return serial
 
     def route(self, to: int) -> Route:
-        """To another node, where they differ."""
+        """Return the route to node ``to``."""
         links = self._fleet.links
-        assert links is not None
-        return links.route(self._i, to)
+        return self._common_route if links is None else links.route(self._i, to)
 
     def delay_s(self, now_s: float, to: int, nbytes: int, serial: int) -> float:
-        """Seconds until a message of ``nbytes`` that is sent now is there."""
-        route = self._alike or self.route(to)
+        """Queue a message of ``nbytes`` now, and return the seconds until it arrives."""
+        route = self.route(to)
         delay_s = route.latency_s
         if route.bandwidth < math.inf:
             self.free_s = max(self.free_s, now_s) + nbytes / route.bandwidth
             delay_s += self.free_s - now_s
         if route.jitter_s:
-            at = self._i * self._fleet.workers + to
-            delay_s += rng(self._seed, "message jitter", at, serial).exponential(route.jitter_s)
+            link = self._i * self._fleet.workers + to
+            delay_s += rng(self._seed, "message jitter", link, serial).exponential(route.jitter_s)
         return delay_s
 
 
-class Crossing(Stateful):
-    """When the messages of rounds arrive over a fleet's links.
+class RoundTraffic(Stateful):
+    """Computes when the messages of synchronous rounds arrive over a fleet's links.
 
     Args:
-        links: that they cross.
-        timing: of the nodes.
+        links: The simulated network.
+        timing: Supplies the random jitter.
     """
 
     _STATE = ("layers",)
 
     def __init__(self, links: Links, timing: Timing) -> None:
-        self._links, self._units = links, replace(timing, jitter_s=1.0)
+        self._links = links
+        self._unit_jitter = replace(timing, jitter_s=1.0)
         self.layers = Layers(links.capacity)
-        self._graph: RoundGraph | None = None  # whose routes are known
+        self._graph: RoundGraph | None = None  # the graph whose routes are cached
         self._routes: list[Route] = []
-        self._facts = np.zeros((3, 0))  # latency_s, seconds a byte, jitter_s of each, [3, m]
+        self._route_table = np.zeros((3, 0))  # [3, m]: latency, seconds per byte and jitter
 
     def latest(
         self,
-        now: RoundGraph,
+        graph: RoundGraph,
         end_s: NDArray,
         nbytes: NDArray,
         number: int | None,
         sent: bool = True,
     ) -> NDArray:
-        """``[n]``: when each node has all that it hears in a round.
+        """Return when each node has received all messages of a round, ``[n]``.
 
         Args:
-            now: who hears whom.
-            end_s: ``[n]``, when each node is done, and sends.
-            nbytes: ``[n]``, of each message that a node sends, one after the other.
-            number: of the jobs after which they send; None: only the bytes take time.
-            sent: whether they are; else the links carry later rounds as if nothing was.
+            graph: The round's messages.
+            end_s: When each node starts sending.
+            nbytes: The size of each of a node's messages.
+            number: The job after which they are sent, which selects the jitter. If None, only
+                the bytes take time.
+            sent: If False, leave the links as if nothing had been sent.
         """
-        if now is not self._graph:
-            pairs = zip(now.src.tolist(), now.dst.tolist(), strict=True)
-            self._graph, self._routes = now, [self._links.route(i, j) for i, j in pairs]
-            facts = [(p.latency_s, 1 / p.bandwidth, p.jitter_s) for p in self._routes]
-            self._facts = np.array(facts, float).reshape(-1, 3).T
-        latency_s, byte_s, jitter_s = self._facts
-        size = nbytes[now.src]
+        if graph is not self._graph:
+            pairs = zip(graph.src.tolist(), graph.dst.tolist(), strict=True)
+            self._graph = graph
+            self._routes = [self._links.route(i, j) for i, j in pairs]
+            properties = [(p.latency_s, 1 / p.bandwidth, p.jitter_s) for p in self._routes]
+            self._route_table = np.array(properties, float).reshape(-1, 3).T
+        latency_s, byte_s, jitter_s = self._route_table
+        size = nbytes[graph.src]
         if self._links.capacity:
-            left = [*self.layers.left]
-            sent_s = self.layers.through(end_s, now.src, size, self._routes)
-            self.layers.left = self.layers.left if sent else left
+            backlog = [*self.layers.left]
+            sent_s = self.layers.through(end_s, graph.src, size, self._routes)
+            if not sent:
+                self.layers.left = backlog
         else:
-            sent_s = end_s + np.bincount(now.src, size * byte_s, len(end_s))
-        there_s = sent_s[now.src]
+            sent_s = end_s + np.bincount(graph.src, size * byte_s, len(end_s))
+        arrival_s = sent_s[graph.src]
         if number is not None:
-            there_s = there_s + latency_s
+            arrival_s = arrival_s + latency_s
             if jitter_s.any():
-                there_s += jitter_s * np.asarray(self._units.jitters(number))[now.src]
+                arrival_s += jitter_s * np.asarray(self._unit_jitter.jitters(number))[graph.src]
         latest = end_s.copy()
-        np.maximum.at(latest, now.dst, there_s)
+        np.maximum.at(latest, graph.dst, arrival_s)
         return latest

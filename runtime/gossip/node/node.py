@@ -1,35 +1,33 @@
-"""One live gossip node: messages and gradients in, messages and work out; no clock, no socket.
+"""The base class of live gossip nodes: messages and gradients go in, effects come out.
 
-A driver carries what ``start``, ``receive``, ``computed``, ``down``, ``up`` and ``extend`` answer:
-``Send`` to where it says, ``Compute`` to whoever computes, whose answer goes to ``computed``.
-Messages may be late, doubled or in another order; while both ends live and their link is up, each
-must arrive in the end, for which ``again`` repeats whatever may not have.
+The caller carries out the effects that each method returns. It delivers a ``Send``, and passes
+the result of a ``Compute`` to ``computed``. Messages may be late, duplicated or reordered. While
+both ends are alive and their link is up, each message must eventually arrive; ``again`` returns
+those that may need retransmission.
 
-Links.  A link is open at both ends from the start.  ``down(j)`` says that neighbour j is not heard
-of: the link is closed, from the round at hand on, its weight goes to the own diagonal, and what is
-kept for it is forgotten (``runtime.node.channels``).  ``up(j)`` says that j is heard of again, and
-the ends open the link: each sends what it promises, and the link is open to who has heard that the
-other knows his promise:
+Links are open at the start. ``down(j)`` reports that neighbour j is unreachable. The link then
+closes from the current round on, its weight moves to the diagonal, and its state is discarded.
+``up(j)`` reports that j is reachable again, and both ends reopen the link with a handshake:
 
-    open(promise, (mine, theirs, how far, round), model)
+    open(promise, (mine, theirs, progress, round), model)
 
-``mine`` numbers this end's openings and ``theirs`` is the last heard of the other end's, so nothing
-late can be taken for an answer; the promise is the first round this end has not begun, and in which
-it waits for the other (between asynchronous nodes, the number of an exchange that never was).  The
-link is used from the later of the two on.  A node that has lost
-its state (``joining``) asks all neighbours that are up, which answer with their models; it begins
-with the mean of these, at the latest of their rounds, as nodes begin a run.
+``mine`` counts this end's attempts to open and ``theirs`` is the other end's last known count,
+so a late message is never mistaken for a reply. The promise is the first round that this end has
+not begun, where it will wait for the other; for asynchronous nodes it is an unused exchange
+number. The link is open at one end once it knows that the other has its promise, and is used
+from the later of the two promises on. A node that has lost its state (``joining``) asks all
+reachable neighbours for their models, and starts from their mean at the latest of their rounds.
 
-A driver must say ``down`` at both ends sooner or later: also to a node that hears one which does
-not hear it (so heartbeats say whom their sender hears).  Greetings of who is down are not answered.
+The caller must eventually report ``down`` at both ends, even if the failure is one-way; that is
+why heartbeats list whom their sender can hear. A handshake from a node that is down is ignored.
 
-What that guarantees.  Rows of weights sum to 1 at every node, always.  The two ends may close a
-link one of its rounds apart, since no message can settle which was the last; then the mean of the
-models moves by at most that one exchange.  Sums of ``conserved`` channels stay exact, since each
-end gives back all it took over the link.  Copies are equal at both ends whenever a link is open.
+Guarantees: every node's weights always sum to 1. The two ends may close a link one round apart,
+since no message can settle which round was the last; the mean of the models then moves by at
+most that one exchange. The sums of ``conserved`` channels stay exact, because each end gives
+back all that it took over the link. Both ends have equal copies whenever a link is open.
 
-A method whose weights may not change, and any on a directed graph but push, does not bear ``down``:
-its nodes wait (``bears``).
+A method whose weights must not change, or any method but push-sum on a directed graph, cannot
+tolerate a closed link. Its nodes ignore ``down`` and wait.
 """
 
 from abc import ABC, abstractmethod
@@ -48,52 +46,58 @@ from offbeat.core.errors import ConfigError, PeerError, not_finite
 from offbeat.core.tensors import finite
 from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.compute.worker_state import merge_worker_state
-from offbeat.runtime.gossip.node.channels import Item, read
+from offbeat.runtime.gossip.node.channels import Item, MethodNode, decode_items
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.workers.tasks.contract import guarded
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.contract import Kept, updated
 
-MOST_OPENINGS = 2**32  # of one link by one incarnation of a node
-KEPT_VIEWS = 64  # rounds of which a node keeps who hears whom
-HELLO = "open"
+MAX_OPENINGS = 2**32  # of one link by one incarnation of a node
+KEPT_VIEWS = 64  # rounds whose graphs a node caches
+HELLO = "open"  # the kind of a handshake message
+
+# The progress of a handshake's sender.
+JOINING = 0  # it has no state
+WAITING = 1
+LINK_IS_OPEN = 2
 
 
 class EdgeState(Enum):
-    """Whether a link is in use, as one end knows it."""
+    """Whether a link is in use, as one end sees it."""
 
     OPEN = "open"
     OPENING = "opening"
     CLOSED = "closed"
 
 
-OPEN, OPENING, CLOSED = EdgeState  # read often
+OPEN, OPENING, CLOSED = EdgeState  # module-level names are faster to look up
 
 
 class Edge:
-    """One end of a link.
-
-    Its openings are numbered; ``since`` is the first round in which it is used.
-    """
+    """One end of a link. The attribute names are checkpoint keys."""
 
     def __init__(self, state: EdgeState) -> None:
         self.state = state
-        self.mine = self.theirs = 0
-        self.since = 0
+        self.mine = 0  # this end's attempts to open the link
+        self.theirs = 0  # the other end's, as far as is known
+        self.since = 0  # the first round in which the link is used
         self.blank = False  # whether the other end has lost its state
-        self.anew = False  # whether the next message says the whole copy
+        self.anew = False  # whether the next message must carry the whole value
 
 
 class GossipNode(ABC, trees.Stateful):
-    """What synchronous and asynchronous nodes share: links, the method, gradients.
+    """What synchronous and asynchronous nodes share: links, jobs and checkpoints.
+
+    The methods ``down``, ``up``, ``meet``, ``forget``, ``extend`` and ``again`` are called by name
+    from recorded traces, so their names are part of the trace format.
 
     Args:
-        network: of which it is one node.
-        i: its number.
-        incarnation: how often it was started before; what an older one sent is not heard.
-        joining: whether it has lost its state and takes its neighbours'.
-        closes: whether links may close and open again, as between processes.
+        network: The run's graph and method.
+        i: The node's index.
+        incarnation: How many times it was started before. Older incarnations are ignored.
+        joining: Whether it has lost its state and must take its neighbours' models.
+        closes: Whether links may close and reopen, as they do between processes.
     """
 
     def __init__(
@@ -105,75 +109,82 @@ class GossipNode(ABC, trees.Stateful):
         joining: bool = False,
         closes: bool = True,
     ) -> None:
-        self.network, self.method, topology = network, network.method, network.topology
-        self.task, self.seed = guarded(network.experiment.task), network.experiment.seed
-        self.i, self.n = i, topology.n
-        bears = self.method.pushes or (self.method.varying and not topology.directed)
-        self.bears = closes and bears
-        self.incarnation, self.joining = incarnation, joining
-        self.limit: float = np.inf  # rounds it may begin
-        self.round = 0  # at hand, or next
-        self.jobs = 0  # number of the next
-        self.job: Compute | None = None  # that is computed
-        self.newcomer = joining  # its links are closed until they are known
+        self.network = network
+        self.method = network.method
+        self.task = guarded(network.experiment.task)
+        self.seed = network.experiment.seed
+        self.i = i
+        self.n = network.topology.n
+        may_reweight = self.method.pushes or (self.method.varying and not network.topology.directed)
+        self.tolerates_failures = closes and may_reweight
+        self.incarnation = incarnation
+        self.joining = joining
+        self.limit: float = np.inf  # it may begin rounds below this
+        self.round = 0  # the current or next round
+        self.jobs = 0  # the number of the next job
+        self.job: Compute | None = None  # in progress
+        self.newcomer = joining  # if so, links are closed until they are reported up
         self.links: defaultdict[int, Edge] = defaultdict(
             lambda: Edge(CLOSED if self.newcomer else OPEN)
         )
-        self.heard: dict[int, int] = {}  # node -> its highest incarnation
-        # Of neighbours, while joining.
+        self.heard: dict[int, int] = {}  # each neighbour's highest known incarnation
+        # The neighbours' models and rounds, collected while joining.
         self.models: dict[int, NDArray] = {}
         self.ages: dict[int, int] = {}
         self.counts: Counter[str] = Counter()
-        # Optimiser state and buffers, ``[1, ...]``. The virtual clock keeps those of all nodes.
+        # Optimiser state and buffers, ``[1, ...]``. Under the virtual clock the loop holds them.
         self._owns_state = closes
         self.worker_state: Kept = network.experiment.work.keep(1, network.start) if closes else {}
-        self._state_after: Kept | None = None  # what the job at hand leaves, once it counts
-        self._seen = lru_cache(KEPT_VIEWS)(lambda k: LocalView.of(network.seen(k), i))
+        self._state_after: Kept | None = None  # applied once the current job counts
+        self._cached_view = lru_cache(KEPT_VIEWS)(
+            lambda key: LocalView.of(network.graph_for_key(key), i)
+        )
 
-    # -- What a driver calls -------------------------------------------------------------------
+    # -- Inputs ----------------------------------------------------------------------------------
 
     def start(self, x: NDArray | None = None) -> list[Effect]:
-        """The run begins, where all nodes start, or at ``x [d]``, where this one does."""
+        """Start the run from the common initial model, or from this node's own ``x [d]``."""
         if self.joining:
             return []
-        self._make(self.network.start.copy() if x is None else x, common=x is None)
-        return self._starting()
+        self._create_node(self.network.start.copy() if x is None else x, common=x is None)
+        return self._initialize_method()
 
     def receive(
-        self, frm: int, kind: str, number: int, items: Sequence[Item], incarnation: int = 0
+        self, sender: int, kind: str, number: int, items: Sequence[Item], incarnation: int = 0
     ) -> list[Effect]:
-        """A message has come.
+        """Handle a message from the given ``incarnation`` of node ``sender``.
 
         Raises:
-            PeerError: no node of this run sends that; nothing of it was used.
+            PeerError: The message is invalid. None of it was used.
         """
-        if not 0 <= frm < self.n or frm == self.i:
-            raise PeerError(f"there is no node {frm} beside this one; they are 0..{self.n - 1}")
-        known = self.heard.get(frm, 0)
+        if not 0 <= sender < self.n or sender == self.i:
+            raise PeerError(f"there is no other node {sender}; the nodes are 0..{self.n - 1}")
+        known = self.heard.get(sender, 0)
         if incarnation < known:
-            return self._dropped("former")
+            return self._drop_message("former")
         if kind == HELLO:
-            self._hello_fits(number, items)
+            self._validate_handshake(number, items)
             if incarnation > known:
-                self.heard[frm], self.links[frm].theirs = incarnation, 0
+                self.heard[sender] = incarnation
+                self.links[sender].theirs = 0
                 if not self.joining:
-                    self._forgotten(frm)
-            return self._greeted(frm, number, items)
+                    self._on_neighbour_reset(sender)
+            return self._on_handshake(sender, number, items)
         if incarnation > known:
-            return self._dropped("unknown")
+            return self._drop_message("unknown")
         if self.joining:
-            return self._dropped("closed")
-        return self._received(frm, kind, number, items)
+            return self._drop_message("closed")
+        return self._on_message(sender, kind, number, items)
 
-    def computed(self, number: int, losses: Sequence[float], answers: Points) -> list[Effect]:
-        """Job ``number`` is done; ``answers`` is shaped as its points were.
+    def computed(self, number: int, losses: Sequence[float], result: Points) -> list[Effect]:
+        """Take the result of job ``number``: a gradient for each of its points.
 
         Raises:
-            Diverged: it is not finite.
+            Diverged: A loss, a gradient or the model is not finite.
         """
         if self.job is None or number != self.job.number:
-            return self._dropped("jobs")
-        gradients = answers if isinstance(answers, tuple) else (answers,)
+            return self._drop_message("jobs")
+        gradients = result if isinstance(result, tuple) else (result,)
         if not all(np.isfinite(losses)) or not all(finite(g) for g in gradients):
             raise not_finite(f"the gradient or loss of node {self.i}", f"in round {self.round}")
         try:
@@ -185,55 +196,61 @@ class GossipNode(ABC, trees.Stateful):
             raise not_finite(f"the model of node {self.i}", when) from None
 
     def accept(self, gradients: tuple[NDArray, ...]) -> list[Effect]:
-        """The job at hand is done, and what came of it is finite: a gradient a point."""
+        """Take the gradients of the current job, which the caller has checked to be finite."""
         self.job = None
         if self._state_after is not None:
-            self.worker_state, self._state_after = self._state_after, None
-        return self._computed(gradients if len(gradients) > 1 else gradients[0])
+            self.worker_state = self._state_after
+            self._state_after = None
+        return self._on_gradient(gradients if len(gradients) > 1 else gradients[0])
 
     def repeat(self) -> list[Effect]:
-        """The job at hand is lost, and done again on another sample."""
+        """Request the current job again on a new minibatch, because it was lost."""
         assert self.job is not None
-        return [self._compute(self.job.points)]
+        return [self._request_job(self.job.points)]
 
     def down(self, j: int) -> list[Effect]:
-        """Nothing is heard of ``j``."""
-        if self.links[j].state is CLOSED or not self.bears:
+        """Close the link to ``j``, which is unreachable."""
+        if self.links[j].state is CLOSED or not self.tolerates_failures:
             return []
-        self._shut(j)
-        return self._try_join() if self.joining else self._step()
+        self._close_link(j)
+        return self._try_join() if self.joining else self._advance()
 
     def up(self, j: int) -> list[Effect]:
-        """Something is heard of ``j`` again, or first."""
+        """Start opening the link to ``j``, which has become reachable."""
         if self.links[j].state is CLOSED:
-            self._opening(j)
-        return [self._hello(j)] if self.links[j].state is OPENING else []
+            self._start_opening(j)
+        return [self._make_handshake(j)] if self.links[j].state is OPENING else []
 
     def meet(self, j: int, incarnation: int) -> list[Effect]:
-        """The run begins, or goes on, with ``j`` as this incarnation: it has lost nothing."""
+        """Record the incarnation with which ``j`` starts or resumes, with its state intact."""
         self.heard[j] = max(incarnation, self.heard.get(j, 0))
         return []
 
     def forget(self, j: int) -> list[Effect]:
-        """What is known of the link to ``j``, which is down, is older than what j knows."""
-        self._forgotten(j)
+        """Discard the state of the closed link to ``j``, because it is older than j's."""
+        self._on_neighbour_reset(j)
         return []
 
     def extend(self, limit: float) -> list[Effect]:
-        """From now on the node may begin rounds below ``limit``."""
+        """Allow the node to begin rounds below ``limit``."""
         self.limit = limit
-        return [] if self.joining else self._step()
+        return [] if self.joining else self._advance()
 
     def again(self) -> Sequence[Effect]:
-        """Messages that were answered before, and may not have arrived."""
-        hellos = [self._hello(j) for j, link in self.links.items() if link.state is OPENING]
-        return [*hellos, *([] if self.joining else self._unheard())]
+        """Return earlier messages that may not have arrived, for retransmission."""
+        hellos = [
+            self._make_handshake(j) for j, link in self.links.items() if link.state is OPENING
+        ]
+        if self.joining:
+            return hellos
+        return [*hellos, *self._unacknowledged()]
 
-    def answer(self, job: Compute) -> tuple[list[float], Points]:
-        """Losses and gradients of ``job``: what a driver computes for ``computed``."""
+    def compute_job(self, job: Compute) -> tuple[list[float], Points]:
+        """Compute ``job`` here, and return the losses and gradients to pass to ``computed``."""
         work = self.network.experiment.work
         steps = np.array([work.steps])
-        rows, draws = np.array([self.i]), steps * job.number
+        rows = np.array([self.i])
+        draws = steps * job.number
         states = [{k: row.copy() for k, row in self.worker_state.items()} for _ in job.points]
         updates = [
             updated(work, self.task, x[None], rows, draws, steps, state)
@@ -246,7 +263,7 @@ class GossipNode(ABC, trees.Stateful):
 
     @cached_property
     def neighbours(self) -> frozenset[int]:
-        """With whom it ever has a link."""
+        """All nodes that it has a link with in some round."""
         period = self.network.topology.period
         if period is None:
             return frozenset(range(self.n)) - {self.i}
@@ -255,7 +272,7 @@ class GossipNode(ABC, trees.Stateful):
 
     @property
     def model(self) -> NDArray:
-        """``[d]``."""
+        """The node's model ``[d]``."""
         return self.method.models(self.node)
 
     @property
@@ -265,74 +282,76 @@ class GossipNode(ABC, trees.Stateful):
 
     @property
     def reached(self) -> int:
-        """Rounds it has begun."""
+        """The number of rounds that it has begun."""
         return self.round
 
     @property
     @abstractmethod
-    def quiet(self) -> bool:
-        """Whether it stands at its limit and nothing of its own is under way."""
+    def is_paused(self) -> bool:
+        """Whether it has stopped at its limit, with no job or exchange in progress."""
 
-    # -- What the two kinds do -----------------------------------------------------------------
+    # -- Implemented by synchronous and asynchronous nodes ---------------------------------------
 
-    node: Any
-    """What the method sees."""
-
-    @abstractmethod
-    def _make(self, x: NDArray, *, common: bool) -> None:
-        """Make ``node``, beginning at ``x [d]``, at which all begin if it is ``common``."""
+    node: MethodNode
+    """The node that the method sees."""
 
     @abstractmethod
-    def _begun(self) -> list[Effect]:
-        """The method's beginning is done."""
+    def _create_node(self, x: NDArray, *, common: bool) -> None:
+        """Create ``node`` with the model ``x [d]``, which all nodes share if ``common``."""
 
     @abstractmethod
-    def _received(self, frm: int, kind: str, number: int, items: Sequence[Item]) -> list[Effect]:
-        """Any other message."""
+    def _on_initialized(self) -> list[Effect]:
+        """Called when the method's initialisation is complete."""
 
     @abstractmethod
-    def _computed(self, gradient: Any) -> list[Effect]:
-        """The job at hand is done."""
+    def _on_message(
+        self, sender: int, kind: str, number: int, items: Sequence[Item]
+    ) -> list[Effect]:
+        """Handle a message that is not a handshake."""
 
     @abstractmethod
-    def _step(self) -> list[Effect]:
-        """Go on as far as can be."""
+    def _on_gradient(self, gradient: Points) -> list[Effect]:
+        """Handle the result of the current job."""
 
     @abstractmethod
-    def _close(self, j: int) -> None:
-        """The link to ``j`` is out of use."""
+    def _advance(self) -> list[Effect]:
+        """Advance as far as possible without further input."""
 
     @abstractmethod
-    def _opened(self, j: int) -> None:
-        """The link to ``j`` is in use from round ``since`` on."""
+    def _on_link_closed(self, j: int) -> None:
+        """Called when the link to ``j`` has closed."""
 
     @abstractmethod
-    def _forgotten(self, j: int) -> None:
-        """The node ``j`` has lost what stood on its link to this one."""
+    def _on_link_opened(self, j: int) -> None:
+        """Called when the link to ``j`` has opened, for rounds from its ``since`` on."""
 
     @abstractmethod
-    def _next(self, j: int) -> int:
-        """What it promises ``j``."""
+    def _on_neighbour_reset(self, j: int) -> None:
+        """Called when ``j`` has lost its state for the link to this node."""
 
     @abstractmethod
-    def _age(self, link: Edge) -> int:
-        """The round at which who joins would begin."""
+    def _promise(self, j: int) -> int:
+        """Return the first round or exchange in which the reopened link to ``j`` may be used."""
 
     @abstractmethod
-    def _unheard(self) -> Sequence[Send]:
-        """Messages that may not have arrived."""
+    def _joining_round(self, link: Edge) -> int:
+        """Return the round at which a neighbour that joins over ``link`` should start."""
+
+    @abstractmethod
+    def _unacknowledged(self) -> Sequence[Send]:
+        """Return the sent messages that may not have arrived."""
 
     # -- The method ----------------------------------------------------------------------------
 
     def _ask(self) -> Compute:
         self.network.set_learning_rate(self.round)
-        return self._compute(self.method.ask(self.node))
+        return self._request_job(self.method.ask(self.node))
 
-    def _tell(self, gradient: Any) -> None:
+    def _tell(self, gradient: Points) -> None:
         self.network.set_learning_rate(self.round)
         self.method.tell(self.node, gradient)
 
-    def _tell_first(self, gradient: Any) -> None:
+    def _tell_first(self, gradient: Points) -> None:
         self.network.set_learning_rate(self.round)
         self.method.begin(self.node, gradient)
 
@@ -350,7 +369,7 @@ class GossipNode(ABC, trees.Stateful):
         """
         if not (floats := self.network.mixed_buffers):
             return items, None
-        (buffers,) = read(items[-1:], [floats], self.network.start.dtype)
+        (buffers,) = decode_items(items[-1:], [floats], self.network.start.dtype)
         if buffers.value is None:
             raise PeerError("a message has no buffers")
         return items[:-1], buffers.value
@@ -358,122 +377,143 @@ class GossipNode(ABC, trees.Stateful):
     def _mix_buffers(self, own_weight: float, received: list[tuple[float, NDArray]]) -> None:
         mix_buffers(self.worker_state[BUFFERS][0], own_weight, received)
 
-    def _starting(self) -> list[Effect]:
+    def _initialize_method(self) -> list[Effect]:
         wanted = self.method.init(self.node)
-        return self._begun() if wanted is None else [self._compute(wanted)]
+        return self._on_initialized() if wanted is None else [self._request_job(wanted)]
 
-    def _compute(self, points: Points) -> Compute:
+    def _request_job(self, points: Points) -> Compute:
         self.job = Compute(self.jobs, points if isinstance(points, tuple) else (points,))
         self.jobs += 1
         return self.job
 
-    def _dropped(self, why: str) -> list[Effect]:
+    def _drop_message(self, why: str) -> list[Effect]:
         self.counts[f"dropped, {why}"] += 1
         return []
 
     # -- Links ---------------------------------------------------------------------------------
 
-    def _view(self, k: int) -> LocalView:
-        """Who hears whom in round ``k``, if all links are open."""
-        return self._seen(self.network.place(k))
+    def view(self, k: int) -> LocalView:
+        """Return this node's neighbours and weights in round ``k``, with all links open."""
+        return self._cached_view(self.network.graph_key(k))
 
-    def _shut(self, j: int) -> None:
+    def _close_link(self, j: int) -> None:
         link = self.links[j]
         self.counts["closed"] += link.state is OPEN
-        link.state, link.anew = CLOSED, False
+        link.state = CLOSED
+        link.anew = False
         self.models.pop(j, None)
         if not self.joining:
-            self._close(j)
+            self._on_link_closed(j)
 
-    def _opening(self, j: int) -> None:
+    def _start_opening(self, j: int) -> None:
         link = self.links[j]
         link.state = OPENING
-        link.mine = max(link.mine, self.incarnation * MOST_OPENINGS) + 1
-        link.since = -1 if self.joining else self._next(j)
+        link.mine = max(link.mine, self.incarnation * MAX_OPENINGS) + 1
+        link.since = -1 if self.joining else self._promise(j)
 
-    def _hello(self, j: int) -> Send:
+    def _make_handshake(self, j: int) -> Send:
         link = self.links[j]
-        far = 0 if self.joining else 1 + (link.state is OPEN)
-        model = self.model if link.blank and not self.joining else None
-        age = 0 if self.joining else self._age(link)
-        return Send(j, HELLO, link.since, (np.array([link.mine, link.theirs, far, age]), model))
+        model = None
+        if self.joining:
+            progress = JOINING
+            round_ = 0
+        else:
+            progress = LINK_IS_OPEN if link.state is OPEN else WAITING
+            round_ = self._joining_round(link)
+            if link.blank:
+                model = self.model
+        header = np.array([link.mine, link.theirs, progress, round_])
+        return Send(j, HELLO, link.since, (header, model))
 
-    def _hello_fits(self, number: int, items: Sequence[Item]) -> None:
-        """Raise PeerError where it is no greeting."""
-        says, x = items if len(items) == 2 else (None, None)
-        if not isinstance(says, np.ndarray) or says.dtype != np.int64 or says.shape != (4,):
-            raise PeerError("a greeting has no promise")
+    def _validate_handshake(self, promise: int, items: Sequence[Item]) -> None:
+        """Raise PeerError unless the message is a valid handshake."""
+        header, x = items if len(items) == 2 else (None, None)
+        if not isinstance(header, np.ndarray) or header.dtype != np.int64 or header.shape != (4,):
+            raise PeerError("a handshake has no valid header")
         if x is not None and not (
             isinstance(x, np.ndarray)
             and x.shape == (self.task.dim,)
             and x.dtype.kind == "f"
             and finite(x)
         ):
-            raise PeerError("a greeting's model is no finite vector of the right size")
-        if number < -1 + (says[2] > 0) or not 0 <= says[2] <= 2 or says[3] < 0:
-            raise PeerError(f"a greeting promises {number} in round {says[3]}")
+            raise PeerError("a handshake's model is not a finite vector of the right size")
+        _, _, progress, round_ = header.tolist()
+        min_promise = -1 if progress == JOINING else 0
+        if promise < min_promise or not JOINING <= progress <= LINK_IS_OPEN or round_ < 0:
+            raise PeerError(f"a handshake promises {promise} in round {round_}")
 
-    def _greeted(self, j: int, promised: int, items: Sequence[Item]) -> list[Effect]:
-        """``j`` says what it promises; see the module."""
-        mine, theirs, far, age = np.asarray(items[0]).tolist()
+    def _on_handshake(self, j: int, promise: int, items: Sequence[Item]) -> list[Effect]:
+        """Handle a handshake from ``j``, and reply if it still needs information."""
+        their_attempt, acknowledged_attempt, progress, round_ = np.asarray(items[0]).tolist()
         link = self.links[j]
-        if mine < link.theirs or not self.bears:
-            return self._dropped("stale")
-        new = mine > link.theirs
-        link.theirs, link.blank = mine, far == 0
-        if link.state is CLOSED:  # until the driver says that it is up
-            return self._dropped("closed")
-        if new and link.state is OPEN:
-            self._shut(j)
-            self._opening(j)
+        if their_attempt < link.theirs or not self.tolerates_failures:
+            return self._drop_message("stale")
+        is_new = their_attempt > link.theirs
+        link.theirs = their_attempt
+        link.blank = progress == JOINING
+        if link.state is CLOSED:  # it stays so until ``up``
+            return self._drop_message("closed")
+        if is_new and link.state is OPEN:
+            self._close_link(j)
+            self._start_opening(j)
         if self.joining:
             if isinstance(items[1], np.ndarray):
-                self.models[j], self.ages[j] = items[1], age
-            hello: list[Effect] = [self._hello(j)] if new else []
-            return hello + self._try_join()
+                self.models[j] = items[1]
+                self.ages[j] = round_
+            reply: list[Effect] = [self._make_handshake(j)] if is_new else []
+            return reply + self._try_join()
         was_open = link.state is OPEN
-        if link.state is OPENING and theirs == link.mine and far > 0:
-            link.state, link.since = OPEN, max(link.since, promised)
+        is_acknowledged = acknowledged_attempt == link.mine
+        if link.state is OPENING and is_acknowledged and progress != JOINING:
+            link.state = OPEN
+            link.since = max(link.since, promise)
             self.counts["opened"] += 1
-            self._opened(j)
-        hello = [self._hello(j)] if far < 2 and (new or theirs != link.mine or was_open) else []
-        return hello + self._step()
+            self._on_link_opened(j)
+        needs_reply = progress != LINK_IS_OPEN and (is_new or not is_acknowledged or was_open)
+        reply = [self._make_handshake(j)] if needs_reply else []
+        return reply + self._advance()
 
     def _try_join(self) -> list[Effect]:
-        """Begin with the neighbours' models, once all that are up have answered."""
+        """Start from the mean of the neighbours' models, once all reachable ones have replied."""
         asked = {j: link for j, link in self.links.items() if link.state is OPENING}
-        if not self.models or any(not (j in self.models or k.blank) for j, k in asked.items()):
+        all_replied = all(j in self.models or link.blank for j, link in asked.items())
+        if not (self.models and all_replied):
             return []
         x = np.mean(list(self.models.values()), axis=0)
-        self.round = self.jobs = max(self.ages[j] for j in self.models)  # on samples of its own
+        self.round = max(self.ages[j] for j in self.models)
+        self.jobs = self.round  # so that it does not reuse its predecessor's minibatches
         self.joining = False
         self.models.clear()
         self.counts["joined"] += 1
-        self._make(x, common=False)
+        self._create_node(x, common=False)
         for j in asked:
-            self._opening(j)
-        return [*self._starting(), *(self._hello(j) for j in asked)]
+            self._start_opening(j)
+        return [*self._initialize_method(), *(self._make_handshake(j) for j in asked)]
 
     # -- Checkpoints ---------------------------------------------------------------------------
 
+    # These attribute names are checkpoint keys.
     _STATE: Sequence[str] = ("joining", "round", "jobs", "heard", "newcomer")
 
     def state(self) -> dict[str, Any]:
-        worker_state = {name: row.copy() for name, row in self.worker_state.items()}
-        custom = isinstance(self.method, IsolatedGossip) and not self.joining
-        instance = self.method.dump_state(self.node) if custom else {}
-        return {
-            **({"instance": instance} if instance else {}),
-            **({"worker_state": worker_state} if self._owns_state and worker_state else {}),
+        state: dict[str, Any] = {}
+        if isinstance(self.method, IsolatedGossip) and not self.joining:
+            instance = self.method.dump_state(self.node)
+            if instance:
+                state["instance"] = instance
+        if self._owns_state and self.worker_state:
+            state["worker_state"] = {name: row.copy() for name, row in self.worker_state.items()}
+        links = [[j, vars(link) | {"state": link.state.value}] for j, link in self.links.items()]
+        return state | {
             "node": None if self.joining else self._node_state(),
-            "links": [[j, vars(k) | {"state": k.state.value}] for j, k in self.links.items()],
+            "links": links,
             "job": None if self.job is None else [self.job.number, list(self.job.points)],
             "counts": dict(self.counts),
             "fields": super().state(),
         }
 
     def restore(self, state: Mapping[str, Any]) -> list[Effect]:
-        """Continue from what ``state`` answered, in place of ``start``."""
+        """Continue from a checkpoint, instead of ``start``."""
         super().restore(state["fields"])
         for j, fields in state["links"]:
             link = self.links[j] = Edge(OPEN)
@@ -481,23 +521,26 @@ class GossipNode(ABC, trees.Stateful):
             vars(link).update(fields | {"state": EdgeState(fields["state"])})
         self.counts = Counter(state["counts"])
         saved = state["worker_state"] if self._owns_state and self.worker_state else None
-        if saved is not None:  # None of an early format, which did not save it
+        if saved is not None:  # an early format did not save it
             rows = {name: row.copy() for name, row in saved.items()}
             self.worker_state = merge_worker_state(self.worker_state, rows)
         if (job := state["job"]) is not None:
             self.job = Compute(job[0], tuple(job[1]))
         if state["node"] is not None:
-            self._make(self.network.start.copy(), common=True)
+            self._create_node(self.network.start.copy(), common=True)
             self._restore_node(state["node"])
             if "instance" in state:
                 self.method.load_state(self.node, state["instance"])
-        at_hand = [] if self.job is None else [self.job]
-        return [*at_hand, *self.again(), *([] if self.joining else self._step())]
+        effects: list[Effect] = [] if self.job is None else [self.job]
+        effects += self.again()
+        if not self.joining:
+            effects += self._advance()
+        return effects
 
     @abstractmethod
     def _node_state(self) -> dict[str, Any]:
-        """What stands behind ``node``."""
+        """Return the state of ``node`` and of the subclass's protocol."""
 
     @abstractmethod
     def _restore_node(self, state: dict[str, Any]) -> None:
-        """Put it back."""
+        """Load what ``_node_state`` returned."""

@@ -1,19 +1,29 @@
-"""Asynchronous gossip whose events are planned on plain numbers, and then computed in waves."""
+"""Vectorised exchanges: a fast path for asynchronous gossip under the virtual clock.
+
+If all messages take the same time and none is lost, they arrive in the order in which they were
+sent, and the sequence of events does not depend on the models. This loop simulates the exchange
+protocol on plain numbers and records a plan; ``waves.py`` then does the arithmetic of many nodes
+at once. The results are bitwise identical to those of the reference loop.
+"""
 
 import math
 import time
 from collections import deque
+from functools import cached_property
 from heapq import heappop, heappush, heapreplace
-from typing import Any
+from typing import Any, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.capabilities import find_custom_parts, get_declared
 from offbeat.core.tensors import finite
+from offbeat.runtime.compute.backend import ComputeBackend
+from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.compute.isolation import IsolatedGossip
+from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.asynchronous import Pairs
+from offbeat.runtime.gossip.asynchronous import AsynchronousLoop
 from offbeat.runtime.gossip.node.asynchronous import (
     ANSWER,
     ANSWERED,
@@ -22,61 +32,108 @@ from offbeat.runtime.gossip.node.asynchronous import (
     OFFER,
     OFFERED,
     SHARES,
-    PairingNode,
+    AsynchronousNode,
 )
 from offbeat.runtime.gossip.node.method_trial import try_method
 from offbeat.runtime.gossip.node.node import KEPT_VIEWS
 from offbeat.runtime.gossip.node.synchronous import GOT
-from offbeat.runtime.gossip.vectorized.waves import LinkEnd, ShareWaves, Waves
+from offbeat.runtime.gossip.vectorized.waves import (
+    OTHER_END,
+    PREVIOUS,
+    ExchangeWaves,
+    LinkEnd,
+    PushWaves,
+    first_answer_turn,
+    next_move_turn,
+    next_receive_turn,
+    next_step_turn,
+)
+from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks import LeastSquares, Quadratic
 from offbeat.workers.tasks.contract import ours
 from offbeat.workers.tasks.empirical import EmpiricalRisk
 from offbeat.workers.work.contract import Gradient, LocalSteps
 
-FEWEST = 8  # nodes from which on waves pay
-WAVE_BYTES, SAID_BYTES = 2**14, 2**28  # of a node's channels in waves, and of what all links hold
-ROWWISE = Quadratic, LeastSquares, EmpiricalRisk  # whose bits do not depend on the batch
-PLAN_S = 0.1  # real seconds of what is planned at a time, about: signals wait so long
+MIN_NODES = 8  # fewer are faster in the reference loop
+MAX_NODE_BYTES = 2**14  # of one node's channels
+MAX_LINK_BYTES = 2**28  # of the values held for all links
+BATCH_INVARIANT_TASKS = (Quadratic, LeastSquares, EmpiricalRisk)
+PLAN_S = 0.1  # target wall time of one plan; signals wait this long
+
+# Arrival time, order, kind, receiving ``LinkEnd``, offered weight, the sender's round. It is
+# compared with the events in the heap, which the first two fields always decide.
+PlannedMessage = tuple[Any, ...]
 
 
-class PlannedPairs(Pairs):
-    """The same run, computed in ``Waves`` where all messages take as long and none is lost.
+class VectorizedPairLoop(AsynchronousLoop):
+    """An asynchronous run that vectorises pairwise exchanges where it can.
 
-    They then come in the order in which they were sent, and none is stale or doubled.
+    It takes the arguments of ``VirtualGossip``.
     """
 
-    _waves_class = Waves
+    _waves_class = ExchangeWaves
 
-    def __init__(self, *run: Any, **around: Any) -> None:
-        super().__init__(*run, **around)
-        self._links = self._planned_links()
-        self._waves: Waves | None = None
-        # Time, order, kind, where it comes, the weight offered, its sender's round.
-        self._post: deque[Any] = deque()
-        # Of each node, round by round: its own weight, and those of its links.
-        self._views: list[list[tuple[float, dict[LinkEnd, float]]]] = []
+    def __init__(
+        self,
+        experiment: Experiment,
+        records: Records,
+        backend: ComputeBackend | None = None,
+        initial: NDArray | None = None,
+        **hooks: Unpack[LoopHooks],
+    ) -> None:
+        super().__init__(experiment, records, backend, initial, **hooks)
+        self._enabled = use_fast_path("vectorised exchanges", self.find_obstacle())
+        self._waves: ExchangeWaves | None = None  # set while the fast path holds the nodes' vectors
+        self._in_transit: deque[PlannedMessage] = deque()
+        # By node and round of the period: its own weight, and the weights of its links.
+        self._weights: list[list[tuple[float, dict[LinkEnd, float]]]] = []
         self._period = self.network.topology.period or 1
-        self._pace = 0.0  # gradients a real second
+        self._jobs_per_s = 0.0  # of wall time, in the last plan
 
-    def _planned_links(self) -> list[tuple[int, int]]:
-        """All pairs that ever exchange; none where waves cannot be had, or do not pay."""
-        method, network, period = self.method, self.network, self.network.topology.period
-        if not (
-            (self._steady_s is not None and not network.loss and not network.dropping)
-            and (period is not None and period <= KEPT_VIEWS)
-            and (ours(self.experiment.task) and not find_custom_parts(method.compressor))
-            and (type(self.task) in ROWWISE and type(self.work) in (Gradient, LocalSteps))
-            and not (method.pauses or self.experiment.schedules_method)
-            and (method.exact or all(channel.memory for channel in method.channels.values()))
-        ):
-            return []
-        nbytes = len(method.channels) * network.start.nbytes
-        if nbytes > WAVE_BYTES or self.n < FEWEST or not self._may_stack_method():
-            return []
-        graphs = map(network.whole, range(period))
+    def find_obstacle(self) -> str | None:
+        """Return why this run's exchanges cannot or should not be vectorised, or None."""
+        method = self.method
+        network = self.network
+        period = network.topology.period
+        if self._fixed_delay_s is None:
+            return "message delays vary"
+        if network.loss:
+            return "message loss is enabled"
+        if network.dropping:
+            return "nodes have outages"
+        if period is None or period > KEPT_VIEWS:
+            return "the graph does not repeat within a short period"
+        if not ours(self.experiment.task) or type(self.task) not in BATCH_INVARIANT_TASKS:
+            return "the task's results may depend on the batch size"
+        if find_custom_parts(method.compressor):
+            return "the compressor is custom"
+        if type(self.work) not in (Gradient, LocalSteps):
+            return "jobs are not gradients or local steps in this process"
+        if method.pauses:
+            return "the method skips communication in some rounds"
+        if self.experiment.schedules_method:
+            return "the method follows a learning-rate schedule"
+        if not (method.exact or all(channel.memory for channel in method.channels.values())):
+            return "a channel is compressed without memory"
+        node_bytes = len(method.channels) * network.start.nbytes
+        if node_bytes > MAX_NODE_BYTES:
+            return "the model is too large"
+        if self.n < MIN_NODES:
+            return f"there are fewer than {MIN_NODES} nodes"
+        if not self._may_stack_method():
+            return "the method does not declare that it is batch invariant, or has side state"
+        if not self._links:
+            return "the graph has no links"
+        if 4 * len(self._links) * node_bytes > MAX_LINK_BYTES:
+            return "the graph has too many links"
+        return None
+
+    @cached_property
+    def _links(self) -> list[tuple[int, int]]:
+        """All pairs i < j that are neighbours in some round."""
+        graphs = map(self.network.whole, range(self.network.topology.period or 1))
         pairs = np.concatenate([np.stack([graph.src, graph.dst], axis=1) for graph in graphs])
-        links = sorted(set(map(tuple, np.sort(pairs).tolist())))
-        return links if 4 * len(links) * nbytes <= SAID_BYTES else []
+        return sorted(set(map(tuple, np.sort(pairs).tolist())))
 
     def _may_stack_method(self) -> bool:
         """Return whether one instance of the method may compute any rows of nodes together."""
@@ -89,73 +146,109 @@ class PlannedPairs(Pairs):
         verdict = try_method(method.template, method.shared, self.n, len(self.network.start))
         return verdict.agrees and not verdict.has_side_state
 
-    def _hold(self) -> None:
-        """Take the nodes' vectors over, and the messages out of the heap."""
-        waves = self._waves = self._waves_class(self.nodes, self._links, self._oracle)
-        self._views = [[] for _ in self.nodes]
+    # -- Entering and leaving the fast path ------------------------------------------------------
+
+    def _enter(self) -> None:
+        """Take over the nodes' vectors, and move the messages out of the event heap."""
+        waves = self._waves = self._waves_class(self.nodes, self._links, self._compute_wave)
+        self._weights = [[] for _ in self.nodes]
         for i, node in enumerate(self.nodes):
-            for view in map(node._view, range(self._period)):
+            for view in map(node.view, range(self._period)):
                 weights = view.shares if self.method.pushes else view.takes
-                self._views[i].append((view.own, {waves.ends[i, j]: w for j, w in weights.items()}))
+                by_end = {waves.ends[i, j]: weight for j, weight in weights.items()}
+                self._weights[i].append((view.own, by_end))
         events = sorted(self.heap)
         self.heap = [event for event in events if event[2] == "done"]
-        for time_s, order, _, i, mail in (event for event in events if event[2] == "mail"):
-            j, kind, _, weight, _, round_ = mail
-            self._post.append((time_s, order, kind, waves.ends[i, j], weight, round_))
+        for time_s, order, event_kind, i, mail in events:
+            if event_kind == "mail":
+                j, kind, _, weight, _, round_ = mail
+                self._in_transit.append((time_s, order, kind, waves.ends[i, j], weight, round_))
 
-    def _settle(self) -> None:
-        """The reverse of ``_hold``."""
-        if (waves := self._waves) is None:
+    def _leave(self) -> None:
+        """Return the vectors to the nodes, and the messages to the event heap."""
+        waves = self._waves
+        if waves is None:
             return
-        waves.settle()
+        waves.write_back()
         for node in self.nodes:
             assert node.job is not None
             self.jobs[node.i] |= {"points": node.job.points, "gradients": None, "kept": {}}
-        for time_s, order, kind, end, weight, round_ in self._post:
-            number = end.number if kind == GOT else end.other.number - (kind == CONFIRM)
-            mail = end.j, kind, number, weight, waves.spoken(end.other.row), round_
+        for time_s, order, kind, end, weight, round_ in self._in_transit:
+            if kind == GOT:
+                number = end.number
+            elif kind == CONFIRM:  # its sender has already moved on to the next exchange
+                number = end.other.number - 1
+            else:
+                number = end.other.number
+            mail = (end.j, kind, number, weight, waves.read_row(end.other.row), round_)
             heappush(self.heap, (time_s, order, "mail", end.i, mail))
-        self._post.clear()
+        self._in_transit.clear()
         self._waves = None
 
-    def _oracle(self, points: tuple[NDArray, ...], who: NDArray, numbers: NDArray) -> list[NDArray]:
-        kept = {name: held[who] for name, held in self.kept.items()}
-        gradients = self._gradients(points, who, numbers, kept)
-        for name, rows in kept.items():
-            self.kept[name][who] = rows
+    def models(self) -> NDArray:
+        return super().models() if self._waves is None else self._waves.models()
+
+    def _sound(self) -> bool:
+        return super()._sound() if self._waves is None else finite(self.models())
+
+    def state(self) -> dict[str, Any]:
+        self._leave()
+        return super().state()
+
+    # -- Planning --------------------------------------------------------------------------------
+
+    def _compute_wave(
+        self, points: tuple[NDArray, ...], nodes: NDArray, numbers: NDArray
+    ) -> list[NDArray]:
+        state = {name: rows[nodes] for name, rows in self.kept.items()}
+        gradients = self._compute_gradients(points, nodes, numbers, state)
+        for name, rows in state.items():
+            self.kept[name][nodes] = rows
         return gradients
 
-    def _events(self, look_s: float, most: float) -> bool:
-        before, began_s = self.gradients_done, time.perf_counter()
-        if self._links and self._waves is None and all(map(self._waves_class.ready, self.nodes)):
-            self._hold()
-        if (waves := self._waves) is None:
-            return super()._events(look_s, min(most, before + self.n) if self._links else most)
-        most = min(most, before + max(self.n, PLAN_S * self._pace))
-        heap, post, due = self.heap, self._post, False
-        while not due and (heap or post):
-            if post and (not heap or post[0] < heap[0]):
-                self._plan_mail(waves, look_s)
+    def _process_events(self, until_s: float, until_jobs: float) -> bool:
+        if not self._enabled:
+            return super()._process_events(until_s, until_jobs)
+        done_before = self.gradients_done
+        began_s = time.perf_counter()
+        if self._waves is None and all(map(self._waves_class.is_ready, self.nodes)):
+            self._enter()
+        waves = self._waves
+        if waves is None:  # check again after about one job per node
+            return super()._process_events(until_s, min(until_jobs, done_before + self.n))
+
+        until_jobs = min(until_jobs, done_before + max(self.n, PLAN_S * self._jobs_per_s))
+        heap = self.heap
+        in_transit = self._in_transit
+        reached_mark = False
+        while not reached_mark and (heap or in_transit):
+            if in_transit and (not heap or in_transit[0] < heap[0]):
+                self._plan_mail(waves, until_s)
             else:
                 self._plan_step(waves)
-            due = self.now_s >= look_s or self.gradients_done >= most
+            reached_mark = self.now_s >= until_s or self.gradients_done >= until_jobs
         waves.compute()
         self.records.flush()
-        self._pace = (self.gradients_done - before) / (time.perf_counter() - began_s)
-        return due
+        self._jobs_per_s = (self.gradients_done - done_before) / (time.perf_counter() - began_s)
+        return reached_mark
 
-    def _plan_step(self, waves: Waves) -> None:
-        """The next node has its gradient, makes its offers, and begins another."""
+    def _plan_step(self, waves: ExchangeWaves) -> None:
+        """Plan the end of the next job: its node steps, makes offers and starts another job."""
         now_s, _, _, i, _ = self.heap[0]
-        node, job, done = self.nodes[i], self.jobs[i], self.gradients_done
+        node = self.nodes[i]
+        job = self.jobs[i]
+        done = self.gradients_done
         number = job["number"]
         self.records.rows.append((now_s, i, number, job["read"], done, job["start_s"], now_s))
-        turn = waves.turns[i] = (waves.turns[i] | 3) + 1  # the next that is a step
+        turn = waves.node_turns[i] = next_step_turn(waves.node_turns[i])
         steps = waves.plan[turn]
-        self.now_s, node.round = now_s, node.round + 1
+        self.now_s = now_s
+        node.round += 1
         self._plan_offers(waves, node, turn, len(steps) // 2)
-        steps += i, number
-        job["number"], node.jobs = number + 1, number + 2
+        steps += (i, number)
+
+        node.jobs = number + 2
+        job["number"] = number + 1
         job["start_s"] = now_s
         job["read"] = self.gradients_done = done + 1
         end_s = self.timing.clock.finish(i, number + 1, now_s, self.work.steps)
@@ -165,100 +258,121 @@ class PlannedPairs(Pairs):
             heappop(self.heap)
         self.order += 1
 
-    def _plan_offers(self, waves: Waves, node: PairingNode, turn: int, place: int) -> None:
-        """What ``node`` sends after its step, which has this ``place`` among those of ``turn``."""
-        _, takes = self._views[node.i][node.round % self._period]
-        if self.method.partners == "one" and takes:
-            takes = {waves.ends[node.i, node.partner()]: 0.5}
-        there_s = self.now_s + self.fleet.latency_s
-        for end, weight in takes.items():
+    def _plan_offers(
+        self, waves: ExchangeWaves, node: AsynchronousNode, turn: int, position: int
+    ) -> None:
+        """Plan what ``node`` sends after its step, which is at ``position`` in ``turn``."""
+        _, weights = self._weights[node.i][node.round % self._period]
+        if self.method.partners == "one" and weights:
+            weights = {waves.ends[node.i, node.partner()]: 0.5}
+        arrival_s = self.now_s + self.fleet.latency_s
+        for end, weight in weights.items():
             if end.phase is IDLE:
-                end.phase, end.weight, waves.spoke[end.row] = OFFERED, weight, turn
-                waves.offers[turn] += place, end.row
-                self._post.append((there_s, self.order, OFFER, end.other, weight, node.round))
+                end.phase = OFFERED
+                end.weight = weight
+                waves.row_turns[end.row] = turn
+                waves.offers[turn] += (position, end.row)
+                self._in_transit.append(
+                    (arrival_s, self.order, OFFER, end.other, weight, node.round)
+                )
                 self.order += 1
 
-    def _plan_mail(self, waves: Waves, look_s: float) -> None:
-        """The messages that come before the next gradient, up to the first at ``look_s``."""
-        post, plan, turns, spoke = self._post, waves.plan, waves.turns, waves.spoke
-        first = self.heap[0] if self.heap else (math.inf,)
-        now_s, latency_s = -math.inf, self.fleet.latency_s
-        while post and now_s < look_s and post[0] < first:
-            now_s, _, kind, end, weight, round_ = post.popleft()
-            i, row = end.i, end.row
+    def _plan_mail(self, waves: ExchangeWaves, until_s: float) -> None:
+        """Plan the messages that arrive before the next job ends, stopping at ``until_s``."""
+        in_transit = self._in_transit
+        node_turns = waves.node_turns
+        row_turns = waves.row_turns
+        next_job = self.heap[0] if self.heap else (math.inf,)
+        latency_s = self.fleet.latency_s
+        now_s = -math.inf
+        while in_transit and now_s < until_s and in_transit[0] < next_job:
+            now_s, _, kind, end, weight, round_ = in_transit.popleft()
+            i = end.i
+            row = end.row
             if kind == OFFER:
-                if end.phase is OFFERED and i < end.j:  # they crossed, and its own counts
+                if end.phase is OFFERED and i < end.j:  # crossed offers: the lower node's counts
                     continue
-                end.phase, end.weight, reply = ANSWERED, weight, ANSWER
-                turn = turns[i] = spoke[row] = (turns[i] + 2 | 3) - 2  # the next to speak in
-                plan[turn].append(row)
-            else:  # the next turn to move in, behind its own last and what the other said
-                turn = (turns[i] if turns[i] > spoke[row ^ 2] else spoke[row ^ 2]) + 1
-                turn = turns[i] = turn if turn & 2 else (turn | 3) - 1
-                plan[turn] += row, end.weight
-                end.phase, end.row, reply = IDLE, row ^ 1, CONFIRM
+                end.phase = ANSWERED
+                end.weight = weight
+                turn = node_turns[i] = row_turns[row] = first_answer_turn(node_turns[i])
+                waves.plan[turn].append(row)
+                reply = ANSWER
+            else:  # the node moves after its own last operation and after the other end has sent
+                turn = node_turns[i] = next_move_turn(node_turns[i], row_turns[row ^ OTHER_END])
+                waves.plan[turn] += (row, end.weight)
+                end.phase = IDLE
+                end.row = row ^ PREVIOUS
                 end.number += 1
                 if kind == CONFIRM:
                     continue
-            self._met(i, end.j, round_)
-            post.append((now_s + latency_s, self.order, reply, end.other, 0.0, self.nodes[i].round))
+                reply = CONFIRM
+            self._record_age(i, end.j, round_)
+            in_transit.append(
+                (now_s + latency_s, self.order, reply, end.other, 0.0, self.nodes[i].round)
+            )
             self.order += 1
         self.now_s = now_s
 
-    def models(self) -> NDArray:
-        return super().models() if self._waves is None else self._waves.models()
 
-    def _sound(self) -> bool:
-        return super()._sound() if self._waves is None else finite(self.models())
+class VectorizedPushLoop(VectorizedPairLoop):
+    """The same fast path for push-sum methods."""
 
-    def state(self) -> dict[str, Any]:
-        self._settle()
-        return super().state()
+    _waves_class = PushWaves
 
-
-class PlannedShares(PlannedPairs):
-    """The same for a method that pushes."""
-
-    _waves_class = ShareWaves
-
-    def _plan_offers(self, waves: Waves, node: PairingNode, turn: int, place: int) -> None:
-        own, shares = self._views[node.i][node.round % self._period]
-        there_s, offers = self.now_s + self.fleet.latency_s, waves.offers[turn]
+    def _plan_offers(
+        self, waves: ExchangeWaves, node: AsynchronousNode, turn: int, position: int
+    ) -> None:
+        own_share, shares = self._weights[node.i][node.round % self._period]
+        arrival_s = self.now_s + self.fleet.latency_s
+        offers = waves.offers[turn]
         for end, share in shares.items():
             if end.phase is IDLE:
-                end.phase, waves.spoke[end.row] = OFFERED, turn
-                offers += place, end.row, share
-                self._post.append((there_s, self.order, SHARES, end.other, 0.0, node.round))
+                end.phase = OFFERED
+                waves.row_turns[end.row] = turn
+                offers += (position, end.row, share)
+                self._in_transit.append((arrival_s, self.order, SHARES, end.other, 0.0, node.round))
                 self.order += 1
             else:
-                own += share
-        waves.keeps[turn].append(own)
+                own_share += share
+        waves.own_shares[turn].append(own_share)
 
-    def _plan_mail(self, waves: Waves, look_s: float) -> None:
-        post, plan, turns, spoke = self._post, waves.plan, waves.turns, waves.spoke
-        first = self.heap[0] if self.heap else (math.inf,)
-        now_s, latency_s = -math.inf, self.fleet.latency_s
-        while post and now_s < look_s and post[0] < first:
-            now_s, _, kind, end, _, round_ = post.popleft()
-            i, row = end.i, end.row if kind == GOT else end.other.row
-            if turns[i] < spoke[row]:
-                turns[i] = spoke[row]
+    def _plan_mail(self, waves: ExchangeWaves, until_s: float) -> None:
+        in_transit = self._in_transit
+        node_turns = waves.node_turns
+        row_turns = waves.row_turns
+        next_job = self.heap[0] if self.heap else (math.inf,)
+        latency_s = self.fleet.latency_s
+        now_s = -math.inf
+        while in_transit and now_s < until_s and in_transit[0] < next_job:
+            now_s, _, kind, end, _, round_ = in_transit.popleft()
+            i = end.i
+            row = end.row if kind == GOT else end.other.row
+            if node_turns[i] < row_turns[row]:
+                node_turns[i] = row_turns[row]
             if kind == GOT:
-                end.phase, end.row = IDLE, row ^ 1
+                end.phase = IDLE
+                end.row = row ^ PREVIOUS
                 end.number += 1
                 continue
-            turn = turns[i] + 1  # who sent it writes its rows again only when they are read
-            turn = turns[i] = spoke[row] = turn if turn & 3 else turn + 1
-            plan[turn].append(row)
+            # Updating the row's turn keeps its sender from overwriting it before it is read.
+            turn = node_turns[i] = row_turns[row] = next_receive_turn(node_turns[i])
+            waves.plan[turn].append(row)
             node = self.nodes[i]
             node.seen[end.j] = end.other.number
-            self._met(i, end.j, round_, missed=True)
-            post.append((now_s + latency_s, self.order, GOT, end.other, 0.0, node.round))
+            self._record_age(i, end.j, round_, missed=True)
+            in_transit.append((now_s + latency_s, self.order, GOT, end.other, 0.0, node.round))
             self.order += 1
         self.now_s = now_s
 
 
-def planned(experiment: Experiment, *run: Any, **around: Any) -> Pairs:
-    """The asynchronous run of ``experiment``; see ``VirtualGossip``."""
-    kind = PlannedShares if getattr(experiment.algorithm, "pushes", False) else PlannedPairs
-    return kind(experiment, *run, **around)
+def build_asynchronous_loop(
+    experiment: Experiment,
+    records: Records,
+    backend: ComputeBackend | None = None,
+    initial: NDArray | None = None,
+    **hooks: Unpack[LoopHooks],
+) -> AsynchronousLoop:
+    """Return the loop of an asynchronous run; it uses the fast path where that applies."""
+    pushes = getattr(experiment.algorithm, "pushes", False)
+    loop_class = VectorizedPushLoop if pushes else VectorizedPairLoop
+    return loop_class(experiment, records, backend, initial, **hooks)

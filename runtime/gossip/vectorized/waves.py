@@ -1,279 +1,375 @@
-"""The arithmetic of many asynchronous nodes, in waves: what waits for nothing else is one call.
+"""The arithmetic of many asynchronous nodes, with independent operations batched into one call.
 
-Who exchanges with whom does not depend on what they say.  So it is planned first, on plain numbers,
-and each operation gets the earliest turn behind those that it needs.  A wave has four turns:
+``planned.py`` gives each operation the earliest *turn* after those that it depends on. Turns
+repeat in *waves* of four:
 
-    0     step    gradient, ``tell``, what is said in offers, ``ask``
-    1     speak   what is said in answers
-    2, 3  move    w (theirs - mine) comes, once a node and turn
+    0     step     gradient, ``tell``, the values sent in offers, ``ask``
+    1     answer   the values sent in answers
+    2, 3  move     a node receives w (theirs - mine), at most once per turn
 
-Each node does the operations of a ``PairingNode`` in their order, and has its numbers to the bit.
+Each node performs the operations of a live node in the same order, so its numbers are bitwise
+identical.
+
+Sent values are stored in *rows*, four per link and two per end. An end alternates between its
+two rows, so one holds the current exchange and the other the previous one.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression import Message
 from offbeat.algorithms.compression.contract import HEADER
 from offbeat.core.errors import ConfigError, not_finite
 from offbeat.core.randomness import rng
-from offbeat.runtime.gossip.node.asynchronous import ANSWERED, IDLE, PairingNode, PairNode
-from offbeat.runtime.gossip.node.channels import Spoken
+from offbeat.runtime.gossip.node.asynchronous import (
+    ANSWERED,
+    IDLE,
+    AsynchronousNode,
+    LinkCopies,
+    PairChannels,
+)
+from offbeat.runtime.gossip.node.channels import ChannelValues
 from offbeat.runtime.gossip.node.effects import WEIGHT_BYTES, Compute
 
-# Points [k, d], nodes [k], numbers of their jobs [k] -> gradients [k, d] at each of the points
+# (points [k, d], nodes [k], job numbers [k]) -> gradients [k, d] at each of the points
 Oracle = Callable[[tuple[NDArray, ...], NDArray, NDArray], list[NDArray]]
+
+TURNS_PER_WAVE = 4
+STEP_TURN = 0
+ANSWER_TURN = 1
+FIRST_MOVE_TURN = 2
+
+ROWS_PER_LINK = 4
+PREVIOUS = 1  # ``row ^ PREVIOUS`` is the same end's other row
+OTHER_END = 2  # ``row ^ OTHER_END`` is the other end's row for the same exchange
+
+
+def next_step_turn(turn: int) -> int:
+    """Return the first step turn after ``turn``."""
+    return turn + TURNS_PER_WAVE - turn % TURNS_PER_WAVE
+
+
+def first_answer_turn(turn: int) -> int:
+    """Return the first answer turn at or after ``turn``. A node may answer many offers in one."""
+    return turn + (ANSWER_TURN - turn) % TURNS_PER_WAVE
+
+
+def next_move_turn(turn: int, other_turn: int) -> int:
+    """Return the first move turn after both ``turn`` and ``other_turn``."""
+    earliest = (turn if turn > other_turn else other_turn) + 1
+    position = earliest % TURNS_PER_WAVE
+    return earliest if position >= FIRST_MOVE_TURN else earliest - position + FIRST_MOVE_TURN
+
+
+def next_receive_turn(turn: int) -> int:
+    """Return the first turn after ``turn`` that is not a step turn, for pushed shares."""
+    return turn + 2 if (turn + 1) % TURNS_PER_WAVE == STEP_TURN else turn + 1
 
 
 class LinkEnd:
-    """Node i's end of its link to j; see ``Exchange``.
-
-    It speaks into two rows of ``Waves.said`` in turn: ``row`` is that of the exchange at hand, and
-    the other has what went over the link before.  The other end's are these with bit 2 flipped.
-    """
+    """Node i's end of its link to j: an ``Exchange`` whose values are in row ``row``."""
 
     __slots__ = ("i", "j", "number", "other", "phase", "row", "weight")
     other: "LinkEnd"
 
-    def __init__(self, node: PairingNode, j: int, first: int) -> None:
-        at = node.exchanges[j]
-        self.i, self.j, self.row = node.i, j, first + at.number % 2
-        self.number, self.phase, self.weight = at.number, at.phase, at.weight
+    def __init__(self, node: AsynchronousNode, j: int, first_row: int) -> None:
+        exchange = node.exchanges[j]
+        self.i = node.i
+        self.j = j
+        self.row = first_row + exchange.number % 2
+        self.number = exchange.number
+        self.phase = exchange.phase
+        self.weight = exchange.weight
 
 
-class Waves:
-    """The vectors of all nodes as tables, and the plan of what is to be done with them.
+class ExchangeWaves:
+    """Holds the vectors of all nodes as arrays, and executes a plan of operations on them.
 
     Args:
-        nodes: that are ``ready``; their own vectors are out of date until ``settle``.
-        links: all pairs of them that ever exchange.
-        oracle: computes gradients.
+        nodes: Nodes for which ``is_ready`` holds. Their vectors are stale until ``write_back``.
+        links: All pairs of nodes that ever exchange.
+        oracle: Computes gradients.
+
+    Attributes:
+        table: ``[2 C + F + P, n, d]``: the published and the received values of C channels, the
+            method's F fields, and the P points of the current jobs.
+        sent: ``[C, rows, d]``: the values sent over each link.
+        ends: The end at i of each link (i, j).
+        plan: Turn -> a flat list: (node, job number) pairs for steps, rows for answers, and
+            (row, weight) pairs for moves.
+        offers: Step turn -> a flat list of (position among that turn's steps, row) pairs.
+        own_shares: Step turn -> the share that each stepping node keeps, for push-sum.
+        node_turns: The turn of each node's last planned operation.
+        row_turns: The turn in which each row is written.
     """
 
     def __init__(
-        self, nodes: Sequence[PairingNode], links: Sequence[tuple[int, int]], oracle: Oracle
+        self, nodes: Sequence[AsynchronousNode], links: Sequence[tuple[int, int]], oracle: Oracle
     ) -> None:
-        self.nodes, self.method, self._oracle = nodes, nodes[0].method, oracle
-        self._names, self._fields = list(self.method.channels), list(nodes[0].node.fields())
-        # [2 C + F + P, n, d]: values and what was got, of C channels; F fields; P points.
-        rows = [self._vectors(node.node, node.job.points) for node in nodes if node.job]
-        self.table = np.stack([np.broadcast_arrays(*row) for row in rows], axis=1)
-        widths, count = [*map(len, rows[0])], len(self._names)  # a single number fills its row
-        self._widths = 2 * widths[:count] + widths[2 * count :]
-        dtype, d = self.table.dtype, self.table.shape[2]
+        self.nodes = nodes
+        self.method = nodes[0].method
+        self._oracle = oracle
+        self._names = list(self.method.channels)
+        self._fields = list(nodes[0].node.fields())
+        channels = len(self._names)
+
+        vectors = [self._export(node.node, node.job.points) for node in nodes if node.job]
+        # A vector of length 1, such as a push-sum weight, is repeated to fill its row.
+        self.table = np.stack([np.broadcast_arrays(*own) for own in vectors], axis=1)
+        widths = [len(vector) for vector in vectors[0]]
+        self._widths = 2 * widths[:channels] + widths[2 * channels :]
+        dtype = self.table.dtype
         gains = [channel.gain for channel in self.method.channels.values()]
         self._gains = np.array(gains, dtype)[:, None, None]
-        self.said = np.zeros((len(gains), 4 * len(links), d), dtype)
-        self.ends: dict[tuple[int, int], LinkEnd] = {}
-        for at, (i, j) in enumerate(links):
-            one, other = LinkEnd(nodes[i], j, 4 * at), LinkEnd(nodes[j], i, 4 * at + 2)
-            one.other, other.other = other, one
-            self.ends |= {(i, j): one, (j, i): other}
-        self._speakers = list(self.ends)  # of each two rows
-        self._owners = np.array([i for i, _ in self.ends]).repeat(2)
-        self._rows = PairNode(self.table[0], self._names, lambda name, value: None)
-        for end in self.ends.values():
-            for flip, spoken in enumerate(self._held(end)):
-                for name, vector in spoken.items():
-                    self.said[self._names.index(name), end.row ^ flip] = vector
-        self._clear()
+        # The node that the method sees. Its vectors are rows [k, d] of the stepping nodes.
+        self._stacked = PairChannels(self.table[0], self._names, lambda name, value: None)
 
-    def _held(self, end: LinkEnd) -> tuple[Spoken, ...]:
-        """What live nodes have for the row of ``end``, and for those that ^ 1, ^ 2 make of it."""
-        node = self.nodes[end.i]
-        exchange = node.exchanges[end.j]
-        return exchange.mine, _of(node.node._out, end.j), exchange.theirs
+        self.ends: dict[tuple[int, int], LinkEnd] = {}
+        for index, (i, j) in enumerate(links):
+            first = LinkEnd(nodes[i], j, ROWS_PER_LINK * index)
+            second = LinkEnd(nodes[j], i, ROWS_PER_LINK * index + OTHER_END)
+            first.other = second
+            second.other = first
+            self.ends[i, j] = first
+            self.ends[j, i] = second
+        self._directed_links = list(self.ends)  # by row // 2
+        self._row_owners = np.array([i for i, _ in self.ends]).repeat(2)
+        self.sent = np.zeros((channels, ROWS_PER_LINK * len(links), self.table.shape[2]), dtype)
+        for end in self.ends.values():
+            for row, values in self._export_link(end).items():
+                for name, vector in values.items():
+                    self.sent[self._names.index(name), row] = vector
+        self._clear_plan()
+
+    # -- Moving state between the nodes and the arrays -------------------------------------------
 
     @staticmethod
-    def ready(node: PairingNode) -> bool:
-        """Whether it has a vector like x in each field, and one a channel in all that it said."""
-        x, values, count = node.node.x, node.node._values, len(node.method.channels)
-        said = [at.mine for at in node.exchanges.values() if at.phase is not IDLE]
-        said += [at.theirs for at in node.exchanges.values() if at.phase is ANSWERED]
-        return (node.begun and all(len(one) == count for one in (values, *said))) and all(
-            isinstance(one, np.ndarray) and (one.shape, one.dtype) == (x.shape, x.dtype)
-            for one in (*values.values(), *node.node.fields().values())
+    def is_ready(node: AsynchronousNode) -> bool:
+        """Return whether a node's fields and messages are all vectors like its model."""
+        if not node.begun:
+            return False
+        x = node.node.x
+        published = node.node.published()
+        exchanges = node.exchanges.values()
+        messages = [exchange.mine for exchange in exchanges if exchange.phase is not IDLE]
+        messages += [exchange.theirs for exchange in exchanges if exchange.phase is ANSWERED]
+        if any(len(values) != len(node.method.channels) for values in (published, *messages)):
+            return False
+        return all(
+            isinstance(value, np.ndarray) and (value.shape, value.dtype) == (x.shape, x.dtype)
+            for value in (*published.values(), *node.node.fields().values())
         )
 
-    def _channels(self, node: PairNode) -> list[NDArray]:
-        zero, names = np.zeros(node.x.shape, node.x.dtype), self._names
-        return [node._values[name] for name in names] + [node._got.get(n, zero) for n in names]
+    def _export(self, node: PairChannels, points: tuple[NDArray, ...]) -> list[NDArray]:
+        """Return a node's vectors in the order of ``table``."""
+        fields = [vars(node)[name] for name in self._fields]
+        return [*node.export_channels(self._names), *fields, *points]
 
-    def _vectors(self, node: PairNode, points: tuple[NDArray, ...]) -> list[NDArray]:
-        return [*self._channels(node), *map(vars(node).__getitem__, self._fields), *points]
+    def _import(self, node: PairChannels, vectors: Iterable[NDArray]) -> tuple[NDArray, ...]:
+        """Give ``node`` vectors in the order of ``table``, and return the points among them."""
+        rows = list(vectors)
+        fields_start = 2 * len(self._names)
+        points_start = fields_start + len(self._fields)
+        node.import_channels(self._names, rows[:fields_start])
+        vars(node).update(zip(self._fields, rows[fields_start:points_start], strict=True))
+        return tuple(rows[points_start:])
 
-    def _fill(self, node: PairNode, vectors: Iterable[NDArray]) -> tuple[NDArray, ...]:
-        """The reverse of ``_vectors``; answers the points."""
-        each = iter(vectors)
-        node._values = dict(zip(self._names, each, strict=False))
-        node._got = dict(zip(self._names, each, strict=False))
-        vars(node).update(zip(self._fields, each, strict=False))
-        return tuple(each)
+    def _export_link(self, end: LinkEnd) -> dict[int, ChannelValues]:
+        """Return the contents of the rows that the live node of ``end`` knows."""
+        node = self.nodes[end.i]
+        exchange = node.exchanges[end.j]
+        return {
+            end.row: exchange.mine,
+            end.row ^ PREVIOUS: node.node.export_link(end.j).sent,
+            end.row ^ OTHER_END: exchange.theirs,
+        }
 
-    def models(self) -> NDArray:
-        """``[n, d]``."""
-        self._fill(self._rows, self.table)
-        return self.method.models(self._rows).copy()
+    def _import_link(self, end: LinkEnd) -> None:
+        """Give the live node of ``end`` the contents of its rows."""
+        node = self.nodes[end.i]
+        exchange = node.exchanges[end.j]
+        exchange.mine = {} if end.phase is IDLE else self.read_row(end.row)
+        exchange.theirs = self.read_row(end.row ^ OTHER_END) if end.phase is ANSWERED else {}
+        previous = self.read_row(end.row ^ PREVIOUS)
+        sent = {name: previous[name] for name in node.channels_with_memory}
+        node.node.import_link(end.j, LinkCopies(sent=sent, received={}))
 
-    def spoken(self, row: int) -> Spoken:
-        """What is said in a row."""
-        said = zip(self._names, self.said[:, row].copy(), self._widths, strict=False)
-        return {name: vector[:width] for name, vector, width in said}
-
-    def settle(self) -> None:
-        """Give the nodes their vectors back."""
+    def write_back(self) -> None:
+        """Return all vectors to the live nodes."""
         for node in self.nodes:
             vectors = zip(self.table[:, node.i].copy(), self._widths, strict=True)
-            points = self._fill(node.node, [vector[:width] for vector, width in vectors])
-            node.job, node.node._said = Compute(node.jobs - 1, points), None
+            points = self._import(node.node, [vector[:width] for vector, width in vectors])
+            node.job = Compute(node.jobs - 1, points)
         for (i, j), end in self.ends.items():
-            at = self.nodes[i].exchanges[j]
-            at.number, at.phase, at.weight, at.sent = end.number, end.phase, end.weight, None
-            self._give(end)
+            exchange = self.nodes[i].exchanges[j]
+            exchange.number = end.number
+            exchange.phase = end.phase
+            exchange.weight = end.weight
+            exchange.sent = None
+            self._import_link(end)
 
-    def _give(self, end: LinkEnd) -> None:
-        """The reverse of ``_held``."""
-        node, at = self.nodes[end.i], self.nodes[end.i].exchanges[end.j]
-        at.mine = {} if end.phase is IDLE else self.spoken(end.row)
-        at.theirs = self.spoken(end.row ^ 2) if end.phase is ANSWERED else {}
-        for name in node.remembers:
-            node.node._out[name][end.j] = self.spoken(end.row ^ 1)[name]
+    def models(self) -> NDArray:
+        """Return a copy of the nodes' models, ``[n, d]``."""
+        self._import(self._stacked, self.table)
+        return self.method.models(self._stacked).copy()
 
-    # -- The plan ------------------------------------------------------------------------------
+    def read_row(self, row: int) -> ChannelValues:
+        """Return a copy of the values in a row of ``sent``, by channel."""
+        values = zip(self._names, self.sent[:, row].copy(), self._widths, strict=False)
+        return {name: vector[:width] for name, vector, width in values}
 
-    def _clear(self) -> None:
-        # Turn -> of steps: node, job, node, job, ...; of speeches: rows; of moves: row, weight, ...
-        self.plan: defaultdict[int, list[Any]] = defaultdict(list)
-        # Turn of steps -> which of them speaks, into which row, ...
-        self.offers: defaultdict[int, list[Any]] = defaultdict(list)
-        self.keeps: defaultdict[int, list[float]] = defaultdict(list)  # and each one's own share
-        self.turns = [-1] * len(self.nodes)  # of each node's last operation
-        self.spoke = [-1] * self.said.shape[1]  # in which each row is said
+    # -- Executing the plan ----------------------------------------------------------------------
+
+    def _clear_plan(self) -> None:
+        self.plan: defaultdict[int, list[float]] = defaultdict(list)
+        self.offers: defaultdict[int, list[float]] = defaultdict(list)
+        self.own_shares: defaultdict[int, list[float]] = defaultdict(list)
+        self.node_turns = [-1] * len(self.nodes)
+        self.row_turns = [-1] * self.sent.shape[1]
 
     def compute(self) -> None:
-        """Do all that is planned.
+        """Execute and clear the plan.
 
         Raises:
-            Diverged: a model or a gradient is not finite.
+            Diverged: A model or a gradient is not finite.
         """
-        for turn, planned in sorted(self.plan.items()):
-            if turn & 3:
-                self._hear(turn, planned)
+        for turn, operations in sorted(self.plan.items()):
+            if turn % TURNS_PER_WAVE == STEP_TURN:
+                self._step(turn, np.array(operations[::2]), np.array(operations[1::2]))
             else:
-                self._step(turn, np.array(planned[::2]), np.array(planned[1::2]))
-        self._clear()
+                self._communicate(turn, operations)
+        self._clear_plan()
 
-    def _step(self, turn: int, who: NDArray, numbers: NDArray) -> None:
-        node = self._rows
-        gradients = self._oracle(self._fill(node, self.table.take(who, 1)), who, numbers)
-        self.method.tell(node, tuple(gradients) if len(gradients) > 1 else gradients[0])
-        self._offer(turn, node)
-        asked = self.method.ask(node)
-        self.table[:, who] = self._vectors(node, asked if isinstance(asked, tuple) else (asked,))
+    def _step(self, turn: int, nodes: NDArray, numbers: NDArray) -> None:
+        stacked = self._stacked
+        points = self._import(stacked, self.table.take(nodes, 1))
+        gradients = self._oracle(points, nodes, numbers)
+        self.method.tell(stacked, tuple(gradients) if len(gradients) > 1 else gradients[0])
+        self._send_offers(turn, stacked)
+        asked = self.method.ask(stacked)
+        points = asked if isinstance(asked, tuple) else (asked,)
+        self.table[:, nodes] = self._export(stacked, points)
 
-    def _offer(self, turn: int, node: PairNode) -> None:
+    def _send_offers(self, turn: int, stacked: PairChannels) -> None:
         if offers := self.offers[turn]:
-            channels = np.array(self._channels(node)).take(offers[::2], 1)
-            self._speak(channels, np.array(offers[1::2]), WEIGHT_BYTES)
+            channels = np.array(stacked.export_channels(self._names))
+            self._send(
+                channels.take(np.array(offers[::2]), 1), np.array(offers[1::2]), WEIGHT_BYTES
+            )
 
-    def _hear(self, turn: int, planned: list[Any]) -> None:
-        if turn & 2:
-            rows = np.array(planned[::2])
-            moved = self.said.take(rows ^ 2, 1)
-            moved -= self.said.take(rows, 1)
-            moved *= np.array(planned[1::2], moved.dtype)[:, None]
-            self._get(self._owners[rows], moved)
+    def _communicate(self, turn: int, operations: list[float]) -> None:
+        if turn % TURNS_PER_WAVE == ANSWER_TURN:
+            rows = np.array(operations)
+            channels = self.table[: 2 * len(self._names)]
+            self._send(channels.take(self._row_owners[rows], 1), rows, 0)
         else:
-            rows = np.array(planned)
-            self._speak(self.table[: 2 * len(self._names)].take(self._owners[rows], 1), rows, 0)
+            rows = np.array(operations[::2])
+            moved = self.sent.take(rows ^ OTHER_END, 1)
+            moved -= self.sent.take(rows, 1)
+            moved *= np.array(operations[1::2], moved.dtype)[:, None]
+            self._receive(self._row_owners[rows], moved)
 
-    def _get(self, who: NDArray, moved: NDArray) -> None:
-        """``moved [C, k, d]`` comes to k nodes."""
-        got = self.table[len(moved) : 2 * len(moved)]
-        moved += got.take(who, 1)
-        got[:, who] = moved
+    def _receive(self, nodes: NDArray, moved: NDArray) -> None:
+        """Add ``moved [C, k, d]`` to what k different nodes have received."""
+        received = self.table[len(moved) : 2 * len(moved)]
+        moved += received.take(nodes, 1)
+        received[:, nodes] = moved
 
-    def _speak(self, channels: NDArray, rows: NDArray, more: int) -> None:
-        """Say ``channels [2 C, k, d]`` in ``rows [k]``, each message with ``more`` bytes."""
-        count, counts = len(self._names), self.nodes[0].counts  # only the nodes' sum is read
-        level = self._gains * channels[count:]
-        level += channels[:count]
+    def _send(self, channels: NDArray, rows: NDArray, extra_bytes: int) -> None:
+        """Write the messages of ``channels [2 C, k, d]`` to ``rows [k]``, and count them."""
+        count = len(self._names)
+        values = self._gains * channels[count:]
+        values += channels[:count]
         if self.nodes[0].exact:
-            nbytes = level.nbytes + HEADER * count * len(rows)
+            nbytes = values.nbytes + HEADER * count * len(rows)
         else:
-            before = self.said.take(rows ^ 1, 1)
-            level -= before
-            message = self._compressed(level, rows)
-            level, nbytes = np.add(before, message.dense(), out=before), message.nbytes
-        self.said[:, rows] = level
-        counts["messages"] += len(rows)
-        counts["bytes"] += nbytes + more * len(rows)
+            previous = self.sent.take(rows ^ PREVIOUS, 1)
+            values -= previous
+            message = self._compress(values, rows)
+            values = np.add(previous, message.dense(), out=previous)
+            nbytes = message.nbytes
+        self.sent[:, rows] = values
+        self._count_messages(len(rows), nbytes + extra_bytes * len(rows))
 
-    def _compressed(self, x: NDArray, rows: NDArray) -> Any:
-        """The message of ``x [C, k, d]``, with the draws of who speaks."""
-        addresses, compressor, generators = [], self.method.compressor, None
+    def _count_messages(self, messages: int, nbytes: int) -> None:
+        counts = self.nodes[0].counts  # only the sum over all nodes is ever read
+        counts["messages"] += messages
+        counts["bytes"] += nbytes
+
+    def _compress(self, x: NDArray, rows: NDArray) -> Message:
+        """Compress ``x [C, k, d]`` with the random streams that the live senders would use."""
+        streams = []
         for row in rows.tolist():
-            i, j = self._speakers[row // 2]
-            addresses.append((i * len(self.nodes) + j, self.nodes[i].count))
+            i, j = self._directed_links[row // 2]
+            streams.append((i * len(self.nodes) + j, self.nodes[i].count))
             self.nodes[i].count += len(x)
+        compressor = self.method.compressor
+        generators = None
         if compressor.draws:
             generators = [
-                rng(self.nodes[0].seed, f"compress {name}", link, index + at)
-                for at, name in enumerate(self._names)
-                for link, index in addresses
+                rng(self.nodes[0].seed, f"compress {name}", link, index + channel)
+                for channel, name in enumerate(self._names)
+                for link, index in streams
             ]
         try:
             return compressor.compress(x, generators)
         except ConfigError:
-            if (good := np.isfinite(x).all(axis=(0, 2))).all():
+            is_finite = np.isfinite(x).all(axis=(0, 2))
+            if is_finite.all():
                 raise
-            who = self._owners[rows[good.argmin()]]
-            raise not_finite(f"the model of node {who}", "in what it says") from None
+            node = self._row_owners[rows[is_finite.argmin()]]
+            raise not_finite(f"the model of node {node}", "in a message that it sends") from None
 
 
-class ShareWaves(Waves):
-    """Of nodes that push: an end's rows hold its running totals, and shares come in turns 1 to 3.
+class PushWaves(ExchangeWaves):
+    """The same for push-sum. An end's rows hold its running totals.
 
-    ``offers`` has a share behind each row, and ``plan`` the rows whose shares come.
+    ``offers`` lists (position, row, share) triples. Shares are received in all turns but step
+    turns, for which ``plan`` lists the senders' rows.
     """
 
     @staticmethod
-    def ready(node: PairingNode) -> bool:
+    def is_ready(node: AsynchronousNode) -> bool:
         return node.begun
 
-    def _held(self, end: LinkEnd) -> tuple[Spoken, ...]:
-        return _of(self.nodes[end.i].node._out, end.j), _of(self.nodes[end.j].node._back, end.i)
+    def _export_link(self, end: LinkEnd) -> dict[int, ChannelValues]:
+        return {
+            end.row: self.nodes[end.i].node.export_link(end.j).sent,
+            end.row ^ PREVIOUS: self.nodes[end.j].node.export_link(end.i).received,
+        }
 
-    def _give(self, end: LinkEnd) -> None:
-        one, other = self.nodes[end.i], self.nodes[end.j]
-        sent, came = end.number - (end.phase is IDLE), other.seen.get(end.i, -1)
-        for totals, j, number in (one.node._out, end.j, sent), (other.node._back, end.i, came):
-            if number >= 0:
-                for name, vector in self.spoken(end.row ^ (number < end.number)).items():
-                    totals[name][j] = vector
+    def _import_link(self, end: LinkEnd) -> None:
+        def read_totals(number: int) -> ChannelValues:
+            if number < 0:  # no message yet
+                return {}
+            return self.read_row(end.row ^ PREVIOUS if number < end.number else end.row)
 
-    def _offer(self, turn: int, node: PairNode) -> None:
-        values = np.array([node._values[name] for name in self._names])
-        kept = np.array(self.keeps[turn], values.dtype)[:, None] * values
+        sender = self.nodes[end.i]
+        receiver = self.nodes[end.j]
+        last_sent = end.number - 1 if end.phase is IDLE else end.number
+        last_received = receiver.seen.get(end.i, -1)
+        sender.node.import_link(end.j, LinkCopies(sent=read_totals(last_sent), received={}))
+        receiver.node.import_link(end.i, LinkCopies(sent={}, received=read_totals(last_received)))
+
+    def _send_offers(self, turn: int, stacked: PairChannels) -> None:
+        published = stacked.published()
+        values = np.array([published[name] for name in self._names])
+        kept = np.array(self.own_shares[turn], values.dtype)[:, None] * values
         for name, own in zip(self._names, kept, strict=True):
-            node.get(name, own)
+            stacked.add_received(name, own)
         if offers := self.offers[turn]:
-            rows, totals = np.array(offers[1::3]), values.take(offers[::3], 1)
+            rows = np.array(offers[1::3])
+            totals = values.take(np.array(offers[::3]), 1)
             totals *= np.array(offers[2::3], values.dtype)[:, None]
-            totals += self.said.take(rows ^ 1, 1)
-            self.said[:, rows] = totals
+            totals += self.sent.take(rows ^ PREVIOUS, 1)
+            self.sent[:, rows] = totals
             nbytes = HEADER * len(values) + values.itemsize * sum(self._widths[: len(values)])
-            self.nodes[0].counts["messages"] += len(rows)
-            self.nodes[0].counts["bytes"] += len(rows) * nbytes
+            self._count_messages(len(rows), len(rows) * nbytes)
 
-    def _hear(self, turn: int, planned: list[Any]) -> None:
-        rows = np.array(planned)
-        self._get(self._owners[rows ^ 2], self.said.take(rows, 1) - self.said.take(rows ^ 1, 1))
-
-
-def _of(links: Mapping[str, Mapping[int, NDArray]], j: int) -> Spoken:
-    """What a node keeps of its link to ``j``, by channel."""
-    return {name: rows[j] for name, rows in links.items() if j in rows}
+    def _communicate(self, turn: int, operations: list[float]) -> None:
+        rows = np.array(operations)
+        moved = self.sent.take(rows, 1) - self.sent.take(rows ^ PREVIOUS, 1)
+        self._receive(self._row_owners[rows ^ OTHER_END], moved)

@@ -134,7 +134,7 @@ class ArrivalBlocks:
     # -- Entering and leaving the fast path ------------------------------------------------------
 
     def prepare(self, max_arrivals: float) -> bool:
-        """Enter the fast path if ``max_arrivals`` are worth a block, else leave it; return which."""
+        """Return whether ``max_arrivals`` are worth a block, and enter or leave the fast path."""
         is_active = self._scheduler.fast_path is not None
         worthwhile = max_arrivals >= max(MIN_ARRIVALS, self._scheduler.outstanding / 8)
         if worthwhile and not is_active:

@@ -22,7 +22,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.gossip.node.effects import Compute
-from offbeat.runtime.gossip.node.make import gossip_node
+from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.topologies import TOPOLOGIES, from_matrix
 from offbeat.workers.fleet.fleet import Fleet, Outage
@@ -130,14 +130,14 @@ def test_what_is_said_fits_its_message():
     """Also where a node has got something since it published: no more than k numbers are told."""
     method = deepsqueeze(lr=0.01, compressor="topk(4)")
     made = pairs(EXACT, method, "ring", "8 1..8", steps=50, every=50)
-    told, do = [], made._do
+    told, do = [], made._apply_effects
 
     def noted(i, effects):
         for effect in effects:
-            told.extend(map(np.count_nonzero, getattr(effect, "spoken", {}).values()))
+            told.extend(map(np.count_nonzero, getattr(effect, "values", {}).values()))
         do(i, effects)
 
-    made._do = noted
+    made._apply_effects = noted
     made.run()
     assert max(told) == 4
 
@@ -204,7 +204,7 @@ def live(made, rounds):
     options = {"mode": "asynchronous", "stop": Stop(steps=1), "evaluate": Evaluate(steps=1)}
     options |= {"task": made.task, "algorithm": made.method, "topology": made.network.topology}
     e = Experiment(fleet=fleet, seed=0, **options)
-    nodes = [gossip_node(e, i) for i in range(made.n)]
+    nodes = [make_node(e, i) for i in range(made.n)]
     uplinks = [Uplink(fleet, 0, i) for i in range(made.n)]
 
     def do(i, effects, now_s):

@@ -11,7 +11,7 @@ from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.gossip import beer, choco, dsgt, motef, noloco
 from offbeat.algorithms.gossip.choco import safe_gamma
 from offbeat.runtime.gossip.stacked import Broadcast
-from offbeat.runtime.gossip.synchronous import Rounds
+from offbeat.runtime.gossip.synchronous import SynchronousLoop
 from offbeat.topologies import TOPOLOGIES
 from offbeat.topologies.graphs import from_networkx
 from offbeat.workers.tasks import LeastSquares, Quadratic, logistic
@@ -184,7 +184,7 @@ class PlainSum(Broadcast):
         return self.total - self.known
 
 
-class Plain(Rounds):
+class Plain(SynchronousLoop):
     def _wire(self, name, seed):
         channel = self.method.channels[name]
         return PlainSum(self.method.compressor, channel, False, self.n, seed, name)
@@ -200,7 +200,7 @@ METHODS = {
 }
 
 
-def ended(method, graph, kind=Rounds, replicas="links", steps=400):
+def ended(method, graph, kind=SynchronousLoop, replicas="links", steps=400):
     """The engine after its rounds, and the root of mean_i ||x_i - x*||^2."""
     made = engine(kind, ROUND, METHODS[method], graph, steps=steps, every=steps, replicas=replicas)
     final = made.run()[1]

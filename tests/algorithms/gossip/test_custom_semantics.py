@@ -11,7 +11,7 @@ import offbeat
 from offbeat.algorithms.compression.identity import Identity
 from offbeat.algorithms.gossip.dsgd import DSGD
 from offbeat.extend import Capabilities, Channel, Gossip, Node
-from offbeat.runtime.gossip.vectorized.waves import Waves
+from offbeat.runtime.gossip.vectorized.waves import ExchangeWaves
 from offbeat.testing import verify_capabilities
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.tasks import Quadratic
@@ -319,8 +319,8 @@ def test_a_stacked_checkpoint_continues_node_by_node(tmp_path):
 
 
 def test_a_declared_method_is_vectorised_asynchronously(monkeypatch):
-    calls, compute = [], Waves.compute
-    monkeypatch.setattr(Waves, "compute", lambda waves: (calls.append(1), compute(waves)))
+    calls, compute = [], ExchangeWaves.compute
+    monkeypatch.setattr(ExchangeWaves, "compute", lambda waves: (calls.append(1), compute(waves)))
     method = DSGD(0.1, 0.5, "adapt-then-combine")
     options = {"fleet": f"{N} lognormal(0.5)", "mode": "asynchronous"}
     plain = run(with_capabilities(method, None), **options)

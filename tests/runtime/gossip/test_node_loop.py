@@ -13,10 +13,11 @@ from threaded import Threaded, Threads
 
 import offbeat
 from offbeat.core.errors import ComputeError
-from offbeat.runtime.gossip.driver import GossipDriver, Standing
+from offbeat.runtime.gossip.driver import GossipDriver, ProcessStatus
+from offbeat.runtime.gossip.messages import Envelope, NodeReport, Transmitted
 from offbeat.runtime.gossip.node.node import HELLO
 from offbeat.runtime.gossip.node.synchronous import MAIL
-from offbeat.runtime.gossip.node_loop import Envelope, NodeLoop, NodeReport
+from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.run.records import Records
 
 NOISY = canonical(noise=0.1)
@@ -52,11 +53,11 @@ class Resting(GossipDriver):
 
     rested = busy = 0
 
-    def _rest(self):
-        super()._rest()
+    def _pause(self):
+        super()._pause()
         self.rested += 1
-        nodes = [node for loop in self._carrier.loops for node in loop.nodes.values()]
-        self.busy += sum(not node.quiet for node in nodes)
+        nodes = [node for loop in self._backend.loops for node in loop.nodes.values()]
+        self.busy += sum(not node.is_paused for node in nodes)
 
 
 def test_who_rested_before_others_offered_an_exchange_rests_again(tmp_path):
@@ -82,7 +83,7 @@ class Bringing(Threaded):
         mine = threading.current_thread()
         while (parcels := self._mail[process].get()) is not None:
             before = LONG.by.count(mine)
-            self.loops[process].bring(parcels)
+            self.loops[process].deliver_and_process(parcels)
             self.computed = (*self.computed, LONG.by.count(mine) - before)
 
 
@@ -128,15 +129,15 @@ def test_processes_that_have_yet_to_join_are_not_the_run():
     def reports(slot, nodes):
         report = NodeReport()
         report.began, report.rounds = True, dict.fromkeys(nodes, 5)
-        driver._take(slot, report)
+        driver._on_report(slot, report)
 
     one, other = driver._slots
     reports(one, one.nodes)
     reports(other, other.nodes)
-    driver._lose(one, "killed")
+    driver._on_process_lost(one, "killed")
     reports(one, [])
     with pytest.raises(ComputeError, match="all nodes that had the run's model are gone"):
-        driver._lose(other, "killed")
+        driver._on_process_lost(other, "killed")
 
 
 def test_what_a_dead_process_sent_leaves_shared_links_to_others():
@@ -152,12 +153,12 @@ def test_what_a_dead_process_sent_leaves_shared_links_to_others():
     driver._rounds = dict.fromkeys(range(N), 0)
     driver._sent = [(1, 0, 7, 100, 0.0), (2, 0, 8, 100, 0.0)]
     for slot in driver._slots:
-        slot.standing = Standing.HERE
+        slot.status = ProcessStatus.RUNNING
     for clock[0] in (1.0, 1.4, 1.6):
-        driver._pass_on()
-        assert said == ([("through", 2, 0, 8, 1.5)] if clock[0] == 1.6 else [])
+        driver._simulate_links()
+        assert said == ([Transmitted(2, 0, 8, 1.5)] if clock[0] == 1.6 else [])
         if clock[0] == 1.0:
-            driver._lose(driver._slots[1], "killed")
+            driver._on_process_lost(driver._slots[1], "killed")
 
 
 # -- Nodes that are to rest ------------------------------------------------------------------------
@@ -173,7 +174,7 @@ class Slow(Long):
 
 @pytest.mark.wide
 def test_a_checkpoint_waits_for_as_long_as_a_job_takes(monkeypatch, tmp_path):
-    monkeypatch.setattr("offbeat.runtime.gossip.driver.SILENT_S", 0.2)
+    monkeypatch.setattr("offbeat.runtime.gossip.driver.MAX_SILENCE_S", 0.2)
     engine = Threads(N, watch_s=0.02, driver=Resting)
     saved = {"folder": tmp_path / "run", "record": {"save_every_s": 0.1}, "stop": {"steps": 3}}
     run("dsgd(lr=0.03)", engine, f"{N} real", task=Slow(), pace=1.0, **saved)
@@ -184,13 +185,13 @@ def test_a_checkpoint_waits_for_as_long_as_a_job_takes(monkeypatch, tmp_path):
 class Mute(GossipDriver):
     """Node 3 says nothing any more, though it is there."""
 
-    def _take(self, slot, report):
+    def _on_report(self, slot, report):
         if slot.nodes != [3]:
-            super()._take(slot, report)
+            super()._on_report(slot, report)
 
 
 def test_a_process_that_says_nothing_is_not_waited_for(monkeypatch):
-    monkeypatch.setattr("offbeat.runtime.gossip.driver.SILENT_S", 0.2)
+    monkeypatch.setattr("offbeat.runtime.gossip.driver.MAX_SILENCE_S", 0.2)
     with pytest.raises(ComputeError, match="node 3 did not come to rest: its process said nothing"):
         run("dsgd(lr=0.03)", Threads(N, watch_s=0.02, driver=Mute))
 
@@ -233,7 +234,7 @@ def rests(end, i):
 
 @pytest.fixture
 def soon(monkeypatch):
-    monkeypatch.setattr("offbeat.runtime.gossip.node_loop.AGAIN_S", 0.2)
+    monkeypatch.setattr("offbeat.runtime.gossip.node_loop.RETRANSMIT_S", 0.2)
     monkeypatch.setattr("offbeat.runtime.gossip.node_loop.MOST_WAIT_S", 0.05)
 
 
@@ -242,8 +243,8 @@ def test_a_greeting_that_was_lost_is_said_again_by_who_is_done(soon, far):
     """Else one end would have given back what the other has not, for as long as both rest."""
     pair = Pair(lambda parcel: parcel.kind == HELLO and parcel.items[0][2] == far)
     pair.until(rests)
-    pair.ends[0].tell("down", 1)
-    pair.ends[0].tell("up", 1)
+    pair.ends[0].notify("down", 1)
+    pair.ends[0].notify("up", 1)
     pair.until(lambda end, i: end.nodes[i].counts["opened"])
     pair.end()
     assert len(pair.lost) == 1
@@ -274,7 +275,7 @@ def test_nothing_is_handled_or_sent_after_the_end():
         ours._put("end")
         ours.deliver(mail)
     ours.end(10.0)
-    ours.bring(mail)
+    ours.deliver_and_process(mail)
     assert not ours._thread.is_alive()
     assert ours.nodes[0].mail == {}
     assert len(sent) == 1
@@ -290,9 +291,9 @@ def test_a_state_has_all_jobs_that_are_told_with_it():
     """Else who goes on from it does the last of them again."""
     made = experiment(NOISY, METHODS["dsgd"], "ring", mode="asynchronous")
     loop = NodeLoop(made, range(N), lambda parcels: None)
-    loop.ask(0, "state")
+    loop.query(0, "state")
     loop.begin(0.0, limit=3)
-    while not loop._rests:
+    while not loop._paused:
         time.sleep(0.001)
     report = loop.report(0.0)
     loop.end()

@@ -8,8 +8,8 @@ from scipy import sparse
 import offbeat
 from offbeat.algorithms.gossip import choco, deepsqueeze, dsgd, dsgt
 from offbeat.core.errors import ConfigError, Diverged
-from offbeat.runtime.gossip.asynchronous import Pairs
-from offbeat.runtime.gossip.synchronous import Rounds
+from offbeat.runtime.gossip.asynchronous import AsynchronousLoop
+from offbeat.runtime.gossip.synchronous import SynchronousLoop
 from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.workers.fleet.fleet import Fleet, Outage
 from offbeat.workers.tasks import Quadratic, logistic, quadratic
@@ -265,7 +265,10 @@ def test_what_nodes_keep_is_resumed_and_theirs_while_they_are_away(mode, tmp_pat
     assert whole.metrics == again.metrics
     work = WORK.parse("local-steps(adamw(lr=0.05), steps=2)")
     task = quadratic(4, noise=0.2, workers=4)
-    kind, options = (Rounds if mode == "synchronous" else Pairs), {"steps": 60, "every": 60}
+    kind, options = (
+        (SynchronousLoop if mode == "synchronous" else AsynchronousLoop),
+        {"steps": 60, "every": 60},
+    )
     made = engine(kind, task, dsgd(lr=0.7), "ring", fleet, work=work, **options)
     made.run()
     kept = made._kept if mode == "synchronous" else made.kept
@@ -294,9 +297,11 @@ def test_a_run_may_end_at_a_level_of_any_metric():
 
 def test_a_block_looks_no_further_than_the_next_evaluation(monkeypatch):
     """Else runs that are evaluated by the second take a hundred times as long."""
-    asked, spans = [], Rounds._spans
+    asked, spans = [], SynchronousLoop._plan_times
     monkeypatch.setattr(
-        Rounds, "_spans", lambda self, now, most: asked.append(most) or spans(self, now, most)
+        SynchronousLoop,
+        "_plan_times",
+        lambda self, now, most: asked.append(most) or spans(self, now, most),
     )
     stop, evaluate = {"seconds": 800.0}, {"seconds": 80.0}
     run = offbeat.run(

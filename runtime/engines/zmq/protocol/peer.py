@@ -58,8 +58,8 @@ from offbeat.runtime.engines.zmq.protocol.wire import (
     parcels,
 )
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.channels import Item
-from offbeat.runtime.gossip.node_loop import Envelope
 
 MOST_INCARNATIONS = 2**16
 MOST_SAID = 500  # characters of what differs

@@ -20,8 +20,8 @@ from simulated import (
 from offbeat.algorithms.gossip import ad_psgd, dsgt, motef
 from offbeat.algorithms.gossip.push import RESERVE
 from offbeat.core.errors import PeerError
-from offbeat.runtime.gossip.node.make import gossip_node
-from offbeat.runtime.gossip.node.node import MOST_OPENINGS, OPEN, OPENING
+from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.node.node import MAX_OPENINGS, OPEN, OPENING
 from offbeat.runtime.gossip.node.synchronous import MOST_EARLY
 from offbeat.workers.fleet.fleet import Fleet
 
@@ -112,19 +112,19 @@ def test_a_seed_of_which_mail_of_a_former_incarnation_was_once_mixed():
 
 def test_mail_of_a_former_incarnation_is_forgotten():
     """It came while the link was opening; the next incarnation does the same round again."""
-    node = gossip_node(experiment(NOISY, METHODS["dsgd"]), 0)
+    node = make_node(experiment(NOISY, METHODS["dsgd"]), 0)
     node.start()
     node.down(1)
     node.up(1)
     node.receive(1, "mail", 1, (np.zeros(20),))
     assert 1 in node.mail[1]
-    says = np.array([MOST_OPENINGS + 1, 0, 0, 0])
+    says = np.array([MAX_OPENINGS + 1, 0, 0, 0])
     node.receive(1, "open", -1, (says, None), incarnation=1)
     assert 1 not in node.mail[1]
 
 
 def test_a_greeting_that_is_late_opens_nothing():
-    node = gossip_node(experiment(NOISY, METHODS["dsgd"]), 0)
+    node = make_node(experiment(NOISY, METHODS["dsgd"]), 0)
     node.start()
     node.down(1)
     node.up(1)
@@ -173,7 +173,7 @@ def test_a_method_whose_weights_may_not_change_waits(name):
     live.run(until_s=200.0)
     rounds_ = [node.round for node in live.nodes.values()]
     assert max(rounds_) < 10
-    assert not any(node.bears for node in live.nodes.values())
+    assert not any(node.tolerates_failures for node in live.nodes.values())
 
 
 @pytest.mark.each(3)
@@ -218,7 +218,7 @@ BAD = [
 
 @pytest.mark.parametrize("bad", BAD)
 def test_what_no_node_sends_is_refused_and_changes_nothing(bad):
-    node = gossip_node(experiment(NOISY, METHODS["dsgd"]), 0)
+    node = make_node(experiment(NOISY, METHODS["dsgd"]), 0)
     node.start()
     before = pickle.dumps(node.state())
     with pytest.raises(PeerError):
@@ -227,7 +227,7 @@ def test_what_no_node_sends_is_refused_and_changes_nothing(bad):
 
 
 def test_a_neighbour_cannot_be_far_ahead():
-    node = gossip_node(experiment(NOISY, METHODS["dsgd"]), 0)
+    node = make_node(experiment(NOISY, METHODS["dsgd"]), 0)
     node.start()
     for k in range(MOST_EARLY):
         node.receive(1, "mail", k, (np.zeros(20),))

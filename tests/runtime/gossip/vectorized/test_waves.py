@@ -5,8 +5,9 @@ import pytest
 from canonical import METHODS
 
 import offbeat
+from offbeat.runtime.compute.fast_paths import REFERENCE_PATH_VARIABLE
 from offbeat.runtime.gossip.vectorized import planned
-from offbeat.runtime.gossip.vectorized.waves import Waves
+from offbeat.runtime.gossip.vectorized.waves import ExchangeWaves
 
 PLANNED = [
     name for name, method in METHODS.items() if method.asynchronous and name != "deepsqueeze"
@@ -24,11 +25,12 @@ TASK = "least-squares(20, noise=0.1)"
 @pytest.fixture
 def run(monkeypatch):
     """Runs with waves or without, and sees that it was so."""
-    computed, compute = [], Waves.compute
-    monkeypatch.setattr(Waves, "compute", lambda self: computed.append(compute(self)))
+    monkeypatch.setattr(planned, "MIN_NODES", 0)
+    computed, compute = [], ExchangeWaves.compute
+    monkeypatch.setattr(ExchangeWaves, "compute", lambda self: computed.append(compute(self)))
 
     def run(waves, *parts, **options):
-        monkeypatch.setattr(planned, "FEWEST", 0 if waves else 10**9)
+        monkeypatch.setenv(REFERENCE_PATH_VARIABLE, "0" if waves else "1")
         computed.clear()
         ends = {"stop": {"steps": 25}, "evaluate": {"seconds": 2.5, "gradients": 77}}
         try:
@@ -68,7 +70,7 @@ def test_either_goes_on_from_a_checkpoint_of_the_other(name, fleet, run, tmp_pat
     whole = run(False, *parts)
     run(True, *parts, stop={"steps": 17}, folder=tmp_path)
     for steps in range(18, 26):
-        monkeypatch.setattr(planned, "FEWEST", 0 if steps % 3 else 10**9)
+        monkeypatch.setenv(REFERENCE_PATH_VARIABLE, "0" if steps % 3 else "1")
         result = offbeat.resume(tmp_path, overrides=[f"stop.steps={steps}"])
     assert_same(result, whole)
 

@@ -15,7 +15,7 @@ from offbeat.runtime.engines.zmq.protocol.messages import DONE, LEFT, RUNNING, B
 from offbeat.runtime.engines.zmq.protocol.peer import LATE_S
 from offbeat.runtime.engines.zmq.protocol.roster import MOST_OFFENCES
 from offbeat.runtime.engines.zmq.protocol.wire import pack, parcels
-from offbeat.runtime.gossip.node_loop import Envelope
+from offbeat.runtime.gossip.messages import Envelope
 from offbeat.workers.fleet.fleet import Fleet
 
 NOISY = canonical(noise=0.1)
