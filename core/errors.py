@@ -1,4 +1,4 @@
-"""Errors by whose fault it is, and the sentence that names the remedy."""
+"""The exception classes, their exit codes, and helpers that word error messages."""
 
 import difflib
 import errno
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 
 
 class OffbeatError(Exception):
-    """Base of every error a user may meet; ``exit_code`` is what the command line returns."""
+    """Base class of offbeat's errors. The command line exits with ``exit_code``."""
 
     exit_code = 1
 
 
 class ConfigError(OffbeatError, ValueError):
-    """The user asked for something that cannot be: said before the run starts."""
+    """A setting, file or model is invalid. Raised before the run starts wherever possible."""
 
     exit_code = 2
 
@@ -37,33 +37,33 @@ class CodeForbidden(ConfigError):
 
 
 class StorageError(OffbeatError):
-    """A file could not be written or read back; the last good checkpoint is untouched."""
+    """A file could not be written or read back. The last good checkpoint is intact."""
 
     exit_code = 6
 
 
 class Diverged(OffbeatError):
-    """A loss or gradient stopped being finite."""
+    """A loss, gradient or model became infinite or NaN."""
 
     exit_code = 7
 
 
 class Fenced(OffbeatError):
-    """Another process has taken this one's place; what it does no longer counts."""
+    """Another process has taken over this one's role, so its results are no longer accepted."""
 
     exit_code = 3
 
 
 class Refused(OffbeatError):
-    """The other side does not let this process in."""
+    """A server or peer rejected this process's request to join."""
 
     exit_code = 4
 
 
 class PeerError(OffbeatError, ValueError):
-    """What came from a peer cannot be right; nothing of it was used.
+    """A message from another process is invalid, and was discarded.
 
-    Each way of being wrong is a class of its own, whose ``name`` is what counters call it.
+    Each kind of invalid message has a subclass, whose ``name`` labels it in counters and logs.
 
     >>> BadHeader.name
     'bad_header'
@@ -77,73 +77,81 @@ class PeerError(OffbeatError, ValueError):
 
 
 class BadHeader(PeerError):
-    """It cannot be read, or says what no header may say."""
+    """The message header cannot be decoded, or has an invalid value."""
 
 
 class TooLarge(PeerError):
-    """More frames or bytes than anything in this run needs."""
+    """The message has more frames or bytes than any valid message of this run."""
 
 
 class WrongVersion(PeerError):
-    """Another version of the protocol."""
+    """The sender uses another version of the protocol."""
 
 
 class WrongRun(PeerError):
-    """A message of another run."""
+    """The message belongs to another run."""
 
 
 class WrongNode(PeerError):
-    """It names a node that its sender is not, or another node's job."""
+    """The message claims to be from another node than its sender, or names another node's job."""
 
 
 class UnknownKind(PeerError):
-    """A kind of message that is not spoken here."""
+    """The receiver does not handle this kind of message."""
 
 
 class BadArray(PeerError):
-    """An array with a name, dtype, shape or size that is not the one expected here."""
+    """An array has an unexpected name, dtype, shape or size."""
 
 
 class NotFinite(PeerError):
-    """An array with an entry that is not a finite number."""
+    """An array contains infinity or NaN."""
 
 
 class OldIncarnation(PeerError):
-    """From a process that was declared dead, or to one that is."""
+    """The sender or the addressee is a process that was declared dead."""
 
 
 class UnknownJob(PeerError):
-    """The result of a job that was never handed out."""
+    """A result arrived for a job that was never assigned."""
 
 
 class StaleJob(PeerError):
-    """The result of a job that is done, cancelled or taken back."""
+    """A result arrived for a job that is finished, cancelled or reassigned."""
 
 
 class ComputeError(OffbeatError):
-    """The processes that compute are gone, or their code fails."""
+    """The worker processes died, or their code raised an exception."""
 
     exit_code = 5
 
 
-# What users may catch is called as they know it.
+# Tracebacks show these as offbeat.ConfigError and so on, the names that users import.
 for public in (
-    *(OffbeatError, ConfigError, StorageError, Diverged),
-    *(Fenced, Refused, PeerError, ComputeError),
+    OffbeatError,
+    ConfigError,
+    StorageError,
+    Diverged,
+    Fenced,
+    Refused,
+    PeerError,
+    ComputeError,
 ):
     public.__module__ = "offbeat"
 
 
 def not_finite(what: str, when: str) -> Diverged:
-    """The sentence for ``what`` of a node."""
-    return Diverged(f"{what} is not finite {when}; take a smaller step size")
+    """Return the error for a quantity that is not finite; ``when`` is such as "at step 5"."""
+    return Diverged(f"{what} is not finite {when}; use a smaller learning rate")
 
 
 def passes(error: BaseException | None) -> bool:
-    """Whether ``error`` comes of too many open files: nothing is lost, and it can be tried again.
+    """Return whether ``error`` was caused by too many open files, so that a retry may succeed.
 
-    >>> passes(OSError(24, "Too many open files")), passes(OSError(28, "No space left on device"))
-    (True, False)
+    >>> passes(OSError(24, "Too many open files"))
+    True
+    >>> passes(OSError(28, "No space left on device"))
+    False
     """
     while error is not None:
         if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
@@ -153,21 +161,20 @@ def passes(error: BaseException | None) -> bool:
 
 
 def extra(module: str, name: str, purpose: str) -> Any:
-    """A module of a package that not every machine needs.
+    """Import a module of an optional dependency.
 
     Args:
-        module: as it is imported.
-        name: of the extra that has its package.
-        purpose: what it is needed for, as an error begins.
+        module: The module's import name.
+        name: The extra of offbeat that installs it.
+        purpose: What needs it; the error message starts with this.
 
     Raises:
-        ConfigError: it is not installed.
+        ConfigError: It is not installed. The message has the command that installs it.
 
     >>> extra("no_such.thing", "ray", "the engine ray")  # doctest: +ELLIPSIS
     Traceback (most recent call last):
     ...
-    offbeat.ConfigError: the engine ray needs no_such, which is not installed: \
-pip install ...[ray]..."
+    offbeat.ConfigError: the engine ray needs no_such, which is not installed: pip install ...
     """
     try:
         return import_module(module)
@@ -178,8 +185,8 @@ pip install ...[ray]..."
         ) from None
 
 
-RUN = "own_"  # before the names of modules that are files of a user's own
-FOREIGN = ContextVar("FOREIGN", default=False)  # whether what is built was written elsewhere
+RUN = "own_"  # prefix of the module name under which a user's file is run
+FOREIGN = ContextVar("code_forbidden", default=False)  # set while untrusted settings are built
 
 
 @contextmanager
@@ -193,40 +200,44 @@ def forbid_code() -> Iterator[None]:
 
 
 def check_code(path: Path) -> None:
-    """Raise ConfigError where there is no file to run, or somebody elsewhere names it."""
+    """Raise ConfigError if the Python file ``path`` is missing, or running code is forbidden."""
     if FOREIGN.get():
-        raise CodeForbidden(f"{path} is a file to run, which nobody elsewhere may name")
+        raise CodeForbidden(
+            f"{path} is a Python file, and settings from another machine or a stored run may "
+            "not run code here"
+        )
     if not path.is_file():
         raise ConfigError(f"there is no file {path}")
 
 
 def defined(path: Path, name: str) -> Any:
-    """The function or class ``name`` of a Python file, which is run.
+    """Run the Python file ``path`` and return its function or class ``name``.
 
     Raises:
-        ConfigError: there is no such file, it fails, or has no such name; see ``check_code``.
+        ConfigError: The file is missing, raises an exception or does not define ``name``.
+        CodeForbidden: The call is inside ``forbid_code``.
     """
     check_code(path)
     folder = get_folder(path.resolve().parent)
-    called = f"{RUN}{path.stem}_{zlib.crc32(bytes(path.resolve())):x}"
-    spec = spec_from_file_location(called, path)
+    module_name = f"{RUN}{path.stem}_{zlib.crc32(bytes(path.resolve())):x}"
+    spec = spec_from_file_location(module_name, path)
     assert spec is not None
     assert spec.loader is not None
-    sys.modules[called] = module = module_from_spec(spec)
+    sys.modules[module_name] = module = module_from_spec(spec)
     vars(module)["__builtins__"] = folder.builtins
     try:
         with folder.running():
             spec.loader.exec_module(module)
-    except Exception as error:  # of code that is not ours
+    except Exception as error:  # user code may raise anything
         raise ConfigError(f"{path} fails: {type(error).__name__}: {error}") from error
-    if not callable(made := getattr(module, name, None)):
-        here = [key for key, value in vars(module).items() if callable(value)]
-        raise ConfigError(f"{path} has no {name}{nearest(name, here)}")
-    return made
+    if not callable(definition := getattr(module, name, None)):
+        callables = [key for key, value in vars(module).items() if callable(value)]
+        raise ConfigError(f"{path} has no {name}{nearest(name, callables)}")
+    return definition
 
 
 def nearest(name: str, known: Iterable[str]) -> str:
-    """``'; did you mean "x"?'`` where a known name is close, else the list of known names.
+    """Return the end of an error message: the closest known name, or else all known names.
 
     >>> nearest("shufled", ["pure", "shuffled"])
     '; did you mean "shuffled"?'
@@ -238,30 +249,38 @@ def nearest(name: str, known: Iterable[str]) -> str:
     return f'; did you mean "{close[0]}"?' if close else f"; known: {', '.join(names)}"
 
 
-def explain(error: "ValidationError", where: str, known: Mapping[str, Any]) -> str:
-    """All of a validation error's findings as one sentence that names place and remedy."""
-    findings: dict[str, list[str]] = {}  # place -> what is wrong there
+def explain(error: "ValidationError", where: str, known: Mapping[str, object]) -> str:
+    """Turn a pydantic error into one message that names each invalid option and its problem.
+
+    Args:
+        error: The validation error.
+        where: What was being built; the message starts with this.
+        known: The valid options, in positional order.
+    """
+    problems: dict[str, list[str]] = {}  # option -> its problems
     for item in error.errors():
         first, *rest = item["loc"] or ("",)
         if isinstance(first, int) and first < len(known):  # a positional argument
             first = list(known)[first]
-        # Of a type with alternatives each is told; the names pydantic gives them are left out.
-        place = ".".join(map(str, (first, *(part for part in rest if isinstance(part, int)))))
-        kind, given, reason = item["type"], item["input"], item.get("ctx", {}).get("error")
+        # A union gives one error per alternative. Leave out pydantic's labels for those.
+        option = ".".join(map(str, (first, *(part for part in rest if isinstance(part, int)))))
+        kind = item["type"]
+        given = item["input"]
+        reason = item.get("ctx", {}).get("error")
         if kind in ("unexpected_keyword_argument", "extra_forbidden"):
-            text = f'unknown key "{place}"{nearest(place, known)}'
+            text = f'unknown key "{option}"{nearest(option, known)}'
         elif kind in ("missing_argument", "missing", "missing_keyword_only_argument"):
-            text = f'"{place}" is missing'
+            text = f'"{option}" is missing'
         elif kind in ("unexpected_positional_argument", "multiple_argument_values"):
             text = f"too many arguments; it takes {', '.join(known) or 'none'}"
         elif isinstance(reason, ValueError):
             text = str(reason)
         else:
-            text = f'"{place}" {item["msg"].removeprefix("Input ")}, not {given!r}'
-            if place in findings:  # another alternative
-                text = text.removeprefix(f'"{place}" ')
-                last = findings[place].pop().removesuffix(f", not {given!r}")
+            text = f'"{option}" {item["msg"].removeprefix("Input ")}, not {given!r}'
+            if option in problems:  # another alternative of the same union
+                text = text.removeprefix(f'"{option}" ')
+                last = problems[option].pop().removesuffix(f", not {given!r}")
                 text = f"{last}, or {text}"
-        findings.setdefault(place, []).append(text)
-    sentences = [text for place in findings.values() for text in place]
+        problems.setdefault(option, []).append(text)
+    sentences = [text for option in problems.values() for text in option]
     return f"{where}: {'; '.join(dict.fromkeys(sentences))}"

@@ -14,7 +14,8 @@ from contextvars import ContextVar
 from offbeat.core.errors import ConfigError
 
 KEY = "input_rules"  # in experiment.toml and study.toml
-LEGACY, CURRENT = 1, 2
+LEGACY = 1
+CURRENT = 2
 
 _VERSION = ContextVar("input_rules", default=CURRENT)
 

@@ -93,13 +93,17 @@ def load_changes(instance: object, changes: Mapping[str, list[Any]]) -> None:
 
 
 def _dump_value(value: Any) -> list[Any]:
-    kind, plain = "value", value
+    kind = "value"
+    plain = value
     if is_tensor(value):
-        kind, plain = "tensor", [value.detach(), str(value.device)]
+        kind = "tensor"
+        plain = [value.detach(), str(value.device)]
     elif isinstance(value, deque):
-        kind, plain = "deque", [list(value), value.maxlen]
+        kind = "deque"
+        plain = [list(value), value.maxlen]
     elif isinstance(value, set):
-        kind, plain = "set", list(value)
+        kind = "set"
+        plain = list(value)
     try:
         return [kind, trees.dump(plain)]
     except (ConfigError, RecursionError):  # reported if the state is ever needed

@@ -1,7 +1,8 @@
-"""What a process tells of itself: sentences, or with ``--log json`` one object a line.
+"""Event logging for networked runs, as text or, with ``--log json``, one JSON object per line.
 
-An object has the time (UTC), level, event, run, node and incarnation of who tells, the sentence as
-"message", and the fields of its event; what is no event, such as a library's warning, is a "log".
+An object has the time (UTC), level and event, the run, node and incarnation of the process, the
+text as "message", and the event's own fields. Records that are not events, such as a library's
+warning, have the event "log".
 """
 
 import json
@@ -16,113 +17,119 @@ from typing import Any, NamedTuple
 
 from offbeat.core.errors import ConfigError, OffbeatError, nearest
 
-FORM = "OFFBEAT_LOG"  # the environment's word on it, also for processes begun from here
+FORM = "OFFBEAT_LOG"  # environment variable that passes the log format on to child processes
 FORMS = ("text", "json")
-EVENTS = {
-    "listens": "a server or a peer can be reached; endpoint",
-    "metrics": "metrics can be read; endpoint",
-    "waiting": "it cannot go on without others; here: who is there",
-    "joined": "a worker takes part; member, worker, where; at the worker: server, worker",
-    "left": "a worker said goodbye; member, worker, jobs, why",
-    "gone": "a worker is not there any more, or was shut out; member, worker, jobs, why",
-    "refused": "somebody may not join; member, why",
-    "rejected": "a message cannot be right; member, reason (as counters call it), why",
-    "cut": "a connection was ended; address, why",
-    "key_refused": "keys that are not listed, or none; count; at a peer: neighbour",
-    "key_revoked": "a key is not in the list any more; member",
-    "raised": "the code of a worker's task; member, job, why",
+EVENTS = {  # name -> "meaning; fields"
+    "listens": "a server or peer accepts connections; endpoint",
+    "metrics": "the metrics endpoint is open; endpoint",
+    "waiting": "the run waits for more workers or neighbours; here: those present",
+    "joined": "a worker joined; member, worker, where; in the worker's log: server, worker",
+    "left": "a worker left cleanly; member, worker, jobs, why",
+    "gone": "a worker stopped responding, or was removed; member, worker, jobs, why",
+    "refused": "a request to join was rejected; member, why",
+    "rejected": "an invalid message was discarded; member, reason (the counter's label), why",
+    "cut": "a connection was closed; address, why",
+    "key_refused": "a client had no key, or an unauthorised one; count; at a peer: neighbour",
+    "key_revoked": "a member's key is no longer authorised; member",
+    "raised": "a worker's task raised an exception; member, job, why",
     "same_batches": "two training loops sent identical updates; member, worker, other",
-    "moments_lost": "a worker's inner optimiser begins anew; worker, job",
-    "begins": "a peer's node begins; how (start, restore, join), neighbours",
-    "up": "a peer hears a neighbour; neighbour",
-    "down": "a peer does not hear a neighbour any more; neighbour",
+    "moments_lost": "a worker's optimiser state was lost and is reset; worker, job",
+    "begins": "a peer's node starts; how (start, restore, join), neighbours",
+    "up": "a neighbour became reachable; neighbour",
+    "down": "a neighbour became unreachable; neighbour",
     "differs": "a neighbour runs another experiment; why",
-    "saved": "a checkpoint is on the disk; step",
-    "save_failed": "it is not; failed, most (in a row, before the run ends), why",
-    "resumed": "the run goes on from a checkpoint; step, skipped (damaged ones), lost (results)",
-    "upgraded": "an earlier release's files are kept before they are replaced; folder",
-    "ended": "the process is done; reason",
-    "failed": "the process ends with an error; exit_code",
+    "saved": "a checkpoint was written; step",
+    "save_failed": "a checkpoint could not be written; failed, most (allowed in a row), why",
+    "resumed": "the run resumed; step, skipped (damaged checkpoints), lost (results)",
+    "upgraded": "an earlier release's files were backed up before being replaced; folder",
+    "ended": "the process finished; reason",
+    "failed": "the process exits with an error; exit_code",
 }
-FIRST_S = 1.0  # of waiting, until it is said for what,
-REMIND_S = 30.0  # and then every so often
-OFTEN = {"refused", "rejected", "cut", "key_refused", "raised"}  # what others cause, at any rate
-EVERY_S = 1.0  # between two sentences of such a kind
+FIRST_S = 1.0  # a wait is first logged after this long,
+REMIND_S = 30.0  # and then at this interval
+# Events that other processes can trigger at any rate, and the least time between two of a kind.
+RATE_LIMITED_EVENTS = {"refused", "rejected", "cut", "key_refused", "raised"}
+RATE_LIMIT_S = 1.0
 log = logging.getLogger("offbeat.net")
-_who: dict[str, str | int | None] = {"run": None, "node": None, "incarnation": None}
+_identity: dict[str, str | int | None] = {"run": None, "node": None, "incarnation": None}
 
 
 def at_terminal() -> bool:
-    """Whether standard output is one; of a daemon it may be closed."""
+    """Return whether standard output is a terminal. A daemon may have none at all."""
     return sys.stdout is not None and sys.stdout.isatty()
 
 
 class Note(NamedTuple):
-    """Something to be told, by what has no log of its own."""
+    """An event to be logged, as returned by protocol code that does no I/O itself."""
 
     event: str
     text: str
-    fields: Mapping[str, Any] = {}
+    fields: Mapping[str, object] = {}
     level: int = logging.INFO
 
 
 def tell(event: str, text: str, level: int = logging.INFO, **fields: Any) -> None:
-    """Log the sentence ``text``, which is about ``event``, one of ``EVENTS``."""
+    """Log ``event``, one of ``EVENTS``, with the message ``text`` and its JSON ``fields``."""
     assert event in EVENTS, event
     log.log(level, "%s", text, extra={"event": event, "fields": fields})
 
 
 class Seldom:
-    """Tells the first of each kind at once, and then in one sentence a second how many there were.
+    """Logs the events of ``OFTEN`` at most once per second for each event and reason.
 
-    A kind is an event of ``OFTEN``, and its reason; all other events are told as they come.
+    The first is logged at once, and the next message says how many were suppressed. Other events
+    are
+    not limited.
     """
 
     def __init__(self) -> None:
-        # When the next may be told, how many were not, and the last of those.
-        self._held: dict[tuple[str, Any], tuple[float, int, Note]] = {}
+        # (event, reason) -> when it may be logged again, how many were suppressed, the latest.
+        self._suppressed: dict[tuple[str, object], tuple[float, int, Note]] = {}
 
     def tell(self, event: str, text: str, level: int = logging.INFO, **fields: Any) -> None:
-        """Tell it now, or count it; see ``tell``."""
-        if event not in OFTEN:
+        """Log an event now, or count it if one of its kind was logged within the last second."""
+        if event not in RATE_LIMITED_EVENTS:
             tell(event, text, level, **fields)
             return
-        kind, now_s = (event, fields.get("reason")), time.monotonic()
-        next_s, missed, _ = self._held.get(kind, (now_s, 0, None))
+        kind = (event, fields.get("reason"))
+        now_s = time.monotonic()
+        next_s, missed, _ = self._suppressed.get(kind, (now_s, 0, None))
         note = Note(event, text, fields, level)
         if now_s < next_s:
-            self._held[kind] = next_s, missed + 1, note
+            self._suppressed[kind] = next_s, missed + 1, note
             return
-        self._held[kind] = now_s + EVERY_S, 0, note
+        self._suppressed[kind] = now_s + RATE_LIMIT_S, 0, note
         if missed:
-            text, fields = f"{text} (and {missed} more like it)", {**fields, "more": missed}
+            text = f"{text} (and {missed} more like it)"
+            fields = {**fields, "more": missed}
         tell(event, text, level, **fields)
 
     def remind(self) -> None:
-        """Tell of those that were counted, where it is time."""
+        """Log the suppressed events whose interval has passed. Call this regularly."""
         now_s = time.monotonic()
-        for kind, (next_s, missed, note) in list(self._held.items()):
+        for kind, (next_s, missed, note) in list(self._suppressed.items()):
             if now_s < next_s:
                 continue
-            del self._held[kind]
+            del self._suppressed[kind]
             if missed:
-                self._held[kind] = now_s, missed - 1, note
+                self._suppressed[kind] = now_s, missed - 1, note
                 self.tell(note.event, note.text, note.level, **note.fields)
 
 
 class Reminder:
-    """Says when it is time to say, again, what is waited for.
+    """A timer for repeating a "still waiting" message.
 
     Args:
-        first_s: of waiting, until it is said,
-        every_s: and then every so often.
+        first_s: Seconds until the first message.
+        every_s: Seconds between later ones.
     """
 
     def __init__(self, first_s: float = FIRST_S, every_s: float = REMIND_S) -> None:
-        self._next_s, self._every_s = time.monotonic() + first_s, every_s
+        self._next_s = time.monotonic() + first_s
+        self._every_s = every_s
 
     def due(self, now_s: float) -> bool:
-        """Whether it is, at ``now_s`` of the monotonic clock; then not again for a while."""
+        """Return whether a message is due at the monotonic time ``now_s``, and if so restart."""
         if now_s < self._next_s:
             return False
         self._next_s = now_s + self._every_s
@@ -130,21 +137,21 @@ class Reminder:
 
 
 def identify(**who: str | int | None) -> None:
-    """Say who this process is: run, node, incarnation."""
-    assert who.keys() <= _who.keys()
-    _who.update(who)
+    """Set the ``run``, ``node`` or ``incarnation`` that this process's JSON records carry."""
+    assert who.keys() <= _identity.keys()
+    _identity.update(who)
 
 
-class Lines(logging.Formatter):
-    """Records as JSON, one a line."""
+class JsonFormatter(logging.Formatter):
+    """Formats each log record as one line of JSON."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """One object."""
-        row: dict[str, Any] = {
+        """Return the record as a JSON object."""
+        row: dict[str, object] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(),
             "level": record.levelname.lower(),
             "event": getattr(record, "event", "log"),
-            **_who,
+            **_identity,
             **getattr(record, "fields", {}),
             "message": record.getMessage(),
         }
@@ -156,41 +163,46 @@ class Lines(logging.Formatter):
 def as_json() -> None:
     """Log as JSON on standard error from now on."""
     handler = logging.StreamHandler()
-    handler.setFormatter(Lines())
+    handler.setFormatter(JsonFormatter())
     logging.basicConfig(level="WARNING", handlers=[handler], force=True)
 
 
 def in_json() -> bool:
-    """Whether the environment wants that."""
+    """Return whether the parent process asked for JSON logs through the environment."""
     return os.environ.get(FORM) == "json"
 
 
 @contextmanager
-def telling(form: str) -> Iterator[None]:
-    """Log in one of ``FORMS``, in JSON also the error that ends what is done meanwhile.
+def telling(log_format: str) -> Iterator[None]:
+    """Within the block, log events as "text" or "json".
 
     Raises:
-        SystemExit: in JSON, with that error's exit code.
+        ConfigError: The format is unknown.
+        SystemExit: With JSON, in place of an ``OffbeatError``, which is logged as the event
+            "failed".
     """
-    if form not in FORMS:
-        raise ConfigError(f'--log: there is no "{form}"{nearest(form, FORMS)}')
-    ours, root = logging.getLogger("offbeat"), logging.getLogger()
-    level, handlers, before = ours.level, root.handlers[:], os.environ.get(FORM)
-    ours.setLevel("INFO")
+    if log_format not in FORMS:
+        raise ConfigError(f'--log: unknown format "{log_format}"{nearest(log_format, FORMS)}')
+    package = logging.getLogger("offbeat")
+    root = logging.getLogger()
+    level = package.level
+    handlers = root.handlers[:]
+    inherited = os.environ.get(FORM)
+    package.setLevel("INFO")
     try:
-        if form == "json":
+        if log_format == "json":
             root.handlers.clear()  # else they would be closed
             as_json()
-            os.environ[FORM] = form
+            os.environ[FORM] = log_format
         yield
     except OffbeatError as error:
-        if form == "text":
+        if log_format == "text":
             raise
         tell("failed", str(error), logging.ERROR, exit_code=error.exit_code)
         raise SystemExit(error.exit_code) from None
     finally:
-        ours.setLevel(level)
+        package.setLevel(level)
         root.handlers[:] = handlers
         os.environ.pop(FORM, None)
-        if before is not None:
-            os.environ[FORM] = before
+        if inherited is not None:
+            os.environ[FORM] = inherited

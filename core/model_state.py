@@ -30,15 +30,26 @@ if TYPE_CHECKING:
 MAX_STATE_BYTES = 2**32  # of the constants, or of the buffers of one job, that a loop sends
 MAX_NAMES_SHOWN = 4
 STORABLE_DTYPES = {
-    *("float64", "float32", "float16", "bfloat16", "float8_e4m3fn", "float8_e5m2", "complex64"),
-    *("int64", "int32", "int16", "int8", "uint8", "bool"),
+    "float64",
+    "float32",
+    "float16",
+    "bfloat16",
+    "float8_e4m3fn",
+    "float8_e5m2",
+    "complex64",
+    "int64",
+    "int32",
+    "int16",
+    "int8",
+    "uint8",
+    "bool",
 }
 Arrays = dict[str, NDArray]
 Digests = dict[str, str]
 
 
 class Metadata(NamedTuple):
-    """The metadata of a constants file; see the module."""
+    """The metadata of a constants file: all keys, aliases of tied tensors, and checksums."""
 
     keys: list[str]
     aliases: dict[str, str]
@@ -87,7 +98,7 @@ def find_stored_names(module: nn.Module, stored_elsewhere: Collection[str]) -> d
     That is its name in ``stored_elsewhere``, or else the first key with the same tensor.
     """
     state = module.state_dict(keep_vars=True)
-    tensors = dict(module.named_parameters(remove_duplicate=False))
+    tensors: dict[str, Tensor] = dict(module.named_parameters(remove_duplicate=False))
     tensors.update(module.named_buffers(remove_duplicate=False))
     tensors.update(state)
     tensors = {key: tensors[name] for key, name in unwrap_names(module, tensors).items()} | tensors
@@ -118,7 +129,8 @@ def encode_constants(
     from safetensors.torch import save
 
     stored_as = find_stored_names(module, stored_elsewhere)
-    state, left_out = module.state_dict(keep_vars=True), set(stored_elsewhere)
+    state = module.state_dict(keep_vars=True)
+    left_out = set(stored_elsewhere)
     tensors = {
         key: fetch(state[name]).clone(memory_format=torch.contiguous_format)
         for key, name in unwrap_names(module, state).items()

@@ -1,8 +1,8 @@
-"""Named, validated factories: how ``"lognormal(1.0)"`` or a TOML table becomes an object.
+"""Registries of named factories: how ``"lognormal(1.0)"`` or a TOML table becomes an object.
 
-Every method, task, speed law and partition is a plain function with typed keyword
-arguments.  Registering it under a name gives it a text form, a table form, one-sentence
-errors, and a stamp (``spec``) from which a run folder can build it again.
+Every method, task, compute-time model and partition is built by a function with typed arguments.
+Registering it gives it a spec string, a table form and validation of its options. Each object
+gets a ``spec`` attribute, from which a run folder can build it again.
 """
 
 import ast
@@ -40,21 +40,25 @@ Seed = Annotated[int, Field(ge=0, lt=MOST_SEEDS)]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Share = Annotated[float, Field(gt=0, le=1)]
 
-MADE_BY_HAND = "python:"  # how a file names what it cannot hold
-FILE = r"(?:[^()'\"=,:]|\([^()'\"=,:]*\))+\.py"  # in a text; what it opens in brackets, it closes
-OWN = re.compile(rf"({FILE}):([A-Za-z_]\w*)")  # mine.py:Name, a part of one's own,
-OWN_ALONE = re.compile(r"([^:]+\.py):([A-Za-z_]\w*)")  # and where there is nothing else
+MADE_BY_HAND = "python:"  # in a stored experiment, marks an object that was built in Python
+FILE = r"(?:[^()'\"=,:]|\([^()'\"=,:]*\))+\.py"  # a path in a spec string; brackets must balance
+OWN = re.compile(rf"({FILE}):([A-Za-z_]\w*)")  # "mine.py:Name" inside a spec string
+OWN_ALONE = re.compile(
+    r"([^:]+\.py):([A-Za-z_]\w*)"
+)  # the same as a whole name, with any path
 
 
 @dataclass(frozen=True)
 class Reads:
-    """Says of an option, in its annotation, that its text names files: a path, or a glob.
+    """Marks an option as a path or glob pattern, as in ``Annotated[str, Reads()]``.
+
+    The runtime then resolves the path, records the files' digests and ships them in deployments.
 
     Args:
-        bundled: texts that name none.
-        prefix: that may stand before the path.
-        place: the path that a text stands for.
-        files: what is read where a path is named.
+        bundled: Values that are not paths, such as the names of built-in data sets.
+        prefix: Text that may precede the path, such as "trace:".
+        place: Maps a value, without the prefix, to the path that it stands for.
+        files: Maps a matched path, such as a folder, to the files that are read.
     """
 
     bundled: Collection[str] = ("",)
@@ -63,19 +67,19 @@ class Reads:
     files: Callable[[Path], Iterable[Path]] = lambda path: (path,)
 
     def parts(self, text: str) -> tuple[str, str]:
-        """The prefix, where ``text`` has it, and the path."""
+        """Split the option's value into its prefix (possibly empty) and its path."""
         prefix = self.prefix if text.startswith(self.prefix) else ""
         return prefix, self.place(text.removeprefix(prefix))
 
     def found(self, text: str) -> list[Path]:
-        """The files that ``text`` names, in the order of their names."""
+        """Return the existing files that the option's value refers to, sorted by name."""
         path = Path(self.parts(text)[1]).expanduser().absolute()
-        there = [path] if path.exists() else map(Path, sorted(glob(str(path), recursive=True)))
-        named = dict.fromkeys(file for one in there for file in self.files(one))
-        return [file for file in named if file.is_file()]
+        matches = [path] if path.exists() else map(Path, sorted(glob(str(path), recursive=True)))
+        candidates = dict.fromkeys(file for match in matches for file in self.files(match))
+        return [file for file in candidates if file.is_file()]
 
     def root(self, text: str) -> Path:
-        """The folder below which all of them are."""
+        """Return the innermost folder that contains all files that the option's value refers to."""
         path = Path(self.parts(text)[1]).expanduser().absolute()
         if path.is_dir():
             return path
@@ -85,13 +89,13 @@ class Reads:
         return folder
 
 
-Change = Callable[[str, Reads], str]  # (text that names files, how it does) -> another
+Change = Callable[[str, Reads], str]  # rewrites the value of a file option
 File = Annotated[str, Reads()]
 
 
 @dataclass(frozen=True)
 class Holds:
-    """Says of an option, in its annotation, that it is a part of that registry, or several."""
+    """Marks an option as the spec of a component of ``registry``, or a list of such specs."""
 
     registry: "Registry"
 
@@ -101,23 +105,23 @@ _STRICT = ConfigDict(strict=True, extra="forbid", arbitrary_types_allowed=True, 
 
 @dataclass(frozen=True)
 class Spec:
-    """The name and arguments an object was built from."""
+    """The registered name and the options that an object was built from."""
 
     name: str
     options: Mapping[str, Any]
 
     def portable(self) -> bool:
-        """Whether a file can hold it: only numbers, text, flags, and lists or tables of these."""
-        return all(_plain(value) for value in self.options.values())
+        """Return whether TOML can store it: numbers, strings, booleans, and lists or tables."""
+        return all(_is_plain(value) for value in self.options.values())
 
     def table(self) -> dict[str, Any]:
-        """The TOML table; absent values (None) are left out."""
+        """Return the spec as a TOML table, without the options that are None."""
         given = {key: value for key, value in self.options.items() if value is not None}
         return {"name": self.name, **given}
 
     @property
     def called(self) -> str:
-        """Its name, without the file that it is in."""
+        """The name without a leading file: "Mine" for "mine.py:Mine"."""
         return self.name.rpartition(":")[2]
 
     def __str__(self) -> str:
@@ -126,32 +130,30 @@ class Spec:
 
 
 def told_apart(specs: Sequence[Spec]) -> list[str]:
-    """The names in ``specs``, with the options that tell apart those of one name.
+    """Return a label for each spec: its name, and the options that differ under that name.
 
     >>> told_apart([Spec("ring", {"n": 4}), Spec("ring", {"n": 8}), Spec("star", {"n": 8})])
     ['ring n=4', 'ring n=8', 'star']
     """
-    return [
-        " ".join(
-            [spec.called]
-            + [
-                f"{key}={value}"
-                for key, value in spec.options.items()
-                if any(o.name == spec.name and o.options.get(key) != value for o in specs)
-            ]
-        )
-        for spec in specs
-    ]
+    labels = []
+    for spec in specs:
+        namesakes = [other for other in specs if other.name == spec.name]
+        words = [spec.called]
+        for key, value in spec.options.items():
+            if any(other.options.get(key) != value for other in namesakes):
+                words.append(f"{key}={value}")
+        labels.append(" ".join(words))
+    return labels
 
 
-def _plain(value: Any) -> bool:
+def _is_plain(value: object) -> bool:
     if isinstance(value, list | tuple | Mapping):
-        return all(map(_plain, value.values() if isinstance(value, Mapping) else value))
+        return all(map(_is_plain, value.values() if isinstance(value, Mapping) else value))
     return value is None or isinstance(value, bool | int | float | str)
 
 
 def plain(value: Any) -> Any:
-    """``value`` with numbers, lists and text, as files have them, for what Python has besides.
+    """Convert paths, ranges, arrays and NumPy scalars in ``value`` to strings, lists and numbers.
 
     >>> from pathlib import Path
     >>> plain({"lr": np.float64(0.5), "speeds": np.arange(3), "path": Path("a/b")})
@@ -163,39 +165,47 @@ def plain(value: Any) -> Any:
         return {key: plain(one) for key, one in value.items()}
     if type(value) in (list, tuple, range):
         return [plain(one) for one in value]
-    return value.tolist() if hasattr(value, "tolist") else value  # numpy's, torch's, pandas'
+    return value.tolist() if hasattr(value, "tolist") else value  # NumPy, torch, pandas
 
 
-def _open(annotation: Any) -> bool:
-    """Whether an option may be an array or any object, which is its factory's to understand."""
-    return annotation in (Any, np.ndarray) or any(map(_open, get_args(annotation)))
+def _accepts_objects(annotation: object) -> bool:
+    """Return whether an option accepts arrays or arbitrary objects, which must not be converted."""
+    return annotation in (Any, np.ndarray) or any(map(_accepts_objects, get_args(annotation)))
 
 
-class _Plain:
-    """Arguments as options are written in files, by their annotations."""
+class _ArgumentConverter:
+    """Converts a factory's arguments to plain values, except where the annotation allows arrays."""
 
-    def __init__(self, annotations: Mapping[str, Any]) -> None:
+    def __init__(self, annotations: Mapping[str, object]) -> None:
         self._names = list(annotations)
-        self._open = {key for key, annotation in annotations.items() if _open(annotation)}
+        self._unconverted = {
+            key for key, annotation in annotations.items() if _accepts_objects(annotation)
+        }
 
     def __call__(
-        self, args: Iterable[Any], kwargs: Mapping[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        self, args: Iterable[object], kwargs: Mapping[str, object]
+    ) -> tuple[tuple[object, ...], dict[str, object]]:
         names = chain(self._names, repeat(""))
-        first = tuple(self._one(key, value) for key, value in zip(names, args, strict=False))
-        return first, {key: self._one(key, value) for key, value in kwargs.items()}
+        first = tuple(self._convert(key, value) for key, value in zip(names, args, strict=False))
+        return first, {key: self._convert(key, value) for key, value in kwargs.items()}
 
-    def _one(self, key: str, value: Any) -> Any:
-        return value if key in self._open and not isinstance(value, np.generic) else plain(value)
+    def _convert(self, key: str, value: object) -> object:
+        return (
+            value
+            if key in self._unconverted and not isinstance(value, np.generic)
+            else plain(value)
+        )
 
 
-def _explained(call: F, where: str, known: Mapping[str, Any], annotations: Mapping[str, Any]) -> F:
-    """``call``, given plain values; mistakes are one ConfigError that begins with ``where``."""
-    settle = _Plain(annotations)
+def _wrap_validation_errors(
+    call: F, where: str, known: Mapping[str, object], annotations: Mapping[str, object]
+) -> F:
+    """Wrap ``call`` to convert its arguments, and to raise ConfigError where pydantic fails."""
+    convert = _ArgumentConverter(annotations)
 
     @functools.wraps(call)
     def explained(*args: Any, **kwargs: Any) -> Any:
-        args, kwargs = settle(args, kwargs)
+        args, kwargs = convert(args, kwargs)
         try:
             return call(*args, **kwargs)
         except ValidationError as error:
@@ -205,39 +215,49 @@ def _explained(call: F, where: str, known: Mapping[str, Any], annotations: Mappi
 
 
 def validated(where: str) -> Callable[[F], F]:
-    """Decorator: wrong arguments are one ConfigError that begins with ``where``."""
+    """Return a decorator that checks a function's arguments against its annotations.
+
+    Invalid arguments raise one ConfigError whose message starts with ``where``.
+    """
     check = pydantic.validate_call(config=_STRICT)
 
     def decorate(call: F) -> F:
         known = inspect.signature(call).parameters
-        return _explained(check(call), where, known, {k: p.annotation for k, p in known.items()})
+        return _wrap_validation_errors(
+            check(call), where, known, {k: p.annotation for k, p in known.items()}
+        )
 
     return decorate
 
 
-def _maker(kind: type) -> Callable[..., Any]:
-    """A function that makes objects of a class, with the class's signature and docstring."""
+def _make_factory(kind: type) -> Callable[..., Any]:
+    """Return a function that instantiates ``kind`` and has its signature and docstring."""
     signature = inspect.signature(kind)
 
     def make(*args: Any, **kwargs: Any) -> Any:
         return kind(*args, **kwargs)
 
-    make.__name__, make.__qualname__ = kind.__name__, kind.__qualname__
-    make.__module__, make.__doc__ = kind.__module__, kind.__doc__
+    make.__name__ = kind.__name__
+    make.__qualname__ = kind.__qualname__
+    make.__module__ = kind.__module__
+    make.__doc__ = kind.__doc__
     make.__annotations__ = {key: p.annotation for key, p in signature.parameters.items()}
     make.__signature__ = signature  # type: ignore[attr-defined]
     return make
 
 
 class Registry:
-    """A family of named factories, for example all speed laws.
+    """The named factories of one kind of component, such as all topologies.
+
+    ``registry[name]`` returns a factory, and iterating yields the names. A name of the form
+    "file.py:Name" loads a factory from that file.
 
     Args:
-        kind: what they make.
-        elsewhere: name in the literature -> name here, to be proposed.
-        group: of entry points, under which other packages have parts of this kind.
-        aliases: other name -> registered name with the same meaning. An object built from an
-            alias carries the registered name. A registry with aliases also accepts the
+        kind: What the factories build, for error messages.
+        elsewhere: Names from the literature, mapped to the name that errors should suggest.
+        group: The entry-point group in which other packages register components of this kind.
+        aliases: Other names, mapped to the registered name with the same meaning. An object built
+            from an alias carries the registered name. A registry with aliases also accepts the
             capitals and underscores that papers use.
     """
 
@@ -249,17 +269,23 @@ class Registry:
         aliases: Mapping[str, str] | None = None,
     ) -> None:
         self.aliases = dict(aliases or {})
-        self.kind, self._elsewhere, self._group = kind, dict(elsewhere or {}), group
+        self.kind = kind
+        self._suggestions = dict(elsewhere or {})
+        self._group = group
         # Each is given a factory's name and the factory, and returns what is registered instead.
         self.decorators: list[Callable[[str, Callable[..., Any]], Callable[..., Any]]] = []
         self._factories: dict[str, Callable[..., Any]] = {}
-        self._marks: dict[str, dict[str, Reads | Holds]] = {}  # options that name files, or parts
+        # Name -> its options that refer to files or to other components.
+        self._markers: dict[str, dict[str, Reads | Holds]] = {}
 
     def register(self, name: str) -> Callable[[F], F]:
-        """Publish a factory, or a class, under ``name``; calls to it are validated and stamped."""
+        """Return a decorator that registers a factory function or a class under ``name``.
+
+        Calls are then checked against the annotations, and their result gets a ``spec``.
+        """
 
         def decorate(factory: F) -> F:
-            self._factories[name] = self._checked(name, factory)
+            self._factories[name] = self._wrap_factory(name, factory)
             return self._factories[name]  # type: ignore[return-value]
 
         return decorate
@@ -268,31 +294,31 @@ class Registry:
         """Return whether ``function`` is a registered factory, as opposed to its result."""
         return any(function is factory for factory in self._factories.values())
 
-    def _checked(self, name: str, factory: Callable[..., Any]) -> Callable[..., Any]:
-        """``factory``, whose calls are validated and stamped."""
+    def _wrap_factory(self, name: str, factory: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap ``factory`` to validate its arguments and to set ``spec`` on its result."""
         for decorate in self.decorators:
             factory = decorate(name, factory)
-        factory = _maker(factory) if isinstance(factory, type) else factory
+        factory = _make_factory(factory) if isinstance(factory, type) else factory
         signature = inspect.signature(factory)
         checked = validated(f'{self.kind} "{name}"')(factory)
-        settle = _Plain({key: p.annotation for key, p in signature.parameters.items()})
+        convert = _ArgumentConverter({key: p.annotation for key, p in signature.parameters.items()})
 
         @functools.wraps(factory)
         def build(*args: Any, **kwargs: Any) -> Any:
-            args, kwargs = settle(args, kwargs)
+            args, kwargs = convert(args, kwargs)
             part = checked(*args, **kwargs)
             bound = signature.bind(*args, **kwargs)
             bound.apply_defaults()
             part.spec = Spec(name, dict(bound.arguments))
             return part
 
-        marks = {k: _mark(p.annotation) for k, p in signature.parameters.items()}
-        self._marks[name] = {key: mark for key, mark in marks.items() if mark is not None}
+        marks = {k: _find_marker(p.annotation) for k, p in signature.parameters.items()}
+        self._markers[name] = {key: mark for key, mark in marks.items() if mark is not None}
         return build
 
     @functools.cached_property
     def _installed(self) -> dict[str, EntryPoint]:
-        """Parts in other packages."""
+        """The entry points of other packages, by name."""
         found = entry_points(group=self._group) if self._group else ()
         return {point.name: point for point in found if point.name not in self._factories}
 
@@ -301,19 +327,22 @@ class Registry:
 
     def __getitem__(self, name: str) -> Callable[..., Any]:
         name = self._find_registered_name(name)
-        if name not in self._factories and (own := OWN_ALONE.fullmatch(name)):
-            return self._checked(name, defined(Path(own[1]).expanduser(), own[2]))
+        if name not in self._factories and (in_file := OWN_ALONE.fullmatch(name)):
+            return self._wrap_factory(name, defined(Path(in_file[1]).expanduser(), in_file[2]))
         if name not in self._factories and (point := self._installed.get(name)):
             try:
-                made = point.load()
-            except Exception as error:  # of code that is not ours
-                why = f"{type(error).__name__}: {error}"
-                raise ConfigError(f'{self.kind} "{name}" ({point.value}) fails: {why}') from error
-            self._factories.setdefault(name, self._checked(name, made))  # it may have registered
+                factory = point.load()
+            except Exception as error:  # another package's code may raise anything
+                reason = f"{type(error).__name__}: {error}"
+                raise ConfigError(
+                    f'{self.kind} "{name}" ({point.value}) fails: {reason}'
+                ) from error
+            # Importing the package may have registered the name already.
+            self._factories.setdefault(name, self._wrap_factory(name, factory))
         if name not in self._factories:
-            here = self._elsewhere.get(name.lower().replace("_", "-"))
-            meant = f'; did you mean "{here}"?' if here else nearest(name, self)
-            raise ConfigError(f'no {self.kind} is called "{name}"{meant}')
+            usual = self._suggestions.get(name.lower().replace("_", "-"))
+            hint = f'; did you mean "{usual}"?' if usual else nearest(name, self)
+            raise ConfigError(f'unknown {self.kind} "{name}"{hint}')
         return self._factories[name]
 
     def _find_registered_name(self, name: str) -> str:
@@ -325,22 +354,30 @@ class Registry:
         return registered if registered in self._factories else name
 
     def parse(self, text: str, **extra: Any) -> Any:
-        """Build from the text form, ``name``, ``name(arguments)`` or ``name:argument``.
+        """Build a component from a spec string.
 
-        ``extra`` fills arguments that the factory has and the text leaves out.
+        Args:
+            text: ``name``, ``name(arguments)`` or ``name:argument``.
+            **extra: Values for options that the factory has and ``text`` omits.
+
+        Returns:
+            The component, with its ``spec`` set.
+
+        Raises:
+            ConfigError: The text is malformed, the name is unknown or an option is invalid.
         """
         name, args, kwargs = parse_call(text, self.kind)
         return self._build(name, args, kwargs, extra)
 
     def table(self, table: Mapping[str, Any], **extra: Any) -> Any:
-        """Build from the table form: ``name`` and the arguments as keys."""
+        """Build a component from a mapping of "name" and its options; otherwise like ``parse``."""
         options = dict(table)
         if not isinstance(name := options.pop("name", None), str):
             raise ConfigError(f'the {self.kind} table needs name = "..."; known: {", ".join(self)}')
         if name.startswith(MADE_BY_HAND):
             raise ConfigError(
-                f'the {self.kind} "{name}" was made in Python and no file can hold it; give it '
-                f"there, as in offbeat.resume(folder, {self.kind}=...)"
+                f'the {self.kind} "{name}" was built in Python and could not be stored in a '
+                f"file; pass it again, as in offbeat.resume(folder, {self.kind}=...)"
             )
         return self._build(name, [], options, extra)
 
@@ -354,9 +391,9 @@ class Registry:
         return factory(*args, **kwargs, **fill)
 
     def rewritten(self, given: Any, change: Change) -> Any:
-        """A part's text or table, in which what names files is as ``change`` has it.
+        """Return a spec string or table with ``change`` applied to each of its file options.
 
-        What cannot be read, or is neither, stays: who builds it says what is wrong.
+        Anything else, and a malformed spec, is returned unchanged; building it reports the error.
         """
         args: Sequence[Any] = ()
         if isinstance(given, str):
@@ -365,26 +402,27 @@ class Registry:
             except ConfigError:
                 return given
         elif isinstance(given, Mapping):
-            name, options = str(given.get("name")), dict(given)
+            name = str(given.get("name"))
+            options = dict(given)
         else:
             return given
-        if not (marks := self._marks.get(self._find_registered_name(name), {})):
+        if not (marks := self._markers.get(self._find_registered_name(name), {})):
             return given
         options = dict(zip(inspect.signature(self[name]).parameters, args, strict=False)) | options
         named = {key: options[key] for key in marks if key in options}
-        changed = {key: _changed(value, marks[key], change) for key, value in named.items()}
+        changed = {key: _change_paths(value, marks[key], change) for key, value in named.items()}
         if changed == named:
             return given
         result = options | changed
         return str(Spec(name, result)) if isinstance(given, str) else result
 
     def describe(self) -> list[tuple[str, str, str]]:
-        """``(name, arguments, first line of the docstring)`` of every factory."""
+        """Return ``(name, arguments, first line of the docstring)`` for every factory."""
         rows = []
         for name in self:
             try:
                 factory = self[name]
-            except ConfigError as error:  # of a package that is broken; the others are told
+            except ConfigError as error:  # a broken plugin must not hide the other entries
                 rows.append((name, "", str(error)))
                 continue
             shown = [
@@ -396,15 +434,15 @@ class Registry:
         return rows
 
 
-def _mark(annotation: Any) -> Reads | Holds | None:
-    """What an annotation says, however deep, of files."""
-    inner = [*getattr(annotation, "__metadata__", ()), *map(_mark, get_args(annotation))]
+def _find_marker(annotation: object) -> Reads | Holds | None:
+    """Return the ``Reads`` or ``Holds`` marker in an annotation, at any depth."""
+    inner = [*getattr(annotation, "__metadata__", ()), *map(_find_marker, get_args(annotation))]
     return next((one for one in inner if isinstance(one, Reads | Holds)), None)
 
 
-def _changed(value: Any, mark: Reads | Holds, change: Change) -> Any:
+def _change_paths(value: object, mark: Reads | Holds, change: Change) -> object:
     if isinstance(value, list):
-        return [_changed(one, mark, change) for one in value]
+        return [_change_paths(one, mark, change) for one in value]
     if isinstance(mark, Holds):
         return mark.registry.rewritten(value, change)
     return change(value, mark) if isinstance(value, str) and value not in mark.bundled else value
@@ -417,7 +455,7 @@ _RANGE = re.compile(r"(?<![\"'\w.])(\d+(?:\.\d+)?\.\.\d+(?:\.\d+)?)(?![\"'\w])")
 def parse_call(text: str, kind: str) -> tuple[str, list[Any], dict[str, Any]]:
     """Split ``name(1, key=x)`` or ``name:x`` into a name and plain arguments.
 
-    Bare words are text, ``1..10`` is a range and stays text, nested calls stay text.
+    Bare words, ranges such as ``1..10`` and nested calls become strings.
 
     >>> parse_call("classes(2)", "partition")
     ('classes', [2], {})
@@ -454,13 +492,13 @@ name(arguments) or name:argument
     keys = [keyword.arg for keyword in call.keywords]
     if None in keys or len(set(keys)) < len(keys):
         raise unreadable
-    args = [_value(node, source) for node in call.args]
-    return name, args, {str(k.arg): _value(k.value, source) for k in call.keywords}
+    args = [_evaluate_argument(node, source) for node in call.args]
+    return name, args, {str(k.arg): _evaluate_argument(k.value, source) for k in call.keywords}
 
 
-def _value(node: ast.expr, source: str) -> Any:
+def _evaluate_argument(node: ast.expr, source: str) -> Any:
     if isinstance(node, ast.List | ast.Tuple):
-        return [_value(item, source) for item in node.elts]
+        return [_evaluate_argument(item, source) for item in node.elts]
     try:
         return ast.literal_eval(node)
     except (ValueError, TypeError, RecursionError):
@@ -470,11 +508,12 @@ def _value(node: ast.expr, source: str) -> Any:
 
 @dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(Field,))
 def settings(cls: type[T]) -> type[T]:
-    """Class decorator: a frozen, keyword-only record whose mistakes are ``ConfigError``."""
-    # Built now: a class that is built later has its own __init__ again.
-    now = ConfigDict(**_STRICT | {"defer_build": False})
-    record = pydantic.dataclasses.dataclass(frozen=True, kw_only=True, config=now)(cls)
-    name, fields = record.__name__.lower(), record.__dataclass_fields__
+    """Make a class a frozen, keyword-only dataclass whose invalid fields raise ``ConfigError``."""
+    # A deferred build would later replace the __init__ that is wrapped below.
+    config = ConfigDict(**_STRICT | {"defer_build": False})
+    record = pydantic.dataclasses.dataclass(frozen=True, kw_only=True, config=config)(cls)
+    name = record.__name__.lower()
+    fields = record.__dataclass_fields__
     types = {"self": Any} | {key: field.type for key, field in fields.items()}
-    record.__init__ = _explained(record.__init__, name, fields, types)  # type: ignore[method-assign]
+    record.__init__ = _wrap_validation_errors(record.__init__, name, fields, types)  # type: ignore[method-assign]
     return record  # type: ignore[return-value]

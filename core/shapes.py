@@ -1,4 +1,4 @@
-"""Names and shapes of a model's parameters, as text that travels and can be compared."""
+"""The names and shapes of a model's parameters as JSON, to check that two models match."""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -9,18 +9,20 @@ from msgspec import Meta
 
 from offbeat.core.errors import BadHeader
 
-FILE = "shapes.json"  # in a run's folder
+FILE = "shapes.json"  # in a run folder
 MOST_RANK = 16
-MOST_SHOWN = 4  # differences in one sentence
+MAX_SHOWN = 4  # differences in an error message
 Size = Annotated[int, Meta(ge=0, lt=2**53)]
 Shape = Annotated[tuple[Size, ...], Meta(max_length=MOST_RANK)]
 Shapes = list[tuple[str, Shape]]
 _decoder = msgspec.json.Decoder(Shapes)
-COMPILED, PARALLEL = "_orig_mod.", "module."  # what torch.compile and DataParallel add to names
+# what torch.compile and DataParallel add to names
+COMPILED = "_orig_mod."
+PARALLEL = "module."
 
 
 def write(shapes: Iterable[tuple[str, Iterable[int]]]) -> str:
-    """The text of ``shapes``.
+    """Encode ``(name, shape)`` pairs as JSON.
 
     >>> read(write([("weight", (3, 2)), ("scale", ())]))
     [('weight', (3, 2)), ('scale', ())]
@@ -29,14 +31,14 @@ def write(shapes: Iterable[tuple[str, Iterable[int]]]) -> str:
 
 
 def read(text: str, dim: int | None = None) -> Shapes:
-    """The shapes in ``text``; none in "".
+    """Decode ``(name, shape)`` pairs. An empty string gives an empty list.
 
     Args:
-        text: that was written.
-        dim: entries that they have together, where that is known.
+        text: The JSON.
+        dim: The total number of parameters, if it is known and should be checked.
 
     Raises:
-        BadHeader: it is no such text.
+        BadHeader: The JSON is malformed, repeats a name or does not add up to ``dim``.
     """
     try:
         shapes: Shapes = _decoder.decode(text) if text else []
@@ -51,7 +53,7 @@ def read(text: str, dim: int | None = None) -> Shapes:
 
 
 def stripped(names: Sequence[str]) -> dict[str, str]:
-    """Names -> the same without what wrappers add.
+    """Map each name to itself without the prefixes of ``torch.compile`` and ``DataParallel``.
 
     >>> stripped(["module.a._orig_mod.b"]), stripped(["module.a", "b"])
     ({'module.a._orig_mod.b': 'a.b'}, {'module.a': 'module.a', 'b': 'b'})
@@ -63,36 +65,43 @@ def stripped(names: Sequence[str]) -> dict[str, str]:
 
 
 def bare(shapes: Shapes) -> Shapes:
-    """Without what wrappers add to names: a file does not say who did."""
+    """Return ``shapes`` with wrapper prefixes removed from the names."""
     called = stripped([name for name, _ in shapes])
     return [(called[name], shape) for name, shape in shapes]
 
 
 def difference(here: Shapes, there: Shapes) -> str:
-    """In what a model here differs from one there, "" if in nothing.
+    """Describe how the parameters of two models differ; "" if they do not.
 
     >>> difference([("a", (3,)), ("b", (2,))], [("a", (4,)), ("c", ())])
-    'a is [3] here, [4] there; b [2] is here alone; c [] is there alone'
+    'a is [3] here, [4] there; b [2] is only here; c [] is only there'
     """
-    mine, theirs = dict(bare(here)), dict(bare(there))
+    mine = dict(bare(here))
+    theirs = dict(bare(there))
     lines = [
         f"{name} is {list(shape)} here, {list(theirs[name])} there"
         for name, shape in mine.items()
         if name in theirs and theirs[name] != shape
     ]
-    lines += [f"{name} {list(s)} is here alone" for name, s in mine.items() if name not in theirs]
-    lines += [f"{name} {list(s)} is there alone" for name, s in theirs.items() if name not in mine]
-    rest = f"; and {len(lines) - MOST_SHOWN} more" if len(lines) > MOST_SHOWN else ""
-    return "; ".join(lines[:MOST_SHOWN]) + rest
+    lines += [f"{name} {list(s)} is only here" for name, s in mine.items() if name not in theirs]
+    lines += [f"{name} {list(s)} is only there" for name, s in theirs.items() if name not in mine]
+    rest = f"; and {len(lines) - MAX_SHOWN} more" if len(lines) > MAX_SHOWN else ""
+    return "; ".join(lines[:MAX_SHOWN]) + rest
 
 
 def unlike(text: str, known: str, dim: int) -> str:
-    """Why a model of shapes ``text`` is not one of ``dim`` and of ``known``, if known; else ""."""
+    """Return why a worker's model does not match the run's, or "" if it does.
+
+    Args:
+        text: The worker's encoded shapes.
+        known: The run's encoded shapes; "" if they are not known yet.
+        dim: The run's number of parameters.
+    """
     try:
         theirs = read(text, dim)
     except BadHeader as error:
         return str(error)
     ours = read(known)
     if ours and bare(theirs) != bare(ours):
-        return f"its model is another than the run's: {difference(theirs, ours)}"
+        return f"its model differs from the run's: {difference(theirs, ours)}"
     return ""

@@ -1,7 +1,8 @@
-"""State as a tree: numbers, text, arrays, lists and dictionaries, for checkpoints.
+"""Conversion of objects to and from state trees, which checkpoints and messages hold.
 
-An object becomes the dictionary of its fields; loading fills the fields of an object of the same
-make, so that only state is stored and the object itself is built from its settings.
+A tree consists of numbers, strings, arrays, lists and dictionaries. An object becomes the
+dictionary of its attributes. Loading fills those into an object that was built from the same
+settings, so no class is ever stored or unpickled.
 """
 
 import hashlib
@@ -22,20 +23,25 @@ from offbeat.core.tensors import fetch, is_tensor
 log = logging.getLogger("offbeat")
 
 LEAVES = (bool, int, float, str, type(None), np.ndarray)
-MARK = "\0array"  # stands for an array in the tree; no field has such a name
+MARK = "\0array"  # key of an array's placeholder in JSON; no attribute can have this name
+Tree = Any  # nested lists and dictionaries of LEAVES, whose structure depends on the object
 
 
 class Stateful:
-    """Says itself what its state is: the fields in ``_STATE``, or else all without underscore."""
+    """An object that defines its own checkpoint state.
+
+    That is the attributes named in ``_STATE``, or else all that have no leading underscore. These
+    names are keys in checkpoints, so renaming one needs a migration.
+    """
 
     _STATE: Sequence[str] = ()
     _HAS_USER_FIELDS = False  # whether other code adds fields, which a new object lacks
 
-    def state(self) -> dict[str, Any]:
-        """What a checkpoint has of it, as a tree."""
+    def state(self) -> dict[str, Tree]:
+        """Return the object's state as a tree."""
         return {name: dump(getattr(self, name)) for name in self._list_state()}
 
-    def restore(self, state: Mapping[str, Any]) -> Any:
+    def restore(self, state: Mapping[str, Tree]) -> Any:
         """Load what ``state`` returned; raises StorageError if its keys are not this class's."""
         declared = self._STATE or [*self._list_state(), *dir(type(self))]
         known = state if self._HAS_USER_FIELDS else declared
@@ -109,11 +115,11 @@ def _check_fields(target: object, stored: Collection[str]) -> None:
         )
 
 
-def dump(value: Any, where: str = "the algorithm") -> Any:
-    """``value`` as a tree.
+def dump(value: object, where: str = "the algorithm") -> Tree:
+    """Return ``value`` as a state tree. ``where`` names it in error messages.
 
     Raises:
-        ConfigError: a field holds something else, such as a set or a generator.
+        ConfigError: It holds something that cannot be stored, such as a set or a generator.
     """
     if isinstance(value, np.generic):
         return {"scalar": np.asarray(value)}
@@ -139,22 +145,28 @@ def dump(value: Any, where: str = "the algorithm") -> Any:
     return {"fields": {k: dump(v, f"{where}.{k}") for k, v in vars(value).items() if k != "spec"}}
 
 
-def digest(value: Any) -> str:
-    """What tells ``value`` from others; raises ConfigError as ``dump`` does."""
+def digest(value: object) -> str:
+    """Return a short hash of the state of ``value``; raises ConfigError if it cannot be stored."""
     return hash_tree(dump(value))
 
 
-def hash_tree(tree: Any) -> str:
+def hash_tree(tree: Tree) -> str:
     """Return the digest of what ``dump`` returned."""
     return hashlib.blake2b(dumps({"tree": tree}), digest_size=8).hexdigest()
 
 
-def load(target: Any, tree: Any, where: str = "the algorithm", strict: bool = True) -> Any:
-    """``tree`` as a value; objects are filled in place, everything else is made anew.
+def load(target: Any, tree: Tree, where: str = "the algorithm", strict: bool = True) -> Any:
+    """Return the value that ``tree`` stores. Objects are filled in place; other values are new.
+
+    Args:
+        target: The present value, which supplies the objects to fill. May be None.
+        tree: The stored state.
+        where: Names the value in error messages.
+        strict: Whether an object's attributes must match the stored ones.
 
     Raises:
-        ConfigError: there is no object to fill, since the program made it only after the start.
-        StorageError: with ``strict``, an object's fields are not those in the tree.
+        ConfigError: There is no object to fill, because it was created during the run.
+        StorageError: With ``strict``, an object's attributes differ from the stored ones.
     """
     if isinstance(tree, list):
         olds = target if isinstance(target, list) else []
@@ -173,8 +185,8 @@ def load(target: Any, tree: Any, where: str = "the algorithm", strict: bool = Tr
         return {load(None, key, where): load(None, item, where) for key, item in inner}
     if target is None:
         raise ConfigError(
-            f"{where} holds an object that was made during the run, which a resumed run could not "
-            "make again; make it in __init__, or keep arrays and numbers instead"
+            f"{where} holds an object that was created during the run, which a resumed run "
+            "cannot rebuild; create it in __init__, or keep arrays and numbers instead"
         )
     if kind == "state":
         target.restore(inner)
@@ -186,11 +198,11 @@ def load(target: Any, tree: Any, where: str = "the algorithm", strict: bool = Tr
     return target
 
 
-def split(tree: Any, arrays: dict[str, NDArray]) -> Any:
-    """``tree`` with its arrays moved to ``arrays``."""
-    places: dict[int, str] = {}  # id -> key: a model that a job in flight has, too, is kept once
+def split(tree: Tree, arrays: dict[str, NDArray]) -> Tree:
+    """Move the arrays of ``tree`` into ``arrays``, and return the tree with placeholders."""
+    places: dict[int, str] = {}  # id -> key, so that a model shared by several jobs is stored once
 
-    def strip(tree: Any) -> Any:
+    def strip(tree: Tree) -> Tree:
         if isinstance(tree, np.ndarray):
             if id(tree) not in places:
                 key = places[id(tree)] = f"{len(arrays):06d}"
@@ -205,8 +217,8 @@ def split(tree: Any, arrays: dict[str, NDArray]) -> Any:
     return strip(tree)
 
 
-def fill(tree: Any, arrays: dict[str, NDArray]) -> Any:
-    """``tree`` with its arrays put back from ``arrays``."""
+def fill(tree: Tree, arrays: dict[str, NDArray]) -> Tree:
+    """Return ``tree`` with each placeholder replaced by its array from ``arrays``."""
     if isinstance(tree, dict):
         if tree.keys() == {MARK}:
             return arrays[tree[MARK]]
@@ -216,15 +228,15 @@ def fill(tree: Any, arrays: dict[str, NDArray]) -> Any:
     return tree
 
 
-def dumps(state: dict[str, Any]) -> bytes:
-    """``state`` as bytes, to be sent."""
+def dumps(state: dict[str, Tree]) -> bytes:
+    """Serialise a tree as safetensors, for sending to another process."""
     arrays: dict[str, NDArray] = {}
     tree = json.dumps(split(state, arrays)).encode()
     return safetensors.save({MARK: np.frombuffer(tree, np.uint8), **arrays})
 
 
-def loads(data: bytes) -> dict[str, Any]:
-    """What ``dumps`` was given."""
+def loads(data: bytes) -> dict[str, Tree]:
+    """Return the tree that was serialised as ``data``."""
     arrays = safetensors.load(data)
     state = fill(json.loads(arrays.pop(MARK).tobytes()), arrays)
     assert isinstance(state, dict)

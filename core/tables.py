@@ -1,4 +1,8 @@
-"""Text tables as people have them: looked at before anything in them is believed."""
+"""Reading small text tables (edge lists, traces) as people and spreadsheets save them.
+
+Handles compression, byte order marks, comments, optional headers, four delimiters and decimal
+commas. Anything ambiguous raises a ConfigError that names the file and line.
+"""
 
 import bz2
 import codecs
@@ -20,11 +24,13 @@ from offbeat.core.input_rules import is_legacy
 from offbeat.core.names import normalize_name
 
 NUMBER = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
-COMMA = re.compile(r"[+-]?\d+,\d+([eE][+-]?\d+)?", re.ASCII)  # a number with a decimal comma
+DECIMAL_COMMA = re.compile(
+    r"[+-]?\d+,\d+([eE][+-]?\d+)?", re.ASCII
+)  # a number with a decimal comma
 QUOTED = re.compile(r'"[^"]*"')
 ERROR_CELL = re.compile(r"\s*#(DIV/0!|N/A|NAME\?|NULL!|NUM!|REF!|VALUE!)[,;\t]")  # of a spreadsheet
-REMARK = re.compile(r"(^|\s)#.*")
-PACKED: dict[bytes, Callable[..., Any]] = {
+COMMENT = re.compile(r"(^|\s)#.*")
+PACKED: dict[bytes, Callable[..., Any]] = {  # magic number -> how to open such a file
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
     b"\xfd7zXZ\x00": lzma.open,
@@ -33,13 +39,14 @@ BROKEN = (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error)  # what rea
 UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 MAX_TITLE_LINES = 50  # above a header
 EMPTY_ROW = re.compile(r'(?:[,;\s]|"")*')
-MOST_DIGITS = 60  # of a whole number
+DELIMITER_ADVICE = "use one delimiter between columns, and a decimal point in numbers"
+MAX_DIGITS = 60  # of an integer
 
-Roles = Mapping[str, Sequence[str]]  # what a column is -> the names by which it is known
+Roles = Mapping[str, Sequence[str]]  # the role of a column -> the header names that mean it
 
 
 def ending(path: str | Path) -> str:
-    """How a file's name ends, in lower case, but for what says that it is packed.
+    """Return a file's suffix in lower case, ignoring .gz, .bz2 and .xz.
 
     >>> ending("a9a.T.bz2"), ending("w.npy"), ending("a.gz")
     ('.t', '.npy', '')
@@ -48,15 +55,17 @@ def ending(path: str | Path) -> str:
 
 
 def unpacked(path: str | Path) -> BinaryIO:
-    """A file, open; of one that gzip, bzip2 or xz has packed, by whatever name, what is in it."""
+    """Open a file for reading bytes, decompressing it if its contents are gzip, bzip2 or xz."""
     path = Path(path).expanduser()
     with path.open("rb") as file:
         start = file.read(max(map(len, PACKED)))
-    return next((o for sign, o in PACKED.items() if start.startswith(sign)), open)(path, "rb")
+    opener = next((o for magic, o in PACKED.items() if start.startswith(magic)), open)
+    stream: BinaryIO = opener(path, "rb")
+    return stream
 
 
 def read_bytes(path: str | Path) -> bytes:
-    """What is in a file, unpacked; a ConfigError where it cannot be read."""
+    """Return a file's decompressed contents; raises ConfigError if it cannot be read."""
     try:
         with unpacked(path) as file:
             return file.read()
@@ -82,23 +91,23 @@ def open_utf8(path: str | Path) -> BinaryIO:
 
 
 def read_text(path: str | Path) -> str:
-    """A file's text, unpacked, in UTF-8 or in UTF-16 that says so.
+    """Return a file's decompressed text, from UTF-8 or from UTF-16 with a byte order mark.
 
     Raises:
-        ConfigError: the file cannot be read.
+        ConfigError: The file cannot be read, or is not text.
     """
     data = read_bytes(path)
     try:
         text = data.decode("utf-16" if data[:2] in UTF16 else "utf-8-sig")
         if "\0" in text:
-            raise ValueError("it is no text; of an archive, give the file inside")
+            raise ValueError("it is not text; if it is an archive, pass the file inside it")
         return text
     except ValueError as error:
         raise ConfigError(f"{path}: cannot be read ({error})") from None
 
 
 def whole(word: str) -> int | None:
-    """The whole number that ``word`` is, as 2, 2.0 and 2.000e+00 are, or None.
+    """Parse an integer, also if it is written as 2.0 or 2.000e+00; return None otherwise.
 
     >>> whole("2.000e+00"), whole("2.5"), whole("two")
     (2, None, None)
@@ -106,39 +115,40 @@ def whole(word: str) -> int | None:
     if not NUMBER.fullmatch(word):
         return None
     digits, _, exponent = word.lower().partition("e")
-    if len(digits) + abs(int(exponent or 0)) > MOST_DIGITS:
+    if len(digits) + abs(int(exponent or 0)) > MAX_DIGITS:
         return None
     number = Fraction(word)
     return int(number) if number.denominator == 1 else None
 
 
 def wholes(words: Iterable[str]) -> list[int] | None:
-    """All words as whole numbers; None where one is none."""
+    """Parse all words as integers; return None if one is not an integer."""
     numbers = [whole(word) for word in words]
     present = [number for number in numbers if number is not None]
     return present if len(present) == len(numbers) else None
 
 
 def natural(name: str) -> list[tuple[int, int, str]]:
-    """The key that sorts w2 before w10."""
+    """Return a sort key that orders digits by value, so that "w2" comes before "w10"."""
     parts = re.findall(r"\d+|\D+", name)
     return [(0, int(part), "") if part.isdecimal() else (1, 0, part) for part in parts]
 
 
 @dataclass
 class Table:
-    """Rows of as many fields each; ``header`` has a role for each column, once it is known.
+    """The rows of a text table, all with the same number of fields.
 
     Args:
-        path: of the file.
-        sign: that parts the fields: tab, semicolon, comma or space.
-        lines: ``[m]``, the line of each row in the file.
-        rows: ``[m]`` lists of fields, without quotes.
-        remarks: what comes behind ``#`` or ``%`` before the first row, line by line.
+        path: The file, for error messages.
+        sign: The delimiter: tab, semicolon, comma or space.
+        lines: The line number of each row in the file.
+        rows: The fields of each row, without quotes.
+        remarks: The comment lines above the first row, without their ``#`` or ``%``.
+        header: The role of each column, once it is known.
     """
 
     path: str
-    sign: str
+    delimiter: str
     lines: list[int]
     rows: list[list[str]]
     remarks: list[str] = field(default_factory=list)
@@ -146,145 +156,154 @@ class Table:
 
     @property
     def columns(self) -> int:
-        """How many there are."""
+        """The number of columns."""
         return len(self.rows[0]) if self.rows else 0
 
     def at(self, row: int) -> str:
-        """Where a row is, and how it begins."""
-        return f'{self.path} line {self.lines[row]}: "{self.sign.join(self.rows[row])[:40]}"'
+        """Return the file, line number and start of a row, for an error message."""
+        return f'{self.path} line {self.lines[row]}: "{self.delimiter.join(self.rows[row])[:40]}"'
 
     def column(self, role: str) -> list[str]:
-        """The fields of the column that ``header`` calls ``role``."""
+        """Return the fields of the column that has this role."""
         place = self.header.index(role)
         return [row[place] for row in self.rows]
 
     def numbers(self, role: str) -> list[float]:
-        """The same as numbers; a ConfigError at the first that is none."""
+        """Return the column that has this role as finite numbers, or raise ConfigError."""
         values = []
         for at, word in enumerate(self.column(role)):
             if not NUMBER.fullmatch(word) or not abs(number := float(word)) < float("inf"):
-                raise ConfigError(f'{self.at(at)}: its {role} "{word[:40]}" is no number')
+                raise ConfigError(f'{self.at(at)}: its {role} "{word[:40]}" is not a number')
             values.append(number)
         return values
 
-    def named(self, roles: Roles, taken: str, *orders: Sequence[str]) -> "Table":
-        """The same with its ``header``: the names above it, else the order of so many columns.
+    def named(self, roles: Roles, expected: str, *orders: Sequence[str]) -> "Table":
+        """Return the table with a role for each column, taken from its header row or its width.
 
         Args:
-            roles: the columns that there may be.
-            taken: how errors say what would be right.
-            orders: what columns are without a header, for each number of columns.
+            roles: The possible columns.
+            taken: The expected layout, as the end of an error message.
+            orders: The roles of the columns if there is no header, for each possible width.
 
         Raises:
-            ConfigError: a column by an unknown name, or twice; or as many as no order has.
+            ConfigError: A column is unknown or repeated, or no order has the table's width.
         """
-        words, below = self.titles(roles)
+        words, body = self.titles(roles)
         if not words:
             for order in orders:
                 if len(order) == self.columns:
                     return replace(self, header=list(order))
             where = self.at(0) if self.rows else f"{self.path}:"
-            raise ConfigError(f"{where} has {self.columns} columns and no header; {taken}")
+            raise ConfigError(f"{where} has {self.columns} columns and no header; {expected}")
         known = {name: role for role, names in roles.items() for name in names}
-        if words[0] == "" and below._counts(0):
-            known[""] = ""  # the rows' numbers, as pandas writes them
+        if words[0] == "" and body._is_index(0):
+            known[""] = ""  # an index column, as pandas writes it
         header: list[str] = []
         for word in words:
             if word not in known:
-                raise ConfigError(f'{self.path}: unknown column "{word}"; {taken}')
+                raise ConfigError(f'{self.path}: unknown column "{word}"; {expected}')
             if known[word] in header:
-                raise ConfigError(f"{self.path}: two columns are the {known[word]}; {taken}")
+                raise ConfigError(f"{self.path}: two columns are the {known[word]}; {expected}")
             header.append(known[word])
-        return replace(below, header=header)
+        return replace(body, header=header)
 
     def titles(self, roles: Roles) -> tuple[list[str], "Table"]:
-        """The names above the columns, in lower case, and the table without them.
+        """Return the header names in lower case (empty if there are none), and the rest of the
+        table.
 
-        They are the first row, or a remark above it, where these are known names; or a row of
-        words above numbers.  None are an empty list.
+        The header is the first row if it has known names, or only words above a column of numbers.
+        Otherwise it is the last comment above the table, if that has known names.
         """
         if not self.rows:
             return [], self
         known = {name for names in roles.values() for name in names}
         first = [word.casefold() for word in self.rows[0]]
-        below = replace(self, lines=self.lines[1:], rows=self.rows[1:])
-        used = {word.casefold() for row in below.rows for word in row}
+        body = replace(self, lines=self.lines[1:], rows=self.rows[1:])
+        used = {word.casefold() for row in body.rows for word in row}
         if {*first} - {""} <= known and not {*first} & used - {""}:
-            return first, below
-        words = not any(NUMBER.fullmatch(word) for word in first)
-        counted = zip(*below.rows, strict=True)
-        if words and any(all(NUMBER.fullmatch(word) for word in column) for column in counted):
-            return first, below
+            return first, body
+        has_no_numbers = not any(NUMBER.fullmatch(word) for word in first)
+        columns = zip(*body.rows, strict=True)
+        if has_no_numbers and any(
+            all(NUMBER.fullmatch(word) for word in column) for column in columns
+        ):
+            return first, body
         for remark in self.remarks[-1:]:
-            above = [word.casefold() for word in _fields(remark.strip(), self.sign)]
+            above = [word.casefold() for word in _split_fields(remark.strip(), self.delimiter)]
             if len(above) == self.columns and len({*above} & known) > 1:
                 return above, self
         return [], self
 
-    def _counts(self, place: int) -> bool:
-        """Whether a column counts rows, from any number on."""
+    def _is_index(self, place: int) -> bool:
+        """Return whether a column holds consecutive integers."""
         numbers = wholes(row[place] for row in self.rows)
         return numbers is not None and all(b - 1 == a for a, b in pairwise(numbers))
 
 
 def read_table(path: str | Path, content: str | None = None, roles: Roles | None = None) -> Table:
-    """The rows of a file, or of its ``content``, cut at tabs, semicolons, commas or spaces.
+    """Read a table whose fields are separated by tabs, semicolons, commas or spaces.
 
-    Lines that begin with ``#`` or ``%`` are remarks, and what follows a space and ``#``.  Where
-    semicolons part them, numbers may have decimal commas. Empty rows and outer columns are left
-    out, and so are titles above a header that has the names of ``roles``.
+    Lines that start with ``#`` or ``%`` are comments, as is anything after a space and ``#``. With
+    semicolons, numbers may have decimal commas. Empty rows and empty outer columns are dropped.
+
+    Args:
+        path: The file.
+        content: Its text, if it has been read already.
+        roles: If given, title lines above a header with these names are skipped.
 
     Raises:
-        ConfigError: it cannot be read, or lines are cut in several ways or into several numbers
-            of fields; names file and line.
+        ConfigError: The file cannot be read, or its lines differ in delimiter or field count.
     """
     lines: list[tuple[int, str]] = []
     remarks: list[str] = []
-    for number, line in enumerate(
-        (read_text(path) if content is None else content).splitlines(), 1
-    ):
+    text = read_text(path) if content is None else content
+    for number, line in enumerate(text.splitlines(), 1):
         if ERROR_CELL.match(line) and not is_legacy():
             raise ConfigError(f'{path} line {number}: "{line[:40]}" begins with an error value.')
         if line.lstrip().startswith(("#", "%")):
             if lines and line.strip() == "#":
                 raise ConfigError(
-                    f'{path} line {number}: is "#" alone, as between the nodes and the edges of '
-                    "TGF; give one table"
+                    f'{path} line {number}: is "#" alone, which separates nodes from edges in '
+                    "TGF; use a file with one table"
                 )
             if not lines:
                 remarks.append(line.lstrip().lstrip("#% "))
-        elif not EMPTY_ROW.fullmatch(bare := REMARK.sub("", line).strip(" \r\n")):
+        elif not EMPTY_ROW.fullmatch(bare := COMMENT.sub("", line).strip(" \r\n")):
             lines.append((number, bare))
     if roles is not None and not is_legacy():
         lines = lines[_count_titles([line for _, line in lines], roles) :]
     for number, line in lines:
         if re.search(r"[,;]#", QUOTED.sub("x", line)):
             raise ConfigError(
-                f'{path} line {number}: "{line[:40]}" has a remark or a name that begins with #; '
-                "put a space before remarks, and quotes around names"
+                f'{path} line {number}: "{line[:40]}" has a comment or a name that begins with #; '
+                "put a space before comments, and quotes around names"
             )
-    sign = _sign(str(path), lines)
-    rows = [_fields(line, sign) for _, line in lines]
+    delimiter = _find_delimiter(str(path), lines)
+    rows = [_split_fields(line, delimiter) for _, line in lines]
     rows = _drop_empty_columns(rows)
-    table = Table(str(path), sign, [number for number, _ in lines], rows, remarks)
+    table = Table(str(path), delimiter, [number for number, _ in lines], rows, remarks)
     for at, row in enumerate(rows):
         if len(row) != table.columns:
             raise ConfigError(
                 f"{table.at(at)} has {len(row)} columns, and line {table.lines[0]} has "
                 f"{table.columns}"
             )
-    return _points(table)
+    return _replace_decimal_commas(table)
 
 
 def _count_titles(lines: list[str], roles: Roles) -> int:
     """Return how many lines stand above the header; 0 if no line is surely a header."""
     known = {name for names in roles.values() for name in names}
     for at, line in enumerate(lines[:MAX_TITLE_LINES]):
-        sign = next((sign for sign in ";\t," if sign in line), " ")
-        words = {word.casefold() for word in _fields(line, sign)} - {""}
+        delimiter = next((delimiter for delimiter in ";\t," if delimiter in line), " ")
+        words = {word.casefold() for word in _split_fields(line, delimiter)} - {""}
         if len(words) < 2 or not words <= known:
             continue
-        others = [_fields(other, sign) for other in lines[:at] + lines[at + 1 :]] if at else []
+        others = (
+            [_split_fields(other, delimiter) for other in lines[:at] + lines[at + 1 :]]
+            if at
+            else []
+        )
         # Nodes may be called "u" and "v" too.
         recur = any(cell.casefold() in words for row in others for cell in row)
         like_rows = any(sum(map(bool, row)) == len(words) for row in others[:at])
@@ -298,55 +317,58 @@ def _drop_empty_columns(rows: list[list[str]]) -> list[list[str]]:
     return [row[min(filled) : max(filled) + 1] for row in rows] if filled else rows
 
 
-def _sign(path: str, lines: list[tuple[int, str]]) -> str:
-    """What parts the fields; a ConfigError where lines do not agree about it."""
+def _find_delimiter(path: str, lines: list[tuple[int, str]]) -> str:
+    """Return the delimiter of the lines; raises ConfigError if they use different ones."""
     bare = [QUOTED.sub("x", line) for _, line in lines]
-    for sign, name in ((";", "semicolon"), ("\t", "tab"), (",", "comma")):
-        has = [sign in line for line in bare]
-        if not any(has) or (sign == "\t" and not all(has)):  # which is a space, too
+    for delimiter, name in ((";", "semicolon"), ("\t", "tab"), (",", "comma")):
+        has = [delimiter in line for line in bare]
+        if not any(has) or (delimiter == "\t" and not all(has)):  # a tab also counts as a space
             continue
         if not all(has):
             number, line = lines[has.index(False)]
             raise ConfigError(
-                f'{path} line {number}: "{line[:40]}" has no {name}, and other lines are cut at '
-                "one; take one sign between columns, and a point in numbers"
+                f'{path} line {number}: "{line[:40]}" has no {name}, but other lines do; '
+                f"{DELIMITER_ADVICE}"
             )
         words = [word for word in bare[0].split() if "," in word]
-        if sign == "," and len(bare[0].split()) > 1 and all(map(COMMA.fullmatch, words)):
+        if (
+            delimiter == ","
+            and len(bare[0].split()) > 1
+            and all(map(DECIMAL_COMMA.fullmatch, words))
+        ):
             raise ConfigError(
-                f'{path} line {lines[0][0]}: "{words[0]}" may be one number or two; take one sign '
-                "between columns, and a point in numbers"
+                f'{path} line {lines[0][0]}: "{words[0]}" may be one number or two; '
+                f"{DELIMITER_ADVICE}"
             )
-        return sign
+        return delimiter
     return " "
 
 
-def _fields(line: str, sign: str) -> list[str]:
-    if sign == " ":
+def _split_fields(line: str, delimiter: str) -> list[str]:
+    if delimiter == " ":
         line = line.replace("\t", " ")
     try:
-        (row,) = csv.reader([line], delimiter=sign, skipinitialspace=True)
+        (row,) = csv.reader([line], delimiter=delimiter, skipinitialspace=True)
     except csv.Error as error:
-        raise ConfigError(f'"{line[:40]}" cannot be cut into columns ({error})') from None
+        raise ConfigError(f'"{line[:40]}" cannot be split into columns ({error})') from None
     words = [normalize_name(word.strip()) for word in row]
     return [w[1:-1] if len(w) > 1 and w[0] == w[-1] == "'" else w for w in words]
 
 
-def _points(table: Table) -> Table:
-    """The table with decimal points in the place of commas; refuses what could be either."""
+def _replace_decimal_commas(table: Table) -> Table:
+    """Replace decimal commas by points; raises ConfigError where a comma is ambiguous."""
     commas = points = ""
     for at, row in enumerate(table.rows):
         for place, word in enumerate(row):
-            if table.sign == "," and " " in word and all(map(NUMBER.fullmatch, word.split())):
+            if table.delimiter == "," and " " in word and all(map(NUMBER.fullmatch, word.split())):
                 raise ConfigError(
-                    f"{table.at(at)} has commas and spaces between numbers; take one sign between "
-                    "columns, and a point in numbers"
+                    f"{table.at(at)} has commas and spaces between numbers; {DELIMITER_ADVICE}"
                 )
-            if "," in word and COMMA.fullmatch(word):
+            if "," in word and DECIMAL_COMMA.fullmatch(word):
                 commas = word
             elif "." in word and NUMBER.fullmatch(word):
                 points = word
-            if commas and (points or table.sign != ";"):
+            if commas and (points or table.delimiter != ";"):
                 raise ConfigError(
                     f'{table.at(at)}: numbers have commas as in "{commas}"; write a point in all '
                     "of them, or a comma in all and semicolons between columns"

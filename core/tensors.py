@@ -1,8 +1,10 @@
-"""Arrays here, and torch's tensors of a device: which is which, and what crosses between them.
+"""Helpers for values that may be NumPy arrays or torch tensors, and copies to and from a device.
 
-Memory that a GPU copies from and to is page-locked; torch keeps what is freed of it for the next
-that asks.  "cpu:0" is the CPU as such a device: the same lines as on a GPU, without one.
+Host memory for copies to and from a GPU is pinned; torch caches freed pinned memory for reuse.
+The device "cpu:0" runs the same code as a GPU would, without one.
 """
+
+from __future__ import annotations
 
 import ctypes
 import ctypes.util
@@ -11,29 +13,38 @@ import sys
 import warnings
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-BLOCK = 8192  # numbers; BLAS takes longer products for work of many threads, which is not worth it
-PIECE = 2**15  # numbers at a time: what is computed on the way stays in a cache
-TRIM_THRESHOLD, MMAP_THRESHOLD = -1, -3  # of mallopt(3)
-MOST_BYTES = 2**31 - 1
+if TYPE_CHECKING:
+    import torch
+
+# A NumPy array or a torch tensor. Code that handles both uses only what they have in common,
+# which a union of the two types cannot express.
+Array = Any
+
+BLOCK = 8192  # entries; BLAS would use threads for a longer dot product, which is slower here
+PIECE = 2**15  # entries per piece, so that temporaries stay in the CPU cache
+TRIM_THRESHOLD = -1  # parameters of mallopt(3)
+MMAP_THRESHOLD = -3
+MAX_THRESHOLD = 2**31 - 1
 
 
 def is_tensor(x: object) -> bool:
-    """Whether ``x`` is torch's; torch is not loaded to find out."""
+    """Return whether ``x`` is a torch tensor, without importing torch."""
     return "torch" in sys.modules and isinstance(x, sys.modules["torch"].Tensor)
 
 
-def library(x: Any) -> Any:
-    """What computes with ``x``: numpy, or torch, whose functions used here are called the same."""
+def library(x: Array) -> ModuleType:
+    """Return the module that computes with ``x``: torch for a tensor, else numpy."""
     return sys.modules["torch"] if is_tensor(x) else np
 
 
-def dtype_of(x: Any) -> np.dtype:
-    """numpy's name for the numbers in ``x``.
+def dtype_of(x: Array) -> np.dtype:
+    """Return the NumPy dtype of an array or a tensor.
 
     >>> dtype_of(np.zeros(3, np.float32))
     dtype('float32')
@@ -41,54 +52,56 @@ def dtype_of(x: Any) -> np.dtype:
     return np.dtype(str(x.dtype).removeprefix("torch.")) if is_tensor(x) else x.dtype
 
 
-def joined(parts: Sequence[Any]) -> Any:
-    """``parts``, alike, one after the other along their first axis."""
+def joined(parts: Sequence[Array]) -> Array:
+    """Concatenate arrays, or tensors, along their first axis."""
     return library(parts[0]).concatenate(parts)
 
 
-def memory(size: Any, dtype: Any, device: Any) -> Any:
-    """A CPU tensor of that size, from and to which ``device`` copies fast."""
+def memory(size: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    """Return an uninitialised CPU tensor for fast copies to and from ``device``."""
     import torch
 
     return torch.empty(size, dtype=dtype, pin_memory=device.type == "cuda")
 
 
-def load(x: NDArray, device: Any) -> Any:
-    """``x`` on ``device``, before whatever is computed there next; not to be changed so long.
+def load(x: NDArray, device: torch.device) -> torch.Tensor:
+    """Start copying ``x`` to ``device``, and return the tensor. On the CPU it shares memory.
 
-    On the CPU it is the same memory.
+    The copy finishes before the device's next computation; do not modify ``x`` until then.
     """
     import torch
 
     if x.flags.writeable:  # catching warnings is slow, and not safe in the threads of jobs
-        here = torch.from_numpy(x)
+        host = torch.from_numpy(x)
     else:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", message="The given NumPy array is not writable")
-            here = torch.from_numpy(x)
+            host = torch.from_numpy(x)
     if device.type == "cuda":
-        here = here.pin_memory()  # itself, where it is so already
-    return here.to(device, non_blocking=True)
+        host = host.pin_memory()  # no copy if it is pinned already
+    return host.to(device, non_blocking=True)
 
 
-def fetch(x: Any) -> NDArray:
-    """``x`` as an array here, once it is computed and copied; what is here is not copied."""
+def fetch(x: Array) -> NDArray:
+    """Return ``x`` as a NumPy array, waiting for the device. Host memory is not copied."""
     if not is_tensor(x):
         array: NDArray = x
         return array
     if x.device.type == "cuda":
         import torch
 
-        here = memory(x.shape, x.dtype, x.device)
-        here.copy_(x, non_blocking=True)
+        host = memory(x.shape, x.dtype, x.device)
+        host.copy_(x, non_blocking=True)
         torch.cuda.current_stream(x.device).synchronize()
-        x = here
+        x = host
     array = x.numpy()
     return array
 
 
-def finite(x: Any) -> bool:
-    """Whether all entries of ``x`` are, a contiguous array or a tensor; x x tells fastest.
+def finite(x: Array) -> bool:
+    """Return whether all entries of a contiguous array or a tensor are finite.
+
+    The dot product of ``x`` with itself is the fastest test; only an overflow needs a second look.
 
     >>> finite(np.full(10**5, 1e300)), finite(np.full(10**5, np.inf))
     (True, False)
@@ -98,10 +111,11 @@ def finite(x: Any) -> bool:
     if x.size > BLOCK:
         flat = x.reshape(-1)
         whole = len(flat) // BLOCK * BLOCK
-        blocks, rest = flat[:whole].reshape(-1, BLOCK), flat[whole:]
+        blocks = flat[:whole].reshape(-1, BLOCK)
+        rest = flat[whole:]
         with np.errstate(all="ignore"):
             if math.isfinite(np.vecdot(blocks, blocks).sum() + rest.dot(rest)):
-                return True  # else it may be the product that is not
+                return True  # otherwise only the product may have overflowed
     # Unlike dot and vecdot, vdot ignores np.errstate: it overflows to inf without a warning.
     elif x.dtype.char in "fd" and math.isfinite(np.vdot(x, x)):
         return True
@@ -109,7 +123,7 @@ def finite(x: Any) -> bool:
 
 
 def in_pieces(function: Callable[..., NDArray], x: NDArray, *more: NDArray) -> NDArray:
-    """``function(x, *more)``, like x; all are ``[d]``, and it takes each coordinate by itself."""
+    """Return ``function(x, *more)``, elementwise, computed in cache-sized pieces."""
     if x.size <= PIECE:
         return function(x, *more)
     out = np.empty_like(x)
@@ -120,24 +134,24 @@ def in_pieces(function: Callable[..., NDArray], x: NDArray, *more: NDArray) -> N
 
 
 def keep_freed() -> bool:
-    """Ask glibc not to give back to the system what is freed from now on; whether it will.
+    """Ask glibc to keep freed memory for reuse from now on; return whether it agreed.
 
-    Where arrays come and go, a first touch costs more than the arithmetic.  By default it
-    returns every large block when it is freed and gets a new one, page by page, for the next
-    array: a round of a thousand nodes takes twice as long, and so does a server's step of a
-    model of 25 million numbers.  What was freed before, as graphs are made, goes back.
+    By default it returns each large block to the system and faults a new one in, page by page, for
+    the next array. That doubles the time of a round of a thousand nodes, or of a server step
+    with 25
+    million parameters. Memory freed before this call, such as while building graphs, is released.
     """
-    libc = _glibc()
+    libc = _load_glibc()
     if libc is None:
         return False
     libc.malloc_trim(0)
     return bool(
-        libc.mallopt(TRIM_THRESHOLD, MOST_BYTES) and libc.mallopt(MMAP_THRESHOLD, MOST_BYTES)
+        libc.mallopt(TRIM_THRESHOLD, MAX_THRESHOLD) and libc.mallopt(MMAP_THRESHOLD, MAX_THRESHOLD)
     )
 
 
 @cache
-def _glibc() -> ctypes.CDLL | None:
+def _load_glibc() -> ctypes.CDLL | None:
     name = ctypes.util.find_library("c")
     libc = ctypes.CDLL(name) if name else None
     return libc if hasattr(libc, "mallopt") else None

@@ -118,7 +118,8 @@ class Verdicts(Generic[T]):
 
     def store(self, part: object, verdict: T) -> None:
         """Remember ``verdict`` as long as ``part`` lives."""
-        key, found = id(part), self._found
+        key = id(part)
+        found = self._found
         try:
             found[key] = weakref.ref(part, lambda _: found.pop(key, None)), verdict
         except TypeError:  # it has slots; keeping it alive keeps its id from being reused

@@ -65,7 +65,8 @@ class CodeFolder:
             self.builtins |= vars(builtins) | {"__import__": self._import}
             if any(_stamp(file) != stamp for file, stamp in self._stamps.items()):
                 self._withdraw(self.modules)
-                self.modules, self._stamps = {}, {}
+                self.modules = {}
+                self._stamps = {}
         with self._scope(None):
             yield
 
@@ -77,7 +78,8 @@ class CodeFolder:
     def make_current(self) -> None:
         """Put this folder's paths and modules in place of those of the current folder."""
         with self._lock:
-            previous, CodeFolder.current = CodeFolder.current, self
+            previous = CodeFolder.current
+            CodeFolder.current = self
             if previous is not None and previous is not self:
                 previous._withdraw(previous.modules)
                 sys.path[:] = [entry for entry in sys.path if entry not in previous._added]

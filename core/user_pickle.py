@@ -50,9 +50,11 @@ def dump_with_folders(value: object, cloudpickle: ModuleType) -> bytes:
 def _find_reference(part: Any) -> tuple[CodeFolder, list[str], list[str]] | None:
     """Return the arguments of ``_load_reference`` for ``part``, if a helper module defines it."""
     if isinstance(part, ModuleType):
-        name, attributes = part.__name__, []
+        name = part.__name__
+        attributes = []
     else:
-        name, attributes = part.__module__, part.__qualname__.split(".")
+        name = part.__module__
+        attributes = part.__qualname__.split(".")
     for folder in CodeFolder.known.values():
         found = folder.modules.get(name)
         for attribute in attributes:

@@ -406,7 +406,8 @@ class Reached(NamedTuple):
 
 
 def _reach(ear: Address) -> Reached:
-    latency_s, greeting = float("inf"), b""
+    latency_s = float("inf")
+    greeting = b""
     for left in reversed(range(TRIES)):
         began_s = time.monotonic()
         try:
@@ -435,7 +436,9 @@ def _greeting(one: socket.socket) -> bytes:
 
 
 def _tell(notes: Found, reached: Reached, keys: bool) -> None:
-    where, error, ms = endpoint(*reached.ear), reached.error, 1000 * reached.latency_s
+    where = endpoint(*reached.ear)
+    error = reached.error
+    ms = 1000 * reached.latency_s
     if isinstance(error, ConnectionRefusedError):
         text = f"{where} answers in {ms:.1f} ms, but nobody listens there"
         return notes.note("reach", text, "start the node, or look from all hosts: --from-all")

@@ -225,7 +225,8 @@ def _participants(
     file: Path, whole: Experiment, nodes: int | Hosts | None, stem: str, on_ray: bool
 ) -> tuple[str, ...]:
     """The names of who takes part: of the machines, or counted after ``stem``."""
-    peers, size = isinstance(whole.algorithm, Gossip), whole.fleet.workers
+    peers = isinstance(whole.algorithm, Gossip)
+    size = whole.fleet.workers
     if isinstance(nodes, Hosts):
         names = tuple(node.name for node in nodes.nodes())
         if not peers:
@@ -263,7 +264,8 @@ def _shipped(file: Path, place: str) -> tuple[str, dict[str, Path]]:
     def moved(given: str, reads: Reads) -> str:
         if not (paths := reads.found(given)):
             return given  # who reads it says so
-        (prefix, path), root = reads.parts(given), reads.root(given)
+        (prefix, path) = reads.parts(given)
+        root = reads.root(given)
         folder = files.content(given, reads)[:12]
         sources.update({f"{SHIPPED}/{folder}/{one.relative_to(root)}": one for one in paths})
         return (

@@ -23,7 +23,9 @@ __all__ = ["compose", "kuberay", "kubernetes", "slurm", "ssh", "systemd", "write
 
 CPU_BASE = "python:3.11-slim-bookworm"
 CUDA_BASE = "nvidia/cuda:12.8.1-base-ubuntu24.04"
-FIRST_PORT, PORTS = 20000, 12000  # of Slurm's jobs: below those that systems lend
+# of Slurm's jobs: below those that systems lend
+FIRST_PORT = 20000
+PORTS = 12000
 MOST_PER_MACHINE = 100
 SLURM_GRACE_S = 180  # before a job's end, to save and be queued again
 HIDDEN = ("/home/", "/root/", "/run/user/", "/tmp/", "/var/tmp/")  # from units
@@ -269,7 +271,8 @@ def ssh(plan: Deployment, *, folder: str | None = None) -> Files:
                 commands[node.name] = plan.join(server, node.name, keys, node.device)
     live: list[str] = []
     if not plan.peers:
-        port, keys = machines.serving().port, f"keys/{SERVER}"
+        port = machines.serving().port
+        keys = f"keys/{SERVER}"
         commands[SERVER] = plan.serve(port, keys, "run")
         live = ["status", plan.through or f"tcp://127.0.0.1:{port}", *plan.known(keys)]
     return _with_keys(plan) | {

@@ -35,7 +35,9 @@ class LightningCallback(Callback):
 
     def __init__(self, address: str, *, reseed: bool = True, **options: Any) -> None:
         extra("lightning", "lightning", "a Lightning Trainer's callback")
-        self.address, self.reseed, self.options = address, reseed, options
+        self.address = address
+        self.reseed = reseed
+        self.options = options
         self.run: Run | None = None
         self.steps = 0  # the trainer's global step when the run last heard of one
         self._losses: list[Any] = []  # of the batches since then
@@ -43,7 +45,8 @@ class LightningCallback(Callback):
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Join and load the run's model, after any checkpoint of the trainer's."""
         self.run = join(self.address, pl_module, trainer.optimizers, **self.options).__enter__()
-        self.steps, self._losses = trainer.global_step, []
+        self.steps = trainer.global_step
+        self._losses = []
         if self.reseed:
             reseed_samplers(trainer.train_dataloader, self.run.worker)
 
@@ -56,7 +59,9 @@ class LightningCallback(Callback):
         if loss is not None and not self.run.over:
             self._losses.append(loss * trainer.accumulate_grad_batches)  # Lightning divided by it
         if trainer.global_step > self.steps and not self.run.over:
-            losses, self._losses, self.steps = self._losses, [], trainer.global_step
+            losses = self._losses
+            self._losses = []
+            self.steps = trainer.global_step
             self.run.step(_average_finite(losses) if losses else None)
         trainer.should_stop = trainer.should_stop or self.run.over
 

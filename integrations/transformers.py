@@ -41,7 +41,9 @@ class TransformersCallback(TrainerCallback):
 
     def __init__(self, address: str, *, reseed: bool = True, **options: Any) -> None:
         extra("transformers", "transformers", "a Trainer's callback")
-        self.address, self.reseed, self.options = address, reseed, options
+        self.address = address
+        self.reseed = reseed
+        self.options = options
         self.run: Run | None = None
         self.loss: float | None = None  # the last that the trainer logged
         self._losses: list[Any] | None = None  # of the current step's batches, if they are seen

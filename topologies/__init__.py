@@ -1,4 +1,4 @@
-"""Who talks to whom: graphs, mixing matrices, time-varying sequences, spectral facts."""
+"""Communication topologies: graphs, mixing matrices, time-varying graphs and spectral gaps."""
 
 from offbeat.topologies import files, graphs, saved, sequences
 from offbeat.topologies.contract import TOPOLOGIES, Topology

@@ -1,4 +1,4 @@
-"""What a topology is: for every round, who listens to whom and with what weight."""
+"""The ``Topology`` class, which gives the mixing matrix of each round, and its registry."""
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
@@ -19,7 +19,7 @@ from offbeat.topologies.sizes import check_size
 __all__ = ["Topology", "finished", "graph_of"]
 
 T = TypeVar("T")
-KEPT_ROUNDS = 64  # matrices of a cyclic sequence that are kept; of a random one, the last
+MAX_CACHED_ROUNDS = 64  # matrices cached for a periodic sequence; otherwise only the latest is
 
 
 def _check_size_first(name: str, factory: Callable[..., Any]) -> Callable[..., Any]:
@@ -43,18 +43,21 @@ TOPOLOGIES.decorators.append(_check_size_first)
 
 
 class Topology:
-    """A graph with mixing weights, fixed or changing from round to round.
+    """A communication graph with mixing weights, fixed or changing from round to round.
 
-    Round k is a pure function of k (and of the seed in ``spec``, where there is one): rounds can
-    be asked for in any order, by anyone.
+    Round k depends only on k (and on the seed in ``spec``, if any), so any process can ask for
+    rounds
+    in any order.
 
     Args:
-        n: nodes; they are 0..n-1.
-        matrix: round -> W ``[n, n]``; a node averages x_i <- sum_j W[i, j] x_j, rows sum to 1.
-        graph: round -> its graph; None reads it off the matrix.
-        period: rounds after which everything repeats, 1 for a fixed graph, None for never.
-        directed: whether W may be asymmetric (its columns sum to 1 all the same).
-        names: what the nodes are called where they come from; None where these are 0..n-1.
+        n: The number of nodes, which are numbered 0 to n-1.
+        matrix: Returns the mixing matrix W ``[n, n]`` of a round. A node averages
+            x_i <- sum_j W[i, j] x_j, so rows sum to 1.
+        graph: Returns the networkx graph of a round. By default it is derived from the matrix.
+        period: The number of rounds after which the sequence repeats: 1 for a fixed graph, and None
+            if it never does.
+        directed: Whether W may be asymmetric. Its columns must still sum to 1.
+        names: The nodes' original names, or None if they were 0 to n-1.
     """
 
     spec: Spec | None = None
@@ -71,33 +74,39 @@ class Topology:
         directed: bool = False,
         names: Sequence[str] | None = None,
     ) -> None:
-        self.n, self.period, self.directed = n, period, directed
+        self.n = n
+        self.period = period
+        self.directed = directed
         self.names = None if names is None else tuple(names)
-        self._graph, self._made = graph, matrix
-        kept = min(period or 1, KEPT_ROUNDS)
+        self._graph = graph
+        self._made = matrix
+        kept = min(period or 1, MAX_CACHED_ROUNDS)
         self._matrix = lru_cache(maxsize=kept)(lambda k: finished(matrix(k)))
 
     def __getstate__(self) -> dict[str, Any]:
-        """All but the matrices that are kept."""
+        """Return the attributes to pickle, without the cache of matrices."""
         return {key: value for key, value in vars(self).items() if key != "_matrix"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        n, period, directed = state["n"], state["period"], state["directed"]
+        n = state["n"]
+        period = state["period"]
+        directed = state["directed"]
         Topology.__init__(self, n, state["_made"], period=period, directed=directed)
         vars(self).update(state)
 
     def matrix(self, k: int = 0) -> sparse.csr_array:
-        """W of round ``k``, ``[n, n]``, without stored zeros; its numbers are read-only."""
-        return self._matrix(self._place(k))
+        """Return the mixing matrix ``[n, n]`` of round ``k``. It is read-only and stores no zeros."""
+        return self._matrix(self._wrap_round(k))
 
     def graph(self, k: int = 0) -> nx.Graph:
-        """The graph of round ``k`` on 0..n-1, without loops; an edge j -> i where i hears j.
+        """Return the networkx graph of round ``k`` on the nodes 0 to n-1, without self-loops.
 
-        Where positions are known they are the node attribute ``pos``; where nodes have names and
-        no attribute ``label``, it is these.
+        An edge j -> i means that i receives from j. Known positions are in the node attribute
+        ``pos``, and
+        names in ``label``, unless the node had a label already.
         """
         if self._graph is not None:
-            return self._graph(self._place(k))
+            return self._graph(self._wrap_round(k))
         return graph_of(self.matrix(k), self.directed)
 
     def reorder(self, order: Sequence[int]) -> "Topology":
@@ -111,7 +120,9 @@ class Topology:
             old = self.graph(k)
             new = old.__class__()
             new.add_nodes_from((i, old.nodes[node]) for i, node in enumerate(order))
-            new.add_edges_from((number[u], number[v], facts) for u, v, facts in old.edges.data())
+            new.add_edges_from(
+                (number[u], number[v], attributes) for u, v, attributes in old.edges.data()
+            )
             return new
 
         reordered = Topology(
@@ -126,55 +137,64 @@ class Topology:
         return reordered
 
     def seated(self, hosts: Mapping[str, T]) -> list[T]:
-        """What each node has in ``hosts``: by name, whatever their order.
+        """Match nodes to hosts, and return the value of each node's host.
 
-        Where the nodes' names are numbers, or the hosts are counted (n0, n1, ...) and the nodes
-        have other names, it is by order.
+        They are matched by name, ignoring case. If the nodes have no names or numeric ones, or
+        the hosts
+        are numbered (n0, n1, ...) and the nodes have other names, they are matched in order.
+
+        Args:
+            hosts: A value for each host name.
 
         Raises:
-            ConfigError: the names of nodes and hosts are not the same.
+            ConfigError: The names of the nodes and of the hosts differ.
 
         >>> Topology(2, lambda k: None, names=["Oslo", "Bern"]).seated({"bern": 0, "oslo": 1})
         [1, 0]
         """
         stem = next(iter(hosts), "").removesuffix("0")
-        counted = [*hosts] == [f"{stem}{i}" for i in range(len(hosts))]
+        are_numbered = [*hosts] == [f"{stem}{i}" for i in range(len(hosts))]
         if self.names is not None and not is_legacy():
-            counted &= {name.casefold() for name in self.names}.isdisjoint(map(str.casefold, hosts))
-        if self.names is None or counted or wholes(self.names) is not None:
+            are_numbered &= {name.casefold() for name in self.names}.isdisjoint(
+                map(str.casefold, hosts)
+            )
+        if self.names is None or are_numbered or wholes(self.names) is not None:
             return list(hosts.values())
-        of = {normalize_name(host).casefold(): value for host, value in hosts.items()}
+        by_name = {normalize_name(host).casefold(): value for host, value in hosts.items()}
         nodes = [normalize_name(name).casefold() for name in self.names]
         for ours, theirs, text in (
-            (nodes, of, 'no host is called "{}", as a node of the graph is'),
-            (of, nodes, 'no node of the graph is called "{}", as a host is'),
+            (nodes, by_name, 'no host is called "{}", as a node of the graph is'),
+            (by_name, nodes, 'no node of the graph is called "{}", as a host is'),
         ):
             for name in ours:
                 if name not in theirs:
                     raise ConfigError(
-                        f"{text.format(name)}{nearest(name, theirs)}; hosts are nodes by name"
+                        f"{text.format(name)}{nearest(name, theirs)}; hosts and nodes are "
+                        "matched by name"
                     )
-        return [of[node] for node in nodes]
+        return [by_name[node] for node in nodes]
 
-    def _place(self, k: int) -> int:
+    def _wrap_round(self, k: int) -> int:
         return k % self.period if self.period else k
 
 
 def finished(matrix: sparse.csr_array) -> sparse.csr_array:
-    """A read-only copy in canonical form, without stored zeros; ``matrix`` itself if it is one."""
+    """Return ``matrix`` in canonical form, read-only and without stored zeros; copy if needed."""
     if not matrix.data.flags.writeable and matrix.has_canonical_format and matrix.data.all():
         return matrix
     matrix = sparse.csr_array(matrix, dtype=np.float64, copy=True)
     matrix.sum_duplicates()
     matrix.eliminate_zeros()
-    matrix.data.flags.writeable = False  # it is shared by all who ask
+    matrix.data.flags.writeable = False  # all callers share it
     return matrix
 
 
 def graph_of(matrix: sparse.csr_array, directed: bool) -> nx.Graph:
-    """The networkx graph with an edge j -> i, j not i, where ``matrix [n, n]`` is not zero."""
+    """Return the networkx graph with an edge j -> i for each nonzero off-diagonal matrix[i, j]."""
     graph = nx.empty_graph(matrix.shape[0], create_using=nx.DiGraph if directed else nx.Graph)
-    hears, heard = matrix.nonzero()
-    other = hears != heard
-    graph.add_edges_from(zip(heard[other].tolist(), hears[other].tolist(), strict=True))
+    receivers, senders = matrix.nonzero()
+    off_diagonal = receivers != senders
+    graph.add_edges_from(
+        zip(senders[off_diagonal].tolist(), receivers[off_diagonal].tolist(), strict=True)
+    )
     return graph

@@ -1,4 +1,4 @@
-"""Topologies from what users have: networkx graphs, matrices, lists and functions of these."""
+"""Conversion of networkx graphs, matrices, and lists or functions of these, to topologies."""
 
 import math
 from collections.abc import Callable, Hashable, Iterable, Sequence
@@ -92,13 +92,16 @@ the largest: 1; add edges, or pass allow_disconnected=True
 
 
 def from_matrix(matrix: NDArray | sparse.sparray, names: Sequence[str] | None = None) -> Topology:
-    """A fixed topology from a doubly stochastic W ``[n, n]``, symmetric or not, of ``names [n]``.
+    """Build a fixed topology from a doubly stochastic mixing matrix, symmetric or not.
 
-    Sums that miss 1 only by rounding, as in float32, are corrected. If the names are whole
-    numbers, the nodes are numbered in their ascending order.
+    Sums that miss 1 only by rounding, as in float32, are corrected.
+
+    Args:
+        matrix: W ``[n, n]``, dense or sparse.
+        names: The nodes' names. If all are integers, the nodes are numbered in ascending order.
 
     Raises:
-        ConfigError: W is not doubly stochastic; names the worst row.
+        ConfigError: W is not doubly stochastic. The message names the worst row.
     """
     if names is not None and len(set(names)) < len(names) and not input_rules.is_legacy():
         raise ConfigError(f"mixing matrix: a name occurs twice among {list_names(names)}")
@@ -140,7 +143,7 @@ def as_topology(given: object, workers: int | None = None) -> object:
     try:
         array = np.array(rows, float)
     except (TypeError, ValueError):  # rows of several lengths, or of text
-        raise ConfigError("topology: W [n, n] is n rows of n numbers") from None
+        raise ConfigError("topology: a mixing matrix must be n rows of n numbers") from None
     return _from_list(list(array), None, False) if array.ndim == 3 else from_matrix(array)
 
 
@@ -221,13 +224,15 @@ def _from_graph(
         raise ConfigError("the graph has no nodes")
     names = _name_nodes(nodes)
     number = {node: at for at, node in enumerate(nodes)}
-    loops = [(number[node], facts) for node, _, facts in nx.selfloop_edges(graph, data=True)]
-    single = graph if len(graph) == len(nodes) and _is_plain(graph) else _renumber(graph, number)
-    edges = Edges.of(single, names)
+    loops = [
+        (number[node], attributes) for node, _, attributes in nx.selfloop_edges(graph, data=True)
+    ]
+    simple = graph if len(graph) == len(nodes) and _is_plain(graph) else _renumber(graph, number)
+    edges = Edges.of(simple, names)
     edges.loops = [] if input_rules.is_legacy() else loops
-    own = None if _is_plain(single) else lambda k: single
-    build = partial(build_fixed, edges, graph=own, allow_disconnected=allow_disconnected)
-    if weights is None and any(facts.get("weight", 1) != 1 for _, facts in edges.loops):
+    get_graph = None if _is_plain(simple) else lambda k: simple
+    build = partial(build_fixed, edges, graph=get_graph, allow_disconnected=allow_disconnected)
+    if weights is None and any(attributes.get("weight", 1) != 1 for _, attributes in edges.loops):
         try:
             return build("attribute", names=names)
         except ConfigError as error:
@@ -266,29 +271,32 @@ def _order_matrix(matrix: Weights, workers: list[int], edges: Edges) -> Weights:
 
 def _renumber(graph: nx.Graph, number: dict[Hashable, int]) -> nx.Graph:
     """Return ``graph`` on 0..n-1, without loops and parallel edges."""
-    single: nx.Graph = nx.DiGraph() if graph.is_directed() else nx.Graph()
+    simple: nx.Graph = nx.DiGraph() if graph.is_directed() else nx.Graph()
     for node, at in number.items():
-        single.add_node(at, label=node)
-        single.nodes[at].update(graph.nodes.get(node, {}))
-    for u, v, facts in graph.edges(data=True):
-        i, j = number[u], number[v]
-        if i != j and single.has_edge(i, j):
-            one = single.edges[i, j]
-            for key in one.keys() | facts.keys():
-                if not np.array_equal(one.get(key), facts.get(key)):
+        simple.add_node(at, label=node)
+        simple.nodes[at].update(graph.nodes.get(node, {}))
+    for u, v, attributes in graph.edges(data=True):
+        i = number[u]
+        j = number[v]
+        if i != j and simple.has_edge(i, j):
+            one = simple.edges[i, j]
+            for key in one.keys() | attributes.keys():
+                if not np.array_equal(one.get(key), attributes.get(key)):
                     first = one[key] if isinstance(one.get(key), Parallel) else (one.get(key),)
-                    one[key] = Parallel((*first, facts.get(key)))
+                    one[key] = Parallel((*first, attributes.get(key)))
         elif i != j:
-            single.add_edge(i, j, **facts)
-    return single
+            simple.add_edge(i, j, **attributes)
+    return simple
 
 
 def _is_plain(graph: nx.Graph) -> bool:
     """Return whether the graph is its edges between 0..n-1, in this order, and nothing more."""
     return (
         not graph.is_multigraph()
-        and all(node == i and not facts for i, (node, facts) in enumerate(graph.nodes.items()))
-        and not any(facts for *_, facts in graph.edges(data=True))
+        and all(
+            node == i and not attributes for i, (node, attributes) in enumerate(graph.nodes.items())
+        )
+        and not any(attributes for *_, attributes in graph.edges(data=True))
         and not nx.number_of_selfloops(graph)
     )
 
@@ -303,7 +311,7 @@ def build_fixed(
     """Build the fixed topology of ``edges``; pass ``graph`` if it has attributes to keep."""
     matrix = finished(weigh(edges, weights, allow_disconnected=allow_disconnected))
     if graph is None and matrix.nnz - np.count_nonzero(matrix.diagonal()) < edges.hears.nnz:
-        graph = lambda k: edges.graph  # noqa: E731 - which has edges without weight
+        graph = lambda k: edges.graph  # noqa: E731 - the matrix lacks the edges of weight 0
     return Topology(edges.n, lambda k: matrix, graph=graph, directed=edges.directed, names=names)
 
 
@@ -396,13 +404,15 @@ class _Rounds:
     def __init__(
         self, function: Callable[[int], object], weights: Weights | None, workers: int | None
     ) -> None:
-        self._function, self._weights = function, weights
+        self._function = function
+        self._weights = weights
         first = [self._call(k) for k in range(WINDOW)]
         self._nodes = _collect_nodes(first)
         if workers is not None and all(node in range(workers) for node in self._nodes):
             self._nodes = list(range(workers))
         rounds = [_convert_round(one, k, self._nodes, weights) for k, one in enumerate(first)]
-        self.n, self.names = rounds[0].n, rounds[0].names
+        self.n = rounds[0].n
+        self.names = rounds[0].names
         self.directed = any(one.directed for one in rounds)
         for k, one in enumerate(rounds):
             matrix = self._check(one, k).matrix(k)
@@ -422,7 +432,7 @@ class _Rounds:
     def _call(self, k: int) -> object:
         try:
             return self._function(k)
-        except Exception as error:  # of the user's code
+        except Exception as error:  # user code may raise anything
             raise ConfigError(
                 f"topology: the function failed for round {k}: {type(error).__name__}: {error}"
             ) from error

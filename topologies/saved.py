@@ -69,9 +69,10 @@ def text(topology: Topology) -> str:
     return json.dumps(table) + "\n"
 
 
-def _describe_round(topology: Topology, k: int) -> dict[str, Any]:
-    graph, w = topology.graph(k), topology.matrix(k).tocoo()
-    table: dict[str, Any] = {
+def _describe_round(topology: Topology, k: int) -> dict[str, object]:
+    graph = topology.graph(k)
+    w = topology.matrix(k).tocoo()
+    table: dict[str, object] = {
         "w": list(zip(w.row.tolist(), w.col.tolist(), w.data.tolist(), strict=True)),
         "edges": [[int(i), int(j)] for i, j in graph.edges],
     }
@@ -109,10 +110,13 @@ class SavedTopology(Topology):
     """
 
     def __init__(self, path: Path, table: Mapping[str, Any]) -> None:
-        n, directed = int(table["n"]), bool(table["directed"])
+        n = int(table["n"])
+        directed = bool(table["directed"])
         check_limit("n", n, MAX_WORKERS, "nodes")
         rounds = [_read_round(one, n, directed) for one in (table, *table.get("later_rounds", ()))]
-        self._path, self._rounds, self.stored_rounds = path, rounds, len(rounds)
+        self._path = path
+        self._rounds = rounds
+        self.stored_rounds = len(rounds)
         period = table.get("period", 1)  # without code, a very long one is only known in part
         super().__init__(
             n,
@@ -138,7 +142,7 @@ class SavedTopology(Topology):
         try:
             topology: Topology = pickle.loads(path.read_bytes())
             same = digest(topology) == digest(self)
-        except Exception as error:  # of the user's code
+        except Exception as error:  # user code may raise anything
             why = f"{type(error).__name__}: {error}"
             raise ConfigError(f"{path}: cannot be loaded ({why}). {PASS_AGAIN}") from error
         if not same:
@@ -174,4 +178,4 @@ def saved(path: str) -> Topology:
     try:
         return SavedTopology(Path(path), json.loads(Path(path).read_text()))
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
-        raise ConfigError(f"{path}: is no graph that a run has left ({error})") from None
+        raise ConfigError(f"{path}: is not a topology that a run has stored ({error})") from None

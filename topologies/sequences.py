@@ -1,4 +1,4 @@
-"""Graphs that change from round to round: cyclic sequences, and random ones."""
+"""The built-in time-varying graphs: periodic sequences, and graphs redrawn in every round."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -42,7 +42,7 @@ Nodes = Sequence[int]
 Part = Annotated[Any, Holds(TOPOLOGIES)]  # a spec string, or whatever ``as_topology`` converts
 Pairs = list[tuple[int, int, float]]  # (i, j, w_ij = w_ji) of one round
 
-MOST_ROUNDS = 100_000  # that a file of timed edges has
+MAX_ROUNDS = 100_000  # in a file of timed edges
 
 
 @TOPOLOGIES.register("one-peer-exponential")
@@ -59,19 +59,22 @@ def one_peer_exponential(n: Count) -> Topology:
 
 @TOPOLOGIES.register("hyper-hypercube")
 def hyper_hypercube(n: Count, peers: Count = 1) -> Topology:
-    """Groups of f_1, then f_2, ... average; n = f_1 f_2 ..., f <= peers + 1 (Takezawa et al.)."""
-    factors = _factors(n, peers + 1)
+    """Hyper-hypercube: exact consensus if n is a product of factors of at most peers + 1.
+
+    Round l averages groups of f_l nodes, where n = f_1 f_2 ... (Takezawa et al., NeurIPS 2023).
+    """
+    factors = _factorize_fully(n, peers + 1)
     if factors is None:
         raise ConfigError(
-            f"{n} is no product of numbers up to {peers + 1}: take more peers, or base({n})"
+            f"{n} is not a product of numbers up to {peers + 1}: use more peers, or base({n})"
         )
-    return _exact(n, _hyper(range(n), factors))
+    return _cycle_rounds(n, _list_hypercube_rounds(range(n), factors))
 
 
 @TOPOLOGIES.register("simple-base")
 def simple_base(n: Count, peers: Count = 1) -> Topology:
     """Exact consensus of any n, at most ``peers`` neighbours a round: the Simple Base Graph."""
-    return _exact(n, _simple(range(n), peers + 1))
+    return _cycle_rounds(n, _list_simple_base_rounds(range(n), peers + 1))
 
 
 @TOPOLOGIES.register("base")
@@ -81,17 +84,17 @@ def base(n: Count, peers: Count = 1) -> Topology:
     At most 2 log_{k+1}(n) + 2 rounds, k = ``peers``.  Takezawa et al., Beyond Exponential Graph,
     NeurIPS 2023.
     """
-    most = peers + 1
-    simple = _simple(range(n), most)
-    factors, q = _split(n, most)
-    within = [_simple(range(at, at + q), most) for at in range(0, n, q)]
-    across = [_hyper(range(at, n, q), factors) for at in range(q)]
-    rounds = _together(within) + _together(across)
-    return _exact(n, rounds if len(rounds) < len(simple) else simple)
+    max_group = peers + 1
+    simple = _list_simple_base_rounds(range(n), max_group)
+    factors, q = _factorize(n, max_group)
+    within = [_list_simple_base_rounds(range(at, at + q), max_group) for at in range(0, n, q)]
+    across = [_list_hypercube_rounds(range(at, n, q), factors) for at in range(q)]
+    rounds = _merge_rounds(within) + _merge_rounds(across)
+    return _cycle_rounds(n, rounds if len(rounds) < len(simple) else simple)
 
 
-def _exact(n: int, rounds: list[Pairs]) -> Topology:
-    """The cyclic sequence of ``rounds``, each symmetric; a single node has one idle round."""
+def _cycle_rounds(n: int, rounds: list[Pairs]) -> Topology:
+    """Return the topology that cycles through ``rounds``. A single node has one idle round."""
 
     def matrix(k: int) -> sparse.csr_array:
         i, j, w = np.array(rounds[k] if rounds else []).reshape(-1, 3).T
@@ -100,68 +103,76 @@ def _exact(n: int, rounds: list[Pairs]) -> Topology:
     return Topology(n, matrix, period=max(1, len(rounds)))
 
 
-def _split(n: int, most: int) -> tuple[list[int], int]:
-    """n = f_1 f_2 ... q with f <= ``most``, ascending, taken greedily from the largest down."""
+def _factorize(n: int, max_group: int) -> tuple[list[int], int]:
+    """Factor n = f_1 f_2 ... q with each f <= ``most``, largest first; return the f ascending, q."""
     factors = []
-    for f in range(most, 1, -1):
+    for f in range(max_group, 1, -1):
         while n % f == 0:
             factors.append(f)
             n //= f
     return factors[::-1], n
 
 
-def _factors(n: int, most: int) -> list[int] | None:
-    factors, rest = _split(n, most)
+def _factorize_fully(n: int, max_group: int) -> list[int] | None:
+    factors, rest = _factorize(n, max_group)
     return factors if rest == 1 else None
 
 
-def _hyper(nodes: Nodes, factors: list[int]) -> list[Pairs]:
-    """Hyper-hypercube: round l averages groups of f_l nodes that lie f_1 ... f_{l-1} apart."""
-    rounds, stride = [], 1
+def _list_hypercube_rounds(nodes: Nodes, factors: list[int]) -> list[Pairs]:
+    """Return the rounds in which round l averages groups of f_l nodes, f_1 ... f_{l-1} apart."""
+    rounds = []
+    stride = 1
     for f in factors:
         block = stride * f
-        rounds.append(
-            [
-                (group[a], group[b], 1 / f)
-                for at in range(0, len(nodes), block)
-                for first in range(at, at + stride)
-                for group in [nodes[first : at + block : stride]]
-                for b in range(f)
-                for a in range(b)
-            ]
-        )
+        pairs = []
+        for at in range(0, len(nodes), block):
+            for first in range(at, at + stride):
+                group = nodes[first : at + block : stride]
+                pairs += [(group[a], group[b], 1 / f) for b in range(f) for a in range(b)]
+        rounds.append(pairs)
         stride = block
     return rounds
 
 
-def _simple(nodes: Nodes, most: int) -> list[Pairs]:
-    """The Simple Base Graph of ``nodes``; the paper's k + 1 is ``most``."""
+def _list_simple_base_rounds(nodes: Nodes, max_group: int) -> list[Pairs]:
+    """Return the rounds of the Simple Base Graph of ``nodes``; ``most`` is the paper's k + 1."""
     n = len(nodes)
-    factors, rest = _split(n, most)
+    factors, rest = _factorize(n, max_group)
     if rest == 1:
-        return _hyper(nodes, factors)
+        return _list_hypercube_rounds(nodes, factors)
     # n = sum_l a_l (k+1)^p_l: V_l consecutive, cut into a_l parts of (k+1)^p_l nodes.
     parts: list[list[Nodes]] = []
-    power, at = most ** int(math.log(n, most) + 1), 0
+    power = max_group ** int(math.log(n, max_group) + 1)
+    at = 0
     while at < n:
         digit = (n - at) // power
         if digit:
             parts.append([nodes[at + a * power : at + (a + 1) * power] for a in range(digit)])
-        at, power = at + digit * power, power // most
-    groups = [_nodes(cut) for cut in parts]
+        at = at + digit * power
+        power = power // max_group
+    groups = [_join_groups(cut) for cut in parts]
 
-    # Phase 1: every V_l comes to its own mean.
-    own = [_hyper(group, _factors(len(group), most) or []) for group in groups]
+    # Phase 1: each V_l reaches its own mean.
+    group_rounds = [
+        _list_hypercube_rounds(group, _factorize_fully(len(group), max_group) or [])
+        for group in groups
+    ]
     rounds = [
-        [edge for mine in own if mine for edge in mine[r % len(mine)]] for r in range(len(own[0]))
+        [edge for sequence in group_rounds if sequence for edge in sequence[r % len(sequence)]]
+        for r in range(len(group_rounds[0]))
     ]
 
-    # Phase 2, round r: all later nodes meet V_r, which then agrees within its parts again.
+    # Phase 2, round r: all later nodes exchange with V_r, whose parts then average again.
     inner = [
-        _together([_hyper(part, _factors(len(part), most) or []) for part in cut])
+        _merge_rounds(
+            [
+                _list_hypercube_rounds(part, _factorize_fully(len(part), max_group) or [])
+                for part in cut
+            ]
+        )
         if len(cut[0]) > 1
-        else mine
-        for cut, mine in zip(parts, own, strict=True)
+        else sequence
+        for cut, sequence in zip(parts, group_rounds, strict=True)
     ]
     last = len(parts) - 1
     for r in range(len(inner[0]) + 1):
@@ -169,24 +180,24 @@ def _simple(nodes: Nodes, most: int) -> list[Pairs]:
         if r < last:
             left = sum(map(len, groups[r:]))
             weight = len(groups[r]) / (len(parts[r]) * left)
-            later = _nodes(groups[r + 1 :])
+            later = _join_groups(groups[r + 1 :])
             # The t-th later node meets the t-th node of every part: each is used once.
             edges += [(i, part[t], weight) for t, i in enumerate(later) for part in parts[r]]
-        for at, mine in enumerate(inner):
-            begun = r - min(at + 1, last)
-            if 0 <= begun < len(mine):
-                edges += mine[begun]
+        for at, sequence in enumerate(inner):
+            step = r - min(at + 1, last)
+            if 0 <= step < len(sequence):
+                edges += sequence[step]
         rounds.append(edges)
     return rounds
 
 
-def _nodes(parts: Sequence[Nodes]) -> list[int]:
-    """All nodes of several groups, in order."""
+def _join_groups(parts: Sequence[Nodes]) -> list[int]:
+    """Concatenate groups of nodes."""
     return [node for part in parts for node in part]
 
 
-def _together(sequences: list[list[Pairs]]) -> list[Pairs]:
-    """Sequences of equal length on disjoint nodes, run side by side."""
+def _merge_rounds(sequences: list[list[Pairs]]) -> list[Pairs]:
+    """Merge sequences of equal length on disjoint nodes, round by round."""
     return [[edge for edges in step for edge in edges] for step in zip(*sequences, strict=True)]
 
 
@@ -198,7 +209,7 @@ def equidyn(
     directed: bool = False,
     seed: Seed = 0,
 ) -> Topology:
-    """One peer a round, at a random distance; a gap that does not depend on n.
+    """EquiDyn: one peer per round at a random distance, with a spectral gap independent of n.
 
     Each round draws a from 1..n-1, or from a list of ``shifts`` of them drawn once.  Directed:
     W = (1-eta) I + eta [I/n + (1 - 1/n) S_a]; undirected: a matching of i with i + a, made
@@ -206,13 +217,14 @@ def equidyn(
     al., NeurIPS 2022.
     """
     if n == 1:
-        return _exact(1, [])
+        return _cycle_rounds(1, [])
     known = drawn_shifts(n, shifts, "equidyn shifts", seed) if shifts else range(1, n)
     rest = sparse.eye_array(n) * (1 - eta + eta / n)
 
     def matrix(k: int) -> sparse.csr_array:
-        g = rng(seed, "equidyn", index=k)
-        a, start = int(g.choice(known)), int(g.integers(n))
+        generator = rng(seed, "equidyn", index=k)
+        a = int(generator.choice(known))
+        start = int(generator.integers(n))
         peer = cyclic(n, a) if directed else matched(n, a, start)
         return rest + eta * (1 - 1 / n) * peer
 
@@ -220,7 +232,7 @@ def equidyn(
 
 
 def matched(n: int, a: int, start: int) -> sparse.csr_array:
-    """Permutation ``[n, n]`` that swaps i and i + a, greedily from ``start`` on; else 1."""
+    """Return the permutation ``[n, n]`` that pairs i with i + a, greedily from node ``start``."""
     peer = np.arange(n)
     for i in range(start, start + n):
         i, j = i % n, (i + a) % n
@@ -231,7 +243,7 @@ def matched(n: int, a: int, start: int) -> sparse.csr_array:
 
 @TOPOLOGIES.register("matching")
 def matching(n: Count, seed: Seed = 0) -> Topology:
-    """Random pairs average, everyone in one pair (of odd n, one node rests)."""
+    """A new random matching in each round, whose pairs average. If n is odd, one node rests."""
 
     def matrix(k: int) -> sparse.csr_array:
         order = rng(seed, "matching", index=k).permutation(n)[: n - n % 2]
@@ -253,96 +265,107 @@ def random_edge(n: Count, seed: Seed = 0) -> Topology:
 
 @TOPOLOGIES.register("dropout")
 def dropout(of: Part, p: Probability = 0.1, recompute: bool = False, seed: Seed = 0) -> Topology:
-    """Every edge of another topology fails with probability p, each round anew.
+    """Another topology whose edges each fail with probability p, independently in each round.
 
-    A failed edge's weight goes back to the diagonal of both its ends, or Metropolis-Hastings
-    weights are computed for the edges that are left.
+    A failed edge's weight is added to the self-weights of both its ends. With ``recompute``, the
+    remaining edges get Metropolis-Hastings weights instead.
     """
-    whole = _undirected(of, seed, "dropout")
+    source = _build_undirected(of, seed, "dropout")
 
     def matrix(k: int) -> sparse.csr_array:
-        edges = sparse.triu(whole.matrix(k), k=1, format="coo")
+        edges = sparse.triu(source.matrix(k), k=1, format="coo")
         kept = rng(seed, "dropout", index=k).random(edges.nnz) >= p
-        i, j = edges.row[kept], edges.col[kept]
+        i = edges.row[kept]
+        j = edges.col[kept]
         if recompute:
-            return metropolis_pairs(whole.n, i, j)
-        return pairwise(whole.n, i, j, edges.data[kept])
+            return metropolis_pairs(source.n, i, j)
+        return pairwise(source.n, i, j, edges.data[kept])
 
-    return Topology(whole.n, matrix, period=None, names=whole.names)
+    return Topology(source.n, matrix, period=None, names=source.names)
 
 
 @TOPOLOGIES.register("permuted")
 def permuted(of: Part, seed: Seed = 0) -> Topology:
-    """Another topology whose nodes change places, each round anew."""
-    whole = _made(of, seed)
+    """Another topology whose nodes are randomly permuted in each round."""
+    source = _build_topology(of, seed)
 
     def matrix(k: int) -> sparse.csr_array:
-        w, place = whole.matrix(k).tocoo(), rng(seed, "permuted", index=k).permutation(whole.n)
+        w = source.matrix(k).tocoo()
+        place = rng(seed, "permuted", index=k).permutation(source.n)
         return sparse.csr_array((w.data, (place[w.row], place[w.col])), shape=w.shape)
 
-    return Topology(whole.n, matrix, period=None, directed=whole.directed, names=whole.names)
+    return Topology(source.n, matrix, period=None, directed=source.directed, names=source.names)
 
 
 @TOPOLOGIES.register("mobile")
 def mobile(n: Count, radius: Positive = 0.4, leg: Count = 20, seed: Seed = 0) -> Topology:
-    """Nodes walk between random places of the unit square and hear who is within ``radius``.
+    """Nodes move between random points of the unit square, and connect within ``radius``.
 
-    Random waypoint: each node goes straight to its next place, in ``leg`` rounds.  Legs of equal
-    length in time, not of equal speed, so that round k needs no walk through the rounds before.
-    Metropolis-Hastings weights; who is alone keeps its vector.
+    In this random waypoint model, each node moves straight to its next point in ``leg`` rounds.
+    Legs
+    have equal duration rather than equal speed, so that round k can be computed without the rounds
+    before it. The weights are Metropolis-Hastings; an isolated node keeps its vector.
     """
 
-    def places(k: int) -> NDArray:
-        clock = k + rng(seed, "mobile start").integers(leg, size=n)  # not all turn at once
+    def find_positions(k: int) -> NDArray:
+        clock = k + rng(seed, "mobile start").integers(leg, size=n)  # stagger the turns
         number, done = np.divmod(clock, leg)
         first = k // leg
-        way = np.array(
+        waypoints = np.array(
             [rng(seed, "mobile", index=first + ahead).random((n, 2)) for ahead in (0, 1, 2)]
         )
-        at, node = number - first, np.arange(n)
-        return way[at, node] + (way[at + 1, node] - way[at, node]) * (done / leg)[:, None]
+        at = number - first
+        node = np.arange(n)
+        return (
+            waypoints[at, node]
+            + (waypoints[at + 1, node] - waypoints[at, node]) * (done / leg)[:, None]
+        )
 
-    def near(k: int) -> NDArray:
+    def find_edges(k: int) -> NDArray:
         from scipy.spatial import cKDTree  # slow to load
 
-        return cKDTree(places(k)).query_pairs(radius, output_type="ndarray").reshape(-1, 2)
+        return cKDTree(find_positions(k)).query_pairs(radius, output_type="ndarray").reshape(-1, 2)
 
     def graph(k: int) -> nx.Graph:
         drawn = nx.Graph()
-        drawn.add_nodes_from((i, {"pos": tuple(at)}) for i, at in enumerate(places(k).tolist()))
-        drawn.add_edges_from(near(k).tolist())
+        drawn.add_nodes_from(
+            (i, {"pos": tuple(at)}) for i, at in enumerate(find_positions(k).tolist())
+        )
+        drawn.add_edges_from(find_edges(k).tolist())
         return drawn
 
-    return Topology(n, lambda k: metropolis_pairs(n, *near(k).T), graph=graph, period=None)
+    return Topology(n, lambda k: metropolis_pairs(n, *find_edges(k).T), graph=graph, period=None)
 
 
 @TOPOLOGIES.register("b-connected")
 def b_connected(of: Part, parts: Count = 2, seed: Seed = 0) -> Topology:
-    """The edges of a fixed graph in random ``parts``, one a round: any B rounds are connected.
+    """A fixed graph's edges in random ``parts``, one per round: any B = parts rounds connect.
 
-    Metropolis-Hastings weights of the round's edges.
+    Each round's edges get Metropolis-Hastings weights.
     """
-    whole = _undirected(of, seed, "b-connected")
-    if whole.period != 1:
-        raise ConfigError("b-connected takes the edges of a fixed graph, not of a sequence")
-    i, j = sparse.triu(whole.matrix(), k=1).nonzero()
+    source = _build_undirected(of, seed, "b-connected")
+    if source.period != 1:
+        raise ConfigError("b-connected needs a fixed graph, not a time-varying one")
+    i, j = sparse.triu(source.matrix(), k=1).nonzero()
     cut = np.array_split(rng(seed, "b-connected").permutation(len(i)), parts)
     return Topology(
-        whole.n,
-        lambda k: metropolis_pairs(whole.n, i[cut[k]], j[cut[k]]),
+        source.n,
+        lambda k: metropolis_pairs(source.n, i[cut[k]], j[cut[k]]),
         period=parts,
-        names=whole.names,
+        names=source.names,
     )
 
 
 @TOPOLOGIES.register("cycle")
 def cycle(of: list[Part], seed: Seed = 0) -> Topology:
-    """Several topologies in turn; each goes on, on its next turn, with its own next round."""
-    turns = [one if isinstance(one, nx.Graph) else _made(one, seed) for one in of]
+    """Several topologies in turn. A time-varying one advances by one round on each of its turns."""
+    turns = [one if isinstance(one, nx.Graph) else _build_topology(one, seed) for one in of]
     return alternate(convert_rounds(turns))
 
 
-TIMED = "a line is round,i,j, or what a header says: time, source, target in any order"
+TIMED_FORMAT = (
+    "a line is round,i,j, or a header names the columns time, source and target in any order"
+)
 
 
 @TOPOLOGIES.register("timed")
@@ -352,38 +375,39 @@ def timed(file: File, n: Count | None = None, allow_disconnected: bool = False) 
     Metropolis-Hastings weights of the round's edges.  A header may name the columns, in any order:
     time, source, target.  Nodes are those in the file, or with ``n`` the numbers 0..n-1.
     """
-    edges, names = _timed_edges(file, n)
+    edges, names = _read_timed_edges(file, n)
     size = n or len(names)
-    called = None if n or names == [str(i) for i in range(size)] else names
+    node_names = None if n or names == [str(i) for i in range(size)] else names
     if not allow_disconnected:
-        check_connected(Edges(size, *edges[:, 1:].T, names=called))
+        check_connected(Edges(size, *edges[:, 1:].T, names=node_names))
 
     def matrix(k: int) -> sparse.csr_array:
         return metropolis_pairs(size, *edges[edges[:, 0] == k, 1:].T)
 
-    return Topology(size, matrix, period=int(edges[-1, 0]) + 1, names=called)
+    return Topology(size, matrix, period=int(edges[-1, 0]) + 1, names=node_names)
 
 
-def _timed_edges(file: str, n: int | None) -> tuple[NDArray, list[str]]:
-    """(round, i, j) of each edge, ``[m, 3]``, and the names of the file's nodes."""
+def _read_timed_edges(file: str, n: int | None) -> tuple[NDArray, list[str]]:
+    """Return ``(round, i, j)`` of each edge as an array ``[m, 3]``, and the nodes' names."""
     table = read_table(file, roles=COLUMNS)
     words, below = table.titles(COLUMNS)
     if not below.rows:
-        raise ConfigError(f"{file}: has no edges; {TIMED}")
-    table = table.named(COLUMNS, TIMED, ("time", "source", "target"))
+        raise ConfigError(f"{file}: has no edges; {TIMED_FORMAT}")
+    table = table.named(COLUMNS, TIMED_FORMAT, ("time", "source", "target"))
     if {*table.header} - {""} != {"time", "source", "target"}:
-        raise ConfigError(f"{file}: has the columns {', '.join(table.header)}; {TIMED}")
+        raise ConfigError(f"{file}: has the columns {', '.join(table.header)}; {TIMED_FORMAT}")
     names, src, dst = ends(table)
     numbers = wholes(names) or [-1] * len(names)
     rows = []
     for at, (word, *edge) in enumerate(zip(table.column("time"), src, dst, strict=True)):
-        t, (i, j) = whole(word), edge if n is None else [numbers[node] for node in edge]
+        t = whole(word)
+        (i, j) = edge if n is None else [numbers[node] for node in edge]
         if t is None or t < 0 or i == j or (n is not None and not 0 <= min(i, j) <= max(i, j) < n):
             among = "" if n is None else f" among nodes 0..{n - 1}"
-            raise ConfigError(f"{table.at(at)} is no round,i,j{among}")
-        if t >= MOST_ROUNDS:
+            raise ConfigError(f"{table.at(at)} is not round,i,j{among}")
+        if t >= MAX_ROUNDS:
             raise ConfigError(
-                f"{table.at(at)}: round {t} is beyond {MOST_ROUNDS:,}; number rounds from 0"
+                f"{table.at(at)}: round {t} is beyond {MAX_ROUNDS:,}; number rounds from 0"
             )
         rows.append((t, min(i, j), max(i, j)))
     last = wholes(table.column("target"))
@@ -395,8 +419,8 @@ def _timed_edges(file: str, n: int | None) -> tuple[NDArray, list[str]]:
     return np.array(sorted(set(rows))), names
 
 
-def _made(of: object, seed: int) -> Topology:
-    """A topology, from its text if need be; ``seed`` where the text has none."""
+def _build_topology(of: object, seed: int) -> Topology:
+    """Build a topology from a spec or a graph; ``seed`` applies unless the spec sets one."""
     given = as_topology(of)
     if isinstance(given, str):
         given = TOPOLOGIES.parse(given, seed=seed)
@@ -407,10 +431,10 @@ def _made(of: object, seed: int) -> Topology:
     return given
 
 
-def _undirected(of: object, seed: int, name: str) -> Topology:
-    whole = _made(of, seed)
-    if whole.directed:
+def _build_undirected(of: object, seed: int, name: str) -> Topology:
+    topology = _build_topology(of, seed)
+    if topology.directed:
         raise ConfigError(
             f"{name} needs an undirected topology: without an edge back, columns would not sum to 1"
         )
-    return whole
+    return topology

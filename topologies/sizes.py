@@ -15,8 +15,15 @@ NODE_BYTES = 24
 ARRAY_EDGE_BYTES = 100
 OBJECT_EDGE_BYTES = 250
 BUILT_FROM_OBJECTS = {
-    *("erdos-renyi", "watts-strogatz", "barbell", "margulis", "paley", "geometric"),
-    *("base", "simple-base", "hyper-hypercube"),
+    "erdos-renyi",
+    "watts-strogatz",
+    "barbell",
+    "margulis",
+    "paley",
+    "geometric",
+    "base",
+    "simple-base",
+    "hyper-hypercube",
 }
 
 

@@ -1,6 +1,6 @@
-"""Mixing weights: from a graph to a doubly stochastic W, and the check of one that is given.
+"""Rules that turn a graph into a doubly stochastic mixing matrix W, and checks of a given W.
 
-W[i, j] is the weight with which node i takes node j's vector: x_i <- sum_j W[i, j] x_j.
+W[i, j] is the weight that node i gives to node j's vector: x_i <- sum_j W[i, j] x_j.
 """
 
 import math
@@ -40,9 +40,9 @@ WEIGHTS = Registry("weights")
 TOLERANCE = 1e-9  # of sums of rows and columns, and of symmetry
 ROUNDING = 1e-5  # by which sums may miss 1 because weights are float32, or printed to six digits
 MAX_SCALINGS = 10_000  # Sinkhorn iterations that remove such an error
-NAMED = 5  # members of a component that an error names
+MAX_LISTED = 5  # components, and nodes of each, that an error message lists
 
-Weights: TypeAlias = str | np.ndarray | sparse.sparray  # a rule's text, or a matrix
+Weights: TypeAlias = str | np.ndarray | sparse.sparray  # the spec string of a rule, or a matrix
 
 
 class Parallel(tuple):
@@ -50,14 +50,15 @@ class Parallel(tuple):
 
 
 class Edges:
-    """A graph on nodes 0..n-1 as arrays, without loops, each edge once.
+    """A graph on the nodes 0 to n-1 as a sparse adjacency matrix, without loops or duplicates.
 
     Args:
-        n: nodes.
-        src, dst: ``[m]``, the edges src -> dst, or {src, dst}.
-        directed: whether they go one way.
-        graph: the same as a networkx graph, where there is one.
-        names: ``[n]``, what errors call the nodes.
+        n: The number of nodes.
+        src: The source of each edge, ``[m]``.
+        dst: The target of each edge, ``[m]``.
+        directed: If false, each edge also counts in the other direction.
+        graph: The same graph in networkx, if there is one already.
+        names: The nodes' names, for error messages.
     """
 
     def __init__(
@@ -70,23 +71,27 @@ class Edges:
         graph: nx.Graph | None = None,
         names: Sequence[str] | None = None,
     ) -> None:
-        self.n, self.directed, self._graph = n, directed, graph
+        self.n = n
+        self.directed = directed
+        self._graph = graph
         self.names: Sequence[object] = range(n) if names is None else names
-        src, dst = np.ravel(src).astype(np.int32), np.ravel(dst).astype(np.int32)  # as scipy's own
+        # 32-bit indices, as SciPy uses.
+        src = np.ravel(src).astype(np.int32)
+        dst = np.ravel(dst).astype(np.int32)
         if not directed:
             src, dst = np.concatenate([src, dst]), np.concatenate([dst, src])
         other = src != dst
         place = dst[other], src[other]
         hears = sparse.coo_array((np.ones(len(place[0])), place), shape=(n, n)).tocsr()
-        hears.data[:] = 1  # parallel edges are not two
+        hears.data[:] = 1  # parallel edges count once
         self.hears = hears
-        """``[n, n]``: 1 at (i, j) where i hears j."""
+        """The adjacency matrix ``[n, n]``: 1 at (i, j) if node i receives from node j."""
         self.loops: list[tuple[int, dict[str, Any]]] = []
         """The node and the attributes of each self-loop that the graph was given with."""
 
     @staticmethod
     def of(graph: nx.Graph, names: Sequence[str] | None = None) -> "Edges":
-        """The edges of a networkx graph on 0..n-1."""
+        """Convert a networkx graph whose nodes are 0 to n-1."""
         src, dst = np.array(list(graph.edges()), int).reshape(-1, 2).T
         return Edges(len(graph), src, dst, directed=graph.is_directed(), graph=graph, names=names)
 
@@ -96,7 +101,7 @@ class Edges:
         return graph_of(self.hears, self.directed) if self._graph is None else self._graph
 
     def pieces(self) -> tuple[int, NDArray]:
-        """How many (strongly) connected components there are, and each node's, ``[n]``."""
+        """Return the number of (strongly) connected components, and each node's component."""
         return sparse.csgraph.connected_components(self.hears, self.directed, "strong")
 
 
@@ -106,16 +111,17 @@ Rule = Callable[[Edges], sparse.csr_array]
 def weigh(
     graph: nx.Graph | Edges, weights: Weights = "metropolis", *, allow_disconnected: bool = False
 ) -> sparse.csr_array:
-    """W ``[n, n]`` for ``graph`` on nodes 0..n-1.
+    """Return the mixing matrix W ``[n, n]`` of a graph whose nodes are 0 to n-1.
 
     Args:
-        graph: undirected or directed.
-        weights: the text of a rule, as ``"lazy(best-constant)"``, or W itself.
-        allow_disconnected: else a graph in several pieces is an error.
+        graph: An undirected or directed graph.
+        weights: The spec string of a rule, such as ``"lazy(best-constant)"``, or W itself.
+        allow_disconnected: Accept a graph in several components.
 
     Raises:
-        ConfigError: pieces, an unknown rule, a rule that does not suit the graph, a W that is
-            not doubly stochastic or has weight where there is no edge.
+        ConfigError: The graph is disconnected, the rule is unknown or does not suit it, or the
+            given
+            W is not doubly stochastic or has weight where there is no edge.
     """
     edges = graph if isinstance(graph, Edges) else Edges.of(graph)
     if not allow_disconnected:
@@ -155,25 +161,23 @@ def remove_rounding(matrix: Any) -> Any:
 
 
 def check_connected(edges: Edges) -> None:
-    """Refuse a graph in several pieces.
-
-    Raises:
-        ConfigError: names their sizes and a few members of the smaller ones.
-    """
-    count, of = edges.pieces()
+    """Raise ConfigError, with the components' sizes and some nodes, if a graph is disconnected."""
+    count, labels = edges.pieces()
     if count == 1:
         return
-    pieces = sorted((np.flatnonzero(of == k).tolist() for k in range(count)), key=len, reverse=True)
-    sizes = ", ".join(str(len(piece)) for piece in pieces[:NAMED])
-    apart = "; ".join(
-        ", ".join(str(edges.names[i]) for i in piece[:NAMED])
-        + (", ..." if len(piece) > NAMED else "")
-        for piece in pieces[1 : 1 + NAMED]
+    components = sorted(
+        (np.flatnonzero(labels == k).tolist() for k in range(count)), key=len, reverse=True
     )
-    rest = ", ..." if len(pieces) > NAMED else ""
+    sizes = ", ".join(str(len(component)) for component in components[:MAX_LISTED])
+    cut_off = "; ".join(
+        ", ".join(str(edges.names[i]) for i in component[:MAX_LISTED])
+        + (", ..." if len(component) > MAX_LISTED else "")
+        for component in components[1 : 1 + MAX_LISTED]
+    )
+    rest = ", ..." if len(components) > MAX_LISTED else ""
     raise ConfigError(
-        f"the graph is in {len(pieces)} components, of {sizes}{rest} nodes; cut off from the "
-        f"largest: {apart}; add edges, or pass allow_disconnected=True"
+        f"the graph is in {len(components)} components, of {sizes}{rest} nodes; cut off from the "
+        f"largest: {cut_off}; add edges, or pass allow_disconnected=True"
     )
 
 
@@ -184,79 +188,78 @@ def check(
     graph: nx.Graph | Edges | None = None,
     names: Sequence[object] | None = None,
 ) -> None:
-    """Refuse a matrix that is not doubly stochastic.
+    """Check that a matrix is doubly stochastic.
 
     Args:
-        matrix: W ``[n, n]``.
-        symmetric: whether it must equal its transpose.
-        graph: where given, weight is allowed on its edges and the diagonal only.
-        names: ``[n]``, what errors call the nodes; the graph's, or numbers.
+        matrix: W ``[n, n]``, dense or sparse.
+        symmetric: Also require that it equals its transpose.
+        graph: If given, only its edges and the diagonal may have weight.
+        names: The nodes' names for error messages; by default the graph's, or numbers.
 
     Raises:
-        ConfigError: a sentence with the worst row (or column) and its sum.
+        ConfigError: It is not. The message names the worst row or column and its sum.
 
     >>> check([[0.5, 0.5], [0.5, 0.5]], symmetric=True)
-    >>> check([[0.5, 0.5], [0.1, 0.8]])
+    >>> check([[0.5, 0.5], [0.1, 0.8]])  # doctest: +ELLIPSIS
     Traceback (most recent call last):
     ...
-    offbeat.ConfigError: mixing matrix: row 1 sums to 0.9; every row and every \
-column must sum to 1
+    offbeat.ConfigError: mixing matrix: row 1 sums to 0.9; every row and every column ...
     """
     w: Any = matrix if sparse.issparse(matrix) else np.asarray(matrix)
     if not np.can_cast(w.dtype, np.float64, "same_kind"):
-        raise ConfigError(f"mixing matrix: it must be of numbers, not of {w.dtype}")
+        raise ConfigError(f"mixing matrix: its entries must be real numbers, not {w.dtype}")
     w = (remove_rounding(w) if w.dtype == np.float32 else w).astype(np.float64)
     if w.ndim != 2 or w.shape[0] != w.shape[1] or not w.shape[0]:
         raise ConfigError(f"mixing matrix: it must be n x n, not {list(w.shape)}")
     edges = Edges.of(graph) if isinstance(graph, nx.Graph) else graph
     if edges is not None and edges.n != w.shape[0]:
         raise ConfigError(f"mixing matrix: {list(w.shape)} for {edges.n} nodes")
-    called = names or (range(w.shape[0]) if edges is None else edges.names)
+    labels = names or (range(w.shape[0]) if edges is None else edges.names)
     w = sparse.csr_array(w)
     sums = {"row": w.sum(axis=1), "column": w.sum(axis=0)}
 
-    def refuse(wrong: sparse.sparray, sentence: Callable[[int, int], str]) -> None:
-        """Name the largest entry of ``wrong``, if it has one."""
+    def refuse(wrong: sparse.sparray, describe: Callable[[int, int], str]) -> None:
+        """Raise an error about the largest positive entry of ``wrong``, if there is one."""
         entries = sparse.coo_array(wrong)
         if entries.nnz and entries.data.max() > 0:
             i, j = (int(place[entries.data.argmax()]) for place in entries.coords)
             raise ConfigError(
-                f"mixing matrix: row {called[i]} has the weight {w[i, j]:.6g} for node "
-                f"{called[j]}, {sentence(i, j)} (the row sums to {sums['row'][i]:.6g})"
+                f"mixing matrix: row {labels[i]} has the weight {w[i, j]:.6g} for node "
+                f"{labels[j]}, {describe(i, j)} (the row sums to {sums['row'][i]:.6g})"
             )
 
     bad = w.copy()
     bad.data = (~np.isfinite(w.data)).astype(float)
-    refuse(bad, lambda i, j: "which is no number")
+    refuse(bad, lambda i, j: "which is not a finite number")
     refuse(-w, lambda i, j: "which is negative")
-    for name, of in sums.items():
-        worst = int(np.abs(of - 1).argmax())
-        if abs(of[worst] - 1) > TOLERANCE:
+    for name, totals in sums.items():
+        worst = int(np.abs(totals - 1).argmax())
+        if abs(totals[worst] - 1) > TOLERANCE:
             raise ConfigError(
-                f"mixing matrix: {name} {called[worst]} sums to {of[worst]:.10g}; every row and "
+                f"mixing matrix: {name} {labels[worst]} sums to {totals[worst]:.10g}; every row and "
                 "every column must sum to 1"
             )
-    if symmetric and abs(apart := w - w.T).max() > TOLERANCE:
-        refuse(apart, lambda i, j: f"which has {w[j, i]:.6g} for it; here W must be symmetric")
+    if symmetric and abs(asymmetry := w - w.T).max() > TOLERANCE:
+        refuse(asymmetry, lambda i, j: f"which has {w[j, i]:.6g} for it; here W must be symmetric")
     if edges is not None:
         allowed = edges.hears + sparse.eye_array(edges.n)
         refuse(w - w * allowed, lambda i, j: "with which it shares no edge")
 
 
 def with_diagonal(off: sparse.sparray) -> sparse.csr_array:
-    """``off [n, n]`` with the diagonal that makes rows sum to 1."""
+    """Return the off-diagonal weights ``off [n, n]`` plus the diagonal that makes rows sum to 1."""
     return sparse.csr_array(off + sparse.diags_array(1 - np.asarray(off.sum(axis=1)).ravel()))
 
 
 def pairwise(n: int, i: NDArray, j: NDArray, w: ArrayLike) -> sparse.csr_array:
-    """Symmetric W ``[n, n]`` with the weights ``w [m]`` on the edges {``i [m]``, ``j [m]``}."""
+    """Return the symmetric W ``[n, n]`` that has the weight ``w[e]`` on each edge {i[e], j[e]}."""
     w = np.broadcast_to(np.asarray(w, float), np.shape(i))
     both = np.concatenate([i, j]), np.concatenate([j, i])
     return with_diagonal(sparse.coo_array((np.concatenate([w, w]), both), shape=(n, n)))
 
 
 def metropolis_pairs(n: int, i: NDArray, j: NDArray) -> sparse.csr_array:
-    """Metropolis-Hastings weights of the edges {``i [m]``, ``j [m]``} of n nodes."""
+    """Return W ``[n, n]`` with Metropolis-Hastings weights on the edges {i[e], j[e]}."""
     degree = np.bincount(np.concatenate([i, j]), minlength=n)
     return pairwise(n, i, j, 1 / (1 + np.maximum(degree[i], degree[j])))
 
@@ -266,7 +269,7 @@ def metropolis() -> Rule:
     """Metropolis-Hastings: 1/(1 + the larger degree); suits every undirected graph."""
 
     def rule(edges: Edges) -> sparse.csr_array:
-        i, j = sparse.triu(_undirected(edges, "metropolis"), k=1).nonzero()
+        i, j = sparse.triu(_get_undirected_adjacency(edges, "metropolis"), k=1).nonzero()
         return metropolis_pairs(edges.n, i, j)
 
     return rule
@@ -277,7 +280,7 @@ def max_degree() -> Rule:
     """1/(1 + the largest degree of all) on every edge."""
 
     def rule(edges: Edges) -> sparse.csr_array:
-        a = _undirected(edges, "max-degree")
+        a = _get_undirected_adjacency(edges, "max-degree")
         return with_diagonal(a / (1 + a.sum(axis=1).max()))
 
     return rule
@@ -285,14 +288,14 @@ def max_degree() -> Rule:
 
 @WEIGHTS.register("best-constant")
 def best_constant() -> Rule:
-    """The equal weight of all edges with the largest gap; a hub's own weight may be negative.
+    """The constant edge weight that maximises the gap; a hub's self-weight may be negative.
 
     W = I - 2/(mu_2 + mu_n) L, mu the eigenvalues of the Laplacian L (Xiao and Boyd, Systems &
     Control Letters 2004).
     """
 
     def rule(edges: Edges) -> sparse.csr_array:
-        a = _undirected(edges, "best-constant")
+        a = _get_undirected_adjacency(edges, "best-constant")
         if a.nnz == 0:
             return with_diagonal(a)
         low, high = laplacian_ends(sparse.diags_array(a.sum(axis=1)) - a)
@@ -307,30 +310,32 @@ def uniform() -> Rule:
 
     def rule(edges: Edges) -> sparse.csr_array:
         a = edges.hears
-        hears, heard = a.sum(axis=1), a.sum(axis=0)
-        if (ends := (min(hears.min(), heard.min()), max(hears.max(), heard.max())))[0] != ends[1]:
+        degrees = np.concatenate([a.sum(axis=1), a.sum(axis=0)])  # in and out
+        low = degrees.min()
+        high = degrees.max()
+        if low != high:
             raise ConfigError(
-                f"uniform weights are doubly stochastic only where all degrees are equal, and "
-                f"here they go from {ends[0]:.0f} to {ends[1]:.0f}; take metropolis"
+                f"uniform weights are doubly stochastic only if all degrees are equal, and "
+                f"here they go from {low:.0f} to {high:.0f}; use metropolis"
             )
-        return with_diagonal(a / (1 + ends[0]))
+        return with_diagonal(a / (1 + low))
 
     return rule
 
 
 @WEIGHTS.register("attribute")
 def attribute(name: str = "weight") -> Rule:
-    """The edges' attribute of this name; a node without a self-loop keeps what is missing to 1."""
+    """Weights from an edge attribute; a node without a self-loop keeps the remainder to 1."""
 
     def rule(edges: Edges) -> sparse.csr_array:
         graph = edges.graph
         for i, j, value in graph.edges(data=name):
             edge = f"weights: edge {edges.names[i]}, {edges.names[j]} has"
             if isinstance(value, Parallel):
-                names = " and ".join(map(str, value[:NAMED]))
-                raise ConfigError(f'{edge} {names} as its "{name}"; give one weight an edge')
+                names = " and ".join(map(str, value[:MAX_LISTED]))
+                raise ConfigError(f'{edge} {names} as its "{name}"; use one weight per edge')
             if not _is_number(value):
-                raise ConfigError(f'{edge} {value!r} as its "{name}", which is no number')
+                raise ConfigError(f'{edge} {value!r} as its "{name}", which is not a number')
         nodes = range(edges.n)
         given = nx.to_scipy_sparse_array(graph, nodelist=nodes, weight=name, dtype=float)
         matrix = with_diagonal(sparse.csr_array(given.T))
@@ -354,12 +359,12 @@ def _clip_diagonal(matrix: sparse.csr_array) -> sparse.csr_array:
 
 def _check_loops(edges: Edges, name: str, diagonal: NDArray) -> None:
     """Refuse self-loop weights other than ``diagonal``, with which the rows sum to 1."""
-    for node, facts in edges.loops:
-        if name not in facts:
+    for node, attributes in edges.loops:
+        if name not in attributes:
             continue
         loop = f"weights: the self-loop of node {edges.names[node]} has"
-        if not _is_number(weight := facts[name]):
-            raise ConfigError(f'{loop} {weight!r} as its "{name}", which is no number')
+        if not _is_number(weight := attributes[name]):
+            raise ConfigError(f'{loop} {weight!r} as its "{name}", which is not a number')
         if abs(weight - diagonal[node]) > ROUNDING:
             raise ConfigError(
                 f"{loop} the weight {weight:.6g}, so its row sums to "
@@ -375,7 +380,7 @@ def lazy(of: str = "metropolis") -> Rule:
     return lambda edges: sparse.csr_array((sparse.eye_array(edges.n) + inner(edges)) / 2)
 
 
-def _undirected(edges: Edges, rule: str) -> sparse.csr_array:
+def _get_undirected_adjacency(edges: Edges, rule: str) -> sparse.csr_array:
     if edges.directed:
-        raise ConfigError(f"{rule} weights need an undirected graph; take uniform or lazy(uniform)")
+        raise ConfigError(f"{rule} weights need an undirected graph; use uniform or lazy(uniform)")
     return edges.hears

@@ -68,9 +68,19 @@ from offbeat.workers.work.contract import Work
 DRAWN = {"picture.png", "report.html", "report-figures"}
 # What a run folder holds.
 WRITTEN = {
-    *("experiment.toml", "metrics.jsonl", "trace.jsonl", "checkpoint", "summary.json"),
-    *("server.json", "server.lock", "shapes.json", CONSTANTS, EVENTS, ORIGINALS),
-    *(GRAPH, str(Path(GRAPH).with_suffix(saved.PICKLE_SUFFIX))),
+    "experiment.toml",
+    "metrics.jsonl",
+    "trace.jsonl",
+    "checkpoint",
+    "summary.json",
+    "server.json",
+    "server.lock",
+    "shapes.json",
+    CONSTANTS,
+    EVENTS,
+    ORIGINALS,
+    GRAPH,
+    str(Path(GRAPH).with_suffix(saved.PICKLE_SUFFIX)),
     *DRAWN,
 }
 
@@ -278,7 +288,8 @@ def resume(
         clock = "real" if experiment.real else "virtual"
         experiment = replace(experiment, engine=make_part(ENGINES, engine), clock=clock)
     told = Callbacks([*trackers(experiment), *callbacks])
-    state, notes = None, list[str]()
+    state = None
+    notes = list[str]()
     if checkpoint.exist(folder / "checkpoint"):
         state, notes = checkpoint.read(folder / "checkpoint")
         check_same(folder, state, experiment, changed=changed)
@@ -449,7 +460,8 @@ def _finish(
     changed: bool = False,
 ) -> Result:
     """Run the engine to its end, from ``state`` if there is one; have ``told`` know."""
-    result, told = None, told or Callbacks()
+    result = None
+    told = told or Callbacks()
     try:
         result = _result(engine, folder, told, state, notes or [], changed)
     finally:
@@ -481,7 +493,8 @@ def _result(
     changed: bool,
 ) -> Result:
     """Run the engine to its end, and gather the result."""
-    records, experiment = engine.records, engine.experiment
+    records = engine.records
+    experiment = engine.experiment
     try:
         for note in experiment.notes:
             log.warning("%s", note)

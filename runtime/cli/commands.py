@@ -155,12 +155,14 @@ def run(
     if file is None:
         table: dict[str, Any] = {}
         change(table, given, overrides or [])
-        experiments, stem = from_table(table), "run"
+        experiments = from_table(table)
+        stem = "run"
     else:
         if clash := [key for key in ("task", "algorithm", "topology", "mode") if key in given]:
             how = "mode=asynchronous" if clash[0] == "mode" else f"{clash[0]}.KEY=VALUE"
             raise ConfigError(f"{file} has its own {clash[0]}; change it with --set {how}")
-        experiments, stem = read(file, given, overrides or []), file.stem
+        experiments = read(file, given, overrides or [])
+        stem = file.stem
     if overwrite and out is None:
         raise ConfigError("--overwrite needs --out: it says what may be replaced")
     folder = out or fresh(stem)
@@ -282,7 +284,8 @@ def partition(
     if not hasattr(made, "held"):
         raise ConfigError(f"{made.spec.called} has no samples of classes; logistic and mlp have")
     held = made.held()
-    sizes, shares = held.sum(axis=1), held / held.sum(axis=1, keepdims=True)
+    sizes = held.sum(axis=1)
+    shares = held / held.sum(axis=1, keepdims=True)
     apart = abs(shares - held.sum(axis=0) / held.sum()).sum(axis=1) / 2
     for key, values in {"samples": sizes, "classes": (held > 0).sum(axis=1)}.items():
         say(f"{key} a worker: {values.min():,} to {values.max():,}, mean {values.mean():,.1f}")

@@ -322,7 +322,8 @@ class asking:
                 name = keys.SERVER
             own = keys.identity(folder, name), key
             name = own[0].name
-        self._address, self._context = address, zmq.Context()
+        self._address = address
+        self._context = zmq.Context()
         self._way = outward(address, folder, name)
         self._socket = sockets.limited(self._context, zmq.DEALER, Liveness())
         self._socket.linger = 0

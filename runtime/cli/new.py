@@ -126,7 +126,8 @@ def new(
     words = re.findall(r"[A-Z]*[a-z0-9]*", name.replace("_", " "))
     stem = "_".join(word.lower() for word in words if word)
     called = "".join(word[0].upper() + word[1:] for word in words if word)
-    path, test = Path(f"{stem}.py"), Path(f"test_{stem}.py")
+    path = Path(f"{stem}.py")
+    test = Path(f"test_{stem}.py")
     method, tests, more = KINDS[kind]
     parts = {"name": called, "path": path, "tests": tests, "more": more}
     for file, text in ((path, method), (test, TEST)):

@@ -41,7 +41,8 @@ def refuse(sentences: Iterable[str]) -> None:
 
 def of_experiment(e: Any) -> Sentences:
     """What is wrong with the experiment ``e``."""
-    parts, workers = e.task.workers, e.fleet.workers
+    parts = e.task.workers
+    workers = e.fleet.workers
     any_shard = getattr(e.algorithm, "any_shard", None)  # gossip has none
     if parts < workers or (parts > workers and not any_shard):
         hint = "; for more shards than workers, take sample_shards = true"
@@ -92,7 +93,8 @@ def of_seed(seed: Any) -> Sentences:
 
 def of_training(e: Any) -> Sentences:
     """What is wrong with its optimiser, schedule, weight decay, buffers and evaluation."""
-    decay, name = e.weight_decay, called(e.algorithm)
+    decay = e.weight_decay
+    name = called(e.algorithm)
     if isinstance(decay, bool) or not isinstance(decay, int | float) or not 0 <= decay < math.inf:
         yield f"weight_decay must be a number >= 0, not {decay!r}."
     if e.buffers not in (None, "local", "average"):
@@ -123,7 +125,8 @@ def of_training(e: Any) -> Sentences:
 
 def of_method(e: Any) -> Sentences:
     """What is wrong with a server method and what its workers do, or who does it."""
-    method, name = e.algorithm, called(e.algorithm)
+    method = e.algorithm
+    name = called(e.algorithm)
     yield from of_work(e)
     if method.any_shard and apart(e.work):
         yield f"{e.work.spec}: a worker's own parts belong to its data; leave out sample_shards"
@@ -144,7 +147,8 @@ def of_method(e: Any) -> Sentences:
 
 def of_attackers(e: Any) -> Sentences:
     """What the fleet's attackers cannot see, or answer."""
-    attack, name = e.fleet.liars().attack, called(e.algorithm)
+    attack = e.fleet.liars().attack
+    name = called(e.algorithm)
     if not isinstance(e.algorithm, Cohorts):
         yield (
             "fleet.attackers see whole rounds of a method such as byz-marina, scaffold or qsr; for "
@@ -156,12 +160,15 @@ def of_attackers(e: Any) -> Sentences:
 
 def of_work(e: Any) -> Sentences:
     """What is wrong with what its workers do, for this method."""
-    work, parts = e.work, e.task.workers
+    work = e.work
+    parts = e.task.workers
     while work is not None:
         if isinstance(work, Attacking) and max(work.attackers, default=0) >= parts:
             yield f"attacking: there is no worker {max(work.attackers)}; they are 0..{parts - 1}"
         work = getattr(work, "work", None)
-    needs, spec, name = e.algorithm.needs, getattr(e.work, "spec", None), called(e.algorithm)
+    needs = e.algorithm.needs
+    spec = getattr(e.work, "spec", None)
+    name = called(e.algorithm)
     if needs and spec is not None and not fits(needs, e.work, e.seed):
         wanted = " or ".join(f'"{need}"' for need in needs)
         yield f'{name}: its workers are to do {wanted}, not "{spec}"; give that as work, or no work'
@@ -171,7 +178,8 @@ def of_work(e: Any) -> Sentences:
 
 def half(e: Any) -> bool:
     """Whether its work is told something, answers another number of numbers, or no gradients."""
-    d, strange = e.task.dim, getattr(e.work, "half", False)
+    d = e.task.dim
+    strange = getattr(e.work, "half", False)
     return strange or bool(hears(e.work, d)) or width(e.work, d) != d
 
 
@@ -188,7 +196,8 @@ def fits(needs: Sequence[str], work: Any, seed: int) -> bool:
 
 def of_clock(e: Any) -> Sentences:
     """What is wrong with its clock, pace and speeds."""
-    clocks, measured = e.engine.clocks, e.fleet.law().measured
+    clocks = e.engine.clocks
+    measured = e.fleet.law().measured
     if e.clock is not None and e.clock not in clocks:
         yield (
             f'clock must be {" or ".join(clocks)} with engine = "{e.engine.spec}", not "{e.clock}"'
@@ -256,8 +265,11 @@ def dropping(fleet: Fleet) -> bool:
 
 def of_links(e: Any, method: Gossip) -> Sentences:
     """What ``method`` cannot bear of a graph, of lost messages, and of nodes that are away."""
-    topology, fleet, asynchronous = e.topology, e.fleet, e.asynchronous
-    name, n = called(method), fleet.workers
+    topology = e.topology
+    fleet = e.fleet
+    asynchronous = e.asynchronous
+    name = called(method)
+    n = fleet.workers
     if topology.n != n:
         yield f"the topology has {topology.n} nodes, but the fleet has {n} workers"
     if fleet.on_outage == "reassign":

@@ -24,7 +24,8 @@ def describe_divergence(losses: Iterable[float | None]) -> str | None:
     measured = [loss for loss in losses if loss is not None and not math.isnan(loss)]
     if not measured:
         return None
-    first, last = measured[0], measured[-1]
+    first = measured[0]
+    last = measured[-1]
     if last - first <= (abs(first) if abs(first) > NEGLIGIBLE else 1.0):
         return None
     return (

@@ -349,7 +349,9 @@ class Experiment:
 
     def table(self) -> dict[str, Any]:
         """The TOML form, complete; parts made by hand are named, but cannot be read back."""
-        gossip, mode, mine = self.topology is not None, self.mode, metrics.own(self.task)
+        gossip = self.topology is not None
+        mode = self.mode
+        mine = metrics.own(self.task)
         # Nothing else would tell a reader, or a worker that counts the steps of a schedule.
         if gossip and mode is None and (self.algorithm.spec is None or self.scheduler):
             mode = MODES[self.asynchronous]
@@ -590,7 +592,8 @@ def for_worker(table: Mapping[str, Any]) -> tuple[Task, Work]:
         ConfigError: it names code to run, or cannot be built here.
     """
     needed = {key: table[key] for key in ("task", "work", "files") if key in table}
-    n, seed = table["fleet"]["workers"], table["seed"]
+    n = table["fleet"]["workers"]
+    seed = table["seed"]
 
     def build() -> tuple[Task, Work]:
         FOREIGN.set(True)
@@ -719,7 +722,8 @@ def with_more(experiment: Experiment, overrides: Sequence[str]) -> Experiment:
                 "can be set when resuming"
             )
     change(table, {}, overrides)
-    stop, record = make_settings(Stop, table["stop"]), make_settings(Record, table["record"])
+    stop = make_settings(Stop, table["stop"])
+    record = make_settings(Record, table["record"])
     return replace(experiment, stop=stop, record=record)
 
 

@@ -131,7 +131,8 @@ def content(text: str, reads: Reads) -> str:
     Raises:
         StorageError: one of them cannot be read.
     """
-    paths, root = reads.found(text), reads.root(text)
+    paths = reads.found(text)
+    root = reads.root(text)
     several = len(paths) > 1
     names = [path.relative_to(root) if several else path.suffix for path in paths]
     digests = [f"{name} {digest(path)}" for name, path in zip(names, paths, strict=False)]

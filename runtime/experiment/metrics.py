@@ -13,7 +13,8 @@ import numpy as np
 from offbeat.core.errors import ConfigError, nearest
 from offbeat.workers.tasks.contract import guarded
 
-LOWER, HIGHER = "lower", "higher"
+LOWER = "lower"
+HIGHER = "higher"
 
 
 class Metric(NamedTuple):
@@ -232,9 +233,13 @@ def reached(
     place = int(there[0])
     fraction = 1.0
     if place and np.isfinite(values[place - 1]):
-        before, after, aim = float(values[place - 1]), float(values[place]), level
+        before = float(values[place - 1])
+        after = float(values[place])
+        aim = level
         if way == LOWER and after > 0 and aim > 0:
-            before, after, aim = math.log(before), math.log(after), math.log(aim)
+            before = math.log(before)
+            after = math.log(after)
+            aim = math.log(aim)
         fraction = (before - aim) / (before - after)
     first = {}
     for cost in COSTS:

@@ -67,7 +67,8 @@ def _read_options(given: object, defaults: Options) -> tuple[str, dict[str, Any]
     if isinstance(given, str):
         name, args, options = parse_call(given, TASKS.kind)
     elif isinstance(given, Mapping):
-        name, options = str(given.get("name")), dict(given)
+        name = str(given.get("name"))
+        options = dict(given)
     else:
         return None
     if name not in set(TASKS) or not TASKS[name].__module__.startswith("offbeat."):

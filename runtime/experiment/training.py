@@ -27,7 +27,8 @@ def adapt_to_optimizer(method: Any) -> tuple[Any, str]:
     Raises:
         ConfigError: The method is its own optimiser.
     """
-    name, use = called(method), find_optimizer_use(method)
+    name = called(method)
+    use = find_optimizer_use(method)
     if use is None:
         declare = "" if method.spec else ' A custom method can declare optimizer_use = "step".'
         raise ConfigError(
@@ -44,7 +45,8 @@ def adapt_to_optimizer(method: Any) -> tuple[Any, str]:
         )
     spec = method.spec
     if spec is not None and "lr" in spec.options:
-        lr, factory = spec.options["lr"], ALGORITHMS[spec.name]
+        lr = spec.options["lr"]
+        factory = ALGORITHMS[spec.name]
         default = signature(factory).parameters["lr"].default
         adapted = factory(**{**spec.options, "lr": 1.0})
     else:

@@ -61,7 +61,8 @@ def _upgrade_live_node(node: State, method: Gossip) -> None:
             for name, value in sides[side].items():
                 if method.channels[name].memory and not method.exact:
                     sides[side][name] = copies[name].get(neighbour, 0.0) + value
-        phase, sent = exchange["is_"], None
+        phase = exchange["is_"]
+        sent = None
         if phase == ANSWERED:
             sent = ["answer", list(exchange["items"])]
         elif phase == OFFERED:

@@ -30,7 +30,8 @@ def upgrade_2_to_3(state: State, experiment: Experiment) -> None:
 
 def _upgrade_server(state: State, experiment: Experiment) -> None:
     workers = state.pop("workers")
-    counters, models = workers["counters"], workers.pop("models")
+    counters = workers["counters"]
+    models = workers.pop("models")
     del counters["_held"]
     workers["changes"] = _find_next_outages(experiment, counters.pop("_next_change"))
     counters.setdefault("failures", 0)

@@ -55,7 +55,8 @@ known: on_start, on_evaluation, on_progress, on_end
     """
 
     def __init__(self, callbacks: Iterable[Any] = ()) -> None:
-        self._callbacks, known = list(callbacks), ", ".join(MOMENTS)
+        self._callbacks = list(callbacks)
+        known = ", ".join(MOMENTS)
         for one in self._callbacks:
             methods = [name for name in dir(one) if name.startswith("on_")]
             if isinstance(one, type) or not methods:

@@ -78,8 +78,10 @@ class Attempts:
     """
 
     def __init__(self, most: int, every_s: float) -> None:
-        self.most, self.failed = most, 0
-        self.every_s, self.wait_s = every_s, every_s / SOONER
+        self.most = most
+        self.failed = 0
+        self.every_s = every_s
+        self.wait_s = every_s / SOONER
 
     @contextmanager
     def bear(self) -> Iterator[None]:

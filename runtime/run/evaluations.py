@@ -100,7 +100,8 @@ class Evaluations:
         if scope.grad_norm or self._deferred_bytes + x.nbytes > MAX_DEFERRED_BYTES:
             return row
         self._deferred_bytes += x.nbytes
-        task, model = self._task, x.copy()
+        task = self._task
+        model = x.copy()
         return DeferredRow(
             row, lambda: task.measure_grad_norm(model, scope.buffers, scope.train_samples)
         )

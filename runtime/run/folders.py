@@ -104,7 +104,8 @@ def _without(identity: Mapping[str, Any], apart: str | tuple[str, ...]) -> dict[
 
 def check_trace(folder: Path, state: dict[str, Any]) -> None:
     """Raise StorageError where a run folder's trace is not that of its checkpoint ``state``."""
-    name, its = "trace.jsonl", state["records"]
+    name = "trace.jsonl"
+    its = state["records"]
     checked(folder / name, its["lengths"][name], its.get("digests", {}).get(name))
 
 

@@ -23,7 +23,9 @@ class Claim:
     """
 
     def __init__(self, folder: Path | None, role: str = "server") -> None:
-        self.folder, self.run, self.incarnation = folder, uuid.uuid4().hex[:16], 1
+        self.folder = folder
+        self.run = uuid.uuid4().hex[:16]
+        self.incarnation = 1
         self._lock: int | None = None
         if folder is None:
             return
@@ -40,7 +42,8 @@ class Claim:
         self._path = folder / f"{role}.json"
         try:
             if (before := self._read()) is not None:
-                self.run, self.incarnation = before["run"], before["incarnation"] + 1
+                self.run = before["run"]
+                self.incarnation = before["incarnation"] + 1
             self.take(self.incarnation)
         except BaseException:
             self.close()

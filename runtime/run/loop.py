@@ -83,14 +83,18 @@ class Loop(ABC, Stateful):
         progress: Callable[[float], None] | None = None,
     ) -> None:
         e = self.experiment = experiment
-        self.task, self.records = guarded(e.task), records
+        self.task = guarded(e.task)
+        self.records = records
         e.notes.extend(n for n in choose_batching(e.task, e.work, e.seed) if n not in e.notes)
-        self.stop, self.evaluate, self._probes = e.ends, e.intervals, e.evaluate.probes()
+        self.stop = e.ends
+        self.evaluate = e.intervals
+        self._probes = e.evaluate.probes()
         self.evaluations = Evaluations(e, recorded=save is not None)
         self._final = False  # whether the evaluation at hand is the run's last
         counts_epochs = isinstance(e.task, TorchTask) or e.stop.epochs or e.evaluate.epochs
         self._epoch_gradients = self.task.gradients_per_epoch if counts_epochs else None
-        self._save, self._progress = save, progress
+        self._save = save
+        self._progress = progress
         self._saves = Attempts(e.record.max_failed_saves, e.record.save_every_s)
         self._started = False
         self._measures = False  # whether the last row is of this moment
@@ -147,7 +151,8 @@ class Loop(ABC, Stateful):
     def status(self) -> dict[str, Any]:
         """How it goes, in the words of ``offbeat status``; ``measured`` is the last evaluation."""
         self.records.flush()
-        taus, last = self.records.histogram, (self.records.metrics or [{}])[-1]
+        taus = self.records.histogram
+        last = (self.records.metrics or [{}])[-1]
         return {
             "step" if self.experiment.topology is None else "round": self.step,
             "jobs": self.records.arrivals,
@@ -304,7 +309,8 @@ class Loop(ABC, Stateful):
 
     def _hit(self) -> str | None:
         """The target that the last evaluation has reached, if any."""
-        row, own = self.records.metrics[-1], metrics.own(self.task)
+        row = self.records.metrics[-1]
+        own = metrics.own(self.task)
         if row is self._judged:
             return None
         self._judged = row
@@ -317,7 +323,8 @@ class Loop(ABC, Stateful):
         return None
 
     def _fraction(self) -> float:
-        stop, done = self.stop, (self.step, self.time_s, self.gradients)
+        stop = self.stop
+        done = (self.step, self.time_s, self.gradients)
         ends = zip(done, (stop.steps, stop.seconds, stop.gradients), strict=True)
         return min(1.0, max(part / (end or math.inf) for part, end in ends))
 
@@ -335,7 +342,8 @@ class Loop(ABC, Stateful):
 
     def _look(self) -> None:
         """Evaluate, record, and set the next time to do so."""
-        every, every_s = self.evaluate.steps, self.evaluate.seconds
+        every = self.evaluate.steps
+        every_s = self.evaluate.seconds
         self.records.add(row := self._measured())
         self.heard(row.copy())
         if every is not None:
@@ -371,7 +379,8 @@ class Loop(ABC, Stateful):
 
     def _interrupt(self) -> None:
         """End after the current event."""
-        self._interrupted, self._alarm_s = True, 0.0
+        self._interrupted = True
+        self._alarm_s = 0.0
 
     @property
     def position(self) -> tuple[float, ...]:

@@ -185,7 +185,8 @@ class Records:
             step, number, *each = zip(*self._rounds, strict=True)
             worker, start, end = map(np.concatenate, each)
             sizes = [len(who) for who in each[0]]
-            step, number = np.repeat(step, sizes), np.repeat(number, sizes)
+            step = np.repeat(step, sizes)
+            number = np.repeat(number, sizes)
             self._rounds.clear()
             self._in_rounds = 0
             self.block(np.stack([end, worker, number, step, step, start, end], axis=1))
@@ -236,7 +237,8 @@ class Records:
     def _sort(self) -> None:
         """It may be as long as there are workers, so not at every flush."""
         if self._taus:
-            more, less = np.bincount(np.concatenate(self._taus)), self._histogram
+            more = np.bincount(np.concatenate(self._taus))
+            less = self._histogram
             self._taus.clear()
             if len(more) < len(less):
                 more, less = less, more
@@ -325,7 +327,8 @@ class Records:
         """
         if not self._unsteady:
             return {}
-        done, whole_s = self.done.astype(float), len(self.done) * now_s or 1.0
+        done = self.done.astype(float)
+        whole_s = len(self.done) * now_s or 1.0
         return {
             "goodput": float(self.busy_s.sum()) / whole_s,
             "lost_work": lost_s / whole_s,
@@ -364,7 +367,8 @@ class Records:
         """Cut the files back to where the checkpoint was written; raises StorageError first."""
         for key in self._COUNTED:
             setattr(self, key, state[key])
-        lengths, digests = state["lengths"], state.get("digests", {})
+        lengths = state["lengths"]
+        digests = state.get("digests", {})
         for name, file in self._files.items():
             file.check(lengths.get(name, 0), digests.get(name))
         cut = {name: file.cut(lengths.get(name, 0)) for name, file in self._files.items()}

@@ -90,7 +90,8 @@ def weights(folder: str | Path, model: nn.Module | None = None) -> dict[str, NDA
         state = checkpoint.read(folder / "checkpoint")[0]
         if state["revision"] <= LAST_UNRECORDED_REVISION:
             return _split_by_model(folder, state["x"], model)
-    layout, constants = model_files.read_layout(folder), model_files.read_constants(folder)
+    layout = model_files.read_layout(folder)
+    constants = model_files.read_constants(folder)
     state = checkpoint.read(folder / "checkpoint")[0]
     return assemble_state(layout, state["x"], state.get("buffers") or {}, constants, model)
 
@@ -114,7 +115,8 @@ def load_loop_model(module: nn.Module, loop_model: LoopModel, x: NDArray) -> nn.
     Raises:
         ConfigError: The module has other parameters than the run's.
     """
-    buffers, constants = loop_model.average(), loop_model.read_constants()
+    buffers = loop_model.average()
+    constants = loop_model.read_constants()
     state = assemble_state(loop_model.layout, x.copy(), buffers, constants, module)
     try:
         module.load_state_dict(_to_tensors(state), strict=False)  # what is missing was warned of

@@ -46,17 +46,17 @@ def test_of_many_alike_the_first_is_told_and_then_a_count_a_second(told):
     assert [text for text, _ in said] == ["no header", "no array"]
     seldom.remind()
     assert len(said) == 2
-    clock.now_s += logs.EVERY_S
+    clock.now_s += logs.RATE_LIMIT_S
     seldom.tell("rejected", "no header", reason="bad_header")
     text, fields = said[-1]
     assert text == "no header (and 999 more like it)"
     assert fields == {"reason": "bad_header", "more": 999}
     seldom.tell("rejected", "no header", reason="bad_header")
     seldom.tell("rejected", "no header", reason="bad_header")
-    clock.now_s += logs.EVERY_S
+    clock.now_s += logs.RATE_LIMIT_S
     seldom.remind()  # the last ones, too
     assert said[-1][0] == "no header (and 1 more like it)"
-    clock.now_s += logs.EVERY_S
+    clock.now_s += logs.RATE_LIMIT_S
     seldom.remind()
     assert len(said) == 4
 

@@ -88,7 +88,8 @@ def _read_pickled(path: Path) -> Batch:
     try:
         loaded = _BatchUnpickler(io.BytesIO(data), encoding="bytes").load()
         batch = {_to_text(key): value for key, value in loaded.items()}
-        pixels, labels = batch["data"].to_array(), np.array(batch["labels"])
+        pixels = batch["data"].to_array()
+        labels = np.array(batch["labels"])
         if labels.dtype.kind != "i" or labels.ndim != 1:
             raise ValueError("its labels are not a list of integers")
         if pixels.shape != (len(labels), IMAGE_BYTES):

@@ -74,7 +74,8 @@ def _parted(
             f"({int(missing.any(axis=1).sum())} such rows); remove or fill them. Empty cells and "
             "NA, N/A, NaN and null count as missing."
         )
-    labels, by = _values(frame[target]), None if column is None else _values(frame[column])
+    labels = _values(frame[target])
+    by = None if column is None else _values(frame[column])
     frame = frame.drop(columns={target, column} - {None})
     if wide := [name for name in frame if isinstance(frame[name].iloc[0], dict | np.ndarray)]:
         if len(wide) > 1:

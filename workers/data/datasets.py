@@ -61,9 +61,30 @@ TAKEN = (
 )
 TABLES = {".csv": (",", ";", "\t"), ".tsv": ("\t",)}  # ending -> what may separate
 ELSEWHERE = {  # endings of other formats; LibSVM's own files have any, or none
-    *(".npy", ".feather", ".arff", ".jsonl", ".mat", ".h5", ".hdf5", ".pkl"),
-    *(".pickle", ".pt", ".pth", ".safetensors", ".zip", ".tar", ".tgz", ".7z", ".zst", ".xls"),
-    *(".xlsx", ".toml", ".yaml", ".py", ".png", ".jpg"),
+    ".npy",
+    ".feather",
+    ".arff",
+    ".jsonl",
+    ".mat",
+    ".h5",
+    ".hdf5",
+    ".pkl",
+    ".pickle",
+    ".pt",
+    ".pth",
+    ".safetensors",
+    ".zip",
+    ".tar",
+    ".tgz",
+    ".7z",
+    ".zst",
+    ".xls",
+    ".xlsx",
+    ".toml",
+    ".yaml",
+    ".py",
+    ".png",
+    ".jpg",
 }
 MAX_DENSE_BYTES = 4 * 2**30
 SPARSE_BYTES = 2**26  # smaller data are faster as dense rows,
@@ -195,7 +216,8 @@ def _bundled(name: str) -> tuple[NDArray, NDArray]:
     file = {"digits": "digits.csv.gz", "wine": "wine_data.csv"}.get(name, f"{name}.csv")
     path = Path(str(sklearn.origin)).parent / "datasets" / "data" / file
     table = _numbers(path, int(name != "digits"))  # a line of sizes
-    features, labels = table[:, :-1], table[:, -1].astype(np.int64)
+    features = table[:, :-1]
+    labels = table[:, -1].astype(np.int64)
     if name == "digits":
         return features / 16.0, labels
     return (features - features.mean(0)) / features.std(0), labels

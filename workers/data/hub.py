@@ -35,18 +35,24 @@ class Known(NamedTuple):
 KNOWN = {
     "mnist": Known("hf:ylecun/mnist", "label", None, "60,000 digits of 28x28 pixels"),
     "fashion-mnist": Known(
-        *("hf:zalando-datasets/fashion_mnist", "label", None),
+        "hf:zalando-datasets/fashion_mnist",
+        "label",
+        None,
         "60,000 pieces of clothing of 28x28 pixels, 10 classes",
     ),
     "cifar-10": Known(
-        *("hf:uoft-cs/cifar10", "label", None), "50,000 images of 32x32 pixels, 10 classes"
+        "hf:uoft-cs/cifar10", "label", None, "50,000 images of 32x32 pixels, 10 classes"
     ),
     "femnist": Known(
-        *("hf:flwrlabs/femnist", "character", "writer_id"),
+        "hf:flwrlabs/femnist",
+        "character",
+        "writer_id",
         "814,277 characters of 28x28 pixels, 62 classes, by their writers",
     ),
     "shakespeare": Known(
-        *("hf:flwrlabs/shakespeare", "y", "character_id"),
+        "hf:flwrlabs/shakespeare",
+        "y",
+        "character_id",
         "the next character after 80 others, 4 million times, by the plays' roles",
     ),
 }

@@ -68,7 +68,8 @@ def read_split(files: list[Path]) -> tuple[NDArray[np.uint8], NDArray[np.int64]]
         ConfigError: A file is damaged, or the two hold different numbers of samples.
     """
     image_file, label_file = files
-    images, labels = read_array(image_file, 3), read_array(label_file, 1)
+    images = read_array(image_file, 3)
+    labels = read_array(label_file, 1)
     if len(images) != len(labels):
         raise ConfigError(
             f"{image_file} has {len(images):,} images but {label_file.name} has {len(labels):,} "
@@ -102,7 +103,8 @@ def read_array(path: Path, dimensions: int) -> NDArray[np.uint8]:
     if len(data) < header_size:
         raise ConfigError(f"{path}: is truncated inside its header. Download it again.")
     shape = struct.unpack_from(f">{dimensions}I", data, 4)
-    expected, actual = math.prod(shape), len(data) - header_size
+    expected = math.prod(shape)
+    actual = len(data) - header_size
     if actual != expected:
         problem = "is truncated" if actual < expected else "is too long"
         raise ConfigError(

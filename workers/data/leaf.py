@@ -37,7 +37,9 @@ def read_leaf(paths: Sequence[Path]) -> tuple[NDArray, NDArray, NDArray]:
     Raises:
         ConfigError: a file is none of LEAF's, or says two things of one user.
     """
-    x, y, users = list[NDArray](), list[object](), list[str]()
+    x = list[NDArray]()
+    y = list[object]()
+    users = list[str]()
     for path in paths:
         try:
             file = msgspec.json.decode(read_utf8(path), type=Leaf)
@@ -54,7 +56,8 @@ def read_leaf(paths: Sequence[Path]) -> tuple[NDArray, NDArray, NDArray]:
         except ValueError as error:  # msgspec's are
             raise ConfigError(f"{path}: not one of LEAF's files ({error})") from None
     try:
-        samples, labels = np.concatenate(x), np.array(y)
+        samples = np.concatenate(x)
+        labels = np.array(y)
         if samples.dtype.kind == "U":
             _check_texts(samples)
     except ValueError as error:
@@ -77,7 +80,8 @@ def one_hot(texts: NDArray) -> csr_array:
     """
     letters = texts.view(np.uint32).reshape(len(texts), -1)  # [N, length]
     there = np.bincount(letters.ravel()) > 0
-    (count, length), c = letters.shape, int(there.sum())
+    (count, length) = letters.shape
+    c = int(there.sum())
     indices = np.arange(length) * c + (there.cumsum() - 1)[letters]
     starts = np.arange(count + 1) * length
     values = np.ones(indices.size, np.float32)

@@ -56,7 +56,9 @@ class Partition:
         column: str | None = None,
         inputs: bool = False,
     ) -> None:
-        self._divide, self.labelled, self.column = divide, labelled, column
+        self._divide = divide
+        self.labelled = labelled
+        self.column = column
         self.inputs = inputs
 
     def __call__(
@@ -298,7 +300,8 @@ def _draw_classes(proportions: NDArray, counts: NDArray, rng: np.random.Generato
     Returns:
         ``counts.sum()`` class indices, in which class c occurs ``counts[c]`` times.
     """
-    total, remaining = int(counts.sum()), counts.copy()
+    total = int(counts.sum())
+    remaining = counts.copy()
     drawn = np.empty(total, np.int64)
     start = 0
     while start < total:

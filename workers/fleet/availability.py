@@ -73,7 +73,9 @@ class Availability:
     def __init__(
         self, begin: Callable[[Address, int], Changes], workers: Members = "", together: int = 1
     ) -> None:
-        self.begin, self.workers, self.together = begin, str(workers), together
+        self.begin = begin
+        self.workers = str(workers)
+        self.together = together
 
     def members(self, n: int) -> range:
         """Whom it is of, among ``n`` workers."""
@@ -120,7 +122,8 @@ class SpellLaw:
     spec: Spec | None = None
 
     def __init__(self, draw: Drawn_s, rest: Drawn_s) -> None:
-        self.draw, self.rest = draw, rest
+        self.draw = draw
+        self.rest = rest
 
 
 @SPELLS.register("constant")
@@ -132,7 +135,8 @@ def constant() -> SpellLaw:
 @SPELLS.register("uniform")
 def uniform(spread: Fraction = 0.25) -> SpellLaw:
     """Anything from 1 - spread to 1 + spread times the mean."""
-    low, high = 1 - spread, 1 + spread
+    low = 1 - spread
+    high = 1 + spread
     return SpellLaw(
         lambda g: g.uniform(low, high), lambda g: g.random() * g.uniform(low**2, high**2) ** 0.5
     )
@@ -208,8 +212,11 @@ class Pool:
         address: Address,
         units: int,
     ) -> None:
-        self._there, self._repair, self._startup_s = there, repair, startup_s
-        self._address, first = address, address(0, 0)
+        self._there = there
+        self._repair = repair
+        self._startup_s = startup_s
+        self._address = address
+        first = address(0, 0)
         self._failing = [(there.rest(first), unit) for unit in range(units)]
         self._first = [time_s for time_s, _ in self._failing]
         heapify(self._failing)
@@ -263,7 +270,8 @@ def failures(
         together: neighbours that fail at once, as those of a rack.
         workers: whom it is of, as 0..99; else all.
     """
-    there, away = spell(up, mtbf_s), spell(repair, repair_s)
+    there = spell(up, mtbf_s)
+    away = spell(repair, repair_s)
     if startup_s and not spares:
         raise ConfigError("startup_s is what a spare takes; give spares, or add it to repair_s")
 
@@ -463,7 +471,8 @@ class Paused(Clock):
     """A clock whose workers stand still while they are away, and then go on."""
 
     def __init__(self, clock: Clock, absences: Absences) -> None:
-        self._clock, self._absences = clock, absences
+        self._clock = clock
+        self._absences = absences
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
         absence = self._absences[worker]

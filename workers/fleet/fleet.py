@@ -189,7 +189,8 @@ class Fleet:
         if self.bandwidth:
             timing.note_byte_s = 1 / self.bandwidth
             if sized:
-                timing.up_s, timing.byte_s = self.latency_s, 1 / self.bandwidth
+                timing.up_s = self.latency_s
+                timing.byte_s = 1 / self.bandwidth
         return timing
 
     @staticmethod
@@ -250,7 +251,8 @@ def outside(sign: str, text: str) -> list[str]:
     >>> outside(r"\\+", "a(1+(2+3)) + b")
     ['a(1+(2+3)) ', ' b']
     """
-    parts, last = [], 0
+    parts = []
+    last = 0
     for match in re.finditer(sign, text):
         before = QUOTED.sub("", text[: match.start()])
         if all(before.count(one) == before.count(other) for one, other in ("()", "[]", "{}")):
@@ -287,10 +289,12 @@ class Timing:
         self, worker: int, number: int, assigned_s: float, free_s: float, steps: int = 1
     ) -> tuple[float, float, float]:
         """(start, end, arrival at the server) of a job assigned then, the worker free since."""
-        down, up = self.message_s, self.up_s
+        down = self.message_s
+        up = self.up_s
         if self.jitter_s:
             extra = self.jitter(worker, number)
-            down, up = down + extra[0], up + extra[1]
+            down = down + extra[0]
+            up = up + extra[1]
         start = max(assigned_s + down, free_s)
         end = self.clock.finish(worker, number, start, steps)
         return start, end, end + up
@@ -315,6 +319,7 @@ class Timing:
         if not first <= number < first + BLOCK:
             block, at = divmod(number, BLOCK)
             generator = rng(self.seed, "jitter", worker, block)
-            first, drawn = number - at, generator.exponential(self.jitter_s, (BLOCK, 2)).tolist()
+            first = number - at
+            drawn = generator.exponential(self.jitter_s, (BLOCK, 2)).tolist()
             self._blocks[worker] = first, drawn
         return drawn[number - first]

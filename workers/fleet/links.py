@@ -69,7 +69,9 @@ class Links(ABC):
     def __init__(
         self, capacity: Sequence[float], lossy: bool, regions: Sequence[Sequence[int]] = ()
     ) -> None:
-        self.capacity, self.lossy, self.regions = capacity, lossy, regions
+        self.capacity = capacity
+        self.lossy = lossy
+        self.regions = regions
         self._routes: dict[tuple[int, int], Route] = {}
 
     @abstractmethod
@@ -96,7 +98,9 @@ class Direct(Links):
         server: str | int | None,
         shared: Mapping[str, float | list[float]],
     ) -> None:
-        self._tables, self._names, self._shared = tables, list(regions), shared
+        self._tables = tables
+        self._names = list(regions)
+        self._shared = shared
         self._place = {w: at for at, mine in enumerate(regions.values()) for w in mine}
         self._server = server
         both = [one if isinstance(one, list) else [one, one] for one in shared.values()]
@@ -104,7 +108,8 @@ class Direct(Links):
         super().__init__([rate for pair in both for rate in pair], lossy, [*regions.values()])
 
     def check(self, workers: int) -> None:
-        names, places = self._names, len(self._names) or workers
+        names = self._names
+        places = len(self._names) or workers
         of = "region" if names else "worker"
         named = Counter(worker for mine in self.regions for worker in mine)
         for worker in sorted({*range(workers), *named} if names else ()):
@@ -137,15 +142,18 @@ class Direct(Links):
             return self._place.get(end, end)
         if end < SERVER:
             return SERVER - 1 - end
-        names, server = self._names, self._server
+        names = self._names
+        server = self._server
         return names.index(server) if isinstance(server, str) else server
 
     def _find(self, a: int, b: int) -> Route:
-        here, there = self._at(a), self._at(b)
+        here = self._at(a)
+        there = self._at(b)
 
         def of(key: str, *ends: int | None) -> list[float]:
             """What the lines of ``ends`` have, of which the worst counts, or what is between."""
-            table, lines = self._tables[key], [end for end in ends if end is not None]
+            table = self._tables[key]
+            lines = [end for end in ends if end is not None]
             if not isinstance(table, list):
                 return [table] * len(lines)
             if not isinstance(table[0], list):
@@ -239,7 +247,10 @@ class Routed(Links):
         for (one, other), facts in lines.items():
             ways |= {(one, other): facts, (other, one): lines.get((other, one), facts)}
         super().__init__([rate for _, rate in ways.values()], loss > 0)
-        self._file, self._workers, self._server, self._loss = path, workers, server, loss
+        self._file = path
+        self._workers = workers
+        self._server = server
+        self._loss = loss
         self._next: dict[str, list[tuple[str, float, int]]] = {}  # node -> neighbour, delay, link
         for link, ((one, other), (delay_s, _)) in enumerate(ways.items()):
             self._next.setdefault(one, []).append((other, delay_s, link))
@@ -248,7 +259,8 @@ class Routed(Links):
         if self._workers is not None and len(self._workers) != workers:
             raise ConfigError(f"workers: {len(self._workers)} nodes for {workers} workers")
         names = [self._name(worker) for worker in range(workers)]
-        reached, todo = set(), names[:1]
+        reached = set()
+        todo = names[:1]
         while todo:
             if (node := todo.pop()) not in reached:
                 reached.add(node)
@@ -266,7 +278,9 @@ class Routed(Links):
 
     def _find(self, a: int, b: int) -> Route:
         """Dijkstra's: least latency, then fewest links, then the first in the file."""
-        start, goal, done = self._name(a), self._name(b), set()
+        start = self._name(a)
+        goal = self._name(b)
+        done = set()
         heap: list[tuple[float, int, tuple[int, ...], str]] = [(0.0, 0, (), start)]
         while heap:
             latency_s, hops, links, node = heappop(heap)

@@ -56,7 +56,9 @@ MOST_S = 1e12  # a job's mean, in seconds
 Duration = Annotated[float, Field(gt=0, le=MOST_S, allow_inf_nan=False)]
 Seconds = Duration | list[Duration] | str
 Per = Literal["job", "worker"]
-FIRST_BLOCK, BLOCK = 16, 64  # durations drawn ahead a worker: at the start, later
+# durations drawn ahead a worker: at the start, later
+FIRST_BLOCK = 16
+BLOCK = 64
 Draw = Callable[[np.random.Generator, Any, Any], Any]  # (generator, means, size) -> seconds
 
 
@@ -126,7 +128,8 @@ class Constant(Clock):
     """The same time for every job."""
 
     def __init__(self, means: NDArray) -> None:
-        self.means, self._means = means, means.tolist()
+        self.means = means
+        self._means = means.tolist()
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
         return start_s + steps * self._means[worker]
@@ -140,10 +143,12 @@ class Slowed(Clock):
     """A clock some of whose workers take longer, by a factor, whatever the law."""
 
     def __init__(self, clock: Clock, factors: NDArray) -> None:
-        self._finish, self._factors = clock.finish, factors.tolist()
+        self._finish = clock.finish
+        self._factors = factors.tolist()
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
-        end_s, factor = self._finish(worker, number, start_s, steps), self._factors[worker]
+        end_s = self._finish(worker, number, start_s, steps)
+        factor = self._factors[worker]
         return end_s if factor == 1.0 else start_s + factor * (end_s - start_s)
 
 
@@ -154,7 +159,9 @@ class Drawn(Clock):
     """
 
     def __init__(self, means: NDArray, seed: int, draw: Draw) -> None:
-        self._means, self._seed, self._draw = means, seed, draw
+        self._means = means
+        self._seed = seed
+        self._draw = draw
         self._times: list[list[float]] = [[]] * len(means)
         self._from = [0] * len(means)  # number of the first job in _times
 
@@ -165,7 +172,8 @@ class Drawn(Clock):
         return self._draw(rng(self._seed, "duration"), self._means[:, None], size)
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
-        at, times = number - self._from[worker], self._times[worker]
+        at = number - self._from[worker]
+        times = self._times[worker]
         if not 0 <= at < len(times):
             if number < FIRST_BLOCK:
                 return start_s + steps * self._first.item(worker, number)
@@ -211,8 +219,11 @@ class Changing(Clock):
         self._slowdowns: list[list[float]] = [[] for _ in means]
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
-        ends, slowdowns = self._ends[worker], self._slowdowns[worker]
-        work, now, at = steps * self._means[worker], start_s, bisect_right(ends, start_s)
+        ends = self._ends[worker]
+        slowdowns = self._slowdowns[worker]
+        work = steps * self._means[worker]
+        now = start_s
+        at = bisect_right(ends, start_s)
         while True:
             while at == len(ends):
                 length, slowdown = next(self._segments[worker])
@@ -222,7 +233,8 @@ class Changing(Clock):
             if now + work * slowdowns[at] <= ends[at]:
                 return now + work * slowdowns[at]
             work -= (ends[at] - now) / slowdowns[at]
-            now, at = ends[at], at + 1
+            now = ends[at]
+            at = at + 1
 
 
 def _drawn(mean: Seconds, per: Per, draw: Draw) -> Law:
@@ -320,7 +332,8 @@ def periodic(period_s: Positive = 100.0, slowdown: Positive = 3.0, mean: Seconds
             left = half - phase % half
             while True:
                 yield left, slowdown if slow else 1.0
-                slow, left = not slow, half
+                slow = not slow
+                left = half
 
         return Changing(means, segments)
 
@@ -350,7 +363,8 @@ def trace(file: Annotated[str, TRACE_FILES], workers: list[str] | None = None) -
         workers: The name in the trace of each worker. By default the names are joined with those
             of the data or the topology, or else sorted.
     """
-    path, version = Path(file).expanduser(), input_rules.get_version()
+    path = Path(file).expanduser()
+    version = input_rules.get_version()
 
     def make(means: NDArray, seed: int) -> Clock:
         with input_rules.use(version):

@@ -338,11 +338,13 @@ def _of_json(path: Path, text: str) -> list[TracedJob]:
 
 def _of_spans(path: Path, events: Any) -> Iterator[TracedJob]:
     for at, event in enumerate(events):
-        kind, name = str(event.get("cat")), str(event["name"])
+        kind = str(event.get("cat"))
+        name = str(event["name"])
         step = kind == "user_annotation" and name.startswith("ProfilerStep#")
         task = kind.startswith("task::") and name != "__init__"  # an actor's start is no job
         if event["ph"] == "X" and (step or task or kind == JOB):
-            who, steps = f"{event['pid']} {event['tid']}", 1
+            who = f"{event['pid']} {event['tid']}"
+            steps = 1
             if kind == JOB:
                 if event["pid"]:
                     raise ConfigError(f"{path}: has the jobs of several runs; export one of them")
@@ -354,11 +356,13 @@ def _of_spans(path: Path, events: Any) -> Iterator[TracedJob]:
 
 def _of_rates(path: Path, data: Any) -> Iterator[TracedJob]:
     """Between two samples jobs follow each other, each as long as the rate says."""
-    count, homes = 0, dict[str, Any]()
+    count = 0
+    homes = dict[str, Any]()
     for series in data["result"]:
         if (metric := series["metric"])["__name__"] != RATE:
             continue
-        worker, home = metric["worker"], metric.get("instance")
+        worker = metric["worker"]
+        home = metric.get("instance")
         if homes.setdefault(worker, home) != home:
             raise ConfigError(f'{path}: worker "{worker}" is of several instances; ask for one')
         samples = [(float(at), float(rate)) for at, rate in series["values"]]
@@ -366,7 +370,8 @@ def _of_rates(path: Path, data: Any) -> Iterator[TracedJob]:
         for (_, rate), (until_s, _) in pairwise(samples):
             while rate > 0 and now_s < until_s:
                 yield TracedJob(str(path), worker, now_s, 1 / rate)
-                now_s, count = now_s + 1 / rate, count + 1
+                now_s = now_s + 1 / rate
+                count = count + 1
                 if count > MOST:
                     raise ConfigError(f"{path}: more than {MOST:,} jobs; ask for a shorter range")
             now_s = max(now_s, until_s)

@@ -71,7 +71,8 @@ class Traffic(Stateful):
 
     def through(self) -> list[Any]:
         """The keys of all messages that are through at ``next_s``, to which time goes on."""
-        now_s, lines = self.next_s, []
+        now_s = self.next_s
+        lines = []
         while self.alone and self.alone[0][0] == now_s:
             lines.append(heappop(self.alone)[1])
         done = [kind for kind in self.ends if self._end_s(kind) == now_s]
@@ -98,7 +99,8 @@ class Traffic(Stateful):
     def limit(self, now_s: float, capacity: Sequence[float]) -> None:
         """The links carry something else from now on."""
         self._reach(now_s)
-        self.capacity, self.fair = capacity, False
+        self.capacity = capacity
+        self.fair = False
 
     def unused(self) -> list[float]:
         """``[links]``: bytes a second that they could carry beside what is on them."""
@@ -143,11 +145,13 @@ class Traffic(Stateful):
             self.ends = {kind: ends for kind, ends in self.ends.items() if ends}
             self.sent = {kind: self.sent[kind] for kind in self.ends}
             count = {kind: len(ends) for kind, ends in self.ends.items()}
-            self.rates, self.fair = fair(count, self.capacity), True
+            self.rates = fair(count, self.capacity)
+            self.fair = True
 
     def _end_s(self, kind: Kind) -> float:
         """When the next message of ``kind`` is through."""
-        rate, left = self.rates[kind], self.ends[kind][0][0] - self.sent[kind]
+        rate = self.rates[kind]
+        left = self.ends[kind][0][0] - self.sent[kind]
         return self.now_s + max(0.0, left) / rate if rate else math.inf
 
 
@@ -174,7 +178,8 @@ class Layers(Stateful):
             start_s: ``[n]``, when it begins to send; no later round has any sooner.
             src, nbytes, routes: ``[m]``, who sends each message, how much, and over what.
         """
-        now_s, end_s = float(start_s.min()), start_s.copy()
+        now_s = float(start_s.min())
+        end_s = start_s.copy()
         while len(self.left) > 1 and self.left[1][0] <= now_s:
             del self.left[0]
         after: list[tuple[float, list[float]]] = []  # what will be left
@@ -191,7 +196,8 @@ class Layers(Stateful):
                     end_s[sender] = now_s
             while waiting and begins[waiting[-1]] <= now_s:
                 m = waiting.pop()
-                i, route = src.item(m), routes[m]
+                i = src.item(m)
+                route = routes[m]
                 traffic.send(now_s, i, i, nbytes.item(m), route.bandwidth, route.shared)
             if change_s <= now_s:
                 del self.left[0]
