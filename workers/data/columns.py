@@ -1,9 +1,9 @@
-"""Tables with a header: which columns are features, which the label, which divides the rows."""
+"""Splits a CSV or parquet table into features, labels and the column that partitions it."""
 
 import io
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,21 +19,31 @@ if TYPE_CHECKING:
 
 __all__ = ["is_number", "read_csv", "read_parquet"]
 
-Columns = tuple[NDArray, NDArray, NDArray | None]  # features, labels, what a partition goes by
+Columns = tuple[NDArray, NDArray, NDArray | None]  # features, labels, the partition column
 
 
 def read_csv(
     path: Path, separators: tuple[str, ...], target: str | None, column: str | None
 ) -> Columns:
-    """The columns of a text table; see ``_parted``."""
+    """Return the features, labels and partition column of a text table with a header.
+
+    Args:
+        path: The file.
+        separators: The characters that may separate its columns.
+        target: The name of the label column.
+        column: The name of the column that partitions the rows, if any. All others are features.
+
+    Raises:
+        ConfigError: A column is missing, a value is missing, or a feature is not a number.
+    """
     target, column = (name and normalize_name(name) for name in (target, column))
-    return _parted(path, read_frame(path, separators, target), target, column)
+    return _split_columns(path, read_frame(path, separators, target), target, column)
 
 
 def read_parquet(
     paths: Sequence[Path], target: str | None, column: str | None, texts: bool = False
 ) -> Columns:
-    """The columns of a table in parquet files, one below the other; see ``_parted``.
+    """Return the features, the labels ``target`` and the partition ``column`` of parquet files.
 
     A column of images is the only feature. A column of lists of numbers is joined with the numeric
     columns. Columns that are left out are named in a warning, unless ``texts`` is set: then it is
@@ -43,14 +53,14 @@ def read_parquet(
     extra("pyarrow", "data", f"{paths[0]}")
     try:
         frame = pandas.concat([pandas.read_parquet(path) for path in paths])
-    except (OSError, ValueError) as error:  # pyarrow's are
+    except (OSError, ValueError) as error:  # pyarrow's errors derive from these
         raise ConfigError(f"{paths[0]}: cannot be read: {error}") from None
     # pandas turns the columns that were its index into an index again.
     indexed = [name for name in frame.index.names if name is not None and name not in frame]
     if wanted := [name for name in indexed if name in (target, column)]:
         frame = frame.reset_index(wanted)
     _warn_unused(paths[0], [name for name in indexed if name not in wanted], "the table's index")
-    return _parted(paths[0], frame.reset_index(drop=True), target, column, texts)
+    return _split_columns(paths[0], frame.reset_index(drop=True), target, column, texts)
 
 
 def _warn_unused(path: Path, names: Sequence[str], reason: str) -> None:
@@ -58,33 +68,33 @@ def _warn_unused(path: Path, names: Sequence[str], reason: str) -> None:
         log.warning("%s: not used as features: %s (%s).", path, list_names(names), reason)
 
 
-def _parted(
-    path: Path, frame: Any, target: str | None, column: str | None, texts: bool = False
+def _split_columns(
+    path: Path, frame: "pd.DataFrame", target: str | None, column: str | None, texts: bool = False
 ) -> Columns:
-    """``target``, ``column``, and of all others the features, which must be numbers."""
-    head = list(frame)
-    _check(path, head, target, column)
+    """Return the features (all other columns, which must be numbers), ``target``, ``column``."""
+    header = list(frame)
+    _check_header(path, header, target, column)
     if frame.empty:
         raise ConfigError(f"{path}: has no rows below its header")
     missing = frame.isna().to_numpy()
     if missing.any():
         row, at = np.argwhere(missing)[0]
         raise ConfigError(
-            f'{path}: row {row + 1}, column "{head[at]}": there is no value '
+            f'{path}: row {row + 1}, column "{header[at]}": there is no value '
             f"({int(missing.any(axis=1).sum())} such rows); remove or fill them. Empty cells and "
             "NA, N/A, NaN and null count as missing."
         )
-    labels = _values(frame[target])
-    by = None if column is None else _values(frame[column])
+    labels = _to_array(frame[target])
+    by = None if column is None else _to_array(frame[column])
     frame = frame.drop(columns={target, column} - {None})
     if wide := [name for name in frame if isinstance(frame[name].iloc[0], dict | np.ndarray)]:
         if len(wide) > 1:
             raise ConfigError(f"{path}: {' and '.join(wide)} both hold arrays; leave one")
-        arrays = _arrays(path, frame[wide[0]])
+        arrays = _stack_cells(path, frame[wide[0]])
         known = texts or is_legacy()
         return arrays if known else _join_columns(path, frame, wide[0], arrays), labels, by
     if texts:
-        return _values(frame.iloc[:, 0]), labels, by
+        return _to_array(frame.iloc[:, 0]), labels, by
     for name, values in frame.items():
         if values.dtype.kind not in "biuf":
             _refuse_text(path, name, values)
@@ -107,15 +117,15 @@ def _join_columns(path: Path, frame: "pd.DataFrame", wide: str, arrays: NDArray)
     )
 
 
-def _values(column: Any) -> NDArray:
-    """Numbers, or text. Lists of one value are that value."""
+def _to_array(column: "pd.Series") -> NDArray:
+    """Return a column as numbers or strings. A list of one value counts as that value."""
     if not is_legacy() and all(isinstance(cell, np.ndarray) and len(cell) == 1 for cell in column):
         return np.array([cell.tolist()[0] for cell in column])
     return np.array((column if column.dtype.kind in "biuf" else column.astype(str)).tolist())
 
 
-def _refuse_text(path: Path, name: str, values: Any) -> None:
-    cells = (str(value).replace(",", ".", 1) for value in values)  # a decimal comma is no fault
+def _refuse_text(path: Path, name: str, values: "pd.Series") -> None:
+    cells = (str(value).replace(",", ".", 1) for value in values)  # a decimal comma is allowed
     row = next((row for row, cell in enumerate(cells) if not is_number(cell)), 0)
     raise ConfigError(
         f'{path}: column "{name}" is text ("{values.iloc[row]}" in row {row + 1}), and features '
@@ -123,25 +133,25 @@ def _refuse_text(path: Path, name: str, values: Any) -> None:
     )
 
 
-def _arrays(path: Path, column: Any) -> NDArray:
-    """``[N, f]`` of lists of numbers, or of images, whose pixels are bytes."""
+def _stack_cells(path: Path, column: "pd.Series") -> NDArray:
+    """Return a column of lists of numbers, or of encoded images, as an array ``[N, f]``."""
     pictures = isinstance(column.iloc[0], dict)
-    rows = map(_pixels, column) if pictures else (np.array(one.tolist()) for one in column)
+    rows = map(_decode_image, column) if pictures else (np.array(one.tolist()) for one in column)
     try:
         return np.stack([row.ravel() for row in rows])
-    except (KeyError, OSError, ValueError) as error:  # Pillow's are
+    except (KeyError, OSError, ValueError) as error:  # Pillow's errors derive from these
         raise ConfigError(f'{path}: column "{column.name}" cannot be read: {error}') from None
 
 
-def _pixels(picture: dict[str, Any]) -> NDArray:
+def _decode_image(picture: dict[str, bytes]) -> NDArray:
     image = extra("PIL.Image", "data", "an image").open(io.BytesIO(picture["bytes"]))
     if image.mode not in ("L", "RGB"):
         raise ValueError(f"an image is {image.mode}, neither grey nor RGB")
     return np.asarray(image)
 
 
-def is_number(text: Any) -> bool:
-    """Whether ``text`` is one.
+def is_number(text: str) -> bool:
+    """Return whether ``float`` can parse ``text``.
 
     >>> is_number("4e1"), is_number("4,5")
     (True, False)
@@ -153,24 +163,24 @@ def is_number(text: Any) -> bool:
     return True
 
 
-def _check(path: Path, head: list[str], target: str | None, column: str | None) -> None:
-    """Raise ConfigError where names are not told apart, or one that is asked for is not there."""
-    if all(map(is_number, head)):
+def _check_header(path: Path, header: list[str], target: str | None, column: str | None) -> None:
+    """Raise ConfigError if the header has empty or repeated names, or lacks a requested one."""
+    if all(map(is_number, header)):
         raise ConfigError(f"{path}: its first line has numbers; a header with names is needed")
-    if "" in head:
+    if "" in header:
         raise ConfigError(
-            f"{path}: column {head.index('') + 1} has no name; remove it where it only counts the "
+            f"{path}: column {header.index('') + 1} has no name; remove it where it only counts the "
             "rows (pandas writes none with index=False)"
         )
-    if twice := [name for name in head if head.count(name) > 1]:
+    if twice := [name for name in header if header.count(name) > 1]:
         raise ConfigError(f'{path}: two columns are called "{twice[0]}"')
     if target is None:
         raise ConfigError(
-            f'{path}: which column is the label? Give target = "{head[-1]}", or '
-            f"another one of {', '.join(head)}"
+            f'{path}: which column is the label? Set target = "{header[-1]}", or '
+            f"another one of {', '.join(header)}"
         )
     for name in (target, column):
-        if name is not None and name not in head:
-            raise ConfigError(f'{path}: no column is called "{name}"{nearest(name, head)}')
-    if not set(head) - {target, column}:
+        if name is not None and name not in header:
+            raise ConfigError(f'{path}: no column is called "{name}"{nearest(name, header)}')
+    if not set(header) - {target, column}:
         raise ConfigError(f'{path}: has no column besides "{target}"')

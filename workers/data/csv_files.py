@@ -82,7 +82,7 @@ def read_frame(path: Path, separators: Sequence[str], target: str | None) -> "pd
             frame = read(index_col=False, low_memory=False, na_values=MISSING)
     except pandas.errors.ParserWarning:
         raise ConfigError(f"{path}: its rows have more values than its header has names") from None
-    except ValueError as error:  # pandas' own are
+    except ValueError as error:  # pandas' errors derive from it
         raise ConfigError(f"{path}: cannot be read: {str(error).strip()}") from None
     names = [normalize_name(name) for name in header]
     filled = [at for at, name in enumerate(names) if name or frame.iloc[:, at].notna().any()]
@@ -96,7 +96,7 @@ def read_frame(path: Path, separators: Sequence[str], target: str | None) -> "pd
 def _split(line: str, separator: str) -> list[str]:
     try:
         return next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])
-    except csv.Error:  # a field of more than 128 KB, which is no name of a column
+    except csv.Error:  # a field of more than 128 KB, which cannot be a column name
         return []
 
 

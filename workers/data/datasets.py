@@ -1,7 +1,7 @@
-"""Data sets: bundled, from the Hugging Face hub, or LibSVM, CSV, parquet, LEAF, .npz and IDX files.
+"""Loads classification data: bundled, from the Hugging Face hub, or from files.
 
-``load`` answers ``(features [N, f], labels [N] as 0..C-1)``; every defect of a file is one
-sentence that names the file and the row.
+The file formats are LibSVM, CSV, parquet, LEAF, .npz, IDX and CIFAR-10. A defect in a file raises
+a ConfigError that names the file and the row.
 """
 
 import io
@@ -55,12 +55,12 @@ FILES = Reads(bundled=BUNDLED, place=hub.place, files=inside)
 Data = Annotated[str, FILES]
 TAKEN = (
     "the path of a LibSVM file (a9a.t, news20.binary.bz2), of a .csv with a header or a .parquet "
-    '(give target = "COLUMN"), of an .npz file, or of LEAF\'s .json files; LibSVM and .csv also as '
-    ".gz, .bz2 or .xz; a folder of IDX files or CIFAR-10 batches; or hf:owner/name, which the "
-    "Hugging Face hub has"
+    '(set target = "COLUMN"), of an .npz file, or of LEAF\'s .json files; LibSVM and .csv also as '
+    ".gz, .bz2 or .xz; a folder of IDX files or CIFAR-10 batches; or hf:owner/name, for the "
+    "Hugging Face hub"
 )
-TABLES = {".csv": (",", ";", "\t"), ".tsv": ("\t",)}  # ending -> what may separate
-ELSEWHERE = {  # endings of other formats; LibSVM's own files have any, or none
+TABLES = {".csv": (",", ";", "\t"), ".tsv": ("\t",)}  # suffix -> possible delimiters
+UNSUPPORTED_SUFFIXES = {  # any other suffix, or none, is taken for LibSVM
     ".npy",
     ".feather",
     ".arff",
@@ -87,27 +87,27 @@ ELSEWHERE = {  # endings of other formats; LibSVM's own files have any, or none
     ".jpg",
 }
 MAX_DENSE_BYTES = 4 * 2**30
-SPARSE_BYTES = 2**26  # smaller data are faster as dense rows,
-SPARSE_SHARE = 0.1  # and so are those of which more than this is not zero
+SPARSE_BYTES = 2**26  # smaller data are faster as a dense array,
+SPARSE_SHARE = 0.1  # and so are data with a larger share of nonzero entries
 _FEATURE_KEYS = ("X", "x", "Xtr", "X_train", "x_train", "data", "features", "train_images")
 _LABEL_KEYS = ("y", "Y", "ytr", "y_train", "target", "labels", "train_labels")
 
 
 class Rows(NamedTuple):
-    """A data set."""
+    """A classification data set of N samples."""
 
     features: NDArray | csr_array
-    """``[N, f]``"""
+    """The inputs, ``[N, f]``."""
     labels: NDArray[np.int64]
-    """``[N]``, 0..C-1, in the order of the file's values."""
+    """The classes 0 to C-1, ``[N]``, numbered in the sorted order of the file's values."""
     by: NDArray | None
-    """``[N]``, the column that divides them, if one was asked for."""
+    """The column that partitions the samples, ``[N]``, if one was requested."""
 
 
 def load(
     source: str, dtype: str = "float32", *, target: str | None = None, sparse: bool = False
 ) -> tuple[NDArray | csr_array, NDArray[np.int64]]:
-    """Features ``[N, f]`` and labels ``[N]``; see ``read``."""
+    """Return the features ``[N, f]`` and the labels ``[N]`` that ``read`` returns."""
     return read(source, dtype, target=target, sparse=sparse)[:2]
 
 
@@ -119,22 +119,27 @@ def read(
     column: str | None = None,
     sparse: bool = False,
 ) -> Rows:
-    """Features, labels, and the column by which a partition divides them.
+    """Read a classification data set.
 
     Args:
-        source: a name that ``offbeat list data`` has, ``hf:owner/name``, or the path of a LibSVM
-            file (plain, .gz, .bz2, .xz), of a .csv or .tsv table with a header, of .parquet or
-            LEAF's .json files (or their folder), or of an .npz file with arrays X and y (rows are
-            flattened), or of a folder of IDX files or CIFAR-10 batches (the training split).
-            Bytes above 1 are pixels, over 255.
-        dtype: ``float32`` or ``float64``.
-        target: the column of a table that holds the labels; its other columns are the features.
-        column: that of a table which is no feature, but divides its rows; of LEAF's data "user".
-        sparse: whether large features of which few are not zero may be answered as CSR.
+        source: A name from ``offbeat list data``, ``hf:owner/name``, or a path: a LibSVM file
+            (plain,
+            .gz, .bz2, .xz), a .csv or .tsv table with a header, .parquet or LEAF .json files or
+            their
+            folder, an .npz file with arrays X and y (samples are flattened), or a folder of IDX
+            files
+            or CIFAR-10 batches (the training split). uint8 values above 1 are divided by 255.
+        dtype: "float32" or "float64".
+        target: The label column of a table. Its other columns are the features.
+        column: A column that partitions the rows and is not a feature; "user" for LEAF data.
+        sparse: Allow large, mostly zero features to be returned as a CSR array.
+
+    Returns:
+        The features, the labels and the partition column.
 
     Raises:
-        ConfigError: unknown name, missing file, ragged rows, missing or non-finite values, text
-            where numbers are needed, one class only.
+        ConfigError: The source is unknown or unreadable, rows differ in length, a value is missing,
+            not finite or not a number, or there is only one class.
     """
     known = hub.KNOWN.get(source)
     if known or source.startswith(hub.HUB):
@@ -143,13 +148,13 @@ def read(
         target = target or known.target
         column = known.user if column in (None, leaf.USER) else column
     paths = [] if source in BUNDLED else FILES.found(source)
-    end = ending(paths[0]) if paths else ""
-    if target is not None and end not in {*TABLES, ".parquet"}:
+    suffix = ending(paths[0]) if paths else ""
+    if target is not None and suffix not in {*TABLES, ".parquet"}:
         raise ConfigError(f'{source}: target = "{target}" names a column of a .csv; leave it out')
-    if column is not None and end not in {*TABLES, ".parquet", ".json"}:
-        raise ConfigError(f'{source}: has no column "{column}" to divide it by; a .csv has')
+    if column is not None and suffix not in {*TABLES, ".parquet", ".json"}:
+        raise ConfigError(f'{source}: has no column "{column}" to partition by; only tables do')
     if source in BUNDLED:
-        return _checked(source, *_bundled(source), None, np.dtype(dtype))
+        return _validate_rows(source, *_load_bundled(source), None, np.dtype(dtype))
     if not paths:
         named = [*BUNDLED, *hub.KNOWN]
         hint = nearest(source, named) if Path(source).name == source else ""
@@ -159,17 +164,17 @@ def read(
     if folder := _find_images(Path(hub.place(source)).expanduser()):
         pixels, labels = folder.read_split("train")
         flat = pixels.transpose(0, 2, 3, 1).reshape(len(labels), -1)  # as from the hub
-        return _checked(source, flat, labels, None, np.dtype(dtype))
+        return _validate_rows(source, flat, labels, None, np.dtype(dtype))
     if idx.FILE_NAME.fullmatch(paths[0].name):
         raise ConfigError(
             f"{paths[0]}: IDX data are read from the folder that holds the training images and "
             f"their labels. Pass that folder, for example {paths[0].parent}."
         )
-    rows = _read(paths, end, target, column, dtype, sparse, texts=known is not None)
-    if rows[0].dtype.kind == "U" and end != ".npz":
+    rows = _read_files(paths, suffix, target, column, dtype, sparse, texts=known is not None)
+    if rows[0].dtype.kind == "U" and suffix != ".npz":
         letters = leaf.one_hot(rows[0]).astype(dtype)
-        rows = _spread(paths[0], letters, sparse), *rows[1:]
-    return _checked(source, *rows, np.dtype(dtype))
+        rows = _densify(paths[0], letters, sparse), *rows[1:]
+    return _validate_rows(source, *rows, np.dtype(dtype))
 
 
 def _fetch(source: str) -> None:
@@ -183,9 +188,9 @@ def _fetch(source: str) -> None:
         raise ConfigError(f'{error}. Or use the installed copy: data="{installed}".') from None
 
 
-def _read(
+def _read_files(
     paths: list[Path],
-    end: str,
+    suffix: str,
     target: str | None,
     column: str | None,
     dtype: str,
@@ -193,29 +198,31 @@ def _read(
     texts: bool,
 ) -> tuple[NDArray | csr_array, NDArray, NDArray | None]:
     path = paths[0]
-    if len({ending(one) for one in paths}) > 1 or (paths[1:] and end not in (".json", ".parquet")):
-        raise ConfigError(f"{path.parent}: give one file, or a folder of .parquet or LEAF's .json")
-    if end == ".parquet":
+    if len({ending(one) for one in paths}) > 1 or (
+        paths[1:] and suffix not in (".json", ".parquet")
+    ):
+        raise ConfigError(f"{path.parent}: pass one file, or a folder of .parquet or LEAF's .json")
+    if suffix == ".parquet":
         return read_parquet(paths, target, column, texts=texts)
-    if end == ".json":
+    if suffix == ".json":
         if column not in (None, leaf.USER):
             raise ConfigError(f'{path}: has no column "{column}", but "{leaf.USER}"')
         return leaf.read_leaf(paths)
     if path.suffix.lower() == ".npz":
-        return *_npz(path), None
-    if end in TABLES:
-        return read_csv(path, TABLES[end], target, column)
-    if end in ELSEWHERE | {".npz"}:
-        raise ConfigError(f"{path}: cannot read a {end} file; give {TAKEN}")
-    return *_libsvm(path, np.dtype(dtype), sparse), None
+        return *_read_npz(path), None
+    if suffix in TABLES:
+        return read_csv(path, TABLES[suffix], target, column)
+    if suffix in UNSUPPORTED_SUFFIXES | {".npz"}:
+        raise ConfigError(f"{path}: cannot read a {suffix} file; pass {TAKEN}")
+    return *_read_libsvm(path, np.dtype(dtype), sparse), None
 
 
-def _bundled(name: str) -> tuple[NDArray, NDArray]:
-    # As its load_digits and the like answer them, without its import, which takes a second.
+def _load_bundled(name: str) -> tuple[NDArray, NDArray]:
+    # Reads the files of load_digits and the like directly: importing sklearn takes a second.
     sklearn = find_spec("sklearn") or extra("sklearn", "data", f'data set "{name}"')
     file = {"digits": "digits.csv.gz", "wine": "wine_data.csv"}.get(name, f"{name}.csv")
     path = Path(str(sklearn.origin)).parent / "datasets" / "data" / file
-    table = _numbers(path, int(name != "digits"))  # a line of sizes
+    table = _read_numbers(path, int(name != "digits"))  # the others start with a line of sizes
     features = table[:, :-1]
     labels = table[:, -1].astype(np.int64)
     if name == "digits":
@@ -223,25 +230,25 @@ def _bundled(name: str) -> tuple[NDArray, NDArray]:
     return (features - features.mean(0)) / features.std(0), labels
 
 
-@lru_cache(maxsize=8)  # a study's cells have the same
-def _numbers(path: Path, skip: int) -> NDArray:
+@lru_cache(maxsize=8)  # the cells of a study load the same data
+def _read_numbers(path: Path, skip: int) -> NDArray:
     return np.loadtxt(path, delimiter=",", skiprows=skip)
 
 
-def _libsvm(path: Path, dtype: np.dtype, sparse: bool) -> tuple[NDArray | csr_array, NDArray]:
+def _read_libsvm(path: Path, dtype: np.dtype, sparse: bool) -> tuple[NDArray | csr_array, NDArray]:
     load_svmlight_file = extra("sklearn.datasets", "data", f"{path}").load_svmlight_file
     try:
         with open_utf8(path) as file, np.errstate(over="ignore"):
-            # Too large a value is infinite in float32, and told below.
+            # A value that overflows float32 becomes infinite, and is reported later.
             features, labels = load_svmlight_file(file, dtype=dtype)
     except (*BROKEN, OverflowError) as error:
-        why = _first_wrong(path) or error
-        raise ConfigError(f"{path}: not a readable LibSVM file ({why})") from None
-    return _spread(path, features, sparse), labels
+        reason = _find_libsvm_error(path) or error
+        raise ConfigError(f"{path}: not a readable LibSVM file ({reason})") from None
+    return _densify(path, features, sparse), labels
 
 
-def _spread(path: Path, features: Any, sparse: bool) -> NDArray | csr_array:
-    """Sparse ``features`` as dense rows, but where they are large, and may stay as they are."""
+def _densify(path: Path, features: csr_array, sparse: bool) -> NDArray | csr_array:
+    """Return ``features`` as a dense array, unless ``sparse`` is set and that saves much."""
     rows, columns = features.shape
     size = rows * columns * features.dtype.itemsize
     if sparse and size > SPARSE_BYTES and features.nnz < SPARSE_SHARE * rows * columns:
@@ -252,30 +259,30 @@ def _spread(path: Path, features: Any, sparse: bool) -> NDArray | csr_array:
         kept = "" if sparse else "; logistic keeps sparse data as they are"
         raise ConfigError(
             f"{path}: {rows:,} x {columns:,} values are {size / 2**30:.1f} GiB as dense rows, and "
-            f"twice that while they are divided; the limit is {MAX_DENSE_BYTES / 2**30:.0f} GiB"
+            f"twice that during partitioning; the limit is {MAX_DENSE_BYTES / 2**30:.0f} GiB"
             f"{kept}"
         )
     dense: NDArray = features.toarray()
     return dense
 
 
-def _first_wrong(path: Path) -> str:
-    """What is wrong in the first line of a LibSVM file that cannot be right; "" if none is."""
+def _find_libsvm_error(path: Path) -> str:
+    """Describe the first invalid line of a LibSVM file; "" if there is none."""
     try:
         with io.TextIOWrapper(open_utf8(path), encoding="utf-8") as file:
             for number, line in enumerate(file, 1):
                 label, *pairs = line.partition("#")[0].split() or ["0"]
-                if why := _wrong(label, pairs):
-                    return f"line {number}: {why}"
+                if reason := _check_libsvm_line(label, pairs):
+                    return f"line {number}: {reason}"
     except BROKEN as error:
         return str(error)
     return ""
 
 
-def _wrong(label: str, pairs: list[str]) -> str:
+def _check_libsvm_line(label: str, pairs: list[str]) -> str:
     if not is_number(label):
-        several = ": it has one label a row" if "," in label else ""
-        return f'the label "{label}" is no number{several}'
+        several = ": only one label per row is supported" if "," in label else ""
+        return f'the label "{label}" is not a number{several}'
     before = -1
     for pair in pairs:
         index, colon, value = pair.partition(":")
@@ -284,12 +291,12 @@ def _wrong(label: str, pairs: list[str]) -> str:
         if not (colon and index.isdecimal() and is_number(value)):
             return f'"{pair}" is not index:value'
         if int(index) <= before:
-            return f"index {index} comes after {before}; a row's indices must grow"
+            return f"index {index} comes after {before}; a row's indices must increase"
         before = int(index)
     return ""
 
 
-def _npz(path: Path) -> tuple[NDArray, NDArray]:
+def _read_npz(path: Path) -> tuple[NDArray, NDArray]:
     key = ""
     try:
         with path.open("rb") as file:
@@ -322,9 +329,10 @@ def _npz(path: Path) -> tuple[NDArray, NDArray]:
     return features.reshape(len(features), -1), labels
 
 
-def _checked(
-    source: str, features: Any, labels: NDArray, by: NDArray | None, dtype: np.dtype
+def _validate_rows(
+    source: str, features: NDArray | csr_array, labels: NDArray, by: NDArray | None, dtype: np.dtype
 ) -> Rows:
+    """Validate what a reader returned, convert it to ``dtype``, and number the classes."""
     count = features.shape[0]
     if not count * features.shape[1]:
         raise ConfigError(f"{source}: has no values")
@@ -332,7 +340,7 @@ def _checked(
         labels = labels.ravel()
     if labels.ndim != 1:
         raise ConfigError(
-            f"{source}: labels must be one number a row, not of shape {labels.shape}; of one-hot "
+            f"{source}: labels must be one number per row, not of shape {labels.shape}; for one-hot "
             "labels, save y.argmax(axis=1)"
         )
     if count != len(labels):
@@ -341,18 +349,18 @@ def _checked(
         raise ConfigError(f"{source}: features are of type {features.dtype}; numbers are needed")
     if features.dtype == np.uint8 and features.max() > 1:  # pixels
         features = features / dtype.type(255)
-    with np.errstate(over="ignore"):  # too large for it is infinite in it
+    with np.errstate(over="ignore"):  # an overflow gives infinity, which is reported below
         features = features.astype(dtype, copy=False)
     text = labels.dtype.kind == "U"
     if not text and labels.dtype.kind not in "biuf":
         raise ConfigError(
             f"{source}: labels are of type {labels.dtype}; numbers or text are needed"
         )
-    _all_finite(source, "features", features)
+    _check_finite(source, "features", features)
     if not text:
-        _all_finite(source, "labels", labels)
+        _check_finite(source, "labels", labels)
         if (labels != np.round(labels)).any():
-            raise ConfigError(f"{source}: labels must be classes, whole numbers, not measurements")
+            raise ConfigError(f"{source}: labels must be classes (integers or text), not fractions")
     values, classes = np.unique(_normalize_names(labels), return_inverse=True)
     if len(values) < 2:
         raise ConfigError(f"{source}: all {len(labels)} labels are equal; two classes are needed")
@@ -386,7 +394,7 @@ def _normalize_sites(names: NDArray) -> NDArray:
     return np.array(numbers)[which]
 
 
-def _all_finite(source: str, name: str, array: Any) -> None:
+def _check_finite(source: str, name: str, array: NDArray | csr_array) -> None:
     dense = isinstance(array, np.ndarray)
     flat = array if dense else array.data
     bad = ~np.isfinite(flat)

@@ -1,4 +1,4 @@
-"""Data sets of the Hugging Face hub: their parquet files, fetched once."""
+"""Downloads data sets from the Hugging Face hub as parquet files, and caches them."""
 
 import json
 import os
@@ -18,17 +18,17 @@ __all__ = ["Known", "fetch", "place"]
 HUB = "hf:"
 ENDPOINT = "https://huggingface.co"
 CACHE = "~/.cache/offbeat/hf"
-SILENT_S = 30.0
+TIMEOUT_S = 30.0
 
 
 class Known(NamedTuple):
-    """A data set with a name of its own."""
+    """A data set of the hub that has a short name."""
 
     source: str
     target: str
-    """The column of its labels."""
+    """The label column."""
     user: str | None
-    """The column that says whose a sample is; a partition may call it "user", too."""
+    """The column that identifies a sample's user. A partition may also call it "user"."""
     about: str
 
 
@@ -59,7 +59,7 @@ KNOWN = {
 
 
 def place(source: str) -> str:
-    """The path that a text stands for: of what the hub has their folder in the cache.
+    """Return the cache folder of a data set of the hub; any other source is already a path.
 
     >>> place("hf:ylecun/mnist"), place("a.csv")
     ('~/.cache/offbeat/hf/ylecun--mnist', 'a.csv')
@@ -73,18 +73,19 @@ def place(source: str) -> str:
 
 
 def fetch(source: str) -> None:
-    """Put the files of ``hf:owner/name``, or ``hf:owner/name/subset/split``, in their place.
+    """Download ``hf:owner/name`` or ``hf:owner/name/subset/split``, unless it is cached.
 
-    A subset need not be named where there is one, and the split is "train" if none is.  The hub
-    has public data as parquet, of large ones the first 5 GB; HF_ENDPOINT names a mirror.
+    The subset may be omitted if there is only one, and the split defaults to "train". The hub
+    offers
+    public data sets as parquet, up to the first 5 GB. HF_ENDPOINT selects a mirror.
 
     Raises:
-        ConfigError: no such data, which subset is not said, or the hub does not answer.
+        ConfigError: The data set does not exist, needs a subset, or the hub is unreachable.
     """
     folder = Path(place(source)).expanduser()
     if folder.exists():
         return
-    _download(source, {_parts(source)[3] or "train": ""}, folder)
+    _download(source, {_parse_source(source)[3] or "train": ""}, folder)
 
 
 def fetch_splits(source: str, splits: Sequence[str], folder: Path) -> None:
@@ -98,40 +99,40 @@ def fetch_splits(source: str, splits: Sequence[str], folder: Path) -> None:
 
 def _download(source: str, prefixes: Mapping[str, str], folder: Path) -> None:
     """Create ``folder`` atomically; ``prefixes`` maps each split to the start of its file names."""
-    owner, name, subset, _ = _parts(source)
-    extra("pyarrow", "data", source)  # said before anything is fetched
+    owner, name, subset, _ = _parse_source(source)
+    extra("pyarrow", "data", source)  # fail before the download, not after
     address = os.environ.get("HF_ENDPOINT", ENDPOINT)
     try:
         with urlopen(
-            f"{address}/api/datasets/{quote(f'{owner}/{name}')}/parquet", None, SILENT_S
-        ) as said:
-            subsets = json.load(said)
-        splits = _chosen(source, subsets, "subset", subset)
+            f"{address}/api/datasets/{quote(f'{owner}/{name}')}/parquet", None, TIMEOUT_S
+        ) as response:
+            subsets = json.load(response)
+        splits = _select(source, subsets, "subset", subset)
         urls = {
             f"{prefix}{number:04}.parquet": url
             for split, prefix in prefixes.items()
-            for number, url in enumerate(_chosen(source, splits, "split", split))
+            for number, url in enumerate(_select(source, splits, "split", split))
         }
         folder.parent.mkdir(parents=True, exist_ok=True)
-        fresh = Path(mkdtemp(dir=folder.parent))
+        staging = Path(mkdtemp(dir=folder.parent))
         try:
             for file_name, url in urls.items():
-                with urlopen(url, None, SILENT_S) as file:
-                    (fresh / file_name).write_bytes(file.read())
-            fresh.rename(folder)  # whole, or not there
+                with urlopen(url, None, TIMEOUT_S) as file:
+                    (staging / file_name).write_bytes(file.read())
+            staging.rename(folder)  # atomic
         except OSError:
-            if not folder.exists():  # else another process was quicker
+            if not folder.exists():  # otherwise another process finished first
                 raise
         finally:
-            shutil.rmtree(fresh, ignore_errors=True)
+            shutil.rmtree(staging, ignore_errors=True)
     except (OSError, HTTPException, json.JSONDecodeError) as error:
         raise ConfigError(
-            f"{source}: {address} does not give it ({error}); fetch it where there is a network, "
-            f"and bring the folder {folder}"
+            f"{source}: cannot be downloaded from {address} ({error}); download it on a machine "
+            f"with a network, and copy the folder {folder}"
         ) from None
 
 
-def _parts(source: str) -> tuple[str, str, str, str]:
+def _parse_source(source: str) -> tuple[str, str, str, str]:
     parts = source.removeprefix(HUB).split("/")
     if not 2 <= len(parts) <= 4 or not all(parts):
         raise ConfigError(f"{source}: write hf:owner/name, or hf:owner/name/subset/split")
@@ -139,10 +140,10 @@ def _parts(source: str) -> tuple[str, str, str, str]:
     return owner, name, subset, split
 
 
-def _chosen(source: str, there: dict[str, Any], what: str, wanted: str) -> Any:
-    if not wanted and len(there) == 1:
-        return next(iter(there.values()))
-    if wanted not in there:
+def _select(source: str, available: dict[str, Any], what: str, wanted: str) -> Any:
+    if not wanted and len(available) == 1:
+        return next(iter(available.values()))
+    if wanted not in available:
         which = f'has no {what} "{wanted}"' if wanted else f"which {what}?"
-        raise ConfigError(f"{source}: {which}{nearest(wanted, there)}")
-    return there[wanted]
+        raise ConfigError(f"{source}: {which}{nearest(wanted, available)}")
+    return available[wanted]

@@ -1,4 +1,4 @@
-"""LEAF's JSON files (Caldas et al. 2018, arXiv:1812.01097), which keep samples by their users."""
+"""Reader for LEAF's JSON files (Caldas et al. 2018, arXiv:1812.01097): samples grouped by user."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -13,18 +13,18 @@ from offbeat.core.tables import read_utf8
 
 __all__ = ["Leaf", "OfUser", "one_hot", "read_leaf"]
 
-USER = "user"  # what a partition calls the column
+USER = "user"  # the column name by which a partition refers to the users
 
 
 class OfUser(msgspec.Struct):
-    """A user's samples: numbers, or text of one length."""
+    """One user's samples: vectors of numbers, or texts of equal length."""
 
     x: list[list[float] | str]
     y: list[int | float | str | list[int | float | str]]
 
 
 class Leaf(msgspec.Struct):
-    """A file."""
+    """The contents of one LEAF file."""
 
     users: list[str | int]
     num_samples: list[int | float]
@@ -32,10 +32,10 @@ class Leaf(msgspec.Struct):
 
 
 def read_leaf(paths: Sequence[Path]) -> tuple[NDArray, NDArray, NDArray]:
-    """Samples ``x [N, f]``, or texts ``[N]``, their labels ``[N]`` and their users ``[N]``.
+    """Return the samples (``[N, f]`` numbers or ``[N]`` texts), labels and users of LEAF files.
 
     Raises:
-        ConfigError: a file is none of LEAF's, or says two things of one user.
+        ConfigError: A file is not in LEAF's format, or its counts contradict its data.
     """
     x = list[NDArray]()
     y = list[object]()
@@ -45,15 +45,15 @@ def read_leaf(paths: Sequence[Path]) -> tuple[NDArray, NDArray, NDArray]:
             file = msgspec.json.decode(read_utf8(path), type=Leaf)
             counts = dict(zip(map(str, file.users), file.num_samples, strict=False))
             if counts.keys() != file.user_data.keys():
-                raise ValueError("users, num_samples and user_data are not of the same")
+                raise ValueError("users, num_samples and user_data list different users")
             for user, count in counts.items():
-                mine = file.user_data[user]
-                if not len(mine.x) == len(mine.y) == count:
-                    raise ValueError(f"{user} has {len(mine.x)} x, {len(mine.y)} y, not {count}")
-                x += [np.array(mine.x)] if count else []
-                y += mine.y
-                users += [user] * len(mine.y)
-        except ValueError as error:  # msgspec's are
+                data = file.user_data[user]
+                if not len(data.x) == len(data.y) == count:
+                    raise ValueError(f"{user} has {len(data.x)} x, {len(data.y)} y, not {count}")
+                x += [np.array(data.x)] if count else []
+                y += data.y
+                users += [user] * len(data.y)
+        except ValueError as error:  # msgspec's errors derive from it
             raise ConfigError(f"{path}: not one of LEAF's files ({error})") from None
     try:
         samples = np.concatenate(x)
@@ -61,7 +61,9 @@ def read_leaf(paths: Sequence[Path]) -> tuple[NDArray, NDArray, NDArray]:
         if samples.dtype.kind == "U":
             _check_texts(samples)
     except ValueError as error:
-        raise ConfigError(f"{paths[0]}: not one of LEAF's files that are read ({error})") from None
+        raise ConfigError(
+            f"{paths[0]}: this kind of LEAF file is not supported ({error})"
+        ) from None
     return samples, labels, np.array(users)
 
 
@@ -73,16 +75,16 @@ def _check_texts(texts: NDArray) -> None:
 
 
 def one_hot(texts: NDArray) -> csr_array:
-    """``[N, length * C]`` of texts ``[N]`` of one length, C the characters that are in them.
+    """One-hot encode N texts of equal length as ``[N, length * C]``, for their C characters.
 
     >>> one_hot(np.array(["ab", "bb"])).toarray().astype(int).tolist()
     [[1, 0, 0, 1], [0, 1, 0, 1]]
     """
     letters = texts.view(np.uint32).reshape(len(texts), -1)  # [N, length]
-    there = np.bincount(letters.ravel()) > 0
+    occurs = np.bincount(letters.ravel()) > 0
     (count, length) = letters.shape
-    c = int(there.sum())
-    indices = np.arange(length) * c + (there.cumsum() - 1)[letters]
+    alphabet_size = int(occurs.sum())
+    indices = np.arange(length) * alphabet_size + (occurs.cumsum() - 1)[letters]
     starts = np.arange(count + 1) * length
     values = np.ones(indices.size, np.float32)
-    return csr_array((values, indices.ravel(), starts), shape=(count, length * c))
+    return csr_array((values, indices.ravel(), starts), shape=(count, length * alphabet_size))

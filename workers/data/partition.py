@@ -1,7 +1,7 @@
-"""How a data set is divided among workers.
+"""Partitions of a data set among workers: IID, and several kinds of non-IID split.
 
-A partition is a function of ``(labels [N], workers, seed)`` to a list of index arrays, one a
-worker, disjoint, none empty.  One by a column of the table is given that in place of labels.
+A partition maps ``(labels [N], workers, seed)`` to one array of sample indices per worker. The
+arrays are disjoint, and none is empty.
 """
 
 from collections.abc import Callable
@@ -37,13 +37,14 @@ TURNS_PER_BLOCK = 1024
 
 
 class Partition:
-    """A way to divide; ``spec`` says which.
+    """A rule that divides samples among workers.
 
     Args:
-        divide: the labels ``[N]``, for so many workers.
-        labelled: whether it looks at them.
-        column: of the table, whose values it wants in their place; None: the labels.
-        inputs: whether it wants the features ``[N, f]`` in their place.
+        divide: Given the labels ``[N]``, the number of workers and a random generator, returns each
+            worker's sample indices.
+        labelled: Whether ``divide`` reads the labels. If not, they need not be loaded.
+        column: A table column whose values ``divide`` receives instead of the labels.
+        inputs: Whether ``divide`` receives the features ``[N, f]`` instead of the labels.
     """
 
     spec: object = None
@@ -64,14 +65,20 @@ class Partition:
     def __call__(
         self, labels: NDArray, workers: int, seed: int, by: NDArray | None = None
     ) -> Parts:
-        """Index arrays, one a worker; ``by [N, ...]`` is what it wants beside labels, if known.
+        """Return each worker's sample indices.
+
+        Args:
+            labels: The labels, ``[N]``.
+            workers: The number of workers.
+            seed: Seed of the random choices.
+            by: The column or the features, for a partition that uses them.
 
         Raises:
-            ConfigError: more workers than samples, or a division that leaves a worker empty.
+            ConfigError: ``by`` is missing, or a worker would get no samples.
         """
         if self.column is not None:
             if by is None:
-                raise ConfigError(f'there is no table whose column "{self.column}" could divide it')
+                raise ConfigError(f'partitioning by the column "{self.column}" needs a table')
             labels = by
         if self.inputs:
             if not isinstance(by, np.ndarray):
@@ -85,22 +92,22 @@ class Partition:
         if empty := [w for w, part in enumerate(parts) if len(part) == 0]:
             raise ConfigError(
                 f"partition {self.spec} leaves worker {empty[0]} without samples; "
-                "take fewer workers or a milder skew"
+                "use fewer workers or a milder skew"
             )
         return parts
 
 
 def held_out(count: int, fraction: float, seed: int) -> tuple[NDArray, NDArray]:
-    """Which of ``count`` samples are kept, and which fraction is held out, at random; both sorted.
+    """Split ``count`` samples at random; return the sorted training and held-out indices.
 
     Raises:
-        ConfigError: a side is empty.
+        ConfigError: ``fraction`` is not 0, and leaves one of the two empty.
     """
-    away = round(fraction * count)
-    if fraction and away in (0, count):
+    size = round(fraction * count)
+    if fraction and size in (0, count):
         raise ConfigError(f"holdout={fraction} of {count} samples leaves a side empty")
     order = rng(seed, "holdout").permutation(count) if fraction else np.arange(count)
-    return np.sort(order[away:]), np.sort(order[:away])
+    return np.sort(order[size:]), np.sort(order[:size])
 
 
 def divided(
@@ -111,7 +118,7 @@ def divided(
     labels: Callable[[], NDArray],
     features: Callable[[NDArray], NDArray] | None = None,
 ) -> Parts:
-    """Divide the samples ``kept``.
+    """Divide the sample indices ``kept`` by the spec string ``partition``.
 
     ``labels()`` returns the labels of all samples, and ``features(rows)`` the features of some.
     Each is called only if the partition looks at them.
@@ -124,7 +131,7 @@ def divided(
 
 
 def held(labels: NDArray, sizes: NDArray) -> NDArray[np.int64]:
-    """``[n, C]``: how many of each class a worker has; ``labels [N]`` go worker by worker.
+    """Return each worker's class counts ``[n, C]``, from labels ordered by worker, and ``sizes``.
 
     >>> held(np.array([3, 3, 5, 5]), np.array([1, 3])).tolist()
     [[1, 0], [1, 2]]
@@ -134,34 +141,37 @@ def held(labels: NDArray, sizes: NDArray) -> NDArray[np.int64]:
     return np.bincount(at, minlength=len(sizes) * len(known)).reshape(len(sizes), -1)
 
 
-def _cut(order: NDArray, workers: int) -> Parts:
-    """Equal shares of ``order``: the first ones are one longer where it does not divide."""
+def _split_evenly(order: NDArray, workers: int) -> Parts:
+    """Split ``order`` into equal parts; the first ones are one longer if there is a remainder."""
     return [np.asarray(part) for part in np.array_split(order, workers)]
 
 
-def _split(order: NDArray, sizes: NDArray) -> Parts:
-    """Shares of ``order`` of those sizes."""
+def _split_by_sizes(order: NDArray, sizes: NDArray) -> Parts:
+    """Split ``order`` into parts of these sizes."""
     return np.split(order, np.cumsum(sizes)[:-1])
 
 
 @PARTITIONS.register("iid")
 def iid() -> Partition:
     """Every worker gets an equal random share."""
-    return Partition(lambda labels, n, rng: _cut(rng.permutation(len(labels)), n), labelled=False)
+    return Partition(
+        lambda labels, n, rng: _split_evenly(rng.permutation(len(labels)), n), labelled=False
+    )
 
 
 @PARTITIONS.register("contiguous")
 def contiguous() -> Partition:
     """Equal blocks of consecutive rows, in file order; the remainder N mod n is left out."""
     return Partition(
-        lambda labels, n, rng: _cut(np.arange(len(labels) - len(labels) % n), n), labelled=False
+        lambda labels, n, rng: _split_evenly(np.arange(len(labels) - len(labels) % n), n),
+        labelled=False,
     )
 
 
 @PARTITIONS.register("sorted")
 def sorted_by_label() -> Partition:
     """Equal blocks after a stable sort by label: each worker sees as few classes as possible."""
-    return Partition(lambda labels, n, rng: _cut(np.argsort(labels, kind="stable"), n))
+    return Partition(lambda labels, n, rng: _split_evenly(np.argsort(labels, kind="stable"), n))
 
 
 @PARTITIONS.register("classes")
@@ -174,51 +184,51 @@ def classes(per_worker: Count = 2) -> Partition:
 
     def divide(labels: NDArray, n: int, rng: np.random.Generator) -> Parts:
         order = np.lexsort((rng.random(len(labels)), labels))
-        shards = _cut(order, n * per_worker)
+        shards = _split_evenly(order, n * per_worker)
         dealt = rng.permutation(n * per_worker).reshape(n, per_worker)
-        return [np.concatenate([shards[s] for s in mine]) for mine in dealt]
+        return [np.concatenate([shards[s] for s in indices]) for indices in dealt]
 
     return Partition(divide)
 
 
 @PARTITIONS.register("column")
 def column(name: str | None = None) -> Partition:
-    """All samples of a user, or of whatever a column names, are with one worker.
+    """Samples with the same value in a column, such as a user, go to the same worker.
 
-    Worker 0 has the first value, in their order; where there are more than workers, each has
+    Values are assigned in sorted order. If there are more values than workers, each worker gets
     several.
 
     Args:
-        name: of the table's column, which is no feature then; in LEAF's files "user".  None: the
-            labels themselves.
+        name: The table's column, which is then not a feature; "user" for LEAF files. By default,
+            the labels.
     """
 
     def divide(values: NDArray, n: int, rng: np.random.Generator) -> Parts:
         known, which = np.unique(values, return_inverse=True)
         if len(known) < n:
             raise ConfigError(
-                f"{n} workers but only {len(known)} values to divide by; take workers={len(known)}"
+                f"{n} workers but only {len(known)} values to divide by; use workers={len(known)}"
             )
         worker = which * n // len(known)
-        return _split(np.argsort(worker, kind="stable"), np.bincount(worker))
+        return _split_by_sizes(np.argsort(worker, kind="stable"), np.bincount(worker))
 
     return Partition(divide, column=name)
 
 
 @PARTITIONS.register("clusters")
 def clusters() -> Partition:
-    """Each worker has the samples that are nearest to its centre: k-means of the features.
+    """Each worker gets one k-means cluster of the features.
 
-    So DiPaCo gives its paths their data (Douillard et al. 2024, arXiv:2403.10616). The features of
+    DiPaCo assigns data to paths this way (Douillard et al. 2024, arXiv:2403.10616). The features of
     a torch task are its flattened inputs, or the counts of their first 32 tokens.
     """
 
     def divide(features: NDArray, n: int, rng: np.random.Generator) -> Parts:
-        from scipy.cluster.vq import kmeans2  # which takes long to load
+        from scipy.cluster.vq import kmeans2  # slow to import
 
         seed = int(rng.integers(2**32))
         which = kmeans2(features.astype(float), n, iter=50, minit="++", seed=seed)[1]
-        return _split(np.argsort(which, kind="stable"), np.bincount(which, minlength=n))
+        return _split_by_sizes(np.argsort(which, kind="stable"), np.bincount(which, minlength=n))
 
     return Partition(divide, inputs=True)
 
@@ -232,7 +242,7 @@ def quantity(alpha: Positive = 0.5) -> Partition:
 
     def divide(labels: NDArray, n: int, rng: np.random.Generator) -> Parts:
         sizes = 1 + rng.multinomial(len(labels) - n, rng.dirichlet(np.full(n, alpha)))
-        return _split(rng.permutation(len(labels)), sizes)
+        return _split_by_sizes(rng.permutation(len(labels)), sizes)
 
     return Partition(divide, labelled=False)
 
@@ -256,8 +266,8 @@ def dirichlet(alpha: Positive = 0.5) -> Partition:
             if min(len(part) for part in merged) > 0:
                 return merged
         raise ConfigError(
-            f"dirichlet({alpha}) left a worker without samples {MAX_DIRICHLET_TRIES} times over; "
-            "take a larger alpha or fewer workers"
+            f"dirichlet({alpha}) left a worker without samples in {MAX_DIRICHLET_TRIES} draws; "
+            "use a larger alpha or fewer workers"
         )
 
     return Partition(divide)

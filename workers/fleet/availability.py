@@ -1,10 +1,10 @@
-"""When workers are away: outages that are listed, and laws that draw them.
+"""When workers are unavailable: listed outages, and random models of failure and preemption.
 
-A law says of a unit, a worker or a rack, when it changes: away, back, away, ...; what it draws is a
-function of (seed, law, unit, index).  Nothing is drawn of a worker before somebody asks for it, and
-then only as far as time has come, so a fleet costs memory for those who are in the run.
+A model yields the times at which a unit (a worker, or a rack of them) goes down and comes back, in
+turn. Its random numbers depend only on (seed, model, unit, index). They are drawn lazily, for the
+workers and times that the run reaches, so memory grows only with the workers that take part.
 
-Failures begin in their steady state: as many are away in the first second as in any other.
+Failure models start in their steady state: as many workers are down at time 0 as at any other.
 """
 
 import re
@@ -49,23 +49,24 @@ __all__ = [
     "weibull",
 ]
 
-AVAILABILITY = Registry("availability law", group="offbeat.availability")
-SPELLS = Registry("law of spells")
+AVAILABILITY = Registry("availability model", group="offbeat.availability")
+SPELLS = Registry("duration distribution")
 
-Window = tuple[float, float]  # away from, back at
-Address = Callable[[int, int], np.random.Generator]  # (unit, index) -> what it draws from
-Changes = Callable[[int], Iterator[float]]  # unit -> away, back, away, ...
-Drawn_s = Callable[[np.random.Generator], float]
-Members = int | str  # "0..99", or one
+Window = tuple[float, float]  # the start and the end of an outage
+Address = Callable[[int, int], np.random.Generator]  # (unit, index) -> its random generator
+Changes = Callable[[int], Iterator[float]]  # unit -> the times it goes down, comes up, goes down...
+Drawn_s = Callable[[np.random.Generator], float]  # draws a duration in seconds
+Members = int | str  # one worker, or a range such as "0..99"
 
 
 class Availability:
-    """An availability law.
+    """A random model of when workers are unavailable.
 
     Args:
-        begin: (address, units) -> each unit's changes.
-        workers: whom it is of, as ``"0..99"``; all, if empty.
-        together: so many neighbours are one unit, which goes at once.
+        begin: Given a source of random generators and the number of units, returns a function that
+            yields the times at which a unit goes down and comes back, in turn.
+        workers: The workers it applies to, such as ``"0..99"``; all if empty.
+        together: How many consecutive workers form one unit, which fails as a whole.
     """
 
     spec: Spec | None = None
@@ -78,19 +79,19 @@ class Availability:
         self.together = together
 
     def members(self, n: int) -> range:
-        """Whom it is of, among ``n`` workers."""
+        """Return the workers it applies to; raises ConfigError unless all are below ``n``."""
         if not self.workers:
             return range(n)
         members = named(self.workers, "workers")
         if members.stop > n:
             raise ConfigError(
-                f"workers: {self.workers} are none of the fleet's; they are 0..{n - 1}"
+                f"workers: {self.workers} are not all in the fleet, whose workers are 0..{n - 1}"
             )
         return members
 
 
 def named(text: str, key: str) -> range:
-    """Workers as text.
+    """Parse one worker or an inclusive range of workers; ``key`` names the setting in errors.
 
     >>> named("0..99", "workers"), named("7", "workers")
     (range(0, 100), range(7, 8))
@@ -103,12 +104,13 @@ def named(text: str, key: str) -> range:
 
 
 class Spell(NamedTuple):
-    """How long something lasts.
+    """A distribution of durations, such as times to failure.
 
     Args:
-        mean_s: seconds.
-        draw: one of them.
-        rest: what is left of the one that is under way at any moment, of density P(spell > s)/mean.
+        mean_s: The mean, in seconds.
+        draw: Draws one duration.
+        rest: Draws the remaining time of the duration in progress at a random moment, which has the
+            density P(duration > s)/mean.
     """
 
     mean_s: float
@@ -117,7 +119,7 @@ class Spell(NamedTuple):
 
 
 class SpellLaw:
-    """A law of spells: the same two draws, in units of their mean."""
+    """A distribution of durations with mean 1; ``draw`` and ``rest`` are as in ``Spell``."""
 
     spec: Spec | None = None
 
@@ -128,33 +130,38 @@ class SpellLaw:
 
 @SPELLS.register("constant")
 def constant() -> SpellLaw:
-    """Always as long."""
-    return SpellLaw(lambda g: 1.0, lambda g: g.random())
+    """Always the mean."""
+    return SpellLaw(lambda generator: 1.0, lambda generator: generator.random())
 
 
 @SPELLS.register("uniform")
 def uniform(spread: Fraction = 0.25) -> SpellLaw:
-    """Anything from 1 - spread to 1 + spread times the mean."""
+    """Uniform between 1 - spread and 1 + spread times the mean."""
     low = 1 - spread
     high = 1 + spread
     return SpellLaw(
-        lambda g: g.uniform(low, high), lambda g: g.random() * g.uniform(low**2, high**2) ** 0.5
+        lambda generator: generator.uniform(low, high),
+        lambda generator: generator.random() * generator.uniform(low**2, high**2) ** 0.5,
     )
 
 
 @SPELLS.register("exponential")
 def exponential() -> SpellLaw:
-    """Memoryless."""
-    return SpellLaw(lambda g: g.exponential(), lambda g: g.exponential())
+    """Exponential: a constant failure rate."""
+    return SpellLaw(
+        lambda generator: generator.exponential(), lambda generator: generator.exponential()
+    )
 
 
 @SPELLS.register("weibull")
 def weibull(shape: Annotated[float, Field(ge=0.1, le=100)] = 0.7) -> SpellLaw:
-    """Weibull: below shape 1 who has lasted long lasts longer, as machines do; above, it wears."""
+    """Weibull: the failure rate falls with age below shape 1, and rises with age above."""
     scale = 1 / gamma(1 + 1 / shape)
     return SpellLaw(
-        lambda g: scale * g.weibull(shape),
-        lambda g: g.random() * scale * g.gamma(1 + 1 / shape) ** (1 / shape),
+        lambda generator: scale * generator.weibull(shape),
+        lambda generator: (
+            generator.random() * scale * generator.gamma(1 + 1 / shape) ** (1 / shape)
+        ),
     )
 
 
@@ -162,19 +169,23 @@ def weibull(shape: Annotated[float, Field(ge=0.1, le=100)] = 0.7) -> SpellLaw:
 def lognormal(sigma: Annotated[float, Field(ge=0, le=4)] = 1.0) -> SpellLaw:
     """exp(sigma N - sigma^2/2): most are short, as repairs are, and a few very long."""
     return SpellLaw(
-        lambda g: g.lognormal(-(sigma**2) / 2, sigma),
-        lambda g: g.random() * g.lognormal(sigma**2 / 2, sigma),
+        lambda generator: generator.lognormal(-(sigma**2) / 2, sigma),
+        lambda generator: generator.random() * generator.lognormal(sigma**2 / 2, sigma),
     )
 
 
 def spell(text: str, mean_s: float) -> Spell:
-    """A law of spells from its text, with its mean."""
+    """Return the duration distribution that a spec string names, scaled to the mean ``mean_s``."""
     law = SPELLS.parse(text)
-    return Spell(mean_s, lambda g: mean_s * law.draw(g), lambda g: mean_s * law.rest(g))
+    return Spell(
+        mean_s,
+        lambda generator: mean_s * law.draw(generator),
+        lambda generator: mean_s * law.rest(generator),
+    )
 
 
 def alternating(there: Spell, away: Spell, address: Address, unit: int) -> Iterator[float]:
-    """The changes of a unit that is there and away in turn."""
+    """Yield when ``unit`` goes down and comes back, with uptimes ``there`` and downtimes ``away``."""
     draws = address(unit, 0)
     if draws.random() < away.mean_s / (away.mean_s + there.mean_s):
         yield 0.0
@@ -192,15 +203,17 @@ def alternating(there: Spell, away: Spell, address: Address, unit: int) -> Itera
 
 
 class Pool:
-    """Units that share spares; whoever is repaired is a spare.
+    """Units that share spares. A failed unit becomes a spare once it is repaired.
 
-    Failures are gone through in the order of time, as far as somebody asks.
+    Failures are simulated in time order, and only as far as they are asked for.
 
     Args:
-        there, repair: how long a unit works, and its repair takes.
-        spares: how many there are.
-        startup_s: what each takes until it stands in.
-        address, units: see ``Availability``.
+        there: The distribution of times to failure.
+        repair: The distribution of repair times.
+        spares: The number of spares.
+        startup_s: Seconds until a spare replaces a failed unit.
+        address: Returns the random generator of a unit and an index.
+        units: The number of units.
     """
 
     def __init__(
@@ -212,7 +225,7 @@ class Pool:
         address: Address,
         units: int,
     ) -> None:
-        self._there = there
+        self._uptime = there
         self._repair = repair
         self._startup_s = startup_s
         self._address = address
@@ -220,26 +233,26 @@ class Pool:
         self._failing = [(there.rest(first), unit) for unit in range(units)]
         self._first = [time_s for time_s, _ in self._failing]
         heapify(self._failing)
-        self._ready_s = [0.0] * spares  # when each spare is there
-        self._changes: dict[int, list[float]] = {}  # of units that failed
+        self._ready_s = [0.0] * spares  # a heap of the times at which the spares are ready
+        self._changes: dict[int, list[float]] = {}  # of the units that have failed
 
     def changes(self, unit: int) -> Iterator[float]:
-        """See ``alternating``."""
+        """Yield the times at which ``unit`` goes down and comes back, in turn."""
         now_s = self._first[unit]
         for at in count(1):
             yield now_s
             while self._failing[0][0] <= now_s:
-                self._fail()
+                self._simulate_next_failure()
             now_s = self._changes[unit][at]
 
-    def _fail(self) -> None:
+    def _simulate_next_failure(self) -> None:
         now_s, unit = heappop(self._failing)
-        mine = self._changes.setdefault(unit, [now_s])
-        draws = self._address(unit, len(mine))
+        times = self._changes.setdefault(unit, [now_s])
+        draws = self._address(unit, len(times))
         spare_s = heappushpop(self._ready_s, now_s + self._repair.draw(draws))
         back_s = max(now_s, spare_s) + self._startup_s
-        mine += back_s, back_s + self._there.draw(draws)
-        heappush(self._failing, (mine[-1], unit))
+        times += back_s, back_s + self._uptime.draw(draws)
+        heappush(self._failing, (times[-1], unit))
 
 
 @AVAILABILITY.register("failures")
@@ -254,31 +267,32 @@ def failures(
     together: Count = 1,
     workers: Members = "",
 ) -> Availability:
-    """Failure and repair in turn; with exponential laws the two-state Markov chain.
+    """Workers fail and are repaired in turn; by default a two-state Markov chain.
 
-    A worker is there for the share mtbf/(mtbf + repair) of the time.  With spares, one takes the
-    place of who fails, ``startup_s`` later, and who is repaired is a spare; in the first second all
-    are there.
+    A worker is up for the share mtbf/(mtbf + repair) of the time. With spares, one replaces a
+    failed
+    worker after ``startup_s``, repaired workers become spares, and all workers are up at the start.
 
     Args:
-        mtbf_s: mean seconds between a return and the next failure.
-        repair_s: mean seconds of a repair.
-        up, repair: laws of these: exponential, constant, uniform(0.25), weibull(0.7),
+        mtbf_s: Mean seconds from a return to the next failure.
+        repair_s: Mean seconds that a repair takes.
+        up: The distribution of uptimes: exponential, constant, uniform(0.25), weibull(0.7) or
             lognormal(1.0).
-        spares: machines, or racks, that all share.
-        startup_s: seconds until a spare stands in.
-        together: neighbours that fail at once, as those of a rack.
-        workers: whom it is of, as 0..99; else all.
+        repair: The distribution of repair times, from the same list.
+        spares: The number of spare machines, or racks, that all workers share.
+        startup_s: Seconds until a spare replaces a failed worker.
+        together: How many consecutive workers fail at once, as in a rack.
+        workers: The workers it applies to, such as 0..99; by default all.
     """
-    there = spell(up, mtbf_s)
-    away = spell(repair, repair_s)
+    uptime = spell(up, mtbf_s)
+    downtime = spell(repair, repair_s)
     if startup_s and not spares:
-        raise ConfigError("startup_s is what a spare takes; give spares, or add it to repair_s")
+        raise ConfigError("startup_s applies only to spares; set spares, or add it to repair_s")
 
     def begin(address: Address, units: int) -> Changes:
         if spares:
-            return Pool(there, away, spares, startup_s, address, units).changes
-        return lambda unit: alternating(there, away, address, unit)
+            return Pool(uptime, downtime, spares, startup_s, address, units).changes
+        return lambda unit: alternating(uptime, downtime, address, unit)
 
     return Availability(begin, workers, together)
 
@@ -292,23 +306,24 @@ def preemption(
     together: Count = 1,
     workers: Members = "",
 ) -> Availability:
-    """Machines that are lent: taken back after an exponential time, after ``most_s`` at the latest.
+    """Spot instances: preempted after an exponential time, or after ``most_s`` at the latest.
 
     Args:
-        mean_s: of the exponential time.
-        back_s: mean seconds until there is another; exponential.
-        most_s: what each is lent for at most.
-        together, workers: see ``failures``.
+        mean_s: Mean of the exponential time.
+        back_s: Mean seconds until a replacement is available; also exponential.
+        most_s: The longest lifetime of an instance.
+        together: How many consecutive workers are preempted at once.
+        workers: The workers it applies to, such as 0..99; by default all.
     """
-    kept = -expm1(-most_s / mean_s)  # the share that is taken back before
-    there = Spell(
-        mean_s * kept,
-        lambda g: min(mean_s * g.exponential(), most_s),
-        lambda g: -mean_s * log1p(-kept * g.random()),
+    preempted = -expm1(-most_s / mean_s)  # the share that is preempted before most_s
+    uptime = Spell(
+        mean_s * preempted,
+        lambda generator: min(mean_s * generator.exponential(), most_s),
+        lambda generator: -mean_s * log1p(-preempted * generator.random()),
     )
-    away = spell("exponential", back_s)
+    downtime = spell("exponential", back_s)
     return Availability(
-        lambda address, units: lambda unit: alternating(there, away, address, unit),
+        lambda address, units: lambda unit: alternating(uptime, downtime, address, unit),
         workers,
         together,
     )
@@ -323,13 +338,15 @@ def diurnal(
     together: Count = 1,
     workers: Members = "",
 ) -> Availability:
-    """Once a day each is there for a while, as phones that charge at night.
+    """Each worker is available for part of every day, like a phone that charges at night.
 
     Args:
-        there: for what share of each day.
-        period_s: a day.
-        spread: of the day, over which the units' returns are spread evenly, around its beginning.
-        together, workers: see ``failures``.
+        there: The share of the day for which it is available.
+        period_s: The length of a day.
+        spread: The share of a day, centred on its start, over which the workers' returns are
+            spread.
+        together: How many consecutive workers come and go at once.
+        workers: The workers it applies to, such as 0..99; by default all.
     """
 
     def changes(address: Address, unit: int) -> Iterator[float]:
@@ -346,75 +363,76 @@ def diurnal(
 
 
 def any_of(streams: Sequence[Iterator[float]]) -> Iterator[float]:
-    """The changes of who is away while one of ``streams`` says so."""
+    """Merge streams of down and up times: the worker is down while any one stream has it down."""
     ahead = [(next(stream, inf), False, at) for at, stream in enumerate(streams)]
     heapify(ahead)
-    out = 0  # streams that say that it is away
+    down = 0  # how many streams have it down
     while (first := heappop(ahead))[0] < inf:
-        now_s, back, at = first
-        out += -1 if back else 1
-        if out == (not back):
+        now_s, is_return, at = first
+        down += -1 if is_return else 1
+        if down == (0 if is_return else 1):
             yield now_s
-        heappush(ahead, (next(streams[at], inf), not back, at))
+        heappush(ahead, (next(streams[at], inf), not is_return, at))
 
 
 class Absence:
-    """When one worker is away, known as far as somebody asked.
+    """The outages of one worker, computed only as far as they are asked for.
 
     Args:
-        changes: see ``alternating``.
+        changes: The times at which it goes down and comes back, in turn.
     """
 
-    __slots__ = "_at_s", "_away_s", "_changes"
+    __slots__ = "_at_s", "_changes", "_downtime_s"
 
     def __init__(self, changes: Iterator[float]) -> None:
         self._changes = changes
-        self._at_s = array("d", [next(changes, inf)])  # it leaves, returns, ..., and will leave
-        self._away_s = array("d", [0.0])  # how long it was away before each time that it leaves
+        self._at_s = array("d", [next(changes, inf)])  # down, up, ...; the last one is a down
+        self._downtime_s = array("d", [0.0])  # the total downtime before each outage
 
-    def _place(self, time_s: float) -> int:
-        """How often it has left or returned by ``time_s``: odd while it is away."""
+    def _count_changes(self, time_s: float) -> int:
+        """Return how often it has gone down or come back by ``time_s``; odd while it is down."""
         known = self._at_s
         while (left_s := known[-1]) <= time_s < inf:
-            # One after the other, however late it is: else who is replaced at once never returns.
+            # Keep times strictly increasing, or a worker replaced at once would never return.
             back_s = max(next(self._changes, inf), nextafter(left_s, inf))
             known.extend((back_s, max(next(self._changes, inf), nextafter(back_s, inf))))
-            self._away_s.append(self._away_s[-1] + back_s - left_s)
+            self._downtime_s.append(self._downtime_s[-1] + back_s - left_s)
         return bisect_right(known, time_s)
 
     def next_s(self, time_s: float) -> float:
-        """When it leaves or returns next, after ``time_s``."""
-        place = self._place(time_s)
+        """Return the first time after ``time_s`` at which it goes down or comes back."""
+        place = self._count_changes(time_s)
         return self._at_s[place] if place < len(self._at_s) else inf
 
     def back_s(self, time_s: float) -> float:
-        """When it is there: at ``time_s``, or as soon as it returns."""
-        return self.next_s(time_s) if self._place(time_s) % 2 else time_s
+        """Return the first time from ``time_s`` on at which it is up."""
+        return self.next_s(time_s) if self._count_changes(time_s) % 2 else time_s
 
     def there_s(self, time_s: float) -> float:
-        """How long it has been there by ``time_s``."""
-        place = self._place(time_s)
+        """Return its total uptime until ``time_s``."""
+        place = self._count_changes(time_s)
         now_s = self._at_s[place - 1] if place % 2 else time_s
-        return now_s - self._away_s[place // 2]
+        return now_s - self._downtime_s[place // 2]
 
     def reached_s(self, there_s: float, since_s: float) -> float:
-        """When it has been there for so long, which it has not before ``since_s``."""
-        times = (self._place(since_s) + 1) // 2  # that it left
+        """Return when its total uptime reaches ``there_s``, which is not before ``since_s``."""
+        times = (self._count_changes(since_s) + 1) // 2  # outages so far
         while True:
-            end_s = there_s + self._away_s[times]
-            self._place(end_s)
+            end_s = there_s + self._downtime_s[times]
+            self._count_changes(end_s)
             if end_s <= self._at_s[2 * times]:
                 return end_s
             times += 1
 
 
 class Absences:
-    """When workers are away.
+    """The outages of all workers of a run; ``absences[worker]`` is an ``Absence``.
 
     Args:
-        outages: worker -> its windows, sorted.
-        laws: that take workers away besides.
-        workers, seed: of the run.
+        outages: The listed outages of each worker, sorted.
+        laws: Random models that add further outages.
+        workers: The number of workers.
+        seed: The run's seed.
     """
 
     def __init__(
@@ -431,7 +449,7 @@ class Absences:
             units = -(-len(members) // law.together)
             changes = law.begin(partial(rng, seed, f"away {at}"), units)
             self._laws.append((members, law.together, changes))
-        self.drawn = bool(self._laws)  # of whom is not known before it is looked at
+        self.drawn = bool(self._laws)  # if so, any worker may have outages
         self._known: dict[int, Absence] = {}
 
     def __bool__(self) -> bool:
@@ -450,25 +468,25 @@ class Absences:
         return self._known[worker]
 
     def worked_s(self, worker: int, from_s: float, to_s: float) -> float:
-        """Seconds that ``worker`` was there for a job, between its start and its end."""
-        if not self or from_s >= to_s:  # it has yet to begin
+        """Return for how many seconds between ``from_s`` and ``to_s`` the worker was up."""
+        if not self or from_s >= to_s:  # the job may not have started yet
             return max(0.0, to_s - from_s)
         return self[worker].there_s(to_s) - self[worker].there_s(from_s)
 
     def worked(self, spans: Iterable[tuple[int, float, float]], now_s: float) -> list[float]:
-        """``worked_s`` of many (worker, start, end), until now."""
+        """Return the uptime within each (worker, start, end), counting only until ``now_s``."""
         if not self:
             return [max(0.0, min(now_s, to_s) - from_s) for _, from_s, to_s in spans]
         return [self.worked_s(who, from_s, min(now_s, to_s)) for who, from_s, to_s in spans]
 
     def subject(self, workers: NDArray) -> list[int]:
-        """The places of those among ``workers [k]`` who may ever be away."""
+        """Return the positions in ``workers [k]`` of those that may have an outage."""
         may = np.full(len(workers), True) if self.drawn else np.isin(workers, list(self.outages))
         return np.flatnonzero(may).tolist()
 
 
 class Paused(Clock):
-    """A clock whose workers stand still while they are away, and then go on."""
+    """A clock whose workers pause their jobs during an outage, and then continue."""
 
     def __init__(self, clock: Clock, absences: Absences) -> None:
         self._clock = clock

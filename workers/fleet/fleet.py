@@ -1,4 +1,4 @@
-"""A fleet: how many workers, how fast, over which links, and when they are away."""
+"""The ``Fleet`` settings, and the timing of jobs and messages that follows from them."""
 
 import re
 from dataclasses import dataclass
@@ -23,9 +23,9 @@ from offbeat.workers.fleet.traces import recorded_workers
 __all__ = ["Fleet", "Outage", "Timing", "outside"]
 
 QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
-TRACED = "trace:"  # what a fleet from records begins with
-WORKER_BYTES = 48  # of its speed and its counters, at least
-ALIKE = "latency_s", "bandwidth", "jitter_s", "loss"  # what one number says of every link
+TRACED = "trace:"  # prefix of a fleet that is read from a trace
+WORKER_BYTES = 48  # a lower bound of the memory for a worker's speed and counters
+LINK_SETTINGS = "latency_s", "bandwidth", "jitter_s", "loss"  # settings that apply to every link
 
 
 class _LegacySpeeds(str):
@@ -34,7 +34,13 @@ class _LegacySpeeds(str):
 
 @settings
 class Outage:
-    """Worker ``worker`` is away from ``from_s`` to ``to_s``; without ``to_s``, for ever."""
+    """A period in which one worker is unavailable.
+
+    Args:
+        worker: The worker's index.
+        from_s: When the outage starts, in seconds of the run.
+        to_s: When the worker returns. By default it never does.
+    """
 
     worker: Natural
     from_s: NonNegative
@@ -43,26 +49,35 @@ class Outage:
 
 @settings
 class Fleet:
-    """The workers' side of time.
+    """Worker count, compute speeds, network links and availability for a run.
+
+    >>> Fleet(workers=8, speeds="lognormal(0.5)", stragglers="2x10").factors().tolist()
+    [1.0, 1.0, 1.0, 1.0, 1.0, 1.0, 10.0, 10.0]
 
     Args:
-        workers: n.
-        speeds: a speed law, as text (``"lognormal(1.0)"``, ``"1..10"``), a number, a list with
-            one number a worker, or a ``Law``.
+        workers: The number of workers.
+        speeds: Seconds per gradient, so larger is slower: a number, a list with one number per
+            worker,
+            a range (``"1..10"``), a distribution (``"lognormal(1.0)"``) or a ``Law``.
         stragglers: ``"2x10"`` makes the last two workers ten times slower.
-        latency_s: seconds a message takes, each way.
-        bandwidth: bytes a second of each worker's link; None is infinite.
-        jitter_s: mean of an exponential delay on top, each way.
-        loss: probability that a message is lost, of gossip.
-        links: in place of these four, a network, as text (``"direct(latency_s=[0.1, 0.5])"``), as a
-            table or a ``Links``.
-        outages: when workers are away.
-        availability: laws by which they are, too, as "failures(86400, 600) + diurnal(0.5)".
-        on_outage: what becomes of the jobs of a worker that goes away.  "pause": they wait and
-            go on; "lose": they are gone, and the worker gets a job when it is back; "reassign":
-            each is handed, with the newest model, to the available worker that has the fewest.
-        attackers: workers that lie, to a method that deals with whole rounds (``Cohorts``).
-        attack: what they do; see ``offbeat.algorithms.attacks``.
+        latency_s: Seconds that a message takes, in each direction.
+        bandwidth: Bytes per second of each worker's link. By default unlimited.
+        jitter_s: Mean of an additional, exponentially distributed delay in each direction.
+        loss: Probability that a gossip message is lost.
+        links: A network model in place of the last four settings: a spec string such as
+            ``"direct(latency_s=[0.1, 0.5])"``, a table, or a ``Links``.
+        outages: Periods in which given workers are unavailable.
+        availability: Models of random outages, such as ``"failures(86400, 600) + diurnal(0.5)"``.
+        on_outage: What happens to the jobs of a worker that becomes unavailable. "pause": they
+            continue
+            when it returns. "lose": they are dropped, and it gets a new job when it returns.
+            "reassign": each goes, with the newest model, to the available worker with the fewest
+            jobs.
+        attackers: The indices of Byzantine workers. The method must aggregate whole rounds.
+        attack: What they send, such as "sign-flip"; ``offbeat list attacks`` shows all.
+
+    Raises:
+        ConfigError: A setting is invalid, or conflicts with another.
     """
 
     workers: Count = 10
@@ -80,7 +95,7 @@ class Fleet:
     attack: str = ""
 
     def __post_init__(self) -> None:
-        """Read everything once, so that mistakes surface here."""
+        """Parse every setting once, so that mistakes are reported now."""
         if input_rules.is_legacy() and isinstance(self.speeds, str):
             object.__setattr__(self, "speeds", _LegacySpeeds(self.speeds))
         check_limit("fleet.workers", self.workers, MAX_WORKERS, "workers")
@@ -93,16 +108,19 @@ class Fleet:
         self.liars()
         if self.links is not None:
             self.links.check(self.workers)
-            if twice := [key for key in ALIKE if getattr(self, key)]:
-                raise ConfigError(f"links: they say {twice[0]}, too; give that there alone")
+            if conflicts := [key for key in LINK_SETTINGS if getattr(self, key)]:
+                raise ConfigError(
+                    f"fleet.{conflicts[0]} cannot be combined with fleet.links. Set {conflicts[0]} "
+                    "inside links instead."
+                )
 
     @property
     def lossy(self) -> bool:
-        """Whether messages of gossip may be lost."""
+        """Whether gossip messages may be lost."""
         return self.loss > 0 if self.links is None else self.links.lossy
 
     def liars(self) -> Attackers | None:
-        """The attackers, if there are any."""
+        """Return the Byzantine workers and their attack, or None if there are none."""
         if bool(self.attackers) != bool(self.attack):
             raise ConfigError(
                 'attackers and attack belong together, as attackers = [3, 7], attack = "sign-flip"'
@@ -117,18 +135,21 @@ class Fleet:
         return Attackers(self.attackers, ATTACKS.parse(self.attack))
 
     def law(self) -> Law:
-        """The speed law."""
+        """Return the compute-time model that ``speeds`` describes."""
         if isinstance(self.speeds, Law):
             return self.speeds
         if isinstance(self.speeds, bool) or not isinstance(self.speeds, int | float | str | list):
-            raise ConfigError(f"speeds: {self.speeds!r} is no speed law; write its text")
+            raise ConfigError(
+                f"speeds: {self.speeds!r} is not a compute-time model; pass a number, a list or "
+                'a spec string such as "lognormal(1.0)"'
+            )
         if isinstance(self.speeds, _LegacySpeeds):
             with input_rules.use(input_rules.LEGACY):
                 return parse(self.speeds)
         return parse(self.speeds)
 
     def factors(self) -> NDArray:
-        """``[n]`` slowdowns of the stragglers, 1 for the others."""
+        """Return each worker's slowdown ``[n]``: that of the stragglers, and 1 for the others."""
         factors = np.ones(self.workers)
         if self.stragglers:
             match = re.fullmatch(r"\s*(\d{1,18})\s*x\s*(\d+(?:\.\d+)?)\s*", self.stragglers)
@@ -138,48 +159,53 @@ class Fleet:
                     "ten times slower"
                 )
             if (count := int(match[1])) > self.workers:
-                raise ConfigError(f"stragglers: {count} of {self.workers} workers")
+                raise ConfigError(f"stragglers: {count} of {self.workers} workers are too many")
             factors[self.workers - count :] = float(match[2])
         return factors
 
     def windows(self) -> dict[int, list[tuple[float, float]]]:
-        """Worker -> its outage windows, sorted, in seconds."""
+        """Return the sorted (start, end) seconds of each worker's listed outages."""
         windows: dict[int, list[tuple[float, float]]] = {}
         for outage in sorted(self.outages, key=lambda o: (o.worker, o.from_s)):
             end = np.inf if outage.to_s is None else outage.to_s
-            mine = windows.setdefault(outage.worker, [])
+            own_windows = windows.setdefault(outage.worker, [])
             if outage.worker >= self.workers:
                 raise ConfigError(
                     f"outages: there is no worker {outage.worker}; they are 0..{self.workers - 1}"
                 )
-            if end <= outage.from_s or (mine and mine[-1][1] >= outage.from_s):
+            if end <= outage.from_s or (own_windows and own_windows[-1][1] >= outage.from_s):
                 raise ConfigError(
                     f"outages: worker {outage.worker} from {outage.from_s} s to {end} s is empty "
                     "or overlaps another of its windows"
                 )
-            mine.append((outage.from_s, float(end)))
+            own_windows.append((outage.from_s, float(end)))
         return windows
 
     def laws(self) -> list[Availability]:
-        """The laws of ``availability``."""
+        """Return the models that ``availability`` describes."""
         texts = outside(r"\s*\+\s*", self.availability) if self.availability.strip() else []
         if len(outside(",", self.availability)) > 1:
-            raise ConfigError("availability: join laws by +, as in failures(86400, 600) + diurnal")
+            raise ConfigError(
+                "availability: join models by +, as in failures(86400, 600) + diurnal"
+            )
         return [AVAILABILITY.parse(text) for text in texts]
 
     @property
     def unsteady(self) -> bool:
-        """Whether workers are ever away."""
+        """Whether any worker is ever unavailable."""
         return bool(self.outages or self.availability)
 
     def absences(self, seed: int) -> Absences:
-        """When workers are away in a run of this seed."""
+        """Return the outages of all workers in a run with this seed."""
         return Absences(self.windows(), self.laws(), self.workers, seed)
 
     def timing(self, seed: int, model_bytes: int, sized: bool = False) -> "Timing":
-        """The times of this fleet's jobs, each message carrying ``model_bytes`` bytes.
+        """Return the timing of this fleet's jobs in one run.
 
-        With ``sized``, only what goes to workers does; what comes back is as large as it turns out.
+        Args:
+            seed: The run's seed.
+            model_bytes: The size of a message to or from a worker.
+            sized: If true, results are timed by their actual size instead.
         """
         clock = self.law().clock(self.workers, seed, self.factors())
         if self.on_outage == "pause" and self.unsteady:
@@ -195,9 +221,9 @@ class Fleet:
 
     @staticmethod
     def parse(text: str) -> "Fleet":
-        """A fleet from its short text: workers, speed law, then ``key=value``.
+        """Build a fleet from a spec string: the workers, their speeds, then ``key=value`` pairs.
 
-        Or ``trace:PATH``, the workers of a recorded run (its folder), or of a CSV of their times.
+        ``trace:PATH`` takes the workers and their times from a run folder or a trace file.
 
         >>> str(Fleet.parse("16 lognormal(1.0) stragglers=2x10"))
         '16 lognormal(1.0) stragglers=2x10'
@@ -231,7 +257,7 @@ class Fleet:
     def __str__(self) -> str:
         law = self.law()
         words = [str(self.workers), str(law.spec) if law is self.speeds else str(self.speeds)]
-        for key in ("stragglers", *ALIKE, "availability"):
+        for key in ("stragglers", *LINK_SETTINGS, "availability"):
             if value := getattr(self, key):
                 words.append(f"{key}={value}")
         if self.links is not None:
@@ -246,7 +272,7 @@ class Fleet:
 
 
 def outside(sign: str, text: str) -> list[str]:
-    """``text`` cut at each match of ``sign`` that is in no brackets.
+    """Split ``text`` at each match of the regular expression ``sign`` outside of brackets.
 
     >>> outside(r"\\+", "a(1+(2+3)) + b")
     ['a(1+(2+3)) ', ' b']
@@ -263,13 +289,18 @@ def outside(sign: str, text: str) -> list[str]:
 
 @dataclass
 class Timing:
-    """Start, end and arrival of jobs; a pure function of seed, worker, number and start.
+    """When jobs start, end and arrive at the server, as a pure function of seed, worker and job.
 
-    Where ``byte_s`` is not 0, each byte of a result takes so long on top of the arrival planned.
+    Args:
+        clock: Gives the compute times.
+        seed: Seed of the jitter.
+        message_s: Seconds that the model takes to reach a worker.
+        jitter_s: Mean of the additional random delay in each direction.
+        workers: The number of workers.
     """
 
-    byte_s = 0.0
-    note_byte_s = 0.0  # of what goes to a worker beside the model
+    byte_s = 0.0  # seconds per byte of a result, in addition to its planned arrival
+    note_byte_s = 0.0  # seconds per byte of the inputs that a worker gets besides the model
 
     clock: Clock
     seed: int
@@ -278,17 +309,17 @@ class Timing:
     workers: int
 
     def __post_init__(self) -> None:
-        """See the fields."""
         self.up_s = self.message_s
-        self._blocks: dict[int, tuple[int, list[list[float]]]] = {}  # first number, drawn
+        # Worker -> the number of the first job in its block of jitters, and the block.
+        self._blocks: dict[int, tuple[int, list[list[float]]]] = {}
         linked = self.message_s > 0 or self.jitter_s > 0
-        # Without links a job starts when it is its turn and arrives when it ends: no plan needed.
+        # Without delays a job arrives when it ends, so callers can skip ``plan`` and use this.
         self.finish = None if linked else self.clock.finish
 
     def plan(
         self, worker: int, number: int, assigned_s: float, free_s: float, steps: int = 1
     ) -> tuple[float, float, float]:
-        """(start, end, arrival at the server) of a job assigned then, the worker free since."""
+        """Return the start, end and arrival of a job, for a worker that is free from ``free_s``."""
         down = self.message_s
         up = self.up_s
         if self.jitter_s:
@@ -300,7 +331,7 @@ class Timing:
         return start, end, end + up
 
     def finish_all(self, number: int, start_s: NDArray, steps: int = 1) -> NDArray:
-        """``[n]``: when each worker ends its job ``number`` begun at ``start_s [n]``."""
+        """Return when each worker ends its job ``number``, given the starts ``start_s [n]``."""
         if type(self.clock) is Constant:
             return start_s + steps * self.clock.means
         finish = self.clock.finish
@@ -308,13 +339,13 @@ class Timing:
         return np.array(ends, float)
 
     def jitters(self, number: int) -> NDArray | float:
-        """``[n]`` extra seconds of what each worker sends after its job ``number``, or 0."""
+        """Return the extra delays ``[n]`` of the results of job ``number``; 0 without jitter."""
         if not self.jitter_s:
             return 0.0
         return np.array([self.jitter(worker, number)[1] for worker in range(self.workers)])
 
     def jitter(self, worker: int, number: int) -> list[float]:
-        """Extra seconds of job ``number`` of ``worker``, on the way there and back."""
+        """Return the extra delays of a worker's job ``number``: to the worker, and back."""
         first, drawn = self._blocks.get(worker, (-BLOCK, []))
         if not first <= number < first + BLOCK:
             block, at = divmod(number, BLOCK)

@@ -1,7 +1,7 @@
-"""The links of a fleet: what a message meets on its way from one end to another.
+"""Network models: the latency, bandwidth, jitter and loss between two endpoints.
 
-Ends are the workers, 0 to n-1, the server, and servers of regions, where a method has these.  How
-messages share what they cross is in ``traffic``.
+Endpoints are the workers 0 to n-1, the server (-1), and the regional servers of a hierarchical
+method (-2, -3, ...). ``traffic.py`` simulates how messages share a link's bandwidth.
 """
 
 import math
@@ -24,14 +24,14 @@ from offbeat.workers.fleet.speeds import MOST_S
 __all__ = ["Direct", "Links", "Route", "Routed", "direct", "graph", "network"]
 
 LINKS = Registry("network", group="offbeat.links")
-SERVER = -1  # the end that is the server; that of region r is SERVER - 1 - r
+SERVER = -1  # the server's endpoint; that of region r's server is SERVER - 1 - r
 Delay = Annotated[float, Field(ge=0, le=MOST_S, allow_inf_nan=False)]
 Rate = Annotated[float, Field(ge=1 / MOST_S, allow_inf_nan=False)]
 T = TypeVar("T")
 
 
-def _form(given: Any) -> str:
-    """Which form of ``Table`` it has, so that only what is wrong with that is told."""
+def _classify_table(given: object) -> str:
+    """Return which alternative of ``Table`` a value is, so that errors mention only that one."""
     if not isinstance(given, list):
         return "number"
     return "matrix" if given and isinstance(given[0], list) else "list"
@@ -41,27 +41,27 @@ Table = Annotated[
     Annotated[T, Tag("number")]
     | Annotated[list[T], Tag("list")]
     | Annotated[list[list[T]], Tag("matrix")],
-    Discriminator(_form),
+    Discriminator(_classify_table),
 ]
 
 
 class Route(NamedTuple):
-    """What a message meets on its way."""
+    """The properties of the path that a message takes from one endpoint to another."""
 
     latency_s: float = 0.0
-    bandwidth: float = math.inf  # of its own line, bytes a second
-    jitter_s: float = 0.0  # mean of an exponential delay on top
-    loss: float = 0.0  # probability that it is lost, of gossip
-    shared: tuple[int, ...] = ()  # what it crosses that others do, too: places in ``capacity``
+    bandwidth: float = math.inf  # bytes per second of the sender's own link
+    jitter_s: float = 0.0  # mean of an additional exponential delay
+    loss: float = 0.0  # probability that a gossip message is lost
+    shared: tuple[int, ...] = ()  # the shared links that it crosses, as indices into ``capacity``
 
 
 class Links(ABC):
-    """A network.
+    """Base class of network models. A subclass implements ``check`` and ``_find``.
 
     Args:
-        capacity: ``[links]``, bytes a second of those that messages share.
-        lossy: whether messages may be lost.
-        regions: the workers of each, where there are regions.
+        capacity: Bytes per second of each link that messages share.
+        lossy: Whether messages may be lost.
+        regions: The workers of each region, if there are regions.
     """
 
     spec: Spec | None = None
@@ -76,10 +76,10 @@ class Links(ABC):
 
     @abstractmethod
     def check(self, workers: int) -> None:
-        """Raise ConfigError where it is not one of so many workers."""
+        """Raise ConfigError if the network does not fit a fleet of this many workers."""
 
     def route(self, a: int, b: int) -> Route:
-        """From end ``a`` to end ``b``; a ConfigError where it does not say where these are."""
+        """Return the route from endpoint ``a`` to ``b``; raises ConfigError if there is none."""
         if (a, b) not in self._routes:
             self._routes[a, b] = self._find(a, b)
         return self._routes[a, b]
@@ -89,7 +89,7 @@ class Links(ABC):
 
 
 class Direct(Links):
-    """See ``direct``."""
+    """The network that ``direct`` builds: a link per endpoint, and shared links between regions."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class Direct(Links):
         self._tables = tables
         self._names = list(regions)
         self._shared = shared
-        self._place = {w: at for at, mine in enumerate(regions.values()) for w in mine}
+        self._place = {w: at for at, members in enumerate(regions.values()) for w in members}
         self._server = server
         both = [one if isinstance(one, list) else [one, one] for one in shared.values()]
         lossy = tables["loss"] != 0
@@ -110,34 +110,34 @@ class Direct(Links):
     def check(self, workers: int) -> None:
         names = self._names
         places = len(self._names) or workers
-        of = "region" if names else "worker"
-        named = Counter(worker for mine in self.regions for worker in mine)
-        for worker in sorted({*range(workers), *named} if names else ()):
-            if named[worker] != (worker < workers):
+        unit = "region" if names else "worker"
+        mentions = Counter(worker for members in self.regions for worker in members)
+        for worker in sorted({*range(workers), *mentions} if names else ()):
+            if mentions[worker] != (worker < workers):
                 raise ConfigError(
-                    f"regions: worker {worker} is named {named[worker]} times; name each of "
+                    f"regions: worker {worker} is named {mentions[worker]} times; name each of "
                     f"0..{workers - 1} once"
                 )
         if "server" in names:
             raise ConfigError('regions: "server" is the server; call the region something else')
         for key, table in self._tables.items():
             rows = table if isinstance(table, list) else []
-            wide = [len(row) for row in rows if isinstance(row, list)]
-            if rows and {len(rows), *wide} != {places}:
+            widths = [len(row) for row in rows if isinstance(row, list)]
+            if rows and {len(rows), *widths} != {places}:
                 raise ConfigError(
-                    f"{key}: give a number, {places} (one a {of}), or so many rows of them"
+                    f"{key}: use a number, a list of {places} (one per {unit}), or a square matrix"
                 )
         if self._server not in (None, *(names or range(workers))):
-            near = nearest(str(self._server), names) if names else f"; they are 0..{workers - 1}"
-            raise ConfigError(f'server: there is no {of} "{self._server}"{near}')
+            hint = nearest(str(self._server), names) if names else f"; they are 0..{workers - 1}"
+            raise ConfigError(f'server: there is no {unit} "{self._server}"{hint}')
         for name, rate in self._shared.items():
             if name not in (known := [*names, "server"]):
                 raise ConfigError(f'shared: there is no region "{name}"{nearest(name, known)}')
             if isinstance(rate, list) and len(rate) != 2:
-                raise ConfigError(f'shared: give "{name}" one number, or [out, in]')
+                raise ConfigError(f'shared: "{name}" needs one number, or [out, in]')
 
-    def _at(self, end: int) -> int | None:
-        """The region of ``end``, or worker where there are none; None: it is outside of all."""
+    def _locate(self, end: int) -> int | None:
+        """Return an endpoint's region, or its worker if there are no regions; None if it has none."""
         if end >= 0:
             return self._place.get(end, end)
         if end < SERVER:
@@ -147,33 +147,33 @@ class Direct(Links):
         return names.index(server) if isinstance(server, str) else server
 
     def _find(self, a: int, b: int) -> Route:
-        here = self._at(a)
-        there = self._at(b)
+        source = self._locate(a)
+        target = self._locate(b)
 
-        def of(key: str, *ends: int | None) -> list[float]:
-            """What the lines of ``ends`` have, of which the worst counts, or what is between."""
+        def look_up(key: str, *ends: int | None) -> list[float]:
+            """Return the values of ``key`` for ``ends``, or for the pair if it is a matrix."""
             table = self._tables[key]
             lines = [end for end in ends if end is not None]
             if not isinstance(table, list):
                 return [table] * len(lines)
             if not isinstance(table[0], list):
                 return [table[end] for end in lines]
-            if here is None or there is None:
+            if source is None or target is None:
                 raise ConfigError(
-                    f"links: {key} is a matrix, which does not say where the server is; give "
-                    "server, the region or worker beside it"
+                    f"links: {key} is a matrix, which does not say where the server is; set "
+                    "server to the region or worker beside it"
                 )
-            return [table[here][there]]
+            return [table[source][target]]
 
         latency_s, jitter_s, loss = (
-            max(of(key, here, there)) for key in ("latency_s", "jitter_s", "loss")
+            max(look_up(key, source, target)) for key in ("latency_s", "jitter_s", "loss")
         )
-        bandwidth = min(of("bandwidth", here) + of("down", there))
+        bandwidth = min(look_up("bandwidth", source) + look_up("down", target))
         crossed = []
         for at, name in enumerate(self._shared):
             inside = [end == SERVER for end in (a, b)]
             if name != "server":
-                inside = [end == self._names.index(name) for end in (here, there)]
+                inside = [end == self._names.index(name) for end in (source, target)]
             if inside[0] != inside[1]:
                 crossed.append(2 * at + inside[1])
         return Route(latency_s, bandwidth, jitter_s, loss, tuple(crossed))
@@ -190,27 +190,32 @@ def direct(
     server: str | Natural | None = None,
     shared: dict[str, Rate | list[Rate]] | None = None,
 ) -> Links:
-    """Every end has a line of its own; what leaves or enters a region may share another.
+    """Each endpoint has its own link; traffic that enters or leaves a region may share another.
 
-    A number is for all.  A list has one for each region, or for each worker where there are no
-    regions, and the worse end counts.  A matrix has one for each [from][to].
+    Each of the first five options is one number for all links, a list with one entry per region
+    (or per
+    worker, without regions) of which the worse end counts, or a matrix indexed [from][to].
 
     Args:
-        latency_s, jitter_s, loss: see ``Fleet``.
-        bandwidth: bytes a second that an end can send, and receive.
-        down: that it can receive, if they are others.
-        regions: name -> workers, as ``[0, 1, 2]`` or ``"0..2"``.
-        server: the region, or worker, beside which it is; if left out, it is outside of all, and
-            only its workers' lines count.
-        shared: region, or "server" -> bytes a second of all together that passes its border, each
-            way or [out, in].
+        latency_s: Seconds that a message takes.
+        bandwidth: Bytes per second that an endpoint can send, and by default receive.
+        down: Bytes per second that an endpoint can receive.
+        jitter_s: Mean of an additional exponential delay.
+        loss: Probability that a gossip message is lost.
+        regions: The workers of each named region, as ``[0, 1, 2]`` or ``"0..2"``.
+        server: The region or worker where the server is. By default it is outside of all, and
+            only the
+            workers' links count.
+        shared: For a region or "server", the total bytes per second across its border: one
+            number for
+            both directions, or [out, in].
     """
     up = math.inf if bandwidth is None else bandwidth
     tables = {"latency_s": latency_s, "jitter_s": jitter_s, "loss": loss, "bandwidth": up}
     tables["down"] = up if down is None else down
     workers = {
-        name: mine if isinstance(mine, list) else [*named(str(mine), "regions")]
-        for name, mine in (regions or {}).items()
+        name: members if isinstance(members, list) else [*named(str(members), "regions")]
+        for name, members in (regions or {}).items()
     }
     return Direct(tables, workers, server, shared or {})
 
@@ -221,55 +226,64 @@ COLUMNS = {
     "bandwidth": ("bandwidth", "capacity"),
     "latency_s": ("latency_s",),
 }
-TAKEN = "a network has a header source,target,bandwidth,latency_s (bytes a second; seconds)"
+EXPECTED_FORMAT = (
+    "a network has a header source,target,bandwidth,latency_s (bytes per second; seconds)"
+)
 
 
 class Routed(Links):
-    """See ``graph``."""
+    """The network that ``graph`` builds: shared links from a file, with shortest-path routing."""
 
     def __init__(self, path: str, workers: list[str] | None, server: str, loss: float) -> None:
-        table = read_table(path, roles=COLUMNS).named(COLUMNS, TAKEN)
+        table = read_table(path, roles=COLUMNS).named(COLUMNS, EXPECTED_FORMAT)
         if missing := COLUMNS.keys() - table.header - {"latency_s"}:
-            raise ConfigError(f"{path}: has no {min(missing)}; {TAKEN}")
+            raise ConfigError(f"{path}: has no {min(missing)}; {EXPECTED_FORMAT}")
         rates = table.numbers("bandwidth")
         delays = table.numbers("latency_s") if "latency_s" in table.header else [0.0] * len(rates)
         if min(rates, default=1.0) < 1 / MOST_S or min(delays, default=0.0) < 0:
-            raise ConfigError(f"{path}: a bandwidth is positive, and a latency_s not negative")
+            raise ConfigError(f"{path}: bandwidth must be positive, and latency_s not negative")
         pairs = [*zip(table.column("source"), table.column("target"), strict=True)]
         if not is_legacy():
             if blank := [at for at, pair in enumerate(pairs) if "" in pair]:
-                raise ConfigError(f"{table.at(blank[0])} has a node without a name; {TAKEN}")
+                raise ConfigError(
+                    f"{table.at(blank[0])} has a node without a name; {EXPECTED_FORMAT}"
+                )
             warn_of_similar_names(path, (name for pair in pairs for name in pair))
         lines = dict(zip(pairs, zip(delays, rates, strict=True), strict=True))
         if len(lines) < len(pairs) or any(one == other for one, other in pairs):
-            raise ConfigError(f"{path}: a line joins two nodes, and is there once or once each way")
-        ways: dict[tuple[str, str], tuple[float, float]] = {}  # (from, to) -> delay, bandwidth
-        for (one, other), facts in lines.items():
-            ways |= {(one, other): facts, (other, one): lines.get((other, one), facts)}
-        super().__init__([rate for _, rate in ways.values()], loss > 0)
+            raise ConfigError(f"{path}: a link must join two nodes, at most once in each direction")
+        directed: dict[tuple[str, str], tuple[float, float]] = {}  # (from, to) -> delay, bandwidth
+        for (one, other), properties in lines.items():
+            directed |= {
+                (one, other): properties,
+                (other, one): lines.get((other, one), properties),
+            }
+        super().__init__([rate for _, rate in directed.values()], loss > 0)
         self._file = path
         self._workers = workers
         self._server = server
         self._loss = loss
         self._next: dict[str, list[tuple[str, float, int]]] = {}  # node -> neighbour, delay, link
-        for link, ((one, other), (delay_s, _)) in enumerate(ways.items()):
+        for link, ((one, other), (delay_s, _)) in enumerate(directed.items()):
             self._next.setdefault(one, []).append((other, delay_s, link))
 
     def check(self, workers: int) -> None:
         if self._workers is not None and len(self._workers) != workers:
             raise ConfigError(f"workers: {len(self._workers)} nodes for {workers} workers")
-        names = [self._name(worker) for worker in range(workers)]
+        names = [self._find_node(worker) for worker in range(workers)]
         reached = set()
         todo = names[:1]
         while todo:
             if (node := todo.pop()) not in reached:
                 reached.add(node)
                 todo += [other for other, *_ in self._next[node]]
-        if apart := [name for name in names if name not in reached]:
-            raise ConfigError(f'{self._file}: there is no way from "{names[0]}" to "{apart[0]}"')
+        if unreachable := [name for name in names if name not in reached]:
+            raise ConfigError(
+                f'{self._file}: there is no route from "{names[0]}" to "{unreachable[0]}"'
+            )
 
-    def _name(self, end: int) -> str:
-        """The node where ``end`` is."""
+    def _find_node(self, end: int) -> str:
+        """Return the name of the node that an endpoint is attached to."""
         name = self._server if end == SERVER else (self._workers or {end: str(end)})[end]
         name = name if name in self._next else normalize_name(name)
         if name not in self._next:
@@ -277,9 +291,9 @@ class Routed(Links):
         return name
 
     def _find(self, a: int, b: int) -> Route:
-        """Dijkstra's: least latency, then fewest links, then the first in the file."""
-        start = self._name(a)
-        goal = self._name(b)
+        """Find the route by Dijkstra's algorithm: least latency, fewest links, first in the file."""
+        start = self._find_node(a)
+        goal = self._find_node(b)
         done = set()
         heap: list[tuple[float, int, tuple[int, ...], str]] = [(0.0, 0, (), start)]
         while heap:
@@ -290,29 +304,27 @@ class Routed(Links):
                 done.add(node)
                 for other, delay_s, link in self._next[node]:
                     heappush(heap, (latency_s + delay_s, hops + 1, (*links, link), other))
-        raise ConfigError(f'{self._file}: there is no way from "{start}" to "{goal}"')
+        raise ConfigError(f'{self._file}: there is no route from "{start}" to "{goal}"')
 
 
 @LINKS.register("graph")
 def graph(
     file: File, workers: list[str] | None = None, server: str = "server", loss: Fraction = 0.0
 ) -> Links:
-    """Lines of a file, shared by all that goes over them; messages take the shortest way.
-
-    It has a header ``source,target,bandwidth,latency_s``; a line carries so much each way, if the
-    file does not have the way back, too.
+    """A network of shared links from a file; messages take the route with the least latency.
 
     Args:
-        file: see above.
-        workers: the nodes at which they are; "0", "1" and so on, if left out.
-        server: the node at which it is.
-        loss: see ``Fleet``.
+        file: A table with the header ``source,target,bandwidth,latency_s``. A row applies to both
+            directions, unless the reverse direction has its own row.
+        workers: The node of each worker; by default "0", "1" and so on.
+        server: The server's node.
+        loss: Probability that a gossip message is lost.
     """
     return Routed(file, workers, server, loss)
 
 
-def network(given: Any) -> Any:
-    """A network from its text or table, or as it is."""
+def network(given: object) -> object:
+    """Build a network from a spec string or a table; return any other value unchanged."""
     if isinstance(given, str):
         return LINKS.parse(given)
     return LINKS.table(given) if isinstance(given, Mapping) else given

@@ -1,9 +1,9 @@
-"""Speed laws: how long a job takes a worker, in virtual seconds.
+"""Compute-time models: how many virtual seconds a worker needs for a job.
 
-``mean`` is a worker's seconds a job (a local step, where jobs have several): one number for all,
-a list with one number a worker, or a range ``"1..10"`` spread evenly over the workers.  Times are
-drawn, never measured: the time of a job is a function of (seed, worker, the worker's job number)
-and, for laws that follow the clock, of the second at which it starts.
+``mean`` is a worker's seconds per job, or per local step if a job has several. It is one number for
+all workers, a list with one number each, or a range ``"1..10"`` that is spread evenly over them.
+Times are drawn, not measured: they depend only on the seed, the worker and its job number, and for
+time-varying models on when the job starts.
 """
 
 import ast
@@ -12,7 +12,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any, Literal, Protocol
+from typing import Annotated, Literal, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -51,59 +51,67 @@ __all__ = [
     "uniform",
 ]
 
-SPEEDS = Registry("speed law", group="offbeat.speeds")
-MOST_S = 1e12  # a job's mean, in seconds
+SPEEDS = Registry("compute-time model", group="offbeat.speeds")
+MOST_S = 1e12  # the largest mean time of a job
 Duration = Annotated[float, Field(gt=0, le=MOST_S, allow_inf_nan=False)]
 Seconds = Duration | list[Duration] | str
-Per = Literal["job", "worker"]
-# durations drawn ahead a worker: at the start, later
-FIRST_BLOCK = 16
-BLOCK = 64
-Draw = Callable[[np.random.Generator, Any, Any], Any]  # (generator, means, size) -> seconds
+Per = Literal["job", "worker"]  # draw a time for each job, or once for each worker
+FIRST_BLOCK = 16  # durations drawn at once per worker at the start,
+BLOCK = 64  # and later
+# (generator, means, size) -> seconds
+Draw = Callable[[np.random.Generator, NDArray | float, int | tuple[int, int]], NDArray]
 
 
 class Clock(Protocol):
-    """When jobs end."""
+    """The compute times of one run: when each job ends."""
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
-        """The second at which ``worker`` ends its job ``number`` begun at ``start_s``.
+        """Return when ``worker`` ends its job ``number``, if it starts at ``start_s``.
 
-        A job of several local steps takes so many times what a single gradient would take.
+        A job of ``steps`` local steps takes that many times as long as a single gradient.
         """
         ...
 
     def ahead(self, worker: NDArray, number: NDArray) -> NDArray | None:
-        """``[k, m]`` seconds of the jobs of ``worker [k]`` from ``number [k]`` on, a gradient each.
+        """Return the times ``[k, m]`` of the next one-step jobs of ``worker [k]``, from ``number
+        [k]``.
 
-        Behind what is drawn follows inf.  None: it depends on when a job starts.
+        Rows are padded with inf. Returns None if times depend on when a job starts, which rules
+        out the
+        vectorised server loop.
         """
         return None
 
 
 class Law:
-    """A speed law: ``clock`` makes it definite for a number of workers and a seed."""
+    """A compute-time model, from which ``clock`` makes the times of one run.
+
+    Args:
+        mean: The workers' mean seconds per job: a number, a list or a range such as "1..10".
+        make: Given the means ``[n]`` and a seed, returns a ``Clock``.
+    """
 
     spec: Spec | None = None
-    measured = False  # rather than emulated
+    measured = False  # true if jobs take their real time, and nothing is emulated
 
     def __init__(self, mean: Seconds, make: Callable[[NDArray, int], Clock]) -> None:
         self.mean, self._make = mean, make
 
     def clock(self, workers: int, seed: int, factors: NDArray | None = None) -> Clock:
-        """The clock of ``workers`` workers; ``factors [n]`` slow single ones down."""
+        """Return the clock of a run; ``factors [n]`` multiply single workers' times."""
         clock = self._make(seconds(self.mean, workers), seed)
         return clock if factors is None or (factors == 1).all() else Slowed(clock, factors)
 
 
 def seconds(mean: Seconds, workers: int) -> NDArray:
-    """``[n]`` seconds from one number, a list, or a range.
+    """Return each worker's seconds ``[n]`` from one number, a list, or a range.
 
     >>> seconds("1..10", 4).tolist()
     [1.0, 4.0, 7.0, 10.0]
     >>> seconds([1.0, 2.0], 3)
     Traceback (most recent call last):
     ...
-    offbeat.ConfigError: 2 speeds are given for 3 workers; take workers = 2, or one speed a worker
+    offbeat.ConfigError: 2 speeds are given for 3 workers; use workers = 2, or one speed per worker
     """
     if isinstance(mean, str):
         low, dots, high = mean.partition("..")
@@ -117,8 +125,8 @@ def seconds(mean: Seconds, workers: int) -> NDArray:
     if isinstance(mean, list):
         if len(mean) != workers:
             raise ConfigError(
-                f"{len(mean)} speeds are given for {workers} workers; take workers = {len(mean)}, "
-                "or one speed a worker"
+                f"{len(mean)} speeds are given for {workers} workers; use workers = {len(mean)}, "
+                "or one speed per worker"
             )
         return np.array(mean, float)
     return np.full(workers, float(mean))
@@ -135,12 +143,11 @@ class Constant(Clock):
         return start_s + steps * self._means[worker]
 
     def ahead(self, worker: NDArray, number: NDArray) -> NDArray:
-        """See ``Clock``."""
         return np.tile(self.means[worker, None], min(BLOCK, 1 + 4096 // len(worker)))
 
 
 class Slowed(Clock):
-    """A clock some of whose workers take longer, by a factor, whatever the law."""
+    """Another clock, with each worker's times multiplied by its factor."""
 
     def __init__(self, clock: Clock, factors: NDArray) -> None:
         self._finish = clock.finish
@@ -153,9 +160,9 @@ class Slowed(Clock):
 
 
 class Drawn(Clock):
-    """Times drawn job by job: ``draw(generator, means, size)``, the means broadcast.
+    """A random time for each job, from ``draw(generator, means, size)``.
 
-    The first jobs of all workers are drawn together, later ones a block and worker at a time.
+    The first jobs of all workers are drawn together, and later ones in blocks per worker.
     """
 
     def __init__(self, means: NDArray, seed: int, draw: Draw) -> None:
@@ -177,25 +184,24 @@ class Drawn(Clock):
         if not 0 <= at < len(times):
             if number < FIRST_BLOCK:
                 return start_s + steps * self._first.item(worker, number)
-            at, block = self._block(worker, number)
+            at, block = self._draw_block(worker, number)
             times = self._times[worker] = block.tolist()
             self._from[worker] = number - at
         return start_s + steps * times[at]
 
     def ahead(self, worker: NDArray, number: NDArray) -> NDArray:
-        """See ``Clock``."""
-        if number.max() < FIRST_BLOCK:  # all at once, whoever has many workers
+        if number.max() < FIRST_BLOCK:  # one array operation, which matters with many workers
             jobs = number[:, None] + np.arange(FIRST_BLOCK - number.min())
             first = self._first[worker[:, None], np.minimum(jobs, FIRST_BLOCK - 1)]
             return np.where(jobs < FIRST_BLOCK, first, np.inf)
         seconds = np.full((len(worker), BLOCK), np.inf)
         for row, *job in zip(seconds, worker.tolist(), number.tolist(), strict=True):
-            at, block = self._block(*job)
+            at, block = self._draw_block(*job)
             row[: len(block) - at] = block[at:]
         return seconds
 
-    def _block(self, worker: int, number: int) -> tuple[int, NDArray]:
-        """The times drawn together with that of job ``number``, and its place among them."""
+    def _draw_block(self, worker: int, number: int) -> tuple[int, NDArray]:
+        """Return the position of job ``number`` in its block of times, and that block."""
         if number < FIRST_BLOCK:
             return number, self._first[worker]
         block, at = divmod(number - FIRST_BLOCK, BLOCK)
@@ -204,10 +210,10 @@ class Drawn(Clock):
 
 
 class Changing(Clock):
-    """Speed that changes with the hour: ``segments(worker)`` yields (length_s, slowdown).
+    """Speeds that vary in time: ``segments(worker)`` yields (length_s, slowdown).
 
-    A job needs ``mean`` seconds of work a step; a segment of slowdown f gives 1/f seconds of work a
-    second.
+    A job needs ``mean`` seconds of work per step, and a segment with slowdown f does 1/f seconds of
+    work per second.
     """
 
     def __init__(
@@ -237,8 +243,8 @@ class Changing(Clock):
             at = at + 1
 
 
-def _drawn(mean: Seconds, per: Per, draw: Draw) -> Law:
-    """A law of draws, one a job or one a worker for good."""
+def _make_random_model(mean: Seconds, per: Per, draw: Draw) -> Law:
+    """Return a model that draws a time for each job, or one fixed time for each worker."""
 
     def make(means: NDArray, seed: int) -> Clock:
         if per == "job":
@@ -256,44 +262,46 @@ def constant(mean: Seconds = 1.0) -> Law:
 
 @SPEEDS.register("list")
 def listed(seconds: list[Duration]) -> Law:
-    """One constant time a worker, given in full."""
+    """A list with one constant time per worker."""
     return Law(seconds, lambda means, seed: Constant(means))
 
 
 @SPEEDS.register("lognormal")
 def lognormal(sigma: NonNegative = 1.0, mean: Seconds = 1.0, per: Per = "job") -> Law:
-    """mean exp(sigma N - sigma^2/2): the long right tail of shared machines."""
-    return _drawn(mean, per, lambda g, m, size: m * g.lognormal(-(sigma**2) / 2, sigma, size))
+    """Log-normal times, mean exp(sigma N - sigma^2/2): the long tail of shared machines."""
+    return _make_random_model(
+        mean, per, lambda g, m, size: m * g.lognormal(-(sigma**2) / 2, sigma, size)
+    )
 
 
 @SPEEDS.register("exponential")
 def exponential(mean: Seconds = 1.0, per: Per = "job") -> Law:
-    """Memoryless: Exp(1/mean)."""
-    return _drawn(mean, per, lambda g, m, size: g.exponential(m, size))
+    """Exponentially distributed times with the given mean."""
+    return _make_random_model(mean, per, lambda g, m, size: g.exponential(m, size))
 
 
 @SPEEDS.register("gamma")
 def gamma(shape: Positive = 2.0, mean: Seconds = 1.0, per: Per = "job") -> Law:
     """Gamma of the given shape; the coefficient of variation is shape^-1/2."""
-    return _drawn(mean, per, lambda g, m, size: g.gamma(shape, m / shape, size))
+    return _make_random_model(mean, per, lambda g, m, size: g.gamma(shape, m / shape, size))
 
 
 @SPEEDS.register("uniform")
 def uniform(mean: Seconds = 1.0, offset: NonNegative = 1.0, per: Per = "job") -> Law:
     """U(0, mean) + offset; with offset 1 AsGrad's "uniform" (the expectation is mean/2 + 1)."""
-    return _drawn(mean, per, lambda g, m, size: g.uniform(0, m, size) + offset)
+    return _make_random_model(mean, per, lambda g, m, size: g.uniform(0, m, size) + offset)
 
 
 @SPEEDS.register("poisson")
 def poisson(mean: Seconds = 1.0, per: Per = "job") -> Law:
     """Poisson(mean), whole seconds and possibly 0 (AsGrad)."""
-    return _drawn(mean, per, lambda g, m, size: 1.0 * g.poisson(m, size))
+    return _make_random_model(mean, per, lambda g, m, size: 1.0 * g.poisson(m, size))
 
 
 @SPEEDS.register("normal")
 def normal(mean: Seconds = 1.0, offset: NonNegative = 1.0, per: Per = "job") -> Law:
     """|N(mean, mean^2)| + offset; with offset 1 AsGrad's "normal" (1.1666 mean + 1 expected)."""
-    return _drawn(mean, per, lambda g, m, size: np.abs(g.normal(m, m, size)) + offset)
+    return _make_random_model(mean, per, lambda g, m, size: np.abs(g.normal(m, m, size)) + offset)
 
 
 @SPEEDS.register("markov")
@@ -303,7 +311,7 @@ def markov(
     slow_s: Positive = 20.0,
     mean: Seconds = 1.0,
 ) -> Law:
-    """Each worker alternates between fast and slow spells of exponential length (seconds)."""
+    """Each worker alternates between fast and slow periods of exponentially distributed length."""
 
     def make(means: NDArray, seed: int) -> Clock:
         def segments(worker: int) -> Iterator[tuple[float, float]]:
@@ -340,23 +348,25 @@ def periodic(period_s: Positive = 100.0, slowdown: Positive = 3.0, mean: Seconds
     return Law(mean, make)
 
 
-def _traced(path: Path) -> Iterator[Path]:
-    """What is read of a trace: it, and of a run what its jobs were."""
+def _list_trace_files(path: Path) -> Iterator[Path]:
+    """Yield the files of a trace: itself, and for a run's trace also the run's settings."""
     yield (place := trace_file(path))
     if place.suffix == ".jsonl":
         yield place.parent / "experiment.toml"
 
 
-TRACE_FILES = Reads(files=_traced)
+TRACE_FILES = Reads(files=_list_trace_files)
 
 
 @SPEEDS.register("trace")
 def trace(file: Annotated[str, TRACE_FILES], workers: list[str] | None = None) -> Law:
-    """Times from a run's folder, a table, or what Slurm, Ray, torch or Prometheus wrote.
+    """Recorded times: from a run folder, a table, Slurm, Ray, the torch profiler or Prometheus.
 
-    A table's header names its columns, in any order: ``worker``, and ``seconds``, or ``start`` and
-    ``end`` or ``duration``.  A worker's jobs are in the order of their starts, where these are
-    given, else of the rows. ``offbeat.workers.fleet.traces`` says what else is taken.
+    A table has the columns ``worker`` and ``seconds``, or ``worker``, ``start`` and either
+    ``end`` or
+    ``duration``, in any order. Each worker repeats its jobs in the order of their starts, or
+    else of
+    the rows.
 
     Args:
         file: The trace.
@@ -380,12 +390,12 @@ class Recorded(Clock):
         self._times = times
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
-        mine = self._times[worker]
-        return start_s + steps * mine[number % len(mine)]
+        times = self._times[worker]
+        return start_s + steps * times[number % len(times)]
 
 
 class Instant(Clock):
-    """Jobs take no time of their own: what they really take is all."""
+    """Adds no emulated time, so that a job takes only as long as it really does."""
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
         return start_s
@@ -393,14 +403,14 @@ class Instant(Clock):
 
 @SPEEDS.register("real")
 def real() -> Law:
-    """As fast as the machines are: nothing is emulated; for a real clock only."""
+    """No emulation: jobs take their real time. Only for the Ray and ZeroMQ engines."""
     law = Law(1.0, lambda means, seed: Instant())
     law.measured = True
     return law
 
 
 def parse(text: str | float | list[float]) -> Law:
-    """A law from its text; numbers, lists and ranges are constant laws.
+    """Build a compute-time model from a spec string; numbers, lists and ranges are constant.
 
     >>> str(parse("1..10").spec)
     "constant(mean='1..10')"
@@ -414,8 +424,8 @@ def parse(text: str | float | list[float]) -> Law:
         return listed(seconds=text)
     if isinstance(text, str) and text.startswith(MADE_BY_HAND):
         raise ConfigError(
-            "the speed law was made in Python and no file can hold it; give the fleet there, as in "
-            "offbeat.resume(folder, fleet=...)"
+            "the compute-time model was built in Python and could not be stored in a file; pass "
+            "the fleet again, as in offbeat.resume(folder, fleet=...)"
         )
     if isinstance(text, str) and not re.match(r"\s*[-+.]?\d", text):
         return SPEEDS.parse(text)

@@ -1,16 +1,16 @@
-"""Traces: how long jobs took workers, read from what people have.
+"""Reads recorded job times, to replay a real cluster's speeds in a simulation.
 
-A file says by what is in it what it is.  Taken are, beside the folder of a run,
+The format is detected from the contents. Besides a run folder, these are accepted:
 
-    tables        a header names their columns, in any order, and nothing else may be there
-    Slurm         ``sacct --parsable2 --format=JobID,NodeList,Start,End``, as its manual has it
+    tables        with a header that names the columns, in any order, and no other columns
+    Slurm         ``sacct --parsable2 --format=JobID,NodeList,Start,End``
     SWF           the Standard Workload Format of the Parallel Workloads Archive, version 2.2
-    Ray           ``ray.timeline(filename)``: a task is one job, whatever spans are in it
+    Ray           ``ray.timeline(filename)``: each task is one job
     torch         ``prof.export_chrome_trace(path)`` of a profile with a schedule: a step is one job
     offbeat       ``offbeat export``, and a range query of ``offbeat_worker_jobs_per_second``
 
-What has not begun or not ended in it, or is unknown there, is no job.  Times are numbers of
-seconds, ``1-02:03:04`` or ISO 8601, all of a file in one way.
+Jobs without a known start and end are skipped. Times are seconds, ``1-02:03:04`` or ISO 8601, in
+one notation per file.
 """
 
 import json
@@ -41,23 +41,25 @@ COLUMNS = {
 }
 SUMMARIES = ("total", "grand total", "sum", "mean", "average")  # a spreadsheet's last row
 ORDERS = ("worker", "seconds"), ("worker", "start", "end")  # without a header
-TAKEN = "a trace has worker,seconds or worker,start,end or, below a header, worker,start,duration"
+EXPECTED_FORMAT = (
+    "a trace has worker,seconds or worker,start,end or, below a header, worker,start,duration"
+)
 SACCT = "sacct --parsable2 --format=JobID,NodeList,Start,End"
 RATE = "offbeat_worker_jobs_per_second"
-SWF = 18  # numbers of a job in the Standard Workload Format
-JOB = "offbeat job"  # what spans of jobs are called that we write
-UNEVEN = "uneven"  # what a run's trace says once a job has other local steps than its work says
+SWF_FIELDS = 18  # fields per job in the Standard Workload Format
+JOB = "offbeat job"  # the category of jobs in an exported timeline
+UNEVEN = "uneven"  # marks a run's trace in which jobs differ in their number of local steps
 CLOCK = re.compile(r"(?:(\d+)-)?(\d+):([0-5]\d):([0-5]\d(?:\.\d+)?)", re.ASCII)
-UNKNOWN = (
-    "how many local steps each of its jobs has is not in it; record a run whose method leaves that "
-    "to the work"
+UNKNOWN_STEPS = (
+    "does not record how many local steps each job has; record a run whose jobs all have the "
+    "same number"
 )
-MOST_S = 1e11  # since 1970, which is the year 5138: milliseconds have more
-MOST = 10_000_000  # jobs that are made of a trace
+MAX_TIME_S = 1e11  # the year 5138 as a Unix time; larger values are probably milliseconds
+MAX_JOBS = 10_000_000  # jobs that are generated from one trace
 
 
 class TracedJob(NamedTuple):
-    """One job of a trace, or its mean local step; ``at`` says where it is in the file."""
+    """One job of a trace: its place in the file, worker, start and seconds per local step."""
 
     at: str
     worker: str | int
@@ -68,7 +70,7 @@ class TracedJob(NamedTuple):
 def recorded_times(
     path: Path, workers: int, order: Sequence[str] | None = None
 ) -> list[list[float]]:
-    """The seconds of a gradient in each worker's jobs, in the order of their starts.
+    """Return each worker's seconds per gradient, job by job in the order of their starts.
 
     Args:
         path: The trace.
@@ -77,7 +79,7 @@ def recorded_times(
     """
     path = trace_file(path)
     times: dict[str | int, list[float]] = {}
-    for job in _jobs(path):
+    for job in _read_jobs(path):
         if not 0 <= job.seconds < float("inf"):
             raise ConfigError(f"{job.at}: {job.seconds:g} is not a time")
         times.setdefault(job.worker, []).append(job.seconds)
@@ -91,7 +93,7 @@ def recorded_times(
         raise ConfigError(
             f"{path}: has times of the {len(names)} workers {', '.join(map(str, names[:8]))}"
             f"{', ...' * (len(names) > 8)}, and the fleet has {workers}; "
-            f"take workers = {len(names)}"
+            f"use workers = {len(names)}"
         )
     if not any(map(any, times.values())):
         raise ConfigError(f"{path}: all of its times are zero")
@@ -99,38 +101,40 @@ def recorded_times(
 
 
 def recorded_workers(path: Path) -> int:
-    """How many workers a trace has; of a run, also those before the last who did nothing."""
+    """Return the number of workers in a trace; for a run, one more than the highest index."""
     path = trace_file(path)
-    names = {job.worker for job in _jobs(path)}
+    names = {job.worker for job in _read_jobs(path)}
     return 1 + max(int(name) for name in names) if path.suffix == JSONL else len(names)
 
 
 def read_worker_names(path: Path) -> list[str]:
     """Return the names of a trace's workers in natural order, in which w2 precedes w10."""
-    names = sorted({str(job.worker) for job in _jobs(trace_file(path))}, key=natural)
+    names = sorted({str(job.worker) for job in _read_jobs(trace_file(path))}, key=natural)
     warn_of_similar_names(str(path), names)
     return names
 
 
 def trace_file(path: Path) -> Path:
-    """The file, of a run's folder too."""
+    """Return the trace file of a run folder; a path to a file is returned unchanged."""
     return path / "trace.jsonl" if path.is_dir() else path
 
 
-def _jobs(path: Path) -> list[TracedJob]:
-    """All jobs of a file, by their starts."""
+def _read_jobs(path: Path) -> list[TracedJob]:
+    """Detect a file's format and return its jobs, sorted by start."""
     text = read_text(path)
     found: Iterable[TracedJob]
     if path.suffix == JSONL:
-        found = _of_run(path, text)
+        found = _read_run_jobs(path, text)
     elif text.lstrip()[:1] in ("[", "{"):
-        found = _of_json(path, text)
+        found = _read_json_jobs(path, text)
     elif "|" in text.partition("\n")[0] or text.lstrip()[:5].casefold() == "jobid":
-        found = _of_table(_of_slurm(path, text))
-    elif text.startswith(";") or len(text.partition("\n")[0].split()) == SWF:
-        found = _of_table(_of_workload(path, text))
+        found = _read_table_jobs(_parse_slurm(path, text))
+    elif text.startswith(";") or len(text.partition("\n")[0].split()) == SWF_FIELDS:
+        found = _read_table_jobs(_parse_swf(path, text))
     else:
-        found = _of_table(read_table(path, text, COLUMNS).named(COLUMNS, TAKEN, *ORDERS))
+        found = _read_table_jobs(
+            read_table(path, text, COLUMNS).named(COLUMNS, EXPECTED_FORMAT, *ORDERS)
+        )
     if not (jobs := sorted(found, key=lambda job: (job.start_s, job.seconds))):
         raise ConfigError(f"{path}: has no job that began and ended")
     return jobs
@@ -139,24 +143,30 @@ def _jobs(path: Path) -> list[TracedJob]:
 # -- Tables ----------------------------------------------------------------------------------------
 
 
-def _of_table(table: Table) -> Iterator[TracedJob]:
-    have = set(table.header) - {""}
-    if have not in ({"worker", "seconds"}, *({"worker", "start", e} for e in ("end", "seconds"))):
-        raise ConfigError(f"{table.path}: has the columns {', '.join(sorted(have))}; {TAKEN}")
-    if "end" in have:
-        starts, ends = _times(table, "start", "end")
-        taken = [end - start for start, end in zip(starts, ends, strict=True)]
-    else:
-        (taken,) = _times(table, "seconds")
-        (starts,) = (
-            _times(table, "start") if "start" in have else [[*map(float, range(len(taken)))]]
+def _read_table_jobs(table: Table) -> Iterator[TracedJob]:
+    roles_present = set(table.header) - {""}
+    if roles_present not in (
+        {"worker", "seconds"},
+        *({"worker", "start", e} for e in ("end", "seconds")),
+    ):
+        raise ConfigError(
+            f"{table.path}: has the columns {', '.join(sorted(roles_present))}; {EXPECTED_FORMAT}"
         )
-    called = table.column("worker") if is_legacy() else _fill_workers(table)
-    for at, name in enumerate(called):
+    if "end" in roles_present:
+        starts, ends = _parse_times(table, "start", "end")
+        durations = [end - start for start, end in zip(starts, ends, strict=True)]
+    else:
+        (durations,) = _parse_times(table, "seconds")
+        if "start" in roles_present:
+            (starts,) = _parse_times(table, "start")
+        else:
+            starts = [float(row) for row in range(len(durations))]
+    worker_names = table.column("worker") if is_legacy() else _fill_workers(table)
+    for at, name in enumerate(worker_names):
         if NUMBER.fullmatch(name) and whole(name) is None:
-            raise ConfigError(f'{table.at(at)}: "{name}" is no worker; {TAKEN}')
+            raise ConfigError(f'{table.at(at)}: "{name}" is not a worker; {EXPECTED_FORMAT}')
     places = [f"{table.path} line {line}" for line in table.lines]
-    yield from map(TracedJob, places, wholes(called) or called, starts, taken)
+    yield from map(TracedJob, places, wholes(worker_names) or worker_names, starts, durations)
 
 
 def _fill_workers(table: Table) -> list[str]:
@@ -175,30 +185,31 @@ def _fill_workers(table: Table) -> list[str]:
     return cells
 
 
-def _times(table: Table, *roles: str) -> list[list[float]]:
-    """Columns as seconds, which are all written in one way."""
-    ways: dict[str, str] = {}
+def _parse_times(table: Table, *roles: str) -> list[list[float]]:
+    """Return the columns of ``roles`` in seconds; all must use the same notation."""
+    notations: dict[str, str] = {}
     columns = []
     for role in roles:
-        columns.append(column := list[float]())
+        column: list[float] = []
+        columns.append(column)
         for at, word in enumerate(table.column(role)):
-            way, seconds = _seconds(word)
-            if not way or (way.startswith("date") and role == "seconds"):
-                raise ConfigError(f'{table.at(at)}: its {role} "{word[:40]}" is no time')
-            if way == "number" and abs(seconds) > MOST_S:
+            notation, seconds = _parse_time(word)
+            if not notation or (notation.startswith("date") and role == "seconds"):
+                raise ConfigError(f'{table.at(at)}: its {role} "{word[:40]}" is not a time')
+            if notation == "number" and abs(seconds) > MAX_TIME_S:
                 raise ConfigError(f"{table.at(at)}: its {role} is too large; times are in seconds")
-            ways.setdefault(way, word)
+            notations.setdefault(notation, word)
             column.append(seconds)
-    if len(ways) > 1:
-        one, other, *_ = ways.values()
-        raise ConfigError(f'{table.path}: times are written as "{one}" and as "{other}"; take one')
+    if len(notations) > 1:
+        one, other, *_ = notations.values()
+        raise ConfigError(f'{table.path}: times are written as "{one}" and as "{other}"; use one')
     return columns
 
 
-def _seconds(word: str) -> tuple[str, float]:
-    """How a time is written, and its seconds; a date without a zone is taken to be UTC.
+def _parse_time(word: str) -> tuple[str, float]:
+    """Return a time's notation ("" if unknown) and its seconds. Dates without a zone are UTC.
 
-    >>> _seconds("1-00:00:01.5"), _seconds("1970-01-01T01:00:00+01:00"), _seconds("soon")
+    >>> _parse_time("1-00:00:01.5"), _parse_time("1970-01-01T01:00:00+01:00"), _parse_time("soon")
     (('clock', 86401.5), ('date with a zone', 0.0), ('', 0.0))
     """
     if NUMBER.fullmatch(word) and abs(number := float(word)) < float("inf"):
@@ -215,90 +226,91 @@ def _seconds(word: str) -> tuple[str, float]:
     return "date with a zone", date.timestamp()
 
 
-def _of_slurm(path: Path, text: str) -> Table:
-    """Jobs, and the elements of arrays, once each for every node; their steps are parts of them."""
+def _parse_slurm(path: Path, text: str) -> Table:
+    """Convert sacct output to one row per job and node. Job steps are skipped."""
     head, *lines = (line.split("|") for line in text.splitlines() if line.strip())
     names = [name.casefold() for name in head]
     table = Table(str(path), "|", [], [], header=["worker", "start", "end"])
     if not {"jobid", "nodelist", "start", "end"} <= set(names):
-        raise ConfigError(f"{path}: has the columns {'|'.join(head)}; write it by {SACCT}")
+        raise ConfigError(f"{path}: has the columns {'|'.join(head)}; write it with {SACCT}")
     for number, fields in enumerate(lines, start=2):
         if len(fields) != len(names):
             raise ConfigError(
                 f"{path} line {number}: has {len(fields)} columns, and its header {len(names)}; "
-                f"names may have a | in them: write it by {SACCT}"
+                f"names may have a | in them: write it with {SACCT}"
             )
         row = dict(zip(names, fields, strict=True))
         dates = [row["start"], row["end"]]
         if "." in row["jobid"] or not all(date[:1].isdecimal() for date in dates):
             continue
-        for node in _hosts(row["nodelist"]) if row["nodelist"] != "None assigned" else ():
+        for node in _expand_hosts(row["nodelist"]) if row["nodelist"] != "None assigned" else ():
             table.lines.append(number)
             table.rows.append([node, *dates])
     return table
 
 
-def _hosts(text: str) -> Iterator[str]:
-    """The nodes of a list as Slurm writes it.
+def _expand_hosts(text: str) -> Iterator[str]:
+    """Expand a Slurm node list.
 
-    >>> [*_hosts("gpu1,cn[08-10,12]")]
+    >>> [*_expand_hosts("gpu1,cn[08-10,12]")]
     ['gpu1', 'cn08', 'cn09', 'cn10', 'cn12']
     """
     for name in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", text):
         parts = re.split(r"(\[[^\]]*\])", name)
         count = math.prod(sum(map(len, _read_ranges(part))) for part in parts[1::2])
-        check_limit(f'the node list "{name[:40]}"', count, MOST, "nodes")
-        yield from map("".join, product(*map(_numbered, parts)))
+        check_limit(f'the node list "{name[:40]}"', count, MAX_JOBS, "nodes")
+        yield from map("".join, product(*map(_expand_ranges, parts)))
 
 
 def _read_ranges(part: str) -> list[range]:
     """Return the numbers in brackets such as [08-10,12]."""
     ranges = [re.fullmatch(r"(\d{1,18})(?:-(\d{1,18}))?", one) for one in part[1:-1].split(",")]
     if None in ranges:
-        raise ConfigError(f'cannot read the node numbers "{part[:40]}"; write it by {SACCT}')
+        raise ConfigError(f'cannot read the node numbers "{part[:40]}"; write it with {SACCT}')
     return [range(int(one[1]), int(one[2] or one[1]) + 1) for one in ranges if one]
 
 
-def _numbered(part: str) -> list[str]:
+def _expand_ranges(part: str) -> list[str]:
     if not part.startswith("["):
         return [part]
     ends = [one.partition("-")[::2] for one in part[1:-1].split(",")]
     return [
         f"{number:0{len(first)}}"
         for first, last in ends
-        for number in range(int(first), min(int(last or first), int(first) + MOST) + 1)
+        for number in range(int(first), min(int(last or first), int(first) + MAX_JOBS) + 1)
     ]
 
 
-def _of_workload(path: Path, text: str) -> Table:
-    """SWF names no machine: a worker is a user.  -1 is unknown."""
+def _parse_swf(path: Path, text: str) -> Table:
+    """Convert SWF to a table. It names no machines, so each user is a worker; -1 means unknown."""
     table = Table(str(path), " ", [], [], header=["worker", "start", "seconds"])
     timed = False
     for number, line in enumerate(text.splitlines(), start=1):
         if line.startswith(";") or not line.strip():
             continue
         words = line.split()
-        if len(words) != SWF or not all(map(NUMBER.fullmatch, words)):
+        if len(words) != SWF_FIELDS or not all(map(NUMBER.fullmatch, words)):
             raise ConfigError(
-                f'{path} line {number}: "{line[:40]}" is no job of the Standard Workload Format, '
-                f"which has {SWF} numbers"
+                f'{path} line {number}: "{line[:40]}" is not a job of the Standard Workload Format, '
+                f"which has {SWF_FIELDS} numbers"
             )
-        submitted, waited, taken, user = (float(words[at]) for at in (1, 2, 3, 11))
-        timed |= (ran := -1 not in (submitted, waited, taken))
+        submitted, waited, durations, user = (float(words[at]) for at in (1, 2, 3, 11))
+        ran = -1 not in (submitted, waited, durations)
+        timed |= ran
         if ran and user != -1:
             table.lines.append(number)
             table.rows.append([words[11], str(submitted + waited), words[3]])
     if timed and not table.rows:
-        raise ConfigError(f"{path}: says of no job whose it was, and a worker is a user here")
+        raise ConfigError(f"{path}: no job has a user id, and each user stands for one worker")
     return table
 
 
 # -- JSON ------------------------------------------------------------------------------------------
 
 
-def _of_run(path: Path, text: str) -> Iterator[TracedJob]:
+def _read_run_jobs(path: Path, text: str) -> Iterator[TracedJob]:
     if f'"{UNEVEN}"' in text:
-        raise ConfigError(f"{path}: {UNKNOWN}")
+        raise ConfigError(f"{path}: {UNKNOWN_STEPS}")
     steps = local_steps(path.parent)
     for number, line in enumerate(text.splitlines(), start=1):
         try:
@@ -310,23 +322,22 @@ def _of_run(path: Path, text: str) -> Iterator[TracedJob]:
                 step_s = (row[6] - row[5]) / steps
                 yield TracedJob(f"{path} line {number}", int(worker), row[5], step_s)
         except (ValueError, IndexError, TypeError):
-            raise ConfigError(f'{path} line {number}: "{line[:40]}" is no worker,seconds') from None
+            raise ConfigError(f'{path} line {number}: "{line[:40]}" is not a job record') from None
 
 
-def _of_json(path: Path, text: str) -> list[TracedJob]:
-    """Spans of a timeline, or a rate of Prometheus."""
+def _read_json_jobs(path: Path, text: str) -> list[TracedJob]:
+    """Return the jobs of a timeline, or of a Prometheus range query."""
     other = ConfigError(
-        f"{path}: is no timeline of Ray, no profile of torch with steps (give it a schedule, and "
-        f"call prof.step()), no export of ours and no range query of {RATE}"
+        f"{path}: is not a Ray timeline, a torch profile with steps (give it a schedule, and "
+        f"call prof.step()), an offbeat export or a range query of {RATE}"
     )
     try:
         content = json.loads(text)
         if "data" in content:
-            found = [*_of_rates(path, content["data"])]
+            found = [*_read_rates(path, content["data"])]
         else:
-            found = [
-                *_of_spans(path, content if isinstance(content, list) else content["traceEvents"])
-            ]
+            events = content if isinstance(content, list) else content["traceEvents"]
+            found = [*_read_spans(path, events)]
     except ConfigError:
         raise
     except (ValueError, LookupError, TypeError, AttributeError):
@@ -336,35 +347,35 @@ def _of_json(path: Path, text: str) -> list[TracedJob]:
     return found
 
 
-def _of_spans(path: Path, events: Any) -> Iterator[TracedJob]:
+def _read_spans(path: Path, events: list[dict[str, Any]]) -> Iterator[TracedJob]:
     for at, event in enumerate(events):
         kind = str(event.get("cat"))
         name = str(event["name"])
         step = kind == "user_annotation" and name.startswith("ProfilerStep#")
-        task = kind.startswith("task::") and name != "__init__"  # an actor's start is no job
+        task = kind.startswith("task::") and name != "__init__"  # skip an actor's construction
         if event["ph"] == "X" and (step or task or kind == JOB):
-            who = f"{event['pid']} {event['tid']}"
+            worker_name = f"{event['pid']} {event['tid']}"
             steps = 1
             if kind == JOB:
                 if event["pid"]:
                     raise ConfigError(f"{path}: has the jobs of several runs; export one of them")
                 if (steps := event["args"]["local_steps"]) is None:
-                    raise ConfigError(f"{path}: {UNKNOWN}")
+                    raise ConfigError(f"{path}: {UNKNOWN_STEPS}")
             seconds = event["dur"] / 1e6 / steps
-            yield TracedJob(f"{path} event {at}", who, event["ts"] / 1e6, seconds)
+            yield TracedJob(f"{path} event {at}", worker_name, event["ts"] / 1e6, seconds)
 
 
-def _of_rates(path: Path, data: Any) -> Iterator[TracedJob]:
-    """Between two samples jobs follow each other, each as long as the rate says."""
+def _read_rates(path: Path, data: dict[str, Any]) -> Iterator[TracedJob]:
+    """Fill the time between two samples with back-to-back jobs at the sampled rate."""
     count = 0
-    homes = dict[str, Any]()
+    instances: dict[str, str | None] = {}
     for series in data["result"]:
         if (metric := series["metric"])["__name__"] != RATE:
             continue
         worker = metric["worker"]
-        home = metric.get("instance")
-        if homes.setdefault(worker, home) != home:
-            raise ConfigError(f'{path}: worker "{worker}" is of several instances; ask for one')
+        instance = metric.get("instance")
+        if instances.setdefault(worker, instance) != instance:
+            raise ConfigError(f'{path}: worker "{worker}" is in several instances; query only one')
         samples = [(float(at), float(rate)) for at, rate in series["values"]]
         now_s = samples[0][0]
         for (_, rate), (until_s, _) in pairwise(samples):
@@ -372,8 +383,10 @@ def _of_rates(path: Path, data: Any) -> Iterator[TracedJob]:
                 yield TracedJob(str(path), worker, now_s, 1 / rate)
                 now_s = now_s + 1 / rate
                 count = count + 1
-                if count > MOST:
-                    raise ConfigError(f"{path}: more than {MOST:,} jobs; ask for a shorter range")
+                if count > MAX_JOBS:
+                    raise ConfigError(
+                        f"{path}: more than {MAX_JOBS:,} jobs; ask for a shorter range"
+                    )
             now_s = max(now_s, until_s)
 
 
@@ -381,7 +394,7 @@ def _of_rates(path: Path, data: Any) -> Iterator[TracedJob]:
 
 
 def local_steps(folder: Path) -> int:
-    """Local steps of each job of the run in ``folder``, as its work says; 1 of no run's."""
+    """Return the local steps per job of the run in ``folder``; 1 if it is not a run folder."""
     path = folder / "experiment.toml"
     if not path.exists():
         return 1
@@ -389,7 +402,7 @@ def local_steps(folder: Path) -> int:
     if not isinstance(run.get("algorithm"), dict) or not isinstance(run.get("work"), dict):
         raise ConfigError(f"{path}: is beside a trace, but was not written by the run that made it")
     if run["algorithm"].get("dylu") and "moments" not in run.get("record", {}):
-        raise ConfigError(f"{path}: {UNKNOWN}")  # the first release did not mark uneven jobs
+        raise ConfigError(f"{path}: {UNKNOWN_STEPS}")  # the first release did not mark uneven jobs
     try:
         with forbid_code():  # the folder may be someone else's
             return int(WORK.table(run["work"]).steps)

@@ -1,8 +1,8 @@
-"""Messages that share links: how fast each goes, until one more comes or one is through.
+"""Simulates messages that share the bandwidth of links.
 
-Rates are max-min fair: nobody can get more without taking it from who has no more than that
-(Bertsekas and Gallager, Data Networks, 6.5.2).  They change at events only, and between these
-bytes flow evenly, so every end is exact.
+Rates are max-min fair: no message can go faster without slowing one that is no faster (Bertsekas
+and Gallager, Data Networks, 6.5.2). They change only when a message starts or ends, so completion
+times are exact.
 """
 
 import math
@@ -19,32 +19,34 @@ from offbeat.workers.fleet.links import Route
 
 __all__ = ["Layers", "Traffic", "fair"]
 
-Message = tuple[Any, float, float, tuple[int, ...]]  # key, bytes, its line's bandwidth, its links
-Kind = tuple[float, tuple[int, ...]]  # the last two; all messages of a kind go at one rate
+Message = tuple[Any, float, float, tuple[int, ...]]  # key, bytes, own bandwidth, shared links
+Kind = tuple[float, tuple[int, ...]]  # own bandwidth, shared links; one kind has one rate
 
 
 class Traffic(Stateful):
-    """All messages of a fleet that are on their way.
+    """The messages in transit in a fleet.
 
-    A line carries one after the other; lines share links.
+    A *line* is one sender's queue, which transmits one message at a time. Messages of different
+    lines
+    share links.
 
     Args:
-        capacity: ``[links]`` bytes a second.
+        capacity: Bytes per second of each shared link.
     """
 
     _STATE = "now_s", "lines", "alone", "ends", "sent", "rates", "fair"
 
     def __init__(self, capacity: Sequence[float]) -> None:
         self.capacity = capacity
-        self.now_s = 0.0  # of the last event
-        self.lines: dict[int, list[Message]] = {}  # the first of each is on its way
-        self.alone: list[tuple[float, int]] = []  # heap of (end, line) of what shares nothing
-        # Of the others, by kind: a heap of (``sent`` at the end, line), and the bytes that went of
-        # a message that was there all the time.  A new rate changes nothing else.
+        self.now_s = 0.0  # the time of the last event
+        self.lines: dict[int, list[Message]] = {}  # the first message of each is in transit
+        self.alone: list[tuple[float, int]] = []  # heap of (end, line) of unshared messages
+        # For the others, by kind: ``sent`` is the bytes that a message present all along would
+        # have sent, and ``ends`` a heap of (``sent`` at the end, line). A new rate changes neither.
         self.ends: dict[Kind, list[tuple[float, int]]] = {}
         self.sent: dict[Kind, float] = {}
         self.rates: dict[Kind, float] = {}
-        self.fair = True  # whether nobody came or went since rates were set
+        self.fair = True  # whether the rates are up to date
 
     def send(
         self,
@@ -55,64 +57,64 @@ class Traffic(Stateful):
         bandwidth: float = math.inf,
         shared: tuple[int, ...] = (),
     ) -> None:
-        """A message is at the head of its line, which may be busy with others."""
-        self._reach(now_s)
+        """Queue a message of ``nbytes`` on ``line``; ``through`` returns its ``key`` when it ends."""
+        self._advance(now_s)
         queue = self.lines.setdefault(line, [])
         queue.append((key, nbytes, bandwidth, shared))
         if len(queue) == 1:
-            self._begin(line)
+            self._start_next(line)
 
     @property
     def next_s(self) -> float:
-        """When the next message is through, if no other comes."""
-        self._share()
+        """When the next transmission ends, unless another one starts first."""
+        self._update_rates()
         ends = [end_s for end_s, _ in self.alone[:1]]
         return min(ends + [self._end_s(kind) for kind in self.ends], default=math.inf)
 
     def through(self) -> list[Any]:
-        """The keys of all messages that are through at ``next_s``, to which time goes on."""
+        """Advance to ``next_s``, and return the keys of the messages that end then."""
         now_s = self.next_s
         lines = []
         while self.alone and self.alone[0][0] == now_s:
             lines.append(heappop(self.alone)[1])
         done = [kind for kind in self.ends if self._end_s(kind) == now_s]
-        self._reach(now_s)
+        self._advance(now_s)
         for kind in done:
             ends = self.ends[kind]
             self.sent[kind] = sent = ends[0][0]
             while ends and ends[0][0] == sent:
                 lines.append(heappop(ends)[1])
-        return [self._leave(line) for line in sorted(lines)]
+        return [self._remove_first(line) for line in sorted(lines)]
 
     def drop(self, now_s: float, line: int, key: Any) -> None:
-        """The message is taken back, if it is on its line or waits there."""
+        """Cancel a message, if it is in transit or queued on ``line``."""
         keys = [message[0] for message in self.lines.get(line, ())]
         if key in keys[1:]:
             del self.lines[line][keys.index(key)]
         elif key in keys:
-            self._reach(now_s)
+            self._advance(now_s)
             for heap in (self.alone, *self.ends.values()):
                 heap[:] = [entry for entry in heap if entry[1] != line]
                 heapify(heap)
-            self._leave(line)
+            self._remove_first(line)
 
     def limit(self, now_s: float, capacity: Sequence[float]) -> None:
-        """The links carry something else from now on."""
-        self._reach(now_s)
+        """Change the capacities of the links from ``now_s`` on."""
+        self._advance(now_s)
         self.capacity = capacity
         self.fair = False
 
     def unused(self) -> list[float]:
-        """``[links]``: bytes a second that they could carry beside what is on them."""
-        self._share()
+        """Return the spare bytes per second of each link."""
+        self._update_rates()
         unused = list(self.capacity)
         for kind, ends in self.ends.items():
             for link in kind[1]:
                 unused[link] = max(0.0, unused[link] - self.rates[kind] * len(ends))
         return unused
 
-    def _begin(self, line: int) -> None:
-        """The first message of ``line`` sets out."""
+    def _start_next(self, line: int) -> None:
+        """Start transmitting the first message of ``line``."""
         _, nbytes, bandwidth, shared = self.lines[line][0]
         if shared:
             sent = self.sent.setdefault((bandwidth, shared), 0.0)
@@ -121,26 +123,26 @@ class Traffic(Stateful):
         else:
             heappush(self.alone, (self.now_s + nbytes / bandwidth, line))
 
-    def _leave(self, line: int) -> Any:
-        """The first message of ``line`` is no longer there; answers its key."""
+    def _remove_first(self, line: int) -> Any:
+        """Remove the first message of ``line``, start the next, and return the removed key."""
         key, _, _, shared = self.lines[line].pop(0)
         self.fair &= not shared
         if self.lines[line]:
-            self._begin(line)
+            self._start_next(line)
         else:
             del self.lines[line]
         return key
 
-    def _reach(self, now_s: float) -> None:
-        """Time goes on."""
+    def _advance(self, now_s: float) -> None:
+        """Advance the time to ``now_s``."""
         if now_s > self.now_s:
-            self._share()
+            self._update_rates()
             for kind, rate in self.rates.items():
                 self.sent[kind] += rate * (now_s - self.now_s)
             self.now_s = now_s
 
-    def _share(self) -> None:
-        """Make the rates fair, once for all that changed at this time."""
+    def _update_rates(self) -> None:
+        """Recompute the fair rates, if anything has changed."""
         if not self.fair:
             self.ends = {kind: ends for kind, ends in self.ends.items() if ends}
             self.sent = {kind: self.sent[kind] for kind in self.ends}
@@ -149,42 +151,45 @@ class Traffic(Stateful):
             self.fair = True
 
     def _end_s(self, kind: Kind) -> float:
-        """When the next message of ``kind`` is through."""
+        """Return when the next message of ``kind`` ends."""
         rate = self.rates[kind]
         left = self.ends[kind][0][0] - self.sent[kind]
         return self.now_s + max(0.0, left) / rate if rate else math.inf
 
 
 class Layers(Stateful):
-    """Rounds of messages over links that they share: those of an older round go first.
+    """Times rounds of messages over shared links, giving priority to earlier rounds.
 
-    So a round is timed without the next, which quick nodes begin before the others end this one:
-    its messages get, max-min fair, what older ones leave.
+    Fast nodes start a round before slow ones end the previous one. With this priority, each
+    round can be
+    timed without knowing the next: its messages share, max-min fair, what earlier rounds leave.
 
     Args:
-        capacity: ``[links]`` bytes a second.
+        capacity: Bytes per second of each shared link.
     """
 
     def __init__(self, capacity: Sequence[float]) -> None:
-        # From each time on until the next, what is left of the links.
+        # (time, the spare capacity of each link from then until the next entry)
         self.left: list[tuple[float, list[float]]] = [(-math.inf, list(capacity))]
 
     def through(
         self, start_s: NDArray, src: NDArray, nbytes: NDArray, routes: Sequence[Route]
     ) -> NDArray:
-        """``[n]``: when all that each node sends is through.
+        """Return when each node has finished sending one round's messages, ``[n]``.
 
         Args:
-            start_s: ``[n]``, when it begins to send; no later round has any sooner.
-            src, nbytes, routes: ``[m]``, who sends each message, how much, and over what.
+            start_s: When each node starts sending, ``[n]``. No later round starts earlier.
+            src: The sender of each message, ``[m]``.
+            nbytes: The size of each message, ``[m]``.
+            routes: The route of each message.
         """
         now_s = float(start_s.min())
         end_s = start_s.copy()
         while len(self.left) > 1 and self.left[1][0] <= now_s:
             del self.left[0]
-        after: list[tuple[float, list[float]]] = []  # what will be left
+        after: list[tuple[float, list[float]]] = []  # the spare capacity after this round
         begins = start_s[src]
-        waiting = np.argsort(begins, kind="stable")[::-1].tolist()  # the first is the last
+        waiting = np.argsort(begins, kind="stable")[::-1].tolist()  # the earliest is at the end
         traffic = Traffic(self.left[0][1])
         while waiting or traffic.lines:
             after.append((now_s, traffic.unused()))
@@ -207,11 +212,11 @@ class Layers(Stateful):
 
 
 def fair(count: Mapping[Kind, int], capacity: Sequence[float]) -> dict[Kind, float]:
-    """The max-min fair rate of each kind of messages.
+    """Return the max-min fair rate of each kind of message.
 
     Args:
-        count: how many there are of each; none can go faster than the bandwidth of its line.
-        capacity: ``[links]``.
+        count: The number of messages of each kind. None exceeds its own bandwidth.
+        capacity: Bytes per second of each shared link.
 
     >>> fair({(9.0, (0,)): 1, (9.0, (0, 1)): 1, (1.0, (1,)): 1}, [6.0, 3.0])
     {(1.0, (1,)): 1.0, (9.0, (0, 1)): 2.0, (9.0, (0,)): 4.0}
@@ -220,13 +225,13 @@ def fair(count: Mapping[Kind, int], capacity: Sequence[float]) -> dict[Kind, flo
     left = list(capacity)
     while len(rates) < len(count):
         waiting = [kind for kind in count if kind not in rates]
-        on = Counter[int]()
+        load = Counter[int]()
         for kind in waiting:
-            on.update(dict.fromkeys(kind[1], count[kind]))
-        share, tight = min((max(0.0, left[link]) / n, link) for link, n in on.items())
-        # Those who cannot use as much, or else all at what is the narrowest, have their rates.
+            load.update(dict.fromkeys(kind[1], count[kind]))
+        share, bottleneck = min((max(0.0, left[link]) / n, link) for link, n in load.items())
+        # Fix the rates of the kinds that cannot use their share, or else of the bottleneck's.
         settled = [kind for kind in waiting if kind[0] <= share]
-        for kind in settled or [kind for kind in waiting if tight in kind[1]]:
+        for kind in settled or [kind for kind in waiting if bottleneck in kind[1]]:
             rates[kind] = min(kind[0], share)
             for link in kind[1]:
                 left[link] -= rates[kind] * count[kind]
