@@ -1,4 +1,4 @@
-"""What is asked for: experiments, their options and files, and what is refused."""
+"""The description of a run: the ``Experiment`` class, its settings and files, and their checks."""
 
 from offbeat.core.deprecation import old_private_names
 

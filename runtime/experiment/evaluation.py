@@ -2,7 +2,6 @@
 
 import math
 from dataclasses import replace
-from typing import Any
 
 from offbeat.runtime.experiment.settings import EVALUATIONS, Evaluate, Stop
 from offbeat.workers.tasks import TorchTask
@@ -18,7 +17,7 @@ SMALL_SAMPLES = 4096  # a training set up to this size is evaluated whole at the
 SMALL_WORK = 1e10  # if that takes no more multiply-adds than this
 
 
-def evaluates_subsets(task: Any) -> bool:
+def evaluates_subsets(task: object) -> bool:
     """Return whether ``evaluate.samples`` and ``evaluate.grad_norm`` apply to the task."""
     return isinstance(task, TorchTask) and task.evaluates_subsets
 
@@ -33,8 +32,8 @@ def default_samples(task: TorchTask) -> int | None:
     """Return the subset size for a run that sets its own interval; None for all samples."""
     if task.batch == "full":
         return None
-    most = min(MAX_SAMPLES, max(MIN_SAMPLES, MAX_BATCHES * task.batch))
-    return max(most, task.count_samples()["train"]) if is_small(task) else most
+    limit = min(MAX_SAMPLES, max(MIN_SAMPLES, MAX_BATCHES * task.batch))
+    return max(limit, task.count_samples()["train"]) if is_small(task) else limit
 
 
 def plan_evaluation(

@@ -1,7 +1,7 @@
-"""An experiment: a value that a TOML file, a command line or Python describes alike."""
+"""The ``Experiment`` class: everything that a run depends on, checked and completed."""
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from copy import copy
@@ -59,26 +59,30 @@ from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 
 T = TypeVar("T")
 
-EMULATED = {"speeds", "stragglers"}  # how fast workers are to seem
-GRAPH = "graph.json"  # in a run folder, of a topology made in Python
+EMULATED = {"speeds", "stragglers"}  # the fleet's settings that emulate compute times
+GRAPH = "graph.json"  # in a run folder, for a topology that was built in Python
 MAX_COPIED_NODES = 2000  # reports neither draw larger graphs nor compute their gaps
+# Settings that do not affect results, and may change when a run is resumed.
 SAVING = "record.track", "record.moments", "record.save_every_s", "record.max_failed_saves"
 
 
 @settings
 class Record:
-    """What is kept besides the metrics.
+    """What a run records besides its metrics, and how often it saves.
 
     Args:
-        trace: every arrival (needed for replay and the timeline).
-        track: also where others compare runs: "tensorboard", "wandb", "mlflow", "trackio".
-        nodes: evaluate each node's own model too, in gossip on at most 200 nodes; slower. It adds
-            the mean and the worst over the nodes, as ``test_accuracy_node_worst``.
-        moments: of workers' inner optimisers, under a real clock: they travel with each result,
-            and outlive a worker's process.  Under the virtual clock they always do.
-        save_every_s: wall seconds between checkpoints of a run with a folder; the first comes
-            after a thirtieth of that, and each after twice the time of the one before.
-        max_failed_saves: of them in a row, on a full disk for instance, after which the run ends.
+        trace: Record every result's arrival. Replay and the timeline need this.
+        track: Experiment trackers to log to: "tensorboard", "wandb", "mlflow", "trackio".
+        nodes: In gossip on at most 200 nodes, also evaluate each node's own model, which is
+            slower. It
+            adds the mean and the worst over the nodes, as ``test_accuracy_node_worst``.
+        moments: Under a real clock, send each worker's optimiser state with its results, so that it
+            survives the worker's process. Under the virtual clock it always survives.
+        save_every_s: Wall-clock seconds between checkpoints. The first comes after a thirtieth
+            of that,
+            and the interval doubles until it reaches this value.
+        max_failed_saves: How many checkpoints in a row may fail, as on a full disk, before the
+            run ends.
     """
 
     trace: bool = True
@@ -91,23 +95,37 @@ class Record:
 
 @dataclass(frozen=True, kw_only=True)
 class Experiment:
-    """Everything a run depends on.
+    """The complete, immutable description of a run.
+
+    ``offbeat.run`` and experiment files build one from spec strings; ``Result.experiment``
+    returns it.
 
     Args:
-        task: what is minimised.
-        algorithm: by which method.
-        fleet: by which workers.
-        topology: who talks to whom, where the method is one of gossip.
-        mode: "synchronous" or "asynchronous" gossip; None: as the method can, synchronous first.
-        replicas: see ``Rounds``.
-        work: what a worker does with a job.
-        stop, evaluate, record: see there.
-        seed: of sampling, durations, permutations and the initial model.
-        engine: where gradients are computed.
-        clock: what orders arrivals, "virtual" or "real"; None: as is natural to the engine.
-        pace: real seconds a second of the fleet's, under a real clock.
-        optimizer, scheduler, weight_decay, buffers, execution: see ``offbeat.run``.
-        input_rules: the version of the rules by which nodes are numbered and files are read.
+        task: The model, loss and data.
+        algorithm: The parameter-server or gossip method.
+        fleet: The workers, with their speeds, links and outages.
+        topology: The communication graph of a gossip method.
+        mode: "synchronous" or "asynchronous" gossip. By default synchronous, if the method can be.
+        replicas: How compressed gossip keeps its estimates of neighbours: one per link
+            ("links"), or
+            one per node that all its neighbours share ("global").
+        stop: When the run ends.
+        evaluate: When and on what the model is evaluated.
+        record: What is recorded, and how often checkpoints are written.
+        work: The local update rule: what a worker computes in one job.
+        seed: Seed of sampling, compute times, permutations and the initial model.
+        engine: Where gradients are computed: in this process, on Ray or over ZeroMQ.
+        clock: What orders the arrivals, "virtual" or "real". By default the engine's usual one.
+        pace: The time scale under a real clock: real seconds per second of the fleet.
+        optimizer: A torch optimiser for the workers' steps.
+        scheduler: The learning-rate schedule.
+        weight_decay: The coefficient of L2 weight decay.
+        buffers: Whether BatchNorm statistics and other buffers stay "local" or are "average"d.
+        execution: How a torch task's jobs are spread over the cores.
+        input_rules: The version of the rules by which nodes are numbered and files are read.
+
+    Raises:
+        ConfigError: The settings do not fit together.
     """
 
     task: Task
@@ -136,7 +154,7 @@ class Experiment:
     """The site of each worker, if the data, the topology or the trace name the sites."""
 
     def __post_init__(self) -> None:
-        """Check what no part can see alone, and fill in what follows from the other parts.
+        """Check that the settings fit together, and fill in those that follow from others.
 
         ``work`` becomes the work with optimiser, schedule, weight decay and buffers applied.
         """
@@ -163,9 +181,10 @@ class Experiment:
         if self.scheduler is not None and self.scheduler.open_ended:
             self._set("scheduler", self.scheduler.ending_at(self._find_schedule_end()))
         self._configure_work()
-        self.ends, self.intervals, self.bind_method_schedule()
+        # Each of these raises now if the task has no epochs to count.
+        _ = self.ends, self.intervals, self.bind_method_schedule()
 
-    def _set(self, name: str, value: Any) -> None:
+    def _set(self, name: str, value: object) -> None:
         object.__setattr__(self, name, value)
 
     def _arrange_nodes(self) -> None:
@@ -328,120 +347,130 @@ class Experiment:
 
     @property
     def real(self) -> bool:
-        """Whether time is real."""
+        """Whether the run uses the real clock rather than the virtual one."""
         return (self.clock or self.engine.clocks[0]) == "real"
 
     @property
     def moments_stay(self) -> bool:
-        """Whether only its worker has an inner optimiser's moments."""
+        """Whether optimiser state stays in the workers' processes, instead of travelling."""
         return self.real and not self.record.moments
 
     @property
     def own_loops(self) -> bool:
-        """Whether training loops of a user's own compute its jobs."""
+        """Whether the workers are users' training loops that call ``offbeat.join``."""
         return isinstance(self.work, OwnLoop)
 
     @property
     def asynchronous(self) -> bool:
-        """Whether a gossip run has no rounds."""
+        """Whether it is a gossip run without synchronous rounds."""
         natural = isinstance(self.algorithm, Gossip) and not self.algorithm.synchronous
         return natural if self.mode is None else self.mode == "asynchronous"
 
     def table(self) -> dict[str, Any]:
-        """The TOML form, complete; parts made by hand are named, but cannot be read back."""
+        """Return the settings as a TOML table. Objects built in Python appear only by class name."""
         gossip = self.topology is not None
         mode = self.mode
-        mine = metrics.own(self.task)
+        directions = metrics.own(self.task)
         # Nothing else would tell a reader, or a worker that counts the steps of a schedule.
         if gossip and mode is None and (self.algorithm.spec is None or self.scheduler):
             mode = MODES[self.asynchronous]
-        known = {
+        settings = {
             "seed": self.seed,
             rules.KEY: self.input_rules if self.input_rules != rules.CURRENT else None,
-            "engine": _short(self.engine),
+            "engine": component_to_value(self.engine),
             "clock": self.clock,
             "pace": self.pace if self.pace != 1.0 else None,
             "replicas": self.replicas if gossip else None,
-            "topology": _part(self.topology) if gossip else None,
+            "topology": component_to_table(self.topology) if gossip else None,
             "mode": mode,
-            "task": _part(self.task, **({"better": dict(mine)} if mine else {})),
-            "algorithm": _part(self.algorithm),
+            "task": component_to_table(
+                self.task, **({"better": dict(directions)} if directions else {})
+            ),
+            "algorithm": component_to_table(self.algorithm),
             "fleet": fleet_table(self.fleet),
-            "work": _part(self.given_work),
+            "work": component_to_table(self.given_work),
             "weight_decay": self.weight_decay or None,
             "buffers": self.buffers,
             "optimizer": self.optimizer and self.optimizer.table(),
             "scheduler": self.scheduler and self.scheduler.table(),
-            "execution": self.execution and _given(self.execution),
+            "execution": self.execution and settings_to_table(self.execution),
         }
-        parts = {key: value for key, value in known.items() if value is not None}
-        parts = files.rewritten(parts, files.absolute)  # so that the run can go on from anywhere
-        read = files.contents(parts)
-        ends = {key: _given(getattr(self, key)) for key in ("stop", "evaluate", "record")}
-        return parts | ({"files": read} if read else {}) | ends
+        parts = {key: value for key, value in settings.items() if value is not None}
+        parts = files.rewritten(parts, files.absolute)  # so that it resumes from any directory
+        digests = files.contents(parts)
+        ends = {
+            key: settings_to_table(getattr(self, key)) for key in ("stop", "evaluate", "record")
+        }
+        return parts | ({"files": digests} if digests else {}) | ends
 
     def identity(self) -> dict[str, Any]:
-        """Dotted key -> value of what makes it this run: not its ends, its saves, its engine."""
-        apart = ("stop.", "engine", "execution.", "files.", rules.KEY, *SAVING)
+        """Return the settings that determine the results, by dotted key.
+
+        A run can resume only with the same identity. Stop rules, saving and the engine are not
+        part of it.
+        """
+        ignored = ("stop.", "engine", "execution.", "files.", rules.KEY, *SAVING)
         table = files.rewritten(self.table(), files.content)
         if self.topology is not None and self.stores_topology:
             table["topology"] = saved.digest(self.topology)
         flat = files.flat(table)
-        facts = {key: value for key, value in flat if not key.startswith(apart)}
-        facts["clock"] = "real" if self.real else "virtual"
+        identity = {key: value for key, value in flat if not key.startswith(ignored)}
+        identity["clock"] = "real" if self.real else "virtual"
         for key in ("task", "algorithm", "work"):
-            if facts.get(f"{key}.name", "").startswith(MADE_BY_HAND):
+            if identity.get(f"{key}.name", "").startswith(MADE_BY_HAND):
                 parts = {"algorithm": self.algorithm, "work": self.given_work}
                 part = self.task.initial(self.seed) if key == "task" else parts[key]
-                with suppress(ConfigError):  # what no checkpoint could hold is known by its class
-                    facts[f"{key}.digest"] = trees.digest(part)
-        known: dict[str, Any] = json.loads(json.dumps(facts))  # as a checkpoint has it
-        return known
+                with suppress(ConfigError):  # an object that cannot be hashed counts by its class
+                    identity[f"{key}.digest"] = trees.digest(part)
+        normalized: dict[str, Any] = json.loads(
+            json.dumps(identity)
+        )  # the types that a checkpoint has
+        return normalized
 
     def files(self) -> list[Path]:
-        """All that it reads."""
+        """Return all files that the experiment reads."""
         named = files.named(self.table()).items()
         return [path for text, reads in named for path in reads.found(text)]
 
     def toml(self) -> str:
-        """The text of experiment.toml."""
+        """Return the settings as the text of an experiment file."""
         return tomli_w.dumps(self.table())
 
 
-# By which an object is known.
-NEEDED = {
+# An object counts as a component of a kind if it has one of these attributes.
+IDENTIFYING_ATTRIBUTES = {
     "task": ("gradient",),
     "algorithm": ("arrive", "ask"),
     "topology": ("matrix",),
     "work": ("update",),
     "engine": ("clocks",),
 }
-# What an object of a user's own must have.
-WHOLE = {
+# All that a custom object of that kind must have.
+REQUIRED_ATTRIBUTES = {
     "task": ("workers", "dim", "initial", "gradient", "evaluate"),
     "work": ("steps", "keep", "update"),
 }
 PLAIN_KEYS = "replicas", "seed", "clock", "pace", rules.KEY
-SEVERAL = "algorithm", "topology", "mode"  # of which a file may list some
+SEVERAL = "algorithm", "topology", "mode"  # keys for which a file may have a list
 KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files", "splits", "format"]
 
 
 def read(
     path: Path, given: Mapping[str, Any] | None = None, overrides: Sequence[str] = ()
 ) -> list[Experiment]:
-    """The experiments of a TOML file: one for each algorithm, topology and mode in it.
+    """Read an experiment file; return one experiment per listed algorithm, topology and mode.
 
     Args:
-        path: the file.
-        given: values for dotted keys, ``{"fleet.workers": 20}``.
-        overrides: the same as text, ``"fleet.workers=20"``.
+        path: The TOML file.
+        given: Values that replace the file's, by dotted key: ``{"fleet.workers": 20}``.
+        overrides: The same as text: ``"fleet.workers=20"``.
 
     Raises:
-        ConfigError: naming the file, and every mistake in it.
+        ConfigError: The message names the file and lists every mistake in it.
     """
     table = read_toml(path)
     if "experiment" in table:
-        raise ConfigError(f"{path}: is a study; begin it with: offbeat study {path}")
+        raise ConfigError(f"{path}: is a study; run it with: offbeat study {path}")
     try:
         table = files.locate(table, path.parent)
         change(table, given or {}, overrides)
@@ -451,28 +480,28 @@ def read(
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """What a TOML file says; a graph that lies beside it is named by its whole path."""
+    """Read an experiment's TOML file, and make the path of a stored graph beside it absolute."""
     table = load_toml(path)
     topology = table.get("topology")
     if isinstance(topology, dict) and topology.get("name") == SAVED:
-        there = Path(str(topology.get("path", ""))).expanduser()
-        topology["path"] = str(path.parent.resolve() / there)
+        graph_path = Path(str(topology.get("path", ""))).expanduser()
+        topology["path"] = str(path.parent.resolve() / graph_path)
     return table
 
 
 def from_table(table: Mapping[str, Any]) -> list[Experiment]:
-    """The experiments a table describes; all its mistakes are told at once."""
+    """Build the experiments that a table describes; one ConfigError lists all its mistakes."""
     check_nesting("", table)
     with rules.use(table.get(rules.KEY, rules.CURRENT)):
         return _build_experiments(table)
 
 
 def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
-    mistakes = [*_mistaken_keys(table)]
+    mistakes = [*_find_key_errors(table)]
     files.check(table)
 
-    def attempt(make: Any, *args: Any, **kwargs: Any) -> Any:
-        """What is made, or None, and one mistake more."""
+    def attempt(make: Callable[..., Any], *args: object, **kwargs: object) -> Any:
+        """Return what ``make`` returns; after a ConfigError, note it and return None."""
         try:
             return make(*args, **kwargs)
         except ConfigError as error:
@@ -482,17 +511,17 @@ def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
     stop = attempt(make_settings, Stop, table.get("stop", {"steps": DEFAULT_STEPS}))
     evaluate = attempt(make_settings, Evaluate, table["evaluate"]) if "evaluate" in table else None
     record = attempt(make_settings, Record, table.get("record", {}))
-    algorithms = [attempt(make_part, ALGORITHMS, one) for one in _several(table, "algorithm", [])]
+    algorithms = [attempt(make_part, ALGORITHMS, one) for one in _get_list(table, "algorithm", [])]
     training_settings = attempt(make_training_settings, table)
     make_its_work = partial(make_work, table.get("work"), seed=seed, optimizer="optimizer" in table)
     works = [attempt(make_its_work, one) for one in algorithms[:1]]
     works += [make_its_work(one) for one in algorithms[1:] if works[0]]
     engine = attempt(make_part, ENGINES, table.get("engine", "virtual"))
     given = table.get("fleet", {})
-    live = engine is not None and table.get("clock", engine.clocks[0]) == "real"
-    # A user's loops are as fast as they are.
-    own = live and any(isinstance(work, OwnLoop) for work in works)
-    if own and isinstance(given, Mapping) and not EMULATED & given.keys():
+    real_clock = engine is not None and table.get("clock", engine.clocks[0]) == "real"
+    # Users' training loops run at their real speed, unless the fleet asks for emulation.
+    has_real_loops = real_clock and any(isinstance(work, OwnLoop) for work in works)
+    if has_real_loops and isinstance(given, Mapping) and not EMULATED & given.keys():
         given = {**given, "speeds": "real"}
     fleet = attempt(make_fleet, given)
     topologies: list[Any] = [None]
@@ -501,7 +530,7 @@ def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
         specified = not isinstance(given, Mapping) or "workers" in given
         converted = (
             attempt(as_topology, one, fleet.workers if specified else None)
-            for one in _several(table, "topology", [])
+            for one in _get_list(table, "topology", [])
         )
         topologies = [None if one is None else make(one) for one in converted]
         sizes = {topology.n for topology in topologies if topology is not None}
@@ -525,7 +554,7 @@ def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
     given_evaluate = evaluate or Evaluate()
     evaluate = given_evaluate
     if open_interval:
-        evaluate = replace(given_evaluate, **_given(Evaluate.sensible(stop)))
+        evaluate = replace(given_evaluate, **settings_to_table(Evaluate.sensible(stop)))
     experiments = [
         Experiment(
             task=task,
@@ -542,7 +571,7 @@ def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
             **{key: table[key] for key in PLAIN_KEYS if key in table},
         )
         for topology, (algorithm, work), mode in product(
-            topologies, zip(algorithms, works, strict=True), _several(table, "mode", None)
+            topologies, zip(algorithms, works, strict=True), _get_list(table, "mode", None)
         )
     ]
     if open_interval and evaluates_subsets(task):
@@ -550,22 +579,24 @@ def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
     return experiments
 
 
-def _with_planned_evaluation(e: Experiment, given: Evaluate) -> Experiment:
+def _with_planned_evaluation(experiment: Experiment, given: Evaluate) -> Experiment:
     """Return the experiment with evaluations that cost about a tenth of its training."""
-    assert isinstance(e.task, TorchTask)
-    gossip = isinstance(e.algorithm, Gossip)
-    step_gradients = training.estimate_step_gradients(e.algorithm, e.fleet.workers, e.work.steps)
+    assert isinstance(experiment.task, TorchTask)
+    gossip = isinstance(experiment.algorithm, Gossip)
+    step_gradients = training.estimate_step_gradients(
+        experiment.algorithm, experiment.fleet.workers, experiment.work.steps
+    )
     evaluate = plan_evaluation(
-        e.task,
+        experiment.task,
         given,
-        e.stop,
-        gradients=training.estimate_gradients(e.stop, e.task, step_gradients),
+        experiment.stop,
+        gradients=training.estimate_gradients(experiment.stop, experiment.task, step_gradients),
         step_gradients=step_gradients,
-        in_steps=gossip or e.stop.steps is not None,
-        nodes=e.fleet.workers if e.record.nodes else 0,
+        in_steps=gossip or experiment.stop.steps is not None,
+        nodes=experiment.fleet.workers if experiment.record.nodes else 0,
         gossip=gossip,
     )
-    planned = copy(e)
+    planned = copy(experiment)
     planned._set("evaluate", evaluate)
     return planned
 
@@ -586,10 +617,10 @@ def make_training_settings(table: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def for_worker(table: Mapping[str, Any]) -> tuple[Task, Work]:
-    """What a worker elsewhere has to know of a complete experiment: not its method.
+    """Build the task and the work that a remote worker needs from the server's settings.
 
     Raises:
-        ConfigError: it names code to run, or cannot be built here.
+        ConfigError: The settings name code to run, or need files that differ on this machine.
     """
     needed = {key: table[key] for key in ("task", "work", "files") if key in table}
     n = table["fleet"]["workers"]
@@ -616,8 +647,8 @@ def for_worker(table: Mapping[str, Any]) -> tuple[Task, Work]:
         return copy_context().run(build)
 
 
-def _mistaken_keys(table: Mapping[str, Any]) -> Iterator[str]:
-    """What is wrong with the keys alone."""
+def _find_key_errors(table: Mapping[str, Any]) -> Iterator[str]:
+    """Yield an error for each unknown, missing or empty top-level key."""
     yield from (f'unknown key "{key}"{nearest(key, KEYS)}' for key in table if key not in KEYS)
     examples = {"task": (TASKS, "logistic:digits"), "algorithm": (ALGORITHMS, "shuffled")}
     for key, (registry, example) in examples.items():
@@ -631,13 +662,16 @@ def _mistaken_keys(table: Mapping[str, Any]) -> Iterator[str]:
             yield f"{key}: an empty list; name at least one"
 
 
-def _several(table: Mapping[str, Any], key: str, default: Any) -> list[Any]:
+def _get_list(table: Mapping[str, Any], key: str, default: object) -> list[Any]:
     given = table.get(key, default)
     return given if isinstance(given, list) else [given]
 
 
-def make_part(registry: Registry, given: Any, **extra: Any) -> Any:
-    """A task, algorithm or topology from its text or table; else it is taken as it is."""
+def make_part(registry: Registry, given: object, **extra: object) -> Any:
+    """Build a component from a spec string or a table, or check one that is given as an object.
+
+    ``extra`` fills options that the spec omits, such as the number of workers.
+    """
     if registry is TOPOLOGIES:
         given = as_topology(given)
     if isinstance(given, str | Mapping):
@@ -647,17 +681,20 @@ def make_part(registry: Registry, given: Any, **extra: Any) -> Any:
             f"a run has one {registry.kind}, not a list; in Python call run for each, and compare "
             "them with results[0].plot(path, *results[1:])"
         )
-    known = any(hasattr(given, method) for method in NEEDED[registry.kind])
+    known = any(hasattr(given, method) for method in IDENTIFYING_ATTRIBUTES[registry.kind])
     if isinstance(given, type) or not known:
         raise ConfigError(
-            f"{given!r} is no {registry.kind}; give its name, a table, or an object "
+            f"{given!r} is not a valid {registry.kind}; pass its name, a table, or an object "
             "(a factory needs its brackets, as in pure())"
         )
     if registry is ALGORITHMS:
         return completed(given, Algorithm) if hasattr(given, "arrive") else own_gossip(given)
-    if lacking := [name for name in WHOLE.get(registry.kind, ()) if not hasattr(given, name)]:
+    if lacking := [
+        name for name in REQUIRED_ATTRIBUTES.get(registry.kind, ()) if not hasattr(given, name)
+    ]:
         raise ConfigError(
-            f"{type(given).__name__} is no {registry.kind}: it has no {' and no '.join(lacking)}"
+            f"{type(given).__name__} is not a valid {registry.kind}: it has no "
+            f"{' and no '.join(lacking)}"
         )
     return given
 
@@ -674,10 +711,12 @@ def _build_part(registry: Registry, given: str | Mapping[str, Any], extra: dict[
         raise ConfigError(f"{registry.kind} {given!s:.200} is too large: {error}") from None
 
 
-def make_work(given: Any, algorithm: Any, seed: int, optimizer: bool = False) -> Any:
-    """A work from its text or table, or as it is; None: what ``algorithm`` needs, or a gradient.
+def make_work(
+    given: object, algorithm: Algorithm | Gossip | None, seed: int, optimizer: bool = False
+) -> Work:
+    """Build the local update rule; if ``given`` is None, the default one of ``algorithm``.
 
-    With an ``optimizer``, a method that has an outer one gets local steps.
+    With an ``optimizer``, a method that has an outer optimiser gets local steps.
     """
     if given is None:
         use = training.find_optimizer_use(algorithm) if optimizer and algorithm else None
@@ -685,8 +724,8 @@ def make_work(given: Any, algorithm: Any, seed: int, optimizer: bool = False) ->
     return make_part(WORK, given, seed=seed)
 
 
-def make_fleet(given: Any) -> Fleet:
-    """A fleet from its text, its table or the number of its workers, or as it is."""
+def make_fleet(given: object) -> Fleet:
+    """Build a fleet from a spec string, a table or a number of workers; a Fleet is returned."""
     if isinstance(given, str):
         return Fleet.parse(given)
     if isinstance(given, Integral) and not isinstance(given, bool):
@@ -700,11 +739,11 @@ def make_fleet(given: Any) -> Fleet:
         return Fleet(**options)
     if isinstance(given, Fleet):
         return given
-    raise ConfigError(f"{given!r} is no fleet; give its text, its table, a number or a Fleet")
+    raise ConfigError(f"{given!r} is not a fleet; pass a spec string, a table, a number or a Fleet")
 
 
-def make_settings(kind: type[T], given: Any) -> T:
-    """A settings record from its table, or as it is."""
+def make_settings(kind: type[T], given: object) -> T:
+    """Build settings of the class ``kind`` from a table; an instance is returned unchanged."""
     if isinstance(given, kind):
         return given
     if isinstance(given, Mapping):
@@ -713,7 +752,7 @@ def make_settings(kind: type[T], given: Any) -> T:
 
 
 def with_more(experiment: Experiment, overrides: Sequence[str]) -> Experiment:
-    """``experiment`` with other ends: nothing else can change in mid-run."""
+    """Apply the overrides of a resumed run, which may change only stop rules and saving."""
     table = experiment.table()
     for override in overrides:
         if not override.startswith(("stop.", *SAVING)):
@@ -727,33 +766,35 @@ def with_more(experiment: Experiment, overrides: Sequence[str]) -> Experiment:
     return replace(experiment, stop=stop, record=record)
 
 
-def _part(part: Any, **facts: Any) -> dict[str, Any]:
+def component_to_table(part: object, **facts: object) -> dict[str, Any]:
+    """Return a component's table; for one built in Python, its class name and ``facts``."""
     spec: Spec | None = getattr(part, "spec", None)
     if spec is not None and spec.portable():
         return spec.table()
     return {"name": f"{MADE_BY_HAND}{type(part).__name__}", **facts}
 
 
-def _short(part: Any) -> str | dict[str, Any]:
-    """A part's name where that says all, else its table."""
-    table = _part(part)
+def component_to_value(part: object) -> str | dict[str, Any]:
+    """Return a component's name if it has no options, else its table."""
+    table = component_to_table(part)
     return table["name"] if len(table) == 1 else table
 
 
-def _given(record: Any) -> dict[str, Any]:
+def settings_to_table(record: object) -> dict[str, Any]:
+    """Return the fields of a settings object that are not None, as a table."""
     given = {key: value for key, value in vars(record).items() if value is not None}
-    return given | given.pop("targets", {})  # each by its own name
+    return given | given.pop("targets", {})  # files name each target directly
 
 
 def fleet_table(fleet: Fleet) -> dict[str, Any]:
-    """The TOML form of a fleet; what is as it would be is left out."""
-    table = _given(fleet)
+    """Return a fleet as a TOML table, without its empty settings."""
+    table = settings_to_table(fleet)
     law = fleet.law()
     if law is fleet.speeds:
         table["speeds"] = str(law.spec or f"{MADE_BY_HAND}{type(law).__name__}")
     elif isinstance(fleet.speeds, str):
-        table["speeds"] = str(fleet.speeds)  # of a subclass, which encoders do not know
+        table["speeds"] = str(fleet.speeds)  # TOML encoders reject subclasses of str
     if fleet.links is not None:
-        table["links"] = _part(fleet.links)
-    table["outages"] = [_given(outage) for outage in fleet.outages]
+        table["links"] = component_to_table(fleet.links)
+    table["outages"] = [settings_to_table(outage) for outage in fleet.outages]
     return {key: value for key, value in table.items() if value not in ("", [])}

@@ -1,7 +1,7 @@
-"""The files that an experiment reads: which they are, and what is in them.
+"""Finds the files that an experiment reads, resolves their paths and hashes their contents.
 
-An option that names files says so in its annotation (``registry.Reads``), and nowhere else is a
-list of such options.  Runs, studies, peers, the doctor and deployments ask here.
+An option that refers to files is marked with ``Reads`` in its annotation; there is no other list
+of such options. Runs, studies, peers, the doctor and deployments all use this module.
 """
 
 import hashlib
@@ -22,13 +22,13 @@ from offbeat.workers.tasks import TASKS
 from offbeat.workers.tasks.torch.task_file import imported
 
 CODE = Reads(files=imported)
-PARTS = {"task": TASKS, "topology": TOPOLOGIES}  # beside the fleet's speeds
+PARTS = {"task": TASKS, "topology": TOPOLOGIES}  # the fleet may refer to files too
 DIGEST_BYTES = 16
 
 
 def rewritten(table: Mapping[str, Any], change: Change) -> dict[str, Any]:
-    """An experiment's table, in which what names files is as ``change`` has it."""
-    result = {key: _code(value, change) for key, value in table.items() if key != "files"}
+    """Return an experiment's table with ``change`` applied to every path in it."""
+    result = {key: _rewrite_code(value, change) for key, value in table.items() if key != "files"}
     result |= {"files": table["files"]} if "files" in table else {}
     for key, registry in PARTS.items():
         if (given := result.get(key)) is None:
@@ -37,42 +37,47 @@ def rewritten(table: Mapping[str, Any], change: Change) -> dict[str, Any]:
         tables = [_rewrite_part(registry, one, change) for one in (given if several else [given])]
         result[key] = tables if several else tables[0]
     if "fleet" in result:
-        result["fleet"] = _fleet(result["fleet"], change)
+        result["fleet"] = _rewrite_fleet(result["fleet"], change)
     return result
 
 
-def _rewrite_part(registry: Registry, given: Any, change: Change) -> Any:
+def _rewrite_part(registry: Registry, given: object, change: Change) -> object:
     try:
         return registry.rewritten(given, change)
     except CodeForbidden:  # only a user's file could say which of its options name files
         return given
 
 
-def _code(value: Any, change: Change) -> Any:
-    """``value``, in which files of parts of one's own, as ``mine.py:Name(lr=0.1)``, are changed."""
+def _rewrite_code(value: object, change: Change) -> object:
+    """Apply ``change`` to the Python files in references such as ``mine.py:Name(lr=0.1)``."""
     if isinstance(value, Mapping):
-        return {key: _code(one, change) for key, one in value.items()}
+        return {key: _rewrite_code(one, change) for key, one in value.items()}
     if isinstance(value, list):
-        return [_code(one, change) for one in value]
+        return [_rewrite_code(one, change) for one in value]
     if not isinstance(value, str) or ".py:" not in value:
         return value
-    own = OWN_ALONE if OWN_ALONE.fullmatch(value) else OWN
+    pattern = OWN_ALONE if OWN_ALONE.fullmatch(value) else OWN
 
     def changed(found: re.Match[str]) -> str:
         name = f"{change(found[1].strip(), CODE)}:{found[2]}"
-        if "/" in name and not own.fullmatch(name):
-            raise ConfigError(f'no text can name "{name}", for what is in its folder\'s name')
+        if "/" in name and not pattern.fullmatch(name):
+            raise ConfigError(
+                f'"{name}" cannot be written in a spec string; move the file to a folder '
+                "whose name has no quotes, commas, colons or equals signs"
+            )
         return name
 
-    return own.sub(changed, value)
+    return pattern.sub(changed, value)
 
 
-def _fleet(given: Any, change: Change) -> Any:
+def _rewrite_fleet(given: object, change: Change) -> object:
+    """Apply ``change`` to the trace and the link file of a fleet's spec string or table."""
     table = given
-    if isinstance(given, str) and re.search(r"trace|links=graph", given):  # others take long
+    # Building a fleet is slow, so do it only if it may refer to files.
+    if isinstance(given, str) and re.search(r"trace|links=graph", given):
         try:
             table = {key: value for key, value in vars(Fleet.parse(given)).items() if value}
-        except ConfigError:  # who builds it says why
+        except ConfigError:  # reported when the experiment is built
             return given
         if "links" in table:
             table["links"] = table["links"].spec.table()
@@ -84,13 +89,13 @@ def _fleet(given: Any, change: Change) -> Any:
 
 
 def absolute(text: str, reads: Reads) -> str:
-    """``text`` with the whole path; one from a home folder stays, for there are several homes."""
+    """Make the path in ``text`` absolute. One that starts with ~ stays, as homes differ by host."""
     prefix, path = reads.parts(text)
     return text if path.startswith("~") else f"{prefix}{Path(path).resolve()}"
 
 
 def locate(table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
-    """Return the table of a file in ``folder``, with the paths that are relative to it made whole.
+    """Return the table of a file in ``folder``, with paths relative to that folder made absolute.
 
     A path that exists in the working directory still means that file.
     """
@@ -107,7 +112,7 @@ def locate(table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
         if content(text, reads) != content(beside, reads):
             log.warning(
                 '"%s" is read from the working directory, but %s has a different one. Write the '
-                "whole path to use that.",
+                "full path to use that.",
                 path,
                 folder,
             )
@@ -118,18 +123,20 @@ def locate(table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
         if fleet.startswith(TRACED):
             path = change(fleet.removeprefix(TRACED).strip(), TRACE_FILES)
             table["fleet"] = f"{TRACED}{path}"
-        elif (found := _fleet(options := Fleet.parse_options(fleet), change)) != options:
+        elif (found := _rewrite_fleet(options := Fleet.parse_options(fleet), change)) != options:
             table["fleet"] = found
     return rewritten(table, change)
 
 
 def content(text: str, reads: Reads) -> str:
-    """A digest of the files that ``text`` names: of their bytes, and of several the names there.
+    """Return a digest of the files that an option's value refers to.
 
-    Of one it is the ending, which says how it is read.
+    It covers their bytes and their relative names; for a single file only the suffix, which
+    determines
+    how it is read.
 
     Raises:
-        StorageError: one of them cannot be read.
+        StorageError: A file cannot be read.
     """
     paths = reads.found(text)
     root = reads.root(text)
@@ -140,16 +147,16 @@ def content(text: str, reads: Reads) -> str:
 
 
 def digest(path: Path) -> str:
-    """Of a file's bytes, which are read again only where the file has changed."""
+    """Return a digest of a file's bytes. It is cached until the file changes."""
     try:
         state = path.stat()
-        return _digest(path.absolute(), state.st_ino, state.st_size, state.st_mtime_ns)
+        return _hash_file(path.absolute(), state.st_ino, state.st_size, state.st_mtime_ns)
     except OSError as error:
         raise StorageError(f"{path}: cannot be read ({error.strerror})") from None
 
 
 @lru_cache(maxsize=4096)
-def _digest(path: Path, inode: int, size: int, mtime_ns: int) -> str:
+def _hash_file(path: Path, inode: int, size: int, mtime_ns: int) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(
             file, lambda: hashlib.blake2b(digest_size=DIGEST_BYTES)
@@ -157,7 +164,7 @@ def _digest(path: Path, inode: int, size: int, mtime_ns: int) -> str:
 
 
 def named(table: Mapping[str, Any]) -> dict[str, Reads]:
-    """The texts in an experiment's table that name files."""
+    """Return the values in an experiment's table that refer to files, each with its marker."""
     marks: dict[str, Reads] = {}
 
     def note(text: str, reads: Reads) -> str:
@@ -169,26 +176,26 @@ def named(table: Mapping[str, Any]) -> dict[str, Reads]:
 
 
 def contents(table: Mapping[str, Any]) -> dict[str, str]:
-    """What is in the files of an experiment's table: [files] of a run's experiment.toml."""
+    """Return the digest of each file option: the [files] table of a run's experiment.toml."""
     return {text: content(text, reads) for text, reads in named(table).items()}
 
 
 def check(table: Mapping[str, Any]) -> None:
-    """Raise ConfigError where files hold something else than [files] of the table says."""
+    """Raise ConfigError if a file differs from its digest in the table's [files]."""
     recorded = table.get("files", {})
     if not isinstance(recorded, Mapping):
         raise ConfigError(f"files must be a table of paths and digests, not {recorded!r}")
     for text, reads in named(table).items() if recorded else ():
-        there = text in recorded and reads.found(text)  # who reads it says that it is not
-        if there and content(text, reads) != recorded[text]:
+        exists = text in recorded and reads.found(text)  # its reader reports a missing file
+        if exists and content(text, reads) != recorded[text]:
             raise ConfigError(
-                f'"{text}" has other contents than when [files] was written; put them back, or '
-                "say that they may differ: offbeat resume --changed, or a file without that line"
+                f'"{text}" has other contents than when [files] was written; restore them, or '
+                "accept the change: offbeat resume --changed, or remove that line from [files]"
             )
 
 
-def flat(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
-    """Dotted keys of nested tables, and what is no table.
+def flat(value: object, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the dotted key and the value of each leaf of nested tables.
 
     >>> dict(flat({"a": {"b": 1}, "c": [2]}))
     {'a.b': 1, 'c': [2]}
@@ -201,7 +208,7 @@ def flat(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def differences(was: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """How two flat tables differ, in words; "" where they do not.
+    """Describe how two flattened tables differ; "" if they do not.
 
     >>> differences({"seed": 1, "algorithm.lr": 0.1}, {"seed": 2, "algorithm.lr": 0.1})
     'seed is 2, and was 1'

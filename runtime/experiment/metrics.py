@@ -1,7 +1,6 @@
-"""The metrics: what each is called, how it is written, which way is better, and when it was good.
+"""The known metrics: their labels, number formats and directions, and when a target is reached.
 
-Whoever reads a target, makes a choice or draws a scale asks here.  A task with metrics of its own
-says which way they go: ``better = {"auc": "higher"}``.
+A task declares the direction of a custom metric itself: ``better = {"auc": "higher"}``.
 """
 
 import math
@@ -11,21 +10,21 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from offbeat.core.errors import ConfigError, nearest
-from offbeat.workers.tasks.contract import guarded
+from offbeat.workers.tasks.contract import Task, guarded
 
 LOWER = "lower"
 HIGHER = "higher"
 
 
 class Metric(NamedTuple):
-    """What is known of a metric.
+    """How a metric is shown and compared.
 
     Args:
-        label: of an axis.
-        column: of a table.
-        form: of a number in it.
-        better: None of what only grows, which is no target.
-        unit: in which it is shown.
+        label: Its label on an axis.
+        column: Its heading in a table.
+        form: The format string of a value.
+        better: "lower" or "higher"; None for a counter, which cannot be a target.
+        unit: Values are divided by this for display.
     """
 
     label: str
@@ -52,26 +51,28 @@ METRICS = {
     "consensus": Metric("distance between the nodes", "consensus", "{:.3g}"),
     "loss_worst": Metric("loss at the farthest node", "farthest node"),
     "bytes": Metric("megabytes sent", "MB sent", "{:,.1f}", None, 1e6),
-    "barrier": Metric("rise of the loss between models", "barrier", "{:.3g}"),
-    "bad_majorities": Metric("share of rounds in which most lied", "bad majorities", "{:.1%}"),
+    "barrier": Metric("loss barrier between models", "barrier", "{:.3g}"),
+    "bad_majorities": Metric(
+        "share of rounds with a Byzantine majority", "bad majorities", "{:.1%}"
+    ),
     "epsilon": Metric("privacy spent, epsilon", "epsilon", "{:.3g}", None),
     "staleness_mean": Metric("mean staleness", "staleness", "{:.1f}"),
-    "staleness_max": Metric("greatest staleness", "max", "{:.0f}"),
-    "edge_age_mean": Metric("mean age of what links bring", "link age", "{:.1f}"),
-    "edge_age_max": Metric("greatest age of what links bring", "oldest", "{:.0f}"),
+    "staleness_max": Metric("maximum staleness", "max", "{:.0f}"),
+    "edge_age_mean": Metric("mean age of neighbours' models", "link age", "{:.1f}"),
+    "edge_age_max": Metric("maximum age of neighbours' models", "oldest", "{:.0f}"),
     "busy": Metric("busy fraction", "busy", "{:.0%}", HIGHER),
-    "goodput": Metric("share of time that counted", "goodput", "{:.0%}", HIGHER),
+    "goodput": Metric("share of time spent on applied results", "goodput", "{:.0%}", HIGHER),
     "lost_work": Metric("share of time that was lost", "lost work", "{:.1%}"),
     "participation": Metric("share of workers that took part", "participation", "{:.0%}", HIGHER),
     "alive": Metric("workers alive", "alive", "{:.0f}", HIGHER),
     "taking_part": Metric("workers that have a job", "taking part", "{:.0f}", HIGHER),
 }
-# What a level is reached after.
+# The counters in which the cost of reaching a target is reported.
 COSTS = ("step", "time_s", "gradients", "epoch", "bytes", "epsilon")
 TEST_PREFIX = "test_"
 TEST_METRICS = ("test_loss", "test_accuracy", "test_perplexity")
 NODE_SUFFIXES = {"_node_mean": "node mean", "_node_worst": "worst node"}  # and their labels
-AWAY = ("goodput", "lost_work", "participation")  # of fleets whose workers are, now and then
+AWAY = ("goodput", "lost_work", "participation")  # only for fleets with outages
 QUALITIES = (
     "loss",
     "grad_norm",
@@ -88,12 +89,10 @@ QUALITIES = (
     "alive",  # of real workers
     "taking_part",
 )
-# How often a run waited, and what for, is said at its end alone.
+# Reported only at the end of a run.
 LOADS = ("staleness_mean", "staleness_max", "busy")
-TAIL = 0.2  # of the evaluations: their mean is where a run stays
-
-
-UNSEEN = ("outstanding", "bytes_down", "bytes_edge")  # of rows: no table's, whoever adds to them
+TAIL = 0.2  # the last share of the evaluations, whose mean is a run's final level
+HIDDEN = ("outstanding", "bytes_down", "bytes_edge")  # recorded, but not shown in tables
 
 
 def parse_name(name: str) -> tuple[str, str, str]:
@@ -128,21 +127,21 @@ def describe(name: str, splits: Mapping[str, str] | None = None) -> Metric:
 
 
 def said(name: str, value: float) -> str:
-    """``value`` as a table shows it."""
+    """Format a value of the metric ``name`` for a table."""
     one = describe(name)
     return one.form.format(value / one.unit)
 
 
 def columns(*rows: Mapping[str, Any], splits: Mapping[str, str] | None = None) -> dict[str, str]:
-    """What a table of ``rows`` shows, and what each is called there: a task's and probes' last.
+    """Return the heading of each numeric metric in ``rows``: the known ones first.
 
     >>> columns({"auc": 0.9, "loss": 1.0}, {"time_s": 3.0, "losses": [1.0]})
     {'time_s': 'seconds', 'loss': 'loss', 'auc': 'auc'}
     """
-    there = {k: k for row in rows for k, value in row.items() if isinstance(value, int | float)}
-    ordered = dict.fromkeys((*METRICS, *there))
+    present = {k: k for row in rows for k, value in row.items() if isinstance(value, int | float)}
+    ordered = dict.fromkeys((*METRICS, *present))
     return {
-        key: describe(key, splits).column for key in ordered if key in there and key not in UNSEEN
+        key: describe(key, splits).column for key in ordered if key in present and key not in HIDDEN
     }
 
 
@@ -156,52 +155,51 @@ def _find_direction(name: str, own: Mapping[str, str] | None) -> str | None:
 
 
 def better(name: str, own: Mapping[str, str] | None = None, besides: Iterable[str] = ()) -> str:
-    """Which way ``name`` is better, "lower" or "higher".
+    """Return the direction in which a metric improves, "lower" or "higher".
 
     Args:
-        name: of the metric.
-        own: what its task says of its own.
-        besides: other names that may have been meant.
+        name: The metric.
+        own: The directions of the task's custom metrics.
+        besides: Further names to suggest if ``name`` is unknown.
 
     Raises:
-        ConfigError: nobody says.
+        ConfigError: The metric has no known direction.
 
     >>> better("accuracy"), better("auc", {"auc": "higher"})
     ('higher', 'higher')
-    >>> better("acuracy")
+    >>> better("acuracy")  # doctest: +ELLIPSIS
     Traceback (most recent call last):
     ...
-    offbeat.ConfigError: which way "acuracy" is better is not known: its task can \
-say it, as better = {"acuracy": "higher"}; did you mean "accuracy"?
+    offbeat.ConfigError: it is not known whether a higher or lower "acuracy" is better: ...
     """
-    if (way := _find_direction(name, own)) is not None:
-        if way not in (LOWER, HIGHER):
-            raise ConfigError(f'better: {name} is "{LOWER}" or "{HIGHER}", not {way!r}')
-        return way
-    meant = nearest(name, [*directed(METRICS), *(own or {}), *besides])
+    if (direction := _find_direction(name, own)) is not None:
+        if direction not in (LOWER, HIGHER):
+            raise ConfigError(f'better: {name} is "{LOWER}" or "{HIGHER}", not {direction!r}')
+        return direction
+    hint = nearest(name, [*directed(METRICS), *(own or {}), *besides])
     if name in METRICS:
-        raise ConfigError(f"{name} only grows and is no target{meant}")
+        raise ConfigError(f"{name} only grows and cannot be a target{hint}")
     raise ConfigError(
-        f'which way "{name}" is better is not known: its task can say it, as '
-        f'better = {{"{name}": "{HIGHER}"}}{meant}'
+        f'it is not known whether a higher or lower "{name}" is better: declare it in the task, '
+        f'as better = {{"{name}": "{HIGHER}"}}{hint}'
     )
 
 
-def own(task: Any) -> Mapping[str, str]:
-    """Which way a task's own metrics are better."""
+def own(task: Task) -> Mapping[str, str]:
+    """Return the directions that a task declares for its custom metrics."""
     return guarded(task).better
 
 
 def directed(names: Iterable[str], own: Mapping[str, str] | None = None) -> list[str]:
-    """Those of ``names`` that can be targets."""
+    """Return those of ``names`` that have a direction, and so can be targets."""
     return [name for name in names if _find_direction(name, own) is not None]
 
 
 def kept(names: Iterable[str], own: Iterable[str] | None = None) -> list[str]:
     """Return those of ``names`` whose curves are kept; ``own`` names the task's custom metrics."""
-    there = dict.fromkeys(names)
-    listed = [name for name in (*COSTS, *QUALITIES, *(own or ())) if name in there]
-    variants = [name for name in there if parse_name(name)[1] != name]
+    present = dict.fromkeys(names)
+    listed = [name for name in (*COSTS, *QUALITIES, *(own or ())) if name in present]
+    variants = [name for name in present if parse_name(name)[1] != name]
     return list(dict.fromkeys((*listed, *variants)))
 
 
@@ -210,33 +208,33 @@ def is_final_only(values: Sequence[float | None]) -> bool:
     return len(values) > 1 and bool(np.isnan(np.array(values[:-1], float)).all())
 
 
-def at(value: Any, level: float, way: str) -> Any:
-    """Whether ``value`` (a number or an array) is at ``level`` or better."""
-    return value >= level if way == HIGHER else value <= level
+def at(value: Any, level: float, direction: str) -> Any:
+    """Return whether ``value`` (a number or an array) is at ``level`` or better."""
+    return value >= level if direction == HIGHER else value <= level
 
 
 def reached(
-    curve: Mapping[str, Sequence[float | None]], metric: str, level: float, way: str
+    curve: Mapping[str, Sequence[float | None]], metric: str, level: float, direction: str
 ) -> dict[str, float]:
-    """Steps, seconds, gradients, ... at which ``metric`` first was at ``level`` or better.
+    """Return the steps, seconds and other costs at which ``metric`` first reached ``level``.
 
-    Between two evaluations, what falls is taken to fall geometrically (linearly where it is not
-    positive), and what rises, to rise linearly.
+    Between two evaluations, a falling positive metric is interpolated geometrically, and any other
+    linearly.
 
     Returns:
-        a value for each of ``COSTS`` in the curve; nothing where the level was not reached.
+        A value for each of ``COSTS`` that the curve has; empty if the level was not reached.
     """
-    values = np.array(curve[metric], float)  # null, of what was not finite, is nan
-    there = np.flatnonzero(at(values, level, way))
-    if not len(there):
+    values = np.array(curve[metric], float)  # None, for a value that was not finite, becomes NaN
+    present = np.flatnonzero(at(values, level, direction))
+    if not len(present):
         return {}
-    place = int(there[0])
+    place = int(present[0])
     fraction = 1.0
     if place and np.isfinite(values[place - 1]):
         before = float(values[place - 1])
         after = float(values[place])
         aim = level
-        if way == LOWER and after > 0 and aim > 0:
+        if direction == LOWER and after > 0 and aim > 0:
             before = math.log(before)
             after = math.log(after)
             aim = math.log(aim)
@@ -251,6 +249,6 @@ def reached(
 
 
 def tail(values: Sequence[float | None]) -> float:
-    """The mean over the last fifth of the evaluations; nan where one of them was not finite."""
+    """Return the mean of the last fifth of the values; NaN if one of them is not finite."""
     last = np.array(values, float)[-max(1, math.ceil(TAIL * len(values))) :]
     return float(last.mean())

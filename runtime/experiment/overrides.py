@@ -1,4 +1,4 @@
-"""Settings by dotted keys, as ``--set fleet.workers=20``."""
+"""Changes settings by dotted keys, as in ``--set fleet.workers=20``."""
 
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -15,7 +15,7 @@ def change(table: dict[str, Any], given: Mapping[str, Any], overrides: Sequence[
     >>> change({}, {"stop.steps": 5}, ["stop.steps=9"])
     Traceback (most recent call last):
     ...
-    offbeat.ConfigError: stop.steps is set more than once; only one counts
+    offbeat.ConfigError: stop.steps is set more than once; keep only one
     """
     once(given, overrides)
     for key, value in given.items():
@@ -25,11 +25,11 @@ def change(table: dict[str, Any], given: Mapping[str, Any], overrides: Sequence[
 
 
 def once(given: Mapping[str, Any], overrides: Sequence[str]) -> None:
-    """Raise ConfigError where a key is set twice, or its whole table after it."""
+    """Raise ConfigError if a key is set twice, or if its whole table is set after it."""
     keys = [*given, *(override.partition("=")[0].strip() for override in overrides)]
     for at, key in enumerate(keys, start=1):
         if any(f"{key}.".startswith(f"{later}.") for later in keys[at:]):
-            raise ConfigError(f"{key} is set more than once; only one counts")
+            raise ConfigError(f"{key} is set more than once; keep only one")
 
 
 def apply_override(table: dict[str, Any], override: str) -> None:
@@ -53,8 +53,8 @@ def apply_override(table: dict[str, Any], override: str) -> None:
     put(table, path, value)
 
 
-def put(table: dict[str, Any], path: str, value: Any) -> None:
-    """Set a dotted key, in every table of a list of tables on the way."""
+def put(table: dict[str, Any], path: str, value: object) -> None:
+    """Set the dotted key ``path``. Where it passes a list of tables, it is set in each."""
     *parents, last = (part.strip() for part in path.split("."))
     check_limit(path[:40], len(parents), MAX_NESTING, "levels of nesting")
     places = [table]

@@ -14,23 +14,27 @@ from offbeat.workers.probes import PROBES, Probe
 
 BOUNDS = ("steps", "seconds", "gradients", "epochs", "wall_s")
 DEFAULT_STEPS = 5000
-EVALUATIONS = 100  # of a run, where nothing is said
+EVALUATIONS = 100  # per run, by default
 
 
 @settings
 class Stop:
-    """A run ends at the first rule that is met.
+    """When a run ends: at the first of these rules that is met.
 
-    Any metric's name is one more: ``Stop(steps=5000, accuracy=0.9)``, in a file
-    ``stop.accuracy = 0.9``, ends the run when an evaluation finds it there or better.
+    A metric's name sets a target: ``Stop(steps=5000, accuracy=0.9)``, or ``stop.accuracy = 0.9``
+    in a
+    file, ends the run once an evaluation reaches that level.
 
     Args:
-        steps: server steps; rounds of gossip, on average over the nodes.
-        seconds: virtual seconds.
-        gradients: in the results that arrived; a local step is one.
-        epochs: passes over the training data, by all workers together.
-        wall_s: real seconds of this process.
-        targets: metric -> its level; what has no other name here goes there.
+        steps: Server steps, or gossip rounds averaged over the nodes.
+        seconds: Seconds on the run's clock, which is virtual in a simulation.
+        gradients: Gradients in the results that arrived; each local step counts as one.
+        epochs: Passes over the training data, by all workers together.
+        wall_s: Wall-clock seconds of this process.
+        targets: The level of each target metric. Unknown keyword arguments are added here.
+
+    Raises:
+        ConfigError: There is no rule other than targets, which may never be reached.
     """
 
     steps: Count | None = None
@@ -45,7 +49,7 @@ class Stop:
 
     @model_validator(mode="before")
     @classmethod
-    def _named(cls, given: ArgsKwargs) -> ArgsKwargs:
+    def _collect_targets(cls, given: ArgsKwargs) -> ArgsKwargs:
         rules = dict(given.kwargs or {})
         if "metric" in rules or rules.get("loss", 0.0) is None:
             rules = load_wrapper("stop metric")(rules)
@@ -58,15 +62,15 @@ class Stop:
         return ArgsKwargs(given.args, rules | {"targets": rules.get("targets", {}) | targets})
 
     def __post_init__(self) -> None:
-        """A target alone may never be met."""
+        """Require a rule that is certain to be met."""
         if all(getattr(self, bound) is None for bound in BOUNDS):
             known = ", ".join(BOUNDS)
             for metric in self.targets:
-                meant = "" if metric in METRICS else nearest(metric, [*directed(METRICS), *BOUNDS])
+                hint = "" if metric in METRICS else nearest(metric, [*directed(METRICS), *BOUNDS])
                 raise ConfigError(
-                    f"a target {metric} may never be reached; add one of {known}{meant}"
+                    f"a target {metric} may never be reached; add one of {known}{hint}"
                 )
-            raise ConfigError(f"give one of {known}")
+            raise ConfigError(f"set one of {known}")
 
 
 @settings
@@ -74,14 +78,20 @@ class Evaluate:
     """How often to evaluate, and on what. Evaluation does not change the training.
 
     Args:
-        steps, seconds, gradients, epochs: between two evaluations.
-        samples: of a torch task, the size of the fixed random subset of the training set, and of
-            the test set, that is evaluated; or "all". The final evaluation uses the whole test set.
-        grad_norm: of a torch task, whether every evaluation records the gradient norm, which takes
-            a backward pass. The final one always does. By default all do only in the run folder
-            of a task without a test set.
-        probe: what is measured beside the task's own facts, as ``["certify(0.25)"]``; see
-            ``offbeat.workers.probes``.
+        steps: Server steps or gossip rounds between two evaluations.
+        seconds: Seconds on the run's clock between two evaluations.
+        gradients: Gradients between two evaluations.
+        epochs: Epochs between two evaluations.
+        samples: For a torch task, the size of the fixed random subsets of the training and the
+            test set
+            that are evaluated, or "all". The final evaluation uses the whole test set.
+        grad_norm: For a torch task, whether every evaluation records the gradient norm, which
+            takes a
+            backward pass. The final one always does. By default all do only in the run folder of
+            a task
+            without a test set.
+        probe: Further measurements, such as ``["certify(0.25)"]``; ``offbeat list probes`` shows
+            all.
     """
 
     steps: Count | None = None
@@ -93,21 +103,21 @@ class Evaluate:
     probe: list[str] | None = None
 
     def __post_init__(self) -> None:
-        """Mistakes in probes surface here."""
+        """Parse the probes, so that mistakes are reported now."""
         self.probes()
 
     def probes(self) -> list[Probe]:
-        """What is named in ``probe``."""
+        """Build the probes that ``probe`` lists."""
         return [PROBES.parse(text) for text in self.probe or ()]
 
     @property
     def never(self) -> bool:
-        """Whether only the start and the end are looked at."""
+        """Whether no interval is set, so that only the start and the end are evaluated."""
         return self.steps is self.seconds is self.gradients is self.epochs is None
 
     @staticmethod
     def sensible(stop: Stop) -> "Evaluate":
-        """About a hundred evaluations in all."""
+        """Return an interval that gives about a hundred evaluations before ``stop``."""
         counts = {"steps": stop.steps, "gradients": stop.gradients}
         every: Any = {key: max(1, end // EVALUATIONS) for key, end in counts.items() if end}
         if not every and stop.epochs is not None:

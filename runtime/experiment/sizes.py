@@ -84,13 +84,12 @@ def check_run_memory(workers: int, dim: int, stacked_nodes: bool) -> None:
     """Raise ConfigError if the models and queues of a run cannot fit into this process.
 
     Args:
-        workers: n.
+        workers: The number of workers.
         dim: The parameters of the model.
         stacked_nodes: Whether this process holds the models of all gossip nodes.
     """
     copies = NODE_COPIES * workers if stacked_nodes else SERVER_COPIES
-    nbytes = copies * dim * PARAMETER_BYTES + workers * (
-        NODE_BYTES if stacked_nodes else WORKER_BYTES
-    )
+    worker_bytes = NODE_BYTES if stacked_nodes else WORKER_BYTES
+    nbytes = copies * dim * PARAMETER_BYTES + workers * worker_bytes
     what = f"{workers:,} workers with a model of {dim:,} parameters"
     check_memory("fleet.workers and task", what, nbytes)

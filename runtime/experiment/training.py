@@ -4,16 +4,18 @@ import math
 from copy import copy
 from dataclasses import replace
 from inspect import signature
-from typing import Any
+from typing import Any, TypeVar
 
 from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm, Cohorts
 from offbeat.algorithms.server.method import BarrierMean, Buffer
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.experiment.checks import called
-from offbeat.runtime.experiment.settings import Stop
+from offbeat.runtime.experiment.checks import get_method_name
+from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.workers.tasks.contract import Task, guarded
+
+Rule = TypeVar("Rule", Stop, Evaluate)
 
 
 def find_optimizer_use(method: Algorithm | Gossip) -> OptimizerUse:
@@ -27,7 +29,7 @@ def adapt_to_optimizer(method: Any) -> tuple[Any, str]:
     Raises:
         ConfigError: The method is its own optimiser.
     """
-    name = called(method)
+    name = get_method_name(method)
     use = find_optimizer_use(method)
     if use is None:
         declare = "" if method.spec else ' A custom method can declare optimizer_use = "step".'
@@ -74,12 +76,12 @@ def count_epoch_gradients(task: Task, setting: str) -> float:
     return gradients
 
 
-def convert_epochs(rule: Any, task: Task, round_gradients: int | None) -> Any:
+def convert_epochs(rule: Rule, task: Task, round_gradients: int | None) -> Rule:
     """Return a ``Stop`` or an ``Evaluate`` that counts gradients or rounds instead of epochs.
 
     Args:
-        rule: Either of them.
-        task: Whose epochs.
+        rule: The stop rules or the evaluation intervals.
+        task: The task, which knows the size of an epoch.
         round_gradients: The gradients in a round of synchronous gossip, which counts whole rounds
             so that every engine stops at the same one; None for other runs.
     """
@@ -89,10 +91,11 @@ def convert_epochs(rule: Any, task: Task, round_gradients: int | None) -> Any:
     count = rule.epochs * count_epoch_gradients(task, setting) / (round_gradients or 1)
     count = max(1, math.ceil(count - 1e-9) if isinstance(rule, Stop) else round(count))
     key = "steps" if round_gradients else "gradients"
-    return replace(rule, epochs=None, **{key: min(count, getattr(rule, key) or count)})
+    converted: dict[str, Any] = {key: min(count, getattr(rule, key) or count)}
+    return replace(rule, epochs=None, **converted)
 
 
-def estimate_step_gradients(method: Any, workers: int, local_steps: int) -> int:
+def estimate_step_gradients(method: Algorithm | Gossip, workers: int, local_steps: int) -> int:
     """Return about how many gradients one server step or one round of gossip takes."""
     if isinstance(method, Gossip):
         return workers * local_steps

@@ -58,7 +58,7 @@ def _migrate(identity: Mapping[str, Any]) -> dict[str, Any]:
     return dict(files.flat(table))
 
 
-def _is_default(key: str, value: Any, identity: Mapping[str, Any]) -> bool:
+def _is_default(key: str, value: object, identity: Mapping[str, Any]) -> bool:
     part, _, option = key.rpartition(".")
     name = identity.get(f"{part}.name")
     if part not in REGISTRIES or name not in set(REGISTRIES[part]):

@@ -1,1 +1,1 @@
-"""What is around every run: stop rules, records, checkpoints, folders."""
+"""What all kinds of run share: the main loop's base class, records, checkpoints and folders."""

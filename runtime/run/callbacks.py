@@ -1,16 +1,22 @@
-"""Who is told of a run's moments: its start, each evaluation, its end."""
+"""Callbacks: hooks that are called at a run's start, at each evaluation and at its end."""
+
+from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from offbeat.core.errors import ConfigError
 
+if TYPE_CHECKING:
+    from offbeat.runtime.api.result import Result
+    from offbeat.runtime.experiment.experiment import Experiment
+
 
 class Callback:
-    """One that is told; it need not derive from this, nor have a method for every moment.
+    """Hooks called during a run. Implement any of the ``on_*`` methods; subclassing is optional.
 
-    It may look, draw and write.  What it raises ends the run, which can go on from its folder.
+    An exception in a hook ends the run, which can then be resumed from its folder.
 
     >>> import offbeat
     >>> class Worst:
@@ -23,27 +29,30 @@ class Callback:
     True
     """
 
-    def on_start(self, experiment: Any, folder: Path | None) -> None:
-        """The run begins, or goes on; ``folder`` is None where it leaves none."""
+    def on_start(self, experiment: Experiment, folder: Path | None) -> None:
+        """Called when the run starts or resumes; ``folder`` is None if it has no run folder."""
 
     def on_evaluation(self, row: Mapping[str, float]) -> None:
-        """A row of metrics, of server runs and gossip alike: time_s, step, loss, ..."""
+        """Called after each evaluation with its metrics: time_s, step, loss and so on."""
 
     def on_progress(self, status: Mapping[str, Any]) -> None:
-        """How it goes, some times a second: what ``Loop.status`` answers."""
+        """Called up to ten times a second with the status that ``offbeat status`` shows.
 
-    def on_end(self, result: Any | None) -> None:
-        """The run has its ``Result``; None: it ended with an error."""
+        It has "step" (or "round"), "jobs", "time_s", "loss", and the last evaluation as "measured".
+        """
+
+    def on_end(self, result: Result | None) -> None:
+        """Called at the end with the run's result, or with None if it ended with an error."""
 
 
-MOMENTS = [name for name in vars(Callback) if name.startswith("on_")]
+HOOKS = [name for name in vars(Callback) if name.startswith("on_")]
 
 
 class Callbacks:
-    """All of a run's, as one.
+    """Calls all callbacks of a run in turn.
 
     Raises:
-        ConfigError: one of them would never be called.
+        ConfigError: A callback has no hook, or one with an unknown name.
 
     >>> class Early:
     ...     def on_begin(self, experiment, folder): ...
@@ -54,21 +63,21 @@ class Callbacks:
 known: on_start, on_evaluation, on_progress, on_end
     """
 
-    def __init__(self, callbacks: Iterable[Any] = ()) -> None:
+    def __init__(self, callbacks: Iterable[object] = ()) -> None:
         self._callbacks = list(callbacks)
-        known = ", ".join(MOMENTS)
+        known = ", ".join(HOOKS)
         for one in self._callbacks:
             methods = [name for name in dir(one) if name.startswith("on_")]
             if isinstance(one, type) or not methods:
-                raise ConfigError(f"{one!r} is no callback; give an object with some of {known}")
-            for name in set(methods) - set(MOMENTS):
+                raise ConfigError(f"{one!r} is not a callback; pass an object with some of {known}")
+            for name in set(methods) - set(HOOKS):
                 raise ConfigError(
                     f"the callback {type(one).__name__} has {name}, which is never called; "
                     f"known: {known}"
                 )
 
-    def __call__(self, moment: str, *facts: Any) -> None:
-        """Tell each that has a method for ``moment``."""
-        for one in self._callbacks:
-            if (method := getattr(one, moment, None)) is not None:
-                method(*facts)
+    def __call__(self, hook: str, *arguments: object) -> None:
+        """Call the method named ``hook`` on each callback that has it."""
+        for callback in self._callbacks:
+            if (method := getattr(callback, hook, None)) is not None:
+                method(*arguments)

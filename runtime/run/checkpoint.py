@@ -1,7 +1,7 @@
-"""Checkpoints: one safetensors file each, with the state's tree as JSON in its header.
+"""Checkpoint files: safetensors, with the state tree as JSON in the header.
 
-Written under a temporary name, fsynced, renamed, the folder fsynced; the newest few are kept.
-Loading takes the newest whose digest is right and says which it skipped.
+Writing is atomic: a temporary file is synced and renamed, and then the folder is synced. The two
+newest are kept. Loading takes the newest whose digest matches, and reports those it skipped.
 """
 
 import hashlib
@@ -27,28 +27,28 @@ from offbeat.runtime.formats.versions import CHECKPOINT_FORMAT, check_not_newer
 
 FORMAT_NAME = "offbeat checkpoint "
 FORMAT = f"{FORMAT_NAME}{CHECKPOINT_FORMAT}"
-KEPT = 2
-SOONER = 30  # the first wait for a save is so much shorter than the last,
-SHARE = 0.01  # if saves then take no more than this of the time
+KEPT_CHECKPOINTS = 2  # checkpoints
+FIRST_INTERVAL_DIVISOR = 30  # the first interval between saves is the final one divided by this,
+MAX_SAVING_SHARE = 0.01  # unless saving would then take more than this share of the time
 PARTIAL = ".partial"
 
 
 def write(folder: Path, number: int, state: dict[str, Any]) -> None:
-    """Write ``state`` as checkpoint ``number``; raises OSError, and then nothing has changed."""
+    """Write ``state`` as checkpoint ``number``. After an OSError the old ones are intact."""
     arrays: dict[str, NDArray] = {}
     tree = json.dumps(trees.split(state, arrays))
     header = {"format": FORMAT, "state": tree, "digest": _digest(tree, arrays)}
     data = save(arrays, header)
     folder.mkdir(parents=True, exist_ok=True)
-    for torn in folder.glob(f"*{PARTIAL}"):  # of a process that was killed
+    for torn in folder.glob(f"*{PARTIAL}"):  # left by a process that was killed
         torn.unlink()
     write_whole(folder / f"{number:012d}.safetensors", data)
-    for old in _newest_first(folder)[KEPT:]:
+    for old in _newest_first(folder)[KEPT_CHECKPOINTS:]:
         old.unlink()
 
 
 def write_whole(path: Path, data: bytes) -> None:
-    """Write a file so that, whatever happens, there is all of it or what was there before."""
+    """Write a file atomically and durably: a crash leaves either the old or the new contents."""
     temporary = path.with_name(path.name + PARTIAL)
     try:
         with temporary.open("wb") as file:
@@ -67,43 +67,42 @@ def write_whole(path: Path, data: bytes) -> None:
 
 
 class Attempts:
-    """When to save, and failed saves in a row, of which a run bears so many.
+    """Decides when the next checkpoint is due, and tolerates a limited number of failed saves.
 
-    The first wait is short, and each is twice the one before it, up to ``every_s``; a save that
-    takes long is waited for longer.
+    The interval starts short and doubles up to ``every_s``. It grows faster if saving is slow.
 
     Args:
-        most: with how many failed saves it ends.
-        every_s: seconds between saves, in the long run.
+        most: How many saves in a row may fail before the run ends.
+        every_s: The final interval between saves.
     """
 
     def __init__(self, most: int, every_s: float) -> None:
         self.most = most
         self.failed = 0
         self.every_s = every_s
-        self.wait_s = every_s / SOONER
+        self.wait_s = every_s / FIRST_INTERVAL_DIVISOR
 
     @contextmanager
     def bear(self) -> Iterator[None]:
-        """Save in this; raises StorageError where it was the last attempt."""
-        began_s = time.monotonic()
+        """Wrap one save. Its StorageError is logged, and raised only if too many came in a row."""
+        start_s = time.monotonic()
         try:
             yield
         except StorageError as error:
             self.failed += not passes(error)
             if self.failed >= self.most:
                 raise
-            text = f"failed save {self.failed} of {self.most} in a row, the run goes on: {error}"
+            text = f"failed save {self.failed} of {self.most} in a row, the run continues: {error}"
             tell("save_failed", text, ERROR, failed=self.failed, most=self.most, why=str(error))
         else:
             self.failed = 0
         finally:
-            took_s = time.monotonic() - began_s
-            self.wait_s = min(self.every_s, max(2 * self.wait_s, took_s / SHARE))
+            took_s = time.monotonic() - start_s
+            self.wait_s = min(self.every_s, max(2 * self.wait_s, took_s / MAX_SAVING_SHARE))
 
 
 def exist(folder: Path) -> bool:
-    """Whether ``folder`` has a checkpoint, good or not."""
+    """Return whether ``folder`` has a checkpoint, readable or not."""
     return bool(_newest_first(folder))
 
 

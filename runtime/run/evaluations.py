@@ -54,7 +54,7 @@ class Evaluations:
     """The evaluations of one run. Only those of a torch task depend on the scope it gives.
 
     Args:
-        experiment: What is run.
+        experiment: The run's settings.
         recorded: Whether the rows are written to a run folder.
     """
 

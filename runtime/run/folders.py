@@ -1,4 +1,4 @@
-"""Run folders: whether a run can go on from what is in one; nothing that was recorded is lost."""
+"""Checks that a run folder can be resumed, and keeps earlier records from being overwritten."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -17,11 +17,11 @@ from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.records import checked
 
-LAST = [*vars(Record())][-1]  # key of an experiment.toml: with its line's end, all is there
+LAST_KEY = [*vars(Record())][-1]  # the last key of a stored experiment.toml, which shows truncation
 
 
 def check_whole(path: Path) -> None:
-    """Raise ConfigError where a run folder's experiment.toml is not all that was written."""
+    """Raise ConfigError if a run folder's experiment.toml is truncated or was written by hand."""
     try:
         text = read_text(path)
         table = load_toml(path)
@@ -29,10 +29,10 @@ def check_whole(path: Path) -> None:
         ends = table["record"].keys() | {text[-1:]}
     except (OSError, ValueError, KeyError, AttributeError):
         ends = set()
-    if not {"\n", LAST} <= ends:
+    if not {"\n", LAST_KEY} <= ends:
         raise ConfigError(
-            f"{path}: was cut, or written by hand: it does not end as that of a run does; put it "
-            "back, or begin a run with it"
+            f"{path}: is truncated, or was written by hand: it does not end as a run's file does; "
+            "restore it, or start a new run with it"
         )
 
 
@@ -53,23 +53,25 @@ def check_same(
     changed: bool = False,
     apart: str | tuple[str, ...] = "stop.",
 ) -> None:
-    """Raise ConfigError where ``experiment`` is not what a checkpoint's ``state`` is of.
+    """Raise ConfigError if ``experiment`` differs from the one that wrote a checkpoint.
 
     Args:
-        folder: of the run.
-        state: of its checkpoint.
-        experiment: that is to go on.
-        changed: whether it may be another, with a model as large.
-        apart: what the keys begin with that may differ anyway.
+        folder: The run folder, for the message.
+        state: The checkpoint's state.
+        experiment: The experiment that is to resume.
+        changed: Accept any difference except in the size of the model.
+        apart: Prefixes of the keys that may always differ.
     """
-    other = ""
+    differences = ""
     if "experiment" in state and not changed:  # format 1 has none
         was = upgrade_identity(state["experiment"], state["format"], experiment)
-        other = files.differences(_without(was, apart), _without(experiment.identity(), apart))
-    if other:
+        differences = files.differences(
+            _without(was, apart), _without(experiment.identity(), apart)
+        )
+    if differences:
         raise ConfigError(
-            f"{folder}: the experiment is not that of the run: {other}; put it back, take another "
-            "folder, or say that it may differ: offbeat resume --changed"
+            f"{folder}: the experiment differs from that of the run: {differences}; restore it, use "
+            "another folder, or accept the change: offbeat resume --changed"
         )
     if "x" in state and len(state["x"]) != experiment.task.dim:
         raise ConfigError(
@@ -85,16 +87,16 @@ def keep_old_files(folder: Path) -> None:
         keep_originals(folder, outdated + [path for path in replaced if path.exists()])
 
 
-def check_given(folder: Path, there: Experiment, given: Experiment) -> None:
-    """Raise ConfigError where a file has ``given`` other settings than the run in ``folder``."""
+def check_given(folder: Path, stored: Experiment, given: Experiment) -> None:
+    """Raise ConfigError if an experiment file differs from the ``stored`` run in ``folder``."""
     was, now = (
         _without(one.identity(), "evaluate.") | dict(files.flat(one.table()["stop"], "stop"))
-        for one in (there, given)
+        for one in (stored, given)
     )
-    if other := files.differences(was, now):
+    if differences := files.differences(was, now):
         raise ConfigError(
-            f"{folder}: the run there is not what the file says: {other}; give another --out, or "
-            f"the run another end: offbeat resume {folder} --set stop.KEY=VALUE"
+            f"{folder}: the run in this folder differs from the file: {differences}; use another --out, "
+            f"or change when it stops: offbeat resume {folder} --set stop.KEY=VALUE"
         )
 
 
@@ -103,24 +105,26 @@ def _without(identity: Mapping[str, Any], apart: str | tuple[str, ...]) -> dict[
 
 
 def check_trace(folder: Path, state: dict[str, Any]) -> None:
-    """Raise StorageError where a run folder's trace is not that of its checkpoint ``state``."""
+    """Raise StorageError if a run folder's trace does not match its checkpoint ``state``."""
     name = "trace.jsonl"
-    its = state["records"]
-    checked(folder / name, its["lengths"][name], its.get("digests", {}).get(name))
+    records = state["records"]
+    checked(folder / name, records["lengths"][name], records.get("digests", {}).get(name))
 
 
 def begun(folder: Path) -> list[Path]:
-    """The files in which a run folder has results, or measurements after the first."""
-    folders = []
+    """Return the folder's metrics and trace files that have more than their first line."""
+    paths = []
     for name in ("metrics.jsonl", "trace.jsonl"):
-        if (path := folder / name).exists():
+        path = folder / name
+        if path.exists():
             with path.open("rb") as file:
-                folders += [path] * bool(file.readline() and file.readline())
-    return folders
+                if file.readline() and file.readline():
+                    paths.append(path)
+    return paths
 
 
 def set_aside(folder: Path) -> None:
-    """Give what a former run left in ``folder`` other names: this one begins anew."""
+    """Rename the records that an earlier run left in ``folder``, so that a new one keeps them."""
     for path in begun(folder):
         number = len(list(folder.glob(f"{path.stem}-*{path.suffix}"))) + 1
         path.rename(path.with_stem(f"{path.stem}-{number}"))

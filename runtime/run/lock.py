@@ -1,4 +1,4 @@
-"""A process's right to a run folder: one at a time has it, and each knows all before it."""
+"""The lock on a run folder, which lets only one process write to it at a time."""
 
 import fcntl
 import json
@@ -12,14 +12,18 @@ from offbeat.runtime.run.checkpoint import write_whole
 
 
 class Claim:
-    """One server's right to a run folder: a lock, and an incarnation above all before it.
+    """Locks a run folder, and gives this process an incarnation number above all earlier ones.
 
     Args:
-        folder: of the run; None: it is in memory, and nobody else's.
-        role: of the process, after which the files are called.
+        folder: The run folder, or None for a run that is kept in memory and needs no lock.
+        role: What the process is, such as "server"; the files are ROLE.lock and ROLE.json.
+
+    Attributes:
+        run: The run's random identifier, which stays the same across restarts.
+        incarnation: How many processes have had this role, including this one.
 
     Raises:
-        Fenced: another server has it.
+        Fenced: Another process holds the lock.
     """
 
     def __init__(self, folder: Path | None, role: str = "server") -> None:
@@ -50,13 +54,13 @@ class Claim:
             raise
 
     def take(self, incarnation: int) -> None:
-        """Be this one from now on."""
+        """Adopt and record this incarnation number."""
         self.incarnation = incarnation
         if self.folder is None:
             return
-        mine = {"run": self.run, "incarnation": incarnation}
+        record = {"run": self.run, "incarnation": incarnation}
         try:
-            write_whole(self._path, json.dumps(mine).encode())
+            write_whole(self._path, json.dumps(record).encode())
         except OSError as error:
             self.close()
             raise StorageError(f"{self._path}: cannot be written ({error.strerror})") from None
@@ -71,9 +75,9 @@ class Claim:
             raise StorageError(f"{self._path}: cannot be read ({error})") from None
 
     def check(self, *, surely: bool = True) -> None:
-        """Raise Fenced if another server has taken the folder over, where locks do not reach.
+        """Raise Fenced if another process has taken over, as can happen on a network file system.
 
-        Unless it has to be known ``surely``, it may be left to the next look.
+        Unless ``surely`` is set, a transient error in reading the file is left to the next check.
         """
         if self.folder is None:
             return
@@ -87,7 +91,7 @@ class Claim:
             raise Fenced(f"{self.folder}: another server has taken this run over; this one ends")
 
     def close(self) -> None:
-        """Give the folder up; may be called twice."""
+        """Release the lock. Calling it again does nothing."""
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None

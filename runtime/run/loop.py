@@ -1,4 +1,4 @@
-"""What every run needs around its events: stop rules, evaluations, checkpoints, signals."""
+"""The base class of all training loops: stop rules, evaluation, checkpoints and signals."""
 
 import math
 import signal
@@ -27,8 +27,8 @@ from offbeat.workers.tasks.torch.scope import EvaluationScope
 from offbeat.workers.work.batching import choose_batching
 
 PROGRESS_EVERY_S = 0.1
-MOST_AT_ONCE = 1_000_000  # arrivals without virtual time going on
-MOST_IN_VAIN = 10_000  # jobs lost since the last result, or a hundred of each worker
+MAX_INSTANT_JOBS = 1_000_000  # arrivals without virtual time advancing
+MAX_LOST_JOBS = 10_000  # jobs lost since the last result; at least a hundred per worker
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 Save = Callable[[dict[str, Any]], None]
@@ -36,9 +36,10 @@ Save = Callable[[dict[str, Any]], None]
 
 @contextmanager
 def uninterrupted(interrupt: Callable[[], None] | None = None) -> Iterator[None]:
-    """Ctrl-C and SIGTERM call ``interrupt``, and then do what they did; None: they do nothing.
+    """Within the block, the first Ctrl-C or SIGTERM calls ``interrupt``, and a second acts as
+    usual.
 
-    What is closed by half is left behind.
+    Without ``interrupt`` both are ignored, which protects a shutdown from being left half done.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -48,7 +49,7 @@ def uninterrupted(interrupt: Callable[[], None] | None = None) -> Iterator[None]
         for number, handler in before.items():
             signal.signal(number, handler)
 
-    def once(number: int, frame: Any) -> None:
+    def once(number: int, frame: object) -> None:
         restore()
         if interrupt is not None:
             interrupt()
@@ -62,14 +63,15 @@ def uninterrupted(interrupt: Callable[[], None] | None = None) -> Iterator[None]
 
 
 class Loop(ABC, Stateful):
-    """One run, whatever makes its events.
+    """One run. Subclasses produce its events; this class evaluates, saves and stops it.
 
     Args:
-        experiment: what is run.
-        records: where everything is written.
-        save: called with the state of the run to write a checkpoint, or None; the first and the
-            last one must not fail.
-        progress: called now and then with the fraction of the run that is done.
+        experiment: The run's settings.
+        records: Where metrics and arrivals are recorded.
+        save: Writes a checkpoint of the given state; None if the run has no folder. A failure of
+            the
+            first or the last save ends the run.
+        progress: Called regularly with the fraction of the run that is done.
     """
 
     _STATE: Sequence[str] = ("_next_step", "_next_s", "_next_gradients")
@@ -82,30 +84,39 @@ class Loop(ABC, Stateful):
         save: Save | None = None,
         progress: Callable[[float], None] | None = None,
     ) -> None:
-        e = self.experiment = experiment
-        self.task = guarded(e.task)
+        self.experiment = experiment
+        self.task = guarded(experiment.task)
         self.records = records
-        e.notes.extend(n for n in choose_batching(e.task, e.work, e.seed) if n not in e.notes)
-        self.stop = e.ends
-        self.evaluate = e.intervals
-        self._probes = e.evaluate.probes()
-        self.evaluations = Evaluations(e, recorded=save is not None)
+        experiment.notes.extend(
+            n
+            for n in choose_batching(experiment.task, experiment.work, experiment.seed)
+            if n not in experiment.notes
+        )
+        self.stop = experiment.ends
+        self.evaluate = experiment.intervals
+        self._probes = experiment.evaluate.probes()
+        self.evaluations = Evaluations(experiment, recorded=save is not None)
         self._final = False  # whether the evaluation at hand is the run's last
-        counts_epochs = isinstance(e.task, TorchTask) or e.stop.epochs or e.evaluate.epochs
+        counts_epochs = (
+            isinstance(experiment.task, TorchTask)
+            or experiment.stop.epochs
+            or experiment.evaluate.epochs
+        )
         self._epoch_gradients = self.task.gradients_per_epoch if counts_epochs else None
         self._save = save
         self._progress = progress
-        self._saves = Attempts(e.record.max_failed_saves, e.record.save_every_s)
+        self._saves = Attempts(experiment.record.max_failed_saves, experiment.record.save_every_s)
         self._started = False
-        self._measures = False  # whether the last row is of this moment
-        self._next_step = self._next_s = self._next_gradients = math.inf  # of evaluation
-        self._alarm_s = self._next_save_s = self._wall_end_s = math.inf  # wall clock
+        self._measures = False  # whether the last row of metrics is up to date
+        # When the next evaluation is due. These three are checkpoint keys.
+        self._next_step = self._next_s = self._next_gradients = math.inf
+        self._alarm_s = self._next_save_s = self._wall_end_s = math.inf  # on the monotonic clock
         self._interrupted = False
-        self._moved = 0.0, 0  # time and arrivals when it was last seen that time goes on
-        self._in_vain = 0, 0  # arrivals, and jobs that were lost since the last of them
-        self.heard: Callable[[dict[str, float]], None] = lambda row: None  # of each evaluation
-        self.shown: Callable[[dict[str, Any]], None] = lambda status: None  # now and then
-        self.on_diverged: Callable[[str], None] = lambda why: None  # before ``close``
+        self._moved = 0.0, 0  # the time and the arrivals when time was last seen to advance
+        self._in_vain = 0, 0  # the arrivals, and the jobs lost since the last of them
+        self.heard: Callable[[dict[str, float]], None] = lambda row: None  # after each evaluation
+        self.shown: Callable[[dict[str, Any]], None] = lambda status: None  # called regularly
+        self.on_diverged: Callable[[str], None] = lambda why: None  # called before ``close``
         self.loop_model: LoopModel | None = None  # set if the workers are users' training loops
         self.revision = REVISION  # that the run started with; see ``formats.corrections``
         self.saved_at: tuple[float, ...] | None = None  # the position of the restored checkpoint
@@ -119,7 +130,7 @@ class Loop(ABC, Stateful):
     @property
     @abstractmethod
     def time_s(self) -> float:
-        """Virtual seconds so far."""
+        """Seconds so far on the run's clock."""
 
     @property
     def gradients(self) -> int:
@@ -146,10 +157,10 @@ class Loop(ABC, Stateful):
 
     @abstractmethod
     def facts(self) -> dict[str, Any]:
-        """Facts about the run for its summary."""
+        """Return the entries that this kind of loop adds to the run's summary."""
 
     def status(self) -> dict[str, Any]:
-        """How it goes, in the words of ``offbeat status``; ``measured`` is the last evaluation."""
+        """Return the progress that ``offbeat status`` shows; ``measured`` is the last evaluation."""
         self.records.flush()
         taus = self.records.histogram
         last = (self.records.metrics or [{}])[-1]
@@ -163,21 +174,21 @@ class Loop(ABC, Stateful):
         }
 
     def close(self) -> None:
-        """Let go of all that outlives the run: processes, sockets; may be called twice."""
+        """Release processes and sockets. Calling it again does nothing."""
 
     def outstanding(self) -> list[int]:
-        """The step that each job still out was given."""
+        """Return, for each unfinished job, the step of the model that it was given."""
         return []
 
     def state(self) -> dict[str, Any]:
-        """The whole run as a tree; what others read of it has a name of its own."""
-        read: dict[str, Any] = {"x": self.x, "step": self.step, "gradients": self.gradients}
+        """Return the checkpoint state. What other code reads, such as ``x``, is at the top level."""
+        shared: dict[str, Any] = {"x": self.x, "step": self.step, "gradients": self.gradients}
         if (buffers := self.named_buffers()) is not None:
-            read["buffers"] = buffers
+            shared["buffers"] = buffers
         if self.loop_model is not None:
-            read |= self.loop_model.state()
-        read["revision"] = self.revision
-        return {**read, "records": self.records.state(), "loop": super().state()}
+            shared |= self.loop_model.state()
+        shared["revision"] = self.revision
+        return {**shared, "records": self.records.state(), "loop": super().state()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self._started = True
@@ -189,44 +200,46 @@ class Loop(ABC, Stateful):
 
     @abstractmethod
     def _start(self) -> None:
-        """What comes before the first event."""
+        """Set up the run before its first event. Not called on resume."""
 
     @abstractmethod
     def _measured(self) -> dict[str, float]:
-        """A row of metrics of this moment."""
+        """Evaluate the current model and return a row of metrics."""
 
     @abstractmethod
     def _sound(self) -> bool:
-        """Whether the state is finite and worth a checkpoint."""
+        """Return whether the state is finite, so that it may be saved."""
 
     def run(self) -> tuple[str, dict[str, float]]:
-        """Run to the end; answers why it ended, and a row of metrics measured there."""
-        # Overflow is told in one sentence, at the arrival it spoils, instead of in warnings.
-        heed = nullcontext() if self._save is None else uninterrupted(self._interrupt)
-        with heed, self._use_cores(), np.errstate(over="ignore", invalid="ignore"):
+        """Run to the end, and return the reason for stopping and the final metrics."""
+        # Overflow raises Diverged at the arrival that it spoils, instead of NumPy warnings.
+        signals = nullcontext() if self._save is None else uninterrupted(self._interrupt)
+        with signals, self._use_cores(), np.errstate(over="ignore", invalid="ignore"):
             if not self._started:
                 self._started = True
                 self._start()
                 self._look()
                 self._checkpoint()
-            began_s = time.monotonic()
-            self._alarm_s = began_s
-            self._wall_end_s = began_s + (self.stop.wall_s or math.inf)
-            self._next_save_s = began_s + self._saves.wait_s
+            start_s = time.monotonic()
+            self._alarm_s = start_s
+            self._wall_end_s = start_s + (self.stop.wall_s or math.inf)
+            self._next_save_s = start_s + self._saves.wait_s
             self._moved = self.time_s, self.records.arrivals
             reason = self._loop()
-            fresh = self._measures and reason != "idle" and not self.evaluations.uses_subsets
+            is_current = self._measures and reason != "idle" and not self.evaluations.uses_subsets
             self._final = True
-            final = dict(self.records.metrics[-1]) if fresh else self._measured()
+            final = dict(self.records.metrics[-1]) if is_current else self._measured()
             self._final = False
             self._checkpoint()
         return self._name_reason(reason), final
 
     def _use_cores(self) -> AbstractContextManager[None]:
-        e = self.experiment
-        if not isinstance(e.task, TorchTask):
+        experiment = self.experiment
+        if not isinstance(experiment.task, TorchTask):
             return nullcontext()
-        return use_cores(e.task.torch_model, e.task.execution, e.fleet.workers)
+        return use_cores(
+            experiment.task.torch_model, experiment.task.execution, experiment.fleet.workers
+        )
 
     def _name_reason(self, reason: str) -> str:
         """Return "epochs" if the steps or gradients that ended the run stood for them."""
@@ -239,10 +252,10 @@ class Loop(ABC, Stateful):
 
     @abstractmethod
     def _loop(self) -> str:
-        """Events until a stop rule is met; answers which."""
+        """Process events until a stop rule is met, and return its name."""
 
     def _between(self) -> str | None:
-        """What is due between events; why the run ends, if it does."""
+        """Evaluate and save if due, between two events; return the reason to stop, if any."""
         self._measures = (
             self.step >= self._next_step
             or self.time_s >= self._next_s
@@ -254,29 +267,31 @@ class Loop(ABC, Stateful):
         return self._alarm() if time.monotonic() >= self._alarm_s else None
 
     def _check_time(self) -> None:
-        """Refuse a run in which so many jobs take no time at all."""
+        """Raise ConfigError if a million jobs in a row took no virtual time."""
         time_s, arrivals = self._moved
-        if self.records.arrivals - arrivals >= MOST_AT_ONCE:
+        if self.records.arrivals - arrivals >= MAX_INSTANT_JOBS:
             if self.time_s == time_s:
                 raise ConfigError(
-                    f"virtual time stands still at {time_s:.6g} s: {MOST_AT_ONCE:,} jobs took no "
-                    "time; give the fleet a speed law with positive times"
+                    f"virtual time stands still at {time_s:.6g} s: {MAX_INSTANT_JOBS:,} jobs took no "
+                    "time; give the fleet speeds with positive times"
                 )
             self._moved = self.time_s, self.records.arrivals
 
     def _count_lost(self, jobs: int) -> None:
-        """So many more are lost; refuse a run that would go on so for ever."""
+        """Count lost jobs; raise ConfigError if so many are lost that the run may never end."""
         arrivals, lost = self._in_vain
-        lost = lost * (arrivals == self.records.arrivals) + jobs
+        if arrivals != self.records.arrivals:
+            lost = 0
+        lost += jobs
         self._in_vain = self.records.arrivals, lost
-        if self.stop.seconds is None and lost > max(MOST_IN_VAIN, 100 * len(self.records.done)):
+        if self.stop.seconds is None and lost > max(MAX_LOST_JOBS, 100 * len(self.records.done)):
             raise ConfigError(
-                f"{lost:,} jobs in a row were lost, as their workers went away first; give "
-                'shorter jobs, workers that stay for longer, or on_outage = "pause"'
+                f"{lost:,} jobs in a row were lost, because their workers failed first; use "
+                'shorter jobs, longer uptimes, or on_outage = "pause"'
             )
 
     def _alarm(self) -> str | None:
-        """Look up from the work: at the wall clock, at signals, at the checkpoint that is due."""
+        """Handle signals, the wall-time limit, checkpoints and progress; return a reason to stop."""
         now_s = time.monotonic()
         if self._interrupted:
             return "interrupted"
@@ -295,7 +310,7 @@ class Loop(ABC, Stateful):
         return None
 
     def _reached(self) -> str | None:
-        """The stop rule that is met, if any."""
+        """Return the stop rule that is met, if any."""
         stop = self.stop
         if stop.targets and (metric := self._hit()) is not None:
             return f"target {metric}"
@@ -308,14 +323,14 @@ class Loop(ABC, Stateful):
         return None
 
     def _hit(self) -> str | None:
-        """The target that the last evaluation has reached, if any."""
+        """Return the target that the last evaluation has reached, if any."""
         row = self.records.metrics[-1]
         own = metrics.own(self.task)
         if row is self._judged:
             return None
         self._judged = row
         for metric, level in self.stop.targets.items():
-            if metric not in row and "loss" in row:  # else nobody has reported one yet
+            if metric not in row and "loss" in row:  # without a loss, no loop has reported yet
                 known = nearest(metric, metrics.directed(row, own))
                 raise ConfigError(f'stop.{metric}: this run has no metric "{metric}"{known}')
             if metric in row and metrics.at(row[metric], level, metrics.better(metric, own)):
@@ -329,7 +344,7 @@ class Loop(ABC, Stateful):
         return min(1.0, max(part / (end or math.inf) for part, end in ends))
 
     def _row(self) -> dict[str, Any]:
-        """The beginning of a row of metrics, once all that arrived is counted."""
+        """Return the counters that each row of metrics starts with."""
         self.records.flush()
         row = {"time_s": self.time_s, "step": self.step, "gradients": self.gradients}
         if self._epoch_gradients is not None:
@@ -359,19 +374,19 @@ class Loop(ABC, Stateful):
             self._next_gradients = (passed + 1) * self.evaluate.gradients
 
     def _evaluated(self, x: np.ndarray) -> dict[str, float]:
-        """The task's facts at ``x [d]``, which are finite."""
+        """Return the task's metrics at ``x [d]``; raises Diverged if the loss is not finite."""
         return self._finite(self.task.evaluate(x))
 
-    def _finite(self, facts: dict[str, float]) -> dict[str, float]:
-        if not math.isfinite(facts.get("loss", 0.0)):  # it may have to be reported first
+    def _finite(self, values: dict[str, float]) -> dict[str, float]:
+        if not math.isfinite(values.get("loss", 0.0)):  # training loops may not have reported one
             raise Diverged(
                 f"the loss is not finite at step {self.step} ({self.time_s:.6g} s); "
-                "take a smaller step size or clip"
+                "use a smaller learning rate, or clip"
             )
-        return facts
+        return values
 
     def _probed(self, x: np.ndarray, models: np.ndarray) -> dict[str, float]:
-        """What the probes find; see ``offbeat.workers.probes``."""
+        """Return the probes' metrics for the model ``x [d]`` and the nodes' ``models [n, d]``."""
         found: dict[str, float] = {}
         for probe in self._probes:
             found |= probe.measure(self.task, x, models)

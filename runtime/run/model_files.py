@@ -2,7 +2,7 @@
 
 ``shapes.json`` lists the names and shapes of the pieces of the vector. A checkpoint's optional
 ``buffers`` entry holds the buffers that change in training. ``constants.safetensors`` holds every
-other ``state_dict`` entry, such as frozen parameters; see ``runtime.base.model_state``.
+other ``state_dict`` entry, such as frozen parameters; see ``core/model_state.py``.
 """
 
 from __future__ import annotations

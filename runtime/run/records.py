@@ -1,4 +1,9 @@
-"""What a run leaves behind: every arrival, the metrics, and the measured quantities of theory."""
+"""A run's records: the trace of arrivals, the metrics, and counts such as staleness.
+
+The trace has one row of ``TRACE_COLUMNS`` for each result that arrived. With a run folder, trace
+and
+metrics are appended to JSON-lines files.
+"""
 
 import hashlib
 import json
@@ -18,46 +23,48 @@ from offbeat.workers.fleet.availability import Absences
 from offbeat.workers.fleet.fleet import Fleet
 
 TRACE_COLUMNS = ("time_s", "worker", "job", "read_step", "step", "start_s", "end_s")
-MOST_TRACED = 1024  # workers up to which the jobs of a round are recorded one by one
+MOST_TRACED = 1024  # up to this many workers, the jobs of a round are traced one by one
 ENCODER = msgspec.json.Encoder()
 ARRIVAL_DECODER = msgspec.json.Decoder(tuple[float, float, float, float, float, float, float])
 CHUNK_BYTES = 2**20  # of a trace, read at once
-TAUS_HELD = 1000  # flushes
-ROWS_HELD = 1024  # arrivals held before they are counted and written; more leave the cache
-HASHED_BYTES = 2**20  # of a file, at once
-HELD_BYTES = 2**13  # of a file, before they are handed to the system
-MOST_HELD = 2**26  # while the disk is full, before the run ends
+MAX_STALENESS_FLUSHES = (
+    1000  # flushes whose staleness values are buffered before the histogram is updated
+)
+ROWS_HELD = 1024  # arrivals that are buffered; more would not fit the CPU cache
+HASHED_BYTES = 2**20  # read at once for hashing
+BUFFER_BYTES = 2**13  # buffered before a write
+MAX_BUFFER_BYTES = 2**26  # bytes buffered while the disk is full, before the run ends
 
 
 class Trace(NamedTuple):
-    """What is replayed of a run with a server."""
+    """What the replay of a parameter-server run needs."""
 
     rows: NDArray
-    """``[k, 7]``: see ``TRACE_COLUMNS``."""
+    """The arrivals, ``[k, 7]``, with the columns ``TRACE_COLUMNS``."""
     events: Sequence[dict[str, Any]] = ()
-    """Of its records."""
+    """Outages and other events that are not arrivals."""
     timers: Sequence[dict[str, Any]] | None = None
-    """When timers rang; None: the run's own time says that."""
+    """When timers fired under a real clock; None if the run's own time determines that."""
 
 
 def job_times(trace: NDArray) -> dict[tuple[int, int], tuple[float, float, float]]:
-    """(worker, job) -> start, end, arrival in a trace ``[k, 7]``."""
+    """Map each (worker, job) of a trace ``[k, 7]`` to its start, end and arrival."""
     whole = (column(trace, name).astype(int).tolist() for name in ("worker", "job"))
     times = (column(trace, name).tolist() for name in ("start_s", "end_s", "time_s"))
     return dict(zip(zip(*whole, strict=True), zip(*times, strict=True), strict=True))
 
 
 class Growing:
-    """A file that is only added to; what a full disk does not take waits here.
+    """An append-only file with a running digest. While the disk is full, data wait in memory.
 
     Args:
-        path: of the file, which is left as it is.
+        path: The file. It is created if it is missing, and otherwise left unchanged.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._held = bytearray()
-        self._written = hashed(path, 0)
+        self._buffer = bytearray()
+        self._hash = hashed(path, 0)
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.touch()
@@ -66,12 +73,12 @@ class Growing:
             raise self._unwritable(error) from None
 
     def check(self, length: int, digest: str | None) -> None:
-        """Raise StorageError where its first bytes are not those of a checkpoint."""
-        self._written = checked(self.path, length, digest)
+        """Raise StorageError unless the first ``length`` bytes have the checkpoint's ``digest``."""
+        self._hash = checked(self.path, length, digest)
 
     def cut(self, length: int) -> int:
-        """Go on from there, where it was checked; answers how many results came after it."""
-        self._held.clear()
+        """Truncate the file to the checked ``length``; return how many results that removes."""
+        self._buffer.clear()
         with self.path.open("rb") as file:
             file.seek(length)
             results = sum(line.startswith(b"[") for line in file)
@@ -80,23 +87,23 @@ class Growing:
         return results
 
     def write(self, text: str) -> None:
-        """Add ``text``; raises StorageError where too much waits for a disk that takes nothing."""
+        """Append ``text``; raises StorageError if too much is waiting for a full disk."""
         data = text.encode()
-        self._written.update(data)
-        self._held += data
-        if len(self._held) >= HELD_BYTES:
+        self._hash.update(data)
+        self._buffer += data
+        if len(self._buffer) >= BUFFER_BYTES:
             self.spill()
 
     def spill(self) -> None:
-        """Hand what is held to the system, where it outlives this process; raises as ``write``."""
+        """Pass buffered data to the operating system, so that they survive this process."""
         try:
             self._flush()
-        except OSError as error:  # told with the next checkpoint, if it lasts
-            if len(self._held) >= MOST_HELD:
+        except OSError as error:  # if it persists, the next checkpoint reports it
+            if len(self._buffer) >= MAX_BUFFER_BYTES:
                 raise self._unwritable(error) from None
 
     def durable(self) -> int:
-        """Have all of it on the disk; answers its length, or raises StorageError."""
+        """Sync the file to disk and return its length; raises StorageError if that fails."""
         try:
             self._flush()
             os.fsync(self._file.fileno())
@@ -106,35 +113,35 @@ class Growing:
 
     @property
     def digest(self) -> str:
-        """Of all that was written."""
-        return self._written.hexdigest()
+        """The digest of all that was written."""
+        return self._hash.hexdigest()
 
     def close(self) -> None:
-        """Close it; what the last checkpoint counts on is on the disk already."""
-        with suppress(OSError):  # a full disk has been reported where it was met
+        """Close the file. What the last checkpoint relies on has been synced already."""
+        with suppress(OSError):  # a full disk was reported when it was first hit
             self._flush()
         self._file.close()
 
     def _flush(self) -> None:
-        while self._held:
-            del self._held[: self._file.write(self._held)]
+        while self._buffer:
+            del self._buffer[: self._file.write(self._buffer)]
 
     def _unwritable(self, error: OSError) -> StorageError:
         return StorageError(
             f"{self.path}: cannot be written ({error.strerror}); the last checkpoint is intact: "
-            "make room or mend the rights, then resume the run"
+            "free some space or fix the permissions, then resume the run"
         )
 
 
 class Records:
-    """Collects a run's records; with a folder the trace goes to a file and not to memory.
+    """Collects a run's records. With a folder, the trace goes to a file and not to memory.
 
     Args:
-        fleet: whose workers they are.
-        folder: where metrics.jsonl and trace.jsonl are written, or None.
-        trace: whether arrivals are kept.
-        nodes: whether gossip measures every node's loss.
-        seed: of the run.
+        fleet: The run's workers.
+        folder: Where metrics.jsonl and trace.jsonl are written, or None.
+        trace: Whether each arrival is kept, or only counted.
+        nodes: Whether gossip evaluates every node's model.
+        seed: The run's seed, which determines the outages.
     """
 
     def __init__(
@@ -148,16 +155,16 @@ class Records:
         self.nodes = nodes
         self.done = np.zeros(fleet.workers, np.int64)  # results of each worker
         self.busy_s = np.zeros(fleet.workers)  # seconds it spent on them
-        self._counted = 0  # rows that are in these two
+        self._counted = 0  # how many of ``rows`` these two include
         self._unsteady = fleet.unsteady
         self.pauses = fleet.absences(seed) if fleet.on_outage == "pause" else Absences()
         self.rows: list[tuple[float, ...]] = []  # arrivals since the last flush
         self._rounds: list[tuple[int, int, NDArray, NDArray, NDArray]] = []  # see ``round``
-        self._in_rounds = 0  # arrivals in them
-        self.flushed = 0  # arrivals before all these
+        self._in_rounds = 0  # the arrivals in ``_rounds``
+        self.flushed = 0  # the arrivals before those in ``rows`` and ``_rounds``
         self.metrics: list[dict[str, float]] = []
         self._histogram = np.zeros(1, np.int64)
-        self._taus: list[NDArray] = []  # of arrivals that are not yet in it
+        self._taus: list[NDArray] = []  # staleness values that are not yet in the histogram
         self.events: list[dict[str, Any]] = []  # outages
         self.lost = 0  # results after the checkpoint that was restored
         self._keep = trace
@@ -168,7 +175,7 @@ class Records:
             self._files = {name: Growing(folder / name) for name in names}
 
     def begin(self) -> None:
-        """Start empty files; see ``begun``."""
+        """Empty the files, for a run that starts from the beginning."""
         for file in self._files.values():
             file.check(0, None)
             file.cut(0)
@@ -180,11 +187,11 @@ class Records:
         return self.flushed + len(self.rows) + self._in_rounds
 
     def flush(self) -> None:
-        """Count and store the arrivals held."""
+        """Count and store the buffered arrivals."""
         if self._rounds:
             step, number, *each = zip(*self._rounds, strict=True)
             worker, start, end = map(np.concatenate, each)
-            sizes = [len(who) for who in each[0]]
+            sizes = [len(indices) for indices in each[0]]
             step = np.repeat(step, sizes)
             number = np.repeat(number, sizes)
             self._rounds.clear()
@@ -193,26 +200,26 @@ class Records:
         if not self.rows:
             return
         self._count()
-        self._store(_table(self.rows))
+        self._store(_to_table(self.rows))
         self.rows.clear()
         self._counted = 0
 
     def spill(self) -> None:
-        """Have all arrivals in the trace's file: who goes on after a kill counts the lost there."""
+        """Write all arrivals to the trace file, so that a resume after a kill can count the lost."""
         if "trace.jsonl" in self._files:
             self.flush()
             self._files["trace.jsonl"].spill()
 
     def block(self, table: NDArray) -> None:
-        """Many arrivals, ``[k, 7]``."""
+        """Record many arrivals at once, as a table ``[k, 7]``."""
         self.flush()
-        self._spend(*_spans(table))
+        self._add_busy_time(*_get_spans(table))
         self._store(table)
 
     def _store(self, table: NDArray) -> None:
         self._taus.append((column(table, "step") - column(table, "read_step")).astype(np.int64))
-        if len(self._taus) >= TAUS_HELD:
-            self._sort()
+        if len(self._taus) >= MAX_STALENESS_FLUSHES:
+            self._update_histogram()
         if "trace.jsonl" in self._files:
             columns = (
                 (column(table, name) if name.endswith("_s") else column(table, name).astype(int))
@@ -227,15 +234,16 @@ class Records:
     @property
     def histogram(self) -> NDArray:
         """Staleness tau -> arrivals."""
-        self._sort()
+        self._update_histogram()
         return self._histogram
 
     @histogram.setter
     def histogram(self, value: NDArray) -> None:
+        """The number of arrivals with each staleness 0, 1, 2, ..."""
         self._histogram = value
 
-    def _sort(self) -> None:
-        """It may be as long as there are workers, so not at every flush."""
+    def _update_histogram(self) -> None:
+        """Add the buffered values to the histogram, which is too long to update at every flush."""
         if self._taus:
             more = np.bincount(np.concatenate(self._taus))
             less = self._histogram
@@ -248,14 +256,14 @@ class Records:
     def round(
         self, step: int, number: int, workers: NDArray | None, start: NDArray, end: NDArray
     ) -> None:
-        """Job ``number`` of ``workers [m]`` (None: of all), from ``start`` to ``end``, ``[m]``.
+        """Record one synchronous round, in which ``workers [m]`` (None: all) did job ``number``.
 
-        Of more than a thousand workers, jobs are counted and not recorded one by one.
+        ``start`` and ``end`` are their times, ``[m]``. With over 1024 workers, jobs are only counted.
         """
         if self._keep and len(self.done) <= MOST_TRACED:
-            who = np.arange(len(self.done)) if workers is None else workers
-            self._rounds.append((step, number, who, start, end))
-            self._in_rounds += len(who)
+            indices = np.arange(len(self.done)) if workers is None else workers
+            self._rounds.append((step, number, indices, start, end))
+            self._in_rounds += len(indices)
             if self._in_rounds >= ROWS_HELD:
                 self.flush()
             return
@@ -263,12 +271,14 @@ class Records:
             self.done += 1
             self.busy_s += end - start
         else:
-            self._spend(np.arange(len(self.done)) if workers is None else workers, start, end)
+            self._add_busy_time(
+                np.arange(len(self.done)) if workers is None else workers, start, end
+            )
         self.histogram[0] += len(start)
         self.flushed += len(start)
 
     def rounds(self, step: int, start: NDArray, end: NDArray) -> None:
-        """Rounds of all workers from ``step`` on, from ``start`` to ``end``, ``[m, n]``."""
+        """Record m rounds of all workers from ``step`` on, with their times as arrays ``[m, n]``."""
         if self.pauses or (self._keep and len(self.done) <= MOST_TRACED):
             for at in range(len(start)):
                 self.round(step + at, step + at + 1, None, start[at], end[at])
@@ -280,11 +290,11 @@ class Records:
 
     def _count(self) -> None:
         """Add the rows that are new to the workers' counts."""
-        table = _table(self.rows[self._counted :])
+        table = _to_table(self.rows[self._counted :])
         self._counted = len(self.rows)
-        self._spend(*_spans(table))
+        self._add_busy_time(*_get_spans(table))
 
-    def _spend(self, worker: NDArray, start: NDArray, end: NDArray) -> None:
+    def _add_busy_time(self, worker: NDArray, start: NDArray, end: NDArray) -> None:
         spent = end - start
         for at in self.pauses.subject(worker) if self.pauses else ():
             spent[at] = self.pauses.worked_s(worker.item(at), start.item(at), end.item(at))
@@ -292,7 +302,7 @@ class Records:
         np.add.at(self.busy_s, worker, spent)
 
     def speed(self, worker: int) -> float:
-        """Results a busy second; 0 before the first."""
+        """Return a worker's results per busy second; 0 before its first result."""
         if len(self.rows) > self._counted:
             self._count()
         done = self.done.item(worker)
@@ -305,25 +315,27 @@ class Records:
             self._write("metrics.jsonl", json.dumps(row) + "\n")
 
     def staleness(self) -> dict[str, float]:
-        """Mean and maximum of tau over all arrivals so far."""
+        """Return the mean and the maximum staleness of all arrivals so far."""
         taus = np.arange(len(self.histogram))
         total = int(self.histogram.sum())
         mean = float((taus * self.histogram).sum() / total) if total else 0.0
         return {"staleness_mean": mean, "staleness_max": int(len(taus) - 1)}
 
     def busy(self, now_s: float, under_way: Iterable[float] = ()) -> float:
-        """Fraction of the workers' time spent on results that arrived, or are ``under_way``."""
+        """Return the share of the workers' time spent on results, and on the seconds ``under_way``."""
         spent = float(self.busy_s.sum())
         for seconds in under_way:
             spent += seconds
         return spent / (len(self.busy_s) * now_s) if now_s else 0.0
 
     def goodput(self, now_s: float, lost_s: float) -> dict[str, float]:
-        """What became of the workers' time, where they are away now and then.
+        """Return how the workers' time was used, if the fleet has outages.
 
-        ``goodput`` is the share of it that went into results that arrived, ``lost_work`` that of
-        jobs that were dropped.  ``participation`` is (sum c)^2 / (n sum c^2), c the results of each
-        of n workers: k/n if k of them did all, to equal parts (Jain, Chiu, Hawe, 1984).
+        ``goodput`` is the share spent on results that arrived, and ``lost_work`` the share spent
+        on dropped
+        jobs. ``participation`` is (sum c)^2 / (n sum c^2) for the result counts c of the n
+        workers: k/n if k
+        workers did all the work in equal parts (Jain, Chiu, Hawe, 1984).
         """
         if not self._unsteady:
             return {}
@@ -336,19 +348,19 @@ class Records:
         }
 
     def event(self, row: dict[str, Any], time_s: float) -> None:
-        """Something happened that is no arrival; ``row`` says what under "event"."""
+        """Record an event that is not an arrival; ``row["event"]`` is its kind."""
         self.flush()
         row = {"time_s": time_s} | row
         self.events.append(row)
         self._write("trace.jsonl", json.dumps(row) + "\n")
 
     def note(self, row: dict[str, Any]) -> None:
-        """A line of the trace file that only a replay reads."""
+        """Write a row to the trace file that only a replay reads."""
         self.flush()
         self._write("trace.jsonl", json.dumps(row) + "\n")
 
     def trace(self) -> NDArray:
-        """``[arrivals, 7]``, columns ``TRACE_COLUMNS``, of a run without a folder."""
+        """Return the trace ``[arrivals, 7]`` of a run without a folder."""
         return np.concatenate([np.empty((0, len(TRACE_COLUMNS))), *self._chunks])
 
     # -- Files and checkpoints -----------------------------------------------------------------
@@ -356,7 +368,7 @@ class Records:
     _COUNTED = "flushed", "histogram", "done", "busy_s", "events"
 
     def state(self) -> dict[str, Any]:
-        """For a checkpoint; what is written so far is made durable first."""
+        """Sync the files, and return the counts and the files' lengths for a checkpoint."""
         self.flush()
         lengths = {name: file.durable() for name, file in self._files.items()}
         digests = {name: file.digest for name, file in self._files.items()}
@@ -364,7 +376,11 @@ class Records:
         return {**counted, "lengths": lengths, "digests": digests}
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Cut the files back to where the checkpoint was written; raises StorageError first."""
+        """Restore the counts, and truncate the files to their lengths at the checkpoint.
+
+        Raises:
+            StorageError: A file does not match the checkpoint. Nothing has been truncated then.
+        """
         for key in self._COUNTED:
             setattr(self, key, state[key])
         lengths = state["lengths"]
@@ -386,8 +402,8 @@ class Records:
             self._files[name].write(text)
 
 
-def hashed(path: Path, length: int) -> Any:
-    """A hash of the first ``length`` bytes of a file, to go on with."""
+def hashed(path: Path, length: int) -> hashlib.blake2b:
+    """Return a hash object that has been fed the first ``length`` bytes of a file."""
     digest = hashlib.blake2b(digest_size=16)
     if length:
         with path.open("rb") as file:
@@ -397,28 +413,28 @@ def hashed(path: Path, length: int) -> Any:
     return digest
 
 
-def checked(path: Path, length: int, digest: str | None) -> Any:
-    """``hashed``; raises StorageError where the file is shorter, or its digest is another."""
+def checked(path: Path, length: int, digest: str | None) -> hashlib.blake2b:
+    """Hash a file's first ``length`` bytes; raise StorageError if they do not match ``digest``."""
     try:
-        there = path.stat().st_size
+        size = path.stat().st_size
         hashes = hashed(path, length)
     except OSError as error:
         raise StorageError(f"{path}: cannot be read ({error.strerror})") from None
-    if there < length:
+    if size < length:
         raise StorageError(
-            f"{path}: has {there} bytes, but the checkpoint was written at {length}; it was cut "
-            "or replaced, so the run cannot go on from it"
+            f"{path}: has {size} bytes, but the checkpoint was written at {length}; it was cut "
+            "or replaced, so the run cannot resume from it"
         )
     if digest is not None and hashes.hexdigest() != digest:
         raise StorageError(
-            f"{path}: its first {length} bytes are not those that were there at the checkpoint; "
-            "it was changed or replaced, so the run cannot go on from it"
+            f"{path}: its first {length} bytes differ from those at the checkpoint; "
+            "it was changed or replaced, so the run cannot resume from it"
         )
     return hashes
 
 
 def read_lines(path: Path) -> list[Any]:
-    """The rows of a JSON-lines file."""
+    """Return the rows of a JSON-lines file; raises StorageError if it cannot be read."""
     try:
         with path.open() as file:
             return [json.loads(line) for line in file]
@@ -434,10 +450,10 @@ def read_trace_chunks(path: Path) -> Iterator[NDArray]:
     for lines in _read_line_chunks(path):
         arrivals = b"".join(line for line in lines if not line.startswith(b"{"))
         try:
-            yield _table(ARRIVAL_DECODER.decode_lines(arrivals))
+            yield _to_table(ARRIVAL_DECODER.decode_lines(arrivals))
         except ValueError:
             raise StorageError(
-                f"{path}: has rows that are no arrivals; it was cut or changed"
+                f"{path}: has rows that are not arrivals; it was cut or changed"
             ) from None
 
 
@@ -465,25 +481,25 @@ def _read_line_chunks(path: Path) -> Iterator[list[bytes]]:
 
 
 def read_trace(path: Path) -> NDArray:
-    """``[arrivals, 7]`` from a trace.jsonl."""
+    """Return all arrivals of a trace.jsonl as an array ``[arrivals, 7]``."""
     return np.concatenate([np.empty((0, len(TRACE_COLUMNS))), *read_trace_chunks(path)])
 
 
 def read_timers(path: Path) -> list[dict[str, Any]]:
-    """When timers of a run under a real clock rang, from its trace.jsonl."""
+    """Return the timer events in the trace.jsonl of a run under a real clock."""
     return [row for row in read_trace_events(path) if row.get("event") == "timer"]
 
 
-def _table(rows: Iterable[tuple[float, ...]]) -> NDArray:
+def _to_table(rows: Iterable[tuple[float, ...]]) -> NDArray:
     return np.fromiter(chain.from_iterable(rows), float).reshape(-1, len(TRACE_COLUMNS))
 
 
-def _spans(table: NDArray) -> tuple[NDArray, NDArray, NDArray]:
-    """Workers of a trace, and when their jobs began and ended."""
+def _get_spans(table: NDArray) -> tuple[NDArray, NDArray, NDArray]:
+    """Return the worker, the start and the end of each job in a trace."""
     worker = column(table, "worker").astype(np.int64)
     return worker, column(table, "start_s"), column(table, "end_s")
 
 
 def column(trace: NDArray, name: str) -> NDArray:
-    """One column of a trace."""
+    """Return the column of a trace that has this name in ``TRACE_COLUMNS``."""
     return trace[:, TRACE_COLUMNS.index(name)]

@@ -1,4 +1,6 @@
-"""Trackers: what writes a run's metrics where people compare runs."""
+"""Callbacks that log a run's metrics to TensorBoard, Weights & Biases, MLflow or Trackio."""
+
+from __future__ import annotations
 
 import logging
 import os
@@ -6,38 +8,42 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from numbers import Real
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from offbeat.core.errors import extra
 from offbeat.runtime.experiment.files import flat
 from offbeat.runtime.run.callbacks import Callback
 
+if TYPE_CHECKING:
+    from offbeat.runtime.api.result import Result
+    from offbeat.runtime.experiment.experiment import Experiment
+
 log = logging.getLogger("offbeat")
-PROJECT = "offbeat"  # where a tracker's own environment variables name none
-EVENTS = "tensorboard"  # in a run's folder
+PROJECT = "offbeat"  # unless the tracker's own environment variables name another
+EVENTS = "tensorboard"  # the subfolder of a run folder
 
 
 class Tracker(Callback):
-    """Where it fails it says so once, and the run goes on without it.
+    """Base class of trackers. If one fails, it logs a warning and the run continues without it.
 
-    Where it writes is said by the tracker's own environment variables.
+    The tracker's own environment variables determine where it writes.
 
     Raises:
-        ConfigError: its package is not installed.
+        ConfigError: Its package is not installed.
     """
 
     package: str
-    """As it is imported."""
+    """The module to import."""
 
     def __init__(self) -> None:
         self._name = self.package.rpartition(".")[2]
-        self.there = extra(self.package, self._name, f'record.track = ["{self._name}"]')
-        self._works = True
+        self.library = extra(self.package, self._name, f'record.track = ["{self._name}"]')
+        self._is_working = True
         self._last: dict[str, float] = {}
 
     @abstractmethod
-    def begin(self, name: str, experiment: Any, folder: Path | None) -> None:
-        """Begin a run of that name."""
+    def begin(self, name: str, experiment: Experiment, folder: Path | None) -> None:
+        """Start a run of this name in the tracker."""
 
     @abstractmethod
     def write(self, row: dict[str, float], step: int) -> None:
@@ -45,32 +51,32 @@ class Tracker(Callback):
 
     @abstractmethod
     def close(self, failed: bool) -> None:
-        """The run is over."""
+        """Finish the run in the tracker."""
 
-    def on_start(self, experiment: Any, folder: Path | None) -> None:
+    def on_start(self, experiment: Experiment, folder: Path | None) -> None:
         method = experiment.algorithm
         name = folder.name if folder else str(method.spec or type(method).__name__)
         self._try(lambda: self.begin(name, experiment, folder))
 
     def on_evaluation(self, row: Mapping[str, float]) -> None:
         numbers = {key: float(value) for key, value in row.items() if isinstance(value, Real)}
-        if numbers != self._last:  # the end may be where the last evaluation was
+        if numbers != self._last:  # the final row may repeat the last evaluation
             self._last = numbers
             self._try(lambda: self.write(numbers, int(row["step"])))
 
-    def on_end(self, result: Any | None) -> None:
+    def on_end(self, result: Result | None) -> None:
         if result is not None:
             self.on_evaluation(result.final)
         self._try(lambda: self.close(failed=result is None))
 
     def _try(self, act: Callable[[], None]) -> None:
-        if self._works:
+        if self._is_working:
             try:
                 act()
-            except Exception as error:  # whatever it is, it is not the run's
-                self._works = False
-                why = f"{type(error).__name__}: {error}"
-                log.warning("%s fails, and the run goes on without it: %s", self._name, why)
+            except Exception as error:  # no failure of a tracker may end the training
+                self._is_working = False
+                reason = f"{type(error).__name__}: {error}"
+                log.warning("%s failed, and the run continues without it: %s", self._name, reason)
 
 
 class Tensorboard(Tracker):
@@ -78,14 +84,14 @@ class Tensorboard(Tracker):
 
     package = "torch.utils.tensorboard"
 
-    def begin(self, name: str, experiment: Any, folder: Path | None) -> None:
+    def begin(self, name: str, experiment: Experiment, folder: Path | None) -> None:
         self._writer: Any = None
         self._folder = folder and folder / EVENTS
         self._about = f"```toml\n{experiment.toml()}```"
 
     def write(self, row: dict[str, float], step: int) -> None:
-        if self._writer is None:  # a resumed run does again what came after its checkpoint
-            self._writer = self.there.SummaryWriter(self._folder, purge_step=step)
+        if self._writer is None:  # purge what a resumed run repeats after its checkpoint
+            self._writer = self.library.SummaryWriter(self._folder, purge_step=step)
             self._writer.add_text("experiment", self._about, step)
         for key, value in row.items():
             self._writer.add_scalar(key, value, step, walltime=row["time_s"])
@@ -100,9 +106,9 @@ class Wandb(Tracker):
 
     package = "wandb"
 
-    def begin(self, name: str, experiment: Any, folder: Path | None) -> None:
+    def begin(self, name: str, experiment: Experiment, folder: Path | None) -> None:
         project = os.environ.get("WANDB_PROJECT", PROJECT)
-        self._run = self.there.init(project=project, name=name, config=experiment.table())
+        self._run = self.library.init(project=project, name=name, config=experiment.table())
 
     def write(self, row: dict[str, float], step: int) -> None:
         self._run.log(row, step=step)
@@ -112,7 +118,7 @@ class Wandb(Tracker):
 
 
 class Trackio(Wandb):
-    """Trackio, which is called as Weights & Biases are."""
+    """Trackio, which has the same interface as Weights & Biases."""
 
     package = "trackio"
 
@@ -121,21 +127,21 @@ class Trackio(Wandb):
 
 
 class Mlflow(Tracker):
-    """MLflow; inside a run of the caller's own, a run below it."""
+    """MLflow. If the caller has an active run, this one is nested in it."""
 
     package = "mlflow"
 
-    def begin(self, name: str, experiment: Any, folder: Path | None) -> None:
+    def begin(self, name: str, experiment: Experiment, folder: Path | None) -> None:
         if not {"MLFLOW_EXPERIMENT_NAME", "MLFLOW_EXPERIMENT_ID"} & os.environ.keys():
-            self.there.set_experiment(PROJECT)
-        self.there.start_run(run_name=name, nested=self.there.active_run() is not None)
-        self.there.log_params(dict(flat(experiment.table())))
+            self.library.set_experiment(PROJECT)
+        self.library.start_run(run_name=name, nested=self.library.active_run() is not None)
+        self.library.log_params(dict(flat(experiment.table())))
 
     def write(self, row: dict[str, float], step: int) -> None:
-        self.there.log_metrics(row, step=step)
+        self.library.log_metrics(row, step=step)
 
     def close(self, failed: bool) -> None:
-        self.there.end_run("FAILED" if failed else "FINISHED")
+        self.library.end_run("FAILED" if failed else "FINISHED")
 
 
 TRACKERS: dict[str, Callable[[], Tracker]] = {

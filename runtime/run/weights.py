@@ -121,7 +121,7 @@ def load_loop_model(module: nn.Module, loop_model: LoopModel, x: NDArray) -> nn.
     try:
         module.load_state_dict(_to_tensors(state), strict=False)  # what is missing was warned of
     except RuntimeError as error:
-        raise ConfigError(f"the model is another than the run's: {error}") from None
+        raise ConfigError(f"the model differs from the run's: {error}") from None
     return module
 
 
