@@ -1,3 +1,3 @@
-"""What an operator needs to bring a run to other machines."""
+"""Deployment: recipes for Slurm, systemd, Compose, Kubernetes, KubeRay and ssh, and a checker."""
 
 __all__: list[str] = []

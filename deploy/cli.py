@@ -1,4 +1,4 @@
-"""`offbeat deploy` and `offbeat doctor`."""
+"""The commands ``offbeat deploy`` and ``offbeat doctor``."""
 
 import shlex
 from pathlib import Path
@@ -17,31 +17,33 @@ from offbeat.runtime.engines.zmq.hosts import PORT, read_hosts
 
 __all__ = ["compose", "doctor", "kuberay", "kubernetes", "slurm", "ssh", "systemd"]
 
-deploy = typer.Typer(help="Write files that bring a run to other machines.", no_args_is_help=True)
-WIDE = 140  # characters a line, where no terminal says
-console = Console(width=None if at_terminal() else WIDE, highlight=False, markup=False, emoji=False)
+deploy = typer.Typer(help="Write the files that launch a run on a cluster.", no_args_is_help=True)
+DEFAULT_WIDTH = 140  # characters per line, if the output is not a terminal
+console = Console(
+    width=None if at_terminal() else DEFAULT_WIDTH, highlight=False, markup=False, emoji=False
+)
 
-File = Annotated[Path, typer.Argument(metavar="EXPERIMENT.toml", help="An experiment of one run.")]
-Out = Annotated[Path | None, typer.Option(help="The folder to write (else NAME-RECIPE).")]
-Overwrite = Annotated[bool, typer.Option("--overwrite", help="Replace files that are there.")]
-Run = Annotated[str | None, typer.Option("--name", help="Of the run (else the file's).")]
+File = Annotated[Path, typer.Argument(metavar="EXPERIMENT.toml", help="A file of a single run.")]
+Out = Annotated[Path | None, typer.Option(help="The folder to write (default: NAME-RECIPE).")]
+Overwrite = Annotated[bool, typer.Option("--overwrite", help="Replace existing files.")]
+Run = Annotated[str | None, typer.Option("--name", help="The run's name (default: the file's).")]
 Count = Annotated[
-    int | None, typer.Option("--nodes", help="Workers, or peers (else as many as it has).")
+    int | None, typer.Option("--nodes", help="Workers or peers (default: as in the experiment).")
 ]
 Machines = Annotated[Path, typer.Option("--nodes", metavar="HOSTS.toml", help="A host file.")]
-Device = Annotated[str, typer.Option(help="cpu, or cuda: one GPU a node.")]
-Port = Annotated[int, typer.Option(min=1, max=65535, help="Of the server, or of each peer.")]
-Program = Annotated[str, typer.Option(help="The offbeat program there, a name or a path.")]
+Device = Annotated[str, typer.Option(help="cpu, or cuda for one GPU per node.")]
+Port = Annotated[int, typer.Option(min=1, max=65535, help="The server's or each peer's port.")]
+Program = Annotated[str, typer.Option(help="The name or path of the offbeat program on the hosts.")]
 Image = Annotated[
-    str, typer.Option("--image", help="Of the containers; there is a Dockerfile for it.")
+    str, typer.Option("--image", help="The container image; a Dockerfile for it is written.")
 ]
-Cpus = Annotated[float, typer.Option(help="Of each pod; else as the run may need.")]
-Memory = Annotated[str, typer.Option(help="Of each pod; else as the run may need.")]
-Storage = Annotated[str, typer.Option(help="For the run's folder.")]
+Cpus = Annotated[float, typer.Option(help="CPUs per pod.")]
+Memory = Annotated[str, typer.Option(help="Memory per pod (default: estimated from the run).")]
+Storage = Annotated[str, typer.Option(help="The size of the volume for the run folder.")]
 IMAGE = "offbeat:latest"
 IN_CONTAINERS: dict[str, Any] = {"experiment": "/config/experiment.toml", "place": f"/{SHIPPED}"}
 PUSHED = "docker build --target offbeat-{device} --tag {image} . && docker push {image}"
-NEXT = {  # what its user does then, in the folder of a recipe
+NEXT = {  # the commands that a user runs next, in the recipe's folder
     "slurm": "sbatch offbeat.sbatch",
     "systemd": "./keys.sh && ./push.sh",
     "compose": "./prepare.sh && docker compose build && docker compose up",
@@ -56,37 +58,39 @@ COLOURS = {"good": "green", "note": "yellow", "wrong": "bold red"}
 def slurm(
     file: File,
     nodes: Count = None,
-    per_machine: Annotated[int, typer.Option(help="Tasks on one machine.")] = 1,
-    cpus: Annotated[int, typer.Option(min=1, help="Of each task.")] = 1,
-    time: Annotated[str, typer.Option(help="Limit of the job; it is queued again.")] = "1-00:00:00",
-    partition: Annotated[str | None, typer.Option(help="Of the cluster.")] = None,
+    per_machine: Annotated[int, typer.Option(help="Tasks per machine.")] = 1,
+    cpus: Annotated[int, typer.Option(min=1, help="CPUs per task.")] = 1,
+    time: Annotated[str, typer.Option(help="The job's time limit.")] = "1-00:00:00",
+    partition: Annotated[str | None, typer.Option(help="The Slurm partition.")] = None,
     device: Device = "cpu",
     offbeat: Program = "offbeat",
     name: Run = None,
     out: Out = None,
     overwrite: Overwrite = False,
 ) -> None:
-    """A job script: the server on the first machine, keys made anew, queued again at its limit."""
-    site = plan(file, nodes=nodes, run=name, device=device, offbeat=offbeat)
-    files = render.slurm(site, per_machine=per_machine, cpus=cpus, time=time, partition=partition)
-    _write(site, "slurm", files, out, overwrite)
+    """Write a Slurm job script that starts all nodes with new keys, and requeues at its limit."""
+    deployment = plan(file, nodes=nodes, run=name, device=device, offbeat=offbeat)
+    files = render.slurm(
+        deployment, per_machine=per_machine, cpus=cpus, time=time, partition=partition
+    )
+    _write_recipe(deployment, "slurm", files, out, overwrite)
 
 
 @deploy.command()
 def systemd(
     file: File,
     nodes: Machines,
-    user: Annotated[str, typer.Option(help="As whom nodes run.")] = "offbeat",
+    user: Annotated[str, typer.Option(help="The user that the nodes run as.")] = "offbeat",
     offbeat: Program = "/opt/offbeat/bin/offbeat",
     name: Run = None,
     out: Out = None,
     overwrite: Overwrite = False,
 ) -> None:
-    """Units: a server, and workers or peers as instances; restarted, and locked in."""
+    """Write sandboxed systemd units that restart the server and the workers or peers."""
     place = f"/etc/offbeat/{{run}}/{SHIPPED}"
-    site = plan(file, nodes=read_hosts(nodes), run=name, offbeat=offbeat, place=place)
-    files = render.systemd(site, user=user)
-    _write(site, "systemd", files, out, overwrite)
+    deployment = plan(file, nodes=read_hosts(nodes), run=name, offbeat=offbeat, place=place)
+    files = render.systemd(deployment, user=user)
+    _write_recipe(deployment, "systemd", files, out, overwrite)
 
 
 @deploy.command()
@@ -100,10 +104,10 @@ def compose(
     out: Out = None,
     overwrite: Overwrite = False,
 ) -> None:
-    """Containers of one machine: Compose file, Dockerfile, keys as secrets."""
-    site = plan(file, nodes=nodes, run=name, device=device, port=port, **IN_CONTAINERS)
-    files = render.compose(site, image=image(image_))
-    _write(site, "compose", files, out, overwrite)
+    """Write a Docker Compose file and a Dockerfile, for containers on one machine."""
+    deployment = plan(file, nodes=nodes, run=name, device=device, port=port, **IN_CONTAINERS)
+    files = render.compose(deployment, image=image(image_))
+    _write_recipe(deployment, "compose", files, out, overwrite)
 
 
 @deploy.command()
@@ -120,7 +124,7 @@ def kubernetes(
     out: Out = None,
     overwrite: Overwrite = False,
 ) -> None:
-    """Stateful sets, headless service, disruption budgets, probes; keys as secrets."""
+    """Write Kubernetes StatefulSets with a headless service, disruption budgets and probes."""
     prefix = "{run}-worker-", "{run}-peer-"
     given: dict[str, Any] = {
         "nodes": nodes,
@@ -129,9 +133,11 @@ def kubernetes(
         "device": device,
         "port": port,
     }
-    site = plan(file, **given, **IN_CONTAINERS)
-    files = render.kubernetes(site, image=image(image_), cpus=cpus, memory=memory, storage=storage)
-    _write(site, "kubernetes", files, out, overwrite, image_)
+    deployment = plan(file, **given, **IN_CONTAINERS)
+    files = render.kubernetes(
+        deployment, image=image(image_), cpus=cpus, memory=memory, storage=storage
+    )
+    _write_recipe(deployment, "kubernetes", files, out, overwrite, image_)
 
 
 @deploy.command()
@@ -147,10 +153,12 @@ def kuberay(
     out: Out = None,
     overwrite: Overwrite = False,
 ) -> None:
-    """A RayJob, for engine = "ray"."""
-    site = plan(file, nodes=nodes, run=name, engine="ray", device=device, **IN_CONTAINERS)
-    files = render.kuberay(site, image=image(image_), cpus=cpus, memory=memory, storage=storage)
-    _write(site, "kuberay", files, out, overwrite, image_)
+    """Write a KubeRay RayJob, for an experiment with engine = "ray"."""
+    deployment = plan(file, nodes=nodes, run=name, engine="ray", device=device, **IN_CONTAINERS)
+    files = render.kuberay(
+        deployment, image=image(image_), cpus=cpus, memory=memory, storage=storage
+    )
+    _write_recipe(deployment, "kuberay", files, out, overwrite, image_)
 
 
 @deploy.command()
@@ -158,47 +166,49 @@ def ssh(
     file: File,
     nodes: Machines,
     folder: Annotated[
-        str | None, typer.Option("--dir", help="There (else offbeat-NAME in the home folder).")
+        str | None, typer.Option("--dir", help="The folder on the hosts (default: ~/offbeat-NAME).")
     ] = None,
     offbeat: Program = "offbeat",
     name: Run = None,
     out: Out = None,
     overwrite: Overwrite = False,
 ) -> None:
-    """A launcher over a host file: keys, push, start, stop, status, logs."""
-    there = "offbeat-{run}" if folder is None else word(folder, "--dir")
-    place = f"{there if there[0] in '/~' else '~/' + there}/{SHIPPED}"
-    site = plan(file, nodes=read_hosts(nodes), run=name, offbeat=offbeat, place=place)
-    files = render.ssh(site, folder=there.format(run=site.name))
-    _write(site, "ssh", files, out, overwrite)
+    """Write an ssh launcher with the commands keys, push, start, stop, status and logs."""
+    remote_folder = "offbeat-{run}" if folder is None else word(folder, "--dir")
+    place = f"{remote_folder if remote_folder[0] in '/~' else '~/' + remote_folder}/{SHIPPED}"
+    deployment = plan(file, nodes=read_hosts(nodes), run=name, offbeat=offbeat, place=place)
+    files = render.ssh(deployment, folder=remote_folder.format(run=deployment.name))
+    _write_recipe(deployment, "ssh", files, out, overwrite)
 
 
 def doctor(
     file: Annotated[Path, typer.Argument(metavar="HOSTS.toml", help="A host file.")],
     experiment: Annotated[
-        Path | None, typer.Option(help="Of the run; with --from-all, in --dir on every host, too.")
+        Path | None, typer.Option(help="The run's experiment file; with --from-all, inside --dir.")
     ] = None,
     keys: Annotated[
         Path | None,
-        typer.Option(help="A folder of keys, or of such, one a node; with --from-all, in --dir."),
+        typer.Option(
+            help="A key folder, or one with a folder per node; with --from-all, in --dir."
+        ),
     ] = None,
-    host: Annotated[str | None, typer.Option(help="Which of the hosts this machine is.")] = None,
+    host: Annotated[str | None, typer.Option(help="This machine's name in the host file.")] = None,
     from_all: Annotated[
-        bool, typer.Option("--from-all", help="Look from every host, over ssh; the run must rest.")
+        bool, typer.Option("--from-all", help="Check from every host over ssh; stop the run first.")
     ] = False,
-    folder: Annotated[str, typer.Option("--dir", help="Of the run, on every host.")] = ".",
+    folder: Annotated[str, typer.Option("--dir", help="The run's folder on every host.")] = ".",
     offbeat: Program = "offbeat",
-    json_: Annotated[bool, typer.Option("--json", help="One line of JSON, for programs.")] = False,
+    json_: Annotated[bool, typer.Option("--json", help="Print one line of JSON.")] = False,
     listen: Annotated[
-        bool, typer.Option("--listen", help="Listen for the doctors of other hosts.", hidden=True)
+        bool, typer.Option("--listen", help="Accept checks from other hosts.", hidden=True)
     ] = False,
 ) -> None:
-    """Say what stands in the way of a run on these machines, and what to mend; 2 if something."""
-    from offbeat.deploy import doctor as office
+    """Check hosts, ports, keys and versions before a run; exit with 2 on a problem."""
+    from offbeat.deploy import doctor as checks
     from offbeat.deploy import everywhere
 
     hosts = read_hosts(file)
-    if experiment is not None and office.is_gossip(experiment):
+    if experiment is not None and checks.is_gossip(experiment):
         hosts = hosts._replace(server=None)
     if from_all:
         notes = everywhere.everywhere(
@@ -209,16 +219,16 @@ def doctor(
             experiment=None if experiment is None else word(str(experiment), "--experiment"),
         )
     else:
-        here = office.this_host(hosts, host)
+        here = checks.this_host(hosts, host)
         if json_ or listen:
             if here is None:
-                raise ConfigError("this machine is none of the hosts, or several; give --host NAME")
+                raise ConfigError("this machine matches no host, or several; pass --host NAME")
             if listen:
                 return everywhere.listen(hosts, here)
             return print(everywhere.report(hosts, here, keys, experiment))
-        notes = office.look(hosts, here, keys=keys, experiment=experiment)
+        notes = checks.look(hosts, here, keys=keys, experiment=experiment)
     table = Table(box=None, header_style="bold", pad_edge=False)
-    for title in ("from", "check", "", "found", "mend"):
+    for title in ("from", "check", "", "found", "fix"):
         table.add_column(title, overflow="fold")
     for one in notes:
         table.add_row(one.host, one.check, Text(one.state, COLOURS[one.state]), one.said, one.mend)
@@ -229,36 +239,36 @@ def doctor(
         raise typer.Exit(ConfigError.exit_code)
 
 
-def _write(
-    site: Deployment,
+def _write_recipe(
+    deployment: Deployment,
     recipe: str,
     files: render.Files,
     out: Path | None,
     overwrite: bool,
     image: str = IMAGE,
 ) -> None:
-    folder = out or Path(f"{site.name}-{recipe}")
-    files = {**files, **site.files}
+    folder = out or Path(f"{deployment.name}-{recipe}")
+    files = {**files, **deployment.files}
     render.write(files, folder, overwrite=overwrite)
-    for note in site.notes:
+    for note in deployment.notes:
         console.print(f"note: {note}", soft_wrap=True)
     if any(Path(path).parts[0] == "wheels" for path in files):
         console.print(
-            "note: unless an index of yours has it, give the image its offbeat: pip wheel "
+            "note: unless your package index has offbeat, build a wheel for the image: pip wheel "
             f"--no-deps --wheel-dir {shlex.quote(str(folder / 'wheels'))} PATH-OF-OFFBEAT",
             soft_wrap=True,
         )
     if PUSHED in NEXT[recipe] and "/" not in image:
-        console.print("note: to push the image, say where: --image REGISTRY/offbeat:TAG")
-    console.print(f"{site.about}: {len(files)} files in {folder}", soft_wrap=True)
-    then = NEXT[recipe].format(device=site.device, image=image)
-    if not site.keyed:
-        then = then.partition(" && ")[2]  # who may write to the mailbox takes part
-    if site.relay:
-        port = site.through.rpartition(":")[2]
+        console.print("note: to push the image, name a registry: --image REGISTRY/offbeat:TAG")
+    console.print(f"{deployment.about}: {len(files)} files in {folder}", soft_wrap=True)
+    next_step = NEXT[recipe].format(device=deployment.device, image=image)
+    if not deployment.keyed:
+        next_step = next_step.partition(" && ")[2]  # a mailbox needs no keys
+    if deployment.relay:
+        port = deployment.through.rpartition(":")[2]
         console.print(
-            f"note: at {site.through}, with the folder keys/relay that the next step makes: "
+            f"note: at {deployment.through}, with the folder keys/relay that the next step makes: "
             f'offbeat relay --bind "tcp://*:{port}" --keys keys/relay',
             soft_wrap=True,
         )
-    console.print(f"next: cd {shlex.quote(str(folder))} && {then}", soft_wrap=True)
+    console.print(f"next: cd {shlex.quote(str(folder))} && {next_step}", soft_wrap=True)

@@ -1,7 +1,7 @@
-"""The doctor on every host of a host file at once, over ssh.
+"""``offbeat doctor --from-all``: runs the checks on every host over ssh, and compares them.
 
-All hosts listen where their nodes would, while one after the other looks at itself and at the way
-to the others; then what they told is compared.
+All hosts listen at their nodes' ports, while each in turn checks itself and its connections to the
+others. Then their versions, keys and settings are compared.
 """
 
 import json
@@ -37,38 +37,38 @@ from offbeat.runtime.engines.zmq.routes.mailbox_store import Letters
 
 __all__ = ["compare", "everywhere", "listen", "report"]
 
-LISTEN_S = 600.0  # that a host listens for the others, at most
-SSH_S = 90.0  # for a host's own checks
-SKEW_S = 1.0  # between clocks that is worth a word: it makes logs hard to read, nothing else
-SENT = "doctor.hosts.toml"  # the host file, as it is sent along
+LISTEN_S = 600.0  # how long a host listens for the others, at most
+SSH_S = 90.0  # timeout of one host's checks
+SKEW_S = 1.0  # a larger clock difference gets a note; it only makes logs hard to read
+SENT = "doctor.hosts.toml"  # the copy of the host file on each host
 
 
 def listen(hosts: Hosts, here: Host) -> None:
     """Listen where the nodes of ``here`` would, until standard input ends.
 
-    What was found is printed as a line of JSON first, so that who waits knows that it listens.
+    It first prints its findings as a line of JSON, which tells the caller that it is listening.
     """
     notes = Found(here.name)
     with ExitStack() as stack:
         if hosts.mailbox:
-            with suppress(Exception):  # of a store: its own look says what is wrong
+            with suppress(Exception):  # the check of the mailbox reports any error of the store
                 letters = Letters(hosts.through)
                 stack.callback(letters.clear, box_of(here))
                 letters.write({box_of(here): [(b"", [])]})
         for ear in ears(hosts, here):
             server = stack.enter_context(listening(notes, ear))
             if server is not None:
-                threading.Thread(target=_answer, args=(server,), daemon=True).start()
+                threading.Thread(target=_serve_greetings, args=(server,), daemon=True).start()
         print(json.dumps([finding._asdict() for finding in notes.all]), flush=True)
         select.select([sys.stdin], [], [], LISTEN_S)
 
 
-def _answer(server: socket.socket) -> None:
-    """Greets who connects, until the socket is closed."""
+def _serve_greetings(server: socket.socket) -> None:
+    """Greet each client and discard what it sends, until the socket is closed."""
     while True:
         try:
             one, _ = server.accept()
-        except OSError:  # closed: that is the end
+        except OSError:  # the socket was closed
             return
         with one:
             one.settimeout(CONNECT_S)
@@ -76,12 +76,12 @@ def _answer(server: socket.socket) -> None:
                 one.sendall(DOCTOR)
                 while one.recv(2**20):
                     pass
-            except OSError:  # it went, or is too slow: its matter
+            except OSError:  # the client disconnected or timed out
                 continue
 
 
 def report(hosts: Hosts, here: Host, keys: Path | None, experiment: Path | None) -> str:
-    """What a host tells who asked: findings, versions, public keys and settings, as JSON."""
+    """Return this host's findings, versions, public keys and settings as JSON."""
     findings = look(hosts, here, keys=keys, experiment=experiment, bind=False)
     broken = any(one.check == "experiment" and one.state == "wrong" for one in findings)
     facts = {
@@ -96,65 +96,78 @@ def report(hosts: Hosts, here: Host, keys: Path | None, experiment: Path | None)
 def everywhere(
     hosts: Hosts, *, offbeat: str, folder: str, keys: str | None, experiment: str | None
 ) -> list[Finding]:
-    """What every host finds of itself and of the way to every other, and what tells them apart.
+    """Run the checks on every host over ssh, and return all findings and differences.
 
     Args:
-        hosts: of the run.
-        offbeat: the program there.
-        folder: of the run there.
-        keys, experiment: where they are in it, if they are to be looked at.
+        hosts: The host file.
+        offbeat: The name or path of the offbeat program on the hosts.
+        folder: The run's folder on the hosts.
+        keys: The key folder inside it, if the keys should be checked.
+        experiment: The experiment file inside it, if that should be checked.
     """
     words = {"offbeat": offbeat, "dir": folder, "keys": keys, "experiment": experiment}
     for option, value in words.items():
         if value is not None:
             word(value, f"--{option}")  # they go into remote shell commands
     text = hosts.toml()
-    begin = f"cd {folder} && {offbeat} doctor {SENT}"
+    command_prefix = f"cd {folder} && {offbeat} doctor {SENT}"
     receive = f"mkdir -p {folder} && head -c {len(text.encode())} >{folder}/{SENT}"
     options = {"keys": keys, "experiment": experiment}
     flags = "".join(f" --{name} {path}" for name, path in options.items() if path is not None)
     notes: list[Finding] = []
-    answers: dict[str, dict[str, Any]] = {}
+    replies: dict[str, dict[str, Any]] = {}
     with ExitStack() as stack:
         listeners = {
-            host.name: _listener(host, text, f"{receive} && {begin} --host {host.name} --listen")
+            host.name: _start_listener(
+                host, text, f"{receive} && {command_prefix} --host {host.name} --listen"
+            )
             for host in hosts.hosts
         }
         for process in listeners.values():
-            stack.callback(_ended, process)
-        ready = [host for host in hosts.hosts if _heard(notes, host, listeners[host.name])]
+            stack.callback(_stop_listener, process)
+        ready = [
+            host for host in hosts.hosts if _wait_for_listener(notes, host, listeners[host.name])
+        ]
         for host in ready:
-            reply = _asked(notes, host, f"{begin} --host {host.name} --json{flags}")
+            reply = _fetch_report(notes, host, f"{command_prefix} --host {host.name} --json{flags}")
             if reply is not None:
-                answers[host.name] = reply
+                replies[host.name] = reply
                 notes += [Finding(**finding) for finding in reply["findings"]]
-            _clock(notes, host)
-    compare(notes, answers)
+            _check_clock(notes, host)
+    compare(notes, replies)
     return notes
 
 
-def _ssh(host: Host, command: str) -> list[str]:
+def _build_ssh_command(host: Host, command: str) -> list[str]:
     return ["ssh", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10", host.remote, command]
 
 
 def _run(host: Host, command: str) -> subprocess.CompletedProcess[str]:
-    options: dict[str, Any] = {"stdin": subprocess.DEVNULL, "capture_output": True, "text": True}
-    return subprocess.run(_ssh(host, command), timeout=SSH_S, **options)
+    return subprocess.run(
+        _build_ssh_command(host, command),
+        timeout=SSH_S,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+    )
 
 
-def _listener(host: Host, text: str, command: str) -> subprocess.Popen[bytes]:
+def _start_listener(host: Host, text: str, command: str) -> subprocess.Popen[bytes]:
     process = subprocess.Popen(
-        _ssh(host, command), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+        _build_ssh_command(host, command),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
     )
     assert process.stdin is not None
-    with suppress(BrokenPipeError):  # why it ended is told when its answer is awaited
+    with suppress(BrokenPipeError):  # reported when its reply is awaited
         process.stdin.write(text.encode())
         process.stdin.flush()
     return process
 
 
-def _heard(notes: list[Finding], host: Host, process: subprocess.Popen[bytes]) -> bool:
-    """Whether a host listens; else why not is a finding."""
+def _wait_for_listener(notes: list[Finding], host: Host, process: subprocess.Popen[bytes]) -> bool:
+    """Wait until a host listens and return True, or add a finding that says why it does not."""
     assert process.stdout is not None
     assert process.stderr is not None
     ready, _, _ = select.select([process.stdout], [], [], SSH_S)
@@ -163,58 +176,63 @@ def _heard(notes: list[Finding], host: Host, process: subprocess.Popen[bytes]) -
         notes += [Finding(**finding) for finding in json.loads(line)]
     except (ValueError, TypeError):
         process.kill()
-        _failed(notes, host, process.stderr.read().decode(errors="replace"))
+        _add_ssh_failure(notes, host, process.stderr.read().decode(errors="replace"))
         return False
     return True
 
 
-def _ended(process: subprocess.Popen[bytes]) -> None:
+def _stop_listener(process: subprocess.Popen[bytes]) -> None:
     with suppress(BrokenPipeError, subprocess.TimeoutExpired):
         process.communicate(timeout=CONNECT_S)
     process.kill()
     process.communicate()
 
 
-def _asked(notes: list[Finding], host: Host, command: str) -> dict[str, Any] | None:
+def _fetch_report(notes: list[Finding], host: Host, command: str) -> dict[str, Any] | None:
     try:
         done = _run(host, command)
         reply: dict[str, Any] = json.loads(done.stdout)
     except subprocess.TimeoutExpired:
-        _failed(notes, host, f"no answer in {SSH_S:g} s")
+        _add_ssh_failure(notes, host, f"no reply in {SSH_S:g} s")
     except ValueError:
-        _failed(notes, host, done.stderr)
+        _add_ssh_failure(notes, host, done.stderr)
     else:
         return reply
     return None
 
 
-def _failed(notes: list[Finding], host: Host, why: str) -> None:
-    last = (why.strip() or "it said nothing").splitlines()[-1]
-    text = f"{host.remote}: the doctor cannot look there ({last})"
-    mend = f"let ssh {host.remote} in without a password, and have offbeat there (--offbeat PATH)"
-    notes.append(Finding(host.name, "ssh", "wrong", text, mend))
+def _add_ssh_failure(notes: list[Finding], host: Host, why: str) -> None:
+    last = (why.strip() or "no output").splitlines()[-1]
+    text = f"{host.remote}: the checks cannot run there ({last})"
+    fix = f"allow ssh {host.remote} without a password, and install offbeat (or --offbeat PATH)"
+    notes.append(Finding(host.name, "ssh", "wrong", text, fix))
 
 
-def _clock(notes: list[Finding], host: Host) -> None:
-    """Compare its clock with this one's, to within the time that asking takes."""
+def _check_clock(notes: list[Finding], host: Host) -> None:
+    """Compare a host's clock with this one's, to within the round-trip time."""
     before = time.time()
     done = _run(host, "date +%s.%N")
     after = time.time()
     try:
-        there = float(done.stdout)
+        remote_s = float(done.stdout)
     except ValueError:
-        return _failed(notes, host, done.stderr)
-    skew_s = max(before - there, there - after, 0.0)
+        return _add_ssh_failure(notes, host, done.stderr)
+    skew_s = max(before - remote_s, remote_s - after, 0.0)
     if skew_s > SKEW_S:
-        text = f"its clock is {skew_s:,.1f} s away from the one here"
-        mend = "let chrony or ntpd run; only the times in logs depend on it"
-        notes.append(Finding(host.name, "clock", "note", text, mend))
+        text = f"its clock differs from this machine's by {skew_s:,.1f} s"
+        fix = "run chrony or ntpd; only the times in logs depend on it"
+        notes.append(Finding(host.name, "clock", "note", text, fix))
     return None
 
 
 @accepts_old_arguments
 def compare(notes: list[Finding], heard: Mapping[str, Mapping[str, Any]]) -> None:
-    """What hosts have to have in common; most of them are right."""
+    """Add a finding for each host whose versions, keys or settings differ from the majority's.
+
+    Args:
+        notes: The findings so far.
+        heard: What ``report`` returned on each host, decoded, by host name.
+    """
     if not heard:
         return
     for package in next(iter(heard.values()))["versions"]:
@@ -238,23 +256,28 @@ def compare(notes: list[Finding], heard: Mapping[str, Mapping[str, Any]]) -> Non
             name,
             "keys",
             "wrong",
-            f"{node} lists another public key of {other} than it has",
-            f"bring {node} its keys again, or: offbeat keys authorize {other} {own[other]!r}",
+            f"{node} has an outdated public key of {other}",
+            f"copy the keys to {node} again, or: offbeat keys authorize {other} {own[other]!r}",
         )
         for name, reply in heard.items()
         for node, ring in reply["keys"].items()
         for other, key in ring.items()
         if own.get(other, key) != key
     ]
-    marks = {name: digest(reply["settings"]) for name, reply in heard.items() if reply["settings"]}
-    usual = max(marks.values(), key=list(marks.values()).count, default="")
-    model: dict[str, Any] = next(
-        (heard[name]["settings"] for name, mark in marks.items() if mark == usual), {}
+    digests = {
+        name: digest(reply["settings"]) for name, reply in heard.items() if reply["settings"]
+    }
+    usual = max(digests.values(), key=list(digests.values()).count, default="")
+    usual_settings: dict[str, Any] = next(
+        (heard[name]["settings"] for name, host_digest in digests.items() if host_digest == usual),
+        {},
     )
-    for name, mark in marks.items():
-        if mark != usual:
-            mine = heard[name]["settings"]
-            keys = sorted(k for k in {*model, *mine} if model.get(k) != mine.get(k))
-            first = f"{keys[0]} is {mine.get(keys[0])}, elsewhere {model.get(keys[0])}"
-            reply = f"experiment.toml is {mark}, others have {usual}: {first}"
-            notes.append(Finding(name, "experiment", "wrong", reply, "bring the same file to all"))
+    for name, host_digest in digests.items():
+        if host_digest != usual:
+            settings = heard[name]["settings"]
+            keys = sorted(
+                k for k in {*usual_settings, *settings} if usual_settings.get(k) != settings.get(k)
+            )
+            first = f"{keys[0]} is {settings.get(keys[0])}, elsewhere {usual_settings.get(keys[0])}"
+            reply = f"experiment.toml is {host_digest}, others have {usual}: {first}"
+            notes.append(Finding(name, "experiment", "wrong", reply, "copy the same file to all"))

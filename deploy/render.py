@@ -1,7 +1,7 @@
-"""Recipes: from a plan to files that are ready to be used.
+"""Renders a ``Deployment`` as the files of a recipe, from the templates in ``recipes/``.
 
-Scripts, units and documents are templates in ``recipes/``.  No file has a secret in it:
-``keys.sh``, which is rendered with the rest, makes keys where it is run.
+Each recipe's function returns the files by their relative paths, for ``write``. None contains a
+secret: the rendered ``keys.sh`` creates the keys where it is run.
 """
 
 import json
@@ -23,17 +23,17 @@ __all__ = ["compose", "kuberay", "kubernetes", "slurm", "ssh", "systemd", "write
 
 CPU_BASE = "python:3.11-slim-bookworm"
 CUDA_BASE = "nvidia/cuda:12.8.1-base-ubuntu24.04"
-# of Slurm's jobs: below those that systems lend
+# Slurm jobs choose their ports from this range, which lies below the ephemeral ports.
 FIRST_PORT = 20000
 PORTS = 12000
-MOST_PER_MACHINE = 100
-SLURM_GRACE_S = 180  # before a job's end, to save and be queued again
-HIDDEN = ("/home/", "/root/", "/run/user/", "/tmp/", "/var/tmp/")  # from units
+MAX_TASKS_PER_MACHINE = 100
+SLURM_GRACE_S = 180  # before a job's time limit, to save and requeue
+HIDDEN = ("/home/", "/root/", "/run/user/", "/tmp/", "/var/tmp/")  # from sandboxed systemd units
 GRACE_S = 90  # from SIGTERM to SIGKILL: to finish a job and save
 UID = 10001  # of the image's user
-MOST_PODS = 1000  # whose keys fit into one secret of 1 MiB
+MAX_PODS = 1000  # whose keys fit into one secret of 1 MiB
 
-Files = dict[str, str | Path]  # a text, or where the file is
+Files = dict[str, str | Path]  # relative path -> its contents, or a file to copy
 
 _environment = Environment(
     loader=FileSystemLoader(Path(__file__).parent / "recipes"),
@@ -47,16 +47,16 @@ _environment = Environment(
 )
 
 
-def _block(text: str) -> str:
-    """A text as a value of YAML, two places in: as it is, where it can be."""
+def _to_yaml_block(text: str) -> str:
+    """Return ``text`` as a YAML value indented by two spaces, as a literal block if possible."""
     yaml = extra("yaml", "deploy", "a recipe for containers")
     value: str = yaml.safe_dump(text, default_style="|", width=math.inf)
-    if value.endswith("\n...\n"):  # the end of a document, which this is not
+    if value.endswith("\n...\n"):  # drop the end-of-document marker
         value = value[:-4]
     return value.removesuffix("\n").replace("\n", "\n  ")
 
 
-_environment.filters |= {"json": json.dumps, "block": _block, "join_words": shlex.join}
+_environment.filters |= {"json": json.dumps, "block": _to_yaml_block, "join_words": shlex.join}
 _environment.filters["quote"] = shlex.quote
 
 
@@ -73,18 +73,18 @@ def _check_words(values: Mapping[str, Any]) -> None:
     """
     if (plan := values.get("plan")) is not None:
         for node in (plan.name, *plan.participants):
-            checked("name", r"[A-Za-z0-9][A-Za-z0-9_.-]*", node, "is no name of a run or a node")
+            checked("name", r"[A-Za-z0-9][A-Za-z0-9_.-]*", node, "is not a valid run or node name")
         for option in ("offbeat", "experiment", "device"):
             word(getattr(plan, option), f"--{option}")
         if plan.through:
-            checked("through", THROUGH, plan.through, "is no folder, bucket or relay")
+            checked("through", THROUGH, plan.through, "is not a folder, bucket or relay")
     if "dir" in values:
         word(values["dir"], "--dir")
     if "image" in values:
-        checked("--image", IMAGE, values["image"], "names no image; write registry/name:tag")
+        checked("--image", IMAGE, values["image"], "is not an image name; write registry/name:tag")
 
 
-def _fill(template: str, **values: Any) -> str:
+def _render(template: str, **values: object) -> str:
     _check_words(values)
     return _environment.get_template(template).render(values)
 
@@ -97,21 +97,23 @@ def slurm(
     time: str = "1-00:00:00",
     partition: str | None = None,
 ) -> Files:
-    """A job script, and what each of its tasks runs.
+    """Return a Slurm job script and the scripts that its tasks run.
 
     Args:
-        plan: the run; hosts are what Slurm gives.
-        per_machine: tasks on one machine.
-        cpus: of each task.
-        time: limit, as Slurm writes it; then the job is queued again and goes on.
-        partition: of the cluster.
+        plan: The deployment. Slurm chooses the hosts.
+        per_machine: Tasks per machine.
+        cpus: CPUs per task.
+        time: The time limit in Slurm's notation. The job then requeues itself and resumes.
+        partition: The Slurm partition.
     """
-    if not 1 <= per_machine <= MOST_PER_MACHINE:
-        raise ConfigError(f"--per-machine must be from 1 to {MOST_PER_MACHINE}, not {per_machine}")
-    written = "is no time of Slurm; write 12:00:00 or 2-00:00:00"
-    checked("--time", r"(\d+-)?\d+(:\d+){0,2}", time, written)
+    if not 1 <= per_machine <= MAX_TASKS_PER_MACHINE:
+        raise ConfigError(
+            f"--per-machine must be from 1 to {MAX_TASKS_PER_MACHINE}, not {per_machine}"
+        )
+    problem = "is not a Slurm time; write 12:00:00 or 2-00:00:00"
+    checked("--time", r"(\d+-)?\d+(:\d+){0,2}", time, problem)
     if partition is not None:
-        checked("--partition", r"[\w-]+(,[\w-]+)*", partition, "is no name of a partition")
+        checked("--partition", r"[\w-]+(,[\w-]+)*", partition, "is not a partition name")
     apart = plan.cuda and not plan.peers  # the server's machine need not have a GPU
     tasks = len(plan.participants if apart else plan.nodes)
     values = {
@@ -121,7 +123,8 @@ def slurm(
         "machines": math.ceil(tasks / per_machine),
         "per_machine": min(per_machine, tasks),
         "cpus": cpus,
-        # Of every step, so that tasks fall on the same machines; srun has no CPUs from sbatch.
+        # The same for every step, so that tasks land on the same machines. srun does not inherit
+        # sbatch's --cpus-per-task.
         "layout": f"--distribution=block --cpus-per-task={cpus}",
         "time": time,
         "partition": partition,
@@ -130,34 +133,34 @@ def slurm(
         "ports": PORTS,
         "device": "cuda:0" if plan.cuda else "cpu",  # Slurm shows each task its own
     }
-    return _with_keys(plan, plan.offbeat) | {
-        "offbeat.sbatch": _fill("slurm/offbeat.sbatch", **values),
-        "task.sh": _fill("slurm/task.sh", **values),
-        "keep.sh": _fill("shared/keep.sh"),
+    return _render_common_files(plan, plan.offbeat) | {
+        "offbeat.sbatch": _render("slurm/offbeat.sbatch", **values),
+        "task.sh": _render("slurm/task.sh", **values),
+        "keep.sh": _render("shared/keep.sh"),
     }
 
 
 def systemd(plan: Deployment, *, user: str = "offbeat") -> Files:
-    """Units, and scripts that bring them to the hosts.
+    """Return systemd units, and scripts that install them on the hosts.
 
     Args:
-        plan: the run, with hosts.
-        user: as whom nodes run; made where it is absent.
+        plan: The deployment, with hosts.
+        user: The user that the nodes run as; created if it does not exist.
     """
     if not plan.offbeat.startswith("/"):
         raise ConfigError(
-            f'--offbeat: units need the whole path of the program, not "{plan.offbeat}"'
+            f'--offbeat: units need the absolute path of the program, not "{plan.offbeat}"'
         )
     if plan.offbeat.startswith(HIDDEN):
         raise ConfigError(
-            f"units see nothing of {', '.join(HIDDEN)}, so not {plan.offbeat}; put it elsewhere, "
-            "as in /opt/offbeat"
+            f"units cannot see {', '.join(HIDDEN)}, so not {plan.offbeat}; install it elsewhere, "
+            "such as in /opt/offbeat"
         )
-    checked("--user", r"[a-z_][a-z0-9_-]{0,30}", user, "is no name of a user")
-    machines, hosts, nodes_of = _by_host(plan)
+    checked("--user", r"[a-z_][a-z0-9_-]{0,30}", user, "is not a valid user name")
+    machines, hosts, nodes_of = _group_by_host(plan)
     shared = plan.through if plan.through.startswith("/") else ""
     if f"{shared}/".startswith(HIDDEN):
-        raise ConfigError(f"units see nothing of {', '.join(HIDDEN)}, so not {shared}")
+        raise ConfigError(f"units cannot see {', '.join(HIDDEN)}, so not {shared}; move it")
     etc = f"/etc/offbeat/{plan.name}"
     values: dict[str, Any] = {"plan": plan, "user": user, "hosts": hosts, "nodes_of": nodes_of}
     values["shared"] = shared
@@ -174,12 +177,12 @@ def systemd(plan: Deployment, *, user: str = "offbeat") -> Files:
             "server": ("the server", plan.serve(port, f"{etc}/keys/{SERVER}", "run"), None, False),
             "worker@": ("worker %i", join, f"{etc}/%i.env", _any_cuda(hosts)),
         }
-    files = _with_keys(plan) | {"hosts.toml": machines.toml()}
-    for role, (who, command, environment, cuda) in roles.items():
-        files[f"units/offbeat-{plan.name}-{role}.service"] = _fill(
+    files = _render_common_files(plan) | {"hosts.toml": machines.toml()}
+    for role, (description, command, environment, cuda) in roles.items():
+        files[f"units/offbeat-{plan.name}-{role}.service"] = _render(
             "systemd/node.service",
             **values,
-            description=f"{who} of {plan.name}",
+            description=f"{description} of {plan.name}",
             command=command,
             environment=environment,
             cuda=cuda,
@@ -191,49 +194,58 @@ def systemd(plan: Deployment, *, user: str = "offbeat") -> Files:
             for node in host.nodes()
         }
     return files | {
-        "install.sh": _fill("systemd/install.sh", **values),
-        "push.sh": _fill("systemd/push.sh", **values),
+        "install.sh": _render("systemd/install.sh", **values),
+        "push.sh": _render("systemd/push.sh", **values),
     }
 
 
 def compose(plan: Deployment, *, image: str) -> Files:
-    """A Compose file, the image's Dockerfile, and what has to be there before."""
+    """Return a Compose file, the Dockerfile of ``image``, and a script that prepares the keys."""
     files = {"hosts.toml": plan.counted_hosts(lambda node: node)} if plan.peers else {}
-    document = _fill("compose/compose.yaml", **_containers(plan, image))
-    prepare = _fill("compose/prepare.sh")
+    document = _render("compose/compose.yaml", **_list_container_values(plan, image))
+    prepare = _render("compose/prepare.sh")
     files |= {"compose.yaml": document, "prepare.sh": prepare}
-    return _with_keys(plan) | _dockerfile(plan, image) | files
+    return _render_common_files(plan) | _render_dockerfile(plan, image) | files
 
 
 def kubernetes(
     plan: Deployment, *, image: str, cpus: float = 1, memory: str = "", storage: str = "10Gi"
 ) -> Files:
-    """Stateful sets with all around them, and a script that makes the secrets.
+    """Return the Kubernetes manifest, a Dockerfile, and a script that creates the secrets.
 
     Args:
-        plan: the run.
-        image: of all pods.
-        cpus, memory: of a pod; "": as much as the plan has.
-        storage: of a run folder.
+        plan: The deployment.
+        image: The container image of all pods.
+        cpus: CPUs per pod.
+        memory: Memory per pod, such as "4Gi"; by default the deployment's estimate.
+        storage: The size of each run folder's volume.
     """
-    values = _containers(plan, image) | _sizes(plan, cpus, memory, storage)
+    values = _list_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
     hosts = plan.counted_hosts(lambda node: f"{node}.{plan.name}") if plan.peers else None
-    document = _fill("kubernetes/offbeat.yaml", **values, hosts=hosts, done="/tmp/done")
-    files = {"offbeat.yaml": document, "apply.sh": _fill("kubernetes/apply.sh", plan=plan)}
-    return _with_keys(plan) | _dockerfile(plan, image) | files
+    document = _render("kubernetes/offbeat.yaml", **values, hosts=hosts, done="/tmp/done")
+    files = {"offbeat.yaml": document, "apply.sh": _render("kubernetes/apply.sh", plan=plan)}
+    return _render_common_files(plan) | _render_dockerfile(plan, image) | files
 
 
 def kuberay(
     plan: Deployment, *, image: str, cpus: float = 1, memory: str = "", storage: str = "10Gi"
 ) -> Files:
-    """A RayJob; arguments as of ``kubernetes``. Ray's own network is the cluster's: no keys."""
-    values = _containers(plan, image) | _sizes(plan, cpus, memory, storage)
-    document = _fill("kuberay/rayjob.yaml", **values, ray=version("ray"))
-    return _dockerfile(plan, image) | {"rayjob.yaml": document}
+    """Return a RayJob manifest and a Dockerfile. Ray uses the cluster's network, without keys.
+
+    Args:
+        plan: The deployment.
+        image: The container image of all pods.
+        cpus: CPUs per pod.
+        memory: Memory per pod, such as "4Gi"; by default the deployment's estimate.
+        storage: The size of the run folder's volume.
+    """
+    values = _list_container_values(plan, image) | _check_resources(plan, cpus, memory, storage)
+    document = _render("kuberay/rayjob.yaml", **values, ray=version("ray"))
+    return _render_dockerfile(plan, image) | {"rayjob.yaml": document}
 
 
-def _containers(plan: Deployment, image: str) -> dict[str, Any]:
-    """What templates of containers are filled with."""
+def _list_container_values(plan: Deployment, image: str) -> dict[str, Any]:
+    """Return the values that all container templates need."""
     listening = f"socket.create_connection(('127.0.0.1', {plan.port}), timeout=3).close()"
     connected = (
         "sys.exit(not any(c.status == 'ESTABLISHED' and c.raddr and c.raddr.port == "
@@ -244,20 +256,21 @@ def _containers(plan: Deployment, image: str) -> dict[str, Any]:
         "image": image,
         "uid": UID,
         "grace_s": GRACE_S,
-        # Commands that fail where nobody listens here, or is connected to the server.
+        # Health checks: that a server or peer listens, and that a worker is connected.
         "listening": ["python3", "-c", f"import socket; {listening}"],
         "connected": ["python3", "-c", f"import psutil, sys; {connected}"],
     }
 
 
 def ssh(plan: Deployment, *, folder: str | None = None) -> Files:
-    """A launcher.
+    """Return a launcher script that controls the nodes over ssh, and its host file.
 
     Args:
-        plan: the run, with hosts.
-        folder: of the run on every host; relative to the home folder. By default offbeat-NAME.
+        plan: The deployment, with hosts.
+        folder: The run's folder on every host, relative to the home folder. By default
+            offbeat-NAME.
     """
-    machines, hosts, nodes_of = _by_host(plan)
+    machines, hosts, nodes_of = _group_by_host(plan)
     remotes: dict[str, str] = {}
     commands: dict[str, list[str]] = {}
     for host in hosts:
@@ -275,10 +288,10 @@ def ssh(plan: Deployment, *, folder: str | None = None) -> Files:
         keys = f"keys/{SERVER}"
         commands[SERVER] = plan.serve(port, keys, "run")
         live = ["status", plan.through or f"tcp://127.0.0.1:{port}", *plan.known(keys)]
-    return _with_keys(plan) | {
+    return _render_common_files(plan) | {
         "hosts.toml": machines.toml(),
-        "keep.sh": _fill("shared/keep.sh"),
-        "launch.sh": _fill(
+        "keep.sh": _render("shared/keep.sh"),
+        "launch.sh": _render(
             "ssh/launch.sh",
             plan=plan,
             dir=folder or f"offbeat-{plan.name}",
@@ -289,17 +302,17 @@ def ssh(plan: Deployment, *, folder: str | None = None) -> Files:
     }
 
 
-def _with_keys(plan: Deployment, program: str = "offbeat") -> Files:
-    """The experiment, and the script that makes keys with ``program`` of the machine it is on."""
+def _render_common_files(plan: Deployment, program: str = "offbeat") -> Files:
+    """Return the experiment file, and the script that creates keys by calling ``program``."""
     if not plan.keyed:
         return {"experiment.toml": plan.text}
-    keys = _fill("shared/keys.sh", plan=plan, program=program)
+    keys = _render("shared/keys.sh", plan=plan, program=program)
     return {"experiment.toml": plan.text, "keys.sh": keys}
 
 
-def _dockerfile(plan: Deployment, image: str) -> Files:
+def _render_dockerfile(plan: Deployment, image: str) -> Files:
     return {
-        "Dockerfile": _fill(
+        "Dockerfile": _render(
             "shared/Dockerfile",
             plan=plan,
             image=image,
@@ -310,14 +323,14 @@ def _dockerfile(plan: Deployment, image: str) -> Files:
             ray=version("ray") if plan.engine == "ray" else None,
         ),
         ".dockerignore": "*\n!wheels\n!files\n",
-        "wheels/README": "Wheels that no index has; see ../Dockerfile.\n",
+        "wheels/README": "Put wheels here that no package index has; see ../Dockerfile.\n",
     }
 
 
-def _by_host(plan: Deployment) -> tuple[Hosts, list[Host], dict[str, list[str]]]:
-    """All hosts, those that have something to do, and the names of what runs on each."""
+def _group_by_host(plan: Deployment) -> tuple[Hosts, list[Host], dict[str, list[str]]]:
+    """Return the host file, the hosts that run a node, and the names of each host's nodes."""
     if plan.hosts is None:
-        raise ConfigError("give the machines, as --nodes hosts.toml")
+        raise ConfigError("this recipe needs the machines: pass --nodes hosts.toml")
     server = None if plan.peers else plan.hosts.serving()
     nodes_of = {
         host.name: [SERVER] * (host is server) + [node.name for node in host.nodes()]
@@ -331,16 +344,16 @@ def _any_cuda(hosts: list[Host]) -> bool:
     return any(host.device != "cpu" and host.slots for host in hosts)
 
 
-def _sizes(plan: Deployment, cpus: float, memory: str, storage: str) -> dict[str, str]:
-    """Of a pod, checked."""
+def _check_resources(plan: Deployment, cpus: float, memory: str, storage: str) -> dict[str, str]:
+    """Validate and return a pod's resources."""
     memory = memory or f"{plan.memory_mb}Mi"
     if not 0 < cpus <= 1024:
         raise ConfigError(f"--cpus must be above 0 and at most 1024, not {cpus}")
     for option, size in (("--memory", memory), ("--storage", storage)):
-        written = "is no size; write 4Gi or 512Mi"
-        checked(option, r"[1-9]\d*(\.\d+)?(Ki|Mi|Gi|Ti)", size, written)
-    if len(plan.participants) > MOST_PODS:
-        raise ConfigError(f"{len(plan.participants)} pods; at most {MOST_PODS}")
+        problem = "is not a size; write 4Gi or 512Mi"
+        checked(option, r"[1-9]\d*(\.\d+)?(Ki|Mi|Gi|Ti)", size, problem)
+    if len(plan.participants) > MAX_PODS:
+        raise ConfigError(f"{len(plan.participants)} pods; at most {MAX_PODS}")
     return {"cpus": f"{cpus:g}", "memory": memory, "storage": storage}
 
 
@@ -348,13 +361,13 @@ def write(files: Mapping[str, str | Path], folder: Path, *, overwrite: bool = Fa
     """Write or copy files into ``folder``; scripts can be executed.
 
     Raises:
-        ConfigError: one of them is there already, and is not to be replaced.
+        ConfigError: One of them exists already, and ``overwrite`` is not set.
         StorageError: the folder cannot be written.
     """
-    there = [name for name in files if (folder / name).exists()]
-    if there and not overwrite:
+    existing = [name for name in files if (folder / name).exists()]
+    if existing and not overwrite:
         raise ConfigError(
-            f"{folder}: already has {there[0]}; give another --out, or --overwrite, which leaves "
+            f"{folder}: already has {existing[0]}; use another --out, or --overwrite, which leaves "
             "keys and runs alone"
         )
     try:

@@ -1,3 +1,3 @@
-"""Trainers of other libraries as workers of a run."""
+"""Callbacks that make a Hugging Face or Lightning trainer one worker of a run."""
 
 __all__: list[str] = []

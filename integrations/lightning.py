@@ -4,12 +4,18 @@ trainer = Trainer(callbacks=[LightningCallback("tcp://host:5555")])
 trainer.fit(module, data)
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from offbeat.core.errors import extra
 from offbeat.integrations.shuffling import reseed_samplers
 from offbeat.runtime.join.run import Run, join
+
+if TYPE_CHECKING:
+    from lightning.pytorch import LightningModule, Trainer
+    from torch import Tensor
 
 __all__ = ["LightningCallback"]
 
@@ -39,10 +45,10 @@ class LightningCallback(Callback):
         self.reseed = reseed
         self.options = options
         self.run: Run | None = None
-        self.steps = 0  # the trainer's global step when the run last heard of one
-        self._losses: list[Any] = []  # of the batches since then
+        self.steps = 0  # the trainer's global step at the last recorded step
+        self._losses: list[Tensor] = []  # of the batches since then
 
-    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join and load the run's model, after any checkpoint of the trainer's."""
         self.run = join(self.address, pl_module, trainer.optimizers, **self.options).__enter__()
         self.steps = trainer.global_step
@@ -51,7 +57,12 @@ class LightningCallback(Callback):
             reseed_samplers(trainer.train_dataloader, self.run.worker)
 
     def on_train_batch_end(
-        self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
+        self,
+        trainer: Trainer,
+        pl_module: LightningModule,
+        outputs: Tensor | Mapping[str, Tensor] | None,
+        batch: object,
+        batch_idx: int,
     ) -> None:
         """Collect the batch's loss, and record a step if the optimiser has made one."""
         assert self.run is not None
@@ -65,11 +76,13 @@ class LightningCallback(Callback):
             self.run.step(_average_finite(losses) if losses else None)
         trainer.should_stop = trainer.should_stop or self.run.over
 
-    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the run, which gives an unfinished job to another worker."""
         self._leave()
 
-    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+    def on_exception(
+        self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
+    ) -> None:
         """Leave the run at once, so that the server need not wait for a timeout."""
         self._leave(exception)
 
@@ -79,7 +92,7 @@ class LightningCallback(Callback):
             self.run = None
 
 
-def _average_finite(losses: list[Any]) -> Any:
+def _average_finite(losses: list[Tensor]) -> Tensor:
     """Return the mean of the finite losses, or NaN, without waiting for a GPU."""
     import torch
 

@@ -11,7 +11,7 @@ __all__: list[str] = []
 WORKER_STRIDE = 1_000_003  # samplers add the epoch to their seed, so workers' seeds lie far apart
 
 
-def reseed_samplers(loaders: Any, worker: int) -> None:
+def reseed_samplers(loaders: object, worker: int) -> None:
     """Offset the seeds of shuffling samplers by the worker's index. Worker 0 keeps its order.
 
     Data that is not shuffled by a sampler is left as it is, and so is a ``DistributedSampler`` with
@@ -27,7 +27,7 @@ def reseed_samplers(loaders: Any, worker: int) -> None:
         _offset_seed(sampler, worker * WORKER_STRIDE)
 
 
-def _find_samplers(holder: Any) -> dict[int, Any]:
+def _find_samplers(holder: object) -> dict[int, object]:
     """Return the innermost samplers of loaders and of the wrappers around them, by identity."""
     if isinstance(holder, dict):
         inner = list(holder.values())

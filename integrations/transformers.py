@@ -8,15 +8,21 @@ A loop with accelerate needs no callback: ``offbeat.join(address, model, optimiz
 ``accelerator.prepare`` returns.
 """
 
+from __future__ import annotations
+
 import inspect
 from contextlib import ExitStack
 from functools import wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 from offbeat.core.errors import extra
 from offbeat.integrations.shuffling import reseed_samplers
 from offbeat.runtime.join.run import Run, join
+
+if TYPE_CHECKING:
+    from torch import Tensor
+    from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
 __all__ = ["TransformersCallback"]
 
@@ -46,10 +52,12 @@ class TransformersCallback(TrainerCallback):
         self.options = options
         self.run: Run | None = None
         self.loss: float | None = None  # the last that the trainer logged
-        self._losses: list[Any] | None = None  # of the current step's batches, if they are seen
+        self._losses: list[Tensor] | None = None  # of the current step's batches, if they are seen
         self._joined = ExitStack()
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any
+    ) -> None:
         """Join and load the run's model before the first batch."""
         self._joined.close()  # an earlier train() may have ended with an exception
         joined = join(self.address, given["model"], given["optimizer"], **self.options)
@@ -60,13 +68,14 @@ class TransformersCallback(TrainerCallback):
         if (trainer := _find_trainer(self)) is not None:
             self._observe_losses(trainer)
 
-    def _observe_losses(self, trainer: Any) -> None:
+    def _observe_losses(self, trainer: Trainer) -> None:
         """Wrap ``training_step``: callbacks get losses only when they are logged."""
         training_step = trainer.training_step
-        losses = self._losses = list[Any]()
+        losses: list[Tensor] = []
+        self._losses = losses
 
         @wraps(training_step)
-        def observed_step(*args: Any, **options: Any) -> Any:
+        def observed_step(*args: object, **options: object) -> Tensor:
             with ExitStack() as on_error:
                 on_error.push(self._joined)  # a Trainer has no callback for exceptions
                 loss = training_step(*args, **options)
@@ -76,14 +85,23 @@ class TransformersCallback(TrainerCallback):
 
         self._joined.enter_context(patch.object(trainer, "training_step", observed_step))
 
-    def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **given: Any) -> None:
+    def on_log(
+        self,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        logs: dict[str, float] | None = None,
+        **given: object,
+    ) -> None:
         """Keep the logged loss, for a trainer that has no ``training_step`` to observe."""
         self.loss = (logs or {}).get("loss", self.loss)
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: object
+    ) -> None:
         """Record one optimiser step, with all batches whose gradients it accumulated."""
         assert self.run is not None
-        loss = self.loss
+        loss: Tensor | float | None = self.loss
         if self._losses is not None:
             loss = sum(self._losses) if self._losses else None  # each is scaled to its share
             self._losses.clear()
@@ -93,12 +111,14 @@ class TransformersCallback(TrainerCallback):
                 control.should_training_stop = True
             on_error.pop_all()
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: object
+    ) -> None:
         """Leave the run, which gives an unfinished job to another worker."""
         self._joined.close()
 
 
-def _find_trainer(callback: TransformersCallback) -> Any:
+def _find_trainer(callback: TransformersCallback) -> Trainer | None:
     """Return the Trainer that is calling ``callback``, or None. It is not among the arguments."""
     frame = inspect.currentframe()
     while frame is not None:

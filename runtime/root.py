@@ -1,4 +1,4 @@
-"""offbeat: asynchronous optimisation on fleets of unequal workers.
+"""Asynchronous and decentralised training of PyTorch models, simulated or on real machines.
 
 >>> import offbeat
 >>> result = offbeat.run("logistic:digits", "shuffled(lr=0.5)", "16 lognormal(1.0)",
@@ -35,13 +35,19 @@ if TYPE_CHECKING:
     from offbeat.workers.schedules import LRSchedule
     from offbeat.workers.tasks.torch.task import TorchTask
 
-# Imported when asked for: a process that only computes loads no more than it needs.
-_FROM = {
+# Imported on first use, so that a worker process loads no more than it needs.
+_EXPORTS = {
     "offbeat.runtime.api.api": ("replay", "resume", "run"),
     "offbeat.runtime.api.result": ("Result",),
     "offbeat.core.errors": (
-        *("ComputeError", "ConfigError", "Diverged", "Fenced"),
-        *("OffbeatError", "PeerError", "Refused", "StorageError"),
+        "ComputeError",
+        "ConfigError",
+        "Diverged",
+        "Fenced",
+        "OffbeatError",
+        "PeerError",
+        "Refused",
+        "StorageError",
     ),
     "offbeat.runtime.experiment.experiment": ("Experiment",),
     "offbeat.runtime.join.run": ("join",),
@@ -82,7 +88,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    for module, names in _FROM.items():
+    for module, names in _EXPORTS.items():
         if name in names:
             return getattr(import_module(module), name)
     raise AttributeError(f"module 'offbeat' has no attribute {name!r}")

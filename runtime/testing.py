@@ -1,26 +1,31 @@
-"""The tests that every method passes, for one of your own.
+"""Ready-made pytest tests for a custom method: the ones that every built-in method passes.
 
     from offbeat.testing import ServerMethod
 
     class TestMine(ServerMethod):
         method = "mine.py:Mine(lr=0.05)"
 
-pytest finds them there; each takes some tens of milliseconds.  ``GossipMethod`` has those without
-a server. ``verify_capabilities`` checks what a class declares in its ``capabilities``.
+pytest collects the inherited tests; each takes some tens of milliseconds. Use ``GossipMethod`` for
+a method without a server. ``verify_capabilities`` checks a class's ``capabilities``.
 """
 
 import copy
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 import offbeat
+from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.server import ALGORITHMS, Algorithm
 from offbeat.core import state as trees
 from offbeat.runtime.api.verification import verify_capabilities
 from offbeat.runtime.experiment.experiment import make_part
 from offbeat.runtime.run.records import column
-from offbeat.workers.tasks import Quadratic, quadratic
+from offbeat.topologies import Topology
+from offbeat.workers.tasks import Quadratic, Task, quadratic
+from offbeat.workers.work.contract import Work
 
 __all__ = ["GossipMethod", "ServerMethod", "verify_capabilities"]
 
@@ -29,34 +34,40 @@ SPEEDS = f"{N} exponential"
 
 
 class AnyMethod:
-    """Derive from a class below, and say which method; override a test that does not hold."""
+    """The tests for both kinds of method. In a subclass, override a test that does not apply."""
 
-    method: Any
-    """Its text, or an object that is registered; its step size is to suit curvatures of 1."""
-    work: Any = None
-    """What workers do with a job; None: what the method needs, or a gradient."""
+    method: Algorithm | Gossip | str
+    """A spec string, or a registered method. Its learning rate must suit curvatures of 1."""
+    work: Work | str | None = None
+    """The local update rule; by default what the method needs, or else a gradient."""
     left = 1e-12
-    """The loss at which it may stay where workers are alike."""
-    topology: Any = None
-    """Of gossip."""
+    """The loss that it must reach when all workers have the same optimum."""
+    topology: Topology | str | None = None
+    """The graph, for a gossip method."""
 
-    def run(self, task: Any, fleet: Any, method: Any = None, **options: Any) -> Any:
-        """A run of the method."""
+    def run(
+        self,
+        task: Task,
+        fleet: offbeat.Fleet | str | Mapping[str, object],
+        method: Algorithm | Gossip | None = None,
+        **options: Any,
+    ) -> offbeat.Result:
+        """Run the method, or ``method`` if given, with further arguments of ``offbeat.run``."""
         options |= {"work": self.work, "topology": self.topology, "progress": False}
         return offbeat.run(task, method or self.method, fleet, **options)
 
     def made(self) -> Any:
-        """The method itself."""
-        return make_part(offbeat.algorithms.server.ALGORITHMS, self.method)
+        """Return the method as an object."""
+        return make_part(ALGORITHMS, self.method)
 
     def test_converges_where_workers_are_alike(self) -> None:
-        """To the common optimum, however stale gradients are."""
+        """With IID data it reaches the optimum, however stale the gradients are."""
         task = Quadratic(np.tile(np.arange(5.0), (N, 1)))
         ends = {"steps": 3000, "loss": self.left}
         assert self.run(task, f"{N} lognormal(0.5)", stop=ends).reason == "target loss"
 
     def test_is_repeatable_and_leaves_the_method_alone(self) -> None:
-        """What it draws it draws from ``server.rng``, and a run has a copy of its own."""
+        """A seed determines the run, and a run does not change the method object it is given."""
         task, made = quadratic(5, workers=N, noise=0.3), self.made()
         before = copy.deepcopy(trees.dump(made))
         stop = {"steps": 60}
@@ -67,7 +78,7 @@ class AnyMethod:
         assert not np.array_equal(runs[0].trace, runs[2].trace)
 
     def test_evaluating_does_not_disturb(self) -> None:
-        """However often."""
+        """The result does not depend on how often the run is evaluated."""
         task = quadratic(5, workers=N, noise=0.3)
         often, rarely = (
             self.run(task, SPEEDS, stop={"steps": 60}, evaluate=evaluate)
@@ -77,9 +88,13 @@ class AnyMethod:
         assert len(often.metrics) > 60
 
     def test_resumes_and_replays_to_the_same_bits(self, tmp_path: Path) -> None:
-        """Cut at arbitrary points, resumed, replayed: one trajectory."""
+        """A run that is stopped and resumed, and its replay, equal an uninterrupted run."""
         task = quadratic(5, workers=N, noise=0.3, seed=2)
-        options = {"fleet": f"{N} lognormal(1.0)", "evaluate": {"steps": 13}, "seed": 4}
+        options: dict[str, Any] = {
+            "fleet": f"{N} lognormal(1.0)",
+            "evaluate": {"steps": 13},
+            "seed": 4,
+        }
         whole = self.run(task, stop={"steps": 150}, folder=tmp_path / "a", **options)
         self.run(task, stop={"steps": 41}, folder=tmp_path / "b", **options)
         for steps in (42, 97, 150):
@@ -93,29 +108,29 @@ class AnyMethod:
 
 
 class ServerMethod(AnyMethod):
-    """A method with a server."""
+    """The tests for a parameter-server method. Subclass it, and set ``method``."""
 
     def test_survives_pauses(self, tmp_path: Path) -> None:
-        """Workers are away, and go on."""
+        """Workers pause their jobs during outages, and then continue."""
         self.survives("pause", tmp_path)
 
     def test_survives_losses(self, tmp_path: Path) -> None:
-        """Workers are away, and what they had is lost."""
+        """Workers lose their jobs in outages, and then rejoin."""
         self.survives("lose", tmp_path)
 
     def test_survives_reassignments(self, tmp_path: Path) -> None:
-        """Workers are away, and others do their jobs; or the method says that none can."""
+        """Other workers take over the jobs, unless the method declares ``own_data``."""
         refused = ""
         try:
             self.survives("reassign", tmp_path)
         except offbeat.ConfigError as error:
             refused = str(error)
-        assert ("belongs to its worker" in refused) == self.made().own_data
+        assert ("cannot be reassigned" in refused) == self.made().own_data
 
-    def survives(self, on_outage: str, folder: Path) -> Any:
-        """A run in which three workers are away for a while, after which everybody works again."""
-        away = [(0, 20.5, 90.0), (3, 30.5, 33.0), (5, 40.0, 200.0)]
-        outages = [{"worker": one, "from_s": start, "to_s": end} for one, start, end in away]
+    def survives(self, on_outage: str, folder: Path) -> offbeat.Result:
+        """Run with three outages, check that all workers work again, and return the result."""
+        periods = [(0, 20.5, 90.0), (3, 30.5, 33.0), (5, 40.0, 200.0)]
+        outages = [{"worker": one, "from_s": start, "to_s": end} for one, start, end in periods]
         fleet = {"workers": N, "speeds": "1..3", "on_outage": on_outage, "outages": outages}
         task, stop = quadratic(5, workers=N), {"seconds": 600}
         result = self.run(task, fleet, stop=stop, folder=folder / on_outage)
@@ -131,9 +146,9 @@ class ServerMethod(AnyMethod):
 
 
 class GossipMethod(AnyMethod):
-    """A method without a server."""
+    """The tests for a gossip method. Subclass it, and set ``method``."""
 
-    topology = "ring"
+    topology: Topology | str = "ring"
 
     def test_declared_capabilities_hold(self) -> None:
         """The fast paths that its class declares give the numbers of one node at a time."""

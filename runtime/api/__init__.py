@@ -1,4 +1,4 @@
-"""Run, resume, replay: results and their pictures; what launches an engine."""
+"""The Python API: ``run``, ``resume`` and ``replay``, their results, and plots of these."""
 
 from offbeat.core.deprecation import old_private_names
 

@@ -1,4 +1,4 @@
-"""Run, resume, replay: from a description to a result."""
+"""``offbeat.run``, ``resume`` and ``replay``: from settings or a run folder to a ``Result``."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -110,46 +110,55 @@ def run(
     callbacks: Sequence[Callback] = (),
     progress: Progress | bool = True,
 ) -> Result:
-    """Run one method on one task with one fleet.
+    """Train one task with one method on one fleet of workers.
+
+    Each component may be an object, a spec string or a mapping of "name" and its options.
 
     Args:
-        task: a task, its text ("logistic:digits") or its table.
-        algorithm: a method, its text ("shuffled(lr=0.5)") or its table; it is not changed.
-        fleet: a fleet, its text ("16 lognormal(1.0)"), its table or its number of workers; one
-            worker a share of the task, all equally fast, if absent.
-        topology: of a gossip method, its text ("ring"), its table, a networkx graph, the path of
-            a file, or W ``[n, n]``: an array, scipy's matrix, a tensor, a list of rows. A list of
-            graphs or matrices is used in turn, one per round; a function returns that of round k.
-        mode, replicas: of gossip; see ``Experiment``.
-        work: what a worker does with a job: "gradient", or
-            "local-steps(adamw(lr=1e-3), steps=50)"; what the method needs, or else a gradient, if
-            absent.
-        optimizer: makes the local steps of methods such as dsgd, choco, local-sgd and diloco: a
+        task: The model, loss and data: a ``TorchTask``, or a built-in task ("logistic:digits").
+        algorithm: The method, such as "shuffled(lr=0.5)". An object that is passed is not changed.
+        fleet: The workers and their speeds: a ``Fleet``, a spec string ("16 lognormal(1.0)") or a
+            number of workers. By default one per shard of the task, all equally fast.
+        topology: The graph of a gossip method: a spec string ("ring"), a networkx graph, a file's
+            path, or a mixing matrix ``[n, n]``. A list of graphs or matrices is used in turn, one
+            per round; a function returns that of round k.
+        mode: "synchronous" or "asynchronous" gossip. By default synchronous, if the method can be.
+        replicas: How compressed gossip keeps its estimates of neighbours: one per link ("links"),
+            or one per node that all its neighbours share ("global").
+        work: What a worker computes in one job, such as "local-steps(adamw(lr=1e-3), steps=50)".
+            By default what the method needs, or else "gradient".
+        optimizer: Makes the local steps of methods such as dsgd, choco, local-sgd and diloco: a
             ``torch.optim`` class, a function of the parameters or of the model, or text such as
             "AdamW(lr=1e-3)". Each worker has its own. ``work="local-steps(steps=20)"`` sets the
             steps between two communications.
-        scheduler: the learning-rate schedule of any method: a ``torch.optim.lr_scheduler`` class
+        scheduler: The learning-rate schedule of any method: a ``torch.optim.lr_scheduler`` class
             or factory, a function from the step to a factor, or text such as "cosine(warmup=100)";
-            see ``LRSchedule``. It counts local steps where workers make them, and else the
-            method's steps.
-        weight_decay: this multiple of the parameters is added to every gradient.
-        buffers: whether workers keep BatchNorm statistics and other buffers "local" (the default
+            see ``LRSchedule``. It counts local steps if workers make them, and else the method's.
+        weight_decay: This multiple of the parameters is added to every gradient.
+        buffers: Whether workers keep BatchNorm statistics and other buffers "local" (the default
             in gossip) or "average" them (the default with a server).
-        stop: when to end, such as ``{"epochs": 5}``; 5000 steps (rounds of gossip) if absent.
-        evaluate: how often to evaluate. By default about a hundred times, or for a torch task so
-            often that it costs a tenth of the training.
-        record: what to keep.
-        seed: of everything that is drawn.
-        engine: where gradients are computed; its text or table.
-        clock, pace: see ``Experiment``.
-        execution: how a torch task uses the cores, if not by rule; see ``Execution``.
-        folder: a new folder for records and checkpoints; without one, all stays in memory.
-        callbacks: told of the run's start, evaluations and end; see ``Callback``.
-        progress: whether a bar is shown where there is a terminal or a notebook; or what is called
-            with the fraction done.
+        stop: When to end, such as ``{"epochs": 5}``; see ``Stop``. By default after 5000 steps.
+        evaluate: How often to evaluate; see ``Evaluate``. By default about a hundred times, or for
+            a torch task so often that it costs a tenth of the training.
+        record: What to record and how often to save, such as ``{"track": ["tensorboard"]}``.
+        seed: Seed of all randomness: sampling, compute times and the initial model.
+        engine: "virtual" simulates the workers in this process; "ray" and "zmq" start processes.
+        clock: What orders the arrivals, "virtual" or "real". By default the engine's usual one.
+        pace: The time scale under a real clock: real seconds per second of the fleet.
+        execution: How a torch task uses the cores; see ``Execution``. Chosen by default.
+        folder: A new folder for records and checkpoints. Without one, all stays in memory.
+        callbacks: Objects with hooks for the start, evaluations and the end; see ``Callback``.
+        progress: Whether to show a progress bar in a terminal or notebook, or a function that is
+            called with the fraction done.
+
+    Returns:
+        The trained model, the metrics of each evaluation and the trace.
 
     Raises:
-        ConfigError: before anything runs; Diverged; StorageError.
+        ConfigError: A setting is invalid.
+        Diverged: The loss or an update stopped being finite.
+        StorageError: The folder cannot be written.
+        ComputeError: The worker processes failed.
 
     >>> import offbeat
     >>> result = offbeat.run("quadratic(5)", "shuffled", "10 1..10", stop={"steps": 200})
@@ -158,7 +167,7 @@ def run(
     >>> offbeat.run("quadratic(5)", "shufled")
     Traceback (most recent call last):
     ...
-    offbeat.ConfigError: no algorithm is called "shufled"; did you mean "shuffled"?
+    offbeat.ConfigError: unknown algorithm "shufled"; did you mean "shuffled"?
     """
     if fleet is None:
         workers = getattr(task, "workers", None) if getattr(task, "has_own_workers", True) else None
@@ -185,11 +194,12 @@ def run(
         "pace": plain(pace),
     }
     given = {key: value for key, value in table.items() if value is not None}
-    several = {key: [given[key]] for key in SEVERAL if key in given}  # of which this run has one
+    # Wrap each in a list, so that a list of graphs is not taken for a comparison of several runs.
+    several = {key: [given[key]] for key in SEVERAL if key in given}
     (experiment,) = from_table(given | several)
-    place = None if folder is None else Path(folder)
-    with open_progress(progress, label_runs([experiment])[0]) as told:
-        result = execute(experiment, place, callbacks=callbacks, progress=told)
+    path = None if folder is None else Path(folder)
+    with open_progress(progress, label_runs([experiment])[0]) as report_progress:
+        result = execute(experiment, path, callbacks=callbacks, progress=report_progress)
     # Studies and the command line mark it in their tables instead.
     if warning := describe_divergence(row.get("loss") for row in result.rows):
         log.warning("%s: %s", result.name, warning)
@@ -197,7 +207,7 @@ def run(
 
 
 def trackers(experiment: Experiment) -> list[Callback]:
-    """Those that its record names."""
+    """Return the callbacks of the trackers that the experiment's settings name."""
     callbacks: list[Callback] = [TRACKERS[name]() for name in experiment.record.track]
     if isinstance(experiment.engine, Zmq) and experiment.engine.metrics:
         callbacks.append(load_wrapper("zmq metrics")(experiment.engine.metrics))
@@ -214,26 +224,26 @@ def execute(
     """Run ``experiment`` from its beginning, recorded in ``folder`` if one is given."""
     stacked_nodes = experiment.topology is not None and not experiment.real
     check_run_memory(experiment.fleet.workers, experiment.task.dim, stacked_nodes)
-    told = Callbacks([*trackers(experiment), *callbacks])
+    hooks = Callbacks([*trackers(experiment), *callbacks])
     if folder is not None:
         prepare(experiment, folder)
-    return _finish(loop(experiment, folder, progress), folder, told)
+    return _finish(loop(experiment, folder, progress), folder, hooks)
 
 
 def prepare(experiment: Experiment, folder: Path) -> None:
-    """Make a run folder that ``resume`` will begin."""
+    """Create a run folder with the experiment's settings, from which ``resume`` can start it."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if any(path.suffix != checkpoint.PARTIAL for path in folder.iterdir()):
-            raise ConfigError(f"{folder}: is not empty; give a new folder, or resume the run")
+            raise ConfigError(f"{folder}: is not empty; use a new folder, or resume the run")
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
     write_task_files(folder, experiment.task)
-    _record(experiment, folder)
+    _write_settings(experiment, folder)
 
 
-def _record(experiment: Experiment, folder: Path) -> None:
-    """Write experiment.toml, and beside it a graph that no text makes."""
+def _write_settings(experiment: Experiment, folder: Path) -> None:
+    """Write experiment.toml, and beside it the graph if that was built in Python."""
     table, graph_files = experiment.serialize()
     for name, data in graph_files.items():
         _write(folder / name, data)
@@ -243,7 +253,7 @@ def _record(experiment: Experiment, folder: Path) -> None:
 
 
 class Objects(TypedDict, total=False):
-    """What a run was made with that no file can hold; graphs are stored in its folder."""
+    """The components of a run that were built in Python, and that its folder cannot store."""
 
     task: Task | None
     algorithm: Algorithm | Gossip | None
@@ -264,21 +274,26 @@ def resume(
     progress: Progress | bool = True,
     **objects: Unpack[Objects],
 ) -> Result:
-    """Go on with a run from its folder's newest good checkpoint; a finished run is only loaded.
+    """Continue a run from its newest readable checkpoint. A finished run is only loaded.
 
-    Under the virtual clock it ends with the bits of a run that was never interrupted.
+    Under the virtual clock, the result is bitwise identical to that of an uninterrupted run.
 
     Args:
-        folder: of the run.
-        engine: where gradients are computed from now on; the clock stays what it was.
-        overrides: new ends, such as ``["stop.steps=20000"]``.
-        changed: go on although settings, or files that they name, are not those of the run.
-        callbacks, progress: see ``run``.
-        objects: see ``Objects``.
+        folder: The run folder.
+        engine: Where gradients are computed from now on. The run keeps its clock.
+        overrides: New stop rules, such as ``["stop.steps=20000"]``.
+        changed: Continue although the settings, or files that they name, have changed.
+        callbacks: Objects with hooks for the start, evaluations and the end.
+        progress: Whether to show a progress bar, or a function of the fraction done.
+        **objects: The ``task``, ``algorithm``, ``topology``, ``work``, ``fleet``, ``optimizer`` or
+            ``scheduler`` again, if the run was given it as an object that no file can store.
+
+    Returns:
+        The result of the whole run, from its start.
 
     Raises:
-        ConfigError: it is another experiment than it was; StorageError: records or checkpoints
-            were changed, or are not there.
+        ConfigError: The experiment differs from the one that wrote the checkpoint.
+        StorageError: Records or checkpoints are missing, or were changed.
     """
     folder = Path(folder)
     overrides = [overrides] if isinstance(overrides, str) else list(overrides or [])
@@ -287,7 +302,7 @@ def resume(
     if engine is not None:
         clock = "real" if experiment.real else "virtual"
         experiment = replace(experiment, engine=make_part(ENGINES, engine), clock=clock)
-    told = Callbacks([*trackers(experiment), *callbacks])
+    hooks = Callbacks([*trackers(experiment), *callbacks])
     state = None
     notes = list[str]()
     if checkpoint.exist(folder / "checkpoint"):
@@ -301,26 +316,36 @@ def resume(
                 f"{folder}: stop.steps={experiment.stop.steps} is behind the run, which has "
                 f"reached step {state['step']}"
             )
-    elif there := begun(folder):  # else it was stopped before the first
+    elif started := begun(folder):  # otherwise it was stopped before its first checkpoint
         raise StorageError(
-            f"{folder}: has no checkpoint to go on from, but {' and '.join(p.name for p in there)} "
-            "of a run; bring its folder checkpoint back, or remove these to begin again"
+            f"{folder}: has no checkpoint to resume from, but "
+            f"{' and '.join(path.name for path in started)} of a run; restore the subfolder "
+            "checkpoint, or remove these files to start again"
         )
     if overrides or engine is not None or changed:
         keep_old_files(folder)
-        _record(experiment, folder)
+        _write_settings(experiment, folder)
     with open_progress(progress, folder.name) as done:
-        return _finish(loop(experiment, folder, done), folder, told, state, notes, changed)
+        return _finish(loop(experiment, folder, done), folder, hooks, state, notes, changed)
 
 
 def replay(folder: str | Path, **objects: Unpack[Objects]) -> Result:
-    """Run a recorded run again, in memory, with its arrivals as its trace has them.
+    """Recompute a recorded run in memory, with the arrivals in the order of its trace.
 
-    The result's model equals the recorded one bit for bit; ``offbeat replay`` compares them.  Peers
-    that were started one by one are replayed together: ``folder`` is then that of all theirs.
+    The model is bitwise identical to the recorded one, even for a run on real processes. The
+    exception is a run that started before a correction of its method: it is replayed under the
+    corrected rule, and the result's ``notes`` say so.
 
-    A run that started before a correction of its method is replayed under the corrected rule, and
-    cannot match. The result's ``notes`` say so.
+    Args:
+        folder: The run folder. For peers that were started separately, the parent of their folders.
+        **objects: Components that were built in Python, as for ``resume``.
+
+    Returns:
+        The result of the recomputed run.
+
+    Raises:
+        ConfigError: The run has not started, or has no trace.
+        StorageError: The trace does not match the checkpoint.
     """
     folder = Path(folder)
     explanation = explain_replay(folder)
@@ -362,7 +387,7 @@ def _replay(folder: Path, objects: Objects) -> Result:
         )
     experiment = load_experiment(folder, **objects)
     if not checkpoint.exist(folder / "checkpoint"):
-        raise ConfigError(f"{folder}: has not begun; there is nothing to replay")
+        raise ConfigError(f"{folder}: has not started; there is nothing to replay")
     if not (folder / "trace.jsonl").exists():
         raise ConfigError(f"{folder}: has no trace.jsonl; run with record.trace = true")
     state = checkpointed(folder)
@@ -386,7 +411,7 @@ def _replay(folder: Path, objects: Objects) -> Result:
 
 
 def recorded(folder: Path) -> NDArray:
-    """The model that a run in ``folder`` reached; see ``replay``."""
+    """Return the model ``[d]`` in a run folder's checkpoint; for separate peers, their mean."""
     if parts := find_peer_folders(folder):
         n = load_experiment(parts[0]).fleet.workers
         models: NDArray = read_peer_inputs(parts, n)[1].mean(axis=0)
@@ -396,29 +421,31 @@ def recorded(folder: Path) -> NDArray:
 
 
 def checkpointed(folder: Path) -> dict[str, Any]:
-    """The state in a run folder's newest good checkpoint; ``x [d]`` is the model."""
+    """Return the state in a run folder's newest readable checkpoint; its "x" is the model."""
     return checkpoint.read(folder / "checkpoint")[0]
 
 
 def load_experiment(folder: Path, *, changed: bool = False, **parts: Any) -> Experiment:
-    """The experiment of a run folder.
+    """Build the experiment of a run folder.
 
     Args:
-        folder: of the run.
-        changed: the files that it names may hold other things than they did.
-        parts: that no file can hold; see ``Objects``.
+        folder: The run folder.
+        changed: Accept that the files which it names have changed.
+        **parts: Components that were built in Python; the keys of ``Objects``.
 
     Raises:
-        ConfigError: there is none, it was cut, or it cannot be; or other settings are given.
+        ConfigError: The stored settings are missing, truncated or invalid, or ``parts`` has an
+            unknown key.
     """
-    for odd in parts.keys() - (known := Objects.__annotations__).keys():
+    known = Objects.__annotations__
+    for unknown in parts.keys() - known.keys():
         raise ConfigError(
-            f'"{odd}" cannot be given{nearest(odd, known)}; resume takes new ends as '
+            f'"{unknown}" cannot be given{nearest(unknown, known)}; resume takes new stop rules as '
             'overrides=["stop.steps=20000"]'
         )
     path = folder / "experiment.toml"
     if not path.exists():
-        raise ConfigError(f"{folder}: is no run folder (it has no experiment.toml)")
+        raise ConfigError(f"{folder}: is not a run folder (it has no experiment.toml)")
     check_whole(path)
     table = upgrade_settings(path, read_toml(path))
     if table.get(input_rules.KEY) == input_rules.LEGACY:
@@ -454,18 +481,18 @@ def _write(path: Path, data: str | bytes) -> None:
 def _finish(
     engine: Loop,
     folder: Path | None = None,
-    told: Callbacks | None = None,
+    hooks: Callbacks | None = None,
     state: dict[str, Any] | None = None,
     notes: list[str] | None = None,
     changed: bool = False,
 ) -> Result:
-    """Run the engine to its end, from ``state`` if there is one; have ``told`` know."""
+    """Run the loop to its end, from ``state`` if given, and call ``on_end`` in any case."""
     result = None
-    told = told or Callbacks()
+    hooks = hooks or Callbacks()
     try:
-        result = _result(engine, folder, told, state, notes or [], changed)
+        result = _run_loop(engine, folder, hooks, state, notes or [], changed)
     finally:
-        told("on_end", result)
+        hooks("on_end", result)
     return result
 
 
@@ -484,28 +511,28 @@ def _run_until_deadline(engine: Loop, notes: list[str]) -> tuple[str, dict[str, 
         return "wall time", dict(engine.records.metrics[-1])
 
 
-def _result(
+def _run_loop(
     engine: Loop,
     folder: Path | None,
-    told: Callbacks,
+    hooks: Callbacks,
     state: dict[str, Any] | None,
     notes: list[str],
     changed: bool,
 ) -> Result:
-    """Run the engine to its end, and gather the result."""
+    """Run the loop to its end, release its resources, and build and summarise the result."""
     records = engine.records
     experiment = engine.experiment
     try:
         for note in experiment.notes:
             log.warning("%s", note)
-        told("on_start", experiment, folder)
-        engine.heard = partial(told, "on_evaluation")
-        engine.shown = partial(told, "on_progress")
+        hooks("on_start", experiment, folder)
+        engine.heard = partial(hooks, "on_evaluation")
+        engine.shown = partial(hooks, "on_progress")
         if state is not None:
             engine.restore(state)
             if not changed:  # a finished run is only loaded, and its files stay as they are
                 engine.saved_at = engine.position
-            text = f"goes on from the checkpoint of step {engine.step}"
+            text = f"resumes from the checkpoint of step {engine.step}"
             if (lost := records.lost) and experiment.real:
                 text += f"; the {lost:,} or more results that came after it are lost"
             elif lost:
@@ -515,8 +542,8 @@ def _result(
             records.begin()
         reason, final = _run_until_deadline(engine, notes)
         engine.shown(engine.status())
-        if reason == "interrupted":  # who loops over runs would take it for a whole one
-            text = "the run was interrupted, and its result is of that moment"
+        if reason == "interrupted":  # warn, or a script that loops over runs takes it for complete
+            text = "the run was interrupted; its result covers only the steps so far"
             tell("ended", text, WARNING, reason=reason)
         else:
             tell("ended", f"the run has ended ({reason})", reason=reason)

@@ -107,10 +107,10 @@ def _verify_gossip(
         if declared.batch_invariant:
             _require(method, "batch_invariant=True", _is_same(plain, run(declared, mode)))
     if declared.batch_invariant:  # at magnitudes and step counts that those runs did not reach
-        met = plain.experiment.algorithm
-        assert isinstance(met, Gossip)
-        shared = list_shared(met, task, plain.experiment.topology)
-        verdict = try_method(met, shared, task.workers, task.dim)
+        prepared = plain.experiment.algorithm
+        assert isinstance(prepared, Gossip)
+        shared = list_shared(prepared, task, plain.experiment.topology)
+        verdict = try_method(prepared, shared, task.workers, task.dim)
         _require(method, "batch_invariant=True", verdict.agrees)
 
 

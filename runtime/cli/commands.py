@@ -1,4 +1,4 @@
-"""The command line."""
+"""The ``offbeat`` application: the commands for single runs, and where all others are attached."""
 
 import logging
 import os
@@ -88,69 +88,78 @@ Set = Annotated[
     typer.Option("--set", metavar="KEY=VALUE", help="Override a setting, as fleet.workers=20."),
 ]
 
-ALGORITHM = 'A method, as shuffled or "pure(lr=0.5)"; several are compared.'
-TOPOLOGY = "Of gossip, as ring:16; several are compared."
-MODE = "Of gossip: synchronous, asynchronous, or both."
-JOB = 'What a job is: gradient, "local-steps(adamw, steps=50)".'
-OPTIMIZER = 'A torch.optim class for the local steps, as "SGD(lr=0.1, momentum=0.9)".'
+ALGORITHM = 'A method, such as shuffled or "pure(lr=0.5)". Repeat it to compare several.'
+TOPOLOGY = "The graph of a gossip method, such as ring:16. Repeat it to compare several."
+MODE = "The gossip mode: synchronous or asynchronous. Repeat it to compare both."
+JOB = 'What a worker computes per job: gradient, or "local-steps(adamw, steps=50)".'
+OPTIMIZER = 'A torch.optim class for the local steps, such as "SGD(lr=0.1, momentum=0.9)".'
 SCHEDULER = (
-    'A learning-rate schedule, as "cosine(warmup=0.5, unit=epochs)" or '
+    'A learning-rate schedule, such as "cosine(warmup=0.5, unit=epochs)" or '
     '"MultiStepLR(milestones=[300, 400])".'
 )
 BUFFERS = "Whether BatchNorm statistics and other buffers stay with each worker: local or average."
-PACE = "Real seconds a second of the fleet's, on a real clock."
-OUT = "A new folder for records and picture (else runs/NAME-NNN)."
+PACE = "Time scale under a real clock: real seconds per second of the fleet."
+OUT = "A new folder for the records and the picture (default: runs/NAME-NNN)."
 EngineOption = Annotated[
-    str | None, typer.Option(help='Where jobs are computed: virtual, "ray(workers_per_actor=4)".')
+    str | None, typer.Option(help='Where jobs are computed: virtual, zmq or "ray(num_cpus=1)".')
 ]
 
 
 def option(help_: str, *names: str) -> Any:
-    """An option of the command line."""
+    """Return a command-line option with this help text."""
     return typer.Option(*names, help=help_)
 
 
 @app.command()
 def run(
-    file: Annotated[Path | None, typer.Argument(help="An experiment (TOML).")] = None,
+    file: Annotated[Path | None, typer.Argument(help="An experiment file (TOML).")] = None,
     algorithm: Annotated[list[str] | None, option(ALGORITHM)] = None,
-    task: Annotated[str | None, option("As logistic:digits or quadratic(5).")] = None,
+    task: Annotated[str | None, option("What to train, such as logistic:digits.")] = None,
     topology: Annotated[list[str] | None, option(TOPOLOGY)] = None,
     mode: Annotated[list[str] | None, option(MODE)] = None,
-    workers: Annotated[int | None, option("How many workers.")] = None,
-    speeds: Annotated[str | None, option('Seconds a job: "lognormal(1.0)", 1..10, ...')] = None,
+    workers: Annotated[int | None, option("The number of workers.")] = None,
+    speeds: Annotated[str | None, option('Seconds per gradient: 1..10, "lognormal(1.0)".')] = None,
     stragglers: Annotated[str | None, option("2x10: two workers ten times slower.")] = None,
     work: Annotated[str | None, option(JOB)] = None,
     optimizer: Annotated[str | None, option(OPTIMIZER)] = None,
     scheduler: Annotated[str | None, option(SCHEDULER)] = None,
     weight_decay: Annotated[float | None, option("L2 weight decay, for any method.")] = None,
     buffers: Annotated[str | None, option(BUFFERS)] = None,
-    steps: Annotated[int | None, option("Stop after so many server steps, or rounds.")] = None,
-    epochs: Annotated[float | None, option("Stop after so many passes over the data.")] = None,
-    seconds: Annotated[float | None, option("Stop after virtual seconds.")] = None,
-    seed: Annotated[int | None, option("Of everything that is drawn.")] = None,
+    steps: Annotated[int | None, option("Stop after this many server steps or rounds.")] = None,
+    epochs: Annotated[float | None, option("Stop after this many passes over the data.")] = None,
+    seconds: Annotated[float | None, option("Stop after this many (virtual) seconds.")] = None,
+    seed: Annotated[int | None, option("The random seed.")] = None,
     engine: EngineOption = None,
     clock: Annotated[str | None, option("What orders arrivals: virtual or real.")] = None,
     pace: Annotated[float | None, option(PACE)] = None,
     overrides: Set = None,
     out: Annotated[Path | None, option(OUT)] = None,
-    overwrite: Annotated[bool, option("Replace a run that is in --out.", "--overwrite")] = False,
+    overwrite: Annotated[bool, option("Replace an existing run in --out.", "--overwrite")] = False,
     metrics: net.Metrics = "",
 ) -> None:
-    """Run an experiment, from a file or from options, and draw it."""
+    """Run an experiment from a file or from options, and plot its results."""
     release_torch_threads()
-    named: dict[str, Any] = {
+    named: dict[str, object] = {
         "task": task,
         "algorithm": algorithm,
         "topology": topology,
         "mode": mode,
         "work": work,
+        "engine": engine,
+        "clock": clock,
+        "pace": pace,
+        "seed": seed,
+        "fleet.workers": workers,
+        "fleet.speeds": speeds,
+        "fleet.stragglers": stragglers,
+        "stop.steps": steps,
+        "stop.epochs": epochs,
+        "stop.seconds": seconds,
+        "optimizer": optimizer,
+        "scheduler": scheduler,
+        "weight_decay": weight_decay,
+        "buffers": buffers,
     }
-    named |= {"engine": engine, "clock": clock, "pace": pace, "seed": seed}
-    named |= {"fleet.workers": workers, "fleet.speeds": speeds, "fleet.stragglers": stragglers}
-    named |= {"stop.steps": steps, "stop.epochs": epochs, "stop.seconds": seconds}
-    named |= {"optimizer": optimizer, "scheduler": scheduler}
-    named |= {"weight_decay": weight_decay, "buffers": buffers}
     given = {key: value for key, value in named.items() if value is not None}
     if file is None:
         table: dict[str, Any] = {}
@@ -164,41 +173,41 @@ def run(
         experiments = read(file, given, overrides or [])
         stem = file.stem
     if overwrite and out is None:
-        raise ConfigError("--overwrite needs --out: it says what may be replaced")
+        raise ConfigError("--overwrite needs --out, the folder to replace")
     folder = out or fresh(stem)
     with replaced(folder) if overwrite else nullcontext():
         if len(experiments) == 1:
-            called = str(experiments[0].algorithm.spec.called)  # type: ignore[union-attr]
-            go_on({called: folder}, folder, experiments[0], metrics)
+            label = str(experiments[0].algorithm.spec.called)  # type: ignore[union-attr]
+            go_on({label: folder}, folder, experiments[0], metrics)
         else:
             go_on(prepare_all(experiments, folder), folder, metrics=metrics)
 
 
 @app.command()
 def resume(
-    folder: Annotated[Path, typer.Argument(help="The folder of a run.")],
+    folder: Annotated[Path, typer.Argument(help="The run folder.")],
     overrides: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="KEY=VALUE", help="Another end, as stop.steps=20000."),
+        typer.Option("--set", metavar="KEY=VALUE", help="A new stop rule: stop.steps=20000."),
     ] = None,
     engine: EngineOption = None,
     changed: Annotated[
-        bool, typer.Option("--changed", help="Though settings or files are not those of the run.")
+        bool, typer.Option("--changed", help="Resume although settings or files have changed.")
     ] = False,
     metrics: net.Metrics = "",
 ) -> None:
-    """Go on with a run that was stopped; it ends as if it had not been."""
+    """Continue a stopped run from its last checkpoint."""
     parts = parts_of(folder)
     _restore_threads(parts or [folder])
     labels = {part.name: part for part in parts} or {folder.name: folder}
     served = net.own_engine(folder / "experiment.toml") and engine is None
-    with telling("text") if served else nullcontext():  # it may wait for others
+    with telling("text") if served else nullcontext():  # a server logs while it waits for workers
         go_on(labels, folder, metrics=metrics, overrides=overrides, engine=engine, changed=changed)
 
 
 @app.command()
-def replay(folder: Annotated[Path, typer.Argument(help="The folder of a run.")]) -> None:
-    """Run a recorded run again from its trace and compare the models bit for bit."""
+def replay(folder: Annotated[Path, typer.Argument(help="The run folder.")]) -> None:
+    """Recompute a run from its trace, and check that the model is bitwise identical."""
     parts = parts_of(folder) or [folder]
     _restore_threads(parts)
     for part in parts:
@@ -217,10 +226,10 @@ def _compare_replay(folder: Path) -> None:
         return
     recorded = api.recorded(folder)
     if np.array_equal(recorded, replayed):
-        say(f"{folder}: the replay ends at the same bits ({len(replayed)} parameters)")
+        say(f"{folder}: the replay is bitwise identical ({len(replayed)} parameters)")
         return
-    apart = float(np.abs(recorded - replayed).max())
-    difference = f"{folder}: the replay differs from the run (by up to {apart:.3g})"
+    max_error = float(np.abs(recorded - replayed).max())
+    difference = f"{folder}: the replay differs from the run (by up to {max_error:.3g})"
     if is_corrected:
         say(f"{difference}, as expected after that correction")
     elif api.read_revision(folder) < REVISION:
@@ -244,24 +253,25 @@ def _restore_threads(folders: list[Path]) -> None:
 
 @app.command()
 def topology(
-    text: Annotated[str, typer.Argument(help='As ring:16 or "torus(4, 5)".')],
+    text: Annotated[str, typer.Argument(help='The topology, such as ring:16 or "torus(4, 5)".')],
     weights: Annotated[
-        str | None, typer.Option(help='Mixing weights, as metropolis or "lazy(best-constant)".')
+        str | None,
+        typer.Option(help='Mixing weights, such as metropolis or "lazy(best-constant)".'),
     ] = None,
-    seed: Annotated[int | None, typer.Option(help="Of a random graph.")] = None,
-    rounds: Annotated[int, typer.Option(help="Rounds of a sequence to draw.", min=1)] = 8,
+    seed: Annotated[int | None, typer.Option(help="The seed of a random graph.")] = None,
+    rounds: Annotated[int, typer.Option(help="Rounds of a time-varying graph to draw.", min=1)] = 8,
     out: Annotated[
-        Path | None, typer.Option(help="The picture's file (else runs/topology-NAME-N.png).")
+        Path | None, typer.Option(help="The picture's file (default: runs/topology-NAME-N.png).")
     ] = None,
 ) -> None:
-    """Print what is to know about a topology, and draw it."""
+    """Print a topology's spectral gap and other properties, and draw it."""
     given = {k: v for k, v in {"weights": weights, "seed": seed}.items() if v is not None}
     graph = make_part(TOPOLOGIES, text, **given)
     if unused := [key for key, value in given.items() if graph.spec.options.get(key) != value]:
-        raise ConfigError(f"--{unused[0]}: {graph.spec} does not take it, or says it itself")
+        raise ConfigError(f"--{unused[0]}: {graph.spec} does not take it, or already sets it")
     table = Table(box=None, show_header=False, pad_edge=False)
     for key, value in facts(graph).items():
-        table.add_row(key.replace("_", " "), _said(value))
+        table.add_row(key.replace("_", " "), _format_property(value))
     console.print(str(graph.spec), style="bold", highlight=False, markup=False)
     console.print(table)
     from offbeat.runtime.api.plots import draw_topology
@@ -273,29 +283,29 @@ def topology(
 
 @app.command()
 def partition(
-    task: Annotated[str, typer.Argument(help='As "logistic(digits, partition=classes(2))".')],
-    workers: Annotated[int | None, option("How many workers.")] = None,
-    seed: Annotated[int | None, option("Of the division.")] = None,
+    task: Annotated[str, typer.Argument(help='Such as "logistic(digits, partition=classes(2))".')],
+    workers: Annotated[int | None, option("The number of workers.")] = None,
+    seed: Annotated[int | None, option("The seed of the partition.")] = None,
     out: Annotated[Path, option("The picture's file.")] = RUNS / "partition.png",
 ) -> None:
-    """Print how a task's data are divided among workers, and draw who has what."""
+    """Print how a task's data are partitioned, and draw each worker's classes."""
     given = {k: v for k, v in {"workers": workers, "seed": seed}.items() if v is not None}
     made = make_part(TASKS, task, **given)
     if not hasattr(made, "held"):
-        raise ConfigError(f"{made.spec.called} has no samples of classes; logistic and mlp have")
+        raise ConfigError(f"{made.spec.called} has no samples of classes; use logistic or mlp")
     held = made.held()
     sizes = held.sum(axis=1)
     shares = held / held.sum(axis=1, keepdims=True)
-    apart = abs(shares - held.sum(axis=0) / held.sum()).sum(axis=1) / 2
+    skew = abs(shares - held.sum(axis=0) / held.sum()).sum(axis=1) / 2  # total variation distance
     for key, values in {"samples": sizes, "classes": (held > 0).sum(axis=1)}.items():
-        say(f"{key} a worker: {values.min():,} to {values.max():,}, mean {values.mean():,.1f}")
-    say(f"distance of a worker's classes from those of all: {apart.mean():.2f} of at most 1")
+        say(f"{key} per worker: {values.min():,} to {values.max():,}, mean {values.mean():,.1f}")
+    say(f"distance of a worker's class distribution from the whole: {skew.mean():.2f} of at most 1")
     from offbeat.runtime.api.plots import draw_partition
 
     say(f"picture: {draw_partition(held, out, str(made.spec.options.get('partition', '')))}")
 
 
-def _said(value: Any) -> str:
+def _format_property(value: float | bool | None) -> str:
     if value is None:
         return "never"
     if isinstance(value, bool):
@@ -305,9 +315,9 @@ def _said(value: Any) -> str:
 
 @app.command("list")
 def list_(what: Annotated[str, typer.Argument(help=", ".join(LISTS) + " or data")]) -> None:
-    """List what can be named."""
+    """List the available methods, tasks, topologies and other components."""
     if what == "data":
-        known = {name: f"{one.about}; fetched once" for name, one in KNOWN.items()}
+        known = {name: f"{one.about}; downloaded once" for name, one in KNOWN.items()}
         for name, about in {**BUNDLED, **known}.items():
             console.print(Text.assemble((name, "bold"), f"  {about}"))
         say(f"or {TAKEN}")
@@ -333,8 +343,9 @@ app.add_typer(resolve_name("offbeat.deploy.cli:deploy"), name="deploy")
 
 
 def main() -> None:
-    """Entry point: one sentence and an exit code for every mistake."""
-    for number in range(3):  # closed, what is opened next would be taken for a standard stream
+    """Run the application, and turn each ``OffbeatError`` into a message and an exit code."""
+    # If a standard stream is closed, the next file to be opened would take its descriptor.
+    for number in range(3):
         try:
             os.fstat(number)
         except OSError:
@@ -353,7 +364,7 @@ def main() -> None:
             f"offbeat: {error}", highlight=False, markup=False
         )
         sys.exit(error.exit_code)
-    except MemoryError as error:  # numpy says of what size
+    except MemoryError as error:  # NumPy's message has the size
         Console(stderr=True, soft_wrap=True, emoji=False).print(
             f"offbeat: not enough memory: {error}", highlight=False, markup=False
         )

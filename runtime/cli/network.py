@@ -1,4 +1,4 @@
-"""The commands of runs over a network: serve, join, peer, status, keys."""
+"""The commands that start the processes of a ZeroMQ run: serve, join, relay and peer."""
 
 import json
 import time
@@ -15,44 +15,45 @@ from rich.table import Table
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.logs import FORM, telling
+from offbeat.core.names import replace_unprintable
 from offbeat.core.toml_files import load_toml
 from offbeat.runtime.api.shown import build_table
 from offbeat.runtime.cli.runs import INTERRUPTED, fresh, go_on
 from offbeat.runtime.engines.zmq.hosts import read_hosts
-from offbeat.runtime.engines.zmq.protocol import messages as say
-from offbeat.runtime.engines.zmq.protocol import wire
+from offbeat.runtime.engines.zmq.protocol import messages, wire
 from offbeat.runtime.engines.zmq.routes.resolve import outward
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.experiment.engines import ENGINES, Liveness
+from offbeat.runtime.experiment.experiment import Experiment, make_part, read
 
 PORT = 5555
-ASK_S = 5.0  # for a server to answer
+STATUS_TIMEOUT_S = 5.0  # timeout of a status request
 Keys = Annotated[
     Path | None,
     typer.Option("--keys", envvar="OFFBEAT_KEYS", help="A folder of keys; see offbeat keys."),
 ]
-Form = Annotated[
+LogFormat = Annotated[
     str,
-    typer.Option("--log", envvar=FORM, help="text; or json: one object a line, on standard error."),
+    typer.Option("--log", envvar=FORM, help="text, or json: one object per line on stderr."),
 ]
-Saves = Annotated[
-    int | None, typer.Option(help="Saves that fail in a row, on a full disk, before it ends.")
+FailedSaves = Annotated[
+    int | None, typer.Option(help="How many checkpoints in a row may fail before the run ends.")
 ]
-Metrics = Annotated[
-    str, typer.Option(help="Where Prometheus can read: a port of this machine, or host:port.")
-]
-Address = Annotated[str, typer.Argument(help="Of the server: tcp://host:5555, or its mailbox.")]
+Metrics = Annotated[str, typer.Option(help="Serve Prometheus metrics at this port, or host:port.")]
+Address = Annotated[str, typer.Argument(help="The server: tcp://host:5555, or its mailbox.")]
 Folder = Annotated[
     Path, typer.Option("--keys", envvar="OFFBEAT_KEYS", help="The folder of the keys.")
 ]
-Name = Annotated[str, typer.Argument(help="Of the node.")]
+Name = Annotated[str, typer.Argument(help="The node's name.")]
 
-keyring = typer.Typer(help="Who may take part in a run over a network.", no_args_is_help=True)
+keyring = typer.Typer(
+    help="Create and authorise the keys of a networked run.", no_args_is_help=True
+)
 
 
 @keyring.command("new")
 def new(name: Name, folder: Folder = Path("keys")) -> None:
-    """Make a pair of keys; "server" is the server's name."""
+    """Create a key pair. The server's name is "server"."""
     path = keys.new(folder, name)
     typer.echo(f"{path}: {keys.show(folder, name)}")
 
@@ -69,29 +70,27 @@ def authorize(
     key: Annotated[str, typer.Argument(help="Its public key, as offbeat keys show prints it.")],
     folder: Folder = Path("keys"),
 ) -> None:
-    """Let a node in; to revoke that, remove the file."""
+    """Authorise a node's public key. To revoke it, remove its file."""
     typer.echo(f"{keys.authorize(folder, name, key)}: {name} may take part")
 
 
 def own_engine(file: Path) -> dict[str, Any]:
-    """The table of the engine that ``file`` names, if it is this one, else an empty one."""
-    from offbeat.runtime.experiment.experiment import make_part
-
+    """Return the engine table of an experiment file if that engine is ZeroMQ; else empty."""
     try:
-        own = load_toml(file).get("engine", "")
-    except (OSError, ValueError):  # read says what is wrong with the file
+        engine = load_toml(file).get("engine", "")
+    except (OSError, ValueError):  # reported when the experiment is read
         return {}
     try:
-        spec = make_part(ENGINES, own).spec if own else None
+        spec = make_part(ENGINES, engine).spec if engine else None
     except ConfigError as error:
         raise ConfigError(f"{file}: {error}") from None
     return spec.table() if spec is not None and spec.name == "zmq" else {}
 
 
-def serving(file: Path, given: dict[str, Any], overrides: list[str]) -> tuple[Any, dict[str, Any]]:
-    """The experiment of ``file`` with an engine that listens, and that engine's table."""
-    from offbeat.runtime.experiment.experiment import read
-
+def serving(
+    file: Path, given: dict[str, Any], overrides: list[str]
+) -> tuple[Experiment, dict[str, Any]]:
+    """Read an experiment with a ZeroMQ engine that has these options; also return its table."""
     table = own_engine(file) or {"name": "zmq", "bind": f"tcp://127.0.0.1:{PORT}"}
     table |= {"processes": 0} | given
     runs = read(file, {"engine": table}, overrides)
@@ -102,40 +101,40 @@ def serving(file: Path, given: dict[str, Any], overrides: list[str]) -> tuple[An
     return runs[0], table
 
 
-def _saves(most: int | None) -> list[str]:
-    return [] if most is None else [f"record.max_failed_saves={most}"]
+def _override_failed_saves(limit: int | None) -> list[str]:
+    return [] if limit is None else [f"record.max_failed_saves={limit}"]
 
 
 def serve(
-    file: Annotated[Path, typer.Argument(help="An experiment (TOML).")],
+    file: Annotated[Path, typer.Argument(help="An experiment file (TOML).")],
     bind: Annotated[
         str | None,
         typer.Option(help="Where to listen: tcp://0.0.0.0:5555; or a mailbox, s3://bucket/run."),
     ] = None,
     folder: Keys = None,
-    processes: Annotated[int, typer.Option(help="Workers to begin on this machine.")] = 0,
+    processes: Annotated[int, typer.Option(help="Workers to start on this machine.")] = 0,
     suspect_after_s: Annotated[
-        float | None, typer.Option(help="Silence after which a worker is suspected.")
+        float | None, typer.Option(help="Seconds of silence after which a worker is suspected.")
     ] = None,
     max_idle_s: Annotated[
-        float | None, typer.Option(help="Without workers for so long, end.")
+        float | None, typer.Option(help="End the run after this many seconds without workers.")
     ] = None,
     overrides: Annotated[
         list[str] | None,
         typer.Option(
             "--set",
             metavar="KEY=VALUE",
-            help="As for run; record.save_every_s=5 loses less than 30 s where it is killed.",
+            help="Override a setting; record.save_every_s=5 loses less if the server is killed.",
         ),
     ] = None,
     out: Annotated[
-        Path | None, typer.Option(help="The run's folder; a run that is there goes on.")
+        Path | None, typer.Option(help="The run folder. An existing run there is resumed.")
     ] = None,
-    max_failed_saves: Saves = None,
+    max_failed_saves: FailedSaves = None,
     metrics: Metrics = "",
-    form: Form = "text",
+    form: LogFormat = "text",
 ) -> None:
-    """Serve an experiment to workers that join, or go on with one that was stopped."""
+    """Start or resume a parameter server that workers join."""
     options = {
         "bind": bind,
         "keys": str(folder) if folder else None,
@@ -148,10 +147,11 @@ def serve(
     from offbeat.runtime.run.folders import check_given
 
     with telling(form):
-        saves = _saves(max_failed_saves)
+        saves = _override_failed_saves(max_failed_saves)
         experiment, table = serving(file, given, (overrides or []) + saves)
         place = out or fresh(file.stem)
-        parts = {str(experiment.algorithm.spec.called): place}
+        assert experiment.algorithm.spec is not None
+        parts = {experiment.algorithm.spec.called: place}
         if (place / "experiment.toml").exists():
             check_given(place, load_experiment(place), experiment)
             go_on(parts, place, None, metrics, keys.SERVER, engine=table, overrides=saves)
@@ -161,18 +161,18 @@ def serve(
 
 def join(
     address: Address,
-    name: Annotated[str, typer.Option(help="Of this worker, and of its key.")] = "",
+    name: Annotated[str, typer.Option(help="The name of this worker and of its key.")] = "",
     folder: Keys = None,
     device: Annotated[
         str, typer.Option(help="Where a torch task such as lm computes: cpu, cuda:0, ...")
     ] = "cpu",
     max_wait_s: Annotated[
-        float | None, typer.Option(help="Without a server for so long, give up.")
+        float | None, typer.Option(help="Give up after this many seconds without a server.")
     ] = None,
     metrics: Metrics = "",
-    form: Form = "text",
+    form: LogFormat = "text",
 ) -> None:
-    """Work for a server until its run is over; it is waited for, and found again."""
+    """Work for a server until its run ends, reconnecting if needed."""
     from offbeat.runtime.engines.zmq.worker import Worker
 
     with telling(form):
@@ -181,10 +181,10 @@ def join(
 
 def relay(
     folder: Folder = Path("keys"),
-    bind: Annotated[str, typer.Option(help="Where all dial in.")] = "tcp://*:5556",
-    form: Form = "text",
+    bind: Annotated[str, typer.Option(help="Where to listen.")] = "tcp://*:5556",
+    form: LogFormat = "text",
 ) -> None:
-    """Lead processes that can only dial out to each other; it cannot read what they say."""
+    """Forward encrypted traffic between machines that cannot accept connections."""
     from offbeat.runtime.engines.zmq.routes.relay import Relay
 
     with telling(form):
@@ -192,58 +192,61 @@ def relay(
 
 
 def peer(
-    file: Annotated[Path, typer.Argument(help="An experiment (TOML) of a gossip method.")],
+    file: Annotated[Path, typer.Argument(help="An experiment file (TOML) of a gossip method.")],
     hosts: Annotated[Path, typer.Option(help="The host file: all nodes, and their addresses.")],
-    node: Annotated[str, typer.Option(help="Which of them this is, by its name.")],
+    node: Annotated[str, typer.Option(help="This node's name in the host file.")],
     folder: Keys = None,
     out: Annotated[
-        Path | None, typer.Option(help="Its own folder (else runs/NAME-NODE); it goes on.")
+        Path | None,
+        typer.Option(help="Its folder (default: runs/NAME-NODE); resumed if it exists."),
     ] = None,
     bind: Annotated[
         str, typer.Option(help="Where to listen, if not at the address in the host file.")
     ] = "",
     through: Annotated[
-        str, typer.Option(help="What all go through instead: /shared/run, s3://..., relay://...")
+        str, typer.Option(help="Connect through a mailbox or relay: /dir, s3://..., relay://...")
     ] = "",
     device: Annotated[
         str | None, typer.Option(help="Where a torch task computes, if not as in the host file.")
     ] = None,
     suspect_after_s: Annotated[
         float | None,
-        typer.Option(help="Silence after which a neighbour is suspected; alike at all."),
+        typer.Option(help="Seconds of silence until a neighbour is suspected; equal on all peers."),
     ] = None,
     overrides: Annotated[
-        list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="As for run.")
+        list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a setting.")
     ] = None,
-    max_failed_saves: Saves = None,
+    max_failed_saves: FailedSaves = None,
     metrics: Metrics = "",
-    form: Form = "text",
+    form: LogFormat = "text",
 ) -> None:
-    """Be one node of a gossip run; started again, it returns to the run."""
+    """Run one node of a gossip run. After a restart it rejoins the run."""
     from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
     from offbeat.runtime.engines.zmq.peer import PeerProcess
 
     with telling(form):
         listed = read_hosts(hosts)
         listed = listed._replace(through=through.rstrip("/") or listed.through)
-        own = listed.node(node)
-        place = out or Path("runs") / f"{file.stem}-{node}"
-        experiment = _gossip(file, (overrides or []) + _saves(max_failed_saves), place)
-        seats = {one.name: PeerAddress(one.name, one.endpoint) for one in listed.nodes()}
-        placed = experiment.seat_hosts(seats)
+        this_node = listed.node(node)
+        run_folder = out or Path("runs") / f"{file.stem}-{node}"
+        experiment = _read_peer_experiment(
+            file, (overrides or []) + _override_failed_saves(max_failed_saves), run_folder
+        )
+        addresses = {one.name: PeerAddress(one.name, one.endpoint) for one in listed.nodes()}
+        ordered = experiment.seat_hosts(addresses)
         if suspect_after_s is None:
             usual = Liveness.suspect_after_s
             suspect_after_s = getattr(experiment.engine, "suspect_after_s", usual)
         if not bind and folder is not None and not listed.through:
-            bind = f"tcp://*:{own.port}"
+            bind = f"tcp://*:{this_node.port}"
         reason = PeerProcess(
             alone(experiment),
-            placed,
-            placed.index(seats[node]),
-            place,
+            ordered,
+            ordered.index(addresses[node]),
+            run_folder,
             bind=bind,
             keys_folder=folder,
-            device=device or own.device,
+            device=device or this_node.device,
             suspect_after_s=suspect_after_s,
             metrics=metrics,
         ).run()
@@ -252,16 +255,15 @@ def peer(
         raise typer.Exit(INTERRUPTED)
 
 
-def _gossip(file: Path, overrides: list[str], folder: Path) -> Any:
-    """The one experiment of ``file``, under a real clock, for the peer that has ``folder``."""
-    from offbeat.runtime.experiment.experiment import read
+def _read_peer_experiment(file: Path, overrides: list[str], folder: Path) -> Experiment:
+    """Read the single experiment of ``file``, under a real clock, for the peer in ``folder``."""
     from offbeat.runtime.run.folders import read_input_rules
 
     engine = own_engine(file) or "zmq"
     given = {"engine": engine, "clock": "real", **read_input_rules(folder)}
     experiments = read(file, given, overrides)
     if len(experiments) > 1:
-        raise ConfigError(f"{file}: is a comparison of {len(experiments)} runs; take one at a time")
+        raise ConfigError(f"{file}: is a comparison of {len(experiments)} runs; run one at a time")
     return experiments[0]
 
 
@@ -269,15 +271,15 @@ def status(
     address: Address,
     folder: Keys = None,
     name: Annotated[
-        str, typer.Option(help="Of this node's key (else the server's, or the only one).")
+        str, typer.Option(help="Which key to use (default: the server's, or the only one).")
     ] = "",
     other: Annotated[
-        str, typer.Option("--peer", help="Whose key the other side has, where it is a peer.")
+        str, typer.Option("--peer", help="The name of the peer at that address, if it is one.")
     ] = keys.SERVER,
-    watch: Annotated[bool, typer.Option("--watch", help="Look again every second.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="For programs.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", help="Refresh every second.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
 ) -> None:
-    """Show who works for a server, or whom a peer hears, and how it goes."""
+    """Show the progress of a server and its workers, or of a peer and its neighbours."""
     with asking(address, folder, name, other) as ask:
         if as_json:
             typer.echo(json.dumps(ask()))
@@ -290,7 +292,7 @@ def status(
                     live.update(shown(ask()))
 
 
-def _peers(status: dict[str, Any]) -> Table:
+def _build_peer_table(status: dict[str, Any]) -> Table:
     loss = "" if status["loss"] is None else f"loss {status['loss']:.4g}, "
     title = (
         f"{status['node']}: {status['state']}, round {status['round']:,}, {loss}"
@@ -310,7 +312,7 @@ def _peers(status: dict[str, Any]) -> Table:
 
 
 class asking:
-    """A connection to a server; as a context it gives the function that asks how the run is."""
+    """A connection to a server or peer. As a context it gives a function that fetches the status."""
 
     def __init__(
         self, address: str, folder: Path | None, name: str, other: str = keys.SERVER
@@ -324,32 +326,32 @@ class asking:
             name = own[0].name
         self._address = address
         self._context = zmq.Context()
-        self._way = outward(address, folder, name)
+        self._route = outward(address, folder, name)
         self._socket = sockets.limited(self._context, zmq.DEALER, Liveness())
         self._socket.linger = 0
-        self._socket.reconnect_ivl_max = 0  # ever longer pauses would use up the time that it waits
+        self._socket.reconnect_ivl_max = 0  # exponential back-off would use up the timeout
         if own is not None:
             keys.as_client(self._socket, *own)
         self._name = name or keys.SERVER
-        self._reader = wire.Reader("", say.GREETING)
+        self._reader = wire.Reader("", messages.GREETING)
 
     def __enter__(self) -> Callable[[], dict[str, Any]]:
-        sockets.connected(self._socket, self._way.endpoint)
+        sockets.connected(self._socket, self._route.endpoint)
         return self._ask
 
     def __exit__(self, *error: object) -> None:
         self._context.destroy(0)
-        self._way.close()
+        self._route.close()
 
     def _ask(self) -> dict[str, Any]:
-        (parcel,) = wire.parcels("ask", say.Ask())
-        end_s = time.monotonic() + ASK_S
+        (parcel,) = wire.parcels("ask", messages.Ask())
+        end_s = time.monotonic() + STATUS_TIMEOUT_S
         while time.monotonic() < end_s:
             if not self._socket.poll(50, zmq.POLLOUT):
                 continue
             if sockets.send(self._socket, wire.pack(parcel, "", self._name, incarnation=0)):
                 continue
-            if self._socket.poll(round(ASK_S * 1000)):
+            if self._socket.poll(round(STATUS_TIMEOUT_S * 1000)):
                 frames = self._socket.recv_multipart(copy=False)
                 message = self._reader.read([frame.buffer for frame in frames])
                 if message.head.kind == "status":
@@ -357,20 +359,15 @@ class asking:
                     assert isinstance(status, dict)
                     return status
         raise ComputeError(
-            f"{self._address}: nobody answers within {ASK_S:.0f} s; is the address right, and "
-            "has it listed this node's key under this name?"
+            f"{self._address}: no reply within {STATUS_TIMEOUT_S:.0f} s; check the address, and that this "
+            "node's key is authorised there under this name"
         )
 
 
-def _plain(text: str) -> str:
-    """What a node said of itself, without a meaning for the terminal."""
-    return "".join(letter if letter.isprintable() else "?" for letter in text)
-
-
 def shown(status: dict[str, Any]) -> Table:
-    """A server's or a peer's answer as a table."""
+    """Return a server's or a peer's status as a table."""
     if "neighbours" in status:
-        return _peers(status)
+        return _build_peer_table(status)
     title = (
         f"{status['jobs']:,} jobs done, step {status['step']:,}, {status['out']} out; workers: "
         f"{status['alive']} of {status['slots']} alive, {status['taking_part']} taking part; "
@@ -379,8 +376,8 @@ def shown(status: dict[str, Any]) -> Table:
     rows = [
         [
             str(row["worker"]),
-            _plain(row["node"]),
-            _plain(row["where"]),
+            replace_unprintable(row["node"]),
+            replace_unprintable(row["where"]),
             row["state"],
             f"{row['jobs']:,}",
             f"{row['jobs_s']:.4g}",

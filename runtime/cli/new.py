@@ -101,7 +101,7 @@ stragglers = "1x10"           # one worker is ten times slower
 [stop]
 seconds = 3000
 """
-KINDS = {  # its text, its tests, and what more a run needs
+KINDS = {  # the template, its test class, and further arguments of offbeat.run
     "method": (METHOD, "ServerMethod", ""),
     "gossip": (GOSSIP, "GossipMethod", ', "ring"'),
 }
@@ -125,14 +125,16 @@ def new(
         raise ConfigError(f'"{name}" is not a Python name. Name the class, as in MyMethod.')
     words = re.findall(r"[A-Z]*[a-z0-9]*", name.replace("_", " "))
     stem = "_".join(word.lower() for word in words if word)
-    called = "".join(word[0].upper() + word[1:] for word in words if word)
+    class_name = "".join(word[0].upper() + word[1:] for word in words if word)
     path = Path(f"{stem}.py")
     test = Path(f"test_{stem}.py")
-    method, tests, more = KINDS[kind]
-    parts = {"name": called, "path": path, "tests": tests, "more": more}
+    method, tests, arguments = KINDS[kind]
+    parts = {"name": class_name, "path": path, "tests": tests, "more": arguments}
     for file, text in ((path, method), (test, TEST)):
         _create(file, text.format(**parts))
-    rest = f'--task logistic:digits --algorithm "{path}:{called}"' + " --topology ring" * bool(more)
+    rest = f'--task logistic:digits --algorithm "{path}:{class_name}"' + " --topology ring" * bool(
+        arguments
+    )
     typer.echo(f"{path}: run it with: offbeat run {rest}")
     typer.echo(f"{test}: test it with: pytest {test}")
 

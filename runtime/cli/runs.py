@@ -1,4 +1,4 @@
-"""Run folders as the command line makes, goes on with, and reports on them."""
+"""Shared by the commands: creating run folders, running what is in them, printing the results."""
 
 import re
 import shutil
@@ -24,15 +24,15 @@ from offbeat.runtime.experiment.splits import get_splits, merge_splits
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.checkpoint import write_whole
 
-INTERRUPTED = 130
+INTERRUPTED = 130  # the exit code after Ctrl-C
 MAX_NAME_BYTES = 200  # of a folder; file systems allow 255
 RUNS = Path("runs")
-WIDE = 140  # characters a line, where no terminal says
-console = Console(width=None if at_terminal() else WIDE, markup=False, emoji=False)
+DEFAULT_WIDTH = 140  # characters per line, if the output is not a terminal
+console = Console(width=None if at_terminal() else DEFAULT_WIDTH, markup=False, emoji=False)
 
 
 def fresh(stem: str) -> Path:
-    """A new run folder."""
+    """Return the first unused path runs/STEM-NNN."""
     number = 1
     while (folder := RUNS / f"{stem}-{number:03d}").exists():
         number += 1
@@ -41,21 +41,25 @@ def fresh(stem: str) -> Path:
 
 @contextmanager
 def replaced(folder: Path) -> Iterator[None]:
-    """Remove a former run, and nothing that is not one; it comes back where no other begins."""
+    """Let the block replace the run in ``folder``; the old run is restored if no new one starts.
+
+    Raises:
+        ConfigError: The folder holds anything other than runs.
+    """
     if not folder.is_dir() or not any(folder.iterdir()):
         yield
         return
     _check_replaced(folder)
     aside = folder.with_name(f".{folder.name}.replaced")
     try:
-        shutil.rmtree(aside, ignore_errors=True)  # of a process that was killed
+        shutil.rmtree(aside, ignore_errors=True)  # left by a process that was killed
         folder.rename(aside)
     except OSError as error:
         raise StorageError(f"{folder}: cannot be replaced ({error.strerror})") from None
     try:
         yield
     finally:
-        if any(folder.rglob("*.safetensors")):  # its first checkpoint
+        if any(folder.rglob("*.safetensors")):  # the new run has its first checkpoint
             shutil.rmtree(aside)
         else:
             shutil.rmtree(folder, ignore_errors=True)
@@ -79,7 +83,7 @@ def _check_replaced(folder: Path) -> None:
 
 
 def parts_of(folder: Path) -> list[Path]:
-    """The run folders of a comparison, in its order."""
+    """Return the run folders of a comparison in order; empty if ``folder`` is not one."""
     try:
         return [folder / line for line in (folder / "runs.txt").read_text().splitlines()]
     except (OSError, UnicodeDecodeError):
@@ -87,16 +91,16 @@ def parts_of(folder: Path) -> list[Path]:
 
 
 def prepare_all(experiments: Sequence[Experiment], folder: Path) -> dict[str, Path]:
-    """A folder for each run of a comparison, by label."""
+    """Create a subfolder for each run of a comparison, and return them by label."""
     labels = label_runs(experiments)
     names = name_folders(labels)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if any(folder.iterdir()):
-            raise ConfigError(f"{folder}: is not empty; give a new folder, or --overwrite")
+            raise ConfigError(f"{folder}: is not empty; use a new folder, or --overwrite")
         for name, experiment in zip(names, experiments, strict=True):
             api.prepare(experiment, folder / name)
-        # Last: where it is, every run can be resumed.
+        # Written last, so that every run that it lists can be resumed.
         write_whole(folder / "runs.txt", ("\n".join(names) + "\n").encode())
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
@@ -128,32 +132,35 @@ def go_on(
     role: str = "run",
     **options: Any,
 ) -> None:
-    """Run or resume the runs in ``parts``, then report on them; one that diverges stops alone.
+    """Start or resume runs, then print their table and draw their picture.
+
+    If one run diverges, the others still run.
 
     Args:
-        parts: their folders, by label.
-        folder: of the report.
-        experiment: of a run that is new.
-        metrics, role: see ``transport.metrics.Exporter``; "": nowhere.
-        options: see ``api.resume``.
+        parts: The run folders, by label.
+        folder: Where the picture is written.
+        experiment: The settings of a single new run; None resumes the folders.
+        metrics: The port or address at which to serve Prometheus metrics; "" for none.
+        role: The label of this process in those metrics.
+        **options: Further arguments of ``offbeat.resume``.
     """
     with ExitStack() as served:
-        told = []
+        callbacks = []
         if metrics:
             from offbeat.runtime.engines.zmq.transport.metrics import Exporter
 
-            told = [served.enter_context(closing(Exporter(metrics, role)))]
-        results, diverged = _all(parts, folder, experiment, callbacks=told, **options)
+            callbacks = [served.enter_context(closing(Exporter(metrics, role)))]
+        results, diverged = _run_all(parts, folder, experiment, callbacks=callbacks, **options)
     if results:
-        _report(results, folder)
+        _print_results(results, folder)
     if diverged:
         raise Diverged("\n".join(diverged))
 
 
-def _all(
+def _run_all(
     parts: dict[str, Path], folder: Path, experiment: Experiment | None, **options: Any
 ) -> tuple[dict[str, api.Result], list[str]]:
-    """The results of ``parts``, up to one that is interrupted, and what is said of the diverged."""
+    """Run ``parts`` until one is interrupted; return the results, and the errors of diverged runs."""
     results: dict[str, api.Result] = {}
     diverged: list[str] = []
     for label, part in parts.items():
@@ -169,8 +176,8 @@ def _all(
             diverged.append(f"{label}: {error}")
             continue
         except ComputeError as error:
-            again = checkpoint.exist(part / "checkpoint")
-            hint = f"\nthe last checkpoint is intact: offbeat resume {folder}" if again else ""
+            can_resume = checkpoint.exist(part / "checkpoint")
+            hint = f"\nthe last checkpoint is intact: offbeat resume {folder}" if can_resume else ""
             raise ComputeError(f"{error}{hint}") from None
         for note in result.notes:
             console.print(note, style="yellow", markup=False)
@@ -180,11 +187,11 @@ def _all(
     return results, diverged
 
 
-JOBS = ("lost", "reassigned", "cancelled")
+JOB_COUNTS = ("lost", "reassigned", "cancelled")
 
 
-def _report(results: dict[str, api.Result], folder: Path) -> None:
-    """The table, the picture, and where things are."""
+def _print_results(results: dict[str, api.Result], folder: Path) -> None:
+    """Print the table of results and notes on them, and write the picture."""
     from offbeat.runtime.api.plots import write_overview
 
     gossip = any(result.experiment.topology is not None for result in results.values())
@@ -205,22 +212,22 @@ def _report(results: dict[str, api.Result], folder: Path) -> None:
     console.print(*split_table_to_width(["method", *titles.values()], rows, console.width))
     for label, result in results.items():
         if result.reason == "idle":
-            say(f"{label}: ended early, no job is left that will ever come back")
-        counts = [f"{result.facts[k]} {k}" for k in JOBS if result.facts.get(k)]
+            say(f"{label}: ended early, because no unfinished job will ever return")
+        counts = [f"{result.facts[k]} {k}" for k in JOB_COUNTS if result.facts.get(k)]
         if counts:
             say(f"{label}: jobs {', '.join(counts)}")
         if lost := result.facts.get("messages_lost"):
             say(f"{label}: {lost:,} of {result.facts['messages']:,} messages lost")
     if any(result.reason == "interrupted" for result in results.values()):
-        say(f"interrupted; go on with: offbeat resume {folder}")
+        say(f"interrupted; continue with: offbeat resume {folder}")
         raise typer.Exit(INTERRUPTED)
     try:
         drawn = write_overview(list(results.values()), folder / "picture.png", list(results))
         say(f"picture: {drawn}")
-    except ConfigError as error:  # matplotlib is not here; the run is whole without
+    except ConfigError as error:  # matplotlib is missing; the run is complete without a picture
         say(f"no picture: {error}")
 
 
 def say(text: str) -> None:
-    """Plain text, on one line: paths are to be copied."""
+    """Print plain text without wrapping it, so that paths can be copied."""
     console.print(text, soft_wrap=True, highlight=False, markup=False)

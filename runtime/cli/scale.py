@@ -1,6 +1,6 @@
-"""The command ``scale``: step size, or Adam's options, for another batch, cohort or compressor."""
+"""``offbeat scale``: rescales a learning rate for another batch size, cohort or compressor."""
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -13,24 +13,24 @@ KEYS = ("batch", "workers", "omega")
 
 
 def setting(text: str) -> NoiseSetting:
-    """What "batch=32 workers=8 omega=9" says.
+    """Parse a setting such as "batch=32 workers=8 omega=9".
 
     >>> setting("batch=32 omega=9")
     NoiseSetting(batch=32.0, workers=1.0, omega=9.0)
     >>> setting("bach=32")
     Traceback (most recent call last):
     ...
-    offbeat.ConfigError: scale: no "bach" is known; did you mean "batch"?
+    offbeat.ConfigError: scale: unknown key "bach"; did you mean "batch"?
     """
-    options: dict[str, Any] = {}
+    options: dict[str, float] = {}
     for word in text.split():
         key, _, value = word.partition("=")
         if key not in KEYS:
-            raise ConfigError(f'scale: no "{key}" is known{nearest(key, KEYS)}')
+            raise ConfigError(f'scale: unknown key "{key}"{nearest(key, KEYS)}')
         try:
             options[key] = float(value)
         except ValueError:
-            raise ConfigError(f'scale: {key} is to be a number, not "{value}"') from None
+            raise ConfigError(f'scale: {key} must be a number, not "{value}"') from None
         if not options[key] >= 0 or (key != "omega" and not options[key]):
             raise ConfigError(f"scale: {key} = {value} is not positive")
     return NoiseSetting(**options)
@@ -38,13 +38,15 @@ def setting(text: str) -> NoiseSetting:
 
 def scale(
     what: Annotated[
-        str, typer.Argument(metavar="LR", help='What is right now: as 0.1, or "adamw(lr=1e-3)".')
+        str, typer.Argument(metavar="LR", help='The tuned value: 0.1, or "adamw(lr=1e-3)".')
     ],
-    before: Annotated[str, typer.Option("--from", help='As "batch=32 workers=8 omega=0".')] = "",
-    after: Annotated[str, typer.Option("--to", help="The same, as it will be.")] = "",
-    sign: Annotated[bool, typer.Option(help="Updates are signs, and their mean is taken.")] = False,
+    before: Annotated[
+        str, typer.Option("--from", help='What it was tuned for: "batch=32 workers=8 omega=0".')
+    ] = "",
+    after: Annotated[str, typer.Option("--to", help="The new setting, in the same form.")] = "",
+    sign: Annotated[bool, typer.Option(help="The method averages the signs of updates.")] = False,
 ) -> None:
-    """Print the step size, or Adam's options, that leave noise where it was."""
+    """Rescale a learning rate, or Adam's options, to keep the gradient noise the same."""
     settings = setting(before), setting(after)
     try:
         lr = float(what)
@@ -52,9 +54,9 @@ def scale(
         spec = INNERS.parse(what).spec
         assert spec is not None
         if "beta2" not in spec.options:
-            raise ConfigError(f"scale: {spec.name} has no second moment; give its lr") from None
+            raise ConfigError(f"scale: {spec.name} has no second moment; pass its lr") from None
         if sign:
-            raise ConfigError("scale: --sign goes with a step size, not with Adam") from None
+            raise ConfigError("scale: --sign applies to a learning rate, not to Adam") from None
         new = {k: float(f"{v:.6g}") for k, v in scaled_adam(spec.options, *settings).items()}
         typer.echo(Spec(spec.name, {**spec.options, **new}))
     else:

@@ -1,4 +1,4 @@
-"""Commands that take nothing silently: an option that counts once is given once."""
+"""Makes a repeated option an error, where Click would silently keep its last value."""
 
 from typing import Any
 
@@ -8,23 +8,23 @@ from offbeat.core.errors import ConfigError
 
 
 class StrictGroup(TyperGroup):
-    """All commands below it refuse a repeated option of which only one could count."""
+    """A command group whose commands reject a repeated option that takes only one value."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        _strict(self)
+        _reject_repeats(self)
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command; a file that ends too soon would only be called "Aborted."."""
+        """Run the command. Click would report an ``EOFError`` only as "Aborted."."""
         try:
             return super().invoke(ctx)
         except EOFError as error:
             raise RuntimeError(f"a file or stream ended too soon: {error}") from error
 
 
-def _strict(command: Any) -> None:
+def _reject_repeats(command: Any) -> None:
     for inner in getattr(command, "commands", {}).values():
-        _strict(inner)
+        _reject_repeats(inner)
     make = command.make_parser
 
     def make_parser(ctx: Any) -> Any:
@@ -32,13 +32,12 @@ def _strict(command: Any) -> None:
         parse = parser.parse_args
 
         def parse_args(args: list[str]) -> Any:
-            parsed = _, _, order = parse(args=args)
+            parsed = parse(args=args)
+            order = parsed[2]
             for option in order:
-                once = option.param_type_name == "option" and not (
-                    option.multiple or option.is_flag
-                )
-                if once and order.count(option) > 1:
-                    raise ConfigError(f"{option.opts[0]} is given more than once; only one counts")
+                is_repeatable = option.param_type_name != "option" or option.multiple
+                if not is_repeatable and not option.is_flag and order.count(option) > 1:
+                    raise ConfigError(f"{option.opts[0]} is given more than once; keep only one")
             return parsed
 
         parser.parse_args = parse_args

@@ -1,5 +1,5 @@
 """Wrappers that keep programs written for earlier releases working.
 
-Nothing imports this package: ``runtime.base.renames`` names its contents, and they are loaded
+Nothing imports this package: ``core/compat.py`` names its contents, and they are loaded
 when a program uses an old name.
 """
