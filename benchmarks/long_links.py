@@ -43,7 +43,7 @@ from offbeat.runtime.engines.zmq.routes.relay import RELAY, Relay
 from offbeat.runtime.engines.zmq.server import ZmqBackend
 from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.experiment.experiment import from_table
+from offbeat.runtime.experiment.loading import from_table
 
 RATE, DELAY_S, QUEUE_S = 125e6, 0.05, 0.1  # bytes a second; one way; until what comes is dropped
 SERVER, WORKER = "10.98.0.1", "10.98.0.2"

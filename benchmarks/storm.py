@@ -49,7 +49,7 @@ import peering
 
 import offbeat
 from offbeat.runtime.api import api
-from offbeat.runtime.cli import network
+from offbeat.runtime.cli import status as status_command
 from offbeat.runtime.run.records import TRACE_COLUMNS, column, hashed, read_trace
 
 JOB = TRACE_COLUMNS.index("job")
@@ -215,7 +215,7 @@ class Cluster(ABC):
         with self.on(host):
             while not self._over.is_set():
                 of = self.endpoint(host), self.keys(host - 1), self.names[host - 1]
-                with suppress(offbeat.OffbeatError), network.asking(*of, self.names[host]) as ask:
+                with suppress(offbeat.OffbeatError), status_command.asking(*of, self.names[host]) as ask:
                     while not self._over.wait(LOOK_S):
                         for member, count in self.counts(ask()).items():
                             if count and count != self._counts.get(member):
@@ -538,7 +538,7 @@ def main() -> None:
         seed={"type": int, "default": 0},
         out={"type": Path, "help": "a new folder for all runs"},
     )
-    network.ASK_S = 1.0  # who was killed does not answer
+    status_command.STATUS_TIMEOUT_S = 1.0  # who was killed does not answer
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"  # else islands look for their dead
     minutes, rates = (0.5, [600.0]) if given.quick else (given.minutes, given.rates)
     out = given.out or Path(tempfile.mkdtemp(prefix="offbeat-storm-"))

@@ -36,7 +36,7 @@ from offbeat.runtime.engines.zmq.protocol.messages import kinds
 from offbeat.runtime.engines.zmq.server import ZmqBackend
 from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.experiment.experiment import from_table
+from offbeat.runtime.experiment.loading import from_table
 from offbeat.workers.tasks import quadratic
 from offbeat.workers.work.contract import gradient
 

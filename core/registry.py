@@ -43,9 +43,7 @@ Share = Annotated[float, Field(gt=0, le=1)]
 MADE_BY_HAND = "python:"  # in a stored experiment, marks an object that was built in Python
 FILE = r"(?:[^()'\"=,:]|\([^()'\"=,:]*\))+\.py"  # a path in a spec string; brackets must balance
 OWN = re.compile(rf"({FILE}):([A-Za-z_]\w*)")  # "mine.py:Name" inside a spec string
-OWN_ALONE = re.compile(
-    r"([^:]+\.py):([A-Za-z_]\w*)"
-)  # the same as a whole name, with any path
+OWN_ALONE = re.compile(r"([^:]+\.py):([A-Za-z_]\w*)")  # the same as a whole name, with any path
 
 
 @dataclass(frozen=True)

@@ -57,14 +57,14 @@ def joined(parts: Sequence[Array]) -> Array:
     return library(parts[0]).concatenate(parts)
 
 
-def memory(size: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+def memory(size: int | Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     """Return an uninitialised CPU tensor for fast copies to and from ``device``."""
     import torch
 
     return torch.empty(size, dtype=dtype, pin_memory=device.type == "cuda")
 
 
-def load(x: NDArray, device: torch.device) -> torch.Tensor:
+def load(x: NDArray, device: Any) -> Array:
     """Start copying ``x`` to ``device``, and return the tensor. On the CPU it shares memory.
 
     The copy finishes before the device's next computation; do not modify ``x`` until then.

@@ -100,7 +100,7 @@ class Found:
 
 
 def this_host(hosts: Hosts, named: str | None) -> Host | None:
-    """Return the host called ``named``, or else the only one with this machine's address, or None."""
+    """Return the host ``named``, or else the only one with this machine's address, or None."""
     if named is not None:
         names = {host.name: host for host in hosts.hosts}
         if named not in names:
@@ -346,7 +346,7 @@ def listening(notes: Found, ear: Address) -> Iterator[socket.socket | None]:
 
 
 def box_of(host: Host) -> str:
-    """Return the mailbox subfolder in which the doctor of ``host`` leaves a message for the others."""
+    """Return the mailbox subfolder in which ``host`` leaves a test message for the others."""
     return hashlib.sha256(host.name.encode()).hexdigest()[:16]
 
 

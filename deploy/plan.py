@@ -25,7 +25,8 @@ from offbeat.runtime.engines.zmq.hosts import (
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
 from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
 from offbeat.runtime.experiment import files
-from offbeat.runtime.experiment.experiment import Experiment, read, read_toml
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.loading import read, read_toml
 from offbeat.topologies.saved import PICKLE_SUFFIX, SAVED
 from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.work.contract import OwnLoop
@@ -204,8 +205,8 @@ def plan(
     if engine_name != "ray" and len(names) < settings.fleet.workers:  # Ray places actors by itself
         missing = settings.fleet.workers - len(names)
         notes.append(
-            f"the fleet has {settings.fleet.workers} workers; {missing} of them are unavailable until "
-            "they join"
+            f"the fleet has {settings.fleet.workers} workers; {missing} of them are unavailable "
+            "until they join"
         )
     if device not in DEVICES:
         raise ConfigError(f'--device must be cpu or cuda, not "{device}"')
@@ -366,7 +367,7 @@ have to quote; use letters, digits and _ . / ~ + -
 
 
 def checked(option: str, pattern: str | re.Pattern[str], text: str, sentence: str) -> str:
-    """Return ``text`` if it matches ``pattern``; else raise ConfigError with option and sentence."""
+    """Return ``text`` if it matches ``pattern``; else raise ConfigError with ``sentence``."""
     try:
         return matching(pattern, text, sentence)
     except ConfigError as error:

@@ -21,7 +21,7 @@ from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import ALGORITHMS, Algorithm
 from offbeat.core import state as trees
 from offbeat.runtime.api.verification import verify_capabilities
-from offbeat.runtime.experiment.experiment import make_part
+from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.run.records import column
 from offbeat.topologies import Topology
 from offbeat.workers.tasks import Quadratic, Task, quadratic

@@ -95,7 +95,7 @@ class Topology:
         vars(self).update(state)
 
     def matrix(self, k: int = 0) -> sparse.csr_array:
-        """Return the mixing matrix ``[n, n]`` of round ``k``. It is read-only and stores no zeros."""
+        """Return the mixing matrix ``[n, n]`` of round ``k``: read-only, without stored zeros."""
         return self._matrix(self._wrap_round(k))
 
     def graph(self, k: int = 0) -> nx.Graph:

@@ -199,7 +199,8 @@ def _check_third_column(table: Table, weights: Weights | None) -> None:
         return
     if weights is None:
         raise ConfigError(
-            f"{table.at(0)}: integers are not mixing weights; {IGNORE_WEIGHTS}; if a column is a time, use "
+            f"{table.at(0)}: integers are not mixing weights; {IGNORE_WEIGHTS}; if a column is a "
+            "time, use "
             f'timed("{table.path}")'
         )
     if not first or not second:

@@ -104,7 +104,7 @@ def _cycle_rounds(n: int, rounds: list[Pairs]) -> Topology:
 
 
 def _factorize(n: int, max_group: int) -> tuple[list[int], int]:
-    """Factor n = f_1 f_2 ... q with each f <= ``most``, largest first; return the f ascending, q."""
+    """Write n = f_1 f_2 ... q, greedily with f <= ``max_group``; return the f, ascending, and q."""
     factors = []
     for f in range(max_group, 1, -1):
         while n % f == 0:
@@ -135,7 +135,7 @@ def _list_hypercube_rounds(nodes: Nodes, factors: list[int]) -> list[Pairs]:
 
 
 def _list_simple_base_rounds(nodes: Nodes, max_group: int) -> list[Pairs]:
-    """Return the rounds of the Simple Base Graph of ``nodes``; ``most`` is the paper's k + 1."""
+    """Return the rounds of the Simple Base Graph of ``nodes``; ``max_group`` is the paper's k + 1."""
     n = len(nodes)
     factors, rest = _factorize(n, max_group)
     if rest == 1:

@@ -236,8 +236,8 @@ def check(
         worst = int(np.abs(totals - 1).argmax())
         if abs(totals[worst] - 1) > TOLERANCE:
             raise ConfigError(
-                f"mixing matrix: {name} {labels[worst]} sums to {totals[worst]:.10g}; every row and "
-                "every column must sum to 1"
+                f"mixing matrix: {name} {labels[worst]} sums to {totals[worst]:.10g}; every row "
+                "and every column must sum to 1"
             )
     if symmetric and abs(asymmetry := w - w.T).max() > TOLERANCE:
         refuse(asymmetry, lambda i, j: f"which has {w[j, i]:.6g} for it; here W must be symmetric")

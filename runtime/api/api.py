@@ -24,18 +24,11 @@ from offbeat.runtime.api.launch import Progress, loop
 from offbeat.runtime.api.plots import label_runs
 from offbeat.runtime.api.result import Result
 from offbeat.runtime.api.shown import open_progress
+from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.engines import ENGINES, Engine, Zmq
-from offbeat.runtime.experiment.experiment import (
-    GRAPH,
-    SEVERAL,
-    Experiment,
-    Record,
-    from_table,
-    make_part,
-    read_toml,
-    with_more,
-)
+from offbeat.runtime.experiment.experiment import GRAPH, Experiment, Record
+from offbeat.runtime.experiment.loading import SEVERAL, from_table, read_toml, with_more
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
 from offbeat.runtime.experiment.sizes import check_run_memory
 from offbeat.runtime.experiment.splits import get_splits

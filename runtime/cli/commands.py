@@ -24,10 +24,11 @@ from offbeat.core.deprecation import show_deprecations
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError, nearest
 from offbeat.core.logs import telling
 from offbeat.runtime.api import api
-from offbeat.runtime.cli import ABOUT
-from offbeat.runtime.cli import network as net
+from offbeat.runtime.cli import ABOUT, network
 from offbeat.runtime.cli.demo import demo
+from offbeat.runtime.cli.keys import keyring
 from offbeat.runtime.cli.new import new
+from offbeat.runtime.cli.options import Metrics
 from offbeat.runtime.cli.runs import (
     RUNS,
     console,
@@ -39,11 +40,13 @@ from offbeat.runtime.cli.runs import (
     say,
 )
 from offbeat.runtime.cli.scale import scale
+from offbeat.runtime.cli.status import status
 from offbeat.runtime.cli.strict import StrictGroup
 from offbeat.runtime.cli.studies import mount
 from offbeat.runtime.cli.threads import limit_threads, release_torch_threads
+from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.experiment.experiment import from_table, make_part, read, read_toml
+from offbeat.runtime.experiment.loading import from_table, read, read_toml
 from offbeat.runtime.experiment.overrides import change
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.gossip.replayed import ReplayStalled
@@ -135,7 +138,7 @@ def run(
     overrides: Set = None,
     out: Annotated[Path | None, option(OUT)] = None,
     overwrite: Annotated[bool, option("Replace an existing run in --out.", "--overwrite")] = False,
-    metrics: net.Metrics = "",
+    metrics: Metrics = "",
 ) -> None:
     """Run an experiment from a file or from options, and plot its results."""
     release_torch_threads()
@@ -194,13 +197,13 @@ def resume(
     changed: Annotated[
         bool, typer.Option("--changed", help="Resume although settings or files have changed.")
     ] = False,
-    metrics: net.Metrics = "",
+    metrics: Metrics = "",
 ) -> None:
     """Continue a stopped run from its last checkpoint."""
     parts = parts_of(folder)
     _restore_threads(parts or [folder])
     labels = {part.name: part for part in parts} or {folder.name: folder}
-    served = net.own_engine(folder / "experiment.toml") and engine is None
+    served = network.own_engine(folder / "experiment.toml") and engine is None
     with telling("text") if served else nullcontext():  # a server logs while it waits for workers
         go_on(labels, folder, metrics=metrics, overrides=overrides, engine=engine, changed=changed)
 
@@ -332,8 +335,8 @@ def list_(what: Annotated[str, typer.Argument(help=", ".join(LISTS) + " or data"
 
 # In the order in which --help lists them.
 mount(app)
-app.add_typer(net.keyring, name="keys")
-for command in (net.serve, net.join, net.relay, net.peer, net.status):
+app.add_typer(keyring, name="keys")
+for command in (network.serve, network.join, network.relay, network.peer, status):
     app.command()(command)
 app.command()(resolve_name("offbeat.deploy.cli:doctor"))  # by name: deploy builds on runtime
 app.command()(scale)

@@ -8,7 +8,7 @@ import typer
 
 from offbeat.core.install import describe_install_command
 from offbeat.runtime.cli.runs import RUNS, console, go_on, prepare_all, replaced, say
-from offbeat.runtime.experiment.experiment import from_table
+from offbeat.runtime.experiment.loading import from_table
 
 
 class Part(NamedTuple):

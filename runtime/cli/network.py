@@ -1,77 +1,22 @@
 """The commands that start the processes of a ZeroMQ run: serve, join, relay and peer."""
 
-import json
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-import zmq
-from rich.console import Console
-from rich.live import Live
-from rich.table import Table
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.core.errors import ComputeError, ConfigError
-from offbeat.core.logs import FORM, telling
-from offbeat.core.names import replace_unprintable
+from offbeat.core.errors import ConfigError
+from offbeat.core.logs import telling
 from offbeat.core.toml_files import load_toml
-from offbeat.runtime.api.shown import build_table
+from offbeat.runtime.cli.options import Address, FailedSaves, Folder, Keys, LogFormat, Metrics
 from offbeat.runtime.cli.runs import INTERRUPTED, fresh, go_on
-from offbeat.runtime.engines.zmq.hosts import read_hosts
-from offbeat.runtime.engines.zmq.protocol import messages, wire
-from offbeat.runtime.engines.zmq.routes.resolve import outward
-from offbeat.runtime.engines.zmq.transport import keys, sockets
+from offbeat.runtime.engines.zmq.hosts import PORT, read_hosts
+from offbeat.runtime.engines.zmq.transport import keys
+from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.engines import ENGINES, Liveness
-from offbeat.runtime.experiment.experiment import Experiment, make_part, read
-
-PORT = 5555
-STATUS_TIMEOUT_S = 5.0  # timeout of a status request
-Keys = Annotated[
-    Path | None,
-    typer.Option("--keys", envvar="OFFBEAT_KEYS", help="A folder of keys; see offbeat keys."),
-]
-LogFormat = Annotated[
-    str,
-    typer.Option("--log", envvar=FORM, help="text, or json: one object per line on stderr."),
-]
-FailedSaves = Annotated[
-    int | None, typer.Option(help="How many checkpoints in a row may fail before the run ends.")
-]
-Metrics = Annotated[str, typer.Option(help="Serve Prometheus metrics at this port, or host:port.")]
-Address = Annotated[str, typer.Argument(help="The server: tcp://host:5555, or its mailbox.")]
-Folder = Annotated[
-    Path, typer.Option("--keys", envvar="OFFBEAT_KEYS", help="The folder of the keys.")
-]
-Name = Annotated[str, typer.Argument(help="The node's name.")]
-
-keyring = typer.Typer(
-    help="Create and authorise the keys of a networked run.", no_args_is_help=True
-)
-
-
-@keyring.command("new")
-def new(name: Name, folder: Folder = Path("keys")) -> None:
-    """Create a key pair. The server's name is "server"."""
-    path = keys.new(folder, name)
-    typer.echo(f"{path}: {keys.show(folder, name)}")
-
-
-@keyring.command("show")
-def show(name: Name, folder: Folder = Path("keys")) -> None:
-    """Print a public key."""
-    typer.echo(keys.show(folder, name))
-
-
-@keyring.command("authorize", context_settings={"ignore_unknown_options": True})  # keys of "-..."
-def authorize(
-    name: Name,
-    key: Annotated[str, typer.Argument(help="Its public key, as offbeat keys show prints it.")],
-    folder: Folder = Path("keys"),
-) -> None:
-    """Authorise a node's public key. To revoke it, remove its file."""
-    typer.echo(f"{keys.authorize(folder, name, key)}: {name} may take part")
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.loading import read
 
 
 def own_engine(file: Path) -> dict[str, Any]:
@@ -265,128 +210,3 @@ def _read_peer_experiment(file: Path, overrides: list[str], folder: Path) -> Exp
     if len(experiments) > 1:
         raise ConfigError(f"{file}: is a comparison of {len(experiments)} runs; run one at a time")
     return experiments[0]
-
-
-def status(
-    address: Address,
-    folder: Keys = None,
-    name: Annotated[
-        str, typer.Option(help="Which key to use (default: the server's, or the only one).")
-    ] = "",
-    other: Annotated[
-        str, typer.Option("--peer", help="The name of the peer at that address, if it is one.")
-    ] = keys.SERVER,
-    watch: Annotated[bool, typer.Option("--watch", help="Refresh every second.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
-) -> None:
-    """Show the progress of a server and its workers, or of a peer and its neighbours."""
-    with asking(address, folder, name, other) as ask:
-        if as_json:
-            typer.echo(json.dumps(ask()))
-        elif not watch:
-            Console().print(shown(ask()))
-        else:
-            with Live(shown(ask())) as live:
-                while True:
-                    time.sleep(1.0)
-                    live.update(shown(ask()))
-
-
-def _build_peer_table(status: dict[str, Any]) -> Table:
-    loss = "" if status["loss"] is None else f"loss {status['loss']:.4g}, "
-    title = (
-        f"{status['node']}: {status['state']}, round {status['round']:,}, {loss}"
-        f"{status['bytes'] / 1e6:.3g} MB sent, incarnation {status['incarnation']}"
-    )
-    rows = [
-        [
-            *(row[key] for key in ("node", "where", "state")),
-            f"{row['round']:,}",
-            f"{row['silent_s']:.1f}",
-            str(row["waiting"]),
-        ]
-        for row in status["neighbours"]
-    ]
-    heads = ("neighbour", "where", "state", "round", "silent s", "waiting")
-    return build_table(heads, rows, 3, title)
-
-
-class asking:
-    """A connection to a server or peer. As a context it gives a function that fetches the status."""
-
-    def __init__(
-        self, address: str, folder: Path | None, name: str, other: str = keys.SERVER
-    ) -> None:
-        own = None
-        if folder:
-            key = keys.public(folder, other)
-            if not name and (folder / f"{keys.SERVER}.key_secret").exists():
-                name = keys.SERVER
-            own = keys.identity(folder, name), key
-            name = own[0].name
-        self._address = address
-        self._context = zmq.Context()
-        self._route = outward(address, folder, name)
-        self._socket = sockets.limited(self._context, zmq.DEALER, Liveness())
-        self._socket.linger = 0
-        self._socket.reconnect_ivl_max = 0  # exponential back-off would use up the timeout
-        if own is not None:
-            keys.as_client(self._socket, *own)
-        self._name = name or keys.SERVER
-        self._reader = wire.Reader("", messages.GREETING)
-
-    def __enter__(self) -> Callable[[], dict[str, Any]]:
-        sockets.connected(self._socket, self._route.endpoint)
-        return self._ask
-
-    def __exit__(self, *error: object) -> None:
-        self._context.destroy(0)
-        self._route.close()
-
-    def _ask(self) -> dict[str, Any]:
-        (parcel,) = wire.parcels("ask", messages.Ask())
-        end_s = time.monotonic() + STATUS_TIMEOUT_S
-        while time.monotonic() < end_s:
-            if not self._socket.poll(50, zmq.POLLOUT):
-                continue
-            if sockets.send(self._socket, wire.pack(parcel, "", self._name, incarnation=0)):
-                continue
-            if self._socket.poll(round(STATUS_TIMEOUT_S * 1000)):
-                frames = self._socket.recv_multipart(copy=False)
-                message = self._reader.read([frame.buffer for frame in frames])
-                if message.head.kind == "status":
-                    status = json.loads(message.body.text)
-                    assert isinstance(status, dict)
-                    return status
-        raise ComputeError(
-            f"{self._address}: no reply within {STATUS_TIMEOUT_S:.0f} s; check the address, and that this "
-            "node's key is authorised there under this name"
-        )
-
-
-def shown(status: dict[str, Any]) -> Table:
-    """Return a server's or a peer's status as a table."""
-    if "neighbours" in status:
-        return _build_peer_table(status)
-    title = (
-        f"{status['jobs']:,} jobs done, step {status['step']:,}, {status['out']} out; workers: "
-        f"{status['alive']} of {status['slots']} alive, {status['taking_part']} taking part; "
-        f"server {status['incarnation']}"
-    )
-    rows = [
-        [
-            str(row["worker"]),
-            replace_unprintable(row["node"]),
-            replace_unprintable(row["where"]),
-            row["state"],
-            f"{row['jobs']:,}",
-            f"{row['jobs_s']:.4g}",
-            f"{row['staleness']:.0f}",
-            "" if row["loss"] is None else f"{row['loss']:.4g}",
-            f"{row['bytes_s'] / 1e6:.3g}",
-        ]
-        for row in status["workers"]
-    ]
-    heads = ["worker", "node", "where", "state"]
-    heads += ["jobs", "jobs/s", "staleness", "train loss", "MB/s"]
-    return build_table(heads, rows, 4, title)

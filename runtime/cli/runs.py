@@ -160,7 +160,7 @@ def go_on(
 def _run_all(
     parts: dict[str, Path], folder: Path, experiment: Experiment | None, **options: Any
 ) -> tuple[dict[str, api.Result], list[str]]:
-    """Run ``parts`` until one is interrupted; return the results, and the errors of diverged runs."""
+    """Run ``parts`` until one is interrupted; return the results and any divergence errors."""
     results: dict[str, api.Result] = {}
     diverged: list[str] = []
     for label, part in parts.items():

@@ -144,9 +144,14 @@ def find_method_errors(experiment: Experiment, method: Algorithm) -> Messages:
     name = get_method_name(experiment.algorithm)
     yield from of_work(experiment)
     if method.any_shard and apart(experiment.work):
-        yield f"{experiment.work.spec}: personal parameters belong to one shard; leave out sample_shards"
+        yield (
+            f"{experiment.work.spec}: personal parameters belong to one shard; leave out "
+            "sample_shards"
+        )
     if method.any_shard and isinstance(experiment.work, Compressed) and experiment.work.facts(1):
-        yield f"{experiment.work.spec}: epsilon assumes one shard per worker; leave out sample_shards"
+        yield (
+            f"{experiment.work.spec}: epsilon assumes one shard per worker; leave out sample_shards"
+        )
     links = experiment.fleet.links
     if links is not None and method.regional and len(links.regions) != method.regional:
         yield (
@@ -218,7 +223,8 @@ def find_clock_errors(experiment: Experiment) -> Messages:
     measured = experiment.fleet.law().measured
     if experiment.clock is not None and experiment.clock not in clocks:
         yield (
-            f'clock must be {" or ".join(clocks)} with engine = "{experiment.engine.spec}", not "{experiment.clock}"'
+            f'clock must be {" or ".join(clocks)} with engine = "{experiment.engine.spec}", not '
+            f'"{experiment.clock}"'
         )
     if isinstance(experiment.pace, bool) or not isinstance(experiment.pace, int | float):
         yield f"pace must be a number, not {experiment.pace!r}"

@@ -1,65 +1,49 @@
 """The ``Experiment`` class: everything that a run depends on, checked and completed."""
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
-from contextvars import copy_context
-from copy import copy
-from dataclasses import dataclass, field, fields, replace
-from functools import partial
-from itertools import product
-from numbers import Integral
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 import tomli_w
 
-import offbeat.workers.work.adaptive
-import offbeat.workers.work.consensus
-import offbeat.workers.work.costless
-import offbeat.workers.work.dual
-import offbeat.workers.work.entropy
-import offbeat.workers.work.extragradient
-import offbeat.workers.work.fedbr
-import offbeat.workers.work.optimizers.coordinate_clip
-import offbeat.workers.work.optimizers.microadam
-import offbeat.workers.work.sketched  # noqa: F401
-from offbeat.algorithms.base import completed, find_default_work
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.gossip.contract import own_gossip
-from offbeat.algorithms.server import ALGORITHMS, Algorithm
+from offbeat.algorithms.server import Algorithm
 from offbeat.core import input_rules as rules
 from offbeat.core import state as trees
 from offbeat.core.deprecation import load_wrapper
-from offbeat.core.errors import FOREIGN, ConfigError, nearest
-from offbeat.core.limits import MAX_DIMENSION, MAX_LOCAL_STEPS, check_limit, check_nesting
+from offbeat.core.errors import ConfigError
+from offbeat.core.lazy import export_lazily
+from offbeat.core.limits import MAX_DIMENSION, MAX_LOCAL_STEPS, check_limit
 from offbeat.core.names import match_names
-from offbeat.core.registry import MADE_BY_HAND, Count, Positive, Registry, Spec, settings
-from offbeat.core.toml_files import load_toml
+from offbeat.core.registry import MADE_BY_HAND, Count, Positive, settings
 from offbeat.runtime.experiment import checks, files, metrics, training
 from offbeat.runtime.experiment.checks import MODES
-from offbeat.runtime.experiment.engines import ENGINES, Engine, Virtual, virtual
-from offbeat.runtime.experiment.evaluation import evaluates_subsets, plan_evaluation
-from offbeat.runtime.experiment.overrides import change
-from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
+from offbeat.runtime.experiment.components import (
+    T,
+    component_to_table,
+    component_to_value,
+    fleet_table,
+    make_part,
+    settings_to_table,
+)
+from offbeat.runtime.experiment.engines import Engine, Virtual, virtual
+from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.experiment.sites import join_sites
-from offbeat.runtime.experiment.sizes import check_task_size
 from offbeat.runtime.experiment.splits import get_splits
 from offbeat.topologies import TOPOLOGIES, Topology, saved
-from offbeat.topologies.convert import as_topology
 from offbeat.topologies.saved import SAVED, SavedTopology
-from offbeat.workers.fleet.fleet import Fleet, Outage
+from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.schedules import LRSchedule, ScheduledRates
-from offbeat.workers.tasks import TASKS, Task, TorchTask
+from offbeat.workers.tasks import Task, TorchTask
 from offbeat.workers.tasks.contract import guarded
 from offbeat.workers.tasks.torch.execution import Execution, count_cores
 from offbeat.workers.work.configured import WorkSettings, configure_work, has_learning_rate
-from offbeat.workers.work.contract import WORK, OwnLoop, Work, gradient
+from offbeat.workers.work.contract import OwnLoop, Work, gradient
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 
-T = TypeVar("T")
-
-EMULATED = {"speeds", "stragglers"}  # the fleet's settings that emulate compute times
 GRAPH = "graph.json"  # in a run folder, for a topology that was built in Python
 MAX_COPIED_NODES = 2000  # reports neither draw larger graphs nor compute their gaps
 # Settings that do not affect results, and may change when a run is resumed.
@@ -367,7 +351,7 @@ class Experiment:
         return natural if self.mode is None else self.mode == "asynchronous"
 
     def table(self) -> dict[str, Any]:
-        """Return the settings as a TOML table. Objects built in Python appear only by class name."""
+        """Return the settings as a TOML table; objects built in Python appear by class name."""
         gossip = self.topology is not None
         mode = self.mode
         directions = metrics.own(self.task)
@@ -437,364 +421,5 @@ class Experiment:
         return tomli_w.dumps(self.table())
 
 
-# An object counts as a component of a kind if it has one of these attributes.
-IDENTIFYING_ATTRIBUTES = {
-    "task": ("gradient",),
-    "algorithm": ("arrive", "ask"),
-    "topology": ("matrix",),
-    "work": ("update",),
-    "engine": ("clocks",),
-}
-# All that a custom object of that kind must have.
-REQUIRED_ATTRIBUTES = {
-    "task": ("workers", "dim", "initial", "gradient", "evaluate"),
-    "work": ("steps", "keep", "update"),
-}
-PLAIN_KEYS = "replicas", "seed", "clock", "pace", rules.KEY
-SEVERAL = "algorithm", "topology", "mode"  # keys for which a file may have a list
-KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files", "splits", "format"]
-
-
-def read(
-    path: Path, given: Mapping[str, Any] | None = None, overrides: Sequence[str] = ()
-) -> list[Experiment]:
-    """Read an experiment file; return one experiment per listed algorithm, topology and mode.
-
-    Args:
-        path: The TOML file.
-        given: Values that replace the file's, by dotted key: ``{"fleet.workers": 20}``.
-        overrides: The same as text: ``"fleet.workers=20"``.
-
-    Raises:
-        ConfigError: The message names the file and lists every mistake in it.
-    """
-    table = read_toml(path)
-    if "experiment" in table:
-        raise ConfigError(f"{path}: is a study; run it with: offbeat study {path}")
-    try:
-        table = files.locate(table, path.parent)
-        change(table, given or {}, overrides)
-        return from_table(table)
-    except ConfigError as error:
-        raise ConfigError(f"{path}: {error}") from None
-
-
-def read_toml(path: Path) -> dict[str, Any]:
-    """Read an experiment's TOML file, and make the path of a stored graph beside it absolute."""
-    table = load_toml(path)
-    topology = table.get("topology")
-    if isinstance(topology, dict) and topology.get("name") == SAVED:
-        graph_path = Path(str(topology.get("path", ""))).expanduser()
-        topology["path"] = str(path.parent.resolve() / graph_path)
-    return table
-
-
-def from_table(table: Mapping[str, Any]) -> list[Experiment]:
-    """Build the experiments that a table describes; one ConfigError lists all its mistakes."""
-    check_nesting("", table)
-    with rules.use(table.get(rules.KEY, rules.CURRENT)):
-        return _build_experiments(table)
-
-
-def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
-    mistakes = [*_find_key_errors(table)]
-    files.check(table)
-
-    def attempt(make: Callable[..., Any], *args: object, **kwargs: object) -> Any:
-        """Return what ``make`` returns; after a ConfigError, note it and return None."""
-        try:
-            return make(*args, **kwargs)
-        except ConfigError as error:
-            mistakes.append(str(error))
-
-    seed = table.get("seed", 0)
-    stop = attempt(make_settings, Stop, table.get("stop", {"steps": DEFAULT_STEPS}))
-    evaluate = attempt(make_settings, Evaluate, table["evaluate"]) if "evaluate" in table else None
-    record = attempt(make_settings, Record, table.get("record", {}))
-    algorithms = [attempt(make_part, ALGORITHMS, one) for one in _get_list(table, "algorithm", [])]
-    training_settings = attempt(make_training_settings, table)
-    make_its_work = partial(make_work, table.get("work"), seed=seed, optimizer="optimizer" in table)
-    works = [attempt(make_its_work, one) for one in algorithms[:1]]
-    works += [make_its_work(one) for one in algorithms[1:] if works[0]]
-    engine = attempt(make_part, ENGINES, table.get("engine", "virtual"))
-    given = table.get("fleet", {})
-    real_clock = engine is not None and table.get("clock", engine.clocks[0]) == "real"
-    # Users' training loops run at their real speed, unless the fleet asks for emulation.
-    has_real_loops = real_clock and any(isinstance(work, OwnLoop) for work in works)
-    if has_real_loops and isinstance(given, Mapping) and not EMULATED & given.keys():
-        given = {**given, "speeds": "real"}
-    fleet = attempt(make_fleet, given)
-    topologies: list[Any] = [None]
-    if "topology" in table and fleet is not None:
-        make = partial(attempt, make_part, TOPOLOGIES, n=fleet.workers, seed=seed)
-        specified = not isinstance(given, Mapping) or "workers" in given
-        converted = (
-            attempt(as_topology, one, fleet.workers if specified else None)
-            for one in _get_list(table, "topology", [])
-        )
-        topologies = [None if one is None else make(one) for one in converted]
-        sizes = {topology.n for topology in topologies if topology is not None}
-        if isinstance(given, Mapping) and "workers" not in given and len(sizes) == 1:
-            fleet = attempt(make_fleet, {**given, "workers": sizes.pop()})
-    task: Any = None
-    if "task" in table and fleet is not None:
-        task = attempt(make_part, TASKS, table["task"], workers=fleet.workers, seed=seed)
-    if mistakes:
-        raise ConfigError("\n".join(mistakes))
-    is_unsized = isinstance(given, Mapping) and "workers" not in given
-    task_has_size = not isinstance(task, TorchTask) or task.has_own_workers
-    if is_unsized and task_has_size and task.workers != fleet.workers:
-        # The task names its workers and the fleet does not. Extra shards may also be sampled.
-        samples_shards = all(getattr(one, "any_shard", False) for one in algorithms)
-        if task.workers < fleet.workers or not samples_shards:
-            sized = {**table.get("fleet", {}), "workers": task.workers}
-            return from_table({**table, "task": task, "fleet": sized})
-    # An empty table means the start and the end; one with other settings leaves the interval open.
-    open_interval = evaluate is None or (evaluate.never and evaluate != Evaluate())
-    given_evaluate = evaluate or Evaluate()
-    evaluate = given_evaluate
-    if open_interval:
-        evaluate = replace(given_evaluate, **settings_to_table(Evaluate.sensible(stop)))
-    experiments = [
-        Experiment(
-            task=task,
-            algorithm=algorithm,
-            fleet=fleet,
-            topology=topology,
-            mode=mode,
-            work=work,
-            stop=stop,
-            evaluate=evaluate,
-            record=record,
-            engine=engine,
-            **training_settings,
-            **{key: table[key] for key in PLAIN_KEYS if key in table},
-        )
-        for topology, (algorithm, work), mode in product(
-            topologies, zip(algorithms, works, strict=True), _get_list(table, "mode", None)
-        )
-    ]
-    if open_interval and evaluates_subsets(task):
-        return [_with_planned_evaluation(one, given_evaluate) for one in experiments]
-    return experiments
-
-
-def _with_planned_evaluation(experiment: Experiment, given: Evaluate) -> Experiment:
-    """Return the experiment with evaluations that cost about a tenth of its training."""
-    assert isinstance(experiment.task, TorchTask)
-    gossip = isinstance(experiment.algorithm, Gossip)
-    step_gradients = training.estimate_step_gradients(
-        experiment.algorithm, experiment.fleet.workers, experiment.work.steps
-    )
-    evaluate = plan_evaluation(
-        experiment.task,
-        given,
-        experiment.stop,
-        gradients=training.estimate_gradients(experiment.stop, experiment.task, step_gradients),
-        step_gradients=step_gradients,
-        in_steps=gossip or experiment.stop.steps is not None,
-        nodes=experiment.fleet.workers if experiment.record.nodes else 0,
-        gossip=gossip,
-    )
-    planned = copy(experiment)
-    planned._set("evaluate", evaluate)
-    return planned
-
-
-def make_training_settings(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the optimiser, schedule, weight decay, buffers and execution that a table has."""
-    made = {key: table[key] for key in ("weight_decay", "buffers") if key in table}
-    if (optimizer := table.get("optimizer")) is not None:
-        ready = isinstance(optimizer, OptimizerFactory)
-        made["optimizer"] = optimizer if ready else OptimizerFactory(optimizer)
-    if (scheduler := table.get("scheduler")) is not None:
-        made["scheduler"] = (
-            scheduler if isinstance(scheduler, LRSchedule) else LRSchedule(scheduler)
-        )
-    if "execution" in table:
-        made["execution"] = make_settings(Execution, table["execution"])
-    return made
-
-
-def for_worker(table: Mapping[str, Any]) -> tuple[Task, Work]:
-    """Build the task and the work that a remote worker needs from the server's settings.
-
-    Raises:
-        ConfigError: The settings name code to run, or need files that differ on this machine.
-    """
-    needed = {key: table[key] for key in ("task", "work", "files") if key in table}
-    n = table["fleet"]["workers"]
-    seed = table["seed"]
-
-    def build() -> tuple[Task, Work]:
-        FOREIGN.set(True)
-        files.check(needed)
-        task = make_part(TASKS, table["task"], workers=n, seed=seed)
-        given = make_training_settings(table)
-        if isinstance(task, TorchTask):
-            task = task.with_execution(given.get("execution", Execution(path="legacy")), cores=1)
-        applied = WorkSettings(
-            optimizer=given.get("optimizer"),
-            scheduler=given.get("scheduler"),
-            weight_decay=given.get("weight_decay", 0.0),
-            averaged_by_server=given.get("buffers") == "average" and "topology" not in table,
-            synchronous_gossip=table.get("mode") == "synchronous",
-        )
-        return task, configure_work(make_part(WORK, table["work"], seed=seed), task, applied)
-
-    check_nesting("", table)
-    with rules.use(table.get(rules.KEY, rules.CURRENT)):
-        return copy_context().run(build)
-
-
-def _find_key_errors(table: Mapping[str, Any]) -> Iterator[str]:
-    """Yield an error for each unknown, missing or empty top-level key."""
-    yield from (f'unknown key "{key}"{nearest(key, KEYS)}' for key in table if key not in KEYS)
-    examples = {"task": (TASKS, "logistic:digits"), "algorithm": (ALGORITHMS, "shuffled")}
-    for key, (registry, example) in examples.items():
-        if key not in table:
-            yield (
-                f'[{key}] is missing; for example {key} = "{example}", or --{key} {example} where '
-                f"there is no file; known: {', '.join(registry)}"
-            )
-    for key in SEVERAL:
-        if table.get(key) == []:
-            yield f"{key}: an empty list; name at least one"
-
-
-def _get_list(table: Mapping[str, Any], key: str, default: object) -> list[Any]:
-    given = table.get(key, default)
-    return given if isinstance(given, list) else [given]
-
-
-def make_part(registry: Registry, given: object, **extra: object) -> Any:
-    """Build a component from a spec string or a table, or check one that is given as an object.
-
-    ``extra`` fills options that the spec omits, such as the number of workers.
-    """
-    if registry is TOPOLOGIES:
-        given = as_topology(given)
-    if isinstance(given, str | Mapping):
-        given = _build_part(registry, given, extra)
-    elif isinstance(given, list | tuple):
-        raise ConfigError(
-            f"a run has one {registry.kind}, not a list; in Python call run for each, and compare "
-            "them with results[0].plot(path, *results[1:])"
-        )
-    known = any(hasattr(given, method) for method in IDENTIFYING_ATTRIBUTES[registry.kind])
-    if isinstance(given, type) or not known:
-        raise ConfigError(
-            f"{given!r} is not a valid {registry.kind}; pass its name, a table, or an object "
-            "(a factory needs its brackets, as in pure())"
-        )
-    if registry is ALGORITHMS:
-        return completed(given, Algorithm) if hasattr(given, "arrive") else own_gossip(given)
-    if lacking := [
-        name for name in REQUIRED_ATTRIBUTES.get(registry.kind, ()) if not hasattr(given, name)
-    ]:
-        raise ConfigError(
-            f"{type(given).__name__} is not a valid {registry.kind}: it has no "
-            f"{' and no '.join(lacking)}"
-        )
-    return given
-
-
-def _build_part(registry: Registry, given: str | Mapping[str, Any], extra: dict[str, Any]) -> Any:
-    check_nesting(registry.kind, given)
-    if registry is TASKS:
-        check_task_size(given, extra)
-    try:
-        if isinstance(given, str):
-            return registry.parse(given, **extra)
-        return registry.table(given, **extra)
-    except (MemoryError, OverflowError) as error:  # of a size that has no estimate
-        raise ConfigError(f"{registry.kind} {given!s:.200} is too large: {error}") from None
-
-
-def make_work(
-    given: object, algorithm: Algorithm | Gossip | None, seed: int, optimizer: bool = False
-) -> Work:
-    """Build the local update rule; if ``given`` is None, the default one of ``algorithm``.
-
-    With an ``optimizer``, a method that has an outer optimiser gets local steps.
-    """
-    if given is None:
-        use = training.find_optimizer_use(algorithm) if optimizer and algorithm else None
-        given = find_default_work(algorithm, use == "outer")
-    return make_part(WORK, given, seed=seed)
-
-
-def make_fleet(given: object) -> Fleet:
-    """Build a fleet from a spec string, a table or a number of workers; a Fleet is returned."""
-    if isinstance(given, str):
-        return Fleet.parse(given)
-    if isinstance(given, Integral) and not isinstance(given, bool):
-        return Fleet(workers=int(given))
-    if isinstance(given, Mapping):
-        options = dict(given)
-        if isinstance(options.get("outages"), list):
-            options["outages"] = [
-                Outage(**o) if isinstance(o, dict) else o for o in options["outages"]
-            ]
-        return Fleet(**options)
-    if isinstance(given, Fleet):
-        return given
-    raise ConfigError(f"{given!r} is not a fleet; pass a spec string, a table, a number or a Fleet")
-
-
-def make_settings(kind: type[T], given: object) -> T:
-    """Build settings of the class ``kind`` from a table; an instance is returned unchanged."""
-    if isinstance(given, kind):
-        return given
-    if isinstance(given, Mapping):
-        return kind(**given)
-    raise ConfigError(f"{kind.__name__.lower()} must be a table, not {given!r}")
-
-
-def with_more(experiment: Experiment, overrides: Sequence[str]) -> Experiment:
-    """Apply the overrides of a resumed run, which may change only stop rules and saving."""
-    table = experiment.table()
-    for override in overrides:
-        if not override.startswith(("stop.", *SAVING)):
-            raise ConfigError(
-                f'"{override}" would make it another run; only stop.* and {", ".join(SAVING)} '
-                "can be set when resuming"
-            )
-    change(table, {}, overrides)
-    stop = make_settings(Stop, table["stop"])
-    record = make_settings(Record, table["record"])
-    return replace(experiment, stop=stop, record=record)
-
-
-def component_to_table(part: object, **facts: object) -> dict[str, Any]:
-    """Return a component's table; for one built in Python, its class name and ``facts``."""
-    spec: Spec | None = getattr(part, "spec", None)
-    if spec is not None and spec.portable():
-        return spec.table()
-    return {"name": f"{MADE_BY_HAND}{type(part).__name__}", **facts}
-
-
-def component_to_value(part: object) -> str | dict[str, Any]:
-    """Return a component's name if it has no options, else its table."""
-    table = component_to_table(part)
-    return table["name"] if len(table) == 1 else table
-
-
-def settings_to_table(record: object) -> dict[str, Any]:
-    """Return the fields of a settings object that are not None, as a table."""
-    given = {key: value for key, value in vars(record).items() if value is not None}
-    return given | given.pop("targets", {})  # files name each target directly
-
-
-def fleet_table(fleet: Fleet) -> dict[str, Any]:
-    """Return a fleet as a TOML table, without its empty settings."""
-    table = settings_to_table(fleet)
-    law = fleet.law()
-    if law is fleet.speeds:
-        table["speeds"] = str(law.spec or f"{MADE_BY_HAND}{type(law).__name__}")
-    elif isinstance(fleet.speeds, str):
-        table["speeds"] = str(fleet.speeds)  # TOML encoders reject subclasses of str
-    if fleet.links is not None:
-        table["links"] = component_to_table(fleet.links)
-    table["outages"] = [settings_to_table(outage) for outage in fleet.outages]
-    return {key: value for key, value in table.items() if value not in ("", [])}
+if not TYPE_CHECKING:  # scripts import ``read`` and ``from_table`` from here, where they used to be
+    __getattr__ = export_lazily("offbeat.runtime.experiment", "loading")

@@ -33,9 +33,10 @@ def rewritten(table: Mapping[str, Any], change: Change) -> dict[str, Any]:
     for key, registry in PARTS.items():
         if (given := result.get(key)) is None:
             continue
-        several = isinstance(given, list)
-        tables = [_rewrite_part(registry, one, change) for one in (given if several else [given])]
-        result[key] = tables if several else tables[0]
+        if isinstance(given, list):
+            result[key] = [_rewrite_part(registry, one, change) for one in given]
+        else:
+            result[key] = _rewrite_part(registry, given, change)
     if "fleet" in result:
         result["fleet"] = _rewrite_fleet(result["fleet"], change)
     return result

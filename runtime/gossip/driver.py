@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.logs import Reminder, tell
 from offbeat.runtime.compute.backend import ProcessLost
-from offbeat.runtime.experiment.checks import called
+from offbeat.runtime.experiment.checks import get_method_name
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.backend import GossipBackend, States
@@ -314,7 +314,7 @@ class GossipDriver(GossipLoop):
             for key, *_ in list(self._traffic.lines.get(i, ())):
                 self._traffic.drop(now_s, i, key)
         if not self._tolerates_failures:
-            name = called(self.experiment.algorithm)
+            name = get_method_name(self.experiment.algorithm)
             raise ComputeError(
                 f"node {first} failed ({why}), and {name} cannot continue without it on this "
                 "graph. Resume the run from its last checkpoint."

@@ -334,7 +334,7 @@ def _peering(
     from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
     from offbeat.runtime.engines.zmq.hosts import read_hosts
     from offbeat.runtime.engines.zmq.routes.direct import plain
-    from offbeat.runtime.experiment.experiment import read
+    from offbeat.runtime.experiment.loading import read
     from offbeat.runtime.join.peering import LoopSource
 
     if not isinstance(hosts, Mapping):

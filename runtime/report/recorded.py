@@ -10,7 +10,9 @@ from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.core.errors import CodeForbidden, ConfigError, StorageError, forbid_code
 from offbeat.core.registry import MADE_BY_HAND, Spec, told_apart
 from offbeat.runtime.experiment import metrics
-from offbeat.runtime.experiment.experiment import GRAPH, make_part, read_toml
+from offbeat.runtime.experiment.components import make_part
+from offbeat.runtime.experiment.experiment import GRAPH
+from offbeat.runtime.experiment.loading import read_toml
 from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.gossip.replayed import PEER

@@ -14,7 +14,7 @@ from rich.text import Text
 
 from offbeat.core.errors import ConfigError, OffbeatError, forbid_code
 from offbeat.runtime.api.shown import split_table_to_width
-from offbeat.runtime.experiment.experiment import read_toml
+from offbeat.runtime.experiment.loading import read_toml
 from offbeat.runtime.experiment.metrics import TEST_METRICS, describe, said
 from offbeat.runtime.experiment.splits import merge_splits, read_splits
 from offbeat.runtime.report import recorded, report

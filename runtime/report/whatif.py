@@ -25,8 +25,9 @@ from offbeat.runtime.api import api
 from offbeat.runtime.api.scenes import find_assignment_times
 from offbeat.runtime.api.shown import build_table
 from offbeat.runtime.experiment import metrics
+from offbeat.runtime.experiment.components import make_fleet, make_part
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.experiment.experiment import Experiment, make_fleet, make_part
+from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.report import recorded
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.folders import check_same, check_trace

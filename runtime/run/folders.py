@@ -70,8 +70,8 @@ def check_same(
         )
     if differences:
         raise ConfigError(
-            f"{folder}: the experiment differs from that of the run: {differences}; restore it, use "
-            "another folder, or accept the change: offbeat resume --changed"
+            f"{folder}: the experiment differs from that of the run: {differences}; restore it, "
+            "use another folder, or accept the change: offbeat resume --changed"
         )
     if "x" in state and len(state["x"]) != experiment.task.dim:
         raise ConfigError(
@@ -95,8 +95,8 @@ def check_given(folder: Path, stored: Experiment, given: Experiment) -> None:
     )
     if differences := files.differences(was, now):
         raise ConfigError(
-            f"{folder}: the run in this folder differs from the file: {differences}; use another --out, "
-            f"or change when it stops: offbeat resume {folder} --set stop.KEY=VALUE"
+            f"{folder}: the run in this folder differs from the file: {differences}; use another "
+            f"--out, or change when it stops: offbeat resume {folder} --set stop.KEY=VALUE"
         )
 
 

@@ -160,7 +160,7 @@ class Loop(ABC, Stateful):
         """Return the entries that this kind of loop adds to the run's summary."""
 
     def status(self) -> dict[str, Any]:
-        """Return the progress that ``offbeat status`` shows; ``measured`` is the last evaluation."""
+        """Return the progress for ``offbeat status``; "measured" is the last evaluation."""
         self.records.flush()
         taus = self.records.histogram
         last = (self.records.metrics or [{}])[-1]
@@ -181,7 +181,7 @@ class Loop(ABC, Stateful):
         return []
 
     def state(self) -> dict[str, Any]:
-        """Return the checkpoint state. What other code reads, such as ``x``, is at the top level."""
+        """Return the checkpoint state. What other code reads, such as "x", is at the top."""
         shared: dict[str, Any] = {"x": self.x, "step": self.step, "gradients": self.gradients}
         if (buffers := self.named_buffers()) is not None:
             shared["buffers"] = buffers
@@ -272,8 +272,8 @@ class Loop(ABC, Stateful):
         if self.records.arrivals - arrivals >= MAX_INSTANT_JOBS:
             if self.time_s == time_s:
                 raise ConfigError(
-                    f"virtual time stands still at {time_s:.6g} s: {MAX_INSTANT_JOBS:,} jobs took no "
-                    "time; give the fleet speeds with positive times"
+                    f"virtual time stands still at {time_s:.6g} s: {MAX_INSTANT_JOBS:,} jobs took "
+                    "no time; give the fleet speeds with positive times"
                 )
             self._moved = self.time_s, self.records.arrivals
 
@@ -291,7 +291,7 @@ class Loop(ABC, Stateful):
             )
 
     def _alarm(self) -> str | None:
-        """Handle signals, the wall-time limit, checkpoints and progress; return a reason to stop."""
+        """Handle signals, the time limit, saving and progress; return any reason to stop."""
         now_s = time.monotonic()
         if self._interrupted:
             return "interrupted"

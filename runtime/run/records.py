@@ -205,7 +205,7 @@ class Records:
         self._counted = 0
 
     def spill(self) -> None:
-        """Write all arrivals to the trace file, so that a resume after a kill can count the lost."""
+        """Write all arrivals to the trace file, so that a resume can count the lost ones."""
         if "trace.jsonl" in self._files:
             self.flush()
             self._files["trace.jsonl"].spill()
@@ -258,7 +258,7 @@ class Records:
     ) -> None:
         """Record one synchronous round, in which ``workers [m]`` (None: all) did job ``number``.
 
-        ``start`` and ``end`` are their times, ``[m]``. With over 1024 workers, jobs are only counted.
+        ``start`` and ``end`` are their times. With over 1024 workers, jobs are only counted.
         """
         if self._keep and len(self.done) <= MOST_TRACED:
             indices = np.arange(len(self.done)) if workers is None else workers
@@ -278,7 +278,7 @@ class Records:
         self.flushed += len(start)
 
     def rounds(self, step: int, start: NDArray, end: NDArray) -> None:
-        """Record m rounds of all workers from ``step`` on, with their times as arrays ``[m, n]``."""
+        """Record m rounds of all workers from ``step`` on, with their times ``[m, n]``."""
         if self.pauses or (self._keep and len(self.done) <= MOST_TRACED):
             for at in range(len(start)):
                 self.round(step + at, step + at + 1, None, start[at], end[at])
@@ -322,7 +322,7 @@ class Records:
         return {"staleness_mean": mean, "staleness_max": int(len(taus) - 1)}
 
     def busy(self, now_s: float, under_way: Iterable[float] = ()) -> float:
-        """Return the share of the workers' time spent on results, and on the seconds ``under_way``."""
+        """Return the share of time that workers computed, including the seconds ``under_way``."""
         spent = float(self.busy_s.sum())
         for seconds in under_way:
             spent += seconds

@@ -34,13 +34,9 @@ from offbeat.core.registry import Natural, settings
 from offbeat.runtime.api import api
 from offbeat.runtime.api.result import Result
 from offbeat.runtime.experiment import metrics
-from offbeat.runtime.experiment.experiment import (
-    Experiment,
-    from_table,
-    make_fleet,
-    make_part,
-    make_settings,
-)
+from offbeat.runtime.experiment.components import make_fleet, make_part, make_settings
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.experiment.splits import get_splits
 from offbeat.runtime.formats.corrections import FIRST_REVISION, LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.gossip.loop import summarise_nodes

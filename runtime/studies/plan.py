@@ -18,7 +18,7 @@ from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.runtime.api.plots import COLOURS, MARKS, new_figure, save_figure
-from offbeat.runtime.experiment.experiment import fleet_table, make_part
+from offbeat.runtime.experiment.components import fleet_table, make_part
 from offbeat.runtime.run.checkpoint import write_whole
 from offbeat.runtime.studies import study as studies
 from offbeat.runtime.studies.sampling import OutageTimeline, estimate_rate

@@ -5,7 +5,7 @@ from typing import Any
 
 import tomli_w
 
-from offbeat.runtime.experiment.experiment import read_toml
+from offbeat.runtime.experiment.loading import read_toml
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, find_corrections
 from offbeat.runtime.formats.originals import keep_originals
 from offbeat.runtime.formats.versions import FORMAT_KEY, STUDY_FORMAT, read_format

@@ -39,7 +39,8 @@ from offbeat.core.limits import MAX_CELLS, MAX_SEEDS, check_limit, check_nesting
 from offbeat.core.logs import log
 from offbeat.core.registry import AtLeastOne, Positive, Reads, Registry, Seed, parse_call, settings
 from offbeat.runtime.experiment import files
-from offbeat.runtime.experiment.experiment import KEYS, make_settings, read_toml
+from offbeat.runtime.experiment.components import make_settings
+from offbeat.runtime.experiment.loading import KEYS, read_toml
 from offbeat.runtime.experiment.overrides import apply_override, once, put
 from offbeat.runtime.formats.corrections import (
     LAST_UNRECORDED_REVISION,

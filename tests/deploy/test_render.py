@@ -23,7 +23,7 @@ from offbeat.deploy import cli, render
 from offbeat.deploy import plan as plans
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.engines.zmq.hosts import read_hosts
-from offbeat.runtime.experiment.experiment import from_table, read
+from offbeat.runtime.experiment.loading import from_table, read
 
 BIN = Path(sys.executable).parent
 COMMANDS = typer.main.get_command(app).commands

@@ -23,7 +23,8 @@ from offbeat.algorithms.gossip import (
     noloco,
     sparta,
 )
-from offbeat.runtime.experiment.experiment import Experiment, make_work
+from offbeat.runtime.experiment.components import make_work
+from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.gossip.asynchronous import AsynchronousLoop
 from offbeat.runtime.gossip.node.asynchronous import ANSWERED

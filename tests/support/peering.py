@@ -17,11 +17,11 @@ from simulated import ends_agree, moves_are_kept, put_in
 
 from offbeat.core.errors import ComputeError, OffbeatError
 from offbeat.runtime.api import api
-from offbeat.runtime.cli.network import asking
+from offbeat.runtime.cli.status import asking
 from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.engines.zmq.transport import keys
-from offbeat.runtime.experiment.experiment import from_table
+from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.node import OPEN
 from offbeat.runtime.run import checkpoint

@@ -11,7 +11,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from offbeat.runtime.experiment.experiment import Experiment, make_work
+from offbeat.runtime.experiment.components import make_work
+from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.gossip.node.asynchronous import IDLE
 from offbeat.runtime.gossip.node.channels import LinkCopyChannel, PublicCopyChannel

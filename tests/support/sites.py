@@ -16,7 +16,7 @@ from processes import free_port
 
 import offbeat
 from offbeat.runtime.api import api
-from offbeat.runtime.cli.network import asking
+from offbeat.runtime.cli.status import asking
 from offbeat.runtime.engines.zmq.transport import keys
 
 FILE = """

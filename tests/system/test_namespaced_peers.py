@@ -15,7 +15,7 @@ from namespaces import PORT, Net, needed
 from peering import LIMIT_S, SUSPECT_S, Ring, keyring, sound, table
 
 import offbeat
-from offbeat.runtime.cli.network import asking
+from offbeat.runtime.cli.status import asking
 
 pytestmark = needed
 

@@ -36,7 +36,7 @@ from sites import (
 
 import offbeat
 from offbeat.runtime.api import api
-from offbeat.runtime.cli.network import asking
+from offbeat.runtime.cli.status import asking
 from offbeat.runtime.engines.zmq.protocol import messages as say
 from offbeat.runtime.engines.zmq.protocol import wire
 from offbeat.runtime.engines.zmq.protocol.server import ServerProtocol

@@ -287,7 +287,7 @@ def test_sparse_spectra_agree_with_dense_ones(monkeypatch):
     made = [parse(text) for text in texts]
     exact = [effective_gap(one, one.period or 5) for one in made]
     lengths = [consensus_length(one) for one in made]
-    monkeypatch.setattr("offbeat.topologies.spectral.DENSE", 10)
+    monkeypatch.setattr("offbeat.topologies.spectral.MAX_DENSE_NODES", 10)
     np.testing.assert_allclose([effective_gap(t, t.period or 5) for t in made], exact, rtol=1e-6)
     assert [consensus_length(one) for one in made] == lengths
 
@@ -302,13 +302,13 @@ BASE_LENGTHS = {
 
 def test_large_random_regular_graphs(monkeypatch):
     """They are drawn with arrays, and their gap is known to a hundredth."""
-    monkeypatch.setattr("offbeat.topologies.graphs.LARGE", 10)
+    monkeypatch.setattr("offbeat.topologies.graphs.MAX_NETWORKX_NODES", 10)
     made = [parse("random-regular(3000, 4)", seed=seed).matrix() for seed in range(3)]
     assert all((np.diff(w.indptr) == 5).all() and not (w != w.T).nnz for w in made)
     assert (made[0] != made[1]).nnz
     assert not (made[0] != parse("random-regular(3000, 4)").matrix()).nnz
     exact = spectral_gap(made[0])
-    monkeypatch.setattr("offbeat.topologies.spectral.LARGE", 10)
+    monkeypatch.setattr("offbeat.topologies.spectral.MAX_PRECISE_NODES", 10)
     assert exact == pytest.approx(0.1074, rel=0.02)
     assert spectral_gap(made[0]) == pytest.approx(exact, rel=0.01)
 

@@ -169,8 +169,8 @@ def _check_header(path: Path, header: list[str], target: str | None, column: str
         raise ConfigError(f"{path}: its first line has numbers; a header with names is needed")
     if "" in header:
         raise ConfigError(
-            f"{path}: column {header.index('') + 1} has no name; remove it where it only counts the "
-            "rows (pandas writes none with index=False)"
+            f"{path}: column {header.index('') + 1} has no name; remove it where it only counts "
+            "the rows (pandas writes none with index=False)"
         )
     if twice := [name for name in header if header.count(name) > 1]:
         raise ConfigError(f'{path}: two columns are called "{twice[0]}"')

@@ -340,8 +340,8 @@ def _validate_rows(
         labels = labels.ravel()
     if labels.ndim != 1:
         raise ConfigError(
-            f"{source}: labels must be one number per row, not of shape {labels.shape}; for one-hot "
-            "labels, save y.argmax(axis=1)"
+            f"{source}: labels must be one number per row, not of shape {labels.shape}; for "
+            "one-hot labels, save y.argmax(axis=1)"
         )
     if count != len(labels):
         raise ConfigError(f"{source}: {count} rows of features but {len(labels)} labels")
@@ -395,12 +395,11 @@ def _normalize_sites(names: NDArray) -> NDArray:
 
 
 def _check_finite(source: str, name: str, array: NDArray | csr_array) -> None:
-    dense = isinstance(array, np.ndarray)
-    flat = array if dense else array.data
+    flat = array if isinstance(array, np.ndarray) else array.data
     bad = ~np.isfinite(flat)
     if not bad.any():
         return
-    if dense:
+    if isinstance(array, np.ndarray):
         rows = np.flatnonzero(bad.reshape(len(array), -1).any(axis=1))
     else:
         rows = np.unique(array.indptr.searchsorted(np.flatnonzero(bad), side="right") - 1)

@@ -185,7 +185,7 @@ def spell(text: str, mean_s: float) -> Spell:
 
 
 def alternating(there: Spell, away: Spell, address: Address, unit: int) -> Iterator[float]:
-    """Yield when ``unit`` goes down and comes back, with uptimes ``there`` and downtimes ``away``."""
+    """Yield when ``unit`` goes down and comes back; ``there`` is uptime, ``away`` downtime."""
     draws = address(unit, 0)
     if draws.random() < away.mean_s / (away.mean_s + there.mean_s):
         yield 0.0

@@ -137,7 +137,7 @@ class Direct(Links):
                 raise ConfigError(f'shared: "{name}" needs one number, or [out, in]')
 
     def _locate(self, end: int) -> int | None:
-        """Return an endpoint's region, or its worker if there are no regions; None if it has none."""
+        """Return an endpoint's region, or its worker without regions; None if it has neither."""
         if end >= 0:
             return self._place.get(end, end)
         if end < SERVER:
@@ -291,7 +291,7 @@ class Routed(Links):
         return name
 
     def _find(self, a: int, b: int) -> Route:
-        """Find the route by Dijkstra's algorithm: least latency, fewest links, first in the file."""
+        """Run Dijkstra's algorithm: least latency, then fewest links, then first in the file."""
         start = self._find_node(a)
         goal = self._find_node(b)
         done = set()

@@ -291,7 +291,8 @@ def _parse_swf(path: Path, text: str) -> Table:
         words = line.split()
         if len(words) != SWF_FIELDS or not all(map(NUMBER.fullmatch, words)):
             raise ConfigError(
-                f'{path} line {number}: "{line[:40]}" is not a job of the Standard Workload Format, '
+                f'{path} line {number}: "{line[:40]}" is not a job of the Standard Workload '
+                "Format, "
                 f"which has {SWF_FIELDS} numbers"
             )
         submitted, waited, durations, user = (float(words[at]) for at in (1, 2, 3, 11))

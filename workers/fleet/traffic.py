@@ -57,7 +57,7 @@ class Traffic(Stateful):
         bandwidth: float = math.inf,
         shared: tuple[int, ...] = (),
     ) -> None:
-        """Queue a message of ``nbytes`` on ``line``; ``through`` returns its ``key`` when it ends."""
+        """Queue a message on ``line``; ``through`` returns its ``key`` when it has been sent."""
         self._advance(now_s)
         queue = self.lines.setdefault(line, [])
         queue.append((key, nbytes, bandwidth, shared))

@@ -51,7 +51,7 @@ def planned(folder: Path) -> tuple[list[str], Callable[[str], object]]:
     from offbeat.runtime.engines.zmq.alike import PeerAddress
     from offbeat.runtime.engines.zmq.peer import PeerProcess
     from offbeat.runtime.engines.zmq.policies import Driven
-    from offbeat.runtime.experiment.experiment import read
+    from offbeat.runtime.experiment.loading import read
 
     plan, file = json.loads((folder / PLAN).read_text()), folder / "experiment.toml"
     device = tomllib.loads(file.read_text())["task"].get("device", "cpu")

@@ -388,7 +388,7 @@ class Worker:
 
 def built(text: str, device: str) -> tuple[Runner, Any]:
     """What computes the jobs of the experiment in ``text``, and the messages it needs."""
-    from offbeat.runtime.experiment.experiment import for_worker
+    from offbeat.runtime.experiment.loading import for_worker
 
     table = tomllib.loads(text)
     if table["work"]["name"] == "own-loop":

@@ -13,7 +13,7 @@ import offbeat
 from offbeat.runtime.api import api
 from offbeat.runtime.cli import commands as cli
 from offbeat.runtime.cli import start
-from offbeat.runtime.experiment.experiment import read
+from offbeat.runtime.experiment.loading import read
 
 ROOT = Path(__file__).parents[3]
 

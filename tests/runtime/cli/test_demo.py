@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from offbeat.core.install import format_install_command
 from offbeat.runtime.cli import demo
 from offbeat.runtime.cli.commands import app
-from offbeat.runtime.experiment.experiment import from_table
+from offbeat.runtime.experiment.loading import from_table
 
 
 def invoke(*words):

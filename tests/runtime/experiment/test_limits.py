@@ -11,7 +11,7 @@ import pytest
 import offbeat
 from offbeat import ConfigError
 from offbeat.core import deadline, limits
-from offbeat.runtime.experiment.experiment import from_table, read
+from offbeat.runtime.experiment.loading import from_table, read
 from offbeat.runtime.studies.study import Study
 
 SERVER = {"task": "quadratic(2)", "algorithm": "pure"}

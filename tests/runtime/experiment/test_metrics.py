@@ -11,7 +11,7 @@ import offbeat
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.cli import commands as cli
 from offbeat.runtime.experiment import metrics
-from offbeat.runtime.experiment.experiment import from_table, read, with_more
+from offbeat.runtime.experiment.loading import from_table, read, with_more
 
 DIGITS = "logistic:digits", "shuffled(lr=0.5)"
 

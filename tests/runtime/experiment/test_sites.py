@@ -9,7 +9,7 @@ import pytest
 
 import offbeat
 from offbeat import ConfigError
-from offbeat.runtime.experiment.experiment import from_table
+from offbeat.runtime.experiment.loading import from_table
 from offbeat.topologies import from_networkx, sequences
 
 SITES = {k: f"site-{k}" for k in range(1, 12)}  # site k has k + 1 rows and takes k seconds

@@ -134,7 +134,7 @@ def test_the_graph_says_how_many_nodes_there_are():
 
 
 def api_from(algorithm, topology, fleet=None):
-    from offbeat.runtime.experiment.experiment import from_table
+    from offbeat.runtime.experiment.loading import from_table
 
     table = {"task": "quadratic", "algorithm": algorithm, "topology": topology}
     return from_table(table | ({"fleet": fleet} if fleet else {}))

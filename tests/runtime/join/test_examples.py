@@ -18,7 +18,7 @@ from torch import nn
 import offbeat
 from offbeat.integrations.lightning import LightningCallback
 from offbeat.integrations.transformers import TransformersCallback
-from offbeat.runtime.cli.network import asking
+from offbeat.runtime.cli.status import asking
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 

@@ -15,7 +15,7 @@ import offbeat
 from offbeat.core.errors import ComputeError
 from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
 from offbeat.runtime.engines.zmq.peer import PeerProcess
-from offbeat.runtime.experiment.experiment import read
+from offbeat.runtime.experiment.loading import read
 from offbeat.runtime.report import report
 from offbeat.workers.tasks import TASKS
 

@@ -17,7 +17,7 @@ from offbeat.runtime.api import api
 from offbeat.runtime.compute.flat import FlatParameters, map_parameter_names
 from offbeat.runtime.engines.zmq.protocol.messages import Welcome
 from offbeat.runtime.engines.zmq.worker import built
-from offbeat.runtime.experiment.experiment import from_table
+from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.join.client import Courier
 from offbeat.runtime.report import report
 from offbeat.workers.tasks import TASKS

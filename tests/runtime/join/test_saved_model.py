@@ -14,7 +14,7 @@ import offbeat
 from offbeat.core import model_state
 from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
 from offbeat.runtime.engines.zmq.peer import PeerProcess
-from offbeat.runtime.experiment.experiment import from_table
+from offbeat.runtime.experiment.loading import from_table
 
 PATIENT = {"patience_s": 20.0}
 

@@ -28,7 +28,7 @@ from offbeat.runtime.api import api, plots
 from offbeat.runtime.api.scenes import describe_graph
 from offbeat.runtime.api.trace_summary import COMMUNICATE, COMPUTE, QUEUE, summarize_timeline
 from offbeat.runtime.cli import runs
-from offbeat.runtime.experiment.experiment import from_table
+from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.report import figures, recorded, report, watch
 from offbeat.runtime.run.records import TRACE_COLUMNS
 from offbeat.runtime.studies import cell, fits, lines, study

@@ -19,7 +19,7 @@ from rich.console import Console
 import offbeat
 from offbeat.runtime.api.shown import ProgressBar, build_table
 from offbeat.runtime.cli import runs
-from offbeat.runtime.experiment.experiment import from_table
+from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.report import report, timeline, watch
 from offbeat.runtime.studies import table as tables
 from offbeat.workers.fleet.traces import local_steps

@@ -21,7 +21,7 @@ from offbeat.runtime.api import api
 from offbeat.runtime.api.api import load_experiment
 from offbeat.runtime.cli.commands import app
 from offbeat.runtime.experiment import files
-from offbeat.runtime.experiment.experiment import from_table
+from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.run import checkpoint, records
 from offbeat.workers.tasks import Quadratic
 

@@ -10,7 +10,7 @@ import offbeat
 from offbeat import ConfigError, Fleet, Outage
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.runtime.cli.commands import app
-from offbeat.runtime.experiment.experiment import from_table
+from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.studies.plan import choose_setting, estimate_message_bytes, format_row, plan
 
 

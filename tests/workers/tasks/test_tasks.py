@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import offbeat
-from offbeat.runtime.experiment.experiment import for_worker, from_table
+from offbeat.runtime.experiment.loading import for_worker, from_table
 from offbeat.workers.tasks import TASKS as TASK_REGISTRY
 from offbeat.workers.tasks import (
     TorchTask,

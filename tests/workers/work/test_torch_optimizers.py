@@ -17,7 +17,7 @@ import offbeat
 from offbeat import ConfigError, LRSchedule
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip import Gossip
-from offbeat.runtime.experiment.experiment import read
+from offbeat.runtime.experiment.loading import read
 from offbeat.workers.tasks import logistic
 
 SGD = partial(torch.optim.SGD, lr=0.1, momentum=0.9)

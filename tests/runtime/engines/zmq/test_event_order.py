@@ -12,7 +12,7 @@ from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq import server
 from offbeat.runtime.engines.zmq.worker import Worker
 from offbeat.runtime.experiment.engines import ENGINES
-from offbeat.runtime.experiment.experiment import from_table
+from offbeat.runtime.experiment.loading import from_table
 
 TABLE = {"task": "quadratic(2)", "algorithm": "pure", "fleet": "3"}
 ARRIVED_S = 0.3  # after which what was sent on this machine is there

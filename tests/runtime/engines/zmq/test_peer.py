@@ -11,7 +11,7 @@ from loops import together
 from peering import LIMIT_S, Ring, made, table
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.cli.network import asking, shown
+from offbeat.runtime.cli.status import asking, shown
 from offbeat.runtime.engines.zmq.alike import PeerAddress
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.engines.zmq.policies import Keeping

@@ -13,7 +13,7 @@ from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.core import model_state
 from offbeat.core.errors import ConfigError, Fenced, PeerError, Refused
 from offbeat.core.tensors import keep_freed
-from offbeat.runtime.cli.network import shown
+from offbeat.runtime.cli.status import shown
 from offbeat.runtime.compute.backend import JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.protocol import messages as say

@@ -1,0 +1,26 @@
+"""Command-line options that several of the network commands share."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from offbeat.core.logs import FORM
+
+Keys = Annotated[
+    Path | None,
+    typer.Option("--keys", envvar="OFFBEAT_KEYS", help="A folder of keys; see offbeat keys."),
+]
+LogFormat = Annotated[
+    str,
+    typer.Option("--log", envvar=FORM, help="text, or json: one object per line on stderr."),
+]
+FailedSaves = Annotated[
+    int | None, typer.Option(help="How many checkpoints in a row may fail before the run ends.")
+]
+Metrics = Annotated[str, typer.Option(help="Serve Prometheus metrics at this port, or host:port.")]
+Address = Annotated[str, typer.Argument(help="The server: tcp://host:5555, or its mailbox.")]
+Folder = Annotated[
+    Path, typer.Option("--keys", envvar="OFFBEAT_KEYS", help="The folder of the keys.")
+]
+Name = Annotated[str, typer.Argument(help="The node's name.")]

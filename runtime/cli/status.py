@@ -1,0 +1,149 @@
+"""``offbeat status``: asks a running server or peer for its progress, and prints it."""
+
+import json
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+import zmq
+from rich.console import Console
+from rich.live import Live
+from rich.table import Table
+
+from offbeat.core.errors import ComputeError
+from offbeat.core.names import replace_unprintable
+from offbeat.runtime.api.shown import build_table
+from offbeat.runtime.cli.options import Address, Keys
+from offbeat.runtime.engines.zmq.protocol import messages, wire
+from offbeat.runtime.engines.zmq.routes.resolve import outward
+from offbeat.runtime.engines.zmq.transport import keys, sockets
+from offbeat.runtime.experiment.engines import Liveness
+
+STATUS_TIMEOUT_S = 5.0  # timeout of a status request
+
+
+def status(
+    address: Address,
+    folder: Keys = None,
+    name: Annotated[
+        str, typer.Option(help="Which key to use (default: the server's, or the only one).")
+    ] = "",
+    other: Annotated[
+        str, typer.Option("--peer", help="The name of the peer at that address, if it is one.")
+    ] = keys.SERVER,
+    watch: Annotated[bool, typer.Option("--watch", help="Refresh every second.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
+) -> None:
+    """Show the progress of a server and its workers, or of a peer and its neighbours."""
+    with asking(address, folder, name, other) as ask:
+        if as_json:
+            typer.echo(json.dumps(ask()))
+        elif not watch:
+            Console().print(shown(ask()))
+        else:
+            with Live(shown(ask())) as live:
+                while True:
+                    time.sleep(1.0)
+                    live.update(shown(ask()))
+
+
+def _build_peer_table(status: dict[str, Any]) -> Table:
+    loss = "" if status["loss"] is None else f"loss {status['loss']:.4g}, "
+    title = (
+        f"{status['node']}: {status['state']}, round {status['round']:,}, {loss}"
+        f"{status['bytes'] / 1e6:.3g} MB sent, incarnation {status['incarnation']}"
+    )
+    rows = [
+        [
+            *(row[key] for key in ("node", "where", "state")),
+            f"{row['round']:,}",
+            f"{row['silent_s']:.1f}",
+            str(row["waiting"]),
+        ]
+        for row in status["neighbours"]
+    ]
+    heads = ("neighbour", "where", "state", "round", "silent s", "waiting")
+    return build_table(heads, rows, 3, title)
+
+
+class asking:
+    """A connection to a server or peer; ``with`` gives a function that fetches the status."""
+
+    def __init__(
+        self, address: str, folder: Path | None, name: str, other: str = keys.SERVER
+    ) -> None:
+        own = None
+        if folder:
+            key = keys.public(folder, other)
+            if not name and (folder / f"{keys.SERVER}.key_secret").exists():
+                name = keys.SERVER
+            own = keys.identity(folder, name), key
+            name = own[0].name
+        self._address = address
+        self._context = zmq.Context()
+        self._route = outward(address, folder, name)
+        self._socket = sockets.limited(self._context, zmq.DEALER, Liveness())
+        self._socket.linger = 0
+        self._socket.reconnect_ivl_max = 0  # exponential back-off would use up the timeout
+        if own is not None:
+            keys.as_client(self._socket, *own)
+        self._name = name or keys.SERVER
+        self._reader = wire.Reader("", messages.GREETING)
+
+    def __enter__(self) -> Callable[[], dict[str, Any]]:
+        sockets.connected(self._socket, self._route.endpoint)
+        return self._ask
+
+    def __exit__(self, *error: object) -> None:
+        self._context.destroy(0)
+        self._route.close()
+
+    def _ask(self) -> dict[str, Any]:
+        (parcel,) = wire.parcels("ask", messages.Ask())
+        end_s = time.monotonic() + STATUS_TIMEOUT_S
+        while time.monotonic() < end_s:
+            if not self._socket.poll(50, zmq.POLLOUT):
+                continue
+            if sockets.send(self._socket, wire.pack(parcel, "", self._name, incarnation=0)):
+                continue
+            if self._socket.poll(round(STATUS_TIMEOUT_S * 1000)):
+                frames = self._socket.recv_multipart(copy=False)
+                message = self._reader.read([frame.buffer for frame in frames])
+                if message.head.kind == "status":
+                    status = json.loads(message.body.text)
+                    assert isinstance(status, dict)
+                    return status
+        raise ComputeError(
+            f"{self._address}: no reply within {STATUS_TIMEOUT_S:.0f} s; check the address, and "
+            "that this node's key is authorised there under this name"
+        )
+
+
+def shown(status: dict[str, Any]) -> Table:
+    """Return a server's or a peer's status as a table."""
+    if "neighbours" in status:
+        return _build_peer_table(status)
+    title = (
+        f"{status['jobs']:,} jobs done, step {status['step']:,}, {status['out']} out; workers: "
+        f"{status['alive']} of {status['slots']} alive, {status['taking_part']} taking part; "
+        f"server {status['incarnation']}"
+    )
+    rows = [
+        [
+            str(row["worker"]),
+            replace_unprintable(row["node"]),
+            replace_unprintable(row["where"]),
+            row["state"],
+            f"{row['jobs']:,}",
+            f"{row['jobs_s']:.4g}",
+            f"{row['staleness']:.0f}",
+            "" if row["loss"] is None else f"{row['loss']:.4g}",
+            f"{row['bytes_s'] / 1e6:.3g}",
+        ]
+        for row in status["workers"]
+    ]
+    heads = ["worker", "node", "where", "state"]
+    heads += ["jobs", "jobs/s", "staleness", "train loss", "MB/s"]
+    return build_table(heads, rows, 4, title)

@@ -1,0 +1,182 @@
+"""Builds single components from spec strings and tables, and converts them back to tables."""
+
+from collections.abc import Mapping
+from numbers import Integral
+from typing import Any, TypeVar
+
+# Importing these registers their update rules and optimisers.
+import offbeat.workers.work.adaptive
+import offbeat.workers.work.consensus
+import offbeat.workers.work.costless
+import offbeat.workers.work.dual
+import offbeat.workers.work.entropy
+import offbeat.workers.work.extragradient
+import offbeat.workers.work.fedbr
+import offbeat.workers.work.optimizers.coordinate_clip
+import offbeat.workers.work.optimizers.microadam
+import offbeat.workers.work.sketched  # noqa: F401
+from offbeat.algorithms.base import completed, find_default_work
+from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.gossip.contract import own_gossip
+from offbeat.algorithms.server import ALGORITHMS, Algorithm
+from offbeat.core.errors import ConfigError
+from offbeat.core.limits import check_nesting
+from offbeat.core.registry import MADE_BY_HAND, Registry, Spec
+from offbeat.runtime.experiment import training
+from offbeat.runtime.experiment.sizes import check_task_size
+from offbeat.topologies import TOPOLOGIES
+from offbeat.topologies.convert import as_topology
+from offbeat.workers.fleet.fleet import Fleet, Outage
+from offbeat.workers.schedules import LRSchedule
+from offbeat.workers.tasks import TASKS
+from offbeat.workers.tasks.torch.execution import Execution
+from offbeat.workers.work.contract import WORK, Work
+from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
+
+T = TypeVar("T")
+# An object counts as a component of a kind if it has one of these attributes.
+IDENTIFYING_ATTRIBUTES = {
+    "task": ("gradient",),
+    "algorithm": ("arrive", "ask"),
+    "topology": ("matrix",),
+    "work": ("update",),
+    "engine": ("clocks",),
+}
+# All that a custom object of that kind must have.
+REQUIRED_ATTRIBUTES = {
+    "task": ("workers", "dim", "initial", "gradient", "evaluate"),
+    "work": ("steps", "keep", "update"),
+}
+
+
+def make_training_settings(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the optimiser, schedule, weight decay, buffers and execution that a table has."""
+    made = {key: table[key] for key in ("weight_decay", "buffers") if key in table}
+    if (optimizer := table.get("optimizer")) is not None:
+        ready = isinstance(optimizer, OptimizerFactory)
+        made["optimizer"] = optimizer if ready else OptimizerFactory(optimizer)
+    if (scheduler := table.get("scheduler")) is not None:
+        made["scheduler"] = (
+            scheduler if isinstance(scheduler, LRSchedule) else LRSchedule(scheduler)
+        )
+    if "execution" in table:
+        made["execution"] = make_settings(Execution, table["execution"])
+    return made
+
+
+def make_part(registry: Registry, given: object, **extra: object) -> Any:
+    """Build a component from a spec string or a table, or check one that is given as an object.
+
+    ``extra`` fills options that the spec omits, such as the number of workers.
+    """
+    if registry is TOPOLOGIES:
+        given = as_topology(given)
+    if isinstance(given, str | Mapping):
+        given = _build_part(registry, given, extra)
+    elif isinstance(given, list | tuple):
+        raise ConfigError(
+            f"a run has one {registry.kind}, not a list; in Python call run for each, and compare "
+            "them with results[0].plot(path, *results[1:])"
+        )
+    known = any(hasattr(given, method) for method in IDENTIFYING_ATTRIBUTES[registry.kind])
+    if isinstance(given, type) or not known:
+        raise ConfigError(
+            f"{given!r} is not a valid {registry.kind}; pass its name, a table, or an object "
+            "(a factory needs its brackets, as in pure())"
+        )
+    if registry is ALGORITHMS:
+        return completed(given, Algorithm) if hasattr(given, "arrive") else own_gossip(given)
+    if lacking := [
+        name for name in REQUIRED_ATTRIBUTES.get(registry.kind, ()) if not hasattr(given, name)
+    ]:
+        raise ConfigError(
+            f"{type(given).__name__} is not a valid {registry.kind}: it has no "
+            f"{' and no '.join(lacking)}"
+        )
+    return given
+
+
+def _build_part(registry: Registry, given: str | Mapping[str, Any], extra: dict[str, Any]) -> Any:
+    check_nesting(registry.kind, given)
+    if registry is TASKS:
+        check_task_size(given, extra)
+    try:
+        if isinstance(given, str):
+            return registry.parse(given, **extra)
+        return registry.table(given, **extra)
+    except (MemoryError, OverflowError) as error:  # of a size that has no estimate
+        raise ConfigError(f"{registry.kind} {given!s:.200} is too large: {error}") from None
+
+
+def make_work(
+    given: object, algorithm: Algorithm | Gossip | None, seed: int, optimizer: bool = False
+) -> Work:
+    """Build the local update rule; if ``given`` is None, the default one of ``algorithm``.
+
+    With an ``optimizer``, a method that has an outer optimiser gets local steps.
+    """
+    if given is None:
+        use = training.find_optimizer_use(algorithm) if optimizer and algorithm else None
+        given = find_default_work(algorithm, use == "outer")
+    return make_part(WORK, given, seed=seed)
+
+
+def make_fleet(given: object) -> Fleet:
+    """Build a fleet from a spec string, a table or a number of workers; a Fleet is returned."""
+    if isinstance(given, str):
+        return Fleet.parse(given)
+    if isinstance(given, Integral) and not isinstance(given, bool):
+        return Fleet(workers=int(given))
+    if isinstance(given, Mapping):
+        options = dict(given)
+        if isinstance(options.get("outages"), list):
+            options["outages"] = [
+                Outage(**o) if isinstance(o, dict) else o for o in options["outages"]
+            ]
+        return Fleet(**options)
+    if isinstance(given, Fleet):
+        return given
+    raise ConfigError(f"{given!r} is not a fleet; pass a spec string, a table, a number or a Fleet")
+
+
+def make_settings(kind: type[T], given: object) -> T:
+    """Build settings of the class ``kind`` from a table; an instance is returned unchanged."""
+    if isinstance(given, kind):
+        return given
+    if isinstance(given, Mapping):
+        return kind(**given)
+    raise ConfigError(f"{kind.__name__.lower()} must be a table, not {given!r}")
+
+
+def component_to_table(part: object, **facts: object) -> dict[str, Any]:
+    """Return a component's table; for one built in Python, its class name and ``facts``."""
+    spec: Spec | None = getattr(part, "spec", None)
+    if spec is not None and spec.portable():
+        return spec.table()
+    return {"name": f"{MADE_BY_HAND}{type(part).__name__}", **facts}
+
+
+def component_to_value(part: object) -> str | dict[str, Any]:
+    """Return a component's name if it has no options, else its table."""
+    table = component_to_table(part)
+    return table["name"] if len(table) == 1 else table
+
+
+def settings_to_table(record: object) -> dict[str, Any]:
+    """Return the fields of a settings object that are not None, as a table."""
+    given = {key: value for key, value in vars(record).items() if value is not None}
+    return given | given.pop("targets", {})  # files name each target directly
+
+
+def fleet_table(fleet: Fleet) -> dict[str, Any]:
+    """Return a fleet as a TOML table, without its empty settings."""
+    table = settings_to_table(fleet)
+    law = fleet.law()
+    if law is fleet.speeds:
+        table["speeds"] = str(law.spec or f"{MADE_BY_HAND}{type(law).__name__}")
+    elif isinstance(fleet.speeds, str):
+        table["speeds"] = str(fleet.speeds)  # TOML encoders reject subclasses of str
+    if fleet.links is not None:
+        table["links"] = component_to_table(fleet.links)
+    table["outages"] = [settings_to_table(outage) for outage in fleet.outages]
+    return {key: value for key, value in table.items() if value not in ("", [])}
