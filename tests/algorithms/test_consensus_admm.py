@@ -31,5 +31,5 @@ def test_a_task_without_minimisers_is_refused():
 
 def test_its_work_is_for_no_other_method():
     """Which would take a minimiser for a gradient."""
-    with pytest.raises(offbeat.ConfigError, match=r"consensus.* half of a method, and pure is not"):
+    with pytest.raises(offbeat.ConfigError, match=r"consensus.* half of another method than pure"):
         offbeat.run("quadratic", "pure", 4, work="consensus", stop={"steps": 1})

@@ -269,7 +269,7 @@ def test_a_note_that_is_not_heard_is_refused(note, said):
     ("method", "more"), [("pure", {}), ("dsgd", {"topology": "ring"}), ("diloco", {})]
 )
 def test_half_a_method_is_refused_where_the_other_half_is_another(method, more):
-    with pytest.raises(ConfigError, match=r"half of a method|its workers are to do"):
+    with pytest.raises(ConfigError, match=r"half of another method|its workers must do"):
         offbeat.run("quadratic(10)", method, 4, work="scaffnew", stop={"steps": 3}, **more)
 
 

@@ -117,7 +117,7 @@ def test_grids_fit_their_model():
         Paths(mlp("iris", workers=8), [2, 2, 2])
     with pytest.raises(ConfigError, match="a grid of 4 paths for 8 shards"):
         Paths(mlp("iris", workers=8), [2, 2])
-    with pytest.raises(ConfigError, match='its workers are to do "path-steps"'):
+    with pytest.raises(ConfigError, match='its workers must do "path-steps"'):
         run(grid(), "dipaco", 4, work="gradient")
 
 

@@ -294,7 +294,7 @@ def test_state_that_cannot_be_read_back_is_refused_at_the_first_checkpoint(tmp_p
             self.parts = [Clip(1.0)]
 
     with pytest.raises(
-        offbeat.ConfigError, match=r"algorithm\.parts holds an object that was made"
+        offbeat.ConfigError, match=r"algorithm\.parts holds an object that was created"
     ):
         offbeat.run(
             quadratic(5, workers=4), Growing(), "4 1.0", stop={"steps": 9}, folder=tmp_path / "r"

@@ -175,7 +175,7 @@ def test_who_makes_the_loss_overflow_is_the_last():
     [
         ({"algorithm": "pure"}, r"for pure take work = \"attacking\(\[3\], sign-flip\)\""),
         ({"algorithm": "dsgd", "topology": "ring"}, "for dsgd take work"),
-        ({"algorithm": "scaffold"}, "updates of scaffold are no models; take sign-flip"),
+        ({"algorithm": "scaffold"}, "updates of scaffold are not models; use sign-flip"),
         ({"fleet": {"workers": 3, "attackers": [3], "attack": "ipm"}}, "there is no worker 3"),
         ({"fleet": {"workers": 4, "attackers": [3]}}, "attackers and attack belong together"),
         ({"algorithm": "robust(tamuna)"}, "makes something else of a round"),

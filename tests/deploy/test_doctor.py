@@ -101,14 +101,14 @@ def test_a_port_that_is_taken(tmp_path):
         path = host_file(tmp_path, ("a", "127.0.0.1", port))
         ((state, said, mend),) = of(look(path, "a"), "bind")
     assert (state, said) == ("note", f"tcp://127.0.0.1:{port} is in use")
-    assert mend.startswith("fine if it is the run; else stop what listens there")
+    assert mend.startswith("fine if it is the run; otherwise stop that process")
 
 
 def test_an_address_of_another_machine(tmp_path):
     path = host_file(tmp_path, ("a", "192.0.2.1", 5555))
     ((state, said, mend),) = of(look(path, "a"), "bind")
-    assert (state, said) == ("note", "tcp://192.0.2.1:5555 is no address of this machine")
-    assert mend.startswith("fine if it is forwarded here; else give the address")
+    assert (state, said) == ("note", "tcp://192.0.2.1:5555 is not an address of this machine")
+    assert mend.startswith("fine if it is forwarded here; otherwise use the address")
 
 
 def test_it_listens_at_all_addresses_as_nodes_do():
@@ -137,7 +137,7 @@ def test_a_firewall_that_swallows(tmp_path, monkeypatch):
         finally:
             for one in waiting:
                 one.close()
-    assert (state, said) == ("wrong", f"tcp://127.0.0.1:{port} does not answer in 0.5 s")
+    assert (state, said) == ("wrong", f"tcp://127.0.0.1:{port} does not reply in 0.5 s")
     assert f"let TCP port {port} through the firewalls" in mend
 
 
@@ -187,8 +187,8 @@ def test_what_zeromq_says_first(curve, keys, state, said, router, tmp_path):
 @pytest.mark.parametrize(
     ("first", "said"),
     [
-        (b"SSH-2.0-OpenSSH\r\n", "is taken by something that is not offbeat"),
-        (b"", "takes connections, but says nothing in 0.3 s"),
+        (b"SSH-2.0-OpenSSH\r\n", "is used by something that is not offbeat"),
+        (b"", "accepts connections, but sends nothing in 0.3 s"),
     ],
 )
 def test_a_port_that_another_program_has(first, said, tmp_path, monkeypatch):
@@ -243,7 +243,7 @@ def test_files_are_compared_by_what_is_in_them(tmp_path, monkeypatch):
         look(host_file(tmp_path, ("a", "127.0.0.1", free())), "a", experiment=Path("run.toml")),
         "files",
     )
-    assert told == [("good", "1 that it reads are there, 0.0 MB", "")]
+    assert told == [("good", "1 that it reads are present, 0.0 MB", "")]
 
 
 def test_hosts_that_are_no_nodes_of_the_graph(tmp_path):
@@ -292,7 +292,7 @@ def test_keys_may_lie_in_a_folder_a_node(keyed, tmp_path):
     keys.rename(tmp_path / "a")
     keys.mkdir()
     (tmp_path / "a").rename(keys / "a")
-    assert found()[:2] == ("good", "KEYS/a: those of a, and whom it has to know")
+    assert found()[:2] == ("good", "KEYS/a: has the keys of a and of the nodes it talks to")
 
 
 @pytest.mark.parametrize(
@@ -310,7 +310,7 @@ def test_keys_may_lie_in_a_folder_a_node(keyed, tmp_path):
         ),
         (
             lambda keys: (keys / "a.key_secret").write_text("curve\n"),
-            "is no key",
+            "is not a key",
             "remove it; offbeat keys new a --keys KEYS",
         ),
         (
@@ -457,9 +457,9 @@ def test_what_tells_hosts_apart(examine):
     assert of(all_found, "ssh") == [
         (
             "wrong",
-            "unreachable: the doctor cannot look there (ssh: connect to host unreachable: "
+            "unreachable: the checks cannot run there (ssh: connect to host unreachable: "
             "No route to host)",
-            "let ssh unreachable in without a password, and have offbeat there (--offbeat PATH)",
+            "allow ssh unreachable without a password, and install offbeat (or --offbeat PATH)",
         )
     ]
     clocks = [one for one in all_found if one.check == "clock"]
@@ -502,7 +502,7 @@ def test_keys_have_to_be_those_of_whom_they_are_listed_for(tmp_path):
     create_certificates(tmp_path / "b", "b")  # anew, and a was not told
     ((host, check, state, said, mend),) = compared()
     assert (host, check, state) == ("a", "keys", "wrong")
-    assert said == "a lists another public key of b than it has"
+    assert said == "a has an outdated public key of b"
     assert keys.show(tmp_path / "b", "b") in mend
 
 

@@ -531,20 +531,20 @@ def test_keys_are_made_where_the_script_runs(recipe, shape, tmp_path):
         ("slurm", ["--nodes", "4"], "fleet has 3 workers, so of 4 nodes 1 would have nothing"),
         ("slurm", ["--nodes", "0"], "--nodes must be from 1 to 4096, not 0"),
         ("slurm", ["--per-machine", "0"], "--per-machine must be from 1 to 100, not 0"),
-        ("slurm", ["--time", "soon"], '"soon" is no time of Slurm; write 12:00:00'),
-        ("slurm", ["--partition", "a b"], '"a b" is no name of a partition'),
+        ("slurm", ["--time", "soon"], '"soon" is not a Slurm time; write 12:00:00'),
+        ("slurm", ["--partition", "a b"], '"a b" is not a partition name'),
         ("slurm", ["--name", "My run"], '"My run" is no name; take lower-case'),
         ("kubernetes", ["--name", "a" * 40], 'a-worker-2" is no name; take lower-case'),
         ("systemd", ["--offbeat", "/home/me/offbeat"], "so not /home/me/offbeat; put it"),
         ("slurm", ["--offbeat", "a; rm b"], "characters that scripts would have to quote"),
         ("slurm", ["--device", "tpu"], '--device must be cpu or cuda, not "tpu"'),
-        ("systemd", ["--offbeat", "offbeat"], "units need the whole path of the program"),
-        ("systemd", ["--user", "a b"], '"a b" is no name of a user'),
+        ("systemd", ["--offbeat", "offbeat"], "units need the absolute path of the program"),
+        ("systemd", ["--user", "a b"], '"a b" is not a valid user name'),
         ("ssh", ["--dir", "my runs"], '--dir: "my runs" has characters'),
-        ("kubernetes", ["--image", "UP"], '"UP" names no image; write registry/name:tag'),
-        ("kubernetes", ["--memory", "4 GB"], '"4 GB" is no size; write 4Gi'),
+        ("kubernetes", ["--image", "UP"], '"UP" is not an image name; write registry/name:tag'),
+        ("kubernetes", ["--memory", "4 GB"], '"4 GB" is not a size; write 4Gi'),
         ("kubernetes", ["--cpus", "0"], "--cpus must be above 0"),
-        ("kuberay", [], 'kuberay runs what has engine = "ray"; this has "virtual"'),
+        ("kuberay", [], 'kuberay needs engine = "ray", but this has "virtual"'),
     ],
 )
 def test_mistakes_are_one_sentence(recipe, options, said, tmp_path):
@@ -564,7 +564,7 @@ def test_what_an_image_needs_is_told(tmp_path, capsys):
     deploying.deploy(tmp_path, "kubernetes", "server")
     said = capsys.readouterr().out
     assert re.search(r"pip wheel --no-deps --wheel-dir \S+/wheels PATH-OF-OFFBEAT", said)
-    assert "say where: --image REGISTRY/offbeat:TAG" in said
+    assert "name a registry: --image REGISTRY/offbeat:TAG" in said
     deploying.deploy(tmp_path, "kuberay", "server", "--image", "here/offbeat:1", text=RAY)
     assert "say where" not in capsys.readouterr().out
 
@@ -576,7 +576,7 @@ def test_names_that_files_suggest(tmp_path, capsys):
         cli.slurm(file, out=tmp_path / made)
         assert f"--job-name={made}\n" in (tmp_path / made / "offbeat.sbatch").read_text()
     (tmp_path / "2024.toml").write_text(deploying.SERVER)
-    with pytest.raises(ConfigError, match=r'"2024" is no name; .*; give another, with --name'):
+    with pytest.raises(ConfigError, match=r'"2024" is no name; .*; choose another with --name'):
         cli.slurm(tmp_path / "2024.toml")
     capsys.readouterr()
     cli.slurm(file, out=tmp_path / "my runs")
@@ -592,19 +592,21 @@ def test_gossip_on_ray_has_pods_for_its_actors(tmp_path):
 
 
 def test_a_rayjob_with_gpus_has_actors_that_use_them(tmp_path):
-    with pytest.raises(ConfigError, match=r'give \[engine\] num_gpus = 1 and device = "cuda"'):
+    with pytest.raises(ConfigError, match=r'set \[engine\] num_gpus = 1 and device = "cuda"'):
         deploying.deploy(tmp_path, "kuberay", "server", "--device", "cuda", text=RAY)
 
 
 def test_a_rayjob_joins_its_cluster(tmp_path, capsys):
-    with pytest.raises(ConfigError, match="begins a Ray of its own; to join the cluster, give"):
+    with pytest.raises(ConfigError, match="start its own Ray; to join the cluster, set"):
         deploying.deploy(tmp_path, "kuberay", "server", text='engine = "ray"\n' + deploying.SERVER)
     text = RAY.replace(", num_cpus = 1", ", workers_per_actor = 2")
     deploying.deploy(tmp_path, "kuberay", "server", text=text)
-    assert "engine.num_cpus is 0, so actors may be put on the head too" in capsys.readouterr().out
+    assert (
+        "engine.num_cpus is 0, so actors may be placed on the head too" in capsys.readouterr().out
+    )
     job = list(yaml.safe_load_all((tmp_path / "kuberay" / "rayjob.yaml").read_text()))[-1]
     assert job["spec"]["rayClusterSpec"]["workerGroupSpecs"][0]["replicas"] == 2
-    with pytest.raises(ConfigError, match='deploy it with kuberay, or take "zmq"'):
+    with pytest.raises(ConfigError, match='deploy it with kuberay, or use "zmq"'):
         deploying.deploy(tmp_path, "slurm", "server", text=text)
 
 
@@ -615,7 +617,7 @@ def test_gossip_needs_all_its_nodes(tmp_path):
 
 def test_one_run_a_deployment(tmp_path):
     text = deploying.SERVER.replace("[algorithm]", "[[algorithm]]")
-    with pytest.raises(ConfigError, match="describes 2 runs; give a file of one"):
+    with pytest.raises(ConfigError, match="describes 2 runs; use a file of one"):
         deploying.deploy(
             tmp_path, "slurm", "server", text=text + '[[algorithm]]\nname = "random"\n'
         )
@@ -629,7 +631,7 @@ def test_a_method_with_a_server_needs_a_host_for_it(tmp_path):
 
 def test_fewer_workers_than_the_fleet_has_is_said(tmp_path, capsys):
     deploying.deploy(tmp_path, "slurm", "server", "--nodes", "2")
-    assert "1 of them are away until they join" in capsys.readouterr().out
+    assert "1 of them are unavailable until they join" in capsys.readouterr().out
 
 
 def test_files_are_not_replaced_unasked(tmp_path):

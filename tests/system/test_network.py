@@ -124,7 +124,7 @@ def test_a_worker_sleeps_for_longer_than_anyone_waits(tmp_path, stack):
     status = site.until(here(3), server)
     assert sleeper in [pid(row) for row in status["workers"]]
     assert status["counts"]["old_incarnation"] >= 1
-    assert "go on with: offbeat resume" in site.stopped(server)
+    assert "continue with: offbeat resume" in site.stopped(server)
 
 
 @pytest.mark.parametrize("work", [pytest.param(PLAIN, marks=pytest.mark.soak), COMPRESSED])

@@ -158,56 +158,64 @@ REFUSED = [
     ("tabs.txt", "0\t1\t0,5\n", 'numbers have commas as in "0,5"'),
     ("blanks.txt", "0 1 0,5\n1 2 0,5\n", 'line 1: "0,5" may be one number or two'),
     ("both.txt", "0, 1 0.5\n", "has commas and spaces between numbers"),
-    ("mixed.txt", "0 1\n1,2\n", 'mixed.txt line 1: "0 1" has no comma, and other lines are cut'),
+    ("mixed.txt", "0 1\n1,2\n", 'mixed.txt line 1: "0 1" has no comma, but other lines do'),
     ("ragged.txt", "0 1\n1 2 3\n", 'ragged.txt line 2: "1 2 3" has 3 columns, and line 1 has 2'),
     ("words.csv", "Person,Friend\n1,2\n2,3\n", 'unknown column "person"; an edge is a line "i j"'),
     ("person.csv", "person,friend\nann,bob\nbob,cid\n", "may be a header or an edge; write sou"),
     ("counts.txt", "3 2\n0 1\n1 2\n", '"3 2" may be a header (nodes, edges) or an edge; write sou'),
     ("counts1.txt", "3 2\n1 2\n2 3\n", '"3 2" may be a header (nodes, edges) or an edge'),
-    ("list.adj", "0 3\n1 {}\n2 {}\n3 {}\n1 1\n2 {}\n", "has {...} that are no facts behind every"),
-    ("graph.dot", "graph { a -- b }\n", "has {...} that are no facts behind every edge;"),
-    ("a.tgf", "1 a\n2 b\n#\n1 2\n", 'a.tgf line 3: is "#" alone, as between the nodes and the'),
-    ("hash.csv", "#ai,bob\nbob,#ml\n", "a remark or a name that begins with #"),
+    (
+        "list.adj",
+        "0 3\n1 {}\n2 {}\n3 {}\n1 1\n2 {}\n",
+        "has {...} that are not attributes of every",
+    ),
+    ("graph.dot", "graph { a -- b }\n", "has {...} that are not attributes of every edge;"),
+    ("a.tgf", "1 a\n2 b\n#\n1 2\n", 'a.tgf line 3: is "#" alone, which separates nodes from'),
+    ("hash.csv", "#ai,bob\nbob,#ml\n", "a comment or a name that begins with #"),
     ("parts.csv", "from,to\nann,bob\ncid,dan\n", "cut off from the largest: cid, dan;"),
     (
         "archive.tar",
         b"out.x\0\0\x000 1\n",
-        "archive.tar: cannot be read (it is no text; of an arch",
+        "archive.tar: cannot be read (it is not text; if it is an arch",
     ),
     ("cut.csv", "1,2\n2,3\n4,5\n", "cut off from the largest: 4, 5;"),
-    ("times.txt", "1 2 0\n2 3 20\n", "whole numbers are no weights of W; where weights are no W"),
+    ("times.txt", "1 2 0\n2 3 20\n", "integers are not mixing weights; if the weights are not"),
     ("who.txt", "ann bob 0\nbob cid 1\n", 'who.txt line 1: "ann bob 0": whole numbers are no weig'),
     (
         "array.mtx",
         MARKET.replace("coordinate", "array") + "real general\n9999999 9999999\n1\n",
-        "has 1 entries, and not as many as it says",
+        "has 1 entries, not the number that its header declares",
     ),
     ("head.csv", "source,target\n", "head.csv: the graph has no nodes"),
-    ("when.csv", "i,j,t\n1,2,0\n2,3,1\n", 'has times; take timed("when.csv"), or for all edges'),
+    ("when.csv", "i,j,t\n1,2,0\n2,3,1\n", 'has times; use timed("when.csv"), or to merge all'),
     ("konect", "% sym positive\n1 2 1 12345\n", '"1 2 1 12345" has 4 columns and no header'),
-    ("asym", "% asym unweighted\n1 2\n", "its edges are directed (asym)"),
-    ("bip", "% bip unweighted\n1 2\n", "nodes of two kinds (bip)"),
+    ("asym", "% asym unweighted\n1 2\n", "declares directed edges (asym)"),
+    ("bip", "% bip unweighted\n1 2\n", "numbered separately (bip)"),
     ("half.txt", "1 2\n1.5 2\n1 3", 'half.txt line 2: "1.5 2": "1.5" is no node'),
     ("zeros.txt", "1 02\n2 3\n", '"02" and "2" may be one node or two'),
     ("gap.csv", "a,\nb,c\n", 'gap.csv line 1: "a,": "" is no node'),
-    ("nan.txt", "a b nan\n", 'its weight "nan" is no number'),
-    ("underscore.txt", "a b 1_0\n", 'its weight "1_0" is no number'),
-    ("some.edgelist", "0 1 {'weight': 0.5}\n1 2 {}\n", "edge 1, 2 has no weight, and others have"),
-    ("swap.txt", "0 1\n1 0\n", "is W as well as an adjacency matrix or a list of edges"),
-    ("adjacency.txt", "0 1 1\n1 0 1\n1 1 0\n", "is W as well as an adjacency matrix or a list"),
+    ("nan.txt", "a b nan\n", 'its weight "nan" is not a number'),
+    ("underscore.txt", "a b 1_0\n", 'its weight "1_0" is not a number'),
+    ("some.edgelist", "0 1 {'weight': 0.5}\n1 2 {}\n", "edge 1, 2 has no weight, but others do"),
+    ("swap.txt", "0 1\n1 0\n", "mixing matrix as well as an adjacency matrix or a list of edges"),
+    (
+        "adjacency.txt",
+        "0 1 1\n1 0 1\n1 1 0\n",
+        "mixing matrix as well as an adjacency matrix or a list",
+    ),
     ("four.txt", "0 1 0 1\n1 0 1 0\n0 1 0 1\n1 0 1 0\n", "row 0 sums to 2; every row"),
     ("w.csv", ",a,b\na,.5,.5\nb,.5,.4\n", "row b sums to 0.9; every row and every column must su"),
     ("weights.graph", "3 2 1\n2 7\n1 7 3 2\n2 2\n", "cannot be read as METIS without weights"),
     ("picture.txt", b"\x89PNG\r\n\x1a\n\x00", "picture.txt: cannot be read"),
     ("short.txt.gz", gzip.compress(RING.encode())[:-9], "short.txt.gz: cannot be read"),
     ("empty.npy", b"", "empty.npy: cannot be read (No data left in file)"),
-    ("plain.graphml", RING, "plain.graphml: cannot be read as GraphML, which it is by its name"),
-    ("a.xml", "<a/>", "a.xml: is no format that is known; an edge is a line"),
+    ("plain.graphml", RING, "plain.graphml: cannot be read as GraphML, which its suffix suggests"),
+    ("a.xml", "<a/>", "a.xml: has an unknown format; an edge is a line"),
     ("comma.graphml", graphml("ab", [("a", "b", "0,5")]), "cannot be read as GraphML (could"),
     (
         "text.graphml",
         graphml("ab", [("a", "b", 0.5)], key=K.replace("double", "string")),
-        "edge a, b has '0.5' as its \"weight\", which is no number",
+        "edge a, b has '0.5' as its \"weight\", which is not a",
     ),
     (
         "nested.graphml",
@@ -222,20 +230,32 @@ REFUSED = [
     ("list.net", VERTICES + "*Edgeslist\n1 2 3\n", "has the sections *vertices, *edgeslist, which"),
     ("two.net", VERTICES + "*Arcs\n1 2\n*Edges\n2 3\n", "sections *vertices, *arcs, *edges, which"),
     ("kinds.net", VERTICES + '*Edges :1 "knows"\n1 2\n2 3\n', "without comments and relations"),
-    ("comma.net", VERTICES + "*Edges\n1 2 0,5\n2 3\n", 'has a line "1 2 0,5", which is no edge'),
-    ("bare.net", "*Vertices 3\n*Edges\n1 2\n2 3\n", "lists 0 names of 3 vertices; give each its"),
+    (
+        "comma.net",
+        VERTICES + "*Edges\n1 2 0,5\n2 3\n",
+        'has a line "1 2 0,5", which is not an edge',
+    ),
+    ("bare.net", "*Vertices 3\n*Edges\n1 2\n2 3\n", "lists 0 names of 3 vertices; name each one"),
     ("same.net", VERTICES.replace("b", "a") + "*Edges\n1 2\n2 3\n", "lists 2 names of 3 vertices"),
-    ("comma.mtx", MARKET + "real symmetric\n2 2 1\n2 1 0,5\n", 'has a line "2 1 0,5", which is no'),
+    (
+        "comma.mtx",
+        MARKET + "real symmetric\n2 2 1\n2 1 0,5\n",
+        'has a line "2 1 0,5", which is not a matrix entry',
+    ),
     ("fortran.mtx", MARKET + "real symmetric\n2 2 1\n2 1 5D-1\n", 'has a line "2 1 5D-1", which'),
     ("halves.mtx", MARKET + "real symmetric\n2 2 2\n2 1 .5\n1 2 .5\n", "has an entry twice"),
-    ("swap.mtx", MARKET + "real symmetric\n2 2 1\n2 1 1\n", "is W as well as an adjacency matrix"),
+    (
+        "swap.mtx",
+        MARKET + "real symmetric\n2 2 1\n2 1 1\n",
+        "mixing matrix as well as an adjacency matrix",
+    ),
     ("one_way.mtx", MARKET + "pattern general\n2 2 1\n2 1\n", "is a graph that is directed or has"),
     (
         "places.json",
         json.dumps({"nodes": [{"id": "a"}, {"id": "b"}], "links": [{"source": 0, "target": 1}]}),
         "has edges to nodes that it does not list by that id",
     ),
-    ("other.json", "{}", "is JSON, but no node-link graph (nodes, and edges or links)"),
+    ("other.json", "{}", "is JSON, but not a node-link graph (nodes, and edges or links)"),
 ]
 
 
@@ -266,7 +286,7 @@ PARALLEL = {
 
 @pytest.mark.parametrize("name", PARALLEL)
 def test_parallel_edges_of_two_weights_are_refused_in_the_same_words(name):
-    said = 'weights: edge a, b has 0.1 and 0.3 as its "weight"; give one weight an edge'
+    said = 'weights: edge a, b has 0.1 and 0.3 as its "weight"; use one weight per edge'
     with pytest.raises(ConfigError, match=re.escape(f"{name}: {said}")):
         read(name, PARALLEL[name])
     plain = read(name, PARALLEL[name], weights="metropolis")  # which asks for none
@@ -298,7 +318,7 @@ def test_times_of_contacts():
         [(0, 1), (1, 2)],
         [(0, 2)],
     ]
-    said = "its first column may be a time, for which there is timed"
+    said = "its first column may be a time, which needs timed"
     with pytest.raises(ConfigError, match=said):
         read("contacts.tsv", rows, weights="metropolis")
     topology = parse("timed:" + written("named.csv", "From;To;Time\nann;bob;1\nbob;cid;0\n"))

@@ -131,7 +131,7 @@ def test_a_run_resumes_and_replays_from_its_folder_alone(tmp_path, given, mode):
     np.testing.assert_array_equal(resumed.x, whole.x)
     np.testing.assert_array_equal(offbeat.replay(tmp_path).x, whole.x)
     np.testing.assert_array_equal(offbeat.replay(tmp_path, topology=given).x, whole.x)
-    with pytest.raises(ConfigError, match="not that of the run: topology"):
+    with pytest.raises(ConfigError, match="differs from that of the run: topology"):
         offbeat.replay(tmp_path, topology=[ODD, EVEN])
 
 

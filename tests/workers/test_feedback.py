@@ -409,7 +409,7 @@ def test_spent_privacy_is_told():
     told = result.column("epsilon")
     assert (np.diff(told) > 0).all()
     assert told[0] == 0
-    with pytest.raises(ConfigError, match="epsilon is of workers with their own data"):
+    with pytest.raises(ConfigError, match="epsilon assumes one shard per worker"):
         offbeat.run(canonical(), "local-sgd(sample_shards=true)", 8, work=work)
 
 

@@ -169,9 +169,9 @@ def test_the_range_of_a_graph():
 
 def test_refusals():
     run = {"topology": "ring", "stop": {"steps": 3}}
-    with pytest.raises(ConfigError, match=r'adom: its workers are to do "dual\(\)", not "gradient'):
+    with pytest.raises(ConfigError, match=r'adom: its workers must do "dual\(\)", not "gradient'):
         offbeat.run(qa(10), "adom", 8, work="gradient", **run)
-    with pytest.raises(ConfigError, match="half of a method, and dsgd is not that one"):
+    with pytest.raises(ConfigError, match="half of another method than dsgd"):
         offbeat.run(qa(10), "dsgd", 8, work="dual", **run)
     with pytest.raises(ConfigError, match="equally many rounds"):
         offbeat.run(qa(10), "adom", 8, mode="asynchronous", **run)
@@ -182,5 +182,5 @@ def test_refusals():
             offbeat.run(task("iris", workers=8), method, 8, **run)
     with pytest.raises(ConfigError, match="adom needs low <= high"):
         offbeat.run(qa(10), "adom(low=2.0)", 8, **run)
-    with pytest.raises(ConfigError, match="leaves nodes apart"):
+    with pytest.raises(ConfigError, match="never reach each other"):
         offbeat.run(qa(10), "adom", 8, topology="dropout(ring(8), p=1.0)", stop={"steps": 3})

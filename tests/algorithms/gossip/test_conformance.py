@@ -87,7 +87,9 @@ def test_mass_is_kept(name, graph, loss, outages):
     if (not method.varying and not bears(method, graph, trouble)) or (
         trouble and directed and not method.pushes
     ):
-        with pytest.raises(ConfigError, match=r"right only while|lose the nodes' mean|symmetric"):
+        with pytest.raises(
+            ConfigError, match=r"correct only while|preserve the nodes' mean|symmetric"
+        ):
             rounds(flat, method, graph, fleet, initial=start)
         return
     made = rounds(flat, method, graph, fleet, initial=start)

@@ -46,7 +46,7 @@ def test_a_result_fills_a_module_so_that_it_has_the_runs_loss():
         loss = nn.functional.cross_entropy(module(inputs), targets)
         assert loss.item() == pytest.approx(result.final["loss"], rel=1e-5)
         assert module.first.weight is module.second.weight
-    with pytest.raises(offbeat.ConfigError, match=r"another than the run's: .*first.weight"):
+    with pytest.raises(offbeat.ConfigError, match=r"differs from the run's: .*first.weight"):
         result.model(nn.Linear(4, 2))
     with pytest.raises(offbeat.ConfigError, match="no torch module"):
         offbeat.run(**RUN).model()
@@ -153,7 +153,7 @@ def test_who_loops_over_runs_hears_of_one_that_was_cut_short(tmp_path, caplog):
     result = offbeat.run(**RUN, evaluate={"steps": 5}, folder=tmp_path / "cut", callbacks=[Stop()])
     assert (result.reason, result.final["step"]) == ("interrupted", 5)
     (warning,) = (r.getMessage() for r in caplog.records if r.levelname == "WARNING")
-    assert warning == "the run was interrupted, and its result is of that moment"
+    assert warning == "the run was interrupted; its result covers only the steps so far"
 
 
 def test_a_notebook_shows_how_far_a_run_is(monkeypatch):

@@ -168,7 +168,7 @@ MISTAKES = [
     (["topology", "ring:16", "--weights", "lzy"], 'did you mean "lazy"'),
     (["topology", "base:6", "--weights", "lazy"], "--weights: base(n=6, peers=1) does not take it"),
     (["topology", "ring:16", "--seed", "3"], "--seed: ring("),
-    (["topology", "star:9", "--weights", "uniform"], "take metropolis"),
+    (["topology", "star:9", "--weights", "uniform"], "use metropolis"),
     (["topology", "ring:16", "--out", "a.nonsense"], "nonsense"),
     (["run"], '[task] is missing; for example task = "logistic:digits", or --task logistic:digits'),
     (["run"], "[algorithm] is missing"),  # all mistakes at once
@@ -196,8 +196,8 @@ MISTAKES = [
     (["run", "bad.toml"], "bad.toml: is not TOML"),
     (["run", "typo.toml"], 'typo.toml: unknown key "stp"; did you mean "stop"'),
     (["run", "typo.toml", "--task", "quadratic"], "has its own task"),
-    (["resume", "nothing"], "is no run folder"),
-    (["replay", "nothing"], "is no run folder"),
+    (["resume", "nothing"], "is not a run folder"),
+    (["replay", "nothing"], "is not a run folder"),
     (["list", "algorithm"], 'did you mean "algorithms"'),
 ]  # fmt: skip
 
@@ -241,7 +241,7 @@ def test_what_counts_once_is_given_once(offbeat_, tmp_path, line, said):
         offbeat.run("quadratic", "pure", "2", stop={"steps": 60}, folder=tmp_path / "run")
     code, _, err = offbeat_(*line.split())
     assert (code, err.count("\n")) == (2, 1)
-    assert f"{said} more than once; only one counts" in err
+    assert f"{said} more than once; keep only one" in err
 
 
 def test_what_may_be_given_often_still_can(offbeat_):

@@ -51,7 +51,7 @@ def test_motef_beats_dsgd_with_a_quarter_of_the_traffic(tmp_path):
 @pytest.mark.soak
 def test_the_demo_runs_on_ray_actors_and_replays(tmp_path):
     assert run_part("ray", tmp_path)["shuffled"]["accuracy"] > 0.85
-    assert "the same bits" in invoke("replay", str(tmp_path))
+    assert "bitwise identical" in invoke("replay", str(tmp_path))
 
 
 def test_the_demo_replaces_an_earlier_one_and_says_how_to_get_ray(tmp_path, monkeypatch):

@@ -80,7 +80,7 @@ def test_a_folder_may_be_called_as_no_text_can_say(mine, monkeypatch):
     monkeypatch.chdir(mine.rename(mine.with_name("lr=0.1, 'b'")))
     offbeat.run(algorithm="mine.py:Mine", folder="run", **RUN)
     assert offbeat.resume("run", overrides=["stop.steps=50"]).final["step"] == 50
-    with pytest.raises(offbeat.ConfigError, match="no text can name"):
+    with pytest.raises(offbeat.ConfigError, match="cannot be written in a spec string"):
         offbeat.run(algorithm="pure", work="compressed('mine.py:best(2)')", folder="b", **RUN)
 
 
@@ -123,5 +123,7 @@ def test_a_worker_elsewhere_need_not_have_the_method(mine):
     assert built(text, "cpu")[0].task.dim == 5
     Path("mine.py").write_text(PARTS)
     text = offbeat.run("mine.py:bowl", "pure", 4, stop={"steps": 3}).experiment.toml()
-    with pytest.raises(offbeat.ConfigError, match=r"mine.py is a file to run, which nobody"):
+    with pytest.raises(
+        offbeat.ConfigError, match=r"mine.py is a Python file, and settings from another"
+    ):
         built(text, "cpu")

@@ -10,7 +10,7 @@ from image_files import write_idx
 
 import offbeat
 from offbeat import ConfigError
-from offbeat.deploy.plan import _shipped
+from offbeat.deploy.plan import _collect_files
 from offbeat.runtime.api.plots import label_runs
 from offbeat.runtime.cli import commands as cli
 from offbeat.runtime.cli.threads import THREAD_VARIABLES
@@ -158,7 +158,7 @@ def test_a_deployment_ships_both_splits_and_keeps_the_settings(tmp_path, task):
     (file := tmp_path / "run.toml").write_text(
         f'task = "{task}"\nalgorithm = "local-sgd"\noptimizer = "AdamW(lr=0.01)"\nstop.epochs = 1\n'
     )
-    text, sources = _shipped(file, "/data")
+    text, sources = _collect_files(file, "/data")
     assert sorted(sources.values()) == sorted((tmp_path / "data").iterdir())
     table = tomllib.loads(text)
     assert table["task"].startswith("cnn(data='/data/")

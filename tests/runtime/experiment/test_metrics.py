@@ -47,9 +47,9 @@ def test_a_task_says_which_way_its_own_metrics_go():
 @pytest.mark.parametrize(
     ("stop", "said"),
     [
-        ({"steps": 5, "acuracy": 0.9}, r'stop.acuracy: .*not known: its task.*mean "accuracy"'),
+        ({"steps": 5, "acuracy": 0.9}, r'stop.acuracy: .*declare it in the task.*mean "accuracy"'),
         ({"steps": 5, "auc": 0.9}, r'better = {"auc": "higher"}'),
-        ({"steps": 5, "bytes": 9}, "stop.bytes: bytes only grows and is no target"),
+        ({"steps": 5, "bytes": 9}, "stop.bytes: bytes only grows and cannot be a target"),
         ({"steps": 5, "distance2": 0.1}, r'stop.distance2: this run has no metric "distance2"'),
         ({"steps": 5, "accuracy": "high"}, '"accuracy" should be a number, not .high.'),
         ({"steps": 5, "accuracy": math.nan}, '"accuracy" should be a finite number'),
@@ -101,7 +101,7 @@ def test_between_evaluations_what_falls_is_geometric_and_what_rises_linear():
 @pytest.mark.parametrize(
     ("command", "text", "said"),
     [
-        ("run", 'experiment.task = "quadratic(3)"', "is a study; begin it with: offbeat study"),
+        ("run", 'experiment.task = "quadratic(3)"', "is a study; run it with: offbeat study"),
         ("study", 'task = "quadratic(3)"', "is an experiment; begin it with: offbeat run"),
     ],
 )

@@ -163,14 +163,14 @@ def test_too_large_steps_are_one_sentence(method, mode):
 @pytest.mark.parametrize(
     ("wrong", "said"),
     [
-        ({"algorithm": "dsgd"}, "give a topology"),
+        ({"algorithm": "dsgd"}, "set a topology"),
         ({"algorithm": "pure", "topology": "ring"}, "no topology"),
         ({"algorithm": "pure", "mode": "synchronous"}, "no mode"),
         ({"algorithm": "pure", "fleet": "8 loss=0.1"}, "loss is for gossip"),
         ({"algorithm": "dsgd", "topology": "ring:7"}, "7 nodes, but the fleet has 8"),
         ({"algorithm": "dsgd", "topology": "ring", "mode": "sync"}, "mode must be one of"),
         ({"algorithm": "dsgd", "topology": "ring", "replicas": "sum"}, "replicas must be one of"),
-        ({"algorithm": "ad-psgd", "topology": "ring", "mode": "synchronous"}, "by its nature"),
+        ({"algorithm": "ad-psgd", "topology": "ring", "mode": "synchronous"}, "always asynchronous"),
         ({"algorithm": "cedas(compressor='topk(2)')", "topology": "ring"}, "needs an unbiased"),
         ({"algorithm": "cedas", "topology": "base"}, "here the graph does"),
         ({"algorithm": "cedas", "topology": "ring", "fleet": "8 loss=0.1"}, "messages are lost"),

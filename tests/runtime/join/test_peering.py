@@ -203,7 +203,7 @@ def test_neighbours_that_are_not_there(tmp_path, caplog):
 @pytest.mark.parametrize(
     ("change", "options", "said"),
     [
-        ({"algorithm": "motef-vr"}, {}, "at 2 points on one sample, .*; take motef"),
+        ({"algorithm": "motef-vr"}, {}, "at 2 points on one sample, .*; use motef"),
         ({"work": "gradient"}, {}, 'needs work = "own-loop'),
         ({"task": "external(7)"}, {}, r"float32\[29\], not float32\[7\]"),
         ({}, {"name": "n7"}, 'no node is called "n7"'),

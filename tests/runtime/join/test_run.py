@@ -197,7 +197,7 @@ def test_names_are_those_of_the_module_that_was_wrapped(wrap, tmp_path):
     there = {k: torch.from_numpy(v) for k, v in offbeat.weights(folder, wrapped).items()}
     wrapped.load_state_dict(there, strict=True)
     np.testing.assert_array_equal(FlatParameters(wrapped).values(), ended["result"].x)
-    with pytest.raises(offbeat.ConfigError, match=r"another than the run's: .* is there"):
+    with pytest.raises(offbeat.ConfigError, match=r"differs from the run's: .* is only there"):
         offbeat.weights(folder, nn.Linear(1, 1))
 
 

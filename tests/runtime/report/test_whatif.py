@@ -153,7 +153,7 @@ def test_a_file_that_was_edited_is_not_taken_for_the_run(tmp_path):
     file = tmp_path / "a" / "experiment.toml"
     file.write_text(file.read_text().replace("lr = 0.05", "lr = 0.5"))
     with pytest.raises(
-        ConfigError, match=r"not that of the run: algorithm\.lr is 0\.5, and was 0\.05"
+        ConfigError, match=r"differs from that of the run: algorithm\.lr is 0\.5, and was 0\.05"
     ):
         predict(tmp_path / "a", seeds=1)
     with pytest.raises(ConfigError, match=r"algorithm\.lr is"):

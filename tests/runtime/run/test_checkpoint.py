@@ -124,7 +124,7 @@ def test_cut_records_are_noticed(folder):
 def test_a_folder_is_not_run_over(folder, tmp_path):
     with pytest.raises(ConfigError, match="is not empty"):
         offbeat.run(**RUN, folder=folder)
-    with pytest.raises(ConfigError, match="no run folder"):
+    with pytest.raises(ConfigError, match="not a run folder"):
         offbeat.resume(tmp_path / "nothing")
     (tmp_path / "file").write_text("")
     with pytest.raises(StorageError, match="cannot be written"):
@@ -202,7 +202,7 @@ def test_a_server_goes_on_with_the_run_of_its_file_alone(tmp_path):
     ):
         (tmp_path / "e.toml").write_text(tomli_w.dumps(table | said))
         words = ["serve", str(tmp_path / "e.toml"), "--out", str(tmp_path / "run")]
-        with pytest.raises(ConfigError, match=f"is not what the file says: {told}; give another"):
+        with pytest.raises(ConfigError, match=f"differs from the file: {told}; use another"):
             CliRunner().invoke(app, words, catch_exceptions=False, standalone_mode=False)
 
 
@@ -216,7 +216,7 @@ def test_a_cut_experiment_is_refused_wherever_it_was_cut(folder):
     lines = path.read_text().splitlines(keepends=True)
     for count in range(len(lines)):
         path.write_text("".join(lines[:count]))
-        with pytest.raises(ConfigError, match="does not end as that of a run does"):
+        with pytest.raises(ConfigError, match="does not end as a run's file does"):
             offbeat.resume(folder)
 
 

@@ -73,7 +73,7 @@ def test_a_tracker_that_fails_says_so_once_and_ends_nothing(monkeypatch, caplog)
     monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=broken))
     assert len(tracked("wandb")) == 3
     (said,) = caplog.messages
-    assert said == "wandb fails, and the run goes on without it: OSError: no network"
+    assert said == "wandb failed, and the run continues without it: OSError: no network"
 
 
 def test_one_that_is_not_installed_is_told_before_the_run(monkeypatch, tmp_path):

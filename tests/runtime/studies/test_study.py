@@ -85,7 +85,10 @@ BOUND = {"name": "theory", "axis": "fleet.workers", "x": [1.0], "y": [1.0]}
         ({"seeds": True}, "seeds must be"),
         ({"tune": {"grid": {"algorithm.lrate": [1.0]}}}, 'unknown key "lrate"; known: lr, wait'),
         ({"tune": {"grid": {}}}, "name a key"),
-        ({"target": {"acuracy": 1.0}}, 'target: which way "acuracy" is better is not known'),
+        (
+            {"target": {"acuracy": 1.0}},
+            'target: it is not known whether a higher or lower "acuracy"',
+        ),
         ({"target": {"loss": 0.1, "accuracy": 0.9}}, "as [target] accuracy = 0.9"),
         ({"tune": {"grid": {"algorithm.lr": [1.0]}, "by": "flor"}}, 'did you mean "floor"?'),
         ({"bound": BOUND | {"axis": "fleet.worker"}}, "bound: fleet.worker is not varied; did you"),

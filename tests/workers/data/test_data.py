@@ -63,7 +63,7 @@ def test_what_is_packed_is_told_by_what_is_in_it(tmp_path):
 @pytest.mark.parametrize("name", ["a.npy", "a.feather", "a.MAT", "a.npz.gz", "a.arff.bz2"])
 def test_other_formats_are_refused_by_name(tmp_path, name):
     (tmp_path / name).write_text(LINES)
-    with pytest.raises(ConfigError, match=r"cannot read a \.\w+ file; give the path of a LibSVM"):
+    with pytest.raises(ConfigError, match=r"cannot read a \.\w+ file; pass the path of a LibSVM"):
         load(str(tmp_path / name))
 
 
@@ -74,11 +74,11 @@ def test_other_formats_are_refused_by_name(tmp_path, name):
         ("1 1:1\n-1 1:3 1:4\n", "line 2: index 1 comes after 1"),
         ("1 1:1\n-1 1:x\n", 'line 2: "1:x" is not index:value'),
         ("1 1:1\n1.0 2.5 3.5\n", 'line 2: "2.5" is not index:value'),
-        ("1 1:1\n1,2 1:3\n", 'line 2: the label "1,2" is no number: it has one label'),
+        ("1 1:1\n1,2 1:3\n", 'line 2: the label "1,2" is not a number: only one label'),
         ("+1 1:0.5 junk\n", 'line 1: "junk" is not index:value'),
         ("1 1:1\n-1 1:nan\n", "row 2 has a value that is not finite"),
         ("", "has no values"),
-        ("age,label\n", 'line 1: the label "age,label" is no number'),
+        ("age,label\n", 'line 1: the label "age,label" is not a number'),
     ],
 )
 def test_what_is_wrong_in_a_libsvm_file_has_its_line(tmp_path, text, said):
@@ -133,7 +133,7 @@ def test_a_csv_on_the_command_line_and_in_a_file(tmp_path):
 @pytest.mark.parametrize(
     ("text", "target", "said"),
     [
-        (TABLE, None, 'which column is the label. Give target = "kind"'),
+        (TABLE, None, 'which column is the label. Set target = "kind"'),
         (TABLE, "kin", 'no column is called "kin"; did you mean "kind"'),
         (TABLE.replace("-1", ""), "kind", 'row 2, column "length": there is no value .1 such'),
         (TABLE.replace("-1", "NA"), "kind", 'row 2, column "length": there is no value'),
@@ -143,7 +143,7 @@ def test_a_csv_on_the_command_line_and_in_a_file(tmp_path):
         (TABLE.replace("-1", "inf"), "kind", "row 2 has a value that is not finite"),
         (TABLE.replace("daisy", "rose"), "kind", "all 3 labels are equal"),
         (TABLE, "length", 'column "kind" is text'),
-        ("a,b\n1,0.5\n2,1.5\n", "b", "whole numbers, not measurements"),
+        ("a,b\n1,0.5\n2,1.5\n", "b", "must be classes"),
         ("1,2,0\n3,4,1\n", "0", "first line has numbers"),
         (",a,y\n0,5,1\n1,6,0\n", "y", "column 1 has no name"),
         ("a,a,y\n0,5,1\n1,6,0\n", "y", 'two columns are called "a"'),
@@ -289,7 +289,7 @@ def ragged(path):
         (lambda p: np.savez(p, X=[["a"], ["b"]], y=[1, 0]), "numbers are needed"),
         (lambda p: np.savez(p, a=[[1.0]]), "needs an array named X"),
         (lambda p: np.savez(p, X=np.ones((2, 0)), y=[0, 1]), "has no rows of values"),
-        (lambda p: np.savez(p, X=[[1.0], [2.0]], y=[0.5, 1.25]), "not measurements"),
+        (lambda p: np.savez(p, X=[[1.0], [2.0]], y=[0.5, 1.25]), "not fractions"),
         (lambda p: np.savez(p, X=[[1.0], [1e39]], y=[0, 1]), "row 2 .*not finite"),
         (lambda p: p.write_bytes(b"\x93NUMPY nonsense"), "cannot be read"),
         (ragged, r"X is an array of Python objects .*unequal lengths.* X.astype\(float\)"),

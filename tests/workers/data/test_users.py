@@ -37,7 +37,7 @@ def test_a_column_divides_a_table_and_is_no_feature(tmp_path):
     assert held(task) == [[1, 1], [0, 0], [0, 0, 1, 1]]  # bonn, oslo, rome
     two = logistic(str(path), target="kind", partition="column(site)", workers=2, holdout=0.25)
     assert two.sizes.sum() == 6
-    with pytest.raises(ConfigError, match=r"4 workers but only 3 values .* take workers=3"):
+    with pytest.raises(ConfigError, match=r"4 workers but only 3 values .* use workers=3"):
         logistic(str(path), target="kind", partition="column(site)", workers=4)
     with pytest.raises(ConfigError, match='no column is called "sit"; did you mean "site"'):
         logistic(str(path), target="kind", partition="column(sit)", workers=2)
@@ -111,7 +111,7 @@ def test_the_example_of_shakespeare_learns_by_roles(tmp_path, monkeypatch):
         (leaf(a={"x": [[1.0], [1.0, 2.0]], "y": [1, 2]}), "inhomogeneous"),
         (leaf(a={"x": ["ab", "abc"], "y": [1, 2]}), "texts of several lengths"),
         (leaf(a={"x": ["01.jpg", "02.jpg"], "y": [1, 2]}), "names of images"),
-        (leaf(a={"x": [[1.0]], "y": [1]}).replace('["a"]', "[]"), "not of the same"),
+        (leaf(a={"x": [[1.0]], "y": [1]}).replace('["a"]', "[]"), "list different users"),
     ],
 )
 def test_what_is_none_of_leafs_files_is_refused(tmp_path, text, said):
@@ -240,7 +240,7 @@ def test_data_with_a_name_need_no_other_words(site, tmp_path):
 def test_what_the_hub_does_not_have_is_one_sentence(site, tmp_path, monkeypatch):
     assert len(load("hf:ab/digits/all/test", target="label")[1]) == 3
     for name, said in {
-        "ab/none": r"does not give it \(HTTP Error 404.*bring the folder",
+        "ab/none": r"cannot be downloaded .*HTTP Error 404.*copy the folder",
         "ab/two": "which subset.*known: x, y",
         "ab/two/x": 'has no split "train"; known: test',
         "ab/digits/al": 'no subset "al"; did you mean "all"',
@@ -249,7 +249,7 @@ def test_what_the_hub_does_not_have_is_one_sentence(site, tmp_path, monkeypatch)
         with pytest.raises(ConfigError, match=said):
             load(f"hf:{name}", target="label")
     monkeypatch.setenv("HF_ENDPOINT", "http://127.0.0.1:1")
-    with pytest.raises(ConfigError, match=r"does not give it .*refused.*where there is a network"):
+    with pytest.raises(ConfigError, match=r"cannot be downloaded .*refused.*with a network"):
         load("hf:ab/digits", target="label")
     assert len(load("hf:ab/digits/all/test", target="label")[1]) == 3
     assert [path.name for path in (tmp_path / ".cache/offbeat/hf").iterdir()] == [

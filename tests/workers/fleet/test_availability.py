@@ -174,8 +174,8 @@ def test_text_forms_and_mistakes():
     for law, said in {
         "failures(90)": "repair_s",
         "failures(90, 10, up=weibul)": 'did you mean "weibull"',
-        "failures(90, 10, startup_s=5)": "startup_s is what a spare takes",
-        "failures(90, 10), diurnal": r"join laws by \+",
+        "failures(90, 10, startup_s=5)": "startup_s applies only to spares",
+        "failures(90, 10), diurnal": r"join models by \+",
         "diurnal(workers=3..9)": "they are 0..7",
         "diurnal(workers=8)": "they are 0..7",
         "diurnl": 'did you mean "diurnal"',

@@ -146,10 +146,10 @@ def test_a_message_takes_the_shortest_way_through_a_graph(tmp_path):
 @pytest.mark.parametrize(
     ("lines", "said"),
     [
-        ("0,server,5,1\n0,server,7,1\n1,server,5,1", "once or once each way"),
-        ("0,0,5,1\n0,server,5,1\n1,server,5,1", "a line joins two nodes"),
-        ("0,server,5,1\n1,a,5,1", 'there is no way from "0" to "1"'),
-        ("0,server,0,1\n1,server,5,1", "a bandwidth is positive"),
+        ("0,server,5,1\n0,server,7,1\n1,server,5,1", "at most once in each direction"),
+        ("0,0,5,1\n0,server,5,1\n1,server,5,1", "a link must join two nodes"),
+        ("0,server,5,1\n1,a,5,1", 'there is no route from "0" to "1"'),
+        ("0,server,0,1\n1,server,5,1", "bandwidth must be positive"),
     ],
 )
 def test_mistakes_in_a_network_file_are_refused(lines, said, tmp_path):
@@ -173,7 +173,7 @@ def test_text_and_table_are_printed_back(tmp_path):
 @pytest.mark.parametrize(
     ("links", "said"),
     [
-        ("direct(latency_s=[1.0, 2.0])", "latency_s: give a number, 3 (one a worker), or so many"),
+        ("direct(latency_s=[1.0, 2.0])", "latency_s: use a number, a list of 3 (one per worker)"),
         ("direct(regions={'a': [0, 1]})", "worker 2 is named 0 times; name each of 0..2 once"),
         ("direct(regions={'a': [0, 1], 'b': [1, 2]})", "worker 1 is named 2 times"),
         ("direct(regions={'server': [0, 1, 2]})", '"server" is the server'),
@@ -184,7 +184,7 @@ def test_text_and_table_are_printed_back(tmp_path):
         ("direct(latncy_s=1.0)", 'unknown key "latncy_s"; did you mean "latency_s"?'),
         ("direct(bandwidth=0.0)", "bandwidth"),
         ("drect()", 'no network is called "drect"; did you mean "direct"?'),
-        ("direct() latency_s=1.0", "links: they say latency_s, too; give that there alone"),
+        ("direct() latency_s=1.0", "fleet.latency_s cannot be combined with fleet.links"),
     ],
 )
 def test_mistakes_in_links_are_one_sentence(links, said):

@@ -94,19 +94,19 @@ def test_shuffled_rows_are_the_same_fleet(tmp_path):
     ("text", "said"),
     [
         ("JobID|State\n1|FAILED\n", "--format=JobID,NodeList,Start,End"),
-        ("JobID  NodeList  Start\n------ -------- -----\n", "write it by sacct --parsable2"),
+        ("JobID  NodeList  Start\n------ -------- -----\n", "write it with sacct --parsable2"),
         ("JobID|NodeList|Start|End\n1.0|a|2026-01-01|2026-01-02\n", "no job that began and ended"),
         ("JobID|NodeList|Start|End\n1|a|b|c|d\n", "has 5 columns, and its header 4"),
         ("; log\n1 2 3\n", "which has 18 numbers"),
-        ("1 0 5 30 1 -1 -1 1 -1 -1 1 -1 -1 -1 -1 -1 -1 -1\n", "says of no job whose it was"),
+        ("1 0 5 30 1 -1 -1 1 -1 -1 1 -1 -1 -1 -1 -1 -1 -1\n", "no job has a user id"),
         ('{"traceEvents": [{"ph": "X", "name": "aten::mm", "cat": "cpu_op"}]}', "with steps"),
-        ('{"nodes": []}', "is no timeline of Ray"),
-        ("[1, 2", "is no timeline of Ray"),
+        ('{"nodes": []}', "is not a Ray timeline"),
+        ("[1, 2", "is not a Ray timeline"),
         ("host,start,end\na,5,2026-01-01\n", 'written as "5" and as "2026-01-01"'),
-        (json.dumps(TWICE), 'worker "w0" is of several instances'),
+        (json.dumps(TWICE), 'worker "w0" is in several instances'),
         ("a,1700000000000,1700000001000\n", "its start is too large; times are in seconds"),
         ("1.5,0\n2.5,1\n", '"1.5" is no worker; a trace has worker,seconds'),
-        ("host,seconds\na,2026-01-01\n", 'its seconds "2026-01-01" is no time'),
+        ("host,seconds\na,2026-01-01\n", 'its seconds "2026-01-01" is not a time'),
     ],
 )
 def test_another_file_is_refused_in_a_sentence(tmp_path, text, said):
@@ -144,5 +144,5 @@ def test_a_run_whose_jobs_have_steps_of_their_own_is_refused(tmp_path):
     offbeat.run("quadratic(3)", "scaffnew(p=0.3)", "3 1..3", stop={"steps": 9}, folder=folder)
     export(folder, path)
     for trace in (folder, path):
-        with pytest.raises(ConfigError, match="how many local steps each of its jobs has"):
+        with pytest.raises(ConfigError, match="how many local steps each job has"):
             recorded_workers(trace)

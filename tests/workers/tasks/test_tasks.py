@@ -365,7 +365,7 @@ def test_a_table_from_elsewhere_runs_no_file(mine, task):
         task = task.replace("{}", str(mine))
     else:
         task = {key: value.replace("{}", str(mine)) for key, value in task.items()}
-    with pytest.raises(offbeat.ConfigError, match="nobody elsewhere may name"):
+    with pytest.raises(offbeat.ConfigError, match="may not run code here"):
         for_worker({"task": task, "work": "gradient", "fleet": {"workers": 3}, "seed": 0})
     with pytest.raises((AssertionError, offbeat.ConfigError), match="it ran"):
         from_table({"task": task, "algorithm": "pure"})
