@@ -10,7 +10,7 @@ x-node: &node
   stop_grace_period: {{ grace_s }}s
   read_only: true
   tmpfs: [/tmp]
-  environment: {HOME: /tmp, USER: offbeat}  # its number has no name there
+  environment: {HOME: /tmp, USER: offbeat}  # the user id has no name in the container
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   logging: {driver: json-file, options: {max-size: 10m, max-file: "3"}}
@@ -20,12 +20,12 @@ services:
   {{ node }}:
     <<: *node
 {% if loop.first %}
-    build: {context: ., target: offbeat-{{ plan.device }}}  # by one only: several at once fail as they tag it
+    build: {context: ., target: offbeat-{{ plan.device }}}  # one service builds it; parallel builds fail on tagging
 {% else %}
     pull_policy: never
 {% endif %}
 {% if plan.cuda and node != "server" %}
-    deploy:  # one of its own: of a mere count, Docker gives every container the first
+    deploy:  # name the GPU: with only a count, Docker gives every container the first
       resources:
         reservations:
           devices: [{driver: nvidia, device_ids: ["{{ plan.participants.index(node) }}"], capabilities: [gpu]}]

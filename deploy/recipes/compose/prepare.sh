@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# prepare.sh: makes keys, the run's folder, and .env, which says as whom containers run: keys are
-# readable by their owner alone.
+# prepare.sh: creates the keys, the run folder and .env, which sets the containers' user: only
+# their owner can read the keys.
 set -euo pipefail
 cd "$(dirname "$0")"
 ./keys.sh

@@ -1,5 +1,5 @@
 #!/bin/sh
-# What the Ray job runs. A second try goes on from the run's folder, which outlives the cluster.
+# The Ray job's entry point. A retry resumes from the run folder, which outlives the cluster.
 set -eu
 
 run=/run-folder/{{ plan.name }}

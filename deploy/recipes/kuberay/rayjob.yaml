@@ -55,7 +55,7 @@ spec:
   rayClusterSpec:
     rayVersion: "{{ ray }}"
     headGroupSpec:
-      rayStartParams: {dashboard-host: 0.0.0.0, num-cpus: "0"}  # it serves; workers compute
+      rayStartParams: {dashboard-host: 0.0.0.0, num-cpus: "0"}  # the head only runs the server
       template:
 {{ pod("head") }}
     workerGroupSpecs:

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# apply.sh [KUBECTL OPTION...]: makes keys, brings them into the cluster as secrets, and applies
-# offbeat.yaml. It can be run again. As ./apply.sh --namespace training
+# apply.sh [KUBECTL OPTION...]: creates keys, uploads them as secrets, and applies offbeat.yaml.
+# It is safe to run again. Example: ./apply.sh --namespace training
 set -euo pipefail
 cd "$(dirname "$0")"
 umask 077

@@ -1,4 +1,4 @@
-# {{ plan.about }}; ./apply.sh makes the keys' secrets, and this
+# {{ plan.about }}; ./apply.sh creates the key secrets and applies this file
 {% from "shared/objects.yaml" import claim, labels, metadata, user with context %}
 {% set locked = "{allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}" %}
 {% macro nodes(role, replicas, command, ready, moved) %}
@@ -26,8 +26,8 @@ spec:
       terminationGracePeriodSeconds: {{ grace_s }}
       securityContext: {{ user() }}
       initContainers:
-        # Files of secrets can be read by the pod's group; a copy of its own can not, and has of all the
-        # secrets in the role's only this pod's. It may be made again, over one that is read-only.
+        # The pod's group can read mounted secrets, so the pod makes a private copy of its own keys.
+        # After a restart, the copy replaces an existing read-only one.
         - name: keys
           image: "{{ image }}"
           command:
@@ -53,7 +53,7 @@ spec:
             limits: {memory: {{ memory }}{{ ", nvidia.com/gpu: 1" if plan.cuda and role != "server" }}}
           readinessProbe: { {{ probe }} }
 {% if keeps %}
-          # A worker that has lost its server comes back by itself; to kill it helps nobody.
+          # A worker that has lost its server reconnects by itself, so it is not killed.
           startupProbe: { {{ probe }}, failureThreshold: 60}
           livenessProbe: { {{ probe }}, failureThreshold: 6}
           ports: [{name: offbeat, containerPort: {{ plan.port }}}]
@@ -102,11 +102,11 @@ spec:
   ports: [{name: offbeat, port: {{ plan.port }}}]
 {% set n = plan.participants | length %}
 {% if plan.peers %}
-# One at a time may be moved: its neighbours mix around it, and bring it up to date.
+# One peer at a time may be evicted: its neighbours continue, and update it when it returns.
 {% set command = plan.peer("/config/hosts.toml", "$(NODE)", "/keys/own", "/run-folder/$(NODE)") %}
 {{ nodes("peer", n, command, listening | join_words, "maxUnavailable: 1") }}
 {%- else %}
-# To move the server costs the work since its last checkpoint: not by the way, but by hand.
+# Evicting the server loses the work since its last checkpoint, so it must be done by hand.
 {% set command = plan.serve(plan.port, "/keys/own", "/run-folder/server") %}
 {{ nodes("server", 1, command, listening | join_words, "minAvailable: 1") }}
 {%- set command = plan.join("tcp://%s-server-0.%s:%s" % (plan.name, plan.name, plan.port), "$(NODE)", "/keys/own") %}

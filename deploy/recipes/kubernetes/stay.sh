@@ -1,6 +1,6 @@
 #!/bin/sh
-# stay.sh COMMAND...: runs COMMAND; when it is done it stays, for a stateful set would begin it
-# again. {{ done }} says so to the probes.
+# stay.sh COMMAND...: runs COMMAND and then keeps running, because a StatefulSet would restart
+# it. The file {{ done }} tells the probes that it has finished.
 set -u
 
 child='' stopping='' told=''
@@ -15,7 +15,7 @@ trap stop TERM
 
 "$@" &
 child=$!
-[ -z "$stopping" ] || stop  # the signal came before the child had a number
+[ -z "$stopping" ] || stop  # the signal came before the child had a process id
 wait "$child"
 status=$?
 if [ -n "$stopping" ]; then  # the signal ended the wait; this is the command's own status
@@ -23,7 +23,7 @@ if [ -n "$stopping" ]; then  # the signal ended the wait; this is the command's 
     own=$?
     [ "$own" -eq 127 ] || status=$own
 elif [ "$status" -eq 0 ]; then
-    echo "stay.sh: done; delete the stateful sets when you have what you want"
+    echo "stay.sh: done; delete the stateful sets once you have copied the results"
     touch {{ done }}
     sleep infinity &
     child=$! told=''

@@ -1,5 +1,5 @@
 # The image of all nodes:  docker build --target offbeat-{{ plan.device }} --tag {{ image }} .
-# Where no index has the package, put its wheel into wheels/ first:
+# If no package index has offbeat, put its wheel into wheels/ first:
 #   pip wheel --no-deps --wheel-dir wheels PATH-OF-OFFBEAT
 
 FROM {{ cpu_base }} AS cpu
@@ -7,7 +7,7 @@ FROM {{ cpu_base }} AS cpu
 ENV PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu
 
 FROM {{ cuda_base }} AS cuda
-# torch brings CUDA's libraries, the base what the driver looks for.
+# torch includes the CUDA libraries; the base image has what the driver needs.
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends python3 python3-venv \
     && rm -rf /var/lib/apt/lists/* \
@@ -17,7 +17,7 @@ ENV PATH=/opt/venv/bin:$PATH
 
 FROM {{ base }} AS offbeat-{{ base }}
 {% if ray %}
-# KubeRay's probes ask with wget; jobs are submitted through the dashboard.
+# KubeRay's probes use wget; jobs are submitted through the dashboard.
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends wget \
     && rm -rf /var/lib/apt/lists/*

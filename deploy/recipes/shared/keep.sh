@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# keep.sh COMMAND...: runs COMMAND, and again when it dies, after 1, 2, 4, ... 32 seconds.
-# Not when it is done (0) or was asked to end (130), nor where that would not help: 2 settings,
-# 3 another took its place, 4 refused, 7 diverged, 126 and 127 no such program.
-# SIGTERM is handed on, once; what is still there a minute later is killed.
+# keep.sh COMMAND...: runs COMMAND, and restarts it when it dies, after 1, 2, 4, ... 32 seconds.
+# It does not restart after these exit codes: 0 finished, 130 interrupted, 2 invalid settings,
+# 3 replaced by another process, 4 refused, 7 diverged, 126 and 127 no such program.
+# SIGTERM is forwarded once; whatever still runs a minute later is killed.
 set -uo pipefail
 
 patience_s=60
-most_tries=20  # in a row; one that ran for a minute begins a new row
-ulimit -Sn "$(ulimit -Hn)"  # open files; a connection takes one
+most_tries=20  # in a row; a try that lasts a minute resets the count
+ulimit -Sn "$(ulimit -Hn)"  # each connection needs a file descriptor
 child='' stopping='' pause_s=1 tries=0
 
 stop() {
@@ -48,7 +48,7 @@ while [ -z "$stopping" ]; do
         echo "keep.sh: gave up after $most_tries tries: $*" >&2
         exit "$status"
     fi
-    echo "keep.sh: ended with $status, again in $pause_s s: $*" >&2
+    echo "keep.sh: ended with $status, restarting in $pause_s s: $*" >&2
     sleep "$pause_s" &
     wait $!
     pause_s=$((pause_s < 32 ? pause_s * 2 : 32))

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# keys.sh [DIR]: makes the keys of {{ plan.name }}. DIR/NODE/ has all that NODE needs: its own secret, and
-# in authorized/ the public keys of those it talks to. Keys that are there stay: it can be run again.
+# keys.sh [DIR]: creates the keys of {{ plan.name }}. DIR/NODE/ gets NODE's secret key and, in
+# authorized/, the public keys of the nodes it talks to. Existing keys are kept.
 set -euo pipefail
 umask 077
 

@@ -1,5 +1,5 @@
 #!/bin/bash
-# {{ plan.name }}: {{ plan.about }}. Every machine must see this folder. Here:  sbatch offbeat.sbatch
+# {{ plan.name }}: {{ plan.about }}. All machines must share this folder. Submit from it: sbatch offbeat.sbatch
 #SBATCH --job-name={{ plan.name }}
 #SBATCH --time={{ time }}
 #SBATCH --requeue
@@ -37,11 +37,11 @@ if [ ! -x task.sh ]; then
     exit 2
 fi
 
-# Jobs that share a machine keep apart: each begins to look for free ports elsewhere.
+# Jobs may share a machine, so each starts its search for free ports at another number.
 {% if plan.peers %}
 # shellcheck disable=SC2329  # called by the tasks
 {% endif %}
-unused() {  # unused PORT STEP: the first port from PORT on, STEP by STEP, where nobody here listens
+unused() {  # unused PORT STEP: prints the first free port among PORT, PORT + STEP, ...
     local port=$1
     while (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do
         port=$((port + $2))
@@ -56,20 +56,20 @@ export OFFBEAT_SERVER=$SLURMD_NODENAME  # this is the first machine
 export OFFBEAT_PORT OFFBEAT_LOCAL=/tmp/offbeat-$SLURM_JOB_ID-${SLURM_RESTART_COUNT:-0}
 
 cleanup() {
-    rm -rf "$OFFBEAT_LOCAL" "$OFFBEAT_LOCAL.tar"  # here, even where the job may begin no step any more
+    rm -rf "$OFFBEAT_LOCAL" "$OFFBEAT_LOCAL.tar"  # locally, in case the job can start no more steps
     srun {{ "--het-group=1 " if apart }}--ntasks={{ machines }} --ntasks-per-node=1 rm -rf "$OFFBEAT_LOCAL" "$OFFBEAT_LOCAL.tar" || true
 }
 trap cleanup EXIT
 
-# New keys at every start. They never lie on the shared file system: made on this machine, then
-# handed to the local disk of the others.
+# Keys are new at every start and never touch the shared file system: they are created on this
+# machine and copied to the local disks of the others.
 mkdir -m 700 "$OFFBEAT_LOCAL"
 ./keys.sh "$OFFBEAT_LOCAL/keys"
 tar -C "$OFFBEAT_LOCAL/keys" -cf "$OFFBEAT_LOCAL/keys.tar" .
 sbcast "$OFFBEAT_LOCAL/keys.tar" "$OFFBEAT_LOCAL.tar"
 {% if plan.peers %}
 
-# Who is heard where.
+# Write the host file: each peer's machine and port.
 export -f unused
 # shellcheck disable=SC2016  # expanded by the tasks
 srun {{ layout }} bash -c 'echo "$SLURM_PROCID $(unused $((OFFBEAT_PORT + SLURM_LOCALID)) {{ per_machine }}) $SLURMD_NODENAME"' | sort -n |
@@ -89,12 +89,12 @@ srun {{ layout }} --kill-on-bad-exit=0 ./task.sh &
 steps=($!)
 {% endif %}
 ending=''
-trap 'ending=yes; kill -TERM "${steps[@]}"' USR1  # srun hands it on; they save and leave
+trap 'ending=yes; kill -TERM "${steps[@]}"' USR1  # srun forwards it; the nodes save and exit
 status=0
 for step in "${steps[@]}"; do
     wait "$step" || status=$?
 {% if apart %}
-    if [ "$status" -ne 0 ] && [ -z "$ending" ]; then  # nobody else has anything to do
+    if [ "$status" -ne 0 ] && [ -z "$ending" ]; then  # the other steps cannot continue
         kill -TERM "${steps[@]}" 2>/dev/null || true
     fi
 {% endif %}
@@ -105,7 +105,7 @@ if [ -n "$ending" ]; then
     done
     trap - EXIT
     cleanup
-    scontrol requeue "$SLURM_JOB_ID"  # goes on from its checkpoint
+    scontrol requeue "$SLURM_JOB_ID"  # resumes from its checkpoint
     exit 0
 fi
 exit "$status"

@@ -1,10 +1,10 @@
 #!/bin/bash
 {% if plan.peers %}
-# What each task of the job runs: its node.
+# Each task of the job runs this script, which starts its peer.
 {% elif apart %}
-# What each task of the job runs: with the argument server it serves, the others join it.
+# Each task of the job runs this script: with the argument "server" the server, else a worker.
 {% else %}
-# What each task of the job runs: the first one, on the first machine, serves, the others join it.
+# Each task of the job runs this script: the first starts the server, and the others workers.
 {% endif %}
 set -euo pipefail
 umask 077
@@ -21,7 +21,7 @@ fi
 {% endif %}
 mkdir -p "$OFFBEAT_LOCAL/own"
 if [ ! -O "$OFFBEAT_LOCAL" ]; then
-    echo "task.sh: $OFFBEAT_LOCAL is somebody else's; remove it" >&2
+    echo "task.sh: $OFFBEAT_LOCAL belongs to another user; remove it" >&2
     exit 2
 fi
 tar -xf "$OFFBEAT_LOCAL.tar" -C "$OFFBEAT_LOCAL/own" "./$name"
@@ -39,10 +39,10 @@ stopping=''
 trap 'stopping=yes; kill -TERM "$server"' TERM
 status=0
 wait "$server" || status=$?
-if [ -n "$stopping" ]; then  # the signal ended the wait; all others were told to end, too
+if [ -n "$stopping" ]; then  # the signal ended the wait; all other tasks got it too
     wait "$server" || true
 {% if not apart %}
-elif [ "$status" -ne 0 ]; then  # without a server nobody else has anything to do
+elif [ "$status" -ne 0 ]; then  # the workers cannot continue without the server
     scancel "$SLURM_JOB_ID.$SLURM_STEP_ID"
 {% endif %}
 fi

@@ -1,22 +1,22 @@
 #!/usr/bin/env bash
 # launch.sh COMMAND [NODE...]: {{ plan.name }}, {{ plan.about }}, over ssh.
 {% if plan.keyed %}
-#   keys     make the keys, here, in keys/
+#   keys     create the keys in the local folder keys/
 {% endif %}
-#   push     bring each node's files{{ " and its own keys" if plan.keyed }} to its machine, into {{ dir }}/
+#   push     copy each node's files{{ " and its own keys" if plan.keyed }} to its machine, into {{ dir }}/
 #   start    start what is not running
 #   stop     stop what is running, the server last; jobs are handed back, the run is saved
-#   status   say what is running; fails if something is not
+#   status   show what is running; fails if something is not
 #   logs     the last lines of each log
 {% if not plan.peers %}
-#   live     who works for the server, and how it goes
+#   live     the server's workers and their progress
 {% endif %}
-# Without NODE it is for all of them. Every command can be given again.
+# Without NODE a command applies to all nodes. Every command is safe to repeat.
 set -euo pipefail
 cd "$(dirname "$0")"
 
 # shellcheck disable=SC2088  # a ~ is expanded there
-dir='{{ dir }}'  # there, from the home folder
+dir='{{ dir }}'  # on the hosts, relative to the home folder
 at_a_time=16
 lines=20
 stop_s=70  # keep.sh kills after 60
@@ -28,7 +28,7 @@ declare -A remote=(
 {% endfor %}
 )
 
-# What a node runs there, in $dir.
+# The command that a node runs on its host, in $dir.
 command_of() {
     case $1 in
 {% for node in plan.nodes %}
@@ -66,7 +66,7 @@ push() {
                 mkdir -p .new-$node{{ " keys/$node/authorized" if plan.keyed }}
                 tar -xpf - -C .new-$node
 {% if plan.keyed %}
-                for known in keys/$node/authorized/*.key; do  # whom it shall not know any more
+                for known in keys/$node/authorized/*.key; do  # remove revoked keys
                     [ -e \".new-$node/\$known\" ] || rm -f \"\$known\"
                 done
                 mv -f .new-$node/keys/$node/authorized/* keys/$node/authorized/
@@ -75,7 +75,7 @@ push() {
                 mv -f .new-$node/*.* .
 {% if plan.files %}
                 mkdir -p files
-                # Of a folder called by what is in it there is all or nothing; another node may be first.
+                # Rename each data folder into place atomically; another node may have done so already.
                 mv -n .new-$node/files/* files/ 2>/dev/null || true
 {% endif %}
                 rm -rf .new-$node
@@ -83,7 +83,7 @@ push() {
     echo "$node: pushed to ${remote[$node]}"
 }
 
-# What the machine knows of a node: $pid of its keep.sh, or of what a keep.sh that was killed left.
+# Sets $pid on the host: that of the node's keep.sh, or of a process that a killed one left.
 # shellcheck disable=SC2016  # expanded there
 find_it='
     pid=
@@ -93,7 +93,7 @@ find_it='
         [ "$process/cwd" -ef . ] || continue
         { words=$(tr "\\0" " " <"$process/cmdline"); } 2>/dev/null || continue
         case $words in
-            *" status "*) ;;  # who only asks
+            *" status "*) ;;  # a status query is not a node
             *"keep.sh "*"$own"*) pid=${process#/proc/}; break ;;
             *"$own"*) pid=${process#/proc/} ;;
         esac
@@ -108,7 +108,7 @@ node=$1
 cd $dir 2>/dev/null && [ -x keep.sh ] || { echo "$1: nothing is there; first: ./launch.sh push $1" >&2; exit 2; }
 $find_it
 if [ -n "\$pid" ]; then
-    echo "$1: runs already, as \$pid"
+    echo "$1: is already running, as \$pid"
     exit 0
 fi
 command -v {{ plan.offbeat }} >/dev/null || { echo "$1: ${remote[$1]} has no {{ plan.offbeat }}; install offbeat there, or deploy with --offbeat PATH" >&2; exit 2; }
@@ -175,7 +175,7 @@ END
 }
 
 {% endif %}
-each() {  # each FUNCTION NODE...: at once, so many at a time; fails if one of them did
+each() {  # each FUNCTION NODE...: in parallel batches; fails if one call does
     local act=$1 failed=0 node pid pids
     shift
     while [ $# -gt 0 ]; do

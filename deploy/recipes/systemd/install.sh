@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# install.sh HOST: on HOST, as root: puts the files, keys and units of its nodes in place and starts
+# install.sh HOST: on HOST, as root: installs the files, keys and units of its nodes and starts
 # them. It can be run again, with new keys or another experiment.
 set -euo pipefail
 umask 077
@@ -23,7 +23,7 @@ etc=/etc/offbeat/{{ plan.name }}
 id -u {{ user }} >/dev/null 2>&1 || useradd --system --shell /usr/sbin/nologin {{ user }}
 {% if shared %}
 if ! runuser -u {{ user }} -- test -d {{ shared }} -a -w {{ shared }}; then
-    echo "install.sh: on $1 {{ user }} cannot write to {{ shared }}; make that folder, on the disk that all share, for {{ user }}" >&2
+    echo "install.sh: on $1 {{ user }} cannot write to {{ shared }}; create that folder on the shared disk, for {{ user }}" >&2
     exit 2
 fi
 {% endif %}
@@ -42,7 +42,7 @@ for node in "${nodes[@]}"; do
     install -d -m 0700 -o {{ user }} "$etc/keys/$node" "$etc/keys/$node/authorized"
     install -m 0600 -o {{ user }} "keys/$node/$node.key_secret" "$etc/keys/$node/"
     install -m 0600 -o {{ user }} "keys/$node/authorized/"*.key "$etc/keys/$node/authorized/"
-    for known in "$etc/keys/$node/authorized/"*.key; do  # whom it shall not know any more
+    for known in "$etc/keys/$node/authorized/"*.key; do  # remove revoked keys
         [ -e "keys/$node/authorized/${known##*/}" ] || rm -f "$known"
     done
 {% endif %}

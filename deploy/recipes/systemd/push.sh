@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# push.sh [HOST...]: brings this folder, but of the keys only those of HOST's own nodes, to each
-# HOST (to all of them, where none is named) and installs it there. It needs ssh and, there, sudo.
+# push.sh [HOST...]: copies this folder, with only that host's keys, to each HOST (by default all)
+# and installs it. It needs ssh, and sudo on the hosts.
 set -euo pipefail
 cd "$(dirname "$0")"
 
