@@ -1,3 +1,3 @@
-"""The mathematics: one method a file, each readable beside its paper."""
+"""Optimisation methods, one per file, each written to be read beside its paper."""
 
 __all__: list[str] = []

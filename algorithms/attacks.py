@@ -1,8 +1,9 @@
-"""Attackers: workers that answer something else than what they computed.
+"""Byzantine attacks: what a malicious worker sends in place of its true update.
 
-Those of a fleet (``[fleet] attackers = [3, 7]``, ``attack = "shift-back"``) act together, and see
-all that a round's honest workers answer, and the server's model.  What needs only the liar's own
-update (``alone``) can also be a worker's work, in any run: ``attacking([3, 7], "sign-flip")``.
+Attackers configured on the fleet (``[fleet] attackers = [3, 7]``, ``attack = "shift-back"``)
+collude. They see the server's model and every honest update of the round. An attack that needs
+only the worker's own update can also be used as a local update rule with any method:
+``attacking([3, 7], "sign-flip")``.
 """
 
 from abc import ABC, abstractmethod
@@ -36,132 +37,179 @@ ATTACKS = Registry("attack")
 
 
 class Overheard(NamedTuple):
-    """What attackers see of a round."""
+    """What colluding attackers observe in one round.
 
-    honest: NDArray  # [h, d], what those who do not lie answer; all answers, where there are none
-    majority: bool  # whether more than half of the round's workers lie
-    x: NDArray  # [d], the server's model
-    start: NDArray  # [d], that of the first round
+    Attributes:
+        honest: The honest workers' updates ``[h, d]``, or all updates if no worker is honest.
+        majority: Whether more than half of the round's workers are attackers.
+        x: The server's current model ``[d]``.
+        start: The server's model in the first round ``[d]``.
+    """
+
+    honest: NDArray
+    majority: bool
+    x: NDArray
+    start: NDArray
 
 
 class Attack(ABC):
-    """One lie."""
+    """Base class of attacks. Subclasses implement ``__call__``."""
 
     spec: Spec | None = None
     alone = False
-    """Whether it needs no ``seen``."""
+    """Whether the attack needs only the worker's own update, and ignores ``seen``."""
     models = False
-    """Whether it answers a difference of models, so that an update has to be as long as one."""
+    """Whether it sends a difference of models, which requires updates of the model's size."""
 
     @abstractmethod
-    def __call__(self, u: Any, seen: Any, rng: np.random.Generator) -> Any:
-        """What is answered in place of ``u [d]``."""
+    def __call__(self, u: NDArray, seen: Any, rng: np.random.Generator) -> NDArray:
+        """Return the vector that the attacker sends.
+
+        Args:
+            u: The attacker's true update ``[d]``.
+            seen: The round's ``Overheard``. It is None when the attack runs on the worker, which
+                is possible only if ``alone`` is set.
+            rng: Random generator for this attacker and round.
+        """
 
 
 class SignFlip(Attack):
-    """-u."""
+    """Sends -u, the negative of the true update."""
 
     alone = True
 
-    def __call__(self, u: Any, seen: Any, rng: np.random.Generator) -> Any:
+    def __call__(self, u: NDArray, seen: Overheard | None, rng: np.random.Generator) -> NDArray:
         return -u
 
 
 @dataclass
 class Noise(Attack):
-    """u + N(0, scale^2)."""
+    """Sends u + N(0, scale^2), the true update plus Gaussian noise."""
 
     scale: float
     alone = True
 
-    def __call__(self, u: Any, seen: Any, rng: np.random.Generator) -> Any:
+    def __call__(self, u: NDArray, seen: Overheard | None, rng: np.random.Generator) -> NDArray:
         return u + (self.scale * rng.standard_normal(len(u))).astype(u.dtype)
 
 
 @dataclass
 class LittleIsEnough(Attack):
-    """The honest mean less z standard deviations, in each coordinate."""
+    """Sends the honest mean minus ``z`` standard deviations in each coordinate."""
 
     z: float
 
-    def __call__(self, u: Any, seen: Overheard, rng: np.random.Generator) -> Any:
+    def __call__(self, u: NDArray, seen: Overheard, rng: np.random.Generator) -> NDArray:
         return seen.honest.mean(axis=0) - self.z * seen.honest.std(axis=0)
 
 
 @dataclass
 class InnerProduct(Attack):
-    """-eps times the honest mean."""
+    """Sends ``-eps`` times the mean of the honest updates."""
 
     eps: float
 
-    def __call__(self, u: Any, seen: Overheard, rng: np.random.Generator) -> Any:
+    def __call__(self, u: NDArray, seen: Overheard, rng: np.random.Generator) -> NDArray:
         return -self.eps * seen.honest.mean(axis=0)
 
 
 class ShiftBack(Attack):
-    """x_0 - x, where attackers are the majority of a round; else the truth."""
+    """Sends x_0 - x when attackers are the majority of a round, and the true update otherwise."""
 
     models = True
 
-    def __call__(self, u: Any, seen: Overheard, rng: np.random.Generator) -> Any:
+    def __call__(self, u: NDArray, seen: Overheard, rng: np.random.Generator) -> NDArray:
         return seen.start - seen.x if seen.majority else u
 
 
 class Attackers:
-    """The liars of a fleet.
+    """The Byzantine workers of a fleet and the attack that they run.
 
     Args:
-        workers: who they are.
-        attack: what they do.
+        workers: Indices of the Byzantine workers.
+        attack: The attack that replaces their updates.
     """
 
     def __init__(self, workers: Sequence[int], attack: Attack) -> None:
-        self.workers, self.attack = list(workers), attack
-        self.rounds = self.majorities = 0
-        self.start: Any = None  # the first round's model, [d]
+        self.workers = list(workers)
+        self.attack = attack
+        self.rounds = 0
+        self.majorities = 0  # rounds in which attackers were the majority
+        self.start: NDArray | None = None  # the first round's model, [d]
 
     def answer(self, server: Server, got: dict[int, NDArray]) -> dict[int, NDArray]:
-        """A round's updates by worker, with lies in place of theirs."""
-        bad = [worker for worker in got if worker in self.workers]
-        self.start = server.x if self.start is None else self.start
-        majority = 2 * len(bad) > len(got)
-        honest = [u for worker, u in got.items() if worker not in bad] or [*got.values()]
-        seen, rng = Overheard(np.array(honest), majority, server.x, self.start), server.rng
-        lies = {w: self.attack(got[w], seen, rng(f"attack {w}", self.rounds)) for w in bad}
+        """Apply the attack to one round.
+
+        Args:
+            server: The server, which provides the model and the random streams.
+            got: The round's true updates, by worker index.
+
+        Returns:
+            A copy of ``got`` in which the attackers' updates are replaced.
+        """
+        attackers = [worker for worker in got if worker in self.workers]
+        if self.start is None:
+            self.start = server.x
+        is_majority = 2 * len(attackers) > len(got)
+        honest = [update for worker, update in got.items() if worker not in attackers]
+        observed = Overheard(np.array(honest or [*got.values()]), is_majority, server.x, self.start)
+        forged = {
+            worker: self.attack(got[worker], observed, server.rng(f"attack {worker}", self.rounds))
+            for worker in attackers
+        }
         self.rounds += 1
-        self.majorities += majority
-        return got | lies
+        self.majorities += is_majority
+        return got | forged
 
     def facts(self) -> dict[str, float]:
-        """``bad_majorities``: the share of rounds, so far, in which most workers lied."""
+        """Return the metric ``bad_majorities``: the share of rounds with a Byzantine majority."""
         return {"bad_majorities": self.majorities / max(self.rounds, 1)}
 
 
 @ATTACKS.register("sign-flip")
 def sign_flip() -> SignFlip:
-    """The update's negative."""
+    """Send the negative of the true update."""
     return SignFlip()
 
 
 @ATTACKS.register("noise")
 def noise(scale: Positive = 1.0) -> Noise:
-    """The update, and normal noise of that standard deviation."""
+    """Add Gaussian noise to the true update.
+
+    Args:
+        scale: Standard deviation of the noise in each coordinate.
+    """
     return Noise(scale)
 
 
 @ATTACKS.register("alie")
 def alie(z: NonNegative = 1.5) -> LittleIsEnough:
-    """A little is enough (Baruch, Baruch, Goldberg, NeurIPS 2019, arXiv:1902.06156)."""
+    """ "A little is enough": send the honest mean, shifted by a few standard deviations.
+
+    Baruch, Baruch, Goldberg, NeurIPS 2019 (arXiv:1902.06156).
+
+    Args:
+        z: Number of standard deviations to subtract in each coordinate.
+    """
     return LittleIsEnough(z)
 
 
 @ATTACKS.register("ipm")
 def ipm(eps: Positive = 0.5) -> InnerProduct:
-    """Inner product manipulation (Xie, Koyejo, Gupta, UAI 2019, arXiv:1903.03936)."""
+    """Inner product manipulation: send a negative multiple of the honest mean.
+
+    Xie, Koyejo, Gupta, UAI 2019 (arXiv:1903.03936).
+
+    Args:
+        eps: The attackers send ``-eps`` times the honest mean.
+    """
     return InnerProduct(eps)
 
 
 @ATTACKS.register("shift-back")
 def shift_back() -> ShiftBack:
-    """Malinovsky et al., 2023 (arXiv:2311.14127): wait to be the majority, then shift x."""
+    """Behave honestly until attackers are a round's majority, then pull the model to its start.
+
+    Malinovsky et al., 2023 (arXiv:2311.14127).
+    """
     return ShiftBack()

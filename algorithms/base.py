@@ -1,12 +1,14 @@
-"""The one list of methods, of servers and of gossip, and what one's own need not say."""
+"""The registry of server and gossip methods, and defaults for user-defined methods."""
 
 from copy import copy
-from typing import Any, Literal
+from typing import Literal, TypeVar, cast
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Registry
 
 __all__ = ["completed"]
+
+Base = TypeVar("Base")
 
 OptimizerUse = Literal["step", "outer"] | None
 """How a method treats the update of a run's ``optimizer``.
@@ -47,9 +49,11 @@ def find_default_work(method: object, takes_outer_optimizer: bool = False) -> st
     """Return the spec string of the work that ``method`` gets when the run names none.
 
     Args:
-        method: A server or gossip method. Its ``default_work`` counts, or else its first ``needs``.
-        takes_outer_optimizer: Whether the run has an ``optimizer`` and the method applies an outer
-            step to what it moves. The work then leaves the choice of the inner optimiser open.
+        method: A server or gossip method. Its ``default_work`` is used, or else the first entry
+            of its ``compatible_work``.
+        takes_outer_optimizer: Whether the run has an ``optimizer`` and the method applies an
+            outer step to the resulting update. The work then leaves the inner optimiser
+            unspecified.
     """
     if takes_outer_optimizer:
         return getattr(method, "work_with_optimizer", "local-steps")
@@ -57,24 +61,43 @@ def find_default_work(method: object, takes_outer_optimizer: bool = False) -> st
     return getattr(method, "default_work", None) or (needs[0] if needs else "gradient")
 
 
-def completed(given: Any, base: type) -> Any:
-    """``given``, which need not be derived from ``base``, with the defaults that ``base`` has.
+def completed(given: object, base: type[Base]) -> Base:
+    """Give a duck-typed object the default attributes and methods of ``base``.
+
+    Args:
+        given: A user's object, which need not derive from ``base``.
+        base: The class that provides the defaults.
+
+    Returns:
+        ``given`` itself if it derives from ``base``. Otherwise a shallow copy whose class derives
+        from both its own class and ``base``.
 
     Raises:
-        ConfigError: it lacks what ``base`` has no default for.
+        ConfigError: The object lacks an abstract method, or the classes cannot be combined.
     """
-    own = type(given)
-    if base in own.__mro__:
-        return given
-    named = {"__module__": own.__module__, "__qualname__": own.__qualname__, "__doc__": own.__doc__}
-    whole_copy, whole = copy(given), f"{base.__module__}.{base.__name__}"
+    user_class = type(given)
+    if base in user_class.__mro__:
+        return cast(Base, given)
+    namespace = {
+        "__module__": user_class.__module__,
+        "__qualname__": user_class.__qualname__,
+        "__doc__": user_class.__doc__,
+    }
+    adapted = copy(given)
+    base_name = f"{base.__module__}.{base.__name__}"
+    metaclass: type = type(base)
     try:
-        kind: Any = type(base)(own.__name__, (own, base), named)
-        object.__setattr__(whole_copy, "__class__", kind)
-    except TypeError as error:  # it has slots, or a metaclass
+        combined = metaclass(user_class.__name__, (user_class, base), namespace)
+        object.__setattr__(adapted, "__class__", combined)
+    except TypeError as error:  # the user's class has slots or its own metaclass
         raise ConfigError(
-            f"{own.__name__} cannot be completed ({error}); derive it from {whole}"
+            f"{user_class.__name__} cannot be given default methods ({error}). "
+            f"Derive it from {base_name}."
         ) from None
-    if lacking := sorted(kind.__abstractmethods__):
-        raise ConfigError(f"{own.__name__} has no {' and no '.join(lacking)}; see {whole}")
-    return whole_copy
+    missing = sorted(combined.__abstractmethods__)
+    if missing:
+        raise ConfigError(
+            f"{user_class.__name__} has no {' and no '.join(missing)}. "
+            f"Implement the abstract methods of {base_name}."
+        )
+    return cast(Base, adapted)

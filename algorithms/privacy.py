@@ -1,12 +1,13 @@
-"""What clipped messages with Gaussian noise give away: an accountant of differential privacy.
+"""Differential privacy accounting for clipped messages with Gaussian noise.
 
-A message clipped to length t has L2 sensitivity 2 t, whatever its worker keeps, so rounds compose
-adaptively: with noise N(0, s^2) on each number, T messages of one worker are as private as one
-Gaussian mechanism with u = 2 t sqrt(T) / s. That is (epsilon, delta)-private exactly when
+A message clipped to norm t has L2 sensitivity 2 t regardless of its worker's state, so rounds
+compose adaptively. With noise N(0, s^2) in each coordinate, T messages of one worker are as
+private as one Gaussian mechanism with u = 2 t sqrt(T) / s. That mechanism is (epsilon,
+delta)-private exactly when
 
     delta >= Phi(u / 2 - epsilon / u) - exp(epsilon) Phi(-u / 2 - epsilon / u)
 
-with Phi the normal distribution function. No amplification by sampling is claimed.
+where Phi is the standard normal distribution function. Amplification by sampling is not used.
 """
 
 import math
@@ -24,9 +25,9 @@ def _compute_delta(epsilon: float, u: float) -> float:
     return likely - math.exp(min(0.0, epsilon + log_ndtr(-u / 2 - epsilon / u)))
 
 
-def _find_least(is_private: Callable[[float], bool], enough: float) -> float:
+def _find_least(is_private: Callable[[float], bool], upper_bound: float) -> float:
     """Return the least value up to ``enough`` that is private, rounded to the safe side."""
-    low, high = 0.0, enough
+    low, high = 0.0, upper_bound
     for _ in range(BISECTIONS):
         middle = (low + high) / 2
         if middle in (low, high):
@@ -39,10 +40,16 @@ def _find_least(is_private: Callable[[float], bool], enough: float) -> float:
 
 
 def spent(messages: int, clip: float, noise: float, delta: float) -> float:
-    """Return the least epsilon of so many messages of one worker; infinite without noise.
+    """Return the smallest epsilon that one worker's messages satisfy; infinite without noise.
 
     >>> round(spent(100, 1.0, 10.0, 1e-5), 2)
     10.0
+
+    Args:
+        messages: Number of messages that the worker sends.
+        clip: Norm to which each message is clipped.
+        noise: Standard deviation of the noise in each coordinate.
+        delta: The delta of (epsilon, delta)-privacy.
     """
     if not noise:
         return math.inf
@@ -55,10 +62,16 @@ def spent(messages: int, clip: float, noise: float, delta: float) -> float:
 
 
 def noise_for(epsilon: float, messages: int, clip: float, delta: float) -> float:
-    """Return the least s with which so many messages spend at most ``epsilon``.
+    """Return the smallest noise standard deviation that achieves (epsilon, delta)-privacy.
 
     >>> round(spent(400, 1.0, noise_for(4.0, 400, 1.0, 1e-3), 1e-3), 9)
     4.0
+
+    Args:
+        epsilon: The privacy budget.
+        messages: Number of messages that one worker sends.
+        clip: Norm to which each message is clipped.
+        delta: The delta of (epsilon, delta)-privacy.
     """
     sensitivity = 2 * clip * math.sqrt(messages)
     log = math.log(1 / delta)
@@ -68,7 +81,9 @@ def noise_for(epsilon: float, messages: int, clip: float, delta: float) -> float
 
 
 def paper_noise(epsilon: float, messages: int, clip: float, delta: float) -> float:
-    """s as the authors of Clip21-SGD2M set it, without a constant: it spends more than epsilon.
+    """Return the noise level of the Clip21-SGD2M paper: clip sqrt(messages ln(1/delta)) / epsilon.
+
+    The authors omit a constant factor, so this noise spends more than ``epsilon``:
 
     >>> [round(spent(400, 1.0, paper_noise(e, 400, 1.0, 1e-3), 1e-3), 1) for e in (1, 4, 16)]
     [2.2, 13.4, 110.9]

@@ -1,15 +1,15 @@
-"""Aggregators: what a server takes a round's updates for, where some of their workers may lie.
+"""Robust aggregators: combine a round's updates when some workers may be Byzantine.
 
     aggregate(rows[m, d], rng) -> [d]
 
-Karimireddy, He, Jaggi, Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing, ICLR 2022
-(arXiv:2006.09365) say what is asked of one, and that medians and Krum have it only with
-``bucketing``: where workers' data differ, the median of honest updates is not near their mean.
+Karimireddy, He, Jaggi, Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing, ICLR
+2022 (arXiv:2006.09365) define a robust aggregator and show that medians and Krum qualify only
+with ``bucketing``: on non-IID data, the median of the honest updates is far from their mean.
 """
 
+import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -37,24 +37,24 @@ __all__ = [
 ]
 
 AGGREGATORS = Registry("aggregator")
-TINY = 1e-12  # of the rows' median distance; what is nearer is there
+TINY = 1e-12  # a row this close to the estimate, relative to the median distance, coincides with it
 
 
 class Aggregator(ABC):
-    """One vector for many."""
+    """Base class of aggregators, which combine m updates into one vector."""
 
     spec: Spec | None = None
 
-    def check(self, m: int) -> None:  # noqa: B027 - most take any number
-        """Raise ConfigError where m rows are too few."""
+    def check(self, m: int) -> None:  # noqa: B027 - most aggregators accept any number
+        """Raise ConfigError if ``m`` updates per round are too few for this aggregator."""
 
     @abstractmethod
     def __call__(self, rows: NDArray, rng: np.random.Generator) -> NDArray:
-        """Of ``rows [m, d]``; what is drawn is drawn from ``rng``."""
+        """Return the aggregate ``[d]`` of the updates ``rows [m, d]``, using only ``rng``."""
 
 
 class Mean(Aggregator):
-    """The mean: one liar moves it anywhere."""
+    """The plain mean, which a single Byzantine worker can move arbitrarily far."""
 
     def __call__(self, rows: NDArray, rng: np.random.Generator) -> NDArray:
         average: NDArray = rows.mean(axis=0)
@@ -71,13 +71,16 @@ class CoordinateMedian(Aggregator):
 
 @dataclass
 class TrimmedMean(Aggregator):
-    """The mean of each coordinate without its f largest and f smallest (Yin et al., 2018)."""
+    """Each coordinate's mean without its ``f`` largest and smallest values (Yin et al., 2018)."""
 
     f: int
 
     def check(self, m: int) -> None:
         if m <= 2 * self.f:
-            raise ConfigError(f"trimmed-mean: f = {self.f} leaves nothing of {m} updates")
+            raise ConfigError(
+                f"trimmed-mean: f = {self.f} would discard all {m} updates. "
+                "Lower f, or use more workers per round."
+            )
 
     def __call__(self, rows: NDArray, rng: np.random.Generator) -> NDArray:
         average: NDArray = np.sort(rows, axis=0)[self.f : len(rows) - self.f].mean(axis=0)
@@ -86,32 +89,35 @@ class TrimmedMean(Aggregator):
 
 @dataclass
 class GeometricMedian(Aggregator):
-    """argmin_z sum_i |z - v_i|, by Weiszfeld's steps from the coordinates' medians.
+    """argmin_z sum_i |z - v_i|, by ``steps`` Weiszfeld iterations from the coordinate median.
 
-    Pillutla, Kakade, Harchaoui, IEEE TSP 2022 (arXiv:1912.13445).  Where z is
-    a row, it goes if the others pull it away (Vardi, Zhang, PNAS 2000): plain steps would stay.
+    Pillutla, Kakade, Harchaoui, IEEE TSP 2022 (arXiv:1912.13445). Plain Weiszfeld iterations get
+    stuck when z coincides with an update, so the modification of Vardi and Zhang (PNAS 2000) is
+    used: z moves if the other updates pull hard enough.
     """
 
     steps: int
 
     def __call__(self, rows: NDArray, rng: np.random.Generator) -> NDArray:
-        z: Any = np.median(rows, axis=0)
+        z: NDArray = np.median(rows, axis=0)
         for _ in range(self.steps):
-            apart = rows - z
-            away = np.linalg.norm(apart, axis=1)
-            here = away <= TINY * np.median(away)
-            weights = np.where(here, 0, 1 / np.where(here, 1, away)).astype(rows.dtype)
-            pull = weights @ apart
-            held, pulled = int(here.sum()), float(np.linalg.norm(pull))
-            if pulled <= held:
+            offsets = rows - z
+            distances = np.linalg.norm(offsets, axis=1)
+            coincides = distances <= TINY * np.median(distances)
+            weights = np.where(coincides, 0, 1 / np.where(coincides, 1, distances))
+            weights = weights.astype(rows.dtype)
+            pull = weights @ offsets
+            num_coinciding = int(coincides.sum())
+            pull_norm = float(np.linalg.norm(pull))
+            if pull_norm <= num_coinciding:
                 break
-            z = z + (1 - held / pulled) / float(weights.sum()) * pull
+            z = z + (1 - num_coinciding / pull_norm) / float(weights.sum()) * pull
         return z
 
 
 @dataclass
 class Krum(Aggregator):
-    """The update with the least sum of squared distances to its m - f - 2 nearest.
+    """Selects the update with the smallest sum of squared distances to its m - f - 2 neighbours.
 
     Blanchard, El Mhamdi, Guerraoui, Stainer, NeurIPS 2017 (arXiv:1703.02757).
     """
@@ -121,29 +127,31 @@ class Krum(Aggregator):
     def check(self, m: int) -> None:
         if m <= 2 * self.f + 2:
             raise ConfigError(
-                f"krum: f = {self.f} needs more than {2 * self.f + 2} updates, not {m}"
+                f"krum: f = {self.f} needs more than {2 * self.f + 2} updates, not {m}. "
+                "Lower f, or use more workers per round."
             )
 
     def __call__(self, rows: NDArray, rng: np.random.Generator) -> NDArray:
-        apart = np.array([np.vecdot(rows - row, rows - row) for row in rows])
-        nearest = np.sort(apart, axis=1)[:, 1 : len(rows) - self.f - 1]  # the first is its own
+        distances = np.array([np.vecdot(rows - row, rows - row) for row in rows])
+        # Column 0 is each update's distance to itself.
+        nearest = np.sort(distances, axis=1)[:, 1 : len(rows) - self.f - 1]
         chosen: NDArray = rows[nearest.sum(axis=1).argmin()]
         return chosen
 
 
 @dataclass
 class CentredClip(Aggregator):
-    """v <- v + mean_i clip_t(v_i - v), ``steps`` times.
+    """Centred clipping: repeats v <- v + mean_i clip_t(v_i - v), ``steps`` times.
 
-    Karimireddy, He, Jaggi, ICML 2021 (arXiv:2012.10333), who begin at the round before's v; here
-    it is the coordinates' medians, so that nothing has to be kept.
+    Karimireddy, He, Jaggi, ICML 2021 (arXiv:2012.10333). The paper starts from the previous
+    round's v. We start from the coordinate median, so the aggregator needs no state.
     """
 
     t: float
     steps: int
 
     def __call__(self, rows: NDArray, rng: np.random.Generator) -> NDArray:
-        v: Any = np.median(rows, axis=0)
+        v: NDArray = np.median(rows, axis=0)
         for _ in range(self.steps):
             v = v + clipped(rows - v, self.t).mean(axis=0)
         return v
@@ -151,24 +159,24 @@ class CentredClip(Aggregator):
 
 @dataclass
 class Bucketing(Aggregator):
-    """``inner`` of the means of s updates at a time, in random order."""
+    """Averages random buckets of ``s`` updates, then applies ``inner`` to the bucket means."""
 
     s: int
     inner: Aggregator
 
     def check(self, m: int) -> None:
-        self.inner.check(-(-m // self.s))
+        self.inner.check(math.ceil(m / self.s))
 
     def __call__(self, rows: NDArray, rng: np.random.Generator) -> NDArray:
         order = rng.permutation(len(rows))
-        buckets = [order[at : at + self.s] for at in range(0, len(rows), self.s)]
-        means = np.array([rows[mine].mean(axis=0) for mine in buckets])
-        return self.inner(np.nan_to_num(means), rng)  # the sum of two lies can overflow
+        buckets = [order[start : start + self.s] for start in range(0, len(rows), self.s)]
+        means = np.array([rows[bucket].mean(axis=0) for bucket in buckets])
+        return self.inner(np.nan_to_num(means), rng)  # the sum of two forged updates can overflow
 
 
 @AGGREGATORS.register("mean")
 def mean() -> Mean:
-    """The mean, which trusts everybody."""
+    """The plain mean, which tolerates no Byzantine workers."""
     return Mean()
 
 
@@ -180,35 +188,56 @@ def coordinate_median() -> CoordinateMedian:
 
 @AGGREGATORS.register("trimmed-mean")
 def trimmed_mean(f: Count = 1) -> TrimmedMean:
-    """The mean without the f largest and f smallest values of each coordinate."""
+    """The mean of each coordinate without its extreme values.
+
+    Args:
+        f: Number of values to drop at each end. A round needs more than 2 f updates.
+    """
     return TrimmedMean(f)
 
 
 @AGGREGATORS.register("geometric-median")
 def geometric_median(steps: Count = 32) -> GeometricMedian:
-    """The point with the least sum of distances to all updates."""
+    """The point with the smallest sum of distances to all updates.
+
+    Args:
+        steps: Maximum number of Weiszfeld iterations.
+    """
     return GeometricMedian(steps)
 
 
 @AGGREGATORS.register("krum")
 def krum(f: Count = 1) -> Krum:
-    """The update that is nearest to the others, f of which may lie."""
+    """The update that is closest to its nearest neighbours.
+
+    Args:
+        f: Number of Byzantine workers to tolerate. A round needs more than 2 f + 2 updates.
+    """
     return Krum(f)
 
 
 @AGGREGATORS.register("centred-clip")
 def centred_clip(t: Positive = 1.0, steps: Count = 3) -> CentredClip:
-    """Steps of clipped differences, of length t at most."""
+    """Iteratively move an estimate by the mean of the clipped differences to the updates.
+
+    Args:
+        t: Norm to which each difference is clipped.
+        steps: Number of iterations.
+    """
     return CentredClip(t, steps)
 
 
 @AGGREGATORS.register("bucketing")
 def bucketing(s: Count = 2, inner: str | Aggregator = "coordinate-median") -> Bucketing:
-    """Another aggregator, of means of s updates at a time.
+    """Average random buckets of updates, then apply another aggregator to the means.
 
-    A liar spoils its whole bucket: of all workers only an s-th as many may lie.
+    One Byzantine worker corrupts its whole bucket, so the tolerated share shrinks by a factor of s.
 
     >>> str(AGGREGATORS.parse("bucketing(2, krum(1))").inner.spec)
     'krum(f=1)'
+
+    Args:
+        s: Number of updates per bucket.
+        inner: The aggregator applied to the bucket means, or its spec string.
     """
     return Bucketing(s, AGGREGATORS.parse(inner) if isinstance(inner, str) else inner)

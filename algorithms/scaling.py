@@ -1,20 +1,21 @@
-"""How a step size follows batch, workers and compression, and what noise leaves.
+"""Scaling rules: how the learning rate should follow batch size, worker count and compression.
 
 Compagnoni, Islamov, Proske, Lucchi, Unbiased and Sign Compression in Distributed Learning:
-Comparing Noise Resilience via SDEs, AISTATS 2025 (arXiv:2502.17009).  Near a minimum of curvature h
-with noise sigma a coordinate, batch B, n workers and d numbers the stationary losses are
+Comparing Noise Resilience via SDEs, AISTATS 2025 (arXiv:2502.17009). Near a minimum, with
+gradient noise sigma per coordinate, batch size B, n workers and d parameters, the stationary
+losses are
 
     SGD    lr sigma^2 d / (4 B n)
     DCSGD  (1 + omega) times that
-    sign   lr sigma d sqrt(pi / 2) / (4 n sqrt(B))       the mean of signs, not their vote
+    sign   lr sigma d sqrt(pi / 2) / (4 n sqrt(B))       for the mean of signs, not a majority vote
 
-so that they stay where lr (1 + omega) / (B n), and for signs lr / (sqrt(B) n), do.
+They stay constant if lr (1 + omega) / (B n) does, or lr / (sqrt(B) n) for signs.
 
-Adam follows another rule: of B n / (1 + omega) f times as large, lr and decay grow by sqrt(f), and
-1 - beta1 and 1 - beta2 by f, as f steps become one (Compagnoni, Liu, Islamov, Proske, Orvieto,
-Lucchi, Adaptive Methods through the Lens of SDEs, ICLR 2025, arXiv:2411.15958; Malladi, Lyu,
-Panigrahi, Arora, NeurIPS 2022, arXiv:2205.10287).  The decay's sqrt(f) is that which keeps lr decay
-a sample; UNVERIFIED in the text.
+Adam follows a different rule. When B n / (1 + omega) grows by a factor f, then f steps merge
+into one: lr and weight decay grow by sqrt(f), and 1 - beta1 and 1 - beta2 grow by f (Compagnoni,
+Liu, Islamov, Proske, Orvieto, Lucchi, Adaptive Methods through the Lens of SDEs, ICLR 2025,
+arXiv:2411.15958; Malladi, Lyu, Panigrahi, Arora, NeurIPS 2022, arXiv:2205.10287). The factor
+sqrt(f) on weight decay keeps lr * decay per sample constant; it is UNVERIFIED against the paper.
 """
 
 import math
@@ -28,12 +29,12 @@ __all__ = ["NoiseSetting", "scaled", "scaled_adam", "stationary"]
 
 @dataclass(frozen=True, kw_only=True)
 class NoiseSetting:
-    """What noise is averaged over.
+    """The quantities that determine how much noise an aggregated gradient has.
 
     Args:
-        batch: B, samples of a gradient.
-        workers: n.
-        omega: of the compressor; 0: none.
+        batch: Number of samples per gradient, B.
+        workers: Number of workers, n.
+        omega: Variance parameter of the unbiased compressor; 0 without compression.
     """
 
     batch: float = 1.0
@@ -42,17 +43,23 @@ class NoiseSetting:
 
     @property
     def mean_of(self) -> float:
-        """B n / (1 + omega): samples in whose mean there is as much noise."""
+        """The effective batch size, B n / (1 + omega)."""
         return self.batch * self.workers / (1 + self.omega)
 
 
 def scaled(lr: float, before: NoiseSetting, after: NoiseSetting, sign: bool = False) -> float:
-    """The step size that leaves the loss where it was.
+    """Return the learning rate that keeps the stationary loss when the setting changes.
 
     >>> round(scaled(0.1, NoiseSetting(batch=32), NoiseSetting(batch=32, omega=3)), 4)
     0.025
     >>> scaled(0.1, NoiseSetting(batch=32), NoiseSetting(batch=128), sign=True)
     0.2
+
+    Args:
+        lr: The learning rate that was tuned for ``before``.
+        before: The original setting.
+        after: The new setting.
+        sign: Use the rule for sign compression instead of the rule for SGD.
     """
     if sign:
         return lr * math.sqrt(after.batch / before.batch) * after.workers / before.workers
@@ -62,21 +69,27 @@ def scaled(lr: float, before: NoiseSetting, after: NoiseSetting, sign: bool = Fa
 def scaled_adam(
     options: Mapping[str, float], before: NoiseSetting, after: NoiseSetting
 ) -> dict[str, float]:
-    """The options of ``adamw`` that train as before, a sample.
+    """Return the ``adamw`` options that make the same progress per sample in a new setting.
 
     >>> adam = {"lr": 1e-3, "beta1": 0.9, "beta2": 0.999, "eps": 1e-8, "weight_decay": 0.1}
     >>> scaled = scaled_adam(adam, NoiseSetting(batch=32), NoiseSetting(batch=128))
     >>> {key: round(value, 12) for key, value in scaled.items()}
     {'lr': 0.002, 'beta1': 0.6, 'beta2': 0.996, 'eps': 5e-09, 'weight_decay': 0.2}
 
+    Args:
+        options: The tuned ``lr``, ``beta1``, ``beta2``, ``eps`` and ``weight_decay``.
+        before: The setting for which they were tuned.
+        after: The new setting.
+
     Raises:
-        ConfigError: 1 - beta would be 1 or more.
+        ConfigError: A scaled beta would be zero or negative.
     """
     f = after.mean_of / before.mean_of
-    if (1 - min(options["beta1"], options["beta2"])) * f >= 1:
+    smaller_beta = min(options["beta1"], options["beta2"])
+    if (1 - smaller_beta) * f >= 1:
         raise ConfigError(
-            f"scale: {f:g} steps in one are more than a moment of beta "
-            f"{min(options['beta1'], options['beta2'])} remembers; take a smaller batch"
+            f"scale: merging {f:g} steps into one exceeds the averaging window of beta = "
+            f"{smaller_beta}. Use a smaller batch."
         )
     return {
         "lr": options["lr"] * math.sqrt(f),
@@ -88,9 +101,17 @@ def scaled_adam(
 
 
 def stationary(lr: float, sigma: float, d: int, setting: NoiseSetting, sign: bool = False) -> float:
-    """The loss that noise leaves, above the minimum."""
+    """Return the stationary excess loss that gradient noise causes near a minimum.
+
+    Args:
+        lr: The learning rate.
+        sigma: Standard deviation of one sample's gradient in each coordinate.
+        d: Number of parameters.
+        setting: Batch size, worker count and compression.
+        sign: Use the formula for sign compression instead of the one for SGD.
+    """
     if sign:
         root = math.sqrt(setting.batch)
         return lr * sigma * d * math.sqrt(math.pi / 2) / (4 * setting.workers * root)
-    spread = (1 + setting.omega) * sigma**2
-    return lr * spread * d / (4 * setting.batch * setting.workers)
+    variance = (1 + setting.omega) * sigma**2
+    return lr * variance * d / (4 * setting.batch * setting.workers)

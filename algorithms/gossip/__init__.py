@@ -1,4 +1,4 @@
-"""Gossip: methods without a server, over graphs."""
+"""Gossip methods: decentralised training over a graph, without a server."""
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.adom import adom, adom_plus

@@ -1,24 +1,25 @@
-"""ADOM and ADOM+: acceleration on graphs that change in every round.
+"""ADOM and ADOM+: accelerated methods for graphs that change in every round.
 
-With Lap = I - W_k, whose eigenvalues are 0 and others in [low, high] in every round, ADOM is
+Let Lap = I - W_k, whose non-zero eigenvalues lie in [low, high] in every round. ADOM is
 
     zg = tau z + (1 - tau) zf ;  g = grad F*(zg) ;  u = m - eta g ;  s = sigma Lap u
     m <- u - s ;  z <- z + eta a (zg - z) + s ;  zf <- zg - theta Lap g
 
-F* is the conjugate of F(x) = sum_i f_i(x_i): g_i = argmin_v f_i(v) - <zg_i, v> is node i's model,
-and needs a task with ``nearest``.  ADOM+ takes gradients.  Rounds grow like high / low times
-sqrt(L / mu) of the single f_i; where their mean is better conditioned, ``dsgt`` may be faster.
+F* is the conjugate of F(x) = sum_i f_i(x_i). Node i's model is g_i = argmin_v f_i(v) - <zg_i, v>,
+which requires a task with ``prox``. ADOM+ needs only gradients. The number of rounds grows like
+high / low times sqrt(L / mu) of the individual f_i, so ``dsgt`` may be faster if their mean is
+better conditioned.
 
 Kovalev, Shulgin, Richtarik, Rogozin, Gasnikov, ADOM: Accelerated Decentralized Optimization Method
-for Time-Varying Networks, ICML 2021 (arXiv:2102.09234).  Kovalev, Gasanov, Gasnikov, Richtarik,
+for Time-Varying Networks, ICML 2021 (arXiv:2102.09234). Kovalev, Gasanov, Gasnikov, Richtarik,
 Lower Bounds and Optimal Algorithms for Smooth and Strongly Convex Decentralized Optimization Over
-Time-Varying Networks, NeurIPS 2021.  The constants are UNVERIFIED.  Theory is for rounds that are
-connected and symmetric; where single ones are not, ``low`` is that of their mean.
+Time-Varying Networks, NeurIPS 2021. The constants are UNVERIFIED. The theory assumes that every
+round's graph is connected and symmetric. Otherwise ``low`` is taken from the mean over rounds.
 """
 
 from abc import abstractmethod
 from math import sqrt
-from typing import Any
+from typing import TYPE_CHECKING
 
 from numpy.typing import NDArray
 
@@ -29,15 +30,20 @@ from offbeat.core.registry import Positive
 from offbeat.topologies import Topology
 from offbeat.topologies.spectral import laplacian_range
 
+if TYPE_CHECKING:
+    from offbeat.workers.tasks import Task
+
 __all__ = ["Accelerated", "Adom", "AdomPlus"]
 
 
 class Accelerated(Gossip):
-    """Base: the constants of the f_i, and of the graph.
+    """Base class of ADOM and ADOM+, which derives step sizes from the task and the graph.
 
     Args:
-        smooth, mu: of every f_i; None: as the task says.
-        low, high: of the graph; None: as it is.
+        smooth: Smoothness constant L of every f_i. None uses the task's ``smoothness``.
+        mu: Strong convexity constant of every f_i. None uses the task's ``convexity``.
+        low: Smallest positive eigenvalue of I - W. None computes it from the graph.
+        high: Largest eigenvalue of I - W. None computes it from the graph.
     """
 
     asynchronous = False
@@ -49,40 +55,43 @@ class Accelerated(Gossip):
         super().__init__({"u": Channel(conserved=True), "g": Channel(conserved=True)})
         self.smooth, self.mu, self.low, self.high = smooth, mu, low, high
 
-    def meet(self, topology: Topology, task: Any) -> None:
-        """See ``Gossip``."""
+    def meet(self, topology: Topology, task: "Task") -> None:
+        """Compute the step sizes from the task's curvature and the graph's spectrum."""
         smooth = self.smooth or getattr(task, "smoothness", None)
         mu = self.mu or getattr(task, "convexity", None)
         if smooth is None or mu is None or not 0 < mu <= smooth:
             raise ConfigError(
-                f"adom needs 0 < mu <= smooth, the curvatures between which every f_i is, not mu = "
-                f"{mu} and smooth = {smooth}; give them, or l2 to logistic"
+                f"adom needs curvature bounds 0 < mu <= smooth for every f_i, but got mu = {mu} "
+                f"and smooth = {smooth}. Pass both, or set l2 on the logistic task."
             )
         low, high = self.low, self.high
         if low is None or high is None:
-            found = laplacian_range(topology)
-            low, high = low or found[0], high or found[1]
+            graph_low, graph_high = laplacian_range(topology)
+            low = low or graph_low
+            high = high or graph_high
         if low > high:
             raise ConfigError(
-                f"adom needs low <= high, between which I - W has its positive eigenvalues, not "
-                f"{low:.3g} and {high:.3g}"
+                "adom needs low <= high as bounds on the positive eigenvalues of I - W, but got "
+                f"{low:.3g} and {high:.3g}. Correct them, or omit both to compute them."
             )
         self.sigma = 1 / high
         self.constants(smooth, mu, low / high)
 
     @abstractmethod
     def constants(self, smooth: float, mu: float, gap: float) -> None:
-        """Those that depend on L, mu and ``gap`` = low / high."""
+        """Set the step sizes from L (``smooth``), ``mu`` and ``gap`` = low / high."""
 
 
 class Adom(Accelerated):
-    """ADOM: accelerated, by minimisers of the f_i, on graphs that change.
+    """ADOM: an accelerated dual method for time-varying graphs.
 
     Args:
-        smooth, mu: L and strong convexity of every f_i; None: as the task says.
-        boost: factor on eta and tau; theory: 1.  5 converged wherever it was tried, and more where
-            the graph changes.
-        low, high: smallest and largest positive eigenvalue of I - W; None: as the graph has them.
+        smooth: Smoothness constant L of every f_i. None uses the task's.
+        mu: Strong convexity constant of every f_i. None uses the task's.
+        boost: Factor on eta and tau. The theory uses 1. A value of 5 converged in all our
+            trials, and time-varying graphs tolerated more.
+        low: Smallest positive eigenvalue of I - W. None computes it from the graph.
+        high: Largest eigenvalue of I - W. None computes it from the graph.
     """
 
     needs = ("dual()",)
@@ -100,7 +109,6 @@ class Adom(Accelerated):
         self.boost = boost
 
     def constants(self, smooth: float, mu: float, gap: float) -> None:
-        """See ``Accelerated``."""
         self.a, self.theta = 1 / (2 * smooth), mu * self.sigma
         self.eta = self.boost * 2 / 7 * gap * sqrt(mu * smooth)
         self.tau = self.boost / 7 * gap * sqrt(mu / smooth)
@@ -130,7 +138,7 @@ adom = ALGORITHMS.register("adom")(Adom)
 
 
 class AdomPlus(Accelerated):
-    """ADOM+: accelerated on graphs that change, by gradients.
+    """ADOM+: an accelerated gradient method for time-varying graphs.
 
     With Lap = (I - W_k) / high:
 
@@ -141,8 +149,10 @@ class AdomPlus(Accelerated):
         z <- z + gamma delta (zg - z) - Lap q ;  m <- q - Lap q ;  zf <- zg - Lap (yg + zg) / 2
 
     Args:
-        smooth, mu: L and strong convexity of every f_i; None: as the task says.
-        low, high: see ``adom``.
+        smooth: Smoothness constant L of every f_i. None uses the task's.
+        mu: Strong convexity constant of every f_i. None uses the task's.
+        low: Smallest positive eigenvalue of I - W. None computes it from the graph.
+        high: Largest eigenvalue of I - W. None computes it from the graph.
     """
 
     overlap = True
@@ -158,10 +168,10 @@ class AdomPlus(Accelerated):
         super().__init__(smooth, mu, low, high)
 
     def constants(self, smooth: float, mu: float, gap: float) -> None:
-        """See ``Accelerated``."""
         self.nu, self.t2 = mu / 2, sqrt(mu / smooth)
         self.s2 = gap / 16 * self.t2
-        self.t1, self.s1 = (1 / (1 / step + 0.5) for step in (self.t2, self.s2))
+        self.t1 = 1 / (1 / self.t2 + 0.5)
+        self.s1 = 1 / (1 / self.s2 + 0.5)
         self.eta, self.theta = 1 / (smooth * self.t2), self.nu / (4 * self.s2)
         self.a, self.b, self.delta = self.nu, 1 / (2 * smooth), 1 / (17 * smooth)
         self.gamma = gap**2 * self.nu / (14 * self.s2)
@@ -177,7 +187,7 @@ class AdomPlus(Accelerated):
         return node.xg
 
     def tell(self, node: Node, gradient: NDArray) -> None:
-        # What the messages of the last round bring to z, m and zf.
+        # Update z, m and zf with the previous round's messages.
         spread = -self.sigma * node.mix("u")
         m = node.q - spread
         z = node.z + self.gamma * self.delta * (node.zg - node.z) - spread
@@ -186,7 +196,7 @@ class AdomPlus(Accelerated):
         node.z, node.zg = z, self.s1 * z + (1 - self.s1) * zf
         node.s = yg + node.zg
         node.q = self.gamma / self.nu * node.s + m
-        # x+ and y+, which each other's equations have.
+        # Solve the two coupled equations for x+ and y+.
         h, damped = gradient - self.nu * node.xg, 1 + self.eta * self.a
         u = node.x + self.eta * (self.a * node.xg - h)
         w = node.y + self.theta * (self.b * h - node.s / self.nu)

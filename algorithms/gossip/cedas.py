@@ -1,13 +1,15 @@
-"""CEDAS, also LEAD: exact diffusion over compressed differences.
+"""CEDAS, also known as LEAD: exact diffusion with compressed differences.
 
     Y = X - lr G(X) - D ; Q = C(Y - H) ; H' = H + Q ; H <- H + a Q
     D <- D + gamma/2 (H' - H' W) ; X <- Y - gamma/2 (H' - H' W)
 
-C unbiased, a <= 1/(1 + omega), gamma in (0, 1]; sum_i d_i = 0 at all times.  Liu et al., LEAD,
-ICLR 2021 (arXiv:2007.00232); Huang and Pu, CEDAS, 2023 (arXiv:2301.05872).  UNVERIFIED: the papers'
-texts were not at hand; these lines converge linearly, and are exact diffusion without compression.
-They diverge where omega is large, as qsgd(16)'s is from d = 2,000 on, unless gamma and a shrink
-with it.
+The compressor C is unbiased, a <= 1/(1 + omega) and gamma is in (0, 1]. The corrections d_i
+always sum to zero. If omega is large, as for qsgd(16) from d = 2,000 on, the method diverges
+unless gamma and a are reduced.
+
+Liu et al., LEAD, ICLR 2021 (arXiv:2007.00232); Huang and Pu, CEDAS, 2023 (arXiv:2301.05872).
+UNVERIFIED against the papers' texts. Tests show that this recursion converges linearly and
+equals exact diffusion without compression.
 """
 
 from numpy.typing import NDArray
@@ -20,11 +22,11 @@ from offbeat.core.registry import Positive, Share
 
 __all__ = ["Cedas", "cedas"]
 
-LARGE = 2**20  # a dimension at which no sparsifier keeps everything
+LARGE = 2**20  # a model size at which every sparsifier drops something
 
 
 class Cedas(Gossip):
-    """See the module."""
+    """Exact diffusion with compressed differences. ``cedas`` builds it with default arguments."""
 
     varying = False
     asynchronous = False
@@ -35,20 +37,20 @@ class Cedas(Gossip):
         super().__init__({"y": Channel(gain=gamma / 2, damping=damping)}, compressor)
         if self.compressor.omega(LARGE) is None:  # it would diverge
             raise ConfigError(
-                f"cedas needs an unbiased compressor, which {self.compressor.spec} is not; take "
-                "natural or qsgd(64), or beer or motef, which bear any contractive one"
+                f"cedas needs an unbiased compressor, but {self.compressor.spec} is biased. Use "
+                "natural or qsgd(64), or switch to beer or motef, which accept contractive ones."
             )
         self.lr, self.gamma = lr, gamma
 
     def suits(self, d: int) -> None:
-        """See ``Gossip``: copies are damped, so that unbiased is enough."""
+        """Accept any unbiased compressor, since damping keeps the public copies stable."""
 
     def init(self, node: Node) -> None:
         node.d = 0 * node.x
         node.publish("y", node.x)
 
     def ask(self, node: Node) -> NDArray:
-        """See ``Gossip``; until now x is y."""
+        """Apply the correction to ``node.x``, which holds Y until now, and return the new X."""
         correction = self.gamma / 2 * node.mix("y")
         node.d = node.d - correction
         node.x = node.x + correction
@@ -63,5 +65,12 @@ class Cedas(Gossip):
 def cedas(
     lr: Positive = 0.1, gamma: Share = 1.0, damping: Share = 0.5, compressor: str = "natural"
 ) -> Cedas:
-    """Exact diffusion over compressed differences; also known as LEAD.  Fixed graphs only."""
+    """CEDAS (LEAD): exact diffusion with compressed differences, for fixed graphs only.
+
+    Args:
+        lr: Learning rate.
+        gamma: Consensus step size, in (0, 1].
+        damping: Step size a of the public copies. The theory requires a <= 1 / (1 + omega).
+        compressor: Spec string of an unbiased compressor.
+    """
     return Cedas(lr, gamma, damping, compressor)

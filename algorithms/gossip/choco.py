@@ -1,13 +1,14 @@
-"""CHOCO-SGD: D-SGD over compressed differences to public copies.
+"""CHOCO-SGD: D-SGD that sends compressed differences to public copies H of the models.
 
     paper       X' = X - lr G(X) ; Q = C(X' - H) ; H <- H + Q ; X <- X' + gamma (H W - H)
     overlapped  X <- X - lr G(X) + gamma (H W - H) ; Q = C(X - H) ; H <- H + Q
 
 Koloskova, Stich, Jaggi, Decentralized Stochastic Optimization and Gossip Algorithms with
-Compressed Communication, ICML 2019 (arXiv:1902.00340).  The second is the order of the authors'
-deep-learning code, whose messages travel during the next gradient; the two are different methods:
-uncompressed and with gamma = 1 they are D-SGD's two orders.  ``safe_gamma`` is the theory's,
-often a hundredth of what experiments use.
+Compressed Communication, ICML 2019 (arXiv:1902.00340). The overlapped order is that of the
+authors' deep-learning code, where messages travel while the next gradient is computed. The two
+orders are different methods: without compression and with gamma = 1 they are the two orders of
+D-SGD. ``safe_gamma`` gives the theoretical gamma, which is often a hundredth of what experiments
+use.
 """
 
 from typing import Literal
@@ -23,7 +24,7 @@ __all__ = ["Choco", "choco", "safe_gamma"]
 
 
 class Choco(Gossip):
-    """See the module."""
+    """CHOCO-SGD. With ``overlap``, messages travel while the next gradient is computed."""
 
     optimizer_use = "step"
 
@@ -51,18 +52,19 @@ class Choco(Gossip):
 
 
 def safe_gamma(gap: float, beta: float, alpha: float) -> float:
-    """gap^2 alpha / (16 gap + gap^2 + 4 beta^2 + 2 gap beta^2 - 8 gap alpha).
+    """Return the consensus step size for which CHOCO provably converges.
 
-    With it and no gradients ||X - mean X||^2 + ||X - H||^2 shrinks by 1 - gap^2 alpha / 82 a round,
-    or faster (UNVERIFIED: the constant is quoted; tests see it hold).
+    It is gap^2 alpha / (16 gap + gap^2 + 4 beta^2 + 2 gap beta^2 - 8 gap alpha). With this step
+    size and no gradients, ||X - mean X||^2 + ||X - H||^2 shrinks by a factor of at least 1 -
+    gap^2 alpha / 82 per round (UNVERIFIED: the constant is quoted, and holds in our tests).
 
     >>> round(safe_gamma(gap=0.5, beta=1.5, alpha=0.5), 5)
     0.00714
 
     Args:
-        gap: 1 - max(|lambda_2|, |lambda_n|) of W, which is symmetric.
+        gap: Spectral gap 1 - max(|lambda_2|, |lambda_n|) of the symmetric mixing matrix W.
         beta: ||I - W||_2 = 1 - lambda_n.
-        alpha: of the compressor, at the model's dimension.
+        alpha: Contraction parameter of the compressor at the model's size.
     """
     return gap**2 * alpha / (16 * gap + gap**2 + (4 + 2 * gap) * beta**2 - 8 * gap * alpha)
 
@@ -74,5 +76,12 @@ def choco(
     compressor: str = "topk(0.1)",
     order: Literal["paper", "overlapped"] = "paper",
 ) -> Choco:
-    """CHOCO-SGD: D-SGD over compressed differences to public copies."""
+    """CHOCO-SGD: D-SGD that sends compressed differences to public copies of the models.
+
+    Args:
+        lr: Learning rate.
+        gamma: Consensus step size. Stronger compression needs a smaller one.
+        compressor: Spec string of a contractive compressor.
+        order: "paper" mixes before each gradient. "overlapped" sends messages while it is computed.
+    """
     return Choco(lr, gamma, compressor, overlap=order == "overlapped")

@@ -1,71 +1,72 @@
-"""What a gossip method is told, and what it may do.
+"""The interface between a gossip method and the runtime.
 
-    point = method.ask(node)          mixes with the neighbours, names where it wants a gradient
-    method.tell(node, gradient)       takes the answer, publishes what the neighbours need next
+    point = method.ask(node)          mix with the neighbours; return where to compute a gradient
+    method.tell(node, gradient)       use the gradient; publish what the neighbours need next
 
-One round of node i:
+One round of node i, where h are the public copies, C is the compressor and "x" is a channel:
 
-    node i                                  what travels       its neighbour j
+    node i                                  message            neighbour j
 
     ask    x <- x + mix("x")
                   = sum_j w_ij (h_j - h_i)
-           answers the point x
+           return the point x
                   |
-           the gradient there, in the node's own time
+           the runtime computes the gradient at x
                   |
     tell   x <- x - lr gradient
            publish("x", x)
                   q = C(x - h_i) ----------- q --------------> h_i <- h_i + q
                   h_i <- h_i + q
-    ask    again, when the q of every neighbour is there
+    ask    again, once every neighbour's q has arrived
 
-h are public copies, C is the compressor, "x" is a channel.
+Messages travel once per round, between ``tell`` and the next ``ask``.
 
-Between one ``tell`` and the next ``ask`` messages travel, once a round.
-
-A custom method is written for one node: each node has its own instance and whole vectors ``[d]``.
+A custom method is written for one node: each node has its own instance and vectors ``[d]``.
 A method that works on the last dimension, as the built-in ones do, is faster in synchronous
-simulations: it is given all nodes at once, ``[n, d]``.  See ``Capabilities``.
+simulations, because it is given all nodes at once as ``[n, d]``. See ``Capabilities``.
 """
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import OptimizerUse, completed
 from offbeat.algorithms.compression.contract import Compressor, error_of, made
-from offbeat.algorithms.compression.identity import Identity
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.deprecation import warns_of_ambiguous_position
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Spec
 from offbeat.topologies import Topology
 
+if TYPE_CHECKING:
+    from offbeat.workers.tasks import Task
+
 __all__ = ["Channel", "Gossip", "Node", "own_gossip"]
 
 Points = NDArray | tuple[NDArray, ...]
-"""Where gradients are wanted; several are answered on one sample."""
+"""The point or points at which to compute gradients. Several points share one minibatch."""
 
 
 @warns_of_ambiguous_position
 @dataclass(frozen=True)
 class Channel:
-    """Something that is published every round.
+    """A named vector that a node publishes to its neighbours in every round.
 
-    Every node has a public copy h_i of what it publishes, and every neighbour knows it.
+    Each node has a public copy h_i of the vector, which all of its neighbours also hold.
 
     Args:
-        gain: the step with which the method adds ``mix`` to what it publishes.
-        memory: whether a message is the compressed difference to the public copy; else it is the
-            compressed value, and the public copy is that.
-        damping: how far the public copy moves towards what is published, in (0, 1].
-        shared: whether the compressor draws the same at all nodes: the same coordinates, say.
-        conserved: whether the nodes' sum must be that of what they put in, also of those that are
-            left when others are gone: what was mixed in from one that is gone is given back.
+        gain: The factor with which the method adds ``mix`` to the published vector.
+        memory: If True, a message is the compressed difference to the public copy. If False, it
+            is the compressed vector itself, which replaces the public copy.
+        damping: How far the public copy moves towards the published vector, in (0, 1].
+        shared: Whether all nodes' compressors use the same random numbers, for example to select
+            the same coordinates.
+        conserved: Whether the sum over the surviving nodes must equal their own contributions.
+            When a node fails, what its neighbours mixed in from it is then taken out again.
     """
 
     gain: float = 1.0
@@ -76,10 +77,10 @@ class Channel:
 
 
 class Node(Protocol):
-    """All that a method can see and do; its fields are the method's state.
+    """A gossip method's view of one node. The method stores its state as attributes of it.
 
-    Fields are replaced, never changed in place.  What ``init`` publishes is known to all without a
-    message where all nodes start at one point.
+    Assign new arrays to attributes instead of modifying them in place. If all nodes start from
+    the same model, what ``init`` publishes reaches the neighbours without a message.
     """
 
     x: NDArray
@@ -92,60 +93,65 @@ class Node(Protocol):
     def __setattr__(self, field: str, value: Any) -> None: ...
 
     def publish(self, channel: str, value: NDArray) -> NDArray:
-        """Send ``value``, compressed; answers what it was made, on a channel without memory."""
+        """Compress ``value`` and send it to the neighbours on ``channel``.
+
+        Returns:
+            On a channel without memory, the value as the neighbours will decode it.
+        """
         ...
 
     def mix(self, channel: str) -> NDArray:
-        """sum_j w_ij (h_j - h_i) of the public copies, as the last messages left them."""
+        """Return sum_j w_ij (h_j - h_i) over the public copies, as of the latest messages."""
         ...
 
     def average(self, channel: str) -> NDArray:
-        """sum_j w_ij h_j: ``mix`` and the own public copy, which is what was published last."""
+        """Return sum_j w_ij h_j, which equals ``mix`` plus this node's own public copy."""
         ...
 
     def push(self, channel: str, value: NDArray) -> object:
-        """Give ``value`` away: a share a_ji to every node j that hears this one, a_ii to itself."""
+        """Split ``value`` for push-sum: send a share a_ji to each out-neighbour j and keep a_ii."""
         ...
 
     def pushed(self, channel: str) -> NDArray:
-        """sum_j a_ij value_j: what was kept and what arrived."""
+        """Return sum_j a_ij value_j: the share that this node kept plus the shares it received."""
         ...
 
 
 class Gossip(ABC):
-    """Base of gossip methods.
+    """Base class of gossip methods. Subclasses implement ``init``, ``ask`` and ``tell``.
 
     Args:
-        channels: what it publishes.
-        compressor: of messages, or its text.
+        channels: The vectors that a node publishes, by name.
+        compressor: The compressor for all messages, or its spec string.
     """
 
     spec: Spec | None = None
     capabilities: ClassVar[Capabilities | None] = None
     """Which fast paths are safe for a custom class; a subclass does not inherit it."""
     varying = True
-    """Whether it stays right where weights change: graphs, lost messages, nodes that are away.
+    """Whether the method stays correct when the mixing weights change between rounds.
 
-    If not, they must be symmetric, too.
+    They change with time-varying graphs, lost messages and unavailable nodes. If False, the
+    weights must also be symmetric.
     """
     asynchronous = True
-    """Whether its nodes may do unequal numbers of rounds."""
+    """Whether it supports asynchronous mode, where nodes complete different numbers of rounds."""
     synchronous = True
-    """Whether its nodes may do equal numbers of rounds."""
+    """Whether it supports synchronous mode, where all nodes advance round by round."""
     pushes = False
-    """Whether it gives shares away (columns of the weights sum to 1) instead of mixing."""
+    """Whether it uses ``push`` with column-stochastic weights instead of mixing."""
     overlap = False
-    """Whether a round's gradient can be computed while its messages are on their way."""
+    """Whether a round's gradient can be computed while that round's messages are in flight."""
     needs: Sequence[str] = ()
-    """What its nodes do in place of a gradient, as "dual()"; see ``Algorithm`` of servers."""
+    """Spec strings of the local update rules it requires, such as "dual()"; empty allows any."""
     optimizer_use: OptimizerUse = None
-    """Whether and how it takes a run's ``optimizer``; see ``OptimizerUse``."""
+    """Whether and how it uses a run's ``optimizer``; see ``OptimizerUse``."""
     schedulable = True
     """Whether a run's ``scheduler`` may set its attribute ``lr`` in each round."""
     points = 1
-    """At how many points it wants gradients in a round, on one sample."""
+    """Number of points at which it requests gradients per round, all on the same minibatch."""
     partners = "all"
-    """With whom an asynchronous node exchanges after a gradient: "all" neighbours, or "one"."""
+    """Whether an asynchronous node exchanges with "all" neighbours after a gradient, or "one"."""
 
     def __init__(
         self, channels: Mapping[str, Channel], compressor: str | Compressor = "identity"
@@ -154,84 +160,101 @@ class Gossip(ABC):
 
     @property
     def exact(self) -> bool:
-        """Whether messages are not compressed."""
-        return type(self.compressor) is Identity  # one that is derived may do otherwise
+        """Whether messages are sent uncompressed."""
+        return self.compressor.is_identity
 
-    def check(self, n: int) -> None:  # noqa: B027 - most have nothing to refuse
-        """Raise ConfigError where the method cannot run on n nodes."""
+    def check(self, n: int) -> None:  # noqa: B027 - optional hook
+        """Raise ConfigError if the method cannot run on ``n`` nodes."""
 
-    def meet(self, topology: Topology, task: Any) -> None:  # noqa: B027 - most need not know
-        """A run of ``task`` on ``topology`` begins: compute what depends on these."""
+    def meet(self, topology: Topology, task: "Task") -> None:  # noqa: B027 - optional hook
+        """Called before a run starts, to compute constants that depend on the graph or the task."""
 
     def suits(self, d: int) -> None:
-        """Raise ConfigError where a model of ``d`` numbers would run away from its copies.
+        """Check that the public copies can track a model of ``d`` parameters.
 
-        What is left out of a message is in the next: more must be read than is left out.  That is
-        so where alpha is known or omega < 1; else it is measured.
+        The compression error of one message is part of the next, so it must be smaller than the
+        input. That holds if alpha is known or omega < 1. Otherwise the error is measured.
+
+        Raises:
+            ConfigError: The method would diverge with this compressor.
         """
-        c, omega = self.compressor, self.compressor.omega(d)
-        if c.alpha(d) is not None or (omega is not None and omega < 1):
+        compressor = self.compressor
+        omega = compressor.omega(d)
+        if compressor.alpha(d) is not None or (omega is not None and omega < 1):
             return
-        if (error := error_of(c, d)) > 1:
+        error = error_of(compressor, d)
+        if error > 1:
             name = self.spec.name if self.spec else type(self).__name__
-            why = (
-                "whose error does not get smaller with what it compresses; take scaled-sign or topk"
-            )
-            if omega is not None:
-                why = f"whose error is {error:.3g} times what it compresses; take contractive({c})"
-            raise ConfigError(f"{name} would diverge with {c} at d = {d:,}, {why}")
+            if omega is None:
+                reason = "its error does not shrink with its input. Use scaled-sign or topk."
+            else:
+                reason = f"its error is {error:.3g} times its input. Use contractive({compressor})."
+            raise ConfigError(f"{name} would diverge with {compressor} at d = {d:,}: {reason}")
 
     @abstractmethod
     def init(self, node: Node) -> Points | None:
-        """The run begins at ``node.x``; answers where ``begin`` wants a gradient, if it does."""
+        """Initialise the node's state, starting from the model ``node.x``.
 
-    def begin(self, node: Node, gradient: Any) -> None:  # noqa: B027 - most need none
-        """The gradient that ``init`` asked for."""
+        Returns:
+            The point at which to compute an initial gradient for ``begin``, or None to skip that.
+        """
+
+    def begin(self, node: Node, gradient: Any) -> None:  # noqa: B027 - optional hook
+        """Receive the gradient at the point that ``init`` returned."""
 
     @abstractmethod
     def ask(self, node: Node) -> Points:
-        """Mix; answer where a gradient is wanted."""
+        """Mix with the neighbours, and return the point or points at which to compute gradients."""
 
     @abstractmethod
     def tell(self, node: Node, gradient: Any) -> None:
-        """Take the gradient (a tuple if ``ask`` answered one); publish."""
+        """Apply the gradient and publish. ``gradient`` is a tuple if ``ask`` returned a tuple."""
 
     def speaks(self, k: int, rng: np.random.Generator) -> bool:
-        """Whether messages travel before round ``k``; else nobody waits, and ``mix`` answers 0.
+        """Return whether messages are exchanged before round ``k``.
+
+        In a round without messages no node waits, and ``mix`` returns 0.
 
         Args:
-            k: the round.
-            rng: the same at every node.
+            k: The round's index.
+            rng: A generator that yields the same numbers at every node.
         """
         return True
 
     @property
     def pauses(self) -> bool:
-        """Whether there may be rounds in which nobody speaks."""
+        """Whether some rounds may have no communication."""
         return type(self).speaks is not Gossip.speaks
 
     def models(self, node: Node) -> NDArray:
-        """What the nodes would answer now, like ``x``."""
+        """Return the current model estimate to evaluate, with the shape of ``node.x``."""
         return node.x
 
 
-def own_gossip(given: Any) -> Gossip:
-    """A method that need not be derived from ``Gossip``: it has ``channels``, init, ask and tell.
+def own_gossip(given: object) -> Gossip:
+    """Adapt a user's object to ``Gossip``, adding the defaults that it lacks.
+
+    Args:
+        given: An object with ``channels``, ``init``, ``ask`` and ``tell``.
+
+    Returns:
+        ``given`` itself if it derives from ``Gossip``, or else an adapted copy.
 
     Raises:
-        ConfigError: it lacks one of these.
+        ConfigError: One of the four members is missing.
     """
-    method: Gossip = completed(given, Gossip)
+    method: Gossip = completed(given, Gossip)  # type: ignore[type-abstract]
     if method is not given:
-        known = getattr(given, "channels", None)
-        if not isinstance(known, Mapping) or not all(
-            isinstance(channel, Channel) for channel in known.values()
+        channels = getattr(given, "channels", None)
+        if not isinstance(channels, Mapping) or not all(
+            isinstance(channel, Channel) for channel in channels.values()
         ):
             raise ConfigError(
-                f"{type(given).__name__} has no channels: name what it publishes, as "
-                'channels = {"x": Channel()}'
+                f"{type(given).__name__} has no channels. Declare what it publishes, for example "
+                'channels = {"x": Channel()}.'
             )
-        Gossip.__init__(method, given.channels, getattr(given, "compressor", "identity"))
-        if (declared := get_declared(given)) is not None:
+        Gossip.__init__(method, channels, getattr(given, "compressor", "identity"))
+        declared = get_declared(given)
+        if declared is not None:
             type(method).capabilities = declared
     return method

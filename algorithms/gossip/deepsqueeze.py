@@ -1,10 +1,10 @@
-"""DeepSqueeze: the model itself is compressed, what was left out is added to the next.
+"""DeepSqueeze: nodes send the compressed model and add the compression error to the next message.
 
     X' = X - lr G(X) ; V = X' + E ; Q = C(V) ; E <- V - Q ; X <- X' + gamma (Q W - Q)
 
 Tang et al., DeepSqueeze: Decentralization Meets Error-Compensated Compression, 2019
-(arXiv:1907.07346).  No copies of neighbours are kept, so changing weights harm nothing; strong
-compressors leave it far from the optimum.
+(arXiv:1907.07346). Nodes keep no copies of their neighbours, so changing weights are harmless.
+With strong compression the method stalls far from the optimum.
 """
 
 from numpy.typing import NDArray
@@ -18,7 +18,7 @@ __all__ = ["DeepSqueeze", "deepsqueeze"]
 
 
 class DeepSqueeze(Gossip):
-    """See the module."""
+    """D-SGD with compressed models and error compensation."""
 
     optimizer_use = "step"
 
@@ -43,5 +43,11 @@ class DeepSqueeze(Gossip):
 def deepsqueeze(
     lr: Positive = 0.1, gamma: Positive = 0.1, compressor: str = "topk(0.1)"
 ) -> DeepSqueeze:
-    """D-SGD over compressed models with error compensation; no copies of neighbours are kept."""
+    """D-SGD with compressed models and error compensation; keeps no copies of the neighbours.
+
+    Args:
+        lr: Learning rate.
+        gamma: Consensus step size.
+        compressor: Spec string of the compressor.
+    """
     return DeepSqueeze(lr, gamma, compressor)

@@ -1,12 +1,12 @@
-"""D-SGD: gradient steps and averaging with the neighbours.
+"""D-SGD: each node takes a gradient step and averages with its neighbours.
 
     adapt then combine:   X <- (X - lr G(X)) W        stable for lr L < 2
     combine then adapt:   X <- X W - lr G(X)          stable for lr L < 1 + lambda_n(W)
 
 Lian et al., Can Decentralized Algorithms Outperform Centralized Algorithms?, NeurIPS 2017
-(arXiv:1705.09056); the two orders after Cattivelli and Sayed, IEEE Trans. Signal Processing 2010.
-With momentum u <- beta u + g takes the gradient's place.  Where the nodes' objectives differ and
-lr is constant it stops at a distance of about lr zeta / gap from the optimum.
+(arXiv:1705.09056). The two orders follow Cattivelli and Sayed, IEEE Trans. Signal Processing
+2010. With momentum, u <- beta u + g replaces the gradient. If the nodes' objectives differ by
+zeta and lr is constant, the method stalls at a distance of about lr zeta / gap from the optimum.
 """
 
 from typing import Literal
@@ -23,7 +23,7 @@ Order = Literal["adapt-then-combine", "combine-then-adapt"]
 
 
 class DSGD(Gossip):
-    """Decentralised SGD, uncompressed; see the module."""
+    """Decentralised SGD without compression. ``dsgd`` builds it with default arguments."""
 
     optimizer_use = "step"
 
@@ -45,7 +45,8 @@ class DSGD(Gossip):
 
     def tell(self, node: Node, gradient: NDArray) -> None:
         if self.momentum:
-            node.u = gradient = self.momentum * node.u + gradient
+            node.u = self.momentum * node.u + gradient
+            gradient = node.u
         x = -self.lr * gradient
         x += node.x if self.adapt_first else node.average("x")
         node.x = x
@@ -54,12 +55,19 @@ class DSGD(Gossip):
 
 @ALGORITHMS.register("dsgd")
 def dsgd(lr: Positive = 0.1, momentum: Fraction = 0.0, order: Order = "adapt-then-combine") -> DSGD:
-    """Decentralised SGD: a gradient step, then the neighbours' average (or the other order)."""
+    """Decentralised SGD: take a gradient step and average with the neighbours.
+
+    Args:
+        lr: Learning rate.
+        momentum: Heavy-ball momentum, in [0, 1).
+        order: "adapt-then-combine" steps first. "combine-then-adapt" averages first, so messages
+            can travel while the gradient is computed.
+    """
     return DSGD(lr, momentum, order)
 
 
 class ADPSGD(DSGD):
-    """After each gradient, average with one neighbour, whatever that one is doing.
+    """AD-PSGD: after each gradient, average with one neighbour without waiting for its gradient.
 
     x_i, x_j <- (x_i + x_j)/2 ;  x_i <- x_i - lr g(x_i before)
     """
@@ -77,5 +85,9 @@ def ad_psgd(lr: Positive = 0.1, momentum: Fraction = 0.0) -> ADPSGD:
 
     Lian, Zhang, Zhang, Liu, Asynchronous Decentralized Parallel Stochastic Gradient Descent, ICML
     2018 (arXiv:1710.06952).
+
+    Args:
+        lr: Learning rate.
+        momentum: Heavy-ball momentum, in [0, 1).
     """
     return ADPSGD(lr, momentum)

@@ -1,10 +1,10 @@
-"""Exact diffusion, also D2: D-SGD whose bias is corrected by the step before.
+"""Exact diffusion, also known as D2: D-SGD that uses the previous step to cancel its bias.
 
     X_{t+1} = (2 X_t - X_{t-1} - lr (G_t - G_{t-1})) (I + W)/2,   X_1 = (X_0 - lr G_0)(I + W)/2
 
 Yuan, Ying, Zhao, Sayed, IEEE Trans. Signal Processing 2019 (arXiv:1702.05122); Tang et al., D2,
-ICML 2018 (arXiv:1803.07068).  With psi = x - lr g the first line is
-x <- (psi + x - psi_before)(I + W)/2, psi_before = x_0 at first.
+ICML 2018 (arXiv:1803.07068). With psi = x - lr g, the recursion becomes
+x <- (psi + x - psi_previous)(I + W)/2, starting from psi_previous = x_0.
 """
 
 from numpy.typing import NDArray
@@ -17,7 +17,7 @@ __all__ = ["ExactDiffusion", "exact_diffusion"]
 
 
 class ExactDiffusion(Gossip):
-    """See the module."""
+    """Exact diffusion (D2) with learning rate ``lr``. It needs a fixed, symmetric graph."""
 
     varying = False
     asynchronous = False
@@ -43,5 +43,9 @@ class ExactDiffusion(Gossip):
 
 @ALGORITHMS.register("exact-diffusion")
 def exact_diffusion(lr: Positive = 0.1) -> ExactDiffusion:
-    """D-SGD whose bias is corrected by the step before; also known as D2.  Fixed graphs only."""
+    """Exact diffusion (D2): D-SGD without the bias from non-IID data, for fixed graphs only.
+
+    Args:
+        lr: Learning rate.
+    """
     return ExactDiffusion(lr)

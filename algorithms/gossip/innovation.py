@@ -1,14 +1,14 @@
-"""D-SGD whose steps fade faster than its mixing: it leaves saddle points and reaches consensus.
+"""Consensus + innovations: D-SGD whose step size decays faster than its mixing rate.
 
     x_i <- x_i + b t^-tb sum_j w_ij (x_j - x_i) - a t^-ta g_i              t = 1, 2, ...
 
-The first part is the consensus, the second the innovation.  With 0 <= tb < ta <= 1 the nodes come
-to agree, and to a local minimum almost surely, if the noise of gradients reaches every direction:
-without it nobody leaves a saddle where all begin.
+The first term is the consensus and the second is the innovation. With 0 <= tb < ta <= 1, the nodes
+reach consensus and converge almost surely to a local minimum, provided that gradient noise covers
+every direction. Without such noise, nodes that all start at a saddle point stay there.
 
 Swenson, Murray, Poor, Kar, Distributed Stochastic Gradient Descent: Nonconvexity, Nonsmoothness,
-and Convergence to Local Minima, JMLR 2022 (arXiv:2003.02818).  The ranges of ta and tb are
-UNVERIFIED; their weights are those of the graph's Laplacian.
+and Convergence to Local Minima, JMLR 2022 (arXiv:2003.02818). The ranges of ta and tb are
+UNVERIFIED. The paper takes its weights from the graph's Laplacian.
 """
 
 from numpy.typing import NDArray
@@ -23,15 +23,16 @@ __all__ = ["Innovation"]
 
 
 class Innovation(Gossip):
-    """Consensus and innovation: D-SGD with steps that fade, for landscapes with saddles.
+    """Consensus + innovations: D-SGD with decaying step sizes, for objectives with saddle points.
 
-    A node that sits rounds out goes on with its own t, and the nodes' mean is then not quite kept.
+    A node that misses rounds continues with its own t, so mixing then preserves the nodes' mean
+    only approximately.
 
     Args:
-        lr: a.
-        fade: ta, with which steps fade.
-        gain: b.
-        gain_fade: tb, with which mixing fades.
+        lr: Initial learning rate, a.
+        fade: Decay exponent of the learning rate, ta.
+        gain: Initial mixing rate, b.
+        gain_fade: Decay exponent of the mixing rate, tb. It must be below ``fade``.
     """
 
     asynchronous = False
@@ -42,8 +43,8 @@ class Innovation(Gossip):
     ) -> None:
         if gain_fade >= fade:
             raise ConfigError(
-                f"consensus-innovation: mixing has to outlast steps, and gain_fade = {gain_fade} "
-                f"is not below fade = {fade}"
+                f"consensus-innovation: gain_fade = {gain_fade} must be below fade = {fade}, "
+                "so that mixing decays more slowly than the learning rate."
             )
         super().__init__({"x": Channel()})
         self.lr, self.fade, self.gain, self.gain_fade = lr, fade, gain, gain_fade

@@ -1,4 +1,4 @@
-"""MoTEF and BEER: gradient tracking over compressed differences.
+"""MoTEF and BEER: gradient tracking with compressed differences.
 
 H and G are the public copies of X and V.
 
@@ -9,21 +9,22 @@ H and G are the public copies of X and V.
     V <- V + gamma (G W - G) + M' - M ; M <- M'
     Q = C(V - G) ; G <- G + Q
 
-lam is the weight of the *new* gradient; lam = 1 is BEER.  M_0 = V_0 = g(X_0): with M_0 = 0, as in
-the authors' code for logistic regression, mean(V) = mean(M) never holds, and the method ends at a
-wrong point.  Two messages a round.
+lam is the weight of the *new* gradient, and lam = 1 gives BEER. Each round sends two messages.
+We initialise M_0 = V_0 = g(X_0). With M_0 = 0, as in the authors' logistic regression code,
+mean(V) = mean(M) never holds and the method converges to a wrong point.
 
-The theory wants W symmetric.  Where it is not, the fixed point is the same, but disagreement z^k
-goes uncompressed, for f = L/2 |x|^2 and an eigenvalue l of W, as
+The theory assumes a symmetric W. Otherwise the fixed point is the same, but it may be unstable.
+Without compression, for f = L/2 |x|^2 and an eigenvalue l of W, disagreement evolves like z^k with
 
-    (z - 1 + gamma (1 - l))^2 + lr L (z - 1) = 0,
+    (z - 1 + gamma (1 - l))^2 + lr L (z - 1) = 0.
 
-and may grow where |Im l| > 1 - Re l unless lr L is small beside gamma: on a directed ring of eight
-from 0.02 on for gamma = 0.1.  On exponential graphs, directed ones too, there is no such l.
+It can grow if |Im l| > 1 - Re l, unless lr L is small relative to gamma. On a directed ring of
+eight nodes with gamma = 0.1, it grows from lr L = 0.02 on. Exponential graphs, including directed
+ones, have no such eigenvalue.
 
 Islamov, Gao, Stich, Towards Faster Decentralized Stochastic Optimization with Communication
 Compression, ICLR 2025 (arXiv:2405.20114); Zhao et al., BEER, NeurIPS 2022 (arXiv:2201.13320).
-The form of MoTEF-VR is UNVERIFIED: the paper calls it STORM-type; its text was not at hand.
+The form of MoTEF-VR is UNVERIFIED against the paper's text, which describes it as STORM-type.
 """
 
 from numpy.typing import NDArray
@@ -37,7 +38,7 @@ __all__ = ["MoTEF", "MoTEFVR", "beer", "motef", "motef_vr"]
 
 
 class MoTEF(Gossip):
-    """Momentum tracking with compression and error feedback; see the module."""
+    """Momentum tracking with compression and error feedback. ``lam = 1`` gives BEER."""
 
     def __init__(self, lr: float, gamma: float, lam: float, compressor: str | Compressor) -> None:
         channels = {"x": Channel(gain=gamma), "v": Channel(gain=gamma, conserved=True)}
@@ -49,7 +50,7 @@ class MoTEF(Gossip):
         return node.x
 
     def begin(self, node: Node, gradient: NDArray) -> None:
-        """M_0 = V_0 = g(X_0)."""
+        """Initialise the momentum and its tracker: M_0 = V_0 = g(X_0)."""
         node.m = node.v = gradient
 
     def ask(self, node: Node) -> NDArray:
@@ -68,7 +69,7 @@ class MoTEF(Gossip):
 
 
 class MoTEFVR(MoTEF):
-    """MoTEF with the momentum of STORM: two gradients on one sample; see the module."""
+    """MoTEF with STORM variance reduction, which needs two gradients on the same minibatch."""
 
     points = 2
 
@@ -85,7 +86,14 @@ class MoTEFVR(MoTEF):
 def motef(
     lr: Positive = 0.05, gamma: Positive = 0.1, lam: Share = 0.1, compressor: str = "topk(0.1)"
 ) -> MoTEF:
-    """MoTEF: compressed tracking of momentum; noise-proof, whatever the nodes' differences."""
+    """MoTEF: compressed momentum tracking, robust to gradient noise and non-IID data.
+
+    Args:
+        lr: Learning rate.
+        gamma: Consensus step size.
+        lam: Weight of the new gradient in the momentum, in (0, 1].
+        compressor: Spec string of a contractive compressor.
+    """
     return MoTEF(lr, gamma, lam, compressor)
 
 
@@ -93,11 +101,24 @@ def motef(
 def motef_vr(
     lr: Positive = 0.05, gamma: Positive = 0.1, lam: Share = 0.1, compressor: str = "topk(0.1)"
 ) -> MoTEFVR:
-    """MoTEF with STORM's momentum: two gradients a round, on one sample."""
+    """MoTEF with STORM variance reduction: two gradients per round on the same minibatch.
+
+    Args:
+        lr: Learning rate.
+        gamma: Consensus step size.
+        lam: Weight of the new gradient in the momentum, in (0, 1].
+        compressor: Spec string of a contractive compressor.
+    """
     return MoTEFVR(lr, gamma, lam, compressor)
 
 
 @ALGORITHMS.register("beer")
 def beer(lr: Positive = 0.05, gamma: Positive = 0.1, compressor: str = "topk(0.1)") -> MoTEF:
-    """BEER: compressed gradient tracking; MoTEF without momentum."""
+    """BEER: compressed gradient tracking, which is MoTEF without momentum.
+
+    Args:
+        lr: Learning rate.
+        gamma: Consensus step size.
+        compressor: Spec string of a contractive compressor.
+    """
     return MoTEF(lr, gamma, 1.0, compressor)

@@ -3,17 +3,17 @@
     m_i <- alpha m_i - lr (g_i + g_j)/2 + gamma ((x_i + x_j)/2 - x_i)
     x_i <- x_i + m_i
 
-g_i is what the local steps since the last round moved (``work = "local-steps(adamw)"``), j the node
-that i is paired with in this round: ``topology = "matching"``.  Only pairs ever wait for one
-another.  On another graph the two means are those of its weights.
+g_i is the update from the local steps since the last round (``work = "local-steps(adamw)"``), and
+j is the node paired with i in this round (``topology = "matching"``). A node waits only for its
+partner. On other graphs, both means use the graph's mixing weights.
 
-With E[d^2], E[d m], E[m^2] over nodes, d = x_i - mean x, many nodes in random pairs go, apart from
-gradients, through the linear map that a test writes down; it contracts for gamma < 2 (1 - alpha^2).
+Let d = x_i - mean x. For many nodes in random pairs and without gradients, the moments E[d^2],
+E[d m] and E[m^2] follow a linear map, which contracts for gamma < 2 (1 - alpha^2).
 
-Kolehmainen, Blagoev, Donaghy, Ersoy, Nies, 2025 (arXiv:2506.10911).  Read from the authors' code
-(jkolehm/noloco, SparseOptimizerC), which has gamma = lr; as in the code, the momentum is heavy
-ball, and its default is that of their configurations (gensyn-ai/noloco).
-The routing of activations between pipelines, which the paper adds, is not here.
+Kolehmainen, Blagoev, Donaghy, Ersoy, Nies, 2025 (arXiv:2506.10911). We follow the authors' code
+(jkolehm/noloco, SparseOptimizerC), which uses gamma = lr and heavy-ball momentum. The default
+momentum comes from their configurations (gensyn-ai/noloco). The paper's routing of activations
+between pipelines is not implemented.
 """
 
 from numpy.typing import NDArray
@@ -26,9 +26,10 @@ __all__ = ["NoLoCo", "noloco"]
 
 
 class NoLoCo(Gossip):
-    """See the module."""
+    """An outer momentum step that averages updates and models with one partner."""
 
-    asynchronous = False  # momentum spreads an exchange over rounds: pairs would not keep the sum
+    # Momentum spreads one exchange over many rounds, so asynchronous pairs would change the sum.
+    asynchronous = False
     optimizer_use = "outer"
 
     def __init__(self, lr: float, momentum: float, gamma: float) -> None:
@@ -52,5 +53,11 @@ class NoLoCo(Gossip):
 
 @ALGORITHMS.register("noloco")
 def noloco(lr: Positive = 0.7, momentum: Fraction = 0.5, gamma: Positive = 0.7) -> NoLoCo:
-    """DiLoCo without all-reduce: in each round, random pairs average what they moved and are."""
+    """DiLoCo without all-reduce: in each round, random pairs average their updates and models.
+
+    Args:
+        lr: Outer learning rate.
+        momentum: Outer heavy-ball momentum, alpha.
+        gamma: Strength of the pull towards the pair's mean model.
+    """
     return NoLoCo(lr, momentum, gamma)

@@ -2,18 +2,18 @@
 
     X <- A X ;  w <- A w ;  z_i = x_i / w_i ;  X <- X - lr G(Z)
 
-A's columns sum to 1: a node gives shares of all it has to those that hear it, and need not know
-what they do with them; w, which starts at 1, undoes the imbalance.  Assran, Loizou, Ballas, Rabbat,
-Stochastic Gradient Push for Distributed Deep Learning, ICML 2019 (arXiv:1811.10792); the sum of x
-is kept whatever is lost where messages carry running totals (Hadjicostis, Vaidya,
-Dominguez-Garcia, IEEE Trans. Control of Network Systems 2016).
+The columns of A sum to 1. Each node splits its x and w among its out-neighbours and needs no reply.
+The weight w starts at 1 and corrects the resulting imbalance. Assran, Loizou, Ballas, Rabbat,
+Stochastic Gradient Push for Distributed Deep Learning, ICML 2019 (arXiv:1811.10792). Messages carry
+running totals, so the sum of x survives message loss (Hadjicostis, Vaidya, Dominguez-Garcia, IEEE
+Trans. Control of Network Systems 2016).
 
-Departure in asynchronous mode (ours): a node keeps a weight of ``RESERVE``, with the matching part
-of x, and pushes only the rest. Without it, a node that steps k times before it hears anybody has
-given nearly all its w away (3^-k is left on a ring); z_i moves by lr g / w_i, and the run diverges.
-With it, a step is at most lr / ``RESERVE`` on any graph, both sums are kept, and half of the total
-weight always circulates. The price is that weight which waits at a very slow node is not available
-for mixing among the others. Background: Assran, Rabbat, 2018 (arXiv:1803.08950).
+Our departure in asynchronous mode: a node keeps a weight of ``RESERVE``, with the matching part of
+x, and pushes only the rest. Otherwise a node that steps k times without receiving anything gives
+away nearly all of its w (3^-k remains on a ring), z_i moves by lr g / w_i, and the run diverges.
+With the reserve, a step is at most lr / ``RESERVE`` on any graph, both sums are preserved, and half
+of the total weight always circulates. The cost is that weight held by a very slow node is not
+available for mixing among the others. Background: Assran, Rabbat, 2018 (arXiv:1803.08950).
 """
 
 import numpy as np
@@ -34,7 +34,7 @@ def _find_kept_share(w: NDArray) -> NDArray:
 
 
 class GradientPush(Gossip):
-    """See the module."""
+    """D-SGD over push-sum. A node holds a numerator x and a weight w, and its model is x / w."""
 
     pushes = True
     optimizer_use = "step"
@@ -62,17 +62,21 @@ class GradientPush(Gossip):
     def _push(self, node: Node) -> None:
         x, w = node.x, node.w
         if node.is_asynchronous:
-            given = 1 - _find_kept_share(w)
-            x, w = given * x, given * w
+            pushed_share = 1 - _find_kept_share(w)
+            x, w = pushed_share * x, pushed_share * w
         node.push("x", x)
         node.push("w", w)
 
     def models(self, node: Node) -> NDArray:
-        """Z."""
+        """Return the debiased model z = x / w."""
         return node.x / node.w
 
 
 @ALGORITHMS.register("gradient-push")
 def gradient_push(lr: Positive = 0.1) -> GradientPush:
-    """Stochastic gradient push: for directed graphs, and exact whatever messages are lost."""
+    """Stochastic gradient push: for directed graphs, and unbiased under message loss.
+
+    Args:
+        lr: Learning rate.
+    """
     return GradientPush(lr)

@@ -1,15 +1,16 @@
-"""Scaffnew on graphs (decentralised ProxSkip): nodes mix where a shared coin says so.
+"""Scaffnew on graphs (decentralised ProxSkip): a shared coin flip decides when nodes mix.
 
     X <- X - lr (G(X) - H)
     with probability p:  X' = X + gain (X W - X) ;  H <- H + (p / lr) (X' - X) ;  X <- X'
 
-In the other rounds nobody speaks.  Each node's h ends at its own gradient at the optimum, and their
-sum is zero; ``drift`` is lr h.  With p = 1 and gain 1/2 this is exact diffusion.  The smaller the
-graph's gap, the larger the p that needs the fewest messages.  Where a round connects two nodes only
-(``random-edge``, 8 nodes) corrections overshoot: p = 0.4 diverges, p = 0.1 does not.
+The other rounds have no communication. Each node's h converges to its own gradient at the optimum,
+and the h sum to zero. ``node.drift`` stores lr h. With p = 1 and gain = 1/2 this is exact
+diffusion. The smaller the graph's spectral gap, the larger the p that minimises the number of
+messages. If a round connects only two nodes (``random-edge``, 8 nodes), the corrections overshoot:
+p = 0.4 diverges, while p = 0.1 does not.
 
-Mishchenko, Malinovsky, Stich, Richtarik, ProxSkip, ICML 2022 (arXiv:2202.09357), which treats
-graphs; this parametrisation is UNVERIFIED.
+Mishchenko, Malinovsky, Stich, Richtarik, ProxSkip, ICML 2022 (arXiv:2202.09357) covers graphs.
+This parametrisation is UNVERIFIED.
 """
 
 import numpy as np
@@ -23,12 +24,12 @@ __all__ = ["GraphScaffnew"]
 
 
 class GraphScaffnew(Gossip):
-    """Scaffnew without a server: exact, and silent in most rounds.
+    """Decentralised Scaffnew: converges exactly while skipping communication in most rounds.
 
     Args:
-        lr: of a step; theory: 1 / L.
-        p: probability of talking to the neighbours in a round.
-        gain: how far towards their average.
+        lr: Learning rate. The theory uses 1 / L.
+        p: Probability of communicating in a round.
+        gain: How far a node moves towards its neighbours' average, in (0, 1].
     """
 
     asynchronous = False
@@ -38,7 +39,7 @@ class GraphScaffnew(Gossip):
         self.lr, self.p, self.gain = lr, p, gain
 
     def speaks(self, k: int, rng: np.random.Generator) -> bool:
-        """With probability p."""
+        """Return True with probability ``p``."""
         return bool(rng.random() < self.p)
 
     def init(self, node: Node) -> None:
@@ -46,7 +47,7 @@ class GraphScaffnew(Gossip):
         node.publish("x", node.x)
 
     def ask(self, node: Node) -> NDArray:
-        moved = self.gain * node.mix("x")  # 0 where nobody spoke
+        moved = self.gain * node.mix("x")  # 0 in rounds without communication
         node.drift = node.drift + self.p * moved
         node.x = node.x + moved
         return node.x

@@ -1,15 +1,16 @@
-"""SPARTA: in every round a few coordinates of the models are averaged, the same ones at all nodes.
+"""SPARTA: each round averages a few coordinates of the models, the same ones at all nodes.
 
     X' = X - lr G(X) ;  X <- X' + M_k (X' W - X')
 
-M_k keeps a random share of the coordinates.  A coordinate waits 1 / share rounds for its turn, and
-models drift apart meanwhile; published runs take shares of 0.0005 to 0.005 and AdamW steps.
+The mask M_k selects a random share of the coordinates. Each coordinate is averaged about once in
+1 / share rounds, and the models drift apart in between. Published runs use shares of 0.0005 to
+0.005 with AdamW steps.
 
 Beton, Baioumy, van der Ouderaa, Reed, Howes, Cheema, Vrabie, Improving the Efficiency of
 Distributed Training using Sparse Parameter Averaging, 2025 (OpenReview stFPf3gzq1). The order of
-the steps and the default share are those of the authors' code (exo-explore/gym). Departures: their
-mask is Bernoulli, whereas ours has a fixed size, so that all messages are equally long. There all
-average with all; other graphs are our extension.
+the steps and the default share follow the authors' code (exo-explore/gym). Departures: their
+mask is Bernoulli, whereas ours has a fixed size so that all messages are equally long. They
+average over all nodes; other graphs are our extension.
 """
 
 from numpy.typing import NDArray
@@ -22,11 +23,11 @@ __all__ = ["Sparta"]
 
 
 class Sparta(Gossip):
-    """D-SGD that averages a random share of the coordinates a round.
+    """D-SGD that averages a random share of the coordinates in each round.
 
     Args:
-        lr: of a step; 1 with local steps as work.
-        share: of the coordinates, in (0, 1].
+        lr: Learning rate. Use 1 when the work is local steps.
+        share: Fraction of the coordinates averaged per round, in (0, 1].
     """
 
     asynchronous = False  # nodes in different rounds would draw different coordinates

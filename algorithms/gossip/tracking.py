@@ -1,18 +1,18 @@
-"""Gradient tracking: a second average follows the mean of all nodes' gradients.
+"""Gradient tracking: a second gossip variable V tracks the mean of all nodes' gradients.
 
     DSGT                X <- X W - lr V ;  V <- V W + G_new - G_old          (combine then adapt)
                         X <- (X - lr V) W ;  V <- V W + G_new - G_old        (adapt then combine)
     momentum tracking   the same with U <- beta U + G(X) in place of G
 
-mean(V) = mean(G) (or mean(U)) at all times, so the nodes' differences leave no bias.  The first
-order needs lr L < 1 + lambda_n(W), like D-SGD's.  On a directed ring, and wherever eigenvalues of W
-are far from the real line, steps must be smaller: see MoTEF's file, with gamma = 1.
-(V <- (V + G_new - G_old) W, also found under the second name, would need two exchanges a round.)
+mean(V) = mean(G), or mean(U), holds at all times, so non-IID data causes no bias. As in D-SGD, the
+first order needs lr L < 1 + lambda_n(W). If W has eigenvalues far from the real line, as on a
+directed ring, lr must be smaller; the analysis in ``motef.py`` applies with gamma = 1. Some papers
+use the name adapt-then-combine for V <- (V + G_new - G_old) W, which needs two exchanges per round.
 
 Di Lorenzo and Scutari, NEXT, 2016 (arXiv:1602.00591); Pu and Nedic, Distributed Stochastic Gradient
-Tracking Methods, Math. Programming 2021 (arXiv:1805.11454).  Takezawa et al., Momentum Tracking,
-TMLR 2023 (arXiv:2209.15505): their c is our u - v; U_0 = 0 here, where their code starts from one
-exact average of the first gradients.
+Tracking Methods, Math. Programming 2021 (arXiv:1805.11454). Takezawa et al., Momentum Tracking,
+TMLR 2023 (arXiv:2209.15505): their c is our u - v. Our momentum starts from zero, whereas their
+code starts from one exact average of the first gradients.
 """
 
 from numpy.typing import NDArray
@@ -26,7 +26,7 @@ __all__ = ["DSGT", "dsgt", "momentum_tracking"]
 
 
 class DSGT(Gossip):
-    """Gradient tracking, of the gradient or of its momentum; see the module."""
+    """Tracks the nodes' mean gradient, or their mean momentum if ``momentum`` is not zero."""
 
     def __init__(self, lr: float, momentum: float, order: Order) -> None:
         super().__init__({"x": Channel(), "v": Channel(conserved=True)})
@@ -39,7 +39,7 @@ class DSGT(Gossip):
         return node.x
 
     def begin(self, node: Node, gradient: NDArray) -> None:
-        """U_0 = V_0 = G(X_0)."""
+        """Initialise the momentum and its tracker: U_0 = V_0 = G(X_0)."""
         node.u = node.v = gradient
         self._publish(node)
 
@@ -68,7 +68,13 @@ class DSGT(Gossip):
 
 @ALGORITHMS.register("dsgt")
 def dsgt(lr: Positive = 0.1, order: Order = "adapt-then-combine") -> DSGT:
-    """Gradient tracking: a second average follows the mean gradient, and no bias is left."""
+    """Gradient tracking: nodes also gossip an estimate of the mean gradient, which removes the
+    bias.
+
+    Args:
+        lr: Learning rate.
+        order: "adapt-then-combine" steps before averaging; "combine-then-adapt" averages first.
+    """
     return DSGT(lr, 0.0, order)
 
 
@@ -76,5 +82,11 @@ def dsgt(lr: Positive = 0.1, order: Order = "adapt-then-combine") -> DSGT:
 def momentum_tracking(
     lr: Positive = 0.1, beta: Fraction = 0.9, order: Order = "combine-then-adapt"
 ) -> DSGT:
-    """Gradient tracking of the heavy-ball momentum."""
+    """Gradient tracking applied to heavy-ball momentum.
+
+    Args:
+        lr: Learning rate.
+        beta: Momentum, in [0, 1).
+        order: "adapt-then-combine" steps before averaging; "combine-then-adapt" averages first.
+    """
     return DSGT(lr, beta, order)
