@@ -27,7 +27,8 @@ def _compute_delta(epsilon: float, u: float) -> float:
 
 def _find_least(is_private: Callable[[float], bool], upper_bound: float) -> float:
     """Return the least value up to ``enough`` that is private, rounded to the safe side."""
-    low, high = 0.0, upper_bound
+    low = 0.0
+    high = upper_bound
     for _ in range(BISECTIONS):
         middle = (low + high) / 2
         if middle in (low, high):

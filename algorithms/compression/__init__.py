@@ -1,4 +1,4 @@
-"""Compressors with a true wire format: what is counted is what travels."""
+"""Gradient compressors. Each has a real wire format, so reported byte counts are exact."""
 
 from offbeat.algorithms.compression.absmax import absmax
 from offbeat.algorithms.compression.blocks import blocks

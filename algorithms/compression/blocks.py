@@ -1,18 +1,18 @@
-"""Block-wise: each run of B entries is compressed on its own, with its own scale.
+"""Block-wise compression: each block of B entries is compressed separately, with its own scale.
 
 Zheng et al., Communication-efficient distributed blockwise momentum SGD, NeurIPS 2019
-(arXiv:1905.10936).  alpha and omega are the worst of the blocks', of which the last may be
-shorter: 1 / B for scaled signs, whatever d is.
+(arXiv:1905.10936). alpha and omega are the worst over the blocks, of which the last may be shorter.
+For scaled signs, alpha is 1 / B regardless of d.
 """
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
-    COMPRESSORS,
+    PURE, COMPRESSORS,
     HEADER,
     MOST_NESTING,
     Coded,
@@ -24,31 +24,35 @@ from offbeat.algorithms.compression.contract import (
     made,
     nest,
 )
+from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.registry import Count
 from offbeat.core.tensors import joined
+
+if TYPE_CHECKING:
+    import torch
 
 __all__ = ["Blocks", "Blockwise", "blocks"]
 
 
 @codec(10)
 class Blocks(Coded):
-    """Messages of consecutive blocks of one row."""
+    """A message of one row, made of the messages of its consecutive blocks."""
 
     def __init__(self, parts: list[Message]) -> None:
         super().__init__(1, sum(part.n * part.d for part in parts), parts[0].dtype)
-        self.parts = parts  # blocks of one size, then what is left
+        self.parts = parts  # the full blocks, then the remainder
 
     def _rows(self) -> NDArray:
         return np.concatenate([part._rows().ravel() for part in self.parts])[None]
 
-    def _there(self, device: Any) -> Any:
-        return joined([part._there(device).ravel() for part in self.parts])[None]
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        return joined([part._rows_on_device(device).ravel() for part in self.parts])[None]
 
     def _sizes(self) -> int:
-        kinds = {part.d for part in self.parts}
-        bare = sum(part.nbytes - part.n * HEADER for part in self.parts)
-        return 4 + len(kinds) * HEADER + bare  # one header for all blocks of a size
+        block_sizes = {part.d for part in self.parts}
+        payload_bytes = sum(part.nbytes - part.n * HEADER for part in self.parts)
+        return 4 + len(block_sizes) * HEADER + payload_bytes  # one header for all blocks of a size
 
     def _payloads(self) -> list[bytes]:
         out = [self.parts[0].d.to_bytes(4, "little")]
@@ -65,49 +69,54 @@ class Blocks(Coded):
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
         size = source.number("<u4")
         if not 1 <= size <= d or depth == MOST_NESTING:
-            raise PeerError(f"a frame has blocks of {size} in {d} numbers, {depth} deep")
+            raise PeerError(f"A frame has blocks of {size} in {d} entries, at depth {depth}.")
         parts: list[Message] = []
         for count, length in ((d // size, size), (1, d % size)):
             if length:
                 kind, held, width = header(source, length)
                 if (held, width) != (dtype, length):
-                    raise PeerError(f"a frame has a block of {width} {held}, not {length} {dtype}")
-                # Every block takes a byte at least, so a short frame cannot ask for many.
+                    raise PeerError(f"A frame has a block of {width} {held}, not {length} {dtype}.")
+                # Every block takes at least one byte, so a short frame cannot declare many.
                 parts += kind._read_rows(source, count, length, dtype, depth + 1)
         return cls(parts)
 
 
 class Blockwise(Compressor):
-    """A compressor applied to blocks."""
+    """Applies ``inner`` separately to each block of ``size`` entries."""
+
+    capabilities = PURE
 
     def __init__(self, inner: Compressor, size: int) -> None:
-        self.inner, self.size = inner, size
-        self.draws, self.batched, self.depth = inner.draws, False, nest(inner)
+        self.inner = inner
+        self.size = size
+        self.draws = inner.draws
+        self.batched = False
+        self.depth = nest(inner)
         self.apart = inner.apart
 
     @property
     def default_feedback(self) -> str:
         return self.inner.default_feedback
 
-    def _worst(self, d: int) -> list[int]:
-        """The sizes of blocks there are."""
+    def _list_block_sizes(self, d: int) -> list[int]:
+        """Return the block sizes that occur in a row of ``d`` entries."""
         return [size for size in (min(self.size, d), d % self.size) if size]
 
     def alpha(self, d: int) -> float | None:
-        """The least of the blocks'."""
-        alphas = [self.inner.alpha(size) for size in self._worst(d)]
+        """Return the smallest alpha over the blocks."""
+        alphas = [self.inner.alpha(size) for size in self._list_block_sizes(d)]
         return None if None in alphas else min(alphas)  # type: ignore[type-var]
 
     def omega(self, d: int) -> float | None:
-        """The most of the blocks'."""
-        omegas = [self.inner.omega(size) for size in self._worst(d)]
+        """Return the largest omega over the blocks."""
+        omegas = [self.inner.omega(size) for size in self._list_block_sizes(d)]
         return None if None in omegas else max(omegas)  # type: ignore[type-var]
 
-    def _compress(self, x: Any, rng: np.random.Generator) -> Message:
-        rows: list[Message] = [self._row(row, rng) for row in x]
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
+        rows: list[Message] = [self._compress_row(row, rng) for row in x]
         return rows[0] if len(rows) == 1 else Stack(rows)
 
-    def _row(self, x: Any, rng: np.random.Generator) -> Blocks:
+    def _compress_row(self, x: Array, rng: np.random.Generator) -> Blocks:
         whole = len(x) - len(x) % self.size
         parts = []
         if whole:
@@ -119,5 +128,10 @@ class Blockwise(Compressor):
 
 @COMPRESSORS.register("blocks")
 def blocks(inner: str | Compressor, size: Count = 1024) -> Blockwise:
-    """A compressor applied to each block of ``size`` entries, as blocks(scaled-sign, 256)."""
+    """Apply a compressor to each block separately, as in blocks(scaled-sign, 256).
+
+    Args:
+        inner: The compressor, or its spec string.
+        size: Number of entries per block.
+    """
     return Blockwise(made(inner), size)

@@ -1,17 +1,16 @@
-"""Clipping as a compressor: C(x) = x min(1, t / |x|); all d numbers travel.
+"""Norm clipping as a compressor: C(x) = x min(1, t / |x|). All d entries are sent.
 
 Khirirat, Gorbunov, Horvath, Islamov, Karray, Richtarik, Clip21: Error Feedback for Gradient
-Clipping, 2023 (arXiv:2305.18929): ``compressed("clip(1.0)")``, whose feedback is EF21's.  It has no
-alpha, as |x - C(x)| / |x| can come near 1; |C(x)| <= t.
+Clipping, 2023 (arXiv:2305.18929) is ``compressed("clip(1.0)")``, which uses EF21 feedback. Clipping
+is not contractive, because |x - C(x)| / |x| can approach 1.
 """
-
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.contract import COMPRESSORS, Compressor, Message, overflow
+from offbeat.algorithms.compression.contract import PURE, COMPRESSORS, Compressor, Message, overflow
 from offbeat.algorithms.compression.identity import Dense
+from offbeat.core.array_types import Array
 from offbeat.core.registry import Positive
 from offbeat.core.tensors import library
 
@@ -19,20 +18,21 @@ __all__ = ["NormClip", "clip", "clipped"]
 
 
 class NormClip(Compressor):
-    """x min(1, t / |x|), row by row."""
+    """Clips each row to norm ``t``."""
 
+    capabilities = PURE
     draws = False
 
     def __init__(self, t: float) -> None:
         self.t = t
 
     def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
-        overflow(self, library(x).linalg.vecdot(x, x))  # else such rows would become 0
+        overflow(self, library(x).linalg.vecdot(x, x))  # an infinite norm would zero the row
         return Dense(clipped(x, self.t))
 
 
-def clipped(x: Any, t: float) -> Any:
-    """Rows of ``x [..., d]``, arrays or tensors, shortened to length t where they are longer.
+def clipped(x: Array, t: float) -> Array:
+    """Return ``x [..., d]``, an array or a tensor, with each row clipped to norm ``t``.
 
     >>> clipped(np.array([[3.0, 4.0], [0.0, 0.0]]), 1.0).tolist()
     [[0.6000000000000001, 0.8], [0.0, 0.0]]
@@ -43,9 +43,9 @@ def clipped(x: Any, t: float) -> Any:
 
 @COMPRESSORS.register("clip")
 def clip(t: Positive = 1.0) -> NormClip:
-    """The whole vector shortened to length t.
+    """Clip the whole vector to a maximum norm.
 
     Args:
-        t: the length.
+        t: The maximum Euclidean norm.
     """
     return NormClip(t)

@@ -1,7 +1,7 @@
-"""Bits and bytes: bit planes, sorted indices (Golomb-Rice), subsets from a seed.
+"""Low-level codes: bit packing, Golomb-Rice coding, index sets, and subsets derived from a seed.
 
-Everything is little endian and packed from the lowest bit.  Encoders are deterministic; readers
-take nothing on trust and raise ``PeerError``.
+Everything is little-endian and packed from the lowest bit. Encoders are deterministic. Decoders
+validate all input and raise ``PeerError``.
 """
 
 import math
@@ -32,69 +32,70 @@ __all__ = [
     "write_support",
 ]
 
-MANY = 2**14  # draws of a subset from which on they are marked, so many at a time, and not sorted
-CHUNK = 2**17  # numbers at a time: fits a cache, and is a multiple of 8
+MANY = 2**14  # larger subsets are sampled with a bitmap, this many draws at a time, not by sorting
+CHUNK = 2**17  # entries processed at a time; fits in the cache and is a multiple of 8
 
-RICE, FIXED, BITMAP, ALL = range(4)  # how a set of indices is written: two bits of its tag
+RICE, FIXED, BITMAP, ALL = range(4)  # encodings of an index set, stored in two bits of its tag
 
 
 class BitReader:
-    """Walks over the bytes of a peer."""
+    """A bounds-checked cursor over a received frame. Invalid reads raise ``PeerError``."""
 
     def __init__(self, frame: bytes | bytearray | memoryview) -> None:
-        self.frame, self.at = memoryview(frame).cast("B"), 0
+        self.frame = memoryview(frame).cast("B")
+        self.at = 0
 
     @property
     def left(self) -> int:
-        """Bytes not yet read."""
+        """Number of bytes not yet read."""
         return len(self.frame) - self.at
 
     def take(self, count: int) -> memoryview:
-        """The next ``count`` bytes."""
+        """Read the next ``count`` bytes."""
         if count > self.left:
-            raise PeerError(f"a frame ends {count - self.left} byte(s) early")
+            raise PeerError(f"A frame ends {count - self.left} byte(s) early.")
         self.at += count
         return self.frame[self.at - count : self.at]
 
     def number(self, dtype: str) -> int:
-        """One integer without a sign: "<u1" to "<u8"."""
+        """Read one unsigned integer of ``dtype``, from "<u1" to "<u8"."""
         return int.from_bytes(self.take(int(dtype[-1])), "little")
 
     def array(self, dtype: str, count: int) -> NDArray:
-        """``count`` numbers; floats must be finite."""
+        """Read ``count`` values of ``dtype``. Floats must be finite."""
         kind = np.dtype(dtype)
         values = np.frombuffer(self.take(count * kind.itemsize), kind)
         if kind.kind == "f" and not np.isfinite(values).all():
-            raise PeerError("a frame carries a number that is not finite")
+            raise PeerError("A frame carries a number that is not finite.")
         return values
 
     def end(self) -> None:
-        """Nothing may follow."""
+        """Raise PeerError unless the whole frame has been read."""
         if self.left:
-            raise PeerError(f"a frame has {self.left} byte(s) too many")
+            raise PeerError(f"A frame has {self.left} byte(s) too many.")
 
 
 def packed_size(count: Any, bits: Any) -> Any:
-    """Bytes of ``count`` numbers of ``bits`` bits: ceil(count bits / 8).  Of arrays too."""
+    """Return the bytes needed for ``count`` values of ``bits`` bits. Both may be arrays."""
     return (count * bits + 7) // 8
 
 
 def pack(values: NDArray, bits: int) -> bytes:
-    """Unsigned ``values [m] < 2^bits``: whole low bytes first, then planes of single bits."""
+    """Pack unsigned ``values [m]`` below 2^bits: whole low bytes first, then single-bit planes."""
     whole, planes = divmod(bits, 8)
     parts = [(values >> 8 * i).astype(np.uint8).tobytes() for i in range(whole)]
     if planes:
         top = (values >> 8 * whole).astype(np.uint8)
         plane = np.empty((planes, len(values)), np.uint8)
         for i in range(planes):
-            np.bitwise_and(top, 1 << i, out=plane[i])  # packbits takes anything but 0 for 1
+            np.bitwise_and(top, 1 << i, out=plane[i])  # packbits treats any non-zero value as 1
         parts.append(np.packbits(plane.ravel(), bitorder="little").tobytes())
     return b"".join(parts)
 
 
 def unpack(source: BitReader, count: int, bits: int) -> NDArray:
-    """What ``pack`` wrote, ``[count]``, as the smallest of uint8, uint16, uint32 that holds it."""
-    kind: Any = np.uint8 if bits <= 8 else np.uint16 if bits <= 16 else np.uint32
+    """Read ``count`` values written by ``pack``, as the smallest of uint8, uint16 and uint32."""
+    kind: Any = np.min_scalar_type(2 ** min(bits, 32) - 1).type
     if bits == 8:
         return source.array("u1", count)
     whole, planes = divmod(bits, 8)
@@ -112,12 +113,12 @@ def unpack(source: BitReader, count: int, bits: int) -> NDArray:
 
 
 def entropy_bits(d: int, k: int) -> float:
-    """log2 C(d, k): what k of d indices cost at least, if all sets are alike."""
+    """Return log2 C(d, k), the minimum number of bits for a uniformly random k-subset of d."""
     return (math.lgamma(d + 1) - math.lgamma(k + 1) - math.lgamma(d - k + 1)) / math.log(2)
 
 
 def rice_parameter(d: int, k: NDArray) -> NDArray[np.int64]:
-    """floor(log2(ln 2 d / k)), the best for gaps of mean d / k (Golomb 1966, Rice 1979)."""
+    """Return floor(log2(ln 2 d / k)), optimal for gaps of mean d / k (Golomb 1966, Rice 1979)."""
     return np.maximum(0, np.floor(np.log2(math.log(2) * d / k))).astype(np.int64)
 
 
@@ -127,7 +128,7 @@ def _rice_parameter(d: int, k: int) -> int:
 
 
 def rice_plan(values: NDArray) -> tuple[NDArray, NDArray]:
-    """Of each row of unsigned ``values [n, d]``, in Golomb-Rice code: ``(bytes [n], b [n])``."""
+    """Return the Rice-coded size in bytes ``[n]`` and parameter ``[n]`` of ``values [n, d]``."""
     d = values.shape[1]
     b = rice_parameter(values.sum(axis=-1, dtype=np.int64) + d, np.array(d))
     unary = (values >> b.astype(values.dtype)[:, None]).sum(axis=-1, dtype=np.int64) + d
@@ -135,7 +136,7 @@ def rice_plan(values: NDArray) -> tuple[NDArray, NDArray]:
 
 
 def write_rice(values: NDArray, b: int) -> bytes:
-    """Of unsigned ``values [m]`` the b low bits, then the rest in unary: q zeros and a one."""
+    """Rice-code unsigned ``values [m]``: all ``b`` low bits first, then the quotients in unary."""
     quotient = values.astype(np.int64) >> b
     ends = np.cumsum(quotient + 1) - 1
     unary = np.zeros(int(ends[-1]) + 1, np.uint8)
@@ -145,38 +146,41 @@ def write_rice(values: NDArray, b: int) -> bytes:
 
 
 def read_rice(source: BitReader, count: int, b: int, most: int) -> NDArray:
-    """What ``write_rice`` wrote: ``[count]`` up to ``most``, as the smallest unsigned type."""
+    """Read ``count`` values written by ``write_rice``, rejecting any above ``most``."""
     if b > 31:
-        raise PeerError(f"a frame has Rice parameter {b}; at most 31 makes sense")
+        raise PeerError(f"A frame has Rice parameter {b}; at most 31 is allowed.")
     low = unpack(source, count, b)
     values = np.empty(count, np.min_scalar_type(most | 1 << b))
     stream = np.frombuffer(source.frame[source.at :], np.uint8)
-    at, done, last = 0, 0, -1  # bytes looked at, numbers read, the bit that ended the last
+    offset = 0  # bytes scanned
+    done = 0  # values decoded
+    last = -1  # position of the bit that ended the previous value
     while done < count:
-        some = stream[at : at + min(max(count, at), CHUNK // 8)]
-        if not len(some):
-            raise PeerError(f"a frame has {done} numbers and needs {count}")
-        ends = np.unpackbits(some, bitorder="little").view(bool).nonzero()[0][: count - done]
+        chunk = stream[offset : offset + min(max(count, offset), CHUNK // 8)]
+        if not len(chunk):
+            raise PeerError(f"A frame has {done} values and needs {count}.")
+        ends = np.unpackbits(chunk, bitorder="little").view(bool).nonzero()[0][: count - done]
         if len(ends):
-            quotients = _gaps(ends.astype(np.int32), 0)
-            first = 8 * at + int(ends[0]) - last - 1  # its zeros may begin in an earlier piece
+            quotients = _compute_gaps(ends.astype(np.int32), 0)
+            first = 8 * offset + int(ends[0]) - last - 1  # its zeros may begin in an earlier piece
             if max(first, int(quotients.max())) > most >> b:
-                raise PeerError(f"a frame has a number above {most}")
+                raise PeerError(f"A frame has a number above {most}.")
             quotients[0] = first
             values[done : done + len(ends)] = quotients
-            done, last = done + len(ends), 8 * at + int(ends[-1])
-        at += len(some)
+            done = done + len(ends)
+            last = 8 * offset + int(ends[-1])
+        offset += len(chunk)
     source.take(last // 8 + 1)
     if b:
         values *= 1 << b
         values += low
         if values.max(initial=0) > most:
-            raise PeerError(f"a frame has a number above {most}")
+            raise PeerError(f"A frame has a number above {most}.")
     return values
 
 
-def _gaps(index: NDArray, starts: NDArray | int) -> NDArray:
-    """Indices left out before each of ``index``, which starts anew at ``starts``."""
+def _compute_gaps(index: NDArray, starts: NDArray | int) -> NDArray:
+    """Return how many indices are skipped before each one. New sets begin at ``starts``."""
     gaps = np.empty_like(index)
     np.subtract(index[1:], index[:-1], out=gaps[1:])
     gaps -= 1
@@ -184,39 +188,45 @@ def _gaps(index: NDArray, starts: NDArray | int) -> NDArray:
     return gaps
 
 
-def _width(d: int) -> int:
+def _count_index_bits(d: int) -> int:
     return max(1, (d - 1).bit_length())
 
 
 def support_plan(index: NDArray, k: NDArray, d: int) -> tuple[NDArray, NDArray]:
-    """How to write each of n sets of indices below d: ``(bytes [n], tags [n])``.
+    """Choose the shortest encoding for each of n index sets: Rice, fixed width or bitmap.
 
-    The shortest of Rice, fixed width and bitmap, and one byte for the tag (two bits which, six
-    bits the parameter of Rice); none or all of d cost the tag alone.
+    Each set also has a one-byte tag, with two bits for the encoding and six for the Rice
+    parameter. An empty or full set needs only the tag.
 
     Args:
-        index: ``[sum k]``, one sorted set after another.
-        k: ``[n]``, the size of each.
+        index: The sorted sets, concatenated, ``[sum k]``.
+        k: The size of each set, ``[n]``.
+        d: All indices are below it.
+
+    Returns:
+        The encoded size in bytes ``[n]`` and the tag ``[n]`` of each set.
     """
-    some = k > 0
-    starts = (np.cumsum(k) - k)[some]
+    non_empty = k > 0
+    starts = (np.cumsum(k) - k)[non_empty]
     b = rice_parameter(d, np.maximum(k, 1))
     unary = k.copy()  # gap g costs g >> b zeros and a one
     if len(starts):
-        quotient = _gaps(index, starts)
+        quotient = _compute_gaps(index, starts)
         quotient >>= b[0] if (b == b[0]).all() else np.repeat(b, k)
-        unary[some] += np.add.reduceat(quotient, starts)
+        unary[non_empty] += np.add.reduceat(quotient, starts)
     rice = (unary + 7) // 8 + packed_size(k, b)
-    fixed, bitmap = packed_size(k, _width(d)), (d + 7) // 8
+    fixed = packed_size(k, _count_index_bits(d))
+    bitmap = (d + 7) // 8
     other = np.minimum(fixed, bitmap)
-    size = np.where(some & (k < d), np.minimum(rice, other), 0)
+    size = np.where(non_empty & (k < d), np.minimum(rice, other), 0)
     tag = np.where(rice <= other, RICE | b << 2, np.where(fixed <= bitmap, FIXED, BITMAP))
-    tag[~some], tag[k == d] = FIXED, ALL
+    tag[~non_empty] = FIXED
+    tag[k == d] = ALL
     return 1 + size, tag
 
 
 def support_sizes(index: NDArray, d: int) -> NDArray[np.int64]:
-    """The bytes of ``support_plan`` for n sets of one size, ``index [n, k]``: in fewer steps."""
+    """Return the sizes of ``support_plan`` faster, for n sets of equal size ``index [n, k]``."""
     n, k = index.shape
     if k in (0, d):
         return np.ones(n, np.int64)
@@ -229,11 +239,14 @@ def support_sizes(index: NDArray, d: int) -> NDArray[np.int64]:
     unary += k + 7
     unary >>= 3
     unary += packed_size(k, b)
-    return np.minimum(unary, min(packed_size(k, _width(d)), packed_size(d, 1)), out=unary) + 1
+    return (
+        np.minimum(unary, min(packed_size(k, _count_index_bits(d)), packed_size(d, 1)), out=unary)
+        + 1
+    )
 
 
 def write_support(index: NDArray, d: int) -> bytes:
-    """Sorted ``index [k]`` of 0..d-1, the shortest way."""
+    """Encode sorted indices ``[k]`` below ``d`` in the shortest available encoding."""
     k = len(index)
     _, (tag,) = support_plan(index, np.array([k]), d)
     head = bytes([tag])
@@ -241,23 +254,24 @@ def write_support(index: NDArray, d: int) -> bytes:
         return head
     if tag & 3 == RICE:
         b = int(tag) >> 2
-        return head + write_rice(_gaps(index, 0), b)
+        return head + write_rice(_compute_gaps(index, 0), b)
     if tag & 3 == FIXED:
-        return head + pack(index.astype(np.uint32), _width(d))
+        return head + pack(index.astype(np.uint32), _count_index_bits(d))
     bitmap = np.zeros(d, np.uint8)
     bitmap[index] = 1
     return head + np.packbits(bitmap, bitorder="little").tobytes()
 
 
 def read_support(source: BitReader, d: int, k: int) -> NDArray:
-    """What ``write_support`` wrote: k sorted, distinct indices below d."""
+    """Read ``k`` sorted, distinct indices below ``d``, as written by ``write_support``."""
     if k > d:
-        raise PeerError(f"a frame keeps {k} of {d} numbers")
+        raise PeerError(f"A frame keeps {k} of only {d} entries.")
     tag = source.number("<u1")
-    mode, b = tag & 3, tag >> 2
+    mode = tag & 3
+    b = tag >> 2
     if mode == ALL:
         if k != d:
-            raise PeerError(f"a frame says it keeps all of {d} numbers and has {k}")
+            raise PeerError(f"A frame is tagged as keeping all {d} entries, but has {k}.")
         return np.arange(d)
     if k == 0:
         return np.zeros(0, np.int64)
@@ -265,18 +279,20 @@ def read_support(source: BitReader, d: int, k: int) -> NDArray:
     if mode == RICE:
         index = np.cumsum(read_rice(source, k, b, d), dtype=np.int64) + np.arange(k)
     elif mode == FIXED:
-        index = unpack(source, k, _width(d)).astype(np.int64)
+        index = unpack(source, k, _count_index_bits(d)).astype(np.int64)
         ascending = bool((index[1:] > index[:-1]).all())
     else:
         bits = np.frombuffer(source.take((d + 7) // 8), np.uint8)
         index = np.flatnonzero(np.unpackbits(bits, count=d, bitorder="little").view(bool))
     if len(index) != k or index[-1] >= d or not ascending:
-        raise PeerError(f"a frame's indices are not {k} ascending numbers below {d}")
+        raise PeerError(f"A frame's indices are not {k} ascending numbers below {d}.")
     return index
 
 
 def words(seeds: NDArray[np.uint64], count: int, first: int = 0) -> NDArray[np.uint64]:
-    """``[n, count]``: words of SplitMix64 (Steele, Lea, Flood, OOPSLA 2014), from ``first`` on.
+    """Return ``count`` SplitMix64 outputs for each seed, ``[n, count]``, skipping the ``first``.
+
+    Steele, Lea, Flood, OOPSLA 2014.
 
     >>> [hex(word) for word in words(np.zeros(1, np.uint64), 2)[0]]
     ['0xe220a8397b1dcdaf', '0x6e789e6aa1b965f4']
@@ -291,52 +307,65 @@ def words(seeds: NDArray[np.uint64], count: int, first: int = 0) -> NDArray[np.u
 
 
 def subsets(seeds: NDArray[np.uint64], d: int, k: int) -> NDArray[np.int64]:
-    """``[n, k]``: of 0..d-1, sorted, a function of each seed, the same for every library for ever.
+    """Return a sorted, uniformly random k-subset of range(d) for each seed, ``[n, k]``.
 
-    The first k distinct of independent uniform draws are a uniform k-subset; beyond d / 2, what is
-    left out is drawn.  No set is off its probability by more than rounding to 53 bits.
+    The result is part of the wire format, so it depends on no library's generator. A subset is the
+    first k distinct values of independent uniform draws. If k > d / 2, the complement is drawn
+    instead. Probabilities are exact up to rounding to 53 bits.
 
     >>> subsets(np.array([1], np.uint64), 10, 3)
     array([[5, 7, 9]])
     """
-    n, few = len(seeds), min(k, d - k)
-    if few > max(MANY, d // 64):
-        return np.stack([np.flatnonzero(_marked(s, d, few) == (few == k)) for s in seeds[:, None]])
-    chosen = np.empty((n, few), np.int64)
-    count = max(16, int(few * 1.5))
-    short = np.arange(n) if few else np.arange(0)
-    while len(short):
+    n = len(seeds)
+    num_drawn = min(k, d - k)
+    if num_drawn > max(MANY, d // 64):
+        return np.stack(
+            [
+                np.flatnonzero(_mark_subset(s, d, num_drawn) == (num_drawn == k))
+                for s in seeds[:, None]
+            ]
+        )
+    chosen = np.empty((n, num_drawn), np.int64)
+    count = max(16, int(num_drawn * 1.5))
+    unfinished = np.arange(n) if num_drawn else np.arange(0)
+    while len(unfinished):
         step = max(1, CHUNK // count)
-        parts, short = [short[i : i + step] for i in range(0, len(short), step)], short[:0]
+        parts = [unfinished[i : i + step] for i in range(0, len(unfinished), step)]
+        unfinished = unfinished[:0]
         for rows in parts:
-            draws = _below(words(seeds[rows], count), d)
+            draws = _scale_to_range(words(seeds[rows], count), d)
             draws = np.sort(draws << 32 | np.arange(count), axis=-1)  # by value, then by turn
-            index, turn = draws >> 32, draws & (2**32 - 1)
-            turn[:, 1:][index[:, 1:] == index[:, :-1]] = count  # drawn before
-            last = np.partition(turn, few - 1, axis=-1)[:, few - 1, None]
+            index = draws >> 32
+            draw_order = draws & (2**32 - 1)
+            draw_order[:, 1:][index[:, 1:] == index[:, :-1]] = count  # drawn before
+            last = np.partition(draw_order, num_drawn - 1, axis=-1)[:, num_drawn - 1, None]
             done = last[:, 0] < count
-            chosen[rows[done]] = index[done][(turn <= last)[done]].reshape(-1, few)
-            short = np.concatenate([short, rows[~done]])
+            chosen[rows[done]] = index[done][(draw_order <= last)[done]].reshape(-1, num_drawn)
+            unfinished = np.concatenate([unfinished, rows[~done]])
         count *= 2
-    if few == k:
+    if num_drawn == k:
         return chosen
     keep = np.ones((n, d), bool)
     keep[np.arange(n)[:, None], chosen] = False
     return np.flatnonzero(keep).reshape(n, k) - np.arange(0, n * d, d)[:, None]
 
 
-def _below(drawn: NDArray[np.uint64], d: int) -> NDArray[np.int64]:
-    """Words as whole numbers in [0, d)."""
+def _scale_to_range(drawn: NDArray[np.uint64], d: int) -> NDArray[np.int64]:
+    """Map random 64-bit words to integers in [0, d)."""
     return ((drawn >> np.uint64(11)).view(np.int64) * (2.0**-53 * d)).astype(np.int64)
 
 
-def _marked(seed: NDArray[np.uint64], d: int, k: int) -> NDArray[np.bool_]:
-    """``[d]``: the first k distinct draws, without a sort: as many are drawn as are missing."""
-    marks, drawn = np.zeros(d, bool), 0
-    while (end := drawn + k - int(np.count_nonzero(marks))) > drawn:
+def _mark_subset(seed: NDArray[np.uint64], d: int, k: int) -> NDArray[np.bool_]:
+    """Return a mask ``[d]`` of the first k distinct draws, drawing as many as are still missing."""
+    marks = np.zeros(d, bool)
+    drawn = 0
+    missing = k
+    while missing > 0:
+        end = drawn + missing
         for first in range(drawn, end, MANY):
-            marks[_below(words(seed, min(MANY, end - first), first)[0], d)] = True
+            marks[_scale_to_range(words(seed, min(MANY, end - first), first)[0], d)] = True
         drawn = end
+        missing = k - int(np.count_nonzero(marks))
     return marks
 
 

@@ -1,26 +1,26 @@
-"""Compressors made of compressors: one after another, scaled, and with a correction.
+"""Compressors built from other compressors.
 
-*compose*: what a sparsifier T in B(a) keeps is compressed in turn.  T keeps coordinates as they
-are, so errors on kept and dropped ones add: C in B(b) gives alpha = a b, and Q in U(omega), scaled
-by 1 / (1 + omega), alpha = a / (1 + omega): Qsparse-local-SGD (Basu et al., NeurIPS 2019,
-arXiv:1906.02367).  Unbiased rand-k and Q give an unbiased one with
-1 + omega = (1 + omega_T)(1 + omega_Q).
+*compose*: a second compressor compresses the values that a sparsifier T keeps. T leaves those
+values unchanged, so the errors on kept and dropped entries add. If T has alpha = a, then a
+contractive C with alpha = b gives alpha = a b. An unbiased Q, scaled by 1 / (1 + omega), gives
+alpha = a / (1 + omega), as in Qsparse-local-SGD (Basu et al., NeurIPS 2019, arXiv:1906.02367).
+Unbiased rand-k followed by Q is unbiased, with 1 + omega = (1 + omega_T)(1 + omega_Q).
 
-*contractive*: Q / (1 + omega) is in B(1 / (1 + omega)).
+*contractive*: Q / (1 + omega) is contractive with alpha = 1 / (1 + omega).
 
-*induced*: C(x) + Q(x - C(x)) is in U(omega (1 - alpha)): Horvath and Richtarik, A better
-alternative to error feedback, ICLR 2021 (arXiv:2006.11077).
+*induced*: C(x) + Q(x - C(x)) is unbiased with the variance parameter omega (1 - alpha). Horvath and
+Richtarik, A better alternative to error feedback, ICLR 2021 (arXiv:2006.11077).
 """
 
 import struct
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
-    COMPRESSORS,
+    PURE, COMPRESSORS,
     Coded,
     Compressor,
     Message,
@@ -31,7 +31,11 @@ from offbeat.algorithms.compression.contract import (
     overflow,
 )
 from offbeat.algorithms.compression.sparse import Sparsifier
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError
+
+if TYPE_CHECKING:
+    import torch
 
 __all__ = [
     "Composed",
@@ -47,26 +51,27 @@ __all__ = [
 
 
 def whole(source: BitReader, depth: int, dtype: np.dtype, d: int) -> Message:
-    """A message of just d numbers inside a message."""
+    """Read a nested message, and raise PeerError unless it has exactly ``d`` entries."""
     inner = nested(source, depth, dtype, d)
     if inner.d != d:
-        raise PeerError(f"a frame holds {inner.d} numbers where {d} belong")
+        raise PeerError(f"A frame holds {inner.d} entries instead of {d}.")
     return inner
 
 
 @codec(8)
 class Scaled(Coded):
-    """A factor times a message."""
+    """A message that decodes to ``factor`` times another message."""
 
     def __init__(self, factor: float, inner: Message) -> None:
         super().__init__(inner.n, inner.d, inner.dtype)
-        self.factor, self.inner = factor, inner
+        self.factor = factor
+        self.inner = inner
 
     def _rows(self) -> NDArray:
         return self.inner._rows() * self.dtype.type(self.factor)
 
-    def _there(self, device: Any) -> Any:
-        return self.inner._there(device) * float(self.dtype.type(self.factor))
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        return self.inner._rows_on_device(device) * float(self.dtype.type(self.factor))
 
     def _sizes(self) -> NDArray[np.int64]:
         return 8 + self.inner.sizes
@@ -78,18 +83,26 @@ class Scaled(Coded):
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
         factor = float(source.array("<f8", 1)[0])
         if not 0 < factor <= 1:
-            raise PeerError(f"a frame has the factor {factor}, not one of (0, 1]")
+            raise PeerError(f"A frame has the factor {factor}, which is outside (0, 1].")
         return cls(factor, whole(source, depth, dtype, d))
 
 
 class Contractive(Compressor):
-    """Q / (1 + omega)."""
+    """Makes an unbiased compressor Q contractive by scaling it: Q / (1 + omega)."""
+
+    capabilities = PURE
 
     def __init__(self, inner: Compressor) -> None:
         if inner.omega(1) is None:
-            raise ConfigError(f'"contractive" scales an unbiased compressor, and {inner} is not')
-        self.inner, self.draws, self.batched = inner, inner.draws, inner.batched
-        self.apart, self.depth = inner.apart, nest(inner)
+            raise ConfigError(
+                f'"contractive" scales an unbiased compressor, but {inner} is biased. '
+                "Use it without the wrapper."
+            )
+        self.inner = inner
+        self.draws = inner.draws
+        self.batched = inner.batched
+        self.apart = inner.apart
+        self.depth = nest(inner)
 
     def _factor(self, d: int) -> float:
         omega = self.inner.omega(d)
@@ -97,27 +110,35 @@ class Contractive(Compressor):
         return 1 / (1 + omega)
 
     def alpha(self, d: int) -> float:
-        """1 / (1 + omega)."""
+        """Return 1 / (1 + omega)."""
         return self._factor(d)
 
-    def _compress(self, x: Any, rng: np.random.Generator) -> Message:
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         return Scaled(self._factor(x.shape[1]), self.inner._compress(x, rng))
 
 
 @COMPRESSORS.register("contractive")
 def contractive(inner: str | Compressor) -> Contractive:
-    """An unbiased compressor divided by 1 + omega."""
+    """Divide an unbiased compressor by 1 + omega, so that error feedback can use it.
+
+    Args:
+        inner: The unbiased compressor, or its spec string.
+    """
     return Contractive(made(inner))
 
 
 class Composed(Compressor):
-    """A sparsifier, then a compressor of the values it keeps."""
+    """Applies the sparsifier ``first``, and compresses the values it keeps with ``then``."""
+
+    capabilities = PURE
 
     def __init__(self, first: Sparsifier, then: Compressor) -> None:
-        self.first, self.then = first, then
+        self.first = first
+        self.then = then
         if first.omega(1) is None and then.alpha(1) is None and then.omega(1) is not None:
             self.then = Contractive(then)
-        self.apart, self.depth = first.apart, nest(self.then)
+        self.apart = first.apart
+        self.depth = nest(self.then)
         self.draws = first.draws or self.then.draws
         self.batched = not (first.draws and self.then.draws) and self.then.batched
 
@@ -126,39 +147,51 @@ class Composed(Compressor):
         return self.first.default_feedback
 
     def alpha(self, d: int) -> float | None:
-        """The product of the two; values of which fewer are kept have no smaller alpha."""
-        a, b = self.first.alpha(d), self.then.alpha(self.first.kept(d))
+        """Return the product of both alphas. Keeping fewer values never lowers the second."""
+        a = self.first.alpha(d)
+        b = self.then.alpha(self.first.kept(d))
         return None if a is None or b is None else a * b
 
     def omega(self, d: int) -> float | None:
-        """(1 + omega_T)(1 + omega_Q) - 1."""
-        a, b = self.first.omega(d), self.then.omega(self.first.kept(d))
+        """Return (1 + omega_T)(1 + omega_Q) - 1."""
+        a = self.first.omega(d)
+        b = self.then.omega(self.first.kept(d))
         return None if a is None or b is None else (1 + a) * (1 + b) - 1
 
-    def _compress(self, x: Any, rng: np.random.Generator) -> Message:
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         return self.first.sparsify(x, rng, self.then)
 
 
 @COMPRESSORS.register("compose")
 def compose(first: str | Compressor, then: str | Compressor) -> Composed:
-    """A sparsifier whose kept values another compresses, as compose(topk(0.01), bf16)."""
-    one, two = made(first), made(then)
-    if not isinstance(one, Sparsifier):
+    """Sparsify, then compress the kept values, as in compose(topk(0.01), bf16).
+
+    Args:
+        first: A sparsifier such as ``topk``, or its spec string.
+        then: The compressor for the kept values, or its spec string.
+    """
+    sparsifier = made(first)
+    quantiser = made(then)
+    if not isinstance(sparsifier, Sparsifier):
         raise ConfigError(
-            f"compose begins with a compressor that keeps coordinates; {one} does not"
+            f"compose needs a sparsifier such as topk as its first argument, not {sparsifier}."
         )
-    if one.omega(1) is not None and two.omega(1) is None:
-        raise ConfigError(f"compose: {one} is unbiased, {two} is not; take a contractive first")
-    return Composed(one, two)
+    if sparsifier.omega(1) is not None and quantiser.omega(1) is None:
+        raise ConfigError(
+            f"compose: {sparsifier} is unbiased, but {quantiser} is not. "
+            "Use a contractive sparsifier first."
+        )
+    return Composed(sparsifier, quantiser)
 
 
 @codec(9)
 class Sum(Coded):
-    """Two messages, added."""
+    """A message that decodes to the sum of two messages."""
 
     def __init__(self, one: Message, two: Message) -> None:
         super().__init__(one.n, one.d, one.dtype)
-        self.one, self.two = one, two
+        self.one = one
+        self.two = two
 
     def _rows(self) -> NDArray:
         return self.one._rows() + self.two._rows()
@@ -175,7 +208,9 @@ class Sum(Coded):
 
 
 class Induced(Compressor):
-    """C(x) + Q(x - C(x))."""
+    """Makes a contractive compressor C unbiased by also sending its error: C(x) + Q(x - C(x))."""
+
+    capabilities = PURE
 
     def __init__(self, biased: Compressor, unbiased: Compressor) -> None:
         if biased.alpha(1) is None or unbiased.omega(1) is None:
@@ -183,7 +218,8 @@ class Induced(Compressor):
                 f"induced takes a contractive and an unbiased compressor, not {biased} and "
                 f"{unbiased}"
             )
-        self.biased, self.unbiased = biased, unbiased
+        self.biased = biased
+        self.unbiased = unbiased
         self.depth = nest(biased, unbiased)
         self.draws = biased.draws or unbiased.draws
         self.batched = not (biased.draws and unbiased.draws) and (
@@ -191,8 +227,9 @@ class Induced(Compressor):
         )
 
     def omega(self, d: int) -> float:
-        """omega (1 - alpha)."""
-        alpha, omega = self.biased.alpha(d), self.unbiased.omega(d)
+        """Return omega (1 - alpha)."""
+        alpha = self.biased.alpha(d)
+        omega = self.unbiased.omega(d)
         assert alpha is not None
         assert omega is not None
         return omega * (1 - alpha)
@@ -207,5 +244,10 @@ class Induced(Compressor):
 
 @COMPRESSORS.register("induced")
 def induced(biased: str | Compressor, unbiased: str | Compressor) -> Induced:
-    """C(x) + Q(x - C(x)), unbiased with less variance than Q, as induced(topk(0.1), qsgd)."""
+    """C(x) + Q(x - C(x)): unbiased, with less variance than Q. Example: induced(topk(0.1), qsgd).
+
+    Args:
+        biased: The contractive compressor C, or its spec string.
+        unbiased: The unbiased compressor Q, or its spec string.
+    """
     return Induced(made(biased), made(unbiased))

@@ -1,33 +1,36 @@
-"""What a compressor is, what travels, and how it is read back.
+"""Base classes of compressors and their messages, and the decoder of the wire format.
 
-A compressor maps x in R^d to a message.  It is *contractive* with alpha in (0, 1] where
+A compressor maps x in R^d to a message. It is *contractive* with alpha in (0, 1] if
 
     E ||C(x) - x||^2 <= (1 - alpha) ||x||^2,
 
-*unbiased* with omega >= 0 where E Q(x) = x and E ||Q(x) - x||^2 <= omega ||x||^2.  Some are both,
-some (sign, hard threshold) neither.  The operator of the mathematics is what the receiver reads:
-``decode(message.encode()).dense()`` equals ``message.dense()`` bit for bit.
+and *unbiased* with omega >= 0 if E Q(x) = x and E ||Q(x) - x||^2 <= omega ||x||^2. Some are
+both, and some (sign, hard threshold) are neither. C(x) is exactly what the receiver decodes:
+``decode(message.encode()).dense()`` is bitwise identical to ``message.dense()``.
 
-Where a compressor is ``apart``, a tensor of a device is compressed there, and only what travels is
-fetched; ``message.dense(device)`` is read there.  The others fetch x.
-
-A frame is one row: 8 bytes of header (magic, version, codec, dtype, d as 32 bits), then what the
-codec writes.  Messages nest: a sparse message holds a message of its values.
+Each row is encoded as one frame: an 8-byte header (magic, version, codec, dtype, d as 32 bits),
+followed by the codec's payload. Messages nest; a sparse message contains a message of its
+values.
 """
 
 import struct
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
-from typing import Any, ClassVar
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import CHUNK, BitReader
+from offbeat.core.array_types import Array
+from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.deprecation import accepts_old_arguments
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.registry import Registry, Spec
 from offbeat.core.tensors import dtype_of, fetch, finite, is_tensor, joined, library, load
+
+if TYPE_CHECKING:
+    import torch
 
 __all__ = [
     "Coded",
@@ -48,70 +51,77 @@ __all__ = [
 
 COMPRESSORS = Registry("compressor", group="offbeat.compressors")
 
-MOST_PARAMETERS = 2**30  # a frame of a few bytes may stand for so many numbers, and no more
+MOST_PARAMETERS = 2**30  # limits the memory that a frame of a few bytes can make us allocate
 MOST_ROWS = 2**20
-MOST_NESTING = 6  # messages inside messages, of which a sum has two
-MOST_MEASURED = 2**20  # numbers of one row whose error is measured; longer rows err no less
+MOST_NESTING = 6  # depth of messages inside messages; a sum holds two per level
+MOST_MEASURED = 2**20  # entries on which the error is measured; longer rows have no smaller error
 ROWS_MEASURED = 64
+
+PURE = Capabilities(batch_invariant=True, mutates_inputs=False)
+"""The capabilities of a compressor that treats rows independently and never modifies them."""
 
 _HEADER = struct.Struct("<BBBBI")
 HEADER = _HEADER.size
-MAGIC, VERSION = 0xFB, 1
+MAGIC = 0xFB
+VERSION = 1
 _DTYPES = (np.dtype(np.float32), np.dtype(np.float64))
 
-Shapes = Sequence[tuple[int, ...]]  # of the tensors that a row is made of
+Shapes = Sequence[tuple[int, ...]]  # the shapes of the tensors that make up a row
 Frame = bytes | bytearray | memoryview
 Random = np.random.Generator | Sequence[np.random.Generator]
 
 
 class Message(ABC):
-    """n compressed rows of d numbers."""
+    """A compressed array of ``n`` rows with ``d`` entries each."""
 
     n: int
     d: int
     dtype: np.dtype
     lead: tuple[int, ...]
-    """Axes before the last of what was compressed; their product is n."""
+    """The leading dimensions of the original array; their product is n."""
 
     def __init__(self, n: int, d: int, dtype: np.dtype) -> None:
-        self.n, self.d, self.dtype, self.lead = n, d, dtype, (n,)
+        self.n = n
+        self.d = d
+        self.dtype = dtype
+        self.lead = (n,)
 
-    def dense(self, device: Any = None) -> Any:
-        """``[..., d]``: what the receiver sees, an array or a tensor of ``device``."""
+    def dense(self, device: "torch.device | None" = None) -> Array:
+        """Return the decompressed values ``[..., d]``, as a tensor if ``device`` is given."""
         with np.errstate(all="ignore"):  # a peer may combine finite numbers into infinite ones
-            rows = self._rows() if device is None else self._there(device)
+            rows = self._rows() if device is None else self._rows_on_device(device)
             return rows.reshape(*self.lead, self.d)
 
     @property
     def nbytes(self) -> int:
-        """Bytes that travel: the sum of ``sizes``."""
+        """Total size of the encoded message in bytes."""
         return int(self.sizes.sum())
 
     @property
     @abstractmethod
     def sizes(self) -> NDArray[np.int64]:
-        """``[n]``: the length of each frame that ``encode()`` gives, without encoding."""
+        """The length in bytes of each row's frame, ``[n]``, computed without encoding."""
 
     @abstractmethod
     def encode(self) -> list[bytes]:
-        """One frame a row."""
+        """Return one frame per row. ``decode`` reads them back."""
 
     @classmethod
     def _together(cls, messages: Sequence[Any]) -> "Message":
-        """See ``together``; all are of this class."""
+        """Concatenate messages that are all of this class."""
         return Stack(messages)
 
     @abstractmethod
     def _rows(self) -> NDArray:
-        """``[n, d]``, dense."""
+        """Return the decompressed rows ``[n, d]``."""
 
-    def _there(self, device: Any) -> Any:
-        """The same bits as a tensor of ``device``."""
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        """Return exactly the values of ``_rows`` as a tensor on ``device``."""
         return load(self._rows(), device)
 
 
 class Coded(Message):
-    """A message whose rows all travel under one codec: the subclasses."""
+    """Base class of messages whose rows all use one codec. Register subclasses with ``codec``."""
 
     codec: ClassVar[int]
 
@@ -122,7 +132,7 @@ class Coded(Message):
 
     @classmethod
     def head(cls, dtype: np.dtype, d: int) -> bytes:
-        """The header of its frames of d such numbers."""
+        """Return the frame header for a row of ``d`` entries of ``dtype``."""
         return _HEADER.pack(MAGIC, VERSION, cls.codec, _DTYPES.index(dtype), d)
 
     def encode(self) -> list[bytes]:
@@ -131,41 +141,43 @@ class Coded(Message):
 
     @abstractmethod
     def _sizes(self) -> int | NDArray[np.int64]:
-        """Bytes of each payload, ``[n]``, or of each alike."""
+        """Return each row's payload size ``[n]``, or one number if all are equal."""
 
     @abstractmethod
     def _payloads(self) -> Sequence[Frame]:
-        """What follows the header, for each row."""
+        """Return each row's payload, the bytes that follow the header."""
 
     @classmethod
     @abstractmethod
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
-        """One row from what follows the header."""
+        """Decode one row's payload, at nesting level ``depth``."""
 
     @classmethod
     def _read_rows(
         cls, source: BitReader, n: int, d: int, dtype: np.dtype, depth: int
     ) -> list[Message]:
-        """Messages of n rows in all, which follow one header."""
+        """Decode the payloads of ``n`` rows that share one header."""
         return [cls._read(source, d, dtype, depth) for _ in range(n)]
 
 
 CODECS: dict[int, type[Coded]] = {}
+CodedT = TypeVar("CodedT", bound=Coded)
 
 
-def codec(number: int):  # type: ignore[no-untyped-def]
-    """Class decorator: messages of this class travel under ``number``."""
+def codec(number: int) -> Callable[[type[CodedT]], type[CodedT]]:
+    """Return a class decorator that registers a message class under a wire codec ``number``."""
 
-    def decorate(cls: type[Coded]) -> type[Coded]:
+    def decorate(cls: type[CodedT]) -> type[CodedT]:
         assert number not in CODECS
-        cls.codec, CODECS[number] = number, cls
+        cls.codec = number
+        CODECS[number] = cls
         return cls
 
     return decorate
 
 
 class Stack(Message):
-    """Messages of rows that differ in kind or size; they travel one by one."""
+    """A concatenation of messages whose rows differ in codec or size."""
 
     def __init__(self, rows: Sequence[Message]) -> None:
         super().__init__(sum(row.n for row in rows), rows[0].d, rows[0].dtype)
@@ -174,8 +186,8 @@ class Stack(Message):
     def _rows(self) -> NDArray:
         return np.concatenate([row._rows() for row in self.rows])
 
-    def _there(self, device: Any) -> Any:
-        return joined([row._there(device) for row in self.rows])
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        return joined([row._rows_on_device(device) for row in self.rows])
 
     @property
     def sizes(self) -> NDArray[np.int64]:
@@ -186,38 +198,48 @@ class Stack(Message):
 
 
 def together(messages: Sequence[Message]) -> Message:
-    """The rows of all, one after the other, in one message."""
+    """Return one message that holds the rows of all ``messages``, in order."""
     kinds = {type(message) for message in messages}
     return (kinds.pop() if len(kinds) == 1 else Stack)._together(messages)
 
 
 def header(source: BitReader, most: int) -> tuple[type[Coded], np.dtype, int]:
-    """``(codec, dtype, d)`` of what follows, d at most ``most``."""
-    magic, version, number, kind, d = _HEADER.unpack(source.take(HEADER))
+    """Read a frame header and return its message class, dtype and row length d.
+
+    Raises:
+        PeerError: The header is invalid, or d exceeds ``most``.
+    """
+    magic, version, number, dtype_index, d = _HEADER.unpack(source.take(HEADER))
     if (magic, version) != (MAGIC, VERSION):
-        raise PeerError(f"a frame begins with {magic}, {version}, not {MAGIC}, {VERSION}")
-    if number not in CODECS or kind >= len(_DTYPES):
-        raise PeerError(f"a frame has unknown codec {number} or dtype {kind}")
+        raise PeerError(
+            f"A frame has magic and version {magic}, {version}; expected {MAGIC}, {VERSION}."
+        )
+    if number not in CODECS or dtype_index >= len(_DTYPES):
+        raise PeerError(f"A frame has unknown codec {number} or dtype {dtype_index}.")
     if d > most:
-        raise PeerError(f"a frame says d = {d}, where at most {most} is right")
-    return CODECS[number], _DTYPES[kind], d
+        raise PeerError(f"A frame declares d = {d}, but at most {most} is allowed.")
+    return CODECS[number], _DTYPES[dtype_index], d
 
 
 def nested(source: BitReader, depth: int, dtype: np.dtype, most: int) -> Message:
-    """A message of at most ``most`` numbers inside a message, of the same dtype."""
+    """Read a message of ``dtype`` and at most ``most`` entries, nested at level ``depth``.
+
+    Raises:
+        PeerError: The message is malformed, too long or nested too deeply.
+    """
     if depth == MOST_NESTING:
-        raise PeerError(f"a frame nests deeper than {MOST_NESTING} messages")
-    cls, kind, d = header(source, most)
-    if kind != dtype:
-        raise PeerError(f"a frame holds {kind} inside {dtype}")
+        raise PeerError(f"A frame nests deeper than {MOST_NESTING} messages.")
+    cls, inner_dtype, d = header(source, most)
+    if inner_dtype != dtype:
+        raise PeerError(f"A frame holds {inner_dtype} inside {dtype}.")
     return cls._read(source, d, dtype, depth + 1)
 
 
 def decode(frames: Sequence[Frame], d: int | None = None) -> Message:
-    """The message whose ``encode`` gave ``frames``: ``[d]`` for one, ``[n, d]`` for n frames.
+    """Decode frames from ``Message.encode``. One frame gives shape ``[d]``, and n give ``[n, d]``.
 
-    Memory is in proportion to the frames and to d, which a frame of a few bytes can make large:
-    give the d that is expected.
+    A frame of a few bytes can declare a large d, and memory use grows with d. Pass the expected
+    ``d`` for frames from the network.
 
     >>> import numpy as np
     >>> message = COMPRESSORS.parse("topk(1)").compress(np.array([1.0, -3.0]), None)
@@ -226,25 +248,25 @@ def decode(frames: Sequence[Frame], d: int | None = None) -> Message:
     >>> decode([b"what?"])
     Traceback (most recent call last):
     ...
-    offbeat.PeerError: a frame ends 3 byte(s) early
+    offbeat.PeerError: A frame ends 3 byte(s) early.
 
     Args:
-        frames: bytes-like, one a row.
-        d: of every row; None: any up to ``MOST_PARAMETERS``.
+        frames: One bytes-like object per row.
+        d: The required length of every row. None accepts any up to 2**30.
 
     Raises:
-        PeerError: a frame is not what a compressor writes.
+        PeerError: A frame is malformed or has the wrong length.
     """
     if not 0 < len(frames) <= MOST_ROWS:
-        raise PeerError(f"{len(frames)} frames; 1 to {MOST_ROWS} are read")
+        raise PeerError(f"A message has {len(frames)} frames; 1 to {MOST_ROWS} are allowed.")
     rows: list[Message] = []
     for frame in frames:
         source = BitReader(frame)
         cls, dtype, size = header(source, MOST_PARAMETERS)
         if rows and (size, dtype) != (rows[0].d, rows[0].dtype):
-            raise PeerError("frames of one message differ in d or dtype")
+            raise PeerError("The frames of one message differ in d or dtype.")
         if size == 0 or size != (d or size):
-            raise PeerError(f"a frame is for d = {size}, not {d or '1 or more'}")
+            raise PeerError(f"A frame is for d = {size}, not {d or '1 or more'}.")
         rows.append(cls._read(source, size, dtype, 0))
         source.end()
     if len(rows) > 1:
@@ -254,17 +276,21 @@ def decode(frames: Sequence[Frame], d: int | None = None) -> Message:
 
 
 class Compressor(ABC):
-    """Base of all compressors: state-free; what is drawn comes from the caller's generator."""
+    """Base class of compressors. A subclass implements ``_compress``.
+
+    Compressors keep no state, and take all randomness from the caller's generator. ``_compress``
+    receives a copy of the input unless the class declares ``Capabilities(mutates_inputs=False)``.
+    """
 
     spec: Spec | None = None
-    depth = 0  # how deep its messages nest
-    draws = True  # whether it needs a generator
-    apart = False  # whether ``_compress`` takes tensors of a device, too
-    batched = True  # whether rows draw in order when many are compressed in one call
-    _ours = True
-
-    def __init_subclass__(cls) -> None:
-        cls._ours = cls.__module__.split(".")[0] == "offbeat"
+    depth = 0
+    """How deeply its messages nest."""
+    draws = True
+    """Whether it needs a random generator."""
+    apart = False
+    """Whether ``_compress`` accepts device tensors. If not, they are first copied to the host."""
+    batched = True
+    """Whether compressing many rows in one call uses the same random numbers as row by row."""
 
     @property
     def default_feedback(self) -> str:
@@ -276,43 +302,53 @@ class Compressor(ABC):
         return self
 
     def alpha(self, d: int) -> float | None:
-        """alpha of B(alpha) at dimension d; None: not contractive for every x."""
+        """Return the contraction parameter for ``d`` entries, or None if it is not contractive."""
         return None
 
     def omega(self, d: int) -> float | None:
-        """omega of U(omega) at dimension d; None: not unbiased."""
+        """Return the variance parameter for ``d`` entries, or None if it is biased."""
         return None
 
-    def compress(self, x: Any, rng: Random | None = None) -> Message:
-        """C(x) on the last dimension, row by row; ``x [..., d]`` is not changed.
+    def compress(self, x: Array, rng: Random | None = None) -> Message:
+        """Compress each row of ``x [..., d]`` separately, without modifying it.
 
-        A stack under one generator draws what its rows would have drawn one after the other.
+        With one generator, the result is the same as compressing the rows one after another.
 
         Args:
-            x: float32 or float64, finite; a tensor of torch's may be on any device.
-            rng: a generator, or one for each row; None where nothing is drawn.
+            x: Finite float32 or float64 values, as an array or a tensor on any device.
+            rng: A generator, or one per row. Deterministic compressors accept None.
+
+        Returns:
+            The message. Its ``dense()`` gives C(x), and its ``encode()`` the wire format.
 
         Raises:
-            ConfigError: x is not such an array.
+            ConfigError: ``x`` is empty, not finite or of another dtype, or ``rng`` is missing.
         """
-        x = x.detach() if is_tensor(x) else np.asarray(x)
-        known = str(x.dtype)[6:] in map(str, _DTYPES) if is_tensor(x) else x.dtype in _DTYPES
-        if not known or x.ndim == 0 or 0 in x.shape:
+        if is_tensor(x):
+            x = x.detach()
+            is_supported = str(x.dtype) in ("torch.float32", "torch.float64")
+        else:
+            x = np.asarray(x)
+            is_supported = x.dtype in _DTYPES
+        if not is_supported or x.ndim == 0 or 0 in x.shape:
             raise ConfigError(
                 f"{self} compresses float32 or float64 of shape [..., d], not {x.dtype} of shape "
-                f"{list(x.shape)}"
+                f"{list(x.shape)}."
             )
         *lead, d = x.shape
         if d > MOST_PARAMETERS:
-            raise ConfigError(f"{self} compresses rows of at most {MOST_PARAMETERS}, not {d}")
+            raise ConfigError(
+                f"{self} compresses rows of at most {MOST_PARAMETERS} entries, not {d}."
+            )
         if not self.apart:
             x = fetch(x)
         rows = (x if is_tensor(x) else np.ascontiguousarray(x)).reshape(-1, d)
-        if not self._ours:  # a user's, which may change it
+        declared = get_declared(self)
+        if declared is None or declared.mutates_inputs:
             rows = library(rows).asarray(rows, copy=True)
         with np.errstate(all="ignore"):
             if not finite(rows):
-                raise ConfigError(f"{self} cannot compress what is not finite")
+                raise ConfigError(f"{self} cannot compress values that are not finite.")
             if not self.draws:
                 message = self._compress(rows, _NO_RNG)
             elif isinstance(rng, np.random.Generator) and (self.batched or len(rows) == 1):
@@ -321,60 +357,74 @@ class Compressor(ABC):
                 message = Stack([self._compress(row[None], rng) for row in rows])
             elif rng is not None and len(rng) == len(rows):
                 pairs = zip(rows, rng, strict=True)
-                message = Stack([self._compress(row[None], g) for row, g in pairs])
+                message = Stack([self._compress(row[None], row_rng) for row, row_rng in pairs])
             else:
-                raise ConfigError(f"{self} draws: give a generator, or one for each row")
+                raise ConfigError(f"{self} is random. Pass a generator, or one for each row.")
         message.lead = tuple(lead)
         return message
 
     @abstractmethod
-    def _compress(self, x: Any, rng: np.random.Generator) -> Message:
-        """C of ``x [n, d]``, finite and contiguous; must not keep a view of it."""
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
+        """Compress the finite, contiguous ``x [n, d]``. The message must not keep a view of it."""
 
     def __str__(self) -> str:
         return str(self.spec or type(self).__name__)
 
 
-_NO_RNG = np.random.default_rng(0)  # stands in where nothing is drawn
+_NO_RNG = np.random.default_rng(0)  # a placeholder for deterministic compressors
+
+
+def is_identity(compressor: Compressor) -> bool:
+    """Return whether the compressor's own class declares ``is_identity = True``.
+
+    The runtime skips such a compressor. Subclasses do not inherit the declaration, because they
+    may override ``_compress``.
+    """
+    return bool(vars(type(compressor)).get("is_identity", False))
 
 
 @accepts_old_arguments
 def made(given: "str | Compressor") -> Compressor:
-    """A compressor, or the one a text names."""
+    """Return the compressor for a spec string, or ``given`` itself if it already is one."""
     return COMPRESSORS.parse(given) if isinstance(given, str) else given
 
 
 def error_of(compressor: Compressor, d: int) -> float:
-    """E ||C(x) - x||^2 / E ||x||^2, measured, of small Gaussian x ``[d]``.
+    """Measure E ||C(x) - x||^2 / E ||x||^2 on small Gaussian vectors of ``d`` entries.
 
-    Bounds hold for the worst x, which most are far from: qsgd(16)'s omega reaches 1 at d = 256,
-    its error of a Gaussian at 1,600.
+    Worst-case bounds are pessimistic: the omega of qsgd(16) reaches 1 at d = 256, but its error
+    on a Gaussian does so only at d = 1,600.
     """
     d = min(d, MOST_MEASURED)
     rng = np.random.default_rng(0)
     rows = min(ROWS_MEASURED, MOST_MEASURED // d)
     x = rng.standard_normal((rows, d), np.float32) * np.float32(1e-6)  # far below any threshold
-    apart = compressor.compress(x, rng).dense() - x
-    return float(np.vecdot(apart, apart).sum() / np.vecdot(x, x).sum())
+    error = compressor.compress(x, rng).dense() - x
+    return float(np.vecdot(error, error).sum() / np.vecdot(x, x).sum())
 
 
 def nest(*inner: Compressor) -> int:
-    """The depth of messages that hold those of ``inner``."""
-    depth = 1 + max(one.depth for one in inner)
+    """Return the nesting depth of a message that wraps messages of the ``inner`` compressors.
+
+    Raises:
+        ConfigError: The decoder would reject that depth.
+    """
+    depth = 1 + max(compressor.depth for compressor in inner)
     if depth > MOST_NESTING:
-        raise ConfigError(f"compressors nest {depth} deep; at most {MOST_NESTING} is read")
+        raise ConfigError(f"Compressors nest {depth} deep, but at most {MOST_NESTING} is allowed.")
     return depth
 
 
 def pieces(n: int, d: int) -> Iterator[tuple[slice, slice]]:
-    """``[n, d]`` row by row in pieces that fit a cache: whole rows or parts of one."""
-    rows, columns = max(1, CHUNK // d), min(d, CHUNK)
+    """Yield (rows, columns) slices that cover ``[n, d]`` in row-major, cache-sized pieces."""
+    rows = max(1, CHUNK // d)
+    columns = min(d, CHUNK)
     for i in range(0, n, rows):
         for j in range(0, d, columns):
             yield slice(i, i + rows), slice(j, j + columns)
 
 
-def overflow(compressor: Compressor, values: Any) -> None:
-    """Refuse scales that the dtype of x cannot hold."""
+def overflow(compressor: Compressor, values: Array) -> None:
+    """Raise ConfigError if intermediate ``values`` of ``compressor`` have overflowed."""
     if not library(values).isfinite(values).all():
-        raise ConfigError(f"{compressor} met numbers too large for {dtype_of(values)}")
+        raise ConfigError(f"{compressor} received numbers too large for {dtype_of(values)}.")

@@ -1,8 +1,8 @@
-"""Cosines: each run of B numbers is compressed as the coefficients of its cosine transform.
+"""Compression in the frequency domain, using the discrete cosine transform (DCT) of each block.
 
-T is the orthonormal DCT-II of each run, C(x) = T' C'(T x), so that alpha and omega are those of C'.
-DeMo (Peng, Chen, Su, Quesnelle, Kingma, Liu, ICLR 2026, arXiv:2411.19870) keeps the largest of each
-run, dct(topk(4, chunk=64), 64); see ``offbeat.algorithms.server.demo``.
+With T the orthonormal DCT-II of each block, C(x) = T' inner(T x), so alpha and omega are those of
+the inner compressor. DeMo (Peng, Chen, Su, Quesnelle, Kingma, Liu, ICLR 2026, arXiv:2411.19870)
+keeps each block's largest coefficients: dct(topk(4, chunk=64), 64).
 """
 
 from functools import partial
@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.combine import whole
 from offbeat.algorithms.compression.contract import (
-    COMPRESSORS,
+    PURE, COMPRESSORS,
     Coded,
     Compressor,
     Message,
@@ -29,25 +29,29 @@ __all__ = ["Cosines", "Transformed", "dct", "turned"]
 
 
 def turned(x: NDArray, size: int, back: bool = False) -> NDArray:
-    """T of each run of ``size`` numbers of ``x [n, d]``, the last maybe shorter; ``back``: T'."""
-    from scipy import fft  # takes as long to load as all compressors
+    """Return the DCT, or with ``back`` its inverse, of each block of ``size`` in ``x [n, d]``.
 
-    by = partial(fft.idct if back else fft.dct, norm="ortho")
+    The last block may be shorter.
+    """
+    from scipy import fft  # slow to import
+
+    transform = partial(fft.idct if back else fft.dct, norm="ortho")
     n, d = x.shape
-    runs = d - d % size
-    first = by(x[:, :runs].reshape(n, -1, size)).reshape(n, runs)
-    if runs == d:
-        return np.ascontiguousarray(first)
-    return np.concatenate([first, by(x[:, runs:])], axis=1)
+    end = d - d % size
+    full_blocks = transform(x[:, :end].reshape(n, -1, size)).reshape(n, end)
+    if end == d:
+        return np.ascontiguousarray(full_blocks)
+    return np.concatenate([full_blocks, transform(x[:, end:])], axis=1)
 
 
 @codec(15)
 class Cosines(Coded):
-    """The size of a run, and a message of coefficients."""
+    """A message of DCT coefficients, together with their block size."""
 
     def __init__(self, size: int, inner: Message) -> None:
         super().__init__(inner.n, inner.d, inner.dtype)
-        self.size, self.inner = size, inner
+        self.size = size
+        self.inner = inner
 
     def _rows(self) -> NDArray:
         return turned(self.inner._rows(), self.size, back=True)
@@ -62,34 +66,37 @@ class Cosines(Coded):
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
         size = source.number("<u4")
         if not 1 <= size <= d:
-            raise PeerError(f"a frame has runs of {size} in {d} numbers")
+            raise PeerError(f"A frame has DCT blocks of {size} in {d} entries.")
         return cls(size, whole(source, depth, dtype, d))
 
 
 class Transformed(Compressor):
-    """T' C'(T x)."""
+    """Applies ``inner`` to the DCT coefficients of blocks of ``size`` entries."""
+
+    capabilities = PURE
 
     def __init__(self, inner: Compressor, size: int) -> None:
-        self.inner, self.size = inner, size
-        self.draws, self.batched, self.depth = inner.draws, inner.batched, nest(inner)
+        self.inner = inner
+        self.size = size
+        self.draws = inner.draws
+        self.batched = inner.batched
+        self.depth = nest(inner)
 
     @property
     def default_feedback(self) -> str:
         return self.inner.default_feedback
 
     def alpha(self, d: int) -> float | None:
-        """That of C'."""
         return self.inner.alpha(d)
 
     def omega(self, d: int) -> float | None:
-        """That of C'."""
         return self.inner.omega(d)
 
     def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
         size = min(self.size, x.shape[1])
-        there = turned(x, size)
-        overflow(self, there)
-        message = Cosines(size, self.inner._compress(there, rng))
+        coefficients = turned(x, size)
+        overflow(self, coefficients)
+        message = Cosines(size, self.inner._compress(coefficients, rng))
         if not np.isfinite(np.vecdot(x, x)).all():
             overflow(self, message._rows())
         return message
@@ -97,5 +104,10 @@ class Transformed(Compressor):
 
 @COMPRESSORS.register("dct")
 def dct(inner: str | Compressor, size: Count = 64) -> Transformed:
-    """A compressor of the cosine coefficients of each ``size`` numbers."""
+    """Apply a compressor to the blockwise discrete cosine transform.
+
+    Args:
+        inner: The compressor for the coefficients, or its spec string.
+        size: Number of entries per transformed block.
+    """
     return Transformed(made(inner), size)

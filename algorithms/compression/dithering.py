@@ -1,4 +1,4 @@
-"""Random dithering (QSGD): magnitudes rounded at random to s equal levels of a norm.
+"""Random dithering (QSGD): stochastic rounding to s evenly spaced fractions of a norm.
 
 Alistarh et al., QSGD, NeurIPS 2017 (arXiv:1610.02132).  With u ~ U[0, 1)
 
@@ -15,9 +15,9 @@ entry is at most (m / 2 s)^2, so omega = min((sqrt(d) - 1) / 2, d / (4 s^2)).
 Natural dithering (Horvath et al., arXiv:1905.10988) has the levels 0, 2^(1-s), ..., 1/2, 1 of the
 2-norm, and omega = 1/8 + sqrt(d) 2^(1-s) min(1, sqrt(d) 2^(1-s)).
 
-Levels travel in the shortest of three forms: with ceil(log2(2 s + 1)) bits each; magnitudes in
-Golomb-Rice code and the signs of those that are not zero; indices of those, and these.  The norm
-travels in x's dtype.
+Levels are sent in the shortest of three encodings. Dense uses ceil(log2(2 s + 1)) bits per entry.
+Rice sends Golomb-Rice coded magnitudes and the signs of the non-zero ones. Sparse sends the indices
+and levels of the non-zero ones. The norm is sent in the dtype of x.
 """
 
 from typing import Annotated, Literal
@@ -40,7 +40,7 @@ from offbeat.algorithms.compression.coding import (
     write_support,
 )
 from offbeat.algorithms.compression.contract import (
-    COMPRESSORS,
+    PURE, COMPRESSORS,
     Coded,
     Compressor,
     Message,
@@ -64,52 +64,62 @@ __all__ = [
 ]
 
 MOST_LEVELS = 2**15 - 1
-DENSE, SPARSE, RICE = 0, 1, 2
+DENSE = 0
+SPARSE = 1
+RICE = 2
 
 
 @codec(4)
 class Levels(Coded):
-    """A scale a row, and signed levels -s..s."""
+    """A message of signed integer ``levels [n, d]`` from -s to s, and a ``scale [n]`` per row."""
 
     def __init__(self, levels: NDArray, scale: NDArray, s: int) -> None:
         super().__init__(levels.shape[0], levels.shape[1], scale.dtype)
-        self.levels, self.scale, self.s = levels, scale, s  # [n, d], [n]
+        self.levels = levels
+        self.scale = scale
+        self.s = s
 
     @property
     def bits(self) -> int:
-        """ceil(log2(2 s + 1))."""
+        """Bits per entry in the dense encoding, ceil(log2(2 s + 1))."""
         return (2 * self.s).bit_length()
 
     def _rows(self) -> NDArray:
         out = self.levels.astype(self.dtype)
-        out /= self.s  # before the scale, which may be the smallest number there is
+        out /= self.s  # divide first, since dividing a denormal scale would underflow
         out *= self.scale[:, None]
         return out
 
     def _plan(self) -> tuple[NDArray, NDArray]:
-        """Bytes of the levels, ``[n]``, and ``[n, 2]``: the form; its b, or the bits of l - 1."""
+        """Return each row's size in bytes ``[n]`` and its (encoding, parameter) ``[n, 2]``.
+
+        The parameter is b for the Rice encoding, and the bit length of level - 1 for the sparse
+        one.
+        """
         sizes = np.full(self.n, packed_size(self.d, self.bits))
         forms = np.zeros((self.n, 2), np.int64)
-        some = np.count_nonzero(self.levels, axis=-1)
+        non_zeros = np.count_nonzero(self.levels, axis=-1)
         step = max(1, CHUNK // max(self.d, 1))
         for first in range(0, self.n, step):
             rows = slice(first, first + step)
             rice, b = rice_plan(_magnitudes(self.levels[rows]))
-            rice += 1 + (some[rows] + 7) // 8
+            rice += 1 + (non_zeros[rows] + 7) // 8
             better = rice < sizes[rows]
             sizes[rows][better] = rice[better]
             forms[rows][better] = np.stack([np.full(len(b), RICE), b], axis=-1)[better]
-        few = np.flatnonzero(4 + some // 4 <= sizes)  # sign and index cost two bits at least
-        picked = self.levels[few]
-        at = np.flatnonzero(picked)
-        at %= self.d
-        most = np.maximum(picked.max(axis=-1), -picked.min(axis=-1)).astype(np.int64)
-        width = np.ceil(np.log2(np.maximum(most, 1))).astype(np.int64)  # (l - 1).bit_length()
-        support, _ = support_plan(at, some[few], self.d)
-        sparse = 5 + support + packed_size(some[few], width + 1)
-        better = sparse < sizes[few]
-        sizes[few[better]] = sparse[better]
-        forms[few[better]] = np.stack([np.full(len(width), SPARSE), width], axis=-1)[better]
+        candidates = np.flatnonzero(
+            4 + non_zeros // 4 <= sizes
+        )  # sign and index cost at least two bits
+        picked = self.levels[candidates]
+        columns = np.flatnonzero(picked)
+        columns %= self.d
+        max_level = np.maximum(picked.max(axis=-1), -picked.min(axis=-1)).astype(np.int64)
+        width = np.ceil(np.log2(np.maximum(max_level, 1))).astype(np.int64)  # (l - 1).bit_length()
+        support, _ = support_plan(columns, non_zeros[candidates], self.d)
+        sparse = 5 + support + packed_size(non_zeros[candidates], width + 1)
+        better = sparse < sizes[candidates]
+        sizes[candidates[better]] = sparse[better]
+        forms[candidates[better]] = np.stack([np.full(len(width), SPARSE), width], axis=-1)[better]
         return sizes, forms
 
     def _sizes(self) -> NDArray[np.int64]:
@@ -119,8 +129,8 @@ class Levels(Coded):
         scale = self.scale.astype(self.dtype.newbyteorder("<"), copy=False)
         frames = []
         forms = self._plan()[1].tolist()
-        for row, one, (form, width) in zip(self.levels, scale, forms, strict=True):
-            head = one.tobytes() + self.s.to_bytes(2, "little")
+        for row, row_scale, (form, width) in zip(self.levels, scale, forms, strict=True):
+            head = row_scale.tobytes() + self.s.to_bytes(2, "little")
             if form == RICE:
                 signs = np.packbits(row[row != 0] > 0, bitorder="little").tobytes()
                 code = _magnitudes(row)
@@ -141,14 +151,15 @@ class Levels(Coded):
     @classmethod
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
         scale = source.array(dtype.newbyteorder("<").str, 1).astype(dtype, copy=False)
-        s, mode = source.number("<u2"), source.number("<u1")
+        s = source.number("<u2")
+        mode = source.number("<u1")
         if not 1 <= s <= MOST_LEVELS or mode > RICE:
-            raise PeerError(f"a frame has {s} levels in form {mode}")
+            raise PeerError(f"A frame has {s} levels in form {mode}.")
         kind = np.int8 if s <= 127 else np.int16
         if mode == DENSE:
             code = unpack(source, d, (2 * s).bit_length())
             if d and code.max() > 2 * s:
-                raise PeerError(f"a frame has level {code.max()} of {2 * s}")
+                raise PeerError(f"A frame has level {code.max()} of {2 * s}.")
             return cls((code.astype(np.int32) - s).astype(kind)[None], scale, s)
         if mode == RICE:
             b = source.number("<u1")
@@ -156,18 +167,21 @@ class Levels(Coded):
             signs = unpack(source, int(np.count_nonzero(levels)), 1).view(np.int8) * 2 - 1
             for first in range(0, d, CHUNK):
                 part = levels[first : first + CHUNK]
-                some, factors = (part != 0).nonzero()[0], np.zeros_like(part)
-                factors[some], signs = signs[: len(some)], signs[len(some) :]
+                non_zero = (part != 0).nonzero()[0]
+                factors = np.zeros_like(part)
+                factors[non_zero] = signs[: len(non_zero)]
+                signs = signs[len(non_zero) :]
                 part *= factors
             return cls(levels[None], scale, s)
-        k, width = source.number("<u4"), source.number("<u1")
+        k = source.number("<u4")
+        width = source.number("<u1")
         if width > 15:
-            raise PeerError(f"a frame has levels of {width} bits; at most 15 makes sense")
+            raise PeerError(f"A frame has levels of {width} bits; at most 15 makes sense.")
         index = read_support(source, d, k)
         code = unpack(source, k, width + 1).astype(np.int32)
         level = (code >> 1) + 1
         if k and level.max() > s:
-            raise PeerError(f"a frame has level {level.max()} of {s}")
+            raise PeerError(f"A frame has level {level.max()} of {s}.")
         levels = np.zeros(d, kind)
         levels[index] = np.where(code & 1, level, -level)
         return cls(levels[None], scale, s)
@@ -183,7 +197,7 @@ def _unsigned(bits: int) -> type[np.unsignedinteger]:
 
 @codec(11)
 class Powered(Levels):
-    """The same, where level l stands for sign(l) 2^(|l| - s)."""
+    """Like ``Levels``, but level l decodes to scale times sign(l) 2^(|l| - s)."""
 
     def _rows(self) -> NDArray:
         table = np.ldexp(self.dtype.type(1), np.arange(self.s + 1) - self.s)
@@ -194,9 +208,17 @@ class Powered(Levels):
 
 
 def euclidean(compressor: Compressor, x: NDArray) -> tuple[NDArray, NDArray, NDArray]:
-    """``(y [n, d], r [n], norms [n])`` with |x| / ||x|| = |y| / r, whatever the range of x."""
+    """Compute the 2-norms of the rows of ``x [n, d]`` without overflow or underflow.
+
+    Returns:
+        ``(y [n, d], r [n], norms [n])``, where y is a safely rescaled x and |x| / ||x|| = |y| / r.
+
+    Raises:
+        ConfigError: A norm is too large for the dtype. The message names ``compressor``.
+    """
     squares = np.vecdot(x, x)
-    y, r = x, np.sqrt(squares)
+    y = x
+    r = np.sqrt(squares)
     norms = r.copy()
     bad = ~np.isfinite(squares) | (squares < np.finfo(x.dtype).tiny ** 0.5)
     if bad.any():  # squares too large, or so small that digits are lost
@@ -204,19 +226,21 @@ def euclidean(compressor: Compressor, x: NDArray) -> tuple[NDArray, NDArray, NDA
         top = np.abs(z).max(axis=-1)
         z /= np.where(top > 0, top, 1)[:, None]
         y = x.copy()
-        y[bad], r[bad] = z, np.sqrt(np.maximum(np.vecdot(z, z), 1))
+        y[bad] = z
+        r[bad] = np.sqrt(np.maximum(np.vecdot(z, z), 1))
         norms[bad] = top * r[bad]
         overflow(compressor, norms)
     return y, r, norms
 
 
 def largest(x: NDArray) -> tuple[NDArray, NDArray, NDArray]:
-    """The same of the max-norm."""
+    """Return ``(y, r, norms)`` for the max-norm of ``x [n, d]``, with |x| / ||x|| = |y| / r."""
     norms = np.zeros(len(x), x.dtype)
     for rows, columns in pieces(*x.shape):
         np.maximum(norms[rows], np.abs(x[rows, columns]).max(axis=-1), out=norms[rows])
-    y, r = x, norms.copy()
-    bad = norms < np.finfo(x.dtype).tiny ** 0.5  # s / r could be too large
+    y = x
+    r = norms.copy()
+    bad = norms < np.finfo(x.dtype).tiny ** 0.5  # s / r could overflow
     if bad.any():
         y = x.copy()
         y[bad] /= np.where(norms > 0, norms, 1)[bad, None]
@@ -225,13 +249,16 @@ def largest(x: NDArray) -> tuple[NDArray, NDArray, NDArray]:
 
 
 class Dithering(Compressor):
-    """Levels of a norm, rounded at random."""
+    """Stochastic rounding to ``s`` evenly spaced fractions of the "2" or "max" ``norm``."""
+
+    capabilities = PURE
 
     def __init__(self, s: int, norm: str) -> None:
-        self.s, self.norm = s, norm
+        self.s = s
+        self.norm = norm
 
     def omega(self, d: int) -> float:
-        """min(d / s^2, sqrt(d) / s); in the max-norm min((sqrt(d) - 1) / 2, d / (4 s^2))."""
+        """Return min(d / s^2, sqrt(d) / s); in the max-norm min((sqrt(d) - 1) / 2, d / (4 s^2))."""
         if self.norm == "2":
             return min(d / self.s**2, d**0.5 / self.s)
         return min(d / (4 * self.s**2), (d**0.5 - 1) / 2)
@@ -243,7 +270,7 @@ class Dithering(Compressor):
         for rows, columns in pieces(*x.shape):
             p = np.abs(y[rows, columns])
             p *= steps[rows, None]  # s |x_j| / ||x||
-            np.minimum(p, self.s, out=p)  # which rounding may exceed
+            np.minimum(p, self.s, out=p)  # rounding errors may exceed s
             level = np.floor(p)
             p -= level  # exact; p + u might round up to the next whole number
             level += rng.random(p.shape, x.dtype) < p
@@ -255,24 +282,31 @@ class Dithering(Compressor):
 def qsgd(
     s: Annotated[int, Field(ge=1, le=MOST_LEVELS)] = 16, *, norm: Literal["2", "max"] = "2"
 ) -> Dithering:
-    """Magnitudes rounded at random to ``s`` levels of the norm ("2" or "max"), unbiased."""
+    """QSGD: unbiased stochastic rounding to evenly spaced fractions of the norm.
+
+    Args:
+        s: Number of non-zero magnitude levels.
+        norm: Scale by the Euclidean norm ("2") or by the largest magnitude ("max").
+    """
     return Dithering(s, norm)
 
 
 @COMPRESSORS.register("terngrad")
 def terngrad() -> Dithering:
-    """-1, 0 or 1 times the largest magnitude, unbiased."""
+    """TernGrad: unbiased stochastic rounding to -1, 0 or 1 times the largest magnitude."""
     return Dithering(1, "max")
 
 
 class NaturalDithering(Compressor):
-    """Levels that are powers of two of the 2-norm."""
+    """Stochastic rounding to the 2-norm times one of ``s`` powers of two, or to zero."""
+
+    capabilities = PURE
 
     def __init__(self, s: int) -> None:
         self.s = s
 
     def omega(self, d: int) -> float:
-        """1/8 + sqrt(d) 2^(1-s) min(1, sqrt(d) 2^(1-s))."""
+        """Return 1/8 + sqrt(d) 2^(1-s) min(1, sqrt(d) 2^(1-s))."""
         lowest = d**0.5 * 2.0 ** (1 - self.s)
         return 0.125 + lowest * min(1, lowest)
 
@@ -298,5 +332,9 @@ class NaturalDithering(Compressor):
 
 @COMPRESSORS.register("natural-dithering")
 def natural_dithering(s: Annotated[int, Field(ge=1, le=100)] = 8) -> NaturalDithering:
-    """Magnitudes rounded at random to ``s`` powers of two of the 2-norm, unbiased."""
+    """Unbiased stochastic rounding to power-of-two fractions of the 2-norm.
+
+    Args:
+        s: Number of non-zero magnitude levels.
+    """
     return NaturalDithering(s)

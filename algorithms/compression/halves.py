@@ -1,20 +1,22 @@
-"""Numbers of 16 bits: bfloat16 and float16, rounded to nearest even.
+"""16-bit floats: bfloat16 and float16, rounded to nearest even.
 
-bf16 has the exponents of a float32 and 8 bits of precision: a relative error of 2^-9 (2^-8 for a
-float64, rounded twice), so alpha >= 1 - 2^-16.  Denormal float32 keep fewer bits; a float64 must
-fit a float32.  fp16 has 11 bits of precision and few exponents: each row is scaled by a power of
-two that puts its largest magnitude in [2^14, 2^15), and what is 2^-29 of that or less keeps fewer
-bits; alpha >= 1 - 2^-20.  Follow a sparsifier with either by ``compose``.
+bf16 has the exponent range of float32 and 8 bits of precision. Its relative error is 2^-9, or 2^-8
+for float64, which is rounded twice, so alpha >= 1 - 2^-16. Denormal float32 values keep fewer bits,
+and float64 values must be within the float32 range.
+
+fp16 has 11 bits of precision and a narrow range. Each row is therefore scaled by a power of two
+that puts its largest magnitude in [2^14, 2^15). Values of at most 2^-29 times that keep fewer bits,
+and alpha >= 1 - 2^-20. Use ``compose`` to apply either format after a sparsifier.
 """
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
-    COMPRESSORS,
+    PURE, COMPRESSORS,
     Coded,
     Compressor,
     Frame,
@@ -22,17 +24,21 @@ from offbeat.algorithms.compression.contract import (
     codec,
     overflow,
 )
+from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.tensors import dtype_of, fetch, is_tensor, library, load
 
+if TYPE_CHECKING:
+    import torch
+
 __all__ = ["BF16", "FP16", "BFloat", "Half", "bf16", "fp16"]
 
-_LARGEST = 0x7F7F  # of bfloat16, as bits
+_LARGEST = 0x7F7F  # bit pattern of the largest finite bfloat16
 
 
 @codec(6)
 class BFloat(Coded):
-    """The upper halves of float32."""
+    """A message of bfloat16 values, stored as the upper 16 bits of each float32."""
 
     def __init__(self, upper: NDArray[np.uint16], dtype: np.dtype) -> None:
         super().__init__(upper.shape[0], upper.shape[1], dtype)
@@ -41,7 +47,7 @@ class BFloat(Coded):
     def _rows(self) -> NDArray:
         return (self.upper.astype(np.uint32) << np.uint32(16)).view(np.float32).astype(self.dtype)
 
-    def _there(self, device: Any) -> Any:
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         upper = load(self.upper.view(np.int16), device)
         lib = library(upper)
         return upper.view(lib.bfloat16).to(getattr(lib, self.dtype.name))
@@ -56,26 +62,28 @@ class BFloat(Coded):
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
         upper = source.array("<u2", d).astype(np.uint16)
         if (upper & 0x7FFF > _LARGEST).any():
-            raise PeerError("a frame carries a number that is not finite")
+            raise PeerError("A frame carries a number that is not finite.")
         return cls(upper[None], dtype)
 
 
 class BF16(Compressor):
-    """bfloat16."""
+    """Rounds every entry to bfloat16."""
 
+    capabilities = PURE
     draws = False
     apart = True
 
     def alpha(self, d: int) -> float:
-        """1 - 2^-16."""
+        """Return 1 - 2^-16."""
         return 1 - 2.0**-16
 
-    def _compress(self, x: Any, rng: np.random.Generator) -> Message:
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         if is_tensor(x):
             single = x.float()
             overflow(self, single)
             short = single.bfloat16()
-            rounded = short.view(library(x).int16) - short.isinf().short()  # see below
+            # Subtracting 1 from the bits of infinity gives the largest finite value.
+            rounded = short.view(library(x).int16) - short.isinf().short()
             return BFloat(fetch(rounded).view(np.uint16), dtype_of(x))
         single = x.astype(np.float32, copy=False)
         overflow(self, single)
@@ -84,24 +92,25 @@ class BF16(Compressor):
         even += np.uint32(0x7FFF)
         even += bits
         upper = (even >> np.uint32(16)).astype(np.uint16)
-        # What would round to infinity stays the largest number: still within 2^-9.
+        # Values that would round to infinity saturate, which is still within 2^-9.
         upper[upper & 0x7FFF > _LARGEST] -= 1
         return BFloat(upper, x.dtype)
 
 
 @COMPRESSORS.register("bf16")
 def bf16() -> BF16:
-    """bfloat16 numbers."""
+    """Round every entry to bfloat16."""
     return BF16()
 
 
 @codec(7)
 class Half(Coded):
-    """float16 numbers times a power of two a row."""
+    """A message of float16 values ``half [n, d]``, scaled by 2^``exponent [n]`` per row."""
 
     def __init__(self, half: NDArray[np.float16], exponent: NDArray, dtype: np.dtype) -> None:
         super().__init__(half.shape[0], half.shape[1], dtype)
-        self.half, self.exponent = half, exponent  # [n, d], [n] int16
+        self.half = half
+        self.exponent = exponent
 
     def _rows(self) -> NDArray:
         return np.ldexp(self.half.astype(self.dtype), self.exponent[:, None].astype(np.int32))
@@ -122,24 +131,25 @@ class Half(Coded):
         with np.errstate(over="ignore"):
             top = np.ldexp(np.abs(half).max(initial=0).astype(dtype), exponent.astype(np.int32))
         if not np.isfinite(top).all():
-            raise PeerError("a frame carries a number that is not finite")
+            raise PeerError("A frame carries a number that is not finite.")
         return cls(half[None], exponent, dtype)
 
 
 class FP16(Compressor):
-    """float16 in a row's own range."""
+    """Rounds every entry to float16, after scaling each row into the float16 range."""
 
+    capabilities = PURE
     draws = False
 
     def alpha(self, d: int) -> float:
-        """1 - 2^-20."""
+        """Return 1 - 2^-20."""
         return 1 - 2.0**-20
 
     def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
         _, e = np.frexp(np.abs(x).max(axis=-1))  # the largest is in [2^(e-1), 2^e)
         e = e.astype(np.int32) - 15
         half = np.ldexp(x, -e[:, None]).astype(np.float16)
-        # The largest float32 rounds up to infinity's exponent, where fp16 has room and x has none.
+        # Values near the dtype's maximum can round up and overflow when they are scaled back.
         top = np.ldexp(np.abs(half).max(axis=-1).astype(x.dtype), e)
         half[~np.isfinite(top)] = np.clip(half[~np.isfinite(top)], -32752, 32752)
         return Half(half, e.astype(np.int16), x.dtype)
@@ -147,5 +157,5 @@ class FP16(Compressor):
 
 @COMPRESSORS.register("fp16")
 def fp16() -> FP16:
-    """float16 numbers in each row's own range."""
+    """Round every entry to float16, with a power-of-two scale that prevents overflow."""
     return FP16()

@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
-    COMPRESSORS,
+    PURE, COMPRESSORS,
     Coded,
     Compressor,
     Frame,
@@ -20,7 +20,7 @@ __all__ = ["Dense", "Identity", "identity"]
 
 @codec(0)
 class Dense(Coded):
-    """Numbers as they are."""
+    """A message of uncompressed values."""
 
     def __init__(self, values: NDArray) -> None:
         super().__init__(values.shape[0], values.shape[1], values.dtype)
@@ -47,16 +47,16 @@ class Dense(Coded):
 
 
 class Identity(Compressor):
-    """x."""
+    """Sends every entry unchanged."""
 
+    capabilities = PURE
     draws = False
+    is_identity = True
 
     def alpha(self, d: int) -> float:
-        """1."""
         return 1.0
 
     def omega(self, d: int) -> float:
-        """0."""
         return 0.0
 
     def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:

@@ -4,14 +4,13 @@ import math
 from collections.abc import Sequence
 from copy import copy
 from itertools import accumulate, pairwise
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
-    COMPRESSORS,
+    PURE, COMPRESSORS,
     Coded,
     Compressor,
     Message,
@@ -51,7 +50,7 @@ class Concatenated(Coded):
         while left or not parts:
             part = nested(source, depth, dtype, left)
             if not part.d:
-                raise PeerError("a frame has a part without numbers")
+                raise PeerError("A frame has an empty part.")
             parts.append(part)
             left -= part.d
         return cls(parts)
@@ -66,6 +65,7 @@ def split_tensors(row: NDArray, shapes: Shapes) -> list[NDArray]:
 class Layerwise(Compressor):
     """A compressor applied to each tensor; to the whole vector until it is given the shapes."""
 
+    capabilities = PURE
     batched = False
 
     def __init__(self, inner: Compressor) -> None:
@@ -87,18 +87,18 @@ class Layerwise(Compressor):
         return self.shapes if sum(map(math.prod, self.shapes)) == d else [(d,)]
 
     def alpha(self, d: int) -> float | None:
-        """The least of the tensors'."""
+        """Return the smallest alpha over the tensors."""
         alphas = [self.inner.alpha(math.prod(shape)) for shape in self._find_shapes(d)]
         known = [alpha for alpha in alphas if alpha is not None]
         return min(known) if known == alphas else None
 
     def omega(self, d: int) -> float | None:
-        """The largest of the tensors'."""
+        """Return the largest omega over the tensors."""
         omegas = [self.inner.omega(math.prod(shape)) for shape in self._find_shapes(d)]
         known = [omega for omega in omegas if omega is not None]
         return max(known) if known == omegas else None
 
-    def _compress(self, x: Any, rng: np.random.Generator) -> Message:
+    def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
         shapes = self._find_shapes(x.shape[1])
         rows = [
             Concatenated([self.inner._compress(part, rng) for part in split_tensors(row, shapes)])
@@ -109,5 +109,9 @@ class Layerwise(Compressor):
 
 @COMPRESSORS.register("layerwise")
 def layerwise(inner: str | Compressor) -> Layerwise:
-    """A compressor applied to each tensor of the model, as layerwise(topk(0.01))."""
+    """Apply a compressor to each tensor of the model separately, as in layerwise(topk(0.01)).
+
+    Args:
+        inner: The compressor, or its spec string.
+    """
     return Layerwise(made(inner))

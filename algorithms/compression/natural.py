@@ -1,12 +1,13 @@
-"""Natural compression: magnitudes rounded at random to a power of two.
+"""Natural compression: stochastic rounding of magnitudes to a power of two.
 
 Horvath et al., Natural Compression for Distributed Deep Learning, MSML 2022 (arXiv:1905.10988).
-2^a <= |x| < 2^(a+1) becomes 2^(a+1) with probability |x| / 2^a - 1, else 2^a; unbiased, with
-omega = 1 / 8, attained at 4/3 2^a.  In bits: a random number is added to the mantissa, the carry
-goes to the exponent, and sign and exponent travel: in 9 bits of a float32 and 12 of a float64 or,
-where this is shorter, how far the exponent is below the row's largest, in Golomb-Rice code.
+A magnitude 2^a <= |x| < 2^(a+1) becomes 2^(a+1) with probability |x| / 2^a - 1, and otherwise 2^a.
+This is unbiased with omega = 1 / 8, attained at 4/3 2^a. It is implemented by adding a random
+integer to the mantissa, which carries into the exponent. Sign and exponent are sent in 9 bits for
+float32 and 12 for float64. If it is shorter, each exponent's distance below the row's largest is
+sent in Golomb-Rice code instead.
 
-Denormal numbers become 0 or the smallest normal number: unbiased, but beyond omega.
+Denormal values become 0 or the smallest normal value. That is unbiased, but can exceed omega.
 """
 
 import numpy as np
@@ -23,7 +24,7 @@ from offbeat.algorithms.compression.coding import (
     write_rice,
 )
 from offbeat.algorithms.compression.contract import (
-    COMPRESSORS,
+    PURE, COMPRESSORS,
     Coded,
     Compressor,
     Message,
@@ -34,14 +35,15 @@ from offbeat.core.errors import ConfigError, PeerError
 
 __all__ = ["Natural", "Powers", "natural"]
 
-RAW = 255  # in place of a Rice parameter
+RAW = 255  # in place of a Rice parameter, marks uncoded exponents
 
-FORMS = {4: (np.uint32, 23, 9), 8: (np.uint64, 52, 12)}  # itemsize: word, mantissa, the rest
+# itemsize -> (unsigned type, mantissa bits, sign and exponent bits)
+FORMS = {4: (np.uint32, 23, 9), 8: (np.uint64, 52, 12)}
 
 
 @codec(5)
 class Powers(Coded):
-    """Sign and exponent of every number."""
+    """A message of the sign and the exponent of every entry."""
 
     def __init__(self, code: NDArray, dtype: np.dtype) -> None:
         super().__init__(code.shape[0], code.shape[1], dtype)
@@ -51,23 +53,24 @@ class Powers(Coded):
         word, mantissa, _ = FORMS[self.dtype.itemsize]
         return (self.code.astype(word) << word(mantissa)).view(self.dtype)
 
-    def _below(self, rows: slice) -> tuple[NDArray, NDArray]:
-        """The largest exponent of each row, and by how much each number's is less."""
+    def _find_exponent_gaps(self, rows: slice) -> tuple[NDArray, NDArray]:
+        """Return each row's largest exponent, and each entry's distance below it."""
         exponent = self.code[rows] & np.uint16(2 ** (FORMS[self.dtype.itemsize][2] - 1) - 1)
         top = exponent.max(axis=-1, keepdims=True, initial=0)
         return top[:, 0], top - exponent
 
     def _plan(self) -> tuple[NDArray, NDArray]:
-        """Bytes of the numbers, ``[n]``; b of their Rice code, -1 where they go as they are."""
+        """Return each row's size in bytes ``[n]`` and Rice parameter ``[n]``; -1 if uncoded."""
         sizes = np.full(self.n, packed_size(self.d, FORMS[self.dtype.itemsize][2]))
         parameters = np.full(self.n, -1)
         step = max(1, CHUNK // max(self.d, 1))
         for first in range(0, self.n, step):
             rows = slice(first, first + step)
-            rice, b = rice_plan(self._below(rows)[1])
+            rice, b = rice_plan(self._find_exponent_gaps(rows)[1])
             rice += 2 + (self.d + 7) // 8
             better = rice < sizes[rows]
-            sizes[rows][better], parameters[rows][better] = rice[better], b[better]
+            sizes[rows][better] = rice[better]
+            parameters[rows][better] = b[better]
         return sizes, parameters
 
     def _sizes(self) -> NDArray[np.int64]:
@@ -81,7 +84,7 @@ class Powers(Coded):
             if b < 0:
                 frames.append(bytes([RAW]) + pack(row, bits))
                 continue
-            top, below = self._below(slice(i, i + 1))
+            top, below = self._find_exponent_gaps(slice(i, i + 1))
             head = bytes([b]) + top.astype("<u2").tobytes()
             signs = np.packbits(row >> np.uint16(bits - 1), bitorder="little").tobytes()
             frames.append(head + signs + write_rice(below[0], b))
@@ -97,20 +100,22 @@ class Powers(Coded):
         else:
             top = source.number("<u2")
             if b > 15 or top > highest:
-                raise PeerError(f"a frame has the exponent {top} in Rice code {b}")
+                raise PeerError(f"A frame has the exponent {top} in Rice code {b}.")
             signs = np.frombuffer(source.take((d + 7) // 8), np.uint8)
             code = (top - read_rice(source, d, b, top)).astype(np.uint16)
             code |= np.unpackbits(signs, count=d, bitorder="little") << np.uint16(bits - 1)
         if ((code & highest) == highest).any():
-            raise PeerError("a frame carries a number that is not finite")
+            raise PeerError("A frame carries a number that is not finite.")
         return cls(code[None], dtype)
 
 
 class Natural(Compressor):
-    """Powers of two."""
+    """Rounds each magnitude stochastically to one of the two nearest powers of two."""
+
+    capabilities = PURE
 
     def omega(self, d: int) -> float:
-        """1 / 8."""
+        """Return 1 / 8."""
         return 0.125
 
     def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
@@ -123,11 +128,13 @@ class Natural(Compressor):
             code[rows, columns] = noise
         highest = 2 ** (bits - 1) - 1
         if (code & highest).max() == highest:
-            raise ConfigError(f"{self} met a number whose next power of two is not a {x.dtype}")
+            raise ConfigError(
+                f"{self} received a value whose next power of two overflows {x.dtype}."
+            )
         return Powers(code, x.dtype)
 
 
 @COMPRESSORS.register("natural")
 def natural() -> Natural:
-    """Magnitudes rounded at random to a power of two, unbiased."""
+    """Unbiased stochastic rounding of each magnitude to a power of two."""
     return Natural()

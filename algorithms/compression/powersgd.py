@@ -1,18 +1,18 @@
-"""PowerSGD: of each weight matrix M, a projection of rank r travels as two factors.
+"""PowerSGD: sends a rank-r projection of each weight matrix M as two factors.
 
 Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019 (arXiv:1905.13727), algorithm 1:
 
     P = orthonormal(M Q),   Q = M^T P,   C(x) = P Q^T = P P^T M.
 
-As in the paper, each layer is factored on its own, a convolution kernel counts as [out, rest], and
-vectors travel uncompressed, as do matrices that are smaller than their factors. In ``compressed``
-work, Q is that of the worker's last message (warm start) and the error is accumulated (``ef14``).
+As in the paper, each layer is factored separately and a convolution kernel counts as [out, rest].
+Vectors, and matrices that are smaller than their factors, are sent uncompressed. In ``compressed``
+work, Q comes from the worker's previous message (warm start) and the error is kept (``ef14``).
 
 Departures: each worker has its own factors. The paper averages P and then Q in two all-reduces per
 step, whereas a job here sends one message; for one worker the two are the same. In gossip, Q is a
-new Gaussian for each message. A model without matrices is folded into one matrix, as square as can
-be, and so is any model if ``columns`` is given or another compressor is wrapped around this one;
-that form has no warm start either.
+new Gaussian for each message. A model without matrices is reshaped into one nearly square matrix.
+So is any model if ``columns`` is given or another compressor wraps this one. That form has no warm
+start either.
 
 C(x) is an orthogonal projection of M: ||C(x) - x||^2 = ||x||^2 - ||C(x)||^2, whatever Q.  For a
 Gaussian Q, alpha = r / m, m = min(rows, columns): with sigma_i, u_i the singular values and left
@@ -20,8 +20,8 @@ vectors of M and pi_i = ||P^T u_i||^2, which sum to r,
 
     E ||C(x)||^2 = sum_i sigma_i^2 E pi_i  >=  (r / m) ||x||^2,
 
-as E pi_i grows with sigma_i: exchange the Gaussians of two singular vectors, and the one of more
-weight has the larger share.  It is attained where all singular values are equal.
+because E pi_i grows with sigma_i: if the Gaussians of two singular vectors are exchanged, the one
+with the larger singular value keeps the larger share. Equal singular values attain the bound.
 """
 
 import math
@@ -32,7 +32,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
-    COMPRESSORS,
+    PURE, COMPRESSORS,
     Coded,
     Compressor,
     Message,
@@ -51,14 +51,15 @@ __all__ = ["Factors", "PowerSGD", "powersgd"]
 
 @codec(13)
 class Factors(Coded):
-    """P Q^T, row by row, cut to d."""
+    """A message of factors ``p [n, r, rows]`` and ``q [n, r, columns]``; P Q^T truncated to d."""
 
     def __init__(self, d: int, p: NDArray, q: NDArray) -> None:
         super().__init__(len(p), d, p.dtype)
-        self.p, self.q = p, q  # [n, r, rows], [n, r, columns]
+        self.p = p
+        self.q = q
 
     def _rows(self) -> NDArray:
-        # Term by term and not by a library's product, whose order of summation is its own.
+        # Sum term by term, because a matrix product's summation order depends on the library.
         out = self.p[:, 0, :, None] * self.q[:, 0, None, :]
         for i in range(1, self.p.shape[1]):
             out += self.p[:, i, :, None] * self.q[:, i, None, :]
@@ -78,10 +79,11 @@ class Factors(Coded):
 
     @classmethod
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
-        r, columns = source.number("<u4"), source.number("<u4")
+        r = source.number("<u4")
+        columns = source.number("<u4")
         rows = -(-d // max(columns, 1))
         if not (1 <= columns <= d and 1 <= r <= min(rows, columns)):
-            raise PeerError(f"a frame has {d} numbers as rank {r} of {columns} columns")
+            raise PeerError(f"A frame has {d} numbers as rank {r} of {columns} columns.")
         wire = dtype.newbyteorder("<").str
         p = source.array(wire, r * rows).astype(dtype, copy=False)
         q = source.array(wire, r * columns).astype(dtype, copy=False)
@@ -89,10 +91,14 @@ class Factors(Coded):
 
 
 class PowerSGD(Compressor):
-    """A random projection of rank r."""
+    """Reshapes a row into a matrix and approximates it with rank ``r`` by power iteration."""
+
+    capabilities = PURE
 
     def __init__(self, r: int, columns: int | None, steps: int) -> None:
-        self.r, self.columns, self.steps = r, columns, steps
+        self.r = r
+        self.columns = columns
+        self.steps = steps
 
     @property
     def default_feedback(self) -> str:
@@ -104,12 +110,12 @@ class PowerSGD(Compressor):
         return LayerwisePowerSGD(self, shapes)
 
     def shape(self, d: int) -> tuple[int, int]:
-        """Rows and columns of M, of which zeros fill the last row."""
+        """Return the rows and columns of the matrix for ``d`` entries. Zeros pad its last row."""
         columns = min(self.columns or math.isqrt(d - 1) + 1, d)
         return -(-d // columns), columns
 
     def alpha(self, d: int) -> float:
-        """r / min(rows, columns)."""
+        """Return r / min(rows, columns)."""
         return min(1.0, self.r / min(self.shape(d)))
 
     def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
@@ -124,7 +130,7 @@ class PowerSGD(Compressor):
         rows = -(-d // columns)
         m = np.zeros((n, rows * columns), x.dtype)
         top = np.abs(x).max(axis=-1, keepdims=True)
-        m[:, :d] = x / np.where(top > 0, top, 1)  # products of large numbers could be too large
+        m[:, :d] = x / np.where(top > 0, top, 1)  # products of large values would overflow
         m = m.reshape(n, rows, columns)
         for step in range(self.steps):
             p, _ = np.linalg.qr(m @ q)
@@ -132,13 +138,14 @@ class PowerSGD(Compressor):
             if step + 1 < self.steps:
                 q, _ = np.linalg.qr(q)
         q = q * top[:, :, None]
-        overflow(self, r * q)  # which bounds every sum of terms: those of P are 1 at most
+        overflow(self, r * q)  # bounds every sum in the decoder, since entries of P are at most 1
         return Factors(d, np.ascontiguousarray(p.mT), np.ascontiguousarray(q.mT))
 
 
 class LayerwisePowerSGD(Compressor):
     """PowerSGD of each matrix among tensors of the given shapes."""
 
+    capabilities = PURE
     depth = 1
     batched = False
 
@@ -153,7 +160,8 @@ class LayerwisePowerSGD(Compressor):
         """Return the columns of a tensor that is factored, and 0 for one that travels whole."""
         if len(shape) < 2:
             return 0
-        rows, columns = shape[0], math.prod(shape[1:])
+        rows = shape[0]
+        columns = math.prod(shape[1:])
         return columns if self.flat.r * (rows + columns) < rows * columns else 0
 
     @property
@@ -164,7 +172,7 @@ class LayerwisePowerSGD(Compressor):
         return self.flat.for_shapes(shapes)
 
     def alpha(self, d: int) -> float:
-        """The least r / min(rows, columns) of the factored matrices."""
+        """Return the least r / min(rows, columns) of the factored matrices."""
         sides = zip(self.shapes, self.columns, strict=True)
         ranks = [min(shape[0], columns) for shape, columns in sides if columns]
         return self.flat.r / max(ranks) if ranks else 1.0
@@ -207,5 +215,11 @@ class LayerwisePowerSGD(Compressor):
 
 @COMPRESSORS.register("powersgd")
 def powersgd(r: Count = 2, columns: Count | None = None, *, steps: Count = 1) -> PowerSGD:
-    """Rank ``r`` of each weight matrix, or of all numbers in rows of ``columns``."""
+    """PowerSGD: send a low-rank approximation of each weight matrix.
+
+    Args:
+        r: The rank.
+        columns: Treat the whole model as one matrix with this many columns. None uses its layers.
+        steps: Number of power iterations per message.
+    """
     return PowerSGD(r, columns, steps)

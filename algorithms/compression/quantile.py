@@ -1,13 +1,14 @@
-"""Quantiles: numbers stand for the nearest of 2^b codes, about equally often.
+"""Quantile quantisation: each entry becomes the nearest of 2^b codes of about equal frequency.
 
-Dettmers et al., 8-bit optimizers via block-wise quantization, ICLR 2022 (arXiv:2110.02861); for
-blocks of B numbers, blocks(quantile, B).  The codes travel with each row, so rows of thousands pay.
+Dettmers et al., 8-bit optimizers via block-wise quantization, ICLR 2022 (arXiv:2110.02861). For
+blocks of B entries, use blocks(quantile, B). Each row carries its own codebook, which pays off for
+rows of thousands of entries.
 
-Sorted, the numbers are cut in 2^b - 1 groups alike in size, and at zero; codes are the means of
-groups, not the midpoints of quantiles as in the paper, so that there is a bound: a group of m
-numbers of one sign and mean c has m c^2 = (sum |x_j|)^2 / m >= sum x_j^2 / m, and its mean leaves
-the error sum x_j^2 - m c^2.  So alpha = 1 / ceil(d / (2^b - 1)), which the nearest code betters:
-for a Gaussian in blocks of 4096 the error is 7e-4.
+The sorted entries are split into 2^b - 1 groups of equal size, and also at zero. The codes are the
+group means, not the paper's quantile midpoints, because that gives a bound. A group of m entries of
+one sign and mean c has m c^2 = (sum |x_j|)^2 / m >= sum x_j^2 / m, and its error is
+sum x_j^2 - m c^2. So alpha = 1 / ceil(d / (2^b - 1)), and choosing the nearest code only improves
+on that. For a Gaussian in blocks of 4096, the relative error is 7e-4.
 """
 
 from collections.abc import Sequence
@@ -19,7 +20,7 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from offbeat.algorithms.compression.coding import BitReader, pack, packed_size, unpack
-from offbeat.algorithms.compression.contract import COMPRESSORS, Coded, Compressor, Message, codec
+from offbeat.algorithms.compression.contract import PURE, COMPRESSORS, Coded, Compressor, Message, codec
 from offbeat.core.errors import PeerError
 
 __all__ = ["Codebook", "Quantile", "quantile"]
@@ -27,11 +28,12 @@ __all__ = ["Codebook", "Quantile", "quantile"]
 
 @codec(12)
 class Codebook(Coded):
-    """Of each row at most 256 codes, and which of them each number is."""
+    """A message with up to 256 ``codes`` per row, and each entry's code index in ``which``."""
 
     def __init__(self, codes: Sequence[NDArray], which: Sequence[NDArray[np.uint8]]) -> None:
         super().__init__(len(which), len(which[0]), codes[0].dtype)
-        self.codes, self.which = codes, which  # n of [c], n of [d]
+        self.codes = codes
+        self.which = which
 
     def _bits(self) -> list[int]:
         return [(len(codes) - 1).bit_length() for codes in self.codes]
@@ -39,7 +41,7 @@ class Codebook(Coded):
     def _rows(self) -> NDArray:
         out = np.empty((self.n, self.d), self.dtype)
         for codes, which, row in zip(self.codes, self.which, out, strict=True):
-            codes.take(which, out=row, mode="wrap")  # else numpy has a buffer between
+            codes.take(which, out=row, mode="wrap")  # the default mode would buffer the output
         return out
 
     def _sizes(self) -> NDArray[np.int64]:
@@ -61,42 +63,46 @@ class Codebook(Coded):
     def _read_rows(
         cls, source: BitReader, n: int, d: int, dtype: np.dtype, depth: int
     ) -> list[Message]:
-        books, rows, starts = [], [], [0]
+        books = []
+        rows = []
+        starts = [0]
         for _ in range(n):
             count = source.number("<u1") + 1
             bits = (count - 1).bit_length()
             books.append(source.take(count * dtype.itemsize))
-            rows.append(which := unpack(source, d, bits))
+            which = unpack(source, d, bits)
+            rows.append(which)
             starts.append(starts[-1] + count)
             if d and count < 2**bits and which.max() >= count:
-                raise PeerError(f"a frame has code {which.max()} of {count}")
+                raise PeerError(f"A frame has code {which.max()} of {count}.")
         codes = BitReader(b"".join(books)).array(dtype.newbyteorder("<").str, starts[-1])
         codes = codes.astype(dtype, copy=False)
         return [cls([codes[first:end] for first, end in pairwise(starts)], rows)]
 
 
 class Quantile(Compressor):
-    """The nearest of codes that are means of quantile groups."""
+    """Rounds each entry to the nearest of 2^``bits`` means of quantile groups."""
 
+    capabilities = PURE
     draws = False
 
     def __init__(self, bits: int) -> None:
         self.groups = 2**bits - 1
 
     def alpha(self, d: int) -> float:
-        """1 / ceil(d / (2^b - 1))."""
+        """Return 1 / ceil(d / (2^b - 1))."""
         return 1 / -(-d // self.groups)
 
     def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
-        return Codebook(*zip(*map(self._row, x), strict=True))
+        return Codebook(*zip(*map(self._quantise_row, x), strict=True))
 
-    def _row(self, x: NDArray) -> tuple[NDArray, NDArray[np.uint8]]:
+    def _quantise_row(self, x: NDArray) -> tuple[NDArray, NDArray[np.uint8]]:
         d = len(x)
         ascending = np.sort(x).astype(np.float64)
-        zero = np.searchsorted(ascending, 0) % d  # the first that is not negative, if there is one
+        zero = np.searchsorted(ascending, 0) % d  # the first non-negative entry, if there is one
         starts = np.union1d(np.arange(self.groups) * d // self.groups, zero)
         sizes = np.diff(starts, append=d)
-        # Divided first: the sum of large numbers could be too large.
+        # Divide first, since the sum of large values could overflow.
         ascending /= np.repeat(sizes, sizes)
         codes = np.unique(np.add.reduceat(ascending, starts).astype(x.dtype))
         middles = codes[:-1] / 2.0 + codes[1:] / 2.0
@@ -105,5 +111,9 @@ class Quantile(Compressor):
 
 @COMPRESSORS.register("quantile")
 def quantile(bits: Annotated[int, Field(ge=1, le=8)] = 8) -> Quantile:
-    """The nearest of 2^``bits`` codes made of the row's quantiles."""
+    """Round each entry to the nearest code of a codebook built from the row's quantiles.
+
+    Args:
+        bits: Bits per entry, from 1 to 8.
+    """
     return Quantile(bits)

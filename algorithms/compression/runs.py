@@ -1,4 +1,4 @@
-"""Messages of a few runs of x, as modules are: zero elsewhere."""
+"""Messages that cover a few contiguous ranges of a vector, such as some modules of a model."""
 
 from collections.abc import Sequence
 
@@ -14,17 +14,21 @@ __all__ = ["Runs"]
 
 @codec(17)
 class Runs(Coded):
-    """Values ``[1, m]`` of runs, one after the other."""
+    """A row of ``d`` entries that is zero outside ``runs``. ``values [1, m]`` fills them in order."""
 
     def __init__(self, d: int, runs: Sequence[slice], values: Message) -> None:
         super().__init__(1, d, values.dtype)
-        self.runs, self.values = runs, values
+        self.runs = runs
+        self.values = values
 
     def _rows(self) -> NDArray:
-        x, values, at = np.zeros((1, self.d), self.dtype), self.values._rows(), 0
+        x = np.zeros((1, self.d), self.dtype)
+        values = self.values._rows()
+        start = 0
         for run in self.runs:
-            end = at + run.stop - run.start
-            x[:, run], at = values[:, at:end], end
+            end = start + run.stop - run.start
+            x[:, run] = values[:, start:end]
+            start = end
         return x
 
     def _sizes(self) -> NDArray[np.int64]:
@@ -38,10 +42,10 @@ class Runs(Coded):
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
         ends = source.array("<u4", 2 * source.number("<u4")).tolist()
         if not ends or ends != sorted(ends) or ends[-1] > d:
-            raise PeerError(f"a frame has runs that are none of 0..{d}")
+            raise PeerError(f"A frame has ranges that are not ascending within 0..{d}.")
         runs = [slice(*pair) for pair in zip(ends[::2], ends[1::2], strict=True)]
         size = sum(run.stop - run.start for run in runs)
         values = nested(source, depth, dtype, size)
         if values.d != size:
-            raise PeerError(f"a frame has {values.d} numbers for runs of {size}")
+            raise PeerError(f"A frame has {values.d} values for ranges of {size} entries.")
         return cls(d, runs, values)

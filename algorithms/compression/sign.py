@@ -1,4 +1,4 @@
-"""Signs, one bit a number: bare, or scaled so that they contract.
+"""Sign compression: one bit per entry, optionally scaled to be contractive.
 
 Seide et al., 1-bit SGD, Interspeech 2014; Bernstein et al., signSGD, ICML 2018
 (arXiv:1802.04434); scaled: Karimireddy et al., ICML 2019 (arXiv:1901.09847),
@@ -6,24 +6,28 @@ Seide et al., 1-bit SGD, Interspeech 2014; Bernstein et al., signSGD, ICML 2018
     C(x) = (||x||_1 / d) sign(x),  sign(0) = +1,
     ||C(x) - x||^2 = (1 - ||x||_1^2 / (d ||x||_2^2)) ||x||^2,  so alpha >= 1 / d.
 
-A bit of 1 is non-negative.  ceil(d / 8) bytes, and the scale.
+A bit of 1 means non-negative. A message has ceil(d / 8) bytes plus the scale.
 """
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
-    COMPRESSORS,
+    PURE, COMPRESSORS,
     Coded,
     Compressor,
     Message,
     codec,
     pieces,
 )
+from offbeat.core.array_types import Array
 from offbeat.core.tensors import dtype_of, fetch, is_tensor, library, load
+
+if TYPE_CHECKING:
+    import torch
 
 __all__ = ["Sign", "Signs", "scaled_sign", "sign", "sign_bits", "sign_bits_there"]
 
@@ -32,7 +36,7 @@ _SIGNS = np.where(np.arange(256)[:, None] >> np.arange(8) & 1, 1, -1).astype(np.
 
 
 def sign_bits(x: NDArray) -> NDArray[np.uint8]:
-    """``[n, ceil(d / 8)]``: 1 where ``x [n, d]`` is non-negative."""
+    """Return packed bits ``[n, ceil(d / 8)]`` that are 1 where ``x [n, d]`` is non-negative."""
     n, d = x.shape
     out = np.empty((n, (d + 7) // 8), np.uint8)
     for rows, columns in pieces(n, d):
@@ -42,24 +46,25 @@ def sign_bits(x: NDArray) -> NDArray[np.uint8]:
     return out
 
 
-def sign_bits_there(x: Any) -> NDArray[np.uint8]:
-    """The same of a tensor, fetched."""
+def sign_bits_there(x: "torch.Tensor") -> NDArray[np.uint8]:
+    """Compute ``sign_bits`` on the device of ``x [n, d]``, and return them as a host array."""
     bits = library(x).nn.functional.pad(x >= 0, (0, -x.shape[1] % 8))
-    return fetch((bits.reshape(len(x), -1, 8) * _powers(x.device)).sum(2).byte())
+    return fetch((bits.reshape(len(x), -1, 8) * _make_bit_values(x.device)).sum(2).byte())
 
 
-def _powers(device: Any) -> Any:
-    """What the bits of a byte count, lowest first."""
+def _make_bit_values(device: "torch.device") -> "torch.Tensor":
+    """Return the value of each bit of a byte, lowest first."""
     return load(np.array([1, 2, 4, 8, 16, 32, 64, 128], np.uint8), device)
 
 
 @codec(3)
 class Signs(Coded):
-    """One bit a number, and one scale a row."""
+    """A message of packed sign ``bits [n, ceil(d / 8)]`` and a ``scale [n]`` per row."""
 
     def __init__(self, d: int, bits: NDArray[np.uint8], scale: NDArray) -> None:
         super().__init__(len(bits), d, scale.dtype)
-        self.bits, self.scale = bits, scale  # [n, ceil(d / 8)], [n]
+        self.bits = bits
+        self.scale = scale
 
     def _rows(self) -> NDArray:
         table = _SIGNS.astype(self.dtype, copy=False)
@@ -67,14 +72,17 @@ class Signs(Coded):
         for rows, columns in pieces(self.n, self.d):
             piece = out[rows, columns]
             bits = self.bits[rows, columns.start // 8 : (columns.stop + 7) // 8]
-            signs = table.take(bits, axis=0).reshape(len(piece), -1)  # eight a look-up
+            signs = table.take(bits, axis=0).reshape(len(piece), -1)  # eight signs per lookup
             np.multiply(signs[:, : piece.shape[1]], self.scale[rows, None], out=piece)
         return out
 
-    def _there(self, device: Any) -> Any:
-        bits, scale = load(self.bits, device), load(self.scale, device)
-        odd = (bits[:, :, None] & _powers(device)).reshape(self.n, -1)[:, : self.d] != 0
-        return (2 * odd.to(scale.dtype) - 1) * scale[:, None]
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        bits = load(self.bits, device)
+        scale = load(self.scale, device)
+        is_positive = (bits[:, :, None] & _make_bit_values(device)).reshape(self.n, -1)[
+            :, : self.d
+        ] != 0
+        return (2 * is_positive.to(scale.dtype) - 1) * scale[:, None]
 
     def _sizes(self) -> int:
         return self.dtype.itemsize + (self.d + 7) // 8
@@ -99,8 +107,9 @@ class Signs(Coded):
 
 
 class Sign(Compressor):
-    """sign(x), times the mean magnitude."""
+    """Sends sign(x), multiplied by the row's mean magnitude if ``scaled``."""
 
+    capabilities = PURE
     draws = False
     apart = True
 
@@ -108,22 +117,22 @@ class Sign(Compressor):
         self.scaled = scaled
 
     def alpha(self, d: int) -> float | None:
-        """1 / d; of one x it is ||x||_1^2 / (d ||x||_2^2), 2 / pi for a Gaussian."""
+        """Return the worst case, 1 / d, if scaled. For a Gaussian vector, alpha is about 2 / pi."""
         return 1 / d if self.scaled else None
 
-    def _compress(self, x: Any, rng: np.random.Generator) -> Message:
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         n, d = x.shape
         bits = sign_bits_there(x) if is_tensor(x) else sign_bits(x)
         scale = self._scale(x) if self.scaled else np.ones(n)
         return Signs(d, bits, scale.astype(dtype_of(x)))
 
-    def _scale(self, x: Any) -> NDArray[np.float64]:
+    def _scale(self, x: Array) -> NDArray[np.float64]:
         n, d = x.shape
         if is_tensor(x):
             return fetch((x.abs().double() / d).sum(1))
         scale = np.zeros(n)
         for rows, columns in pieces(n, d):
-            # Divided first: the sum of large numbers could be too large.
+            # Divide first, since the sum of large values could overflow.
             share = np.multiply(np.abs(x[rows, columns]), 1 / d, dtype=np.float64)
             scale[rows] += share.sum(axis=-1)
         return scale
@@ -131,11 +140,11 @@ class Sign(Compressor):
 
 @COMPRESSORS.register("sign")
 def sign() -> Sign:
-    """Bare signs, of magnitude 1: for sign descent, not contractive."""
+    """Send only signs, decoded as +1 or -1. It suits sign descent and is not contractive."""
     return Sign(scaled=False)
 
 
 @COMPRESSORS.register("scaled-sign")
 def scaled_sign() -> Sign:
-    """Signs times the mean magnitude."""
+    """Send signs, scaled by the mean magnitude."""
     return Sign(scaled=True)

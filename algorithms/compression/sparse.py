@@ -1,13 +1,13 @@
-"""Messages that keep some of the coordinates, and the base of what makes them.
+"""Sparse messages, and the base class of sparsifiers.
 
-A sparse message is a set of indices and a message of the values at them, so that any compressor
+A sparse message holds a set of indices and a nested message of their values, so any compressor
 can follow a sparsifier.
 """
 
 from abc import abstractmethod
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,54 +30,58 @@ from offbeat.algorithms.compression.contract import (
     together,
 )
 from offbeat.algorithms.compression.identity import Dense
+from offbeat.core.array_types import Array
 from offbeat.core.tensors import fetch, is_tensor, load
+
+if TYPE_CHECKING:
+    import torch
 
 __all__ = ["Seeded", "Sparse", "Sparsifier", "carry", "count", "gather", "scatter", "scatter_there"]
 
-Kept = (
-    Annotated[int, Field(ge=1)] | Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)]
-)  # k as a count (1) or as a share of d (0.01)
+Kept = Annotated[int, Field(ge=1)] | Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)]
+"""How many entries to keep: an integer count, or a float fraction of d."""
 
 
 def count(kept: int | float, d: int) -> int:
-    """k of d: at least 1, at most d."""
+    """Return how many of ``d`` entries to keep, from 1 to d, given a count or a fraction."""
     return min(kept if isinstance(kept, int) else max(1, round(kept * d)), d)
 
 
 @lru_cache(maxsize=4)
-def _starts(n: int, d: int) -> NDArray:
-    """``[n, 1]``: where rows of d begin."""
+def _make_row_offsets(n: int, d: int) -> NDArray:
+    """Return the flat offset of each row of an array ``[n, d]``, as ``[n, 1]``."""
     return np.arange(0, n * d, d)[:, None]
 
 
-def gather(x: Any, index: Any) -> NDArray:
-    """The values ``[n, k]``, here, of ``x [n, d]`` at ``index [n, k]``, here or beside x."""
+def gather(x: Array, index: Array) -> NDArray:
+    """Return the values of ``x [n, d]`` at ``index [n, k]`` as a host array ``[n, k]``."""
     if is_tensor(x):
         return fetch(x.gather(1, index if is_tensor(index) else load(index, x.device)))
-    return x.reshape(-1).take(index + _starts(*x.shape))
+    return x.reshape(-1).take(index + _make_row_offsets(*x.shape))
 
 
 def scatter(index: NDArray, values: NDArray, d: int) -> NDArray:
-    """``[n, d]``: zeros, and ``values [n, k]`` at ``index [n, k]``."""
+    """Return an array ``[n, d]`` with ``values [n, k]`` at ``index [n, k]`` and zeros elsewhere."""
     n, _ = index.shape
     out = np.zeros(n * d, values.dtype)
-    out[index + _starts(n, d)] = values
+    out[index + _make_row_offsets(n, d)] = values
     return out.reshape(n, d)
 
 
-def scatter_there(index: NDArray, values: Any, d: int) -> Any:
-    """The same as a tensor, where the tensor ``values`` is."""
+def scatter_there(index: NDArray, values: "torch.Tensor", d: int) -> "torch.Tensor":
+    """Return a tensor ``[n, d]`` on the device of ``values``, which it holds at ``index``."""
     out = values.new_zeros(len(values), d)
     return out.scatter_(1, load(index, values.device), values)
 
 
 @codec(1)
 class Sparse(Coded):
-    """Values at sorted indices."""
+    """A message of sorted indices ``index [n, k]`` and a nested message of their ``values``."""
 
     def __init__(self, d: int, index: NDArray, values: Message) -> None:
         super().__init__(len(index), d, values.dtype)
-        self.index, self.values = index, values  # [n, k], n rows of k
+        self.index = index
+        self.values = values
 
     @classmethod
     def _together(cls, messages: Sequence["Sparse"]) -> Message:
@@ -89,15 +93,15 @@ class Sparse(Coded):
     def _rows(self) -> NDArray:
         return scatter(self.index, self.values._rows(), self.d)
 
-    def _there(self, device: Any) -> Any:
-        return scatter_there(self.index, self.values._there(device), self.d)
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        return scatter_there(self.index, self.values._rows_on_device(device), self.d)
 
     def _sizes(self) -> NDArray[np.int64]:
         return support_sizes(self.index, self.d) + self.values.sizes
 
     def _payloads(self) -> list[bytes]:
         pairs = zip(self.index, self.values.encode(), strict=True)
-        # The inner header, which says k, comes first.
+        # The values come first, because their header specifies k.
         return [inner + write_support(index, self.d) for index, inner in pairs]
 
     @classmethod
@@ -108,17 +112,19 @@ class Sparse(Coded):
 
 @codec(2)
 class Seeded(Coded):
-    """Values at indices that both ends draw from a seed of 8 bytes."""
+    """A sparse message whose indices both ends derive from one 64-bit seed per row."""
 
     def __init__(
         self, d: int, seeds: NDArray, values: Message, index: NDArray | None = None
     ) -> None:
         super().__init__(len(seeds), d, values.dtype)
-        self.seeds, self.values, self._index = seeds, values, index  # seeds [n] uint64
+        self.seeds = seeds
+        self.values = values
+        self._index = index
 
     @property
     def index(self) -> NDArray:
-        """``[n, k]``, drawn when first asked for: a short frame may stand for many."""
+        """The indices ``[n, k]``, generated lazily because a short frame may declare many."""
         if self._index is None:
             self._index = subsets(self.seeds, self.d, self.values.d)
         return self._index
@@ -126,8 +132,8 @@ class Seeded(Coded):
     def _rows(self) -> NDArray:
         return scatter(self.index, self.values._rows(), self.d)
 
-    def _there(self, device: Any) -> Any:
-        return scatter_there(self.index, self.values._there(device), self.d)
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        return scatter_there(self.index, self.values._rows_on_device(device), self.d)
 
     def _sizes(self) -> NDArray[np.int64]:
         return 8 + self.values.sizes
@@ -143,25 +149,25 @@ class Seeded(Coded):
 
 
 class Sparsifier(Compressor):
-    """Keeps coordinates; ``values`` says what becomes of them on the way."""
+    """Base class of compressors that keep some entries and drop the rest."""
 
     depth = 1
-    apart = True  # kept values are fetched, and are compressed here in turn
+    apart = True  # only the kept values are copied to the host
 
     @abstractmethod
     def kept(self, d: int) -> int:
-        """The most coordinates it keeps."""
+        """Return the maximum number of entries that it keeps out of ``d``."""
 
     @abstractmethod
-    def sparsify(self, x: Any, rng: np.random.Generator, values: Compressor | None) -> Message:
-        """The message of ``x [n, d]``, its kept values compressed in turn by ``values``."""
+    def sparsify(self, x: Array, rng: np.random.Generator, values: Compressor | None) -> Message:
+        """Sparsify ``x [n, d]``, and compress the kept entries with ``values`` unless it is None."""
 
-    def _compress(self, x: Any, rng: np.random.Generator) -> Message:
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         return self.sparsify(x, rng, None)
 
 
 def carry(values: NDArray, by: Compressor | None, rng: np.random.Generator) -> Message:
-    """The message of kept ``values [n, k]``."""
+    """Return a message of the kept ``values [n, k]``, compressed with ``by`` unless it is None."""
     if by is None or values.shape[1] == 0:
         return Dense(values)
     return by._compress(values, rng)

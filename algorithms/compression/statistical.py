@@ -10,7 +10,7 @@ to each tensor, which is ``layerwise(statistical)``.
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.contract import COMPRESSORS, Compressor, Message
+from offbeat.algorithms.compression.contract import PURE, COMPRESSORS, Compressor, Message
 from offbeat.algorithms.compression.quantile import Codebook
 
 __all__ = ["statistical"]
@@ -21,6 +21,7 @@ BIN_WIDTH = 1.5  # standard deviations
 class Statistical(Compressor):
     """Two bits per number, and the means of the bins."""
 
+    capabilities = PURE
     draws = False
 
     def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:

@@ -1,29 +1,33 @@
-"""Sparsifiers whose messages differ in size: hard threshold, and all or nothing.
+"""Sparsifiers with variable message size: hard threshold and Bernoulli.
 
 Hard threshold: Sahu et al., Rethinking gradient sparsification as total error minimization,
-NeurIPS 2021 (arXiv:2108.00951).  Keep |x_j| >= lam with one lam for the whole of training:
-||C(x) - x||^2 <= d lam^2, an absolute error, so there is no alpha. The paper accumulates
-what is left out (``ef14``), which is the default feedback: under EF21 an entry that stays below lam
-is never sent.
+NeurIPS 2021 (arXiv:2108.00951). It keeps entries with |x_j| >= lam, for one lam throughout
+training. The error ||C(x) - x||^2 <= d lam^2 is absolute, so there is no alpha. The default
+feedback is the paper's error accumulation (``ef14``). Under EF21, an entry that stays below lam
+would never be sent.
 
-Bernoulli: x with probability p, else 0; alpha = p, exactly.
+Bernoulli sends x with probability p and otherwise 0, so alpha is exactly p.
 """
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
-from offbeat.algorithms.compression.contract import COMPRESSORS, Compressor, Message, Stack
+from offbeat.algorithms.compression.contract import PURE, COMPRESSORS, Compressor, Message, Stack
 from offbeat.algorithms.compression.sparse import Sparse, Sparsifier, carry
+from offbeat.core.array_types import Array
 from offbeat.core.registry import Positive
 from offbeat.core.tensors import fetch, library
 
 __all__ = ["Bernoulli", "Threshold", "bernoulli", "threshold"]
 
 
-def _ragged(x: Any, keep: Any, values: Compressor | None, rng: np.random.Generator) -> Message:
+def _keep_masked(
+    x: Array, keep: Array, values: Compressor | None, rng: np.random.Generator
+) -> Message:
+    """Return the message of the entries of ``x`` where the mask ``keep`` is true."""
     rows: list[Message] = []
     for row, mask in zip(x, keep, strict=True):
         index = library(mask).argwhere(mask)[:, 0]
@@ -33,8 +37,9 @@ def _ragged(x: Any, keep: Any, values: Compressor | None, rng: np.random.Generat
 
 
 class Threshold(Sparsifier):
-    """Magnitudes of lam or more."""
+    """Keeps the entries whose magnitude is at least ``lam``."""
 
+    capabilities = PURE
     draws = False
 
     def __init__(self, lam: float) -> None:
@@ -47,19 +52,24 @@ class Threshold(Sparsifier):
     def kept(self, d: int) -> int:
         return d
 
-    def sparsify(self, x: Any, rng: np.random.Generator, values: Compressor | None) -> Message:
-        return _ragged(x, library(x).abs(x) >= self.lam, values, rng)
+    def sparsify(self, x: Array, rng: np.random.Generator, values: Compressor | None) -> Message:
+        return _keep_masked(x, library(x).abs(x) >= self.lam, values, rng)
 
 
 @COMPRESSORS.register("threshold")
 def threshold(lam: Positive) -> Threshold:
-    """Magnitudes of ``lam`` or more: the absolute error is bounded, the size is not."""
+    """Keep the entries above a fixed magnitude. This bounds the error, but not the message size.
+
+    Args:
+        lam: The smallest magnitude that is kept.
+    """
     return Threshold(lam)
 
 
 class Bernoulli(Sparsifier):
-    """Everything with probability p, else nothing."""
+    """Sends a whole row with probability ``p``, and otherwise nothing."""
 
+    capabilities = PURE
     apart = False
 
     def __init__(self, p: float) -> None:
@@ -69,15 +79,18 @@ class Bernoulli(Sparsifier):
         return d
 
     def alpha(self, d: int) -> float:
-        """p."""
         return self.p
 
     def sparsify(self, x: NDArray, rng: np.random.Generator, values: Compressor | None) -> Message:
         sent = rng.random(len(x)) < self.p
-        return _ragged(x, np.broadcast_to(sent[:, None], x.shape), values, rng)
+        return _keep_masked(x, np.broadcast_to(sent[:, None], x.shape), values, rng)
 
 
 @COMPRESSORS.register("bernoulli")
 def bernoulli(p: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] = 0.5) -> Bernoulli:
-    """All of x with probability ``p``, else zero."""
+    """Send the whole vector at random, and otherwise zero.
+
+    Args:
+        p: Probability of sending it.
+    """
     return Bernoulli(p)

@@ -53,7 +53,10 @@ class Accelerated(Gossip):
         self, smooth: float | None, mu: float | None, low: float | None, high: float | None
     ) -> None:
         super().__init__({"u": Channel(conserved=True), "g": Channel(conserved=True)})
-        self.smooth, self.mu, self.low, self.high = smooth, mu, low, high
+        self.smooth = smooth
+        self.mu = mu
+        self.low = low
+        self.high = high
 
     def meet(self, topology: Topology, task: "Task") -> None:
         """Compute the step sizes from the task's curvature and the graph's spectrum."""
@@ -64,7 +67,8 @@ class Accelerated(Gossip):
                 f"adom needs curvature bounds 0 < mu <= smooth for every f_i, but got mu = {mu} "
                 f"and smooth = {smooth}. Pass both, or set l2 on the logistic task."
             )
-        low, high = self.low, self.high
+        low = self.low
+        high = self.high
         if low is None or high is None:
             graph_low, graph_high = laplacian_range(topology)
             low = low or graph_low
@@ -109,7 +113,8 @@ class Adom(Accelerated):
         self.boost = boost
 
     def constants(self, smooth: float, mu: float, gap: float) -> None:
-        self.a, self.theta = 1 / (2 * smooth), mu * self.sigma
+        self.a = 1 / (2 * smooth)
+        self.theta = mu * self.sigma
         self.eta = self.boost * 2 / 7 * gap * sqrt(mu * smooth)
         self.tau = self.boost / 7 * gap * sqrt(mu / smooth)
 
@@ -129,7 +134,8 @@ class Adom(Accelerated):
         return node.zg
 
     def tell(self, node: Node, gradient: NDArray) -> None:
-        node.x, node.u = gradient, node.m - self.eta * gradient
+        node.x = gradient
+        node.u = node.m - self.eta * gradient
         node.publish("u", node.u)
         node.publish("g", node.x)
 
@@ -168,12 +174,16 @@ class AdomPlus(Accelerated):
         super().__init__(smooth, mu, low, high)
 
     def constants(self, smooth: float, mu: float, gap: float) -> None:
-        self.nu, self.t2 = mu / 2, sqrt(mu / smooth)
+        self.nu = mu / 2
+        self.t2 = sqrt(mu / smooth)
         self.s2 = gap / 16 * self.t2
         self.t1 = 1 / (1 / self.t2 + 0.5)
         self.s1 = 1 / (1 / self.s2 + 0.5)
-        self.eta, self.theta = 1 / (smooth * self.t2), self.nu / (4 * self.s2)
-        self.a, self.b, self.delta = self.nu, 1 / (2 * smooth), 1 / (17 * smooth)
+        self.eta = 1 / (smooth * self.t2)
+        self.theta = self.nu / (4 * self.s2)
+        self.a = self.nu
+        self.b = 1 / (2 * smooth)
+        self.delta = 1 / (17 * smooth)
         self.gamma = gap**2 * self.nu / (14 * self.s2)
 
     def init(self, node: Node) -> None:
@@ -193,17 +203,21 @@ class AdomPlus(Accelerated):
         z = node.z + self.gamma * self.delta * (node.zg - node.z) - spread
         zf = node.zg + self.sigma / 2 * node.mix("g")
         yg = self.s1 * node.y + (1 - self.s1) * node.yf
-        node.z, node.zg = z, self.s1 * z + (1 - self.s1) * zf
+        node.z = z
+        node.zg = self.s1 * z + (1 - self.s1) * zf
         node.s = yg + node.zg
         node.q = self.gamma / self.nu * node.s + m
         # Solve the two coupled equations for x+ and y+.
-        h, damped = gradient - self.nu * node.xg, 1 + self.eta * self.a
+        h = gradient - self.nu * node.xg
+        damped = 1 + self.eta * self.a
         u = node.x + self.eta * (self.a * node.xg - h)
         w = node.y + self.theta * (self.b * h - node.s / self.nu)
         y = (w - self.theta / damped * u) / (1 + self.theta * (self.b + self.eta / damped))
         x = (u + self.eta * y) / damped
-        node.xf, node.yf = node.xg + self.t2 * (x - node.x), yg + self.s2 * (y - node.y)
-        node.x, node.y = x, y
+        node.xf = node.xg + self.t2 * (x - node.x)
+        node.yf = yg + self.s2 * (y - node.y)
+        node.x = x
+        node.y = y
         node.publish("u", node.q)
         node.publish("g", node.s)
 

@@ -40,7 +40,8 @@ class Cedas(Gossip):
                 f"cedas needs an unbiased compressor, but {self.compressor.spec} is biased. Use "
                 "natural or qsgd(64), or switch to beer or motef, which accept contractive ones."
             )
-        self.lr, self.gamma = lr, gamma
+        self.lr = lr
+        self.gamma = gamma
 
     def suits(self, d: int) -> None:
         """Accept any unbiased compressor, since damping keeps the public copies stable."""

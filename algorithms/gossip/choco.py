@@ -32,7 +32,9 @@ class Choco(Gossip):
         self, lr: float, gamma: float, compressor: str | Compressor, *, overlap: bool
     ) -> None:
         super().__init__({"x": Channel(gain=gamma)}, compressor)
-        self.lr, self.gamma, self.overlap = lr, gamma, overlap
+        self.lr = lr
+        self.gamma = gamma
+        self.overlap = overlap
 
     def init(self, node: Node) -> None:
         node.publish("x", node.x)

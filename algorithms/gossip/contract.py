@@ -35,7 +35,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import OptimizerUse, completed
-from offbeat.algorithms.compression.contract import Compressor, error_of, made
+from offbeat.algorithms.compression.contract import Compressor, error_of, is_identity, made
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.deprecation import warns_of_ambiguous_position
 from offbeat.core.errors import ConfigError
@@ -156,12 +156,13 @@ class Gossip(ABC):
     def __init__(
         self, channels: Mapping[str, Channel], compressor: str | Compressor = "identity"
     ) -> None:
-        self.channels, self.compressor = dict(channels), made(compressor)
+        self.channels = dict(channels)
+        self.compressor = made(compressor)
 
     @property
     def exact(self) -> bool:
         """Whether messages are sent uncompressed."""
-        return self.compressor.is_identity
+        return is_identity(self.compressor)
 
     def check(self, n: int) -> None:  # noqa: B027 - optional hook
         """Raise ConfigError if the method cannot run on ``n`` nodes."""

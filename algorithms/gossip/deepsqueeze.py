@@ -24,7 +24,8 @@ class DeepSqueeze(Gossip):
 
     def __init__(self, lr: float, gamma: float, compressor: str | Compressor) -> None:
         super().__init__({"q": Channel(gain=gamma, memory=False)}, compressor)
-        self.lr, self.gamma = lr, gamma
+        self.lr = lr
+        self.gamma = gamma
 
     def init(self, node: Node) -> None:
         node.error = 0 * node.x

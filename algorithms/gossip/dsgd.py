@@ -29,7 +29,8 @@ class DSGD(Gossip):
 
     def __init__(self, lr: float, momentum: float, order: Order) -> None:
         super().__init__({"x": Channel()})
-        self.lr, self.momentum = lr, momentum
+        self.lr = lr
+        self.momentum = momentum
         self.adapt_first = order == "adapt-then-combine"
         self.overlap = not self.adapt_first
 

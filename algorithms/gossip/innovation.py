@@ -47,7 +47,10 @@ class Innovation(Gossip):
                 "so that mixing decays more slowly than the learning rate."
             )
         super().__init__({"x": Channel()})
-        self.lr, self.fade, self.gain, self.gain_fade = lr, fade, gain, gain_fade
+        self.lr = lr
+        self.fade = fade
+        self.gain = gain
+        self.gain_fade = gain_fade
 
     def init(self, node: Node) -> None:
         node.t = library(node.x).ones_like(node.x[..., :1])

@@ -43,7 +43,9 @@ class MoTEF(Gossip):
     def __init__(self, lr: float, gamma: float, lam: float, compressor: str | Compressor) -> None:
         channels = {"x": Channel(gain=gamma), "v": Channel(gain=gamma, conserved=True)}
         super().__init__(channels, compressor)
-        self.lr, self.gamma, self.lam = lr, gamma, lam
+        self.lr = lr
+        self.gamma = gamma
+        self.lam = lam
 
     def init(self, node: Node) -> NDArray:
         node.publish("x", node.x)

@@ -34,7 +34,9 @@ class NoLoCo(Gossip):
 
     def __init__(self, lr: float, momentum: float, gamma: float) -> None:
         super().__init__({"x": Channel(gain=gamma), "g": Channel()})
-        self.lr, self.momentum, self.gamma = lr, momentum, gamma
+        self.lr = lr
+        self.momentum = momentum
+        self.gamma = gamma
 
     def init(self, node: Node) -> None:
         node.m = 0 * node.x

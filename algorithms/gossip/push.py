@@ -48,11 +48,14 @@ class GradientPush(Gossip):
         self._push(node)
 
     def ask(self, node: Node) -> NDArray:
-        x, w = node.pushed("x"), node.pushed("w")
+        x = node.pushed("x")
+        w = node.pushed("w")
         if node.is_asynchronous:
             kept = _find_kept_share(node.w)
-            x, w = x + kept * node.x, w + kept * node.w
-        node.x, node.w = x, w
+            x = x + kept * node.x
+            w = w + kept * node.w
+        node.x = x
+        node.w = w
         return node.x / node.w
 
     def tell(self, node: Node, gradient: NDArray) -> None:
@@ -60,10 +63,12 @@ class GradientPush(Gossip):
         self._push(node)
 
     def _push(self, node: Node) -> None:
-        x, w = node.x, node.w
+        x = node.x
+        w = node.w
         if node.is_asynchronous:
             pushed_share = 1 - _find_kept_share(w)
-            x, w = pushed_share * x, pushed_share * w
+            x = pushed_share * x
+            w = pushed_share * w
         node.push("x", x)
         node.push("w", w)
 

@@ -36,7 +36,9 @@ class GraphScaffnew(Gossip):
 
     def __init__(self, lr: Positive = 0.1, p: Share = 0.3, gain: Share = 0.5) -> None:
         super().__init__({"x": Channel(gain=gain, conserved=True)})
-        self.lr, self.p, self.gain = lr, p, gain
+        self.lr = lr
+        self.p = p
+        self.gain = gain
 
     def speaks(self, k: int, rng: np.random.Generator) -> bool:
         """Return True with probability ``p``."""

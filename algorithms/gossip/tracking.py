@@ -30,7 +30,8 @@ class DSGT(Gossip):
 
     def __init__(self, lr: float, momentum: float, order: Order) -> None:
         super().__init__({"x": Channel(), "v": Channel(conserved=True)})
-        self.lr, self.momentum = lr, momentum
+        self.lr = lr
+        self.momentum = momentum
         self.adapt_first = order == "adapt-then-combine"
 
     def init(self, node: Node) -> NDArray:

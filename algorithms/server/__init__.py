@@ -1,4 +1,4 @@
-"""Asynchronous methods with a server: AsGrad and what came after it."""
+"""Parameter-server methods: asynchronous SGD, local SGD, DiLoCo and federated learning."""
 
 from offbeat.algorithms.server.adiana import adiana
 from offbeat.algorithms.server.asgrad import (

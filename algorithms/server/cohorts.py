@@ -1,9 +1,4 @@
-"""Rounds of a cohort: some workers get a job, and what all of them made is dealt with together.
-
-A method in two steps a round: ``open`` gives the jobs, ``close`` is given the results, sorted by
-worker.  A job that is lost is given to its worker again, who does it when it is back: what workers
-keep sums to zero over the cohort, and would not without it.
-"""
+"""Base class of synchronous methods that train a cohort of workers in each round."""
 
 from abc import abstractmethod
 from typing import Any
@@ -12,56 +7,62 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import Algorithm, Server, Update
+from offbeat.algorithms.server.method import Combine
 from offbeat.core.errors import ConfigError
 
 __all__ = ["Cohorts"]
 
 
 class Cohorts(Algorithm):
-    """See the module.
+    """A round-based method. Subclasses assign jobs in ``open`` and use the results in ``close``.
+
+    A lost job is assigned to the same worker again, and the round waits for it to rejoin. Control
+    variates sum to zero over the cohort, and would not if a result were missing.
 
     Args:
-        cohort: workers of a round; None: all.
+        cohort: Number of workers per round. None uses all workers.
     """
 
     own_data = True
     alone = True
-    """Whether an update is a move of x or a gradient, and makes sense without the others."""
+    """Whether each update is a model difference or a gradient that is meaningful by itself."""
 
     def __init__(self, cohort: int | None = None) -> None:
         self.cohort = cohort
-        self.round = 0  # the one that is open
-        self.given: dict[int, dict[str, Any]] = {}  # worker whose job is out -> what it was given
-        self.got: dict[int, NDArray] = {}  # worker -> its update
-        self.combine: Any = None  # in place of the mean; see ``robust.combining``
+        self.round = 0  # index of the current round
+        self.given: dict[int, dict[str, Any]] = {}  # worker -> arguments of its outstanding job
+        self.got: dict[int, NDArray] = {}  # worker -> its update in this round
+        self.combine: Combine | None = None  # a robust replacement for the mean
 
     @abstractmethod
     def open(self, server: Server) -> None:
-        """A round begins: ``give`` the jobs of it."""
+        """Start a round by assigning its jobs with ``give``."""
 
     @abstractmethod
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
-        """All are in: ``got`` has the updates, by worker in ascending order."""
+        """Finish a round. ``got`` maps each worker to its update, in ascending worker order."""
 
     def check(self, n: int) -> None:
-        """A cohort is of the workers that there are."""
+        """Raise ConfigError if the cohort is larger than the number of workers."""
         if self.cohort is not None and self.cohort > n:
-            raise ConfigError(f"a cohort of {self.cohort} is more than there are workers, {n}")
+            raise ConfigError(
+                f"A cohort of {self.cohort} exceeds the {n} workers. Set cohort to at most {n}."
+            )
 
     def members(self, server: Server) -> list[int]:
-        """The round's cohort, drawn uniformly without replacement; sorted."""
+        """Return the round's workers in ascending order, sampled uniformly without replacement."""
         if self.cohort is None or self.cohort == server.n:
             return list(range(server.n))
         drawn = server.rng("cohort", self.round).choice(server.n, self.cohort, replace=False)
         return sorted(drawn.tolist())
 
     def give(self, server: Server, worker: int, **job: Any) -> None:
-        """Assign a job of this round; see ``Server.assign``."""
+        """Assign a job of this round. The keyword arguments are those of ``Server.assign``."""
         self.given[worker] = job
         server.assign(worker, **job)
 
     def mean(self, server: Server, got: dict[int, NDArray]) -> NDArray:
-        """Of all updates ``[d]``, in the order of the workers; or a robust one."""
+        """Return the mean ``[d]`` of the updates, or their robust aggregate if one is set."""
         rows = np.array([*got.values()])
         if self.combine is None:
             average: NDArray = rows.mean(axis=0)
@@ -76,13 +77,14 @@ class Cohorts(Algorithm):
         del self.given[update.worker]
         self.got[update.worker] = update.payload
         if not self.given:
-            got, self.got = server.answers(dict(sorted(self.got.items()))), {}
-            self.close(server, got)
+            updates = server.answers(dict(sorted(self.got.items())))
+            self.got = {}
+            self.close(server, updates)
             self.round += 1
             if self.combine is not None and self.combine.round < self.round:
                 raise ConfigError(
-                    f"robust, ranked: {type(self).__name__} makes something else of a round "
-                    "than a mean; take local-sgd, diloco or scaffold"
+                    f"robust and ranked replace a round's mean, but {type(self).__name__} does "
+                    "not compute one. Use local-sgd, diloco or scaffold."
                 )
             self.open(server)
 
@@ -90,4 +92,4 @@ class Cohorts(Algorithm):
         server.assign(worker, **self.given[worker])
 
     def joined(self, server: Server, worker: int, lost: int) -> None:
-        """See ``Algorithm``: what was lost waits for it already."""
+        """Do nothing, since ``lost`` has already queued the worker's job again."""

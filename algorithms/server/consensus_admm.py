@@ -1,11 +1,11 @@
-"""Consensus ADMM: every worker solves its own problem near the common model, which is their mean.
+"""Consensus ADMM: each worker solves a proximal problem, and the server averages the solutions.
 
     u_i <- argmin f_i(u) + (rho / 2) |u - x + l_i|^2
     x   <- mean (u_i + l_i) ;  l_i <- l_i + u_i - x
 
 Boyd, Parikh, Chu, Peleato, Eckstein, Distributed Optimization and Statistical Learning via the
-Alternating Direction Method of Multipliers, 2011, 7.1.  The half at the worker is
-``workers.consensus.ConsensusSteps``; its task has to know ``nearest``.
+Alternating Direction Method of Multipliers, 2011, section 7.1. The worker side is
+``offbeat.workers.work.consensus.ConsensusSteps``, which needs a task with ``prox``.
 """
 
 from numpy.typing import NDArray
@@ -18,10 +18,11 @@ __all__ = ["ConsensusADMM"]
 
 
 class ConsensusADMM(Cohorts):
-    """Consensus ADMM: few rounds, each of whole problems.
+    """Consensus ADMM: needs few rounds, but each worker solves a whole subproblem in each.
 
     Args:
-        rho: how strongly workers are held together; about the curvature of f_i, in doubt.
+        rho: Strength of the penalty that ties workers to the shared model. The curvature of f_i
+            is a good first choice.
     """
 
     alone = False

@@ -1,4 +1,8 @@
-"""What a server method is told, and what it may do."""
+"""The interface between a server method and the runtime.
+
+A method derives from ``Algorithm``. The runtime passes it each finished job as an ``Update``,
+and the method reacts through ``Server``: it changes the model and assigns new jobs.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -7,7 +11,7 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.base import ALGORITHMS as ALGORITHMS  # for the methods' files
+from offbeat.algorithms.base import ALGORITHMS as ALGORITHMS  # re-exported for the methods
 from offbeat.algorithms.base import OptimizerUse
 from offbeat.algorithms.server.neurons import NeuronLayout
 from offbeat.core.errors import ConfigError
@@ -22,50 +26,51 @@ class Update(Protocol):
     """The result of one job."""
 
     worker: int
+    """Index of the worker that ran the job."""
     number: int
-    """The worker's own count of its jobs, from 0."""
+    """How many jobs this worker had before this one."""
     steps: int
-    """Local steps of the job; 1 where it was one gradient."""
+    """Number of local steps in the job; 1 for a single gradient."""
     shard: int
-    """Whose data it used; the worker's, where the method said nothing else."""
+    """The data shard that the job used. It equals ``worker`` unless the method chose another."""
     step: int
-    """The server step whose model the job was given."""
+    """The server step at which the job's model was taken. Staleness is ``server.step - step``."""
     x: NDArray
-    """That model, ``[d]``; read-only."""
-    payload: Any
-    """What the work made of it, ``[d]``: a gradient, or x less the model after local steps."""
+    """The model that the job started from, ``[d]``; read-only."""
+    payload: NDArray
+    """The job's output, usually ``[d]``: a gradient, or x minus the model after local steps."""
     loss: float | None
-    """The loss on the job's sample; None where its worker did not say."""
+    """The loss on the job's minibatch, or None if the worker did not report one."""
     start_s: float
-    """When its worker began it."""
+    """When the worker started the job, in seconds since the start of the run."""
     end_s: float
-    """When its worker was done."""
+    """When the worker finished the job."""
     time_s: float
-    """When it reached the server."""
+    """When the result reached the server."""
 
 
 class Server(Protocol):
-    """All that a method can see and do."""
+    """The state and operations that the runtime offers to a server method."""
 
     x: NDArray
-    """The model ``[d]``; replaced at every step: a version that anybody holds never changes."""
+    """The current model ``[d]``. Each step creates a new array, so old versions stay valid."""
     step: int
-    """Steps taken so far."""
+    """Number of server steps so far."""
     n: int
-    """Number of workers; they are 0..n-1."""
+    """Number of workers, indexed from 0 to n - 1."""
     shards: int
-    """Parts that the data is divided in, 0..shards-1; worker i's own is i."""
+    """Number of data shards. By default, worker i uses shard i."""
     steps: int
-    """Local steps of a job where nothing else is said."""
+    """Default number of local steps per job."""
 
     @property
     def sizes(self) -> NDArray:
-        """``[shards]``: how much data each shard has."""
+        """The number of samples in each shard, ``[shards]``."""
         ...
 
     @property
     def tensors(self) -> list[slice]:
-        """Where each tensor of the model lies in ``x``; all of it, where the task does not say."""
+        """The slice of ``x`` for each parameter tensor; one slice if the task has no layout."""
         ...
 
     @property
@@ -90,21 +95,21 @@ class Server(Protocol):
 
     @property
     def paths(self) -> Sequence[Sequence[slice]]:
-        """The modules in ``x`` that each shard is for; all of it, where the task does not say."""
+        """For each shard, the slices of ``x`` that it trains; all of ``x`` for most tasks."""
         ...
 
     @property
     def regions(self) -> Sequence[Sequence[int]]:
-        """The workers of each region that the fleet's links have; none, where it has none."""
+        """The workers in each region of the fleet's links; empty if there are no regions."""
         ...
 
     @property
     def outstanding(self) -> int:
-        """Jobs handed out and not yet back."""
+        """Number of jobs that are assigned and have not yet returned."""
         ...
 
     def apply(self, delta: NDArray) -> None:
-        """x <- x - delta; one step."""
+        """Take one server step: x <- x - delta."""
         ...
 
     def assign(
@@ -118,130 +123,158 @@ class Server(Protocol):
         since_s: float | None = None,
         note: Mapping[str, Any] | None = None,
     ) -> None:
-        """Queue a job for ``worker``: the model of this moment, or the one ``like`` had.
+        """Queue a job for a worker. By default, the job starts from the current model.
 
         Args:
-            worker: who.
-            like: an update whose model and step it shall have.
-            steps: local steps; the work's own number if absent.
-            shard: whose data; the worker's own if absent.
-            at: another model ``[d]`` to begin with; not to be changed afterwards.
-            since_s: it counts as begun then, before now.  Only a virtual clock can do that, and no
-                links of a fleet.
-            note: name -> what the work hears with this job; see ``offbeat.workers.work.hears``.
+            worker: Index of the worker that receives the job, from 0 to n - 1.
+            like: Use the model and the step of this earlier update instead of the current ones.
+            steps: Number of local steps. None uses the work's default.
+            shard: The data shard to train on. None uses the worker's own.
+            at: Start from this model ``[d]`` instead. Do not modify the array afterwards.
+            since_s: Backdate the job's start to this time. This needs the virtual clock and a
+                fleet without links.
+            note: Extra inputs for the work, by name. The work declares their shapes in
+                ``server_input_shapes``.
         """
         ...
 
     def tell(self, worker: int, note: Mapping[str, Any]) -> None:
-        """Have the work of ``worker`` hear it with the next job, whatever that will be.
+        """Send extra inputs to the work of ``worker`` along with its next job.
 
-        It is the worker's: if a job that carries it is lost, it goes with the one after; of two
-        values under one name the later counts.
+        If that job is lost, the inputs go with the following one. A later value replaces an
+        undelivered earlier value of the same name.
         """
         ...
 
     def replace(self, x: NDArray) -> None:
-        """One step, to exactly ``x [d]``."""
+        """Take one server step by setting the model to ``x [d]``."""
         ...
 
     def loss(self, x: NDArray, shard: int) -> float:
-        """f_i at ``x [d]``, i = ``shard``, for a server that has these data, too."""
+        """Return the loss of the model ``x [d]`` on a shard, whose data the server must have."""
         ...
 
     def answers(self, got: dict[int, NDArray]) -> dict[int, NDArray]:
-        """A round's updates by worker, as the fleet's attackers have them; else as they are."""
+        """Return a round's updates, by worker, with the fleet's Byzantine attacks applied.
+
+        Without attackers, the updates are returned unchanged.
+        """
         ...
 
     def after(self, seconds: float, token: int = 0) -> None:
-        """Have ``timer`` called with ``token`` when so many seconds have passed (inf: never)."""
+        """Call the method's ``timer`` with ``token`` after ``seconds``; never if that is inf."""
         ...
 
     def carry(self, region: int, back: bool, token: int) -> bool:
-        """Send a model from the server of ``region`` to this one, or back: ``timer`` is called.
+        """Simulate sending a model between a regional server and the global one.
 
-        False where the fleet says nothing of links, and the model is there at once.
+        Args:
+            region: Index of the region.
+            back: False sends from the region to the global server, and True sends the other way.
+            token: Passed to the method's ``timer`` when the model arrives.
+
+        Returns:
+            True if a transfer started. False if the fleet has no links, in which case the model
+            arrives immediately and ``timer`` is not called.
         """
         ...
 
     def cancel(self, worker: int) -> int:
-        """Drop every outstanding job of ``worker``; answers how many there were."""
+        """Cancel all outstanding jobs of ``worker``, and return how many there were."""
         ...
 
     def rate(self, position: int) -> float:
-        """The learning rate of ``local-steps`` after so many of them; in warm-up its peak."""
+        """Return the local learning rate after ``position`` steps; the peak rate during warm-up."""
         ...
 
     def speed(self, worker: int) -> float:
-        """Observed jobs per busy second of ``worker``; 0 before its first result."""
+        """Return the worker's observed jobs per busy second, or 0 before its first result."""
         ...
 
     def rng(self, purpose: str, index: int = 0) -> np.random.Generator:
-        """The generator at address (run seed, purpose, index)."""
+        """Return a generator that depends only on the run's seed, ``purpose`` and ``index``."""
         ...
 
 
 class Algorithm(ABC):
-    """Base of server methods: two events to answer, and three more with a plain default.
+    """Base class of server methods. Subclasses implement ``arrive``; other hooks are optional.
 
-    All state is in fields that can be written to a checkpoint: numbers, text, arrays, lists and
-    dictionaries of these, and objects that are made of these.
+    Attributes are saved in checkpoints under their names. They may hold numbers, strings, arrays,
+    lists and dictionaries of these, and objects whose attributes follow the same rule.
     """
 
     spec: Spec | None = None
     any_shard = False
-    """Whether its jobs can be on any shard; only then may there be more shards than workers."""
+    """Whether a job may use any shard. Only then may there be more shards than workers."""
 
     needs: Sequence[str] = ()
-    """The works that it accepts, by name or in full, as "scaffnew(lr=0.1, p=0.1)"; all if empty.
-    The first is what workers do if the run names no work."""
+    """The local update rules that it accepts, as names or spec strings; empty allows any.
+
+    An example is "scaffnew(lr=0.1, p=0.1)". The first entry is used if the run names no work.
+    """
     default_work: str | None = None
-    """What workers do if the run names no work, for a method that accepts any."""
+    """The work to use if the run names none, for a method that accepts any."""
     work_with_optimizer = "local-steps"
     """The default work of a run with an ``optimizer``, if ``optimizer_use`` is "outer"."""
     optimizer_use: OptimizerUse = None
-    """Whether and how it takes a run's ``optimizer``; one that needs "local-steps" does anyway."""
+    """How it uses a run's ``optimizer``. Methods that accept "local-steps" always can."""
     schedulable = True
     """Whether a run's ``scheduler`` may scale its steps."""
     regional = 0
-    """Regions of the fleet whose workers have a server of their own; 0: all have the one."""
+    """Number of fleet regions that have their own server; 0 if all workers use one server."""
     own_data = False
-    """Whether a job is its worker's alone: for what that keeps, or as the method deals them out."""
+    """Whether a job must stay with its worker, instead of being reassigned during an outage.
+
+    Set it if workers keep state or if the method reassigns jobs itself.
+    """
 
     def facts(self, server: Server) -> dict[str, float]:
-        """What a row of metrics says of it; nothing by default."""
+        """Return extra metrics to record at each evaluation; none by default."""
         return {}
 
-    def check(self, n: int) -> None:  # noqa: B027 - most have nothing to refuse
-        """Raise ConfigError where the method cannot run on n workers."""
+    def check(self, n: int) -> None:  # noqa: B027 - optional hook
+        """Raise ConfigError if the method cannot run with ``n`` workers."""
 
     def start(self, server: Server) -> None:
-        """The run begins: hand out the first jobs."""
+        """Called when the run starts. By default, assigns one job to each worker."""
         for worker in range(server.n):
             server.assign(worker)
 
     @abstractmethod
     def arrive(self, server: Server, update: Update) -> None:
-        """A result is in."""
+        """Called when a job's result arrives. Typically updates the model and assigns a new job."""
 
-    def timer(self, server: Server, token: int) -> None:  # noqa: B027 - nor to be told of
-        """The time that ``server.after`` was given has passed; nothing by default."""
+    def timer(self, server: Server, token: int) -> None:  # noqa: B027 - optional hook
+        """Called when a timer expires, with the ``token`` that was passed to ``server.after``."""
 
-    def gone(self, server: Server, worker: int) -> None:  # noqa: B027 - most are told of jobs
-        """``worker`` is away; what it had is ``lost`` next, nothing by default."""
+    def gone(self, server: Server, worker: int) -> None:  # noqa: B027 - optional hook
+        """Called when a worker becomes unavailable, before ``lost`` is called for its jobs."""
 
-    def lost(self, server: Server, worker: int) -> None:  # noqa: B027 - nor to mend
-        """A job of ``worker`` is gone and will not come back; nothing by default."""
+    def lost(self, server: Server, worker: int) -> None:  # noqa: B027 - optional hook
+        """Called once for each job of ``worker`` whose result will never arrive."""
 
     def joined(self, server: Server, worker: int, lost: int) -> None:
-        """``worker`` is back; of its jobs ``lost`` (0 too) are lost: it gets as many by default."""
+        """Called when a worker rejoins. By default, replaces each of its lost jobs.
+
+        Args:
+            server: The server of the run.
+            worker: Index of the worker.
+            lost: Number of jobs that it lost, possibly zero.
+        """
         for _ in range(lost):
             server.assign(worker)
 
 
 LOCAL = (
-    *("local-steps", "own-loop", "delta-steps", "fedprox", "fedbr", "entropy-sgd", "extragradient"),
+    "local-steps",
+    "own-loop",
+    "delta-steps",
+    "fedprox",
+    "fedbr",
+    "entropy-sgd",
+    "extragradient",
 )
-"""Works that move a model by steps of their own, in ``Algorithm.needs``."""
+"""The update rules that take local steps, for use in ``Algorithm.compatible_work``."""
 
 
 def find_smoothness(
@@ -258,14 +291,14 @@ def find_smoothness(
     if smooth is None:
         raise ConfigError(
             f"{name} is for convex tasks of known curvature, and this model is a neural network. "
-            f"Choose a method such as scaffold or fedavg, or insist with {name}(smooth=10)."
+            f"Choose a method such as scaffold or fedavg, or override with {name}(smooth=10)."
         )
     if mu > smooth:
-        raise ConfigError(f"{name}: mu = {mu} is above smooth = {smooth}, which bounds it")
+        raise ConfigError(f"{name}: mu = {mu} must not exceed smooth = {smooth}.")
     return smooth
 
 
 def of_local_steps(method: M) -> M:
-    """``method``, which makes no sense with one gradient a job."""
+    """Restrict ``method`` to update rules that take local steps, and return it."""
     method.needs = LOCAL
     return method

@@ -1,32 +1,34 @@
 """Decoupled DiLoCo for Resilient Distributed Pre-training, and Streaming DiLoCo.
 
 Douillard et al., 2026 (arXiv:2604.21428); Streaming DiLoCo with overlapping communication,
-Douillard et al., 2025 (arXiv:2501.18512).  The model is cut in P fragments, which take turns: in
-each round a syncer merges one of them and makes its outer step.  Learners have jobs of H/P local
-steps, where every fragment is to be merged once in H.  Between two of them a learner
+Douillard et al., 2025 (arXiv:2501.18512). The papers call the server "syncer" and the workers
+"learners". The model is split into P fragments. In each round the syncer merges the next fragment
+and applies an outer step to it. Jobs of H / P local steps synchronise each fragment every H steps.
+Between two jobs, a learner with model theta
 
-    gives   x - theta on the round's fragment, x being the syncer's, once a round;
-    takes   the fragments merged meanwhile, theta <- alpha theta + (1 - alpha) x (and gives after
-            it, where the last merge has heard of all that it did);
-    goes on from its own theta, for ``overlap`` jobs before it waits for a merge.
+* contributes x - theta on the round's fragment, once per round, where x is the syncer's model;
+* pulls the fragments merged in the meantime: theta <- alpha theta + (1 - alpha) x. If it
+  contributed to the previous merge, it pulls before it contributes;
+* continues from its own theta, for up to ``overlap`` jobs before it waits for a merge.
 
-A round merges when all have given, or ``grace_s`` after the quorum has, whoever else has by then:
-by the mean, weighted by tokens (counted in local steps since the learner last took the fragment),
-or by radial-directional averaging of each tensor v, (sum w |v| / sum w) u/|u|, u = sum w v/|v|, of
-which the length does not shrink where learners disagree; embeddings always take the mean.
-With grace_s = None it waits as long as nobody need stand still:
-max(0, overlap steps xi_step - xi_quorum), xi_step the slowest learner's seconds a step and
-xi_quorum those that the quorum took.
+A round is merged once all learners have contributed, or ``grace_s`` after a quorum has. Weights w
+count the local steps since the learner last pulled the fragment. The merge is a weighted mean, or
+radial-directional averaging of each tensor v: (sum w |v| / sum w) u/|u| with u = sum w v/|v|,
+whose norm does not shrink when learners disagree. Embeddings always use the mean. With
+``grace_s=None`` the syncer waits as long as no learner has to idle, max(0, overlap steps xi_step -
+xi_quorum), where xi_step is the slowest learner's step time and xi_quorum the time to the quorum.
 
-Streaming DiLoCo is synchronous. Every learner sends fragment k mod P after its job k and takes the
+Streaming DiLoCo is synchronous. Every learner sends fragment k mod P after its job k and pulls the
 merge exactly ``overlap`` jobs later, waiting if it must. Speeds change the time, never the model.
 
 Streaming DiLoCo follows algorithm 2 of its paper. Decoupled DiLoCo is UNVERIFIED: it follows two
-second-hand accounts. Departures: single tensors, not whole blocks, are dealt to the fragments in
-turn, because an arbitrary module has no blocks (a model with fewer tensors is cut in equal runs).
-Messages are not rounded to 4-bit floats, since compression is the work's choice here. The default
-quorum, a majority, is ours. A learner hears from the syncer only between jobs, which costs nothing
-on links without latency.
+second-hand accounts. Departures:
+
+* Single tensors, not whole blocks, are assigned to the fragments round-robin, because an arbitrary
+  module has no blocks. A model with fewer tensors than fragments is split into equal ranges.
+* Messages are not rounded to 4-bit floats, since compression is configured on the work.
+* The default quorum, a majority, is our choice.
+* A learner receives merges only between jobs, which costs nothing on links without latency.
 """
 
 from itertools import pairwise
@@ -46,7 +48,10 @@ Merge = Literal["mean", "radial-directional"]
 
 
 class Fragments(Algorithm):
-    """See the module; ``quorum`` None is everybody."""
+    """Decoupled DiLoCo: merges one fragment per round from a quorum of learners.
+
+    The arguments are those of ``decoupled_diloco``, except that ``quorum=None`` means all learners.
+    """
 
     def __init__(
         self,
@@ -59,113 +64,141 @@ class Fragments(Algorithm):
         alpha: float,
         merge: Merge,
     ) -> None:
-        self.lr, self.beta, self.quorum, self.grace_s = lr, momentum, quorum, grace_s
-        self.fragments, self.overlap, self.alpha = fragments, overlap, alpha
+        self.lr = lr
+        self.beta = momentum
+        self.quorum = quorum
+        self.grace_s = grace_s
+        self.fragments = fragments
+        self.overlap = overlap
+        self.alpha = alpha
         self.radial = merge == "radial-directional"
-        self.parts: list[list[tuple[int, int]]] = []  # fragment -> (first, end) of its tensors
-        self.m: Any = None  # [d], outer momentum
-        # Of each learner:
-        self.theta: list[NDArray] = []  # [d], its model; jobs that it does for another move it, too
-        self.base: list[NDArray] = []  # [d], fragments as it took them last
-        self.steps: list[list[int]] = []  # fragment -> its local steps since then
-        self.due: list[list[int]] = []  # fragments it has still to take
-        self.jobs: list[int] = []  # since it gave last
-        self.given: list[bool] = []  # whether it has given in this round
-        self.heard: list[bool] = []  # and in the one before
-        self.step_s: list[float] = []  # seconds a step
-        self.waiting: list[int] = []  # learners
-        # Of the round:
-        self.t = 0
-        self.count = self.weight = 0  # who has given; sum of weights
-        self.sums: list[Any] = []  # tensor -> sum w v, or sum w v/|v|
+        # The attribute names below are checkpoint keys.
+        self.parts: list[list[tuple[int, int]]] = []  # fragment -> (start, stop) of its tensors
+        self.m: NDArray | None = None  # [d], outer momentum
+        # One entry per learner:
+        self.theta: list[NDArray] = []  # [d], its model, including jobs done as a stand-in
+        self.base: list[NDArray] = []  # [d], the syncer's fragments as it last pulled them
+        self.steps: list[list[int]] = []  # fragment -> local steps since that pull
+        self.due: list[list[int]] = []  # merged fragments that it has yet to pull
+        self.jobs: list[int] = []  # jobs since its last contribution
+        self.given: list[bool] = []  # whether it has contributed to this round
+        self.heard: list[bool] = []  # whether it contributed to the previous round
+        self.step_s: list[float] = []  # observed seconds per step
+        # The current round:
+        self.waiting: list[int] = []  # learners that wait for a merge
+        self.t = 0  # index of the round
+        self.count = 0  # number of contributions
+        self.weight = 0  # sum of their weights
+        self.sums: list[Any] = []  # tensor -> sum w v, or sum w v/|v|; 0.0 while empty
         self.lengths: list[float] = []  # tensor -> sum w |v|
-        self.now_s = self.opened_s = self.closes_s = 0.0
+        self.now_s = 0.0
+        self.opened_s = 0.0
+        self.closes_s = 0.0
 
     def check(self, n: int) -> None:
-        """A quorum can be met."""
+        """Raise ConfigError if the quorum is unreachable or the overlap would be wasted."""
         if self.quorum is not None and self.quorum > n:
-            raise ConfigError(f"a quorum of {self.quorum}, but there are {n} workers")
+            raise ConfigError(
+                f"A quorum of {self.quorum} exceeds the {n} workers. Set quorum to at most {n}."
+            )
         if self.fragments == 1 and self.overlap and not self.alpha:
             raise ConfigError(
-                "with one fragment and alpha=0, what is done in the overlap is thrown away; take "
-                "more fragments, alpha=0.5 or overlap=0"
+                "With one fragment and alpha=0, the progress made during the overlap is thrown "
+                "away. Use more fragments, alpha=0.5 or overlap=0."
             )
 
     def start(self, server: Server) -> None:
-        n, d, fragments = server.n, server.x.size, self.fragments
+        n = server.n
+        d = server.x.size
+        fragments = self.fragments
         if fragments > d:
-            raise ConfigError(f"{fragments} fragments of a model of {d} parameters")
+            raise ConfigError(
+                f"fragments = {fragments} exceeds the model's {d} parameters. Use fewer fragments."
+            )
         tensors = [(part.start, part.stop) for part in server.tensors]
         if len(tensors) < fragments:
             tensors = list(pairwise(d * k // fragments for k in range(fragments + 1)))
         self.parts = [tensors[k::fragments] for k in range(fragments)]
         self.m = np.zeros_like(server.x)
-        self.theta, self.base = [server.x] * n, [server.x] * n
-        self.step_s, self.jobs = [0.0] * n, [0] * n
-        self.steps, self.due = [[0] * fragments for _ in range(n)], [[] for _ in range(n)]
+        self.theta = [server.x] * n
+        self.base = [server.x] * n
+        self.step_s = [0.0] * n
+        self.jobs = [0] * n
+        self.steps = [[0] * fragments for _ in range(n)]
+        self.due = [[] for _ in range(n)]
         self.given = [False] * n
-        self._open()
+        self._open_round()
         super().start(server)
 
     def arrive(self, server: Server, update: Update) -> None:
-        """A learner is between two jobs."""
-        i, self.now_s = update.worker, update.time_s
+        """Exchange fragments with the learner, then give it a job or let it wait for a merge."""
+        i = update.worker
+        self.now_s = update.time_s
         self.step_s[i] = (update.end_s - update.start_s) / update.steps
         self.steps[i] = [steps + update.steps for steps in self.steps[i]]
         self.jobs[i] += 1
         self.theta[i] = self.theta[i] - update.payload
         weight = self.steps[i][self.t % self.fragments]
         if self.heard[i]:
-            self._take(server, i)
+            self._pull(server, i)
         if not self.given[i]:
-            self._give(server, i, weight)
-        self._take(server, i)
+            self._contribute(server, i, weight)
+        self._pull(server, i)
         if self.jobs[i] >= self.overlap:
             self.waiting.append(i)
         else:
             server.assign(i, at=self.theta[i])
-        self._check(server)
+        self._merge_if_complete(server)
 
     def timer(self, server: Server, token: int) -> None:
-        """The window is over, unless everybody came before."""
+        """Merge when the grace window ends, unless the round has already been merged."""
         if token == self.t:
             self.now_s = self.closes_s
             self._merge(server)
 
     def lost(self, server: Server, worker: int) -> None:
-        """Nobody is waited for in vain."""
-        self._check(server)
+        """Merge if the round was waiting only for the lost job."""
+        self._merge_if_complete(server)
 
     def joined(self, server: Server, worker: int, lost: int) -> None:
-        """It begins with the newest model."""
+        """Restart the learner from the syncer's current model."""
         self.theta[worker] = self.base[worker] = server.x
         self.due[worker] = []
         self.steps[worker] = [0] * self.fragments
         super().joined(server, worker, lost)
 
-    def _open(self) -> None:
-        """A round begins."""
-        tensors = len(self.parts[self.t % self.fragments])
-        self.heard, self.given = self.given, [False] * len(self.given)
-        self.count = self.weight = 0
-        self.sums, self.lengths = [0.0] * tensors, [0.0] * tensors
+    def _open_round(self) -> None:
+        """Reset the accumulators for a new round."""
+        num_tensors = len(self.parts[self.t % self.fragments])
+        self.heard = self.given
+        self.given = [False] * len(self.given)
+        self.count = 0
+        self.weight = 0
+        self.sums = [0.0] * num_tensors
+        self.lengths = [0.0] * num_tensors
         self.opened_s = self.now_s
 
-    def _take(self, server: Server, i: int) -> None:
-        due, self.due[i] = self.due[i], []
+    def _pull(self, server: Server, i: int) -> None:
+        """Blend the merged fragments that are due into the model of learner ``i``."""
+        due = self.due[i]
+        self.due[i] = []
         if not due:
             return
-        theta, base = self.theta[i].copy(), self.base[i].copy()
+        theta = self.theta[i].copy()
+        base = self.base[i].copy()
         for p in due:
             for first, end in self.parts[p]:
-                x, mine = server.x[first:end], theta[first:end]
-                base[first:end] = x
-                mine[:] = self.alpha * mine + (1 - self.alpha) * x
+                merged = server.x[first:end]
+                base[first:end] = merged
+                theta[first:end] = self.alpha * theta[first:end] + (1 - self.alpha) * merged
             self.steps[i][p] = 0
-        self.theta[i], self.base[i] = theta, base
+        self.theta[i] = theta
+        self.base[i] = base
 
-    def _give(self, server: Server, i: int, weight: int) -> None:
-        x, radial = server.x, self._find_radial(server)
+    def _contribute(self, server: Server, i: int, weight: int) -> None:
+        """Add learner ``i``'s difference to the round's sums; a quorum starts the window."""
+        x = server.x
+        radial = self._find_radial(server)
         for k, (first, end) in enumerate(self.parts[self.t % self.fragments]):
             v = x[first:end] - self.theta[i][first:end]
             if radial[k]:
@@ -175,9 +208,10 @@ class Fragments(Algorithm):
             self.sums[k] = self.sums[k] + weight * v
         self.weight += weight
         self.count += 1
-        self.given[i], self.jobs[i] = True, 0
+        self.given[i] = True
+        self.jobs[i] = 0
         if self.count == (self.quorum or server.n):
-            self.closes_s = self.now_s + self._grace_s(server)
+            self.closes_s = self.now_s + self._find_grace_s(server)
             server.after(self.closes_s - self.now_s, self.t)
 
     def _find_radial(self, server: Server) -> list[bool]:
@@ -189,41 +223,45 @@ class Fragments(Algorithm):
         embeddings = {(part.start, part.stop) for part, is_embedding in roles if is_embedding}
         return [tensor not in embeddings for tensor in tensors]
 
-    def _grace_s(self, server: Server) -> float:
+    def _find_grace_s(self, server: Server) -> float:
         if self.grace_s is not None:
             return self.grace_s
         slack_s = self.overlap * server.steps * max(self.step_s)
         return max(0.0, slack_s - (self.now_s - self.opened_s))
 
-    def _check(self, server: Server) -> None:
-        """Merge where nobody is left to come."""
+    def _merge_if_complete(self, server: Server) -> None:
+        """Merge if no further contribution can arrive."""
         if self.count and (self.count == server.n or not server.outstanding):
             self._merge(server)
 
     def _merge(self, server: Server) -> None:
-        """The outer step of the round's fragment; those who waited for it go on."""
+        """Apply the round's outer step, and restart the learners that waited for it."""
         self._step_fragment(server)
-        waiting, self.waiting = self.waiting, []
+        waiting = self.waiting
+        self.waiting = []
         for i in waiting:
-            self._take(server, i)
+            self._pull(server, i)
             server.assign(i, at=self.theta[i])
 
     def _step_fragment(self, server: Server) -> None:
         """Apply the outer step to the round's fragment, and open the next round."""
-        p, step = self.t % self.fragments, np.zeros_like(server.x)
+        p = self.t % self.fragments
+        step = np.zeros_like(server.x)
         radial = self._find_radial(server)
+        assert self.m is not None
         for k, (first, end) in enumerate(self.parts[p]):
             g = self.sums[k] / (self.weight or 1)
             if radial[k]:
                 g = g * (self.lengths[k] / (float(np.linalg.norm(self.sums[k])) or 1.0))
-            m = self.m[first:end] = self.beta * self.m[first:end] + g
+            m = self.beta * self.m[first:end] + g
+            self.m[first:end] = m
             step[first:end] = self.lr * (g + self.beta * m)
         server.apply(step)
         for due in self.due:
             if p not in due:
                 due.append(p)
         self.t += 1
-        self._open()
+        self._open_round()
 
 
 class MajorityFragments(Fragments):
@@ -237,7 +275,7 @@ class MajorityFragments(Fragments):
 class StreamingFragments(Fragments):
     """Streaming DiLoCo, whose schedule depends on the number of a job alone.
 
-    A learner can be ``overlap`` rounds ahead of the syncer, so what it sends waits in a queue.
+    A learner can be ``overlap`` rounds ahead of the syncer, so its contributions are queued.
     """
 
     def __init__(
@@ -252,7 +290,7 @@ class StreamingFragments(Fragments):
         self.steps[i] = [steps + update.steps for steps in self.steps[i]]
         self.theta[i] = self.theta[i] - update.payload
         self._advance(server, i)
-        self._check(server)
+        self._merge_if_complete(server)
 
     def timer(self, server: Server, token: int) -> None:
         """Do nothing: no round ends by time."""
@@ -266,7 +304,7 @@ class StreamingFragments(Fragments):
     def _advance(self, server: Server, i: int) -> None:
         """Exchange fragments with learner ``i`` and give it a job, or let it wait for a merge."""
         queue = self.queued.setdefault(i, [])
-        # A fragment is taken before it is sent again.
+        # A fragment must be pulled before it is sent again.
         overlap = min(self.overlap, self.fragments)
         p = (self.t + len(queue)) % self.fragments
         weight = self.steps[i][p]
@@ -276,9 +314,10 @@ class StreamingFragments(Fragments):
         if len(queue) > allowed:
             self.waiting.append(i)
             return
-        taken = max(0, len(self.due[i]) + len(queue) - allowed)
-        self.due[i], later = self.due[i][:taken], self.due[i][taken:]
-        self._take(server, i)
+        num_to_pull = max(0, len(self.due[i]) + len(queue) - allowed)
+        later = self.due[i][num_to_pull:]
+        self.due[i] = self.due[i][:num_to_pull]
+        self._pull(server, i)
         self.due[i] = later
         if overlap:
             self._send(i, p, weight)
@@ -288,8 +327,8 @@ class StreamingFragments(Fragments):
         moved = [self.base[i][first:end] - self.theta[i][first:end] for first, end in self.parts[p]]
         self.queued[i].append((weight, moved))
 
-    def _check(self, server: Server) -> None:
-        """Merge each round that is complete, or for which nobody is left to come."""
+    def _merge_if_complete(self, server: Server) -> None:
+        """Merge each round that is complete or to which no further contribution can arrive."""
         while senders := sorted(i for i, queue in self.queued.items() if queue):
             if len(senders) < server.n and server.outstanding:
                 return
@@ -300,11 +339,12 @@ class StreamingFragments(Fragments):
                 sum(weight * moved[k] for weight, moved in sent) for k in range(len(self.sums))
             ]
             self._step_fragment(server)
-            waiting, self.waiting = self.waiting, []
+            waiting = self.waiting
+            self.waiting = []
             # A learner that stood in for an absent one waits twice, and gives that job back.
             idle = [] if server.outstanding else sorted({*range(server.n)} - {*waiting})
-            for at, i in enumerate(waiting):
-                if idle and i in waiting[:at]:
+            for position, i in enumerate(waiting):
+                if idle and i in waiting[:position]:
                     self._hand_back(server, i, idle.pop(0))
                 else:
                     self._advance(server, i)
@@ -316,8 +356,10 @@ class StreamingFragments(Fragments):
         syncer's model, which is ``overlap`` rounds behind, it would repeat progress and overshoot.
         """
         self.queued.pop(i, None)
-        self.theta[i], self.base[i] = self.theta[stand_in], self.base[stand_in]
-        self.steps[i], self.due[i] = list(self.steps[stand_in]), list(self.due[stand_in])
+        self.theta[i] = self.theta[stand_in]
+        self.base[i] = self.base[stand_in]
+        self.steps[i] = list(self.steps[stand_in])
+        self.due[i] = list(self.due[stand_in])
         server.assign(i, at=self.theta[i])
 
 
@@ -333,16 +375,20 @@ def decoupled_diloco(
     alpha: Fraction = 0.0,
     merge: Merge = "radial-directional",
 ) -> Fragments:
-    """Decoupled DiLoCo: outer steps of fragments, with whoever is there once a quorum is.
+    """Decoupled DiLoCo: each outer step merges one fragment from a quorum of the learners.
 
     Args:
-        lr, momentum: of the outer Nesterov step.
-        quorum: learners that a merge takes at least; None: more than half of them.
-        grace_s: seconds it waits for more; None: as long as nobody need stand still.
-        fragments: P.
-        overlap: jobs that a learner goes on for without the merge of what it gave.
-        alpha: its own share of what it takes.
-        merge: how what learners moved becomes one.
+        lr: Outer learning rate.
+        momentum: Outer Nesterov momentum.
+        quorum: Minimum number of learners per merge. None uses a majority.
+        grace_s: Seconds to wait for more learners after the quorum. None waits as long as no
+            learner has to idle.
+        fragments: Number of fragments P into which the model is split.
+        overlap: Number of jobs that a learner may run before it needs the merge of its
+            contribution.
+        alpha: Weight of the learner's own values when it pulls a merged fragment.
+        merge: How contributions are combined. "radial-directional" averages norms and directions
+            separately.
     """
     kind = MajorityFragments if quorum is None else Fragments
     return of_local_steps(kind(lr, momentum, quorum, grace_s, fragments, overlap, alpha, merge))
@@ -357,12 +403,14 @@ def streaming_diloco(
     overlap: Natural = 1,
     alpha: Fraction = 0.5,
 ) -> Fragments:
-    """Streaming DiLoCo: fragments of the model take turns, and learners work on meanwhile.
+    """Streaming DiLoCo: synchronises one fragment of the model at a time while training continues.
 
     Args:
-        lr, momentum: Of the outer Nesterov step. The default rate is DiLoCo's; the paper uses 0.4.
-        fragments: P.
-        overlap: Jobs between sending a fragment and taking its merge; more than P count as P.
-        alpha: A learner's own share of a fragment that it takes.
+        lr: Outer learning rate. The default is DiLoCo's; the paper uses 0.4.
+        momentum: Outer Nesterov momentum.
+        fragments: Number of fragments P into which the model is split.
+        overlap: Number of jobs between sending a fragment and pulling its merge. Values above P
+            count as P.
+        alpha: Weight of the learner's own values when it pulls a merged fragment.
     """
     return of_local_steps(StreamingFragments(lr, momentum, fragments, overlap, alpha))

@@ -3,8 +3,8 @@
 Mishchenko, Bach, Even, Woodworth, "Asynchronous SGD Beats Minibatch SGD Under Arbitrary
 Delays", NeurIPS 2022 (arXiv:2206.07638); Koloskova, Stich, Jaggi, "Sharper Convergence
 Guarantees for Asynchronous SGD", NeurIPS 2022 (arXiv:2206.08307).  Both shrink the step of an
-update whose delay tau exceeds the concurrency tau_C to O(1 / (L tau)); only the abstracts were
-at hand and the constants are UNVERIFIED.  We make the step continuous at tau_C:
+update whose delay tau exceeds the concurrency tau_C to O(1 / (L tau)). The constants are UNVERIFIED
+against the full texts. We make the step size continuous at tau_C:
 
     gamma_t = gamma min(1, tau_C / tau_t)
 """
@@ -23,7 +23,7 @@ __all__ = ["DelayAdaptive", "delay_adaptive"]
 
 @dataclass
 class DelayAdaptive(Rule):
-    """g min(1, tau_C / tau)."""
+    """Scales an update of staleness tau by min(1, concurrency / tau)."""
 
     concurrency: int | None = None  # None: the number of workers
 
@@ -33,12 +33,17 @@ class DelayAdaptive(Rule):
         return g if tau <= allowed else (allowed / tau) * g
 
     def rows(self, server: Server, g: NDArray, tau: NDArray) -> None:
-        """See ``stacks``."""
         allowed = self.concurrency or server.n
         g *= (allowed / np.maximum(tau, allowed)).astype(g.dtype)[:, None]
 
 
 @ALGORITHMS.register("delay-adaptive")
 def delay_adaptive(*, lr: Positive = 0.1, concurrency: Count | None = None) -> Method:
-    """Delay-adaptive asynchronous SGD: step lr min(1, tau_C / tau), tau_C = n by default."""
+    """Delay-adaptive asynchronous SGD: stale updates get the step size lr min(1, tau_C / tau).
+
+    Args:
+        lr: Learning rate.
+        concurrency: The staleness tau_C up to which updates get the full step. None uses the
+            number of workers.
+    """
     return Method(Schedule(Finisher()), [DelayAdaptive(concurrency), StepSize(lr)])

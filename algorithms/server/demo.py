@@ -1,12 +1,13 @@
-"""DeMo: signs of the mean of what is largest, by its cosines, in the workers' own momenta.
+"""DeMo: workers send the largest DCT coefficients of their momenta; the server steps by signs.
 
 Peng, Chen, Su, Quesnelle, Kingma, Liu, DeMo: Decoupled Momentum Optimization, ICLR 2026
 (arXiv:2411.19870).
 
     m_i <- beta m_i + g_i ;  q_i = T' TopK(T m_i) ;  m_i <- m_i - q_i ;  x <- x - lr sign(mean q_i)
 
-The first three are the workers' half: what was left out of a message is their momentum. For one
-worker and one vector this is the authors' code (bloc97/DeMo). Departures:
+T is the discrete cosine transform (DCT). The first three steps run on the workers, whose momentum
+is the compression error. For one worker and one vector this matches the authors' code
+(bloc97/DeMo). Departures:
 
 * The authors keep 32 coefficients of each 64 x 64 tile of a matrix. Here all of x is transformed in
   runs of 64, so that any task can be trained, and the default of 4 per run is eight times as dense.
@@ -31,7 +32,7 @@ __all__ = ["OnlySigns", "demo"]
 
 @dataclass
 class OnlySigns(Rule):
-    """sign(g)."""
+    """Replaces the update by its elementwise sign."""
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
         return np.sign(g)
@@ -39,14 +40,14 @@ class OnlySigns(Rule):
 
 @ALGORITHMS.register("demo")
 def demo(lr: Positive = 0.001, *, beta: Share = 0.999, k: Count = 4) -> Method:
-    """DeMo.
+    """DeMo: decoupled momentum with DCT top-k compression and a sign step.
 
     Args:
-        lr: of a step.
-        beta: of the workers' momenta.
-        k: cosines that are kept of each 64.
+        lr: Learning rate of the sign step.
+        beta: Decay of the workers' momenta.
+        k: Number of DCT coefficients kept in each block of 64.
     """
     method = Method(windows(math.inf), [BarrierMean(), OnlySigns(), StepSize(lr)])
-    sent = f'compressed("dct(topk({k}, chunk=64), 64)", feedback="ef14(decay={beta})")'
-    method.needs = (sent, "compressed")
+    default_work = f'compressed("dct(topk({k}, chunk=64), 64)", feedback="ef14(decay={beta})")'
+    method.needs = (default_work, "compressed")
     return method

@@ -1,9 +1,9 @@
-"""FedAsync.
+"""FedAsync: asynchronous updates, down-weighted by their staleness tau.
 
-Xie, Koyejo, Gupta, "Asynchronous Federated Optimization", OPT 2020 (arXiv:1903.03934): the
-server mixes each arriving model with weight alpha s(tau).  Here the update itself is weighted:
-with one local step, x - alpha s(tau) lr g; the paper mixes the client's *model*, which also
-pulls x back towards the stale point (a departure).  Recalled, not re-read: UNVERIFIED.
+Xie, Koyejo, Gupta, "Asynchronous Federated Optimization", OPT 2020 (arXiv:1903.03934). In the
+paper, the server mixes in each arriving *model* with weight alpha s(tau), which also pulls x
+back towards the stale point. We depart from that and weight the update instead: with one local
+step, x <- x - alpha s(tau) lr g. UNVERIFIED against the paper's text.
 """
 
 from typing import Literal
@@ -23,7 +23,15 @@ def fedasync(
     a: NonNegative = 0.5,
     b: Natural = 4,
 ) -> Method:
-    """FedAsync weights: polynomial (1 + tau)^-a, hinge 1 / (a (tau - b) + 1) beyond b, constant."""
+    """FedAsync: asynchronous SGD in which each update is weighted by its staleness tau.
+
+    Args:
+        lr: Learning rate.
+        weight: The weight function. "polynomial" is (1 + tau)^-a. "hinge" is 1 up to tau = b and
+            1 / (a (tau - b) + 1) beyond. "constant" is 1.
+        a: Exponent of the polynomial, or slope of the hinge.
+        b: Staleness at which the hinge begins.
+    """
     rule = StalenessWeight(
         power=a if weight == "polynomial" else 0.0, slope=a if weight == "hinge" else None, grace=b
     )

@@ -1,9 +1,9 @@
-"""5GCS-CC and 5GCS-AB: local steps on dual subproblems, compressed answers, a cohort a round.
+"""5GCS-CC and 5GCS-AB: local steps on dual subproblems, with compression and client sampling.
 
 Grudzien, Malinovsky, Richtarik, Improving Accelerated Federated Learning with Compression and
-Importance Sampling, 2023 (arXiv:2306.03240).  tau, gamma, the number of local steps, and how AB
-draws its cohorts are UNVERIFIED.  Strongly convex tasks only.  The half at the worker is
-``workers.dual.DualSteps``.
+Importance Sampling, 2023 (arXiv:2306.03240). It applies only to strongly convex tasks. tau,
+gamma, the number of local steps, and how AB samples its cohorts are UNVERIFIED. The worker side
+is ``offbeat.workers.work.dual.DualSteps``.
 """
 
 from math import ceil, log, sqrt
@@ -21,18 +21,20 @@ __all__ = ["FiveGCS"]
 
 
 class FiveGCS(Cohorts):
-    """5GCS: xh = (x - gamma v) / (1 + gamma mu) to a cohort ;  x = xh - gamma sum_i q_i / p_i.
+    """5GCS: accelerated primal-dual federated learning, for strongly convex tasks.
 
-    v <- v + sum_i q_i / (1 + omega) is the sum of all workers' duals; p_i is the probability with
-    which i is of the cohort.
+    The cohort receives xh = (x - gamma v) / (1 + gamma mu) and returns dual updates q_i. Then x
+    <- xh - gamma sum_i q_i / p_i, where p_i is the probability that worker i is in the cohort.
+    The sum of all workers' dual variables is tracked by v <- v + sum_i q_i / (1 + omega).
 
     Args:
-        smooth: L, of every f_i; None: the task's own bound, or else 1. A network is refused.
-        mu: strong convexity.
-        compressor: an unbiased one.
-        cohort: workers of a round; None: all.
-        chances: in place of ``cohort``, of each worker to be in a round, independently (AB); which
-            are best is UNVERIFIED: workers of larger L_i need more.
+        smooth: Smoothness constant L of every f_i. None uses the task's bound, or else 1. It is
+            required for a neural network.
+        mu: Strong convexity constant.
+        compressor: Spec string of an unbiased compressor.
+        cohort: Number of workers per round. None uses all workers.
+        chances: Instead of ``cohort``, each worker's independent probability of taking part
+            (5GCS-AB). Workers with a larger L_i need more; the optimal values are UNVERIFIED.
     """
 
     schedulable = False  # its step sizes are tied to one another
@@ -47,37 +49,44 @@ class FiveGCS(Cohorts):
         chances: list[Share] | None = None,
     ) -> None:
         if cohort is not None and chances is not None:
-            raise ConfigError("5gcs: give cohort or chances, not both")
+            raise ConfigError("5gcs: cohort cannot be combined with chances. Pass one, not both.")
         if smooth is not None and mu > smooth:
-            raise ConfigError(f"5gcs: mu = {mu} is above smooth = {smooth}, which bounds it")
+            raise ConfigError(f"5gcs: mu = {mu} must not exceed smooth = {smooth}.")
         super().__init__(cohort)
-        self.smooth, self.mu, self.compressor = smooth, mu, made(compressor)
+        self.smooth = smooth
+        self.mu = mu
+        self.compressor = made(compressor)
         self.chances = None if chances is None else np.array(chances)
         self.needs = (f"dual-steps({compressor!r}, mu={mu}, smooth={smooth})",)
 
     def check(self, n: int) -> None:
-        """See ``Cohorts``."""
         super().check(n)
         if self.chances is not None and len(self.chances) != n:
-            raise ConfigError(f"5gcs: {len(self.chances)} chances are not one for each of {n}")
+            raise ConfigError(
+                f"5gcs: chances has {len(self.chances)} entries for {n} workers. "
+                "Pass one per worker."
+            )
 
     def members(self, server: Server) -> list[int]:
-        """Each worker by its chance, drawn again where nobody is; else as ``Cohorts``."""
+        """Return the round's workers. With ``chances``, sampling repeats until one is selected."""
         if self.chances is None:
             return super().members(server)
-        rng, there = server.rng("cohort", self.round), np.zeros(server.n, bool)
-        while not there.any():
-            there = rng.random(server.n) < self.chances
-        return np.flatnonzero(there).tolist()
+        rng = server.rng("cohort", self.round)
+        selected = np.zeros(server.n, bool)
+        while not selected.any():
+            selected = rng.random(server.n) < self.chances
+        return np.flatnonzero(selected).tolist()
 
     def begin(self, server: Server) -> None:
-        """Constants, which depend on n and d."""
-        n, omega = server.n, self.compressor.omega(server.x.size) or 0.0
+        """Set the step sizes, which depend on the number of workers and the model's size."""
+        n = server.n
+        omega = self.compressor.omega(server.x.size) or 0.0
         self.smooth = find_smoothness("5gcs", server, self.smooth, self.mu)
         self.p = np.full(n, (self.cohort or n) / n)
         if self.chances is not None:
-            self.p = self.chances / (1 - np.prod(1 - self.chances))  # given that somebody is there
-        c, ratio = float(self.p.sum()), self.smooth / self.mu
+            self.p = self.chances / (1 - np.prod(1 - self.chances))  # given a non-empty cohort
+        c = float(self.p.sum())
+        ratio = self.smooth / self.mu
         self.a = 1 / (1 + omega)
         self.tau = 8 / 3 * sqrt(self.smooth * self.mu * (omega + 1) / (n * c * (1 + omega / c)))
         self.gamma = 1 / (2 * self.tau * n * (1 + omega / c))
@@ -94,8 +103,8 @@ class FiveGCS(Cohorts):
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
         self.v = self.v + self.a * sum(got.values())
-        far = sum(q / self.p[worker] for worker, q in got.items())
-        server.replace(self.xh - self.gamma * far)
+        weighted_sum = sum(q / self.p[worker] for worker, q in got.items())
+        server.replace(self.xh - self.gamma * weighted_sum)
 
 
 fivegcs = ALGORITHMS.register("5gcs")(FiveGCS)

@@ -1,15 +1,15 @@
 """HALoS: Hierarchical Asynchronous Local SGD over Slow Networks for Geo-Distributed Large Language
 Model Training.
 
-ICML 2025.  Two levels of servers, Delayed Nesterov at both, no barrier.  A worker's update is
-applied by its region's server at once; after ``push`` updates the region sends what its model moved
-to the global server, which applies that, and the region's model is merged with the new global one.
-After the released code (utnslab/halos) and its experiment's settings: alpha is the weight of the
-global model in the merge, and a region's next push counts from the merged model.  What a region
-learns while its push is on its way there and back stays in its own model.
+ICML 2025. There are two levels of servers, both with Delayed Nesterov and without a barrier. A
+regional server applies each of its workers' updates at once. After ``push`` updates it sends its
+model's change to the global server, which applies it and replies with the new global model. The
+region merges that into its own. We follow the released code (utnslab/halos) and its experiment's
+settings: alpha is the global model's weight in the merge, and the next push is measured from the
+merged model. Progress made while a push is in flight stays in the regional model.
 
-Regions are those of the fleet's links, over which a push takes its time.  Where a fleet has none,
-workers are divided in equal runs, and a push is there at once. Either way, the worker whose update
+Regions are those of the fleet's links, which also determine how long a push takes. Without links,
+workers are split into equal ranges and a push is instantaneous. In both cases the worker that
 triggers a push restarts from the model before the merge, as in the released code. The authors'
 experiment gives slower workers fewer local steps, which is ``dylu=true`` here.
 """
@@ -26,7 +26,11 @@ __all__ = ["Halos", "halos"]
 
 
 class Halos(Algorithm):
-    """Regions' servers under a global one."""
+    """Regional servers below a global one. ``halos`` builds it and describes the options.
+
+    ``outer`` is the global server's optimiser, ``inner`` has one optimiser per region, and
+    ``local`` is the optional DyLU rule.
+    """
 
     def __init__(
         self,
@@ -40,19 +44,27 @@ class Halos(Algorithm):
         local: LocalUpdates | None = None,
     ) -> None:
         self.local = local
-        self.lr, self.region_lr, self.push, self.alpha = lr, region_lr, push, alpha
-        self.regions, self.outer, self.inner = regions, outer, inner
-        self.models: list[NDArray] = []  # [d] each, of the regions' servers
-        self.bases: list[NDArray] = []  # [d] each, as of the last push
-        self.counts = [0] * regions  # updates since then
-        self.sent: list[NDArray | None] = [None] * regions  # [d] each, to the global server or back
+        self.lr = lr
+        self.region_lr = region_lr
+        self.push = push
+        self.alpha = alpha
+        self.regions = regions
+        self.outer = outer
+        self.inner = inner
+        self.models: list[NDArray] = []  # region -> its server's model [d]
+        self.bases: list[NDArray] = []  # region -> its model after the last merge
+        self.counts = [0] * regions  # region -> updates since the last merge
+        self.sent: list[NDArray | None] = [None] * regions  # region -> the vector in flight
         self.home: list[int] = []  # the region of each worker
         self.regional = regions if regions > 1 else 0
 
     def check(self, n: int) -> None:
-        """A region has a worker."""
+        """Raise ConfigError if there are more regions than workers."""
         if self.regions > n:
-            raise ConfigError(f"halos: {self.regions} regions, but there are {n} workers")
+            raise ConfigError(
+                f"halos: {self.regions} regions, but there are {n} workers. "
+                f"Set regions to at most {n}."
+            )
         if self.local is not None:
             self.local.check(n)
 
@@ -67,7 +79,7 @@ class Halos(Algorithm):
             server.assign(worker, steps=self._count_steps(server, worker))
 
     def arrive(self, server: Server, update: Update) -> None:
-        """A step of the region's server, and a push if it is time for one."""
+        """Step the worker's regional model, and push it to the global server when that is due."""
         r = self.home[update.worker]
         self.models[r] = self.models[r] - self.region_lr * self.inner[r].step(update.payload)
         self.counts[r] += 1
@@ -75,7 +87,7 @@ class Halos(Algorithm):
             self.local.observe(update)
         before_merge = self.models[r]
         if self.counts[r] == self.push:
-            self._carry(server, r, self.bases[r] - self.models[r], back=False)
+            self._transfer(server, r, self.bases[r] - self.models[r], back=False)
         server.assign(
             update.worker, at=before_merge, steps=self._count_steps(server, update.worker)
         )
@@ -83,20 +95,22 @@ class Halos(Algorithm):
     def _count_steps(self, server: Server, worker: int) -> int | None:
         return None if self.local is None else self.local.steps(server, worker)
 
-    def _carry(self, server: Server, r: int, what: NDArray, back: bool) -> None:
-        """Send the global server what region ``r`` moved, or its model back."""
-        self.sent[r] = what
-        if not server.carry(r, back, token := 2 * r + back):
+    def _transfer(self, server: Server, r: int, vector: NDArray, back: bool) -> None:
+        """Send region ``r``'s change to the global server or, with ``back``, the global model."""
+        self.sent[r] = vector
+        token = 2 * r + back
+        if not server.carry(r, back, token):
             self.timer(server, token)
 
     def timer(self, server: Server, token: int) -> None:
-        """It is there: a step of the global server, or a merge."""
+        """Handle a finished transfer: step the global model, or merge it into the region's."""
         r, back = divmod(token, 2)
-        sent, self.sent[r] = self.sent[r], None
+        sent = self.sent[r]
+        self.sent[r] = None
         assert sent is not None
         if not back:
             server.apply(self.lr * self.outer.step(sent))
-            self._carry(server, r, server.x, back=True)
+            self._transfer(server, r, server.x, back=True)
             return
         merged = (1 - self.alpha) * self.models[r] + self.alpha * sent
         self.models[r] = self.bases[r] = merged
@@ -123,9 +137,23 @@ def halos(
     dylu: bool = False,
     seconds: list[Positive] | None = None,
 ) -> Halos:
-    """HALoS: Delayed Nesterov at the servers of regions and at a global one above them."""
+    """HALoS: Delayed Nesterov at regional servers and at a global server above them.
+
+    Args:
+        lr: Learning rate of the global server.
+        momentum: Nesterov momentum of the global server.
+        buffer: Number of pushes between the global server's momentum steps.
+        region_lr: Learning rate of the regional servers.
+        region_momentum: Nesterov momentum of the regional servers.
+        region_buffer: Number of updates between a regional server's momentum steps.
+        regions: Number of regional servers.
+        push: Number of updates after which a region pushes to the global server.
+        alpha: Weight of the global model when a region merges it, at most 1.
+        dylu: Give slower workers fewer local steps.
+        seconds: Known seconds per local step of each worker, for ``dylu``. None estimates them.
+    """
     if alpha > 1:
-        raise ConfigError(f"halos: alpha={alpha} is a weight; give at most 1")
+        raise ConfigError(f"halos: alpha={alpha} is a mixing weight and must be at most 1.")
     inner = [DelayedNesterov(region_momentum, region_buffer) for _ in range(regions)]
     outer = DelayedNesterov(momentum, buffer)
     local = make_local_updates(dylu, seconds)

@@ -1,13 +1,13 @@
 """HeLoCo: Efficient asynchronous low-communication training under data and device heterogeneity.
 
-Al Asif, Diem, Munoz, Wolf, Jannesari, Mazaheri, 2026 (arXiv:2606.00271).  Asynchronous DiLoCo:
-workers start where momentum would be next, and their updates g are turned, tensor by tensor,
-towards the outer momentum m before the outer step.  With u = g/|g|, v = m/|m|, c = u.v and the
+Al Asif, Diem, Munoz, Wolf, Jannesari, Mazaheri, 2026 (arXiv:2606.00271). This is asynchronous
+DiLoCo in which workers start from the momentum look-ahead point. Before the outer step, each tensor
+g of an update is aligned with the outer momentum m. With u = g/|g|, v = m/|m|, c = u.v and the
 confidence w = |g| / (|g| + KAPPA |m|), g becomes
 
-    g                                                      c >= KEEP
-    g - b c |g| v,  b = min(-SHRINK c w, MOST)             c < 0: less of what points backwards
-    |g| y/|y|,  y = (1 - l) u + l v,  l = TURN (1 - c) w   between: turned, of the same length
+    g                                                      c >= KEEP: unchanged
+    g - b c |g| v,  b = min(-SHRINK c w, MAX_SHRINK)       c < 0: the opposing component shrinks
+    |g| y/|y|,  y = (1 - l) u + l v,  l = TURN (1 - c) w   otherwise: rotated, keeping its norm
 
 With G = weight g, the outer step is m <- beta m + (1 - beta) G, x <- x - lr (G + beta m), as in
 ``look-ahead``. UNVERIFIED: the paper was not available. The formulas and constants follow two
@@ -29,14 +29,14 @@ __all__ = ["Align", "aligned", "heloco"]
 
 KEEP = 0.2
 SHRINK = 0.5
-MOST = 0.5
+MAX_SHRINK = 0.5
 TURN = 1.0
 KAPPA = 3.0
 
 
 @dataclass
 class Align(Rule):
-    """See the module."""
+    """Aligns each tensor of an update with the momentum of the outer optimiser ``outer``."""
 
     outer: Momentum
 
@@ -48,19 +48,24 @@ class Align(Rule):
 
 
 def aligned(g: NDArray, m: NDArray) -> NDArray:
-    """``g [k]``, one tensor of an update, turned towards ``m [k]``."""
-    long, ahead = float(np.linalg.norm(g)), float(np.linalg.norm(m))
-    if not long or not ahead:
+    """Return ``g [k]``, one tensor of an update, corrected towards its momentum ``m [k]``.
+
+    It is unchanged if the two already agree. If they oppose each other, the opposing component
+    shrinks. Otherwise ``g`` is rotated towards ``m`` and keeps its norm.
+    """
+    g_norm = float(np.linalg.norm(g))
+    m_norm = float(np.linalg.norm(m))
+    if not g_norm or not m_norm:
         return g
-    c = float(np.dot(g, m)) / (long * ahead)
-    if c >= KEEP:
+    cosine = float(np.dot(g, m)) / (g_norm * m_norm)
+    if cosine >= KEEP:
         return g
-    sure = long / (long + KAPPA * ahead)
-    if c < 0:
-        return g - min(-SHRINK * c * sure, MOST) * (c * long / ahead) * m
-    turn = TURN * (1 - c) * sure
-    mixed = (1 - turn) / long * g + turn / ahead * m
-    return long / float(np.linalg.norm(mixed)) * mixed
+    confidence = g_norm / (g_norm + KAPPA * m_norm)
+    if cosine < 0:
+        return g - min(-SHRINK * cosine * confidence, MAX_SHRINK) * (cosine * g_norm / m_norm) * m
+    turn = TURN * (1 - cosine) * confidence
+    mixed = (1 - turn) / g_norm * g + turn / m_norm * m
+    return g_norm / float(np.linalg.norm(mixed)) * mixed
 
 
 @ALGORITHMS.register("heloco")
@@ -75,12 +80,18 @@ def heloco(
     sample_shards: bool = False,
     weight: Positive | None = None,
 ) -> Method:
-    """HeLoCo: look-ahead, and updates turned towards the outer momentum, tensor by tensor.
-
-    The other arguments are those of ``async-local-sgd``.
+    """HeLoCo: momentum look-ahead, with each update aligned to the outer momentum per tensor.
 
     Args:
-        weight: The factor of each corrected update; None: 1 / sqrt(n), for n workers.
+        lr: Outer learning rate.
+        momentum: Outer momentum, beta.
+        grace_s: Seconds to wait for more results before restarting workers together. None uses
+            the slowest worker's step time with ``dylu``, and otherwise 0.
+        charged: Whether workers spend that wait. False backdates their restart.
+        dylu: Give slower workers fewer local steps.
+        seconds: Known seconds per local step of each worker, for ``dylu``. None estimates them.
+        sample_shards: Draw each job's data shard instead of using the worker's own.
+        weight: Factor on each corrected update. None uses 1 / sqrt(n), for n workers.
     """
     outer = AveragedMomentum(momentum, weight=weight)
     plan = windows(

@@ -1,16 +1,16 @@
-"""Independent subnetwork training: in each round workers divide the model among them, at random.
+"""Independent subnetwork training: each round splits the model randomly among the workers.
 
 Shulgin, Richtarik, Towards a Better Theoretical Understanding of Independent Subnetwork Training,
-ICML 2024 (arXiv:2306.16484).  Worker i has the coordinates P_i, sees the others as zero, and makes
-steps in its own; then x <- sum_i P_i y_i.  Unless all can be minimised with the rest at zero, that
-ends elsewhere than at x*.
+ICML 2024 (arXiv:2306.16484). Worker i trains the coordinates P_i with all others set to zero, and
+then x <- sum_i P_i y_i. This converges to x* only if each part can be minimised while the rest is
+zero.
 
 A network is divided by its hidden neurons instead, as in the original method (Yuan et al., 2019,
 BinhangYuan/IST_Release): a worker has some neurons of each hidden layer, with their incoming and
 outgoing weights. Tensors outside these layers are trained by all workers and averaged. Departure:
 the original normalises activations, which would change the user's model; here outgoing weights are
-multiplied by the number of parts during a job. ``work="ist(...)"`` deals out coordinates of any
-model. The workers' half is ``workers.subnetworks.NeuronSteps``.
+multiplied by the number of parts during a job. ``work="ist(...)"`` splits any model by coordinates.
+The worker side is ``offbeat.workers.work.subnetworks.NeuronSteps``.
 """
 
 import numpy as np
@@ -23,11 +23,11 @@ from offbeat.core.registry import Count, Positive
 
 __all__ = ["Subnetworks", "dealt"]
 
-KEYS = 2**24  # which single precision can tell
+KEYS = 2**24  # keys are sent as float32, which represents integers up to this exactly
 
 
 def dealt(key: int, slot: int, slots: int, d: int) -> NDArray[np.intp]:
-    """Coordinates of the ``slot``: 0..d-1 in the order of a key's words, in ``slots`` runs.
+    """Return part ``slot`` of a random partition of range(d) into ``slots``, seeded by ``key``.
 
     >>> [dealt(5, slot, 3, 7).tolist() for slot in range(3)]
     [[3, 4, 2], [5, 0], [1, 6]]
@@ -37,13 +37,13 @@ def dealt(key: int, slot: int, slots: int, d: int) -> NDArray[np.intp]:
 
 
 class Subnetworks(Cohorts):
-    """Independent subnetwork training: x <- sum_i P_i y_i, with P_i a random division.
+    """Independent subnetwork training: each worker trains a random, disjoint part of the model.
 
     Args:
-        lr: of a local step.
-        steps: local steps a round.
-        cohort: workers of a round, each with its part.
-        fixed: whether the first division is kept for ever.
+        lr: Learning rate of the local steps.
+        steps: Number of local steps per round.
+        cohort: Number of workers per round, which is also the number of parts.
+        fixed: Keep the first round's partition for the whole run.
     """
 
     def __init__(
@@ -52,10 +52,11 @@ class Subnetworks(Cohorts):
         super().__init__(cohort)
         options = f"(lr={lr}, steps={steps}, parts={cohort})"
         self.needs = (f"subnetwork-steps{options}", f"ist{options}")
-        self.parts, self.fixed = cohort, fixed
+        self.parts = cohort
+        self.fixed = fixed
 
     def key(self, server: Server) -> int:
-        """Of the round's division."""
+        """Return the seed of this round's partition."""
         return int(server.rng("division", 0 if self.fixed else self.round).integers(KEYS))
 
     def open(self, server: Server) -> None:
@@ -64,16 +65,17 @@ class Subnetworks(Cohorts):
             self.give(server, worker, note={"key": key, "slot": slot})
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
-        key, moved = self.key(server), np.zeros_like(server.x)
+        key = self.key(server)
+        delta = np.zeros_like(server.x)
         layout = server.neuron_layout
         for slot, update in enumerate(got.values()):
             if layout is None:
-                mine = dealt(key, slot, self.parts, moved.size)
-                moved[mine] = update[: len(mine)]
+                indices = dealt(key, slot, self.parts, delta.size)
+                delta[indices] = update[: len(indices)]
             else:
-                mine, _, owners = layout.find_subnetwork(key, slot, self.parts)
-                moved[mine] += update[: len(mine)] / owners
-        server.apply(moved)
+                indices, _, owners = layout.find_subnetwork(key, slot, self.parts)
+                delta[indices] += update[: len(indices)] / owners
+        server.apply(delta)
 
 
 ist = ALGORITHMS.register("ist")(Subnetworks)

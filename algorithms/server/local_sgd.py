@@ -1,15 +1,17 @@
 """Asynchronous Local-SGD Training for Language Modeling.
 
-Liu, Chhaparia, Douillard, Kale, Rusu, Shen, Szlam, Ranzato, 2024 (arXiv:2401.09135); the
-synchronous baseline is DiLoCo, Douillard et al., 2023 (arXiv:2311.08105).  Workers make local
-steps (``work = "local-steps(...)"``) and send what they moved, x_received - x_after; an outer
-optimiser on the server takes it for a gradient.  Three parts, all of which compose:
+Liu, Chhaparia, Douillard, Kale, Rusu, Shen, Szlam, Ranzato, 2024 (arXiv:2401.09135). The
+synchronous baseline is DiLoCo, Douillard et al., 2023 (arXiv:2311.08105). Workers take H local
+steps (``work = "local-steps(...)"``) and send the pseudo-gradient x_received - x_after, which an
+outer optimiser on the server treats as a gradient. Three techniques can be combined freely:
 
-*Windows*: the first result opens a window of ``grace_s``; all results in it are applied one by
-one, then their workers start again together from one model.  A window that never ends is a
-synchronous round.  *DyLU*: slower workers make fewer local steps.  *Delayed Nesterov*
-(``outer.py``): momentum once in N updates, since momentum at every one overshoots: four like
-updates in turn move 12.1 times as far as one, at beta 0.9, where one step on their mean moves 1.9.
+* Grace windows: the first result opens a window of ``grace_s`` seconds. Results in the window are
+  applied one by one, and then their workers restart together from the same model. An infinite
+  window is a synchronous round.
+* Dynamic local updates (DyLU): slower workers take fewer local steps.
+* Delayed Nesterov: momentum is applied once every N updates, because applying it at every update
+  overshoots. At beta = 0.9, four equal updates in a row move the model by 12.1 times one update,
+  whereas one step on their mean moves it by 1.9 times.
 
 The paper specifies neither how speeds are estimated nor how long the window is. DyLU matches
 DiLoCo per local step only if all workers meet in every window, so with ``dylu=true`` the window
@@ -66,41 +68,47 @@ __all__ = [
     "windows",
 ]
 
-Grace = Annotated[float, Field(ge=0)]  # inf: until everybody is there
+Grace = Annotated[float, Field(ge=0)]  # inf waits for all workers
 Outer = Literal["sgd", "momentum", "nesterov", "adam"]
 DILOCO_LR = 0.7
 
 
 @dataclass
 class LocalUpdates:
-    """DyLU: floor(H v / v_max) local steps, at least one, for a worker of speed v.
+    """Dynamic local updates (DyLU): a worker of speed v takes max(1, floor(H v / v_max)) steps.
 
-    Speeds are known, or estimated: the estimate of a worker's seconds a step is renewed at each
-    of its results as the mean of the old estimate and the new observation, so that three quarters
-    of a lasting change are in it after two rounds.  A worker of unknown speed makes one step:
-    H steps would put a slow worker out of phase with the others for the rest of the run.
+    Unless speeds are given, each result updates the estimate of its worker's step time to the mean
+    of the old estimate and the new observation. The estimate therefore absorbs three quarters of a
+    lasting change within two rounds. A worker of unknown speed takes one step, because H steps
+    would put a slow worker out of phase with the others for the rest of the run.
+
+    Args:
+        known: Seconds per local step of each worker. None estimates them during the run.
     """
 
-    known: Sequence[float] | None = None  # seconds a step
-    seconds: dict[int, float] = field(default_factory=dict)  # worker -> estimate
+    known: Sequence[float] | None = None
+    seconds: dict[int, float] = field(default_factory=dict)  # worker -> estimated seconds per step
 
     def check(self, n: int) -> None:
-        """One speed a worker."""
+        """Raise ConfigError unless ``known`` is None or has one entry per worker."""
         if self.known is not None and len(self.known) != n:
-            raise ConfigError(f"seconds: {len(self.known)} given for {n} workers; give one each")
+            raise ConfigError(
+                f"seconds has {len(self.known)} entries for {n} workers. Pass one per worker."
+            )
 
     def observe(self, update: Update) -> None:
-        """A result is in."""
-        seen = max(update.end_s - update.start_s, 1e-12) / update.steps
-        self.seconds[update.worker] = (self.seconds.get(update.worker, seen) + seen) / 2
+        """Update the estimated step time of the worker that sent ``update``."""
+        observed_s = max(update.end_s - update.start_s, 1e-12) / update.steps
+        previous_s = self.seconds.get(update.worker, observed_s)
+        self.seconds[update.worker] = (previous_s + observed_s) / 2
 
     def steps(self, server: Server, worker: int) -> int:
-        """Local steps of the worker's next job."""
+        """Return the number of local steps for the worker's next job."""
         seconds = self._step_seconds()
         if worker not in seconds:
             return 1
         share = min(seconds.values()) / seconds[worker]
-        return max(1, math.floor(share * server.steps + 1e-9))  # rounding costs nobody a step
+        return max(1, math.floor(share * server.steps + 1e-9))  # 1e-9 absorbs rounding errors
 
     def find_window_s(self, server: Server, first: bool) -> float:
         """Return the length of a window in which all workers that can keep pace meet.
@@ -124,17 +132,17 @@ class LocalUpdates:
 
 @dataclass
 class ShardSampling:
-    """A shard is drawn with probability proportional to what it lags behind its share of the data.
+    """Samples each job's shard in proportion to how far it lags behind its share of the data.
 
-    p_i ~ max(|D_i| / sum |D| - n_i / sum n, 0), n_i the local steps handed out on it: counted when
-    they are handed out (the paper leaves that open), and p_i ~ |D_i| where none lags.
+    p_i ~ max(|D_i| / sum |D| - n_i / sum n, 0), where n_i counts the local steps on shard i. Steps
+    are counted when they are assigned, which the paper leaves open. If no shard lags, p_i ~ |D_i|.
     """
 
     learned: list[int] = field(default_factory=list)  # n_i
     index: int = 0
 
     def next(self, server: Server, steps: int) -> int:
-        """The shard of a job of so many steps."""
+        """Draw the shard for a job of ``steps`` local steps, and count those steps towards it."""
         sizes = server.sizes
         if not self.learned:
             self.learned = [0] * server.shards
@@ -145,37 +153,41 @@ class ShardSampling:
         return shard
 
     def weights(self, sizes: Sequence[int]) -> np.ndarray:
-        """Unnormalised p ``[n]``; in whole numbers, so that balance is noticed."""
-        data, done = sum(sizes), sum(self.learned)
-        lag = [max(size * done - n * data, 0) for size, n in zip(sizes, self.learned, strict=True)]
+        """Return unnormalised probabilities ``[shards]``, in integers to detect exact balance."""
+        total_size = sum(sizes)
+        total_steps = sum(self.learned)
+        lag = [
+            max(size * total_steps - steps * total_size, 0)
+            for size, steps in zip(sizes, self.learned, strict=True)
+        ]
         return np.array(lag if any(lag) else sizes, float)
 
 
 @dataclass
 class LookAhead:
-    """x - lr beta m: where momentum alone would take the model next."""
+    """Predicts the next model from the outer momentum alone: x - lr beta m."""
 
     lr: float
     outer: Momentum
 
     def __call__(self, server: Server) -> NDArray:
-        """The point ``[d]`` at which a job begins."""
+        """Return the model ``[d]`` from which a new job starts."""
         m = self.outer.m
         return server.x if m is None else server.x - (self.lr * self.outer.beta) * m
 
 
 @dataclass
 class Windows(Plan):
-    """The first result opens a window; when it is over, those that came start again together.
+    """A plan in which workers that finish within one grace window restart together.
 
     Args:
-        grace_s: how long it is, from the first result; it does not slide. None: with DyLU the
-            slowest worker's seconds per step, and otherwise 0.
-        charged: whether workers wait the window out.  In the authors' simulator they do not: they
-            start again as if at the last result in it, which no real server could know.
-        local: DyLU, or None: H steps for all.
-        shards: shard sampling, or None: every worker its own.
-        ahead: where jobs begin, if not at the server's model.
+        grace_s: Length of the window, measured from its first result. None uses the slowest
+            worker's seconds per step with DyLU, and otherwise 0.
+        charged: Whether workers wait for the window to end. In the authors' simulator they do not:
+            they restart as of the window's last result, which no real server could know in time.
+        local: The DyLU rule. None gives every job the work's default number of steps.
+        shards: Samples each job's shard. None uses each worker's own shard.
+        ahead: Computes the model that jobs start from. None uses the server's model.
     """
 
     grace_s: float | None = 0.0
@@ -183,12 +195,11 @@ class Windows(Plan):
     local: LocalUpdates | None = None
     shards: ShardSampling | None = None
     ahead: LookAhead | None = None
-    opened: int = 0  # windows so far
-    done: list[int] = field(default_factory=list)  # workers whose results came in this one
-    last_s: float = 0.0  # when the last result came
+    opened: int = 0  # number of windows so far
+    done: list[int] = field(default_factory=list)  # workers that finished in the current window
+    last_s: float = 0.0  # arrival time of the latest result
 
     def __post_init__(self) -> None:
-        """See the fields."""
         self.any_shard = self.shards is not None
 
     def check(self, n: int) -> None:
@@ -208,7 +219,7 @@ class Windows(Plan):
                 server.after(self._find_window_s(server), self.opened)
         self.done.append(update.worker)
         self.last_s = update.time_s
-        if not server.outstanding:  # nobody is left to come
+        if not server.outstanding:  # no further result can arrive
             self._close(server, None)
 
     def timer(self, server: Server, token: int) -> None:
@@ -220,7 +231,7 @@ class Windows(Plan):
             self._close(server, None)
 
     def joined(self, server: Server, worker: int, lost: int) -> None:
-        """See ``Plan``: it makes up for what it lost, from the newest model."""
+        """Replace the worker's lost jobs with new ones that start from the current model."""
         for _ in range(lost):
             self._assign(server, worker)
 
@@ -230,12 +241,14 @@ class Windows(Plan):
         return 0.0 if self.local is None else self.local.find_window_s(server, self.opened == 1)
 
     def _close(self, server: Server, since_s: float | None) -> None:
-        done, self.done = self.done, []
-        if not server.outstanding:  # who stood in for another gives the job back
+        done = self.done
+        self.done = []
+        if not server.outstanding:
+            # A worker that stood in for another appears twice. Return the extra job to an idle one.
             idle = [worker for worker in range(server.n) if worker not in done]
-            twice = [at for at, worker in enumerate(done) if worker in done[:at]]
-            for at, worker in zip(twice, idle, strict=False):
-                done[at] = worker
+            repeats = [index for index, worker in enumerate(done) if worker in done[:index]]
+            for index, worker in zip(repeats, idle, strict=False):
+                done[index] = worker
         for worker in done:
             self._assign(server, worker, since_s)
 
@@ -250,7 +263,8 @@ def make_local_updates(dylu: bool, seconds: list[float] | None) -> LocalUpdates 
     """Return the DyLU rule that a method's options ask for, if any."""
     if seconds is not None and not dylu:
         raise ConfigError(
-            "seconds are for dylu=true: the known seconds a local step of each worker"
+            "seconds (each worker's known time per local step) requires dylu=true. "
+            "Set dylu=true, or remove seconds."
         )
     return LocalUpdates(seconds) if dylu else None
 
@@ -262,7 +276,18 @@ def windows(
     seconds: list[float] | None = None,
     sample_shards: bool = False,
 ) -> Windows:
-    """The plan that a method's options ask for."""
+    """Build a ``Windows`` plan from a method's options.
+
+    Args:
+        grace_s: Length of the grace window. inf gives synchronous rounds, and None a default.
+        charged: Whether workers wait for the window to end.
+        dylu: Give slower workers fewer local steps.
+        seconds: Known seconds per local step of each worker, for ``dylu``.
+        sample_shards: Draw each job's data shard instead of using the worker's own.
+
+    Raises:
+        ConfigError: ``seconds`` is given without ``dylu``.
+    """
     return Windows(
         grace_s,
         charged,
@@ -272,7 +297,7 @@ def windows(
 
 
 def optimiser(outer: Outer, momentum: float) -> list[Rule]:
-    """The outer optimiser's rule; SGD has none."""
+    """Return the update rules of the named outer optimiser; an empty list for "sgd"."""
     if outer == "adam":
         return [Adam(momentum)]
     return [] if outer == "sgd" else [Momentum(momentum, outer == "nesterov")]
@@ -280,7 +305,12 @@ def optimiser(outer: Outer, momentum: float) -> list[Rule]:
 
 @ALGORITHMS.register("local-sgd")
 def local_sgd(*, lr: Positive = 1.0, sample_shards: bool = False) -> Method:
-    """Synchronous Local-SGD: the mean of what all moved; lr = 1 averages the workers' models."""
+    """Synchronous local SGD: each round applies the mean of all workers' updates.
+
+    Args:
+        lr: Outer learning rate. With 1, the new model is the average of the workers' models.
+        sample_shards: Draw each job's data shard instead of using the worker's own.
+    """
     plan = windows(math.inf, sample_shards=sample_shards)
     method = Method(plan, [BarrierMean(), StepSize(lr)])
     method.optimizer_use = "outer"
@@ -297,7 +327,16 @@ def diloco(
     seconds: list[Positive] | None = None,
     sample_shards: bool = False,
 ) -> Method:
-    """DiLoCo: synchronous Local-SGD with an outer optimiser, a window that never ends."""
+    """DiLoCo: synchronous local SGD with an outer optimiser on the server.
+
+    Args:
+        lr: Outer learning rate.
+        outer: The outer optimiser.
+        momentum: Momentum of the outer optimiser; beta1 for Adam.
+        dylu: Give slower workers fewer local steps.
+        seconds: Known seconds per local step of each worker, for ``dylu``. None estimates them.
+        sample_shards: Draw each job's data shard instead of using the worker's own.
+    """
     plan = windows(math.inf, dylu=dylu, seconds=seconds, sample_shards=sample_shards)
     rules = [BarrierMean(), *optimiser(outer, momentum), StepSize(lr)]
     return of_local_steps(Method(plan, rules))
@@ -305,7 +344,7 @@ def diloco(
 
 @dataclass
 class StepSizePerWorker(Rule):
-    """min(DILOCO_LR, lr / n) g, for n workers."""
+    """Multiplies the update by min(DILOCO_LR, lr / n), where n is the number of workers."""
 
     lr: float
 
@@ -330,20 +369,25 @@ def async_local_sgd(
     seconds: list[Positive] | None = None,
     sample_shards: bool = False,
 ) -> Method:
-    """Asynchronous Local-SGD with an outer optimiser at every update (or every ``buffer``).
+    """Asynchronous local SGD: an outer step after every update, or after every ``buffer`` updates.
 
     Args:
-        lr: the outer learning rate. None: (1 - momentum) buffer / n, at most 0.7, with which n
+        lr: Outer learning rate. None uses (1 - momentum) buffer / n, at most 0.7, so that n
             updates move the model as far as their mean would.
-        outer, momentum: the outer optimiser.
-        weight: updates are multiplied by it.
-        power: and by (1 + tau)^-power.
-        discard: updates of this staleness or more are dropped.
-        compensation: strength of delay compensation.
-        buffer: updates whose mean is one outer step.
-        grace_s, charged: see ``Windows``.
-        dylu, seconds: dynamic local steps, with these known seconds a step, else estimated.
-        sample_shards: each job draws its shard of the data.
+        outer: The outer optimiser.
+        momentum: Momentum of the outer optimiser; beta1 for Adam.
+        weight: Constant factor on each update.
+        power: An update of staleness tau is also multiplied by (1 + tau)^-power.
+        discard: Drop updates of this staleness or more.
+        compensation: Strength of delay compensation (DC-ASGD).
+        buffer: Number of updates that are averaged into one outer step.
+        grace_s: Seconds to wait for more results before restarting workers together. None uses
+            the slowest worker's step time with ``dylu``, and otherwise 0.
+        charged: Whether workers spend that wait. False backdates their restart, as the authors'
+            simulator does.
+        dylu: Give slower workers fewer local steps.
+        seconds: Known seconds per local step of each worker, for ``dylu``. None estimates them.
+        sample_shards: Draw each job's data shard instead of using the worker's own.
     """
     rules: list[Rule] = []
     if discard is not None:
@@ -368,7 +412,7 @@ def async_local_sgd(
 
 
 class Delayed(Method):
-    """Delayed Nesterov, which checks c once N is known."""
+    """The Delayed Nesterov method. It validates c <= 1 / N once the worker count is known."""
 
     def __init__(self, plan: Plan, rule: DelayedNesterov, lr: float) -> None:
         super().__init__(plan, [rule, StepSize(lr)])
@@ -379,8 +423,8 @@ class Delayed(Method):
         assert isinstance(rule, DelayedNesterov)
         if rule.c > 1 / (rule.n or n):
             raise ConfigError(
-                f"delayed-nesterov: c={rule.c} is more than 1/{rule.n or n}, the share of momentum "
-                "that each of the updates of a buffer can have"
+                f"delayed-nesterov: c={rule.c} exceeds 1/{rule.n or n}, the share of the momentum "
+                "available to each update of a buffer. Lower c or buffer."
             )
 
 
@@ -397,10 +441,20 @@ def delayed_nesterov(
     seconds: list[Positive] | None = None,
     sample_shards: bool = False,
 ) -> Method:
-    """Asynchronous Local-SGD with Delayed Nesterov: momentum once in ``buffer`` updates (None: n).
+    """Asynchronous local SGD that applies Nesterov momentum once every ``buffer`` updates.
 
-    The outer learning rate is the synchronous one.  The other arguments are those of
-    ``async-local-sgd``.
+    Args:
+        lr: Outer learning rate. Use the same value as for synchronous DiLoCo.
+        momentum: Outer Nesterov momentum.
+        buffer: Number of updates N between momentum steps. None uses the number of workers.
+        c: Share of the momentum that is applied at every update, at most 1 / N.
+        grace_s: Seconds to wait for more results before restarting workers together. None uses
+            the slowest worker's step time with ``dylu``, and otherwise 0.
+        charged: Whether workers spend that wait. False backdates their restart, as the authors'
+            simulator does.
+        dylu: Give slower workers fewer local steps.
+        seconds: Known seconds per local step of each worker, for ``dylu``. None estimates them.
+        sample_shards: Draw each job's data shard instead of using the worker's own.
     """
     plan = windows(
         grace_s, charged=charged, dylu=dylu, seconds=seconds, sample_shards=sample_shards
@@ -419,7 +473,15 @@ def delayed_nesterov_dylu(
 ) -> Method:
     """Delayed Nesterov with dynamic local updates: ``delayed-nesterov(dylu=true)``.
 
-    This is the method that the paper recommends. The arguments are those of ``async-local-sgd``.
+    This is the method that the paper recommends.
+
+    Args:
+        lr: Outer learning rate. Use the same value as for synchronous DiLoCo.
+        momentum: Outer Nesterov momentum.
+        grace_s: Seconds to wait for more results before restarting workers together. None uses the
+            slowest worker's step time.
+        seconds: Known seconds per local step of each worker. None estimates them.
+        sample_shards: Draw each job's data shard instead of using the worker's own.
     """
     plan = windows(grace_s, dylu=True, seconds=seconds, sample_shards=sample_shards)
     return of_local_steps(Delayed(plan, DelayedNesterov(momentum, None), lr))
@@ -442,10 +504,18 @@ def look_ahead(
     With G = ``weight`` times an update, m <- beta m + (1 - beta) G and x <- x - lr (G + beta m).
     Pluralis, ICLR 2025 workshop on collaborative and decentralised learning. UNVERIFIED: the paper
     was not available, and the rule follows two second-hand accounts of HeLoCo (arXiv:2606.00271),
-    which uses it. The other arguments are those of ``async-local-sgd``.
+    which uses it.
 
     Args:
-        weight: The factor of each update; None: 1 / sqrt(n), for n workers.
+        lr: Outer learning rate.
+        momentum: Outer momentum, beta.
+        grace_s: Seconds to wait for more results before restarting workers together. None uses the
+            slowest worker's step time with ``dylu``, and otherwise 0.
+        charged: Whether workers spend that wait. False backdates their restart.
+        dylu: Give slower workers fewer local steps.
+        seconds: Known seconds per local step of each worker, for ``dylu``. None estimates them.
+        sample_shards: Draw each job's data shard instead of using the worker's own.
+        weight: Factor on each update. None uses 1 / sqrt(n), for n workers.
     """
     outer = AveragedMomentum(momentum, weight=weight)
     plan = windows(

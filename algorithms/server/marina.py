@@ -1,9 +1,9 @@
-"""Byz-VR-MARINA-PP: variance reduction that bears liars, also where they are most of a round.
+"""Byz-VR-MARINA-PP: variance reduction that tolerates rounds with a Byzantine majority.
 
 Malinovsky, Richtarik, Horvath, Gorbunov, Byzantine Robustness and Partial Participation Can Be
 Achieved Simultaneously: Just Clip Gradient Differences, NeurIPS 2024 (arXiv:2311.14127).  The
-server clips, so that no round, whoever lies in it, moves g much further than x has moved.  The half
-at the worker is ``workers.dual.Differences``.
+server clips gradient differences, so no round can move the estimate g much further than x has
+moved. The worker side is ``offbeat.workers.work.dual.Differences``.
 """
 
 import numpy as np
@@ -19,18 +19,22 @@ __all__ = ["ByzMarina"]
 
 
 class ByzMarina(PAGE):
-    """x+ = x - lr g ;  g <- g + Agg(clip_{clip |x+ - x|}(Q(g_i(x+) - g_i(x)))), of a cohort.
+    """Byz-VR-MARINA-PP: MARINA with robust aggregation and clipped gradient differences.
 
-    With probability p it is g <- Agg(grad f_i(x+)), of all workers.
+    x+ = x - lr g ;  g <- g + Agg(clip_{clip |x+ - x|}(Q(g_i(x+) - g_i(x)))) over a cohort. With
+    probability p, g <- Agg(grad f_i(x+)) over all workers instead.
 
     Args:
-        lr: the step size.
-        p: probability of a round of exact gradients of all workers; theory: batch / samples.
-        clip: of differences; the smoothness L, or up to ten times more: with less g cannot follow
-            x.  None: none, and cohorts in which most lie can move the model anywhere.
-        aggregator: Agg; see ``offbeat.algorithms.robust``.  Medians and Krum need their buckets.
-        cohort: workers of a round; None: all.
-        compressor: Q, an unbiased one.
+        lr: Learning rate.
+        p: Probability of a round of full gradients from all workers. The theory uses batch /
+            samples.
+        clip: Clipping level relative to the model's step. Use one to ten times the smoothness L;
+            with less, g cannot follow x. None disables clipping, and a cohort with a Byzantine
+            majority can then move the model arbitrarily.
+        aggregator: Spec string of the aggregator Agg, from ``offbeat.algorithms.robust``.
+            Medians and Krum need ``bucketing``.
+        cohort: Number of workers per round. None uses all workers.
+        compressor: Spec string of the unbiased compressor Q.
     """
 
     def __init__(
@@ -44,15 +48,16 @@ class ByzMarina(PAGE):
         compressor: str = "identity",
     ) -> None:
         super().__init__(lr, p=p, cohort=cohort, compressor=compressor)
-        self.clip, self.aggregate = clip, AGGREGATORS.parse(aggregator)
+        self.clip = clip
+        self.aggregate = AGGREGATORS.parse(aggregator)
 
     def check(self, n: int) -> None:
-        """See ``Cohorts``; and the aggregator needs enough of them."""
+        """Raise ConfigError if the cohort is too large, or too small for the aggregator."""
         super().check(n)
         self.aggregate.check(self.cohort or n)
 
     def mean(self, server: Server, got: dict[int, NDArray]) -> NDArray:
-        """Agg, of clipped rows where these are differences."""
+        """Return the updates' robust aggregate, clipping them first if they are differences."""
         v = np.array([*got.values()])
         if not self.full and self.clip is not None:
             v = clipped(v, self.clip * float(np.linalg.norm(server.x - self.anchor)))

@@ -1,11 +1,11 @@
-"""A method as a composition: a plan (who works next, and when) and a chain of update rules.
+"""Server methods composed of a plan, which assigns jobs, and a chain of update rules.
 
-Rules are transformations of one update, in the manner of gradient transformations: each takes
-what the one before it answered and returns it changed, or None where nothing is to be applied.
+Rules work like optax gradient transformations. Each receives the previous rule's output and
+returns a transformed update, or None to skip the server step.
 """
 
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any, Protocol
@@ -36,74 +36,79 @@ __all__ = [
     "stacks",
 ]
 
-FACTS = tuple(Update.__annotations__)
+UPDATE_FIELDS = tuple(Update.__annotations__)
+
+Combine = Callable[[Server, NDArray, list[int]], NDArray]
+"""A replacement for a round's mean: (server, updates [m, d], their workers) -> aggregate [d]."""
 
 
 class Rule(Protocol):
-    """One transformation of an update."""
+    """One transformation in the chain between a worker's update and the server step."""
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray | None:
-        """``g [d]`` changed, or None: the update goes no further."""
+        """Return the transformed ``g [d]``, or None to end the chain without a step."""
         ...
 
 
 def stacks(rule: Rule) -> bool:
-    """Whether it can take many updates at once: ``rows(server, g [k, d], tau [k])``.
+    """Return whether ``rule`` can transform many updates at once.
 
-    That changes g in place as calls one by one would, each of them for one step.  A class that has
-    a call of its own has rows of its own, or none.
+    Such a rule has a method ``rows(server, g [k, d], tau [k])``. It modifies g in place, as k
+    consecutive calls with staleness tau would. A subclass that overrides ``__call__`` does not
+    inherit ``rows``, since the two might disagree.
     """
-    return "rows" in next(vars(c) for c in type(rule).__mro__ if "__call__" in vars(c))
+    defining_class = next(cls for cls in type(rule).__mro__ if "__call__" in vars(cls))
+    return "rows" in vars(defining_class)
 
 
 class Plan(Protocol):
-    """Who works next, and when; ``Schedule`` is one, ``Windows`` another.
+    """Decides which worker gets the next job, and when. See ``Schedule`` and ``Windows``.
 
-    One of one's own needs ``start`` and ``arrived``; the rest has plain defaults.
+    A custom plan must implement ``start`` and ``arrived``. The other methods have defaults.
     """
 
     any_shard: bool = False
-    """See ``Algorithm``."""
+    """Whether a job may use any shard. Only then may there be more shards than workers."""
 
     def check(self, n: int) -> None:
-        """Raise ConfigError where n workers cannot follow it; by default any can."""
+        """Raise ConfigError if the plan cannot run with ``n`` workers."""
         return None
 
     @abstractmethod
     def start(self, server: Server) -> None:
-        """Hand out the first jobs."""
+        """Assign the first jobs."""
         ...
 
     @abstractmethod
     def arrived(self, server: Server, update: Update) -> None:
-        """One more result is in and has been applied."""
+        """Called after an update has passed through the rules, to assign further jobs."""
         ...
 
     def timer(self, server: Server, token: int) -> None:
-        """The time it asked for has come; nothing by default."""
+        """Called when a timer set with ``server.after`` expires."""
         return None
 
     def lost(self, server: Server) -> None:
-        """One result will never come; nothing by default."""
+        """Called when a job's result will never arrive."""
         return None
 
     def joined(self, server: Server, worker: int, lost: int) -> None:
-        """A worker is back, ``lost`` of whose jobs were lost: it gets as many by default."""
+        """Called when a worker rejoins after losing ``lost`` jobs. By default, replaces them."""
         for _ in range(lost):
             server.assign(worker)
 
 
 class Picker(Protocol):
-    """Who is next."""
+    """Chooses the worker for each new job of a ``Schedule``."""
 
     def next(self, server: Server, finisher: int) -> int:
-        """The worker that gets the job which replaces one of ``finisher``'s."""
+        """Return the worker for the job that replaces the one ``finisher`` just completed."""
         ...
 
 
 @dataclass
 class Finisher(Picker):
-    """k_{t+1} = i_t: whoever is done gets the next job."""
+    """Picks the worker that just finished: k_{t+1} = i_t."""
 
     def next(self, server: Server, finisher: int) -> int:
         return finisher
@@ -111,10 +116,10 @@ class Finisher(Picker):
 
 @dataclass
 class Uniform(Picker):
-    """k ~ Uniform{1..n}, with replacement, whether busy or not."""
+    """Picks a uniformly random worker, with replacement, even if it is busy."""
 
-    block: int = 0
-    picks: list[int] = field(default_factory=list)  # drawn ahead, next one last
+    block: int = 0  # number of blocks of picks drawn so far
+    picks: list[int] = field(default_factory=list)  # drawn ahead; the next one is last
 
     def next(self, server: Server, finisher: int) -> int:
         if not self.picks:
@@ -125,12 +130,17 @@ class Uniform(Picker):
 
 @dataclass
 class Permuted(Picker):
-    """k = chi[p], p += 1, chi renewed after every ``period`` assignments (None: after n)."""
+    """Picks workers in the order of a random permutation.
+
+    Args:
+        period: Draw a new permutation after this many picks. None uses all n.
+        once: Reuse the first permutation instead of drawing new ones.
+    """
 
     period: int | None = None
-    once: bool = False  # keep the first chi for ever
-    index: int = 0
-    chi: list[int] = field(default_factory=list)  # what is left of the permutation, next one last
+    once: bool = False
+    index: int = 0  # number of permutations started so far
+    chi: list[int] = field(default_factory=list)  # rest of the permutation; the next one is last
 
     def next(self, server: Server, finisher: int) -> int:
         if not self.chi:
@@ -143,56 +153,57 @@ class Permuted(Picker):
 
 @dataclass
 class Schedule(Plan):
-    """Hands out new jobs once ``wait`` results are in, all with the same model.
+    """A plan that assigns new jobs, all with the same model, after every ``wait`` results.
 
-    Asynchronous: every worker has a job from the start, and each result is replaced by a job.
-    Synchronous: ``wait`` jobs at the start, and ``wait`` new ones once all of them are back.
-    Where jobs were lost, what is left to come is waited for, and no more.
+    If jobs are lost, it waits only for the results that can still arrive.
+
+    Args:
+        order: Chooses the worker for each new job.
+        wait: Number of results to wait for. None waits for n, the number of workers.
+        synchronous: If False, every worker starts with a job, and each result is replaced by a new
+            job. If True, only ``wait`` jobs are outstanding at a time.
     """
 
     order: Picker
-    wait: int | None = 1  # None: as many as there are workers
+    wait: int | None = 1
     synchronous: bool = False
-    done: list[int] = field(default_factory=list)  # finishers since the last hand-out
+    done: list[int] = field(default_factory=list)  # workers that finished since the last assignment
 
     def check(self, n: int) -> None:
-        """Waiting for more results than there are workers is refused."""
+        """Raise ConfigError if ``wait`` exceeds the number of workers."""
         if self.wait is not None and self.wait > n:
             raise ConfigError(
-                f"the method waits for {self.wait} results, but there are {n} workers; "
-                f"wait (or batch) can be at most {n}"
+                f"The method waits for {self.wait} results, but there are {n} workers. "
+                f"Set wait (or batch) to at most {n}."
             )
 
     def start(self, server: Server) -> None:
-        """Hand out the first jobs."""
         self.wait = self.wait or server.n
         if self.synchronous:
-            self._hand_out(server)
+            self._assign_next_jobs(server)
         else:
             for worker in range(server.n):
                 server.assign(worker)
 
     def arrived(self, server: Server, update: Update) -> None:
-        """One more result is in and has been applied."""
-        if self.wait == 1 and not self.synchronous:  # the common case, without the detour
+        if self.wait == 1 and not self.synchronous:  # fast path for the common case
             server.assign(self.order.next(server, update.worker))
             return
         self.done.append(update.worker)
         if len(self.done) == self.wait or not server.outstanding:
-            self._hand_out(server)
+            self._assign_next_jobs(server)
 
     def lost(self, server: Server) -> None:
-        """One result will never come."""
         if not server.outstanding and (self.done or self.synchronous):
-            self._hand_out(server)
+            self._assign_next_jobs(server)
 
     def joined(self, server: Server, worker: int, lost: int) -> None:
-        """A worker is back: its lost jobs are replaced; a synchronous round has done without."""
+        """Replace the worker's lost jobs, unless a synchronous round went on without them."""
         if not self.synchronous:
             for _ in range(lost):
                 server.assign(self.order.next(server, worker))
 
-    def _hand_out(self, server: Server) -> None:
+    def _assign_next_jobs(self, server: Server) -> None:
         finishers = [0] * (self.wait or 0) if self.synchronous else self.done
         self.done = []
         for worker in finishers:
@@ -200,10 +211,16 @@ class Schedule(Plan):
 
 
 class Method(Algorithm):
-    """A server method made of a plan and update rules, applied in turn."""
+    """A server method built from a plan and a chain of update rules.
+
+    Args:
+        schedule: The plan that assigns jobs.
+        rules: Applied in order to each update. The final output is subtracted from the model.
+    """
 
     def __init__(self, schedule: Plan, rules: Sequence[Rule]) -> None:
-        self.schedule, self.rules = completed(schedule, Plan), list(rules)
+        self.schedule = completed(schedule, Plan)  # type: ignore[type-abstract]
+        self.rules = list(rules)
         self.any_shard = self.schedule.any_shard
 
     def check(self, n: int) -> None:
@@ -213,25 +230,26 @@ class Method(Algorithm):
         self.schedule.start(server)
 
     def arrive(self, server: Server, update: Update) -> None:
-        """Transform the update, step if anything is left of it, hand out the next jobs."""
+        """Pass the update through the rules, step unless one returns None, and assign new jobs."""
         self._step(server, update, update.payload, self.rules)
         self.schedule.arrived(server, update)
 
-    def _step(self, server: Server, update: Update, g: Any, rules: Sequence[Rule]) -> None:
+    def _step(self, server: Server, update: Update, g: NDArray, rules: Sequence[Rule]) -> None:
         for rule in rules:
-            g = rule(server, update, g)
-            if g is None:
+            transformed = rule(server, update, g)
+            if transformed is None:
                 return
+            g = transformed
         server.apply(g)
 
     def timer(self, server: Server, token: int) -> None:
         self.schedule.timer(server, token)
 
     def lost(self, server: Server, worker: int) -> None:
-        """See ``Algorithm``; a round that waited for this job alone is over."""
-        for at, rule in enumerate(self.rules):
+        """Complete the current round if it was waiting only for the lost job."""
+        for position, rule in enumerate(self.rules):
             if isinstance(rule, BarrierMean) and rule.count and not server.outstanding:
-                self._step(server, rule.last, rule.mean(server), self.rules[at + 1 :])
+                self._step(server, rule.last, rule.mean(server), self.rules[position + 1 :])
         self.schedule.lost(server)
 
     def joined(self, server: Server, worker: int, lost: int) -> None:
@@ -240,16 +258,17 @@ class Method(Algorithm):
 
 @dataclass
 class StepSize(Rule):
-    """lr g."""
+    """Multiplies the update by the learning rate ``lr``."""
 
     lr: float
-    scale: NDArray | None = field(default=None, init=False)  # lr, []: faster than as a number
+    # lr as a 0-d array of the update's dtype, which multiplies faster than a Python float.
+    scale: NDArray | None = field(default=None, init=False)
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
         return self._scale(g) * g
 
     def rows(self, server: Server, g: NDArray, tau: NDArray) -> None:
-        """See ``stacks``."""
+        """Transform the updates ``g [k, d]``, of staleness ``tau [k]``, in place."""
         g *= self._scale(g)
 
     def _scale(self, g: NDArray) -> NDArray:
@@ -260,7 +279,7 @@ class StepSize(Rule):
 
 @dataclass
 class Clip(Rule):
-    """g min(1, norm / ||g||)."""
+    """Clips the update to a maximum norm: g min(1, norm / ||g||)."""
 
     norm: float
 
@@ -271,9 +290,10 @@ class Clip(Rule):
 
 @dataclass
 class StalenessWeight(Rule):
-    """s(tau) g with s = (1 + tau)^-power.
+    """Down-weights an update by its staleness tau.
 
-    With ``slope`` set, the hinge: s = 1 for tau <= grace, 1 / (slope (tau - grace) + 1) beyond.
+    The weight is (1 + tau)^-power. If ``slope`` is set, it is a hinge instead: 1 for tau <=
+    grace, and 1 / (slope (tau - grace) + 1) beyond.
     """
 
     power: float = 0.5
@@ -287,7 +307,6 @@ class StalenessWeight(Rule):
         return g if tau <= self.grace else g / (self.slope * (tau - self.grace) + 1)
 
     def rows(self, server: Server, g: NDArray, tau: NDArray) -> None:
-        """See ``stacks``."""
         if self.slope is None:
             g *= np.array([(1 + t) ** -self.power for t in tau.tolist()], g.dtype)[:, None]
         else:
@@ -297,7 +316,7 @@ class StalenessWeight(Rule):
 
 @dataclass
 class Buffer(Rule):
-    """Nothing until ``size`` updates are in, then their mean."""
+    """Collects ``size`` updates, then passes on their mean."""
 
     size: int
     count: int = 0
@@ -308,23 +327,25 @@ class Buffer(Rule):
         self.count += 1
         if self.count < self.size:
             return None
-        mean, self.total, self.count = self.total / self.size, None, 0
+        mean = self.total / self.size
+        self.total = None
+        self.count = 0
         return mean
 
 
 @dataclass
 class BarrierMean(Rule):
-    """Nothing until no job is out, then the mean of all that came: one step a barrier.
+    """Collects updates until no job is outstanding, then passes on their mean.
 
-    The rules behind it are told of the last update of the round.
+    Later rules in the chain receive the round's last ``Update``.
     """
 
-    combine: Any = None  # in place of the mean; see ``robust.combining``
-    rows: list[NDArray] = field(default_factory=list)  # with it, the updates so far,
-    who: list[int] = field(default_factory=list)  # and whose they are
+    combine: Combine | None = None  # a robust replacement for the mean
+    rows: list[NDArray] = field(default_factory=list)  # the updates so far, if combine is set
+    who: list[int] = field(default_factory=list)  # the worker of each row
     count: int = 0
     total: NDArray | None = None  # [d], sum of the updates so far
-    last: Any = field(default_factory=SimpleNamespace)  # an Update, in fields for checkpoints
+    last: Any = field(default_factory=SimpleNamespace)  # a checkpointable copy of the last Update
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray | None:
         if self.combine is not None:
@@ -333,25 +354,29 @@ class BarrierMean(Rule):
         else:
             self.total = g if self.total is None else self.total + g
         self.count += 1
-        # The job that ends the round may be one that is lost.
-        self.last = SimpleNamespace(**{name: getattr(update, name) for name in FACTS})
+        # Keep the update, because the round may end with a lost job instead of a result.
+        self.last = SimpleNamespace(**{name: getattr(update, name) for name in UPDATE_FIELDS})
         return None if server.outstanding else self.mean(server)
 
     def mean(self, server: Server) -> NDArray:
-        """What came; the next round begins."""
+        """Return the aggregate of the collected updates, and reset for the next round."""
         if self.combine is not None:
-            rows, who = np.array(self.rows), self.who
-            self.rows, self.who, self.count = [], [], 0
-            combined: NDArray = self.combine(server, rows, who)
-            return combined
+            rows = np.array(self.rows)
+            workers = self.who
+            self.rows = []
+            self.who = []
+            self.count = 0
+            return self.combine(server, rows, workers)
         assert self.total is not None
-        mean, self.total, self.count = self.total / self.count, None, 0
+        mean = self.total / self.count
+        self.total = None
+        self.count = 0
         return mean
 
 
 @dataclass
 class DiscardStale(Rule):
-    """Nothing where tau >= threshold."""
+    """Drops updates whose staleness is ``threshold`` or more."""
 
     threshold: int
 

@@ -1,12 +1,12 @@
 """MuLoCo: DiLoCo with Muon inside, whose updates are compressed with error feedback.
 
-Therien et al., 2025 (arXiv:2505.23725). Muon and compression are the workers' part, by default
+Therien et al., 2025 (arXiv:2505.23725). Muon and compression run on the workers, by default as
 
     compressed("layerwise(statistical)", "local-steps(muon, steps=30)", feedback="ef14(decay=0.9)")
 
-and the mean of what they send is an outer step with Nesterov's momentum. The quantiser of two bits
-per tensor and the decay of the error follow the authors' code (facebookresearch/MuLoCo). A model
-without linear layers is trained by AdamW alone, as Muon does with all other parameters.
+The server applies an outer Nesterov step to the mean update. The two-bit quantiser per tensor and
+the decay of the error follow the authors' code (facebookresearch/MuLoCo). A model without linear
+layers is trained by AdamW alone, which Muon also uses for all other parameters.
 
 Departure: the authors multiply an update by the outer learning rate before they add it to the
 error. Here the server multiplies, which is the same while that rate is constant, because the
@@ -44,9 +44,13 @@ def muloco(
     sample_shards: bool = False,
     compressor: str | None = None,
 ) -> Method:
-    """MuLoCo: DiLoCo of updates that workers compress with error feedback.
+    """MuLoCo: DiLoCo with Muon as the inner optimiser and compressed updates.
 
-    ``compressor`` is deprecated: it compresses on the server. Set the compressor in ``work``.
+    Args:
+        lr: Outer learning rate.
+        momentum: Outer Nesterov momentum.
+        sample_shards: Draw each job's data shard instead of using the worker's own.
+        compressor: Deprecated; it compresses on the server. Set the compressor in ``work`` instead.
     """
     if compressor is not None:
         build = load_wrapper("muloco compressor")

@@ -32,9 +32,9 @@ class HiddenLayer(NamedTuple):
 class Subnetwork(NamedTuple):
     """One worker's part of the model."""
 
-    entries: NDArray[np.intp]  # of x
-    scale: NDArray  # the factor of each of them during the job
-    owners: NDArray  # how many workers train each of them
+    entries: NDArray[np.intp]  # indices into x
+    scale: NDArray  # the factor on each entry during the job
+    owners: NDArray  # the number of workers that train each entry
 
 
 class NeuronLayout(NamedTuple):
@@ -54,7 +54,8 @@ class NeuronLayout(NamedTuple):
         owners = [slots] * len(masks)
         draws = words(np.array([key], np.uint64), sum(layer.width for layer in self.layers))[0]
         for layer in self.layers:
-            order, draws = draws[: layer.width].argsort(), draws[layer.width :]
+            order = draws[: layer.width].argsort()
+            draws = draws[layer.width :]
             own = np.zeros(layer.width, bool)
             own[np.array_split(order, slots)[slot]] = True
             for tensor, axis in (*layer.incoming, layer.outgoing):

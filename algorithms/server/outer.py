@@ -1,7 +1,8 @@
-"""Outer optimisers: rules that make one server step of the updates that workers send.
+"""Outer optimisers: update rules that turn the workers' updates into a server step.
 
-Composed with ``StepSize`` behind them, as in ``[Nesterov(0.9), StepSize(0.7)]``; ``g`` is an
-update's payload: a gradient, or what local steps moved.  Their state is changed in place.
+Follow one with ``StepSize``, as in ``[Momentum(0.9, nesterov=True), StepSize(0.7)]``. In the
+formulas, g is an update's payload: a gradient or a pseudo-gradient. Optimiser state is modified
+in place.
 """
 
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ __all__ = ["Adam", "Compensate", "DelayedNesterov", "Momentum"]
 
 @dataclass
 class Momentum(Rule):
-    """m = beta m + g; m, or g + beta m with Nesterov's."""
+    """Heavy-ball momentum: m <- beta m + g. Outputs m, or g + beta m if ``nesterov`` is set."""
 
     beta: float = 0.9
     nesterov: bool = False
@@ -28,12 +29,12 @@ class Momentum(Rule):
         return self.step(g)
 
     def step(self, g: NDArray) -> NDArray:
-        """What a step with ``g [d]`` moves at learning rate 1."""
+        """Update the momentum with ``g [d]``, and return the step for a learning rate of 1."""
         if self.m is None:
             self.m = np.zeros_like(g)
-        return in_pieces(self._moved, g, self.m)
+        return in_pieces(self._update_block, g, self.m)
 
-    def _moved(self, g: NDArray, m: NDArray) -> NDArray:
+    def _update_block(self, g: NDArray, m: NDArray) -> NDArray:
         m *= self.beta
         m += g
         return g + self.beta * m if self.nesterov else m.copy()
@@ -41,14 +42,14 @@ class Momentum(Rule):
 
 @dataclass
 class AveragedMomentum(Momentum):
-    """m = beta m + (1 - beta) G; G + beta m, where G = weight g."""
+    """With G = weight g, sets m <- beta m + (1 - beta) G and outputs G + beta m."""
 
     weight: float | None = 1.0  # None: 1 / sqrt(n), for n workers
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
         return self.step((self.weight or server.n**-0.5) * g)
 
-    def _moved(self, g: NDArray, m: NDArray) -> NDArray:
+    def _update_block(self, g: NDArray, m: NDArray) -> NDArray:
         m *= self.beta
         m += (1 - self.beta) * g
         return g + self.beta * m
@@ -56,7 +57,7 @@ class AveragedMomentum(Momentum):
 
 @dataclass
 class Adam(Rule):
-    """m / (1 - beta1^t) / (sqrt(v / (1 - beta2^t)) + eps): Kingma and Ba, ICLR 2015."""
+    """Adam (Kingma and Ba, ICLR 2015): m / (1 - beta1^t) / (sqrt(v / (1 - beta2^t)) + eps)."""
 
     beta1: float = 0.9
     beta2: float = 0.999
@@ -67,11 +68,12 @@ class Adam(Rule):
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
         if self.m is None or self.v is None:
-            self.m, self.v = np.zeros_like(g), np.zeros_like(g)
+            self.m = np.zeros_like(g)
+            self.v = np.zeros_like(g)
         self.t += 1
-        return in_pieces(self._moved, g, self.m, self.v)
+        return in_pieces(self._update_block, g, self.m, self.v)
 
-    def _moved(self, g: NDArray, m: NDArray, v: NDArray) -> NDArray:
+    def _update_block(self, g: NDArray, m: NDArray, v: NDArray) -> NDArray:
         m *= self.beta1
         m += (1 - self.beta1) * g
         v *= self.beta2
@@ -82,11 +84,11 @@ class Adam(Rule):
 
 @dataclass
 class DelayedNesterov(Rule):
-    """Every update moves the model by g / N; momentum is renewed and applied once in N updates.
+    """Nesterov momentum that is updated and applied only once every N updates.
 
         D += g
-        m <- beta m + D / N, (1 - c N + c) beta m + g / N, D = 0       at every N-th update
-        c beta m + g / N                                               at the others
+        at every N-th update:   m <- beta m + D / N ;  D = 0 ;  output (1 - c N + c) beta m + g / N
+        at the others:          output c beta m + g / N
 
     N = 1 is Nesterov's momentum for any c.  With c = 0 the N updates of a block together are one
     Nesterov step on their mean.
@@ -104,15 +106,18 @@ class DelayedNesterov(Rule):
         return self.step(g)
 
     def step(self, g: NDArray) -> NDArray:
-        """What an update ``g [d]`` moves at learning rate 1; N must be known."""
+        """Process one update ``g [d]`` and return the step for a learning rate of 1.
+
+        The attribute ``n`` must be set.
+        """
         if not isinstance(self.m, np.ndarray):
             self.m = np.full_like(g, self.m)
         if not isinstance(self.total, np.ndarray):
             self.total = np.full_like(g, self.total)
         self.t += 1
-        return in_pieces(self._moved, g, self.m, self.total)
+        return in_pieces(self._update_block, g, self.m, self.total)
 
-    def _moved(self, g: NDArray, m: NDArray, total: NDArray) -> NDArray:
+    def _update_block(self, g: NDArray, m: NDArray, total: NDArray) -> NDArray:
         n = self.n
         assert n is not None
         total += g
@@ -126,9 +131,9 @@ class DelayedNesterov(Rule):
 
 @dataclass
 class Compensate(Rule):
-    """g + strength g * g * (x_now - x_given): DC-ASGD's first-order correction of a stale g.
+    """DC-ASGD's first-order correction of a stale update: g + strength g * g * (x_now - x_job).
 
-    Zheng et al., ICML 2017; here of whatever workers send, as in arXiv:2401.09135.
+    Zheng et al., ICML 2017. As in arXiv:2401.09135, it is also applied to pseudo-gradients.
     """
 
     strength: float

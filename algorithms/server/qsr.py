@@ -1,9 +1,9 @@
 """The quadratic synchronization rule: the smaller the learning rate, the more local steps.
 
 Gu, Lyu, Arora, Zhang, Huang, A Quadratic Synchronization Rule for Distributed Deep Learning, ICLR
-2024 (arXiv:2310.14423): H = max(base, floor((alpha / eta)^2)), eta at a round's beginning (in
-warm-up its peak), and the last round ends with the schedule.  The default alpha and base are those
-of the authors' ViT-B script (hmgxr128/QSR).
+2024 (arXiv:2310.14423). A round has H = max(base, floor((alpha / eta)^2)) local steps, where eta is
+the learning rate at its start, or the peak rate during warm-up. The last round ends with the
+schedule. The default alpha and base are those of the authors' ViT-B script (hmgxr128/QSR).
 """
 
 import math
@@ -19,13 +19,13 @@ __all__ = ["QuadraticSynchronization"]
 
 
 class QuadraticSynchronization(Cohorts):
-    """Local SGD or AdamW whose rounds grow as the learning rate of ``local-steps`` falls.
+    """Local SGD or AdamW with rounds that grow longer as the local learning rate decays.
 
     Args:
-        base: the least local steps of a round.
-        alpha: H reaches (alpha / eta)^2; 0: always ``base``.
-        total: local steps of the schedule, where a round ends, and beyond which they have ``base``;
-            None: the learning rate does not fall.
+        base: Minimum number of local steps per round.
+        alpha: Growth coefficient: a round has up to (alpha / eta)^2 steps. 0 always uses ``base``.
+        total: Length of the learning-rate schedule in local steps. A round ends exactly there,
+            and later rounds have ``base`` steps. It is required if the learning rate decays.
     """
 
     needs = ("local-steps", "compressed")
@@ -34,17 +34,23 @@ class QuadraticSynchronization(Cohorts):
         self, base: Count = 4, *, alpha: NonNegative = 0.0175, total: Count | None = None
     ) -> None:
         super().__init__()
-        self.base, self.alpha, self.total = base, alpha, total
+        self.base = base
+        self.alpha = alpha
+        self.total = total
         self.position = 0  # local steps done
         self.h = base
 
     def open(self, server: Server) -> None:
         rate = server.rate(self.position)
         if self.total is None and server.rate(2**62) < rate:
-            raise ConfigError("qsr: the learning rate falls, and rounds grow; give the total steps")
+            raise ConfigError(
+                "qsr: the learning rate decays, so rounds would grow without limit. "
+                "Set total to the schedule's number of local steps."
+            )
         grown = (self.alpha / rate) ** 2 if rate else math.inf
-        left = math.inf if self.total is None else self.total - self.position
-        self.h = int(min(max(self.base, grown), left if left > 0 else self.base))
+        remaining = math.inf if self.total is None else self.total - self.position
+        limit = remaining if remaining > 0 else self.base
+        self.h = int(min(max(self.base, grown), limit))
         for worker in self.members(server):
             self.give(server, worker, steps=self.h)
 

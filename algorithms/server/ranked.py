@@ -1,13 +1,13 @@
-"""Any method in rounds, of whose workers only those count that have proved useful.
+"""Wraps a round-based method so that only the workers with the best track record are averaged.
 
-    score_i = f_s(x) - f_s(x - step u_i)          on the data of a shard s that the server has, too
-    rating_i <- (1 - pace) rating_i + pace place_i          its place by score, 0 last, 1 first
+    score_i = f_s(x) - f_s(x - step u_i)          on a shard s whose data the server also has
+    rating_i <- (1 - pace) rating_i + pace place_i          place by score: 0 is last, 1 is first
 
-and the mean is of the ``best`` by rating.  Scores and the choice of the best of a round are Zeno's
-(Xie, Koyejo, Gupta, ICML 2019, arXiv:1805.10032), which bears a majority of liars; ratings over the
-rounds are what open networks add, whose peers nobody knows: Gauntlet, of Bittensor's Templar (Lidin
-et al., 2025, arXiv:2505.21684).  That rates by OpenSkill, scores on each peer's own data, too, and
-pays for it; the running mean of places stands for its ratings here (UNVERIFIED).
+The round's mean is taken over the ``best`` workers by rating. Scoring and selection follow Zeno
+(Xie, Koyejo, Gupta, ICML 2019, arXiv:1805.10032), which tolerates a Byzantine majority. Ratings
+across rounds come from permissionless networks: Gauntlet, of Bittensor's Templar (Lidin et al.,
+2025, arXiv:2505.21684). Gauntlet rates with OpenSkill, also scores on each peer's own data, and
+pays rewards. We use a running mean of places instead (UNVERIFIED).
 """
 
 from dataclasses import dataclass, field
@@ -26,7 +26,10 @@ __all__ = ["Ranking", "ranked"]
 
 @dataclass
 class Ranking:
-    """What a round's updates ``[m, d]`` are taken for; see the module."""
+    """Rates workers by how much their updates lower the loss, and averages the best ones.
+
+    The first four fields are the options of ``ranked``.
+    """
 
     best: int
     shard: int
@@ -36,6 +39,7 @@ class Ranking:
     rating: dict[int, float] = field(default_factory=dict)
 
     def __call__(self, server: Server, rows: NDArray, who: list[int]) -> NDArray:
+        """Return the mean of the best of ``rows [m, d]``, which came from the workers ``who``."""
         self.round += 1
         if self.shard >= server.shards or self.best >= server.n:
             raise ConfigError(
@@ -43,7 +47,7 @@ class Ranking:
                 f"{self.best} below the {server.n} workers"
             )
         losses = np.array([server.loss(server.x - self.step * u, self.shard) for u in rows])
-        losses = np.nan_to_num(losses, nan=np.inf)  # what overflows is no good either
+        losses = np.nan_to_num(losses, nan=np.inf)  # an update that overflows ranks last
         places = (-losses).argsort(kind="stable").argsort() / max(len(rows) - 1, 1)
         for worker, place in zip(who, places.tolist(), strict=True):
             before = self.rating.get(worker, place)
@@ -63,13 +67,14 @@ def ranked(
     step: Positive = 1.0,
     pace: Share = 0.3,
 ) -> Algorithm:
-    """Another method in rounds, whose mean is of the workers that lowered the loss most, so far.
+    """Run a round-based method on the mean of the workers that have lowered the loss most.
 
     Args:
-        method: as of ``robust``.
-        best: workers whose updates count, fewer than there are.
-        shard: whose data the server tries updates on.
-        step: how far they are followed then; of gradients, about a learning rate.
-        pace: weight of the newest round in a rating; 1: nothing else counts.
+        method: A method whose rounds end with a mean of model differences or gradients, such as
+            ``local-sgd`` or ``diloco``.
+        best: Number of workers whose updates are averaged. It must be below the worker count.
+        shard: The data shard on which the server scores updates.
+        step: Step size for scoring an update. For gradients, use about the learning rate.
+        pace: Weight of the latest round in a rating. With 1, earlier rounds are ignored.
     """
     return combining("ranked", method, Ranking(best, shard, step, pace), alone=True)

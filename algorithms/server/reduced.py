@@ -1,18 +1,16 @@
-"""Loopless variance reduction, also on manifolds: L-SVRG, PAGE, and MARINA, which compresses.
+"""Loopless variance reduction, also on manifolds: L-SVRG, PAGE and its compressed form, MARINA.
 
-    v = T V + mean_i Q(g_i(x) - T g_i(a)) ;  x <- exp_x(-lr v)      g_i of one sample at both points
+    v = T V + mean_i Q(g_i(x) - T g_i(a)) ;  x <- exp_x(-lr v)
 
-a is an anchor where V is known, and T carries tangents from a to x.  With probability p a round is
-one of exact gradients of all workers: v = grad f(x), and (a, V) <- (x, v).  PAGE takes the last
-point and its v for anchor in the other rounds, too.
+a is an anchor point with a known gradient estimate V, T transports tangent vectors from a to x, and
+g_i uses the same sample at both points. With probability p, a round computes all workers' full
+gradients instead: v = grad f(x) and (a, V) <- (x, v). PAGE moves the anchor in every round.
 
-Demidovich, Malinovsky, Richtarik, Streamlining in the Riemannian Realm, 2024 (arXiv:2403.06677),
-whose text was not at hand: the forms are UNVERIFIED.  Flat, these are L-SVRG (Kovalev, Horvath,
+Demidovich, Malinovsky, Richtarik, Streamlining in the Riemannian Realm, 2024 (arXiv:2403.06677);
+the formulas are UNVERIFIED against its text. In Euclidean space these are L-SVRG (Kovalev, Horvath,
 Richtarik, ALT 2020), PAGE (Li, Bao, Zhang, Richtarik, ICML 2021) and MARINA (Gorbunov, Burlachenko,
-Li, Richtarik, ICML 2021).  The half at the worker is ``workers.dual.Differences``.
+Li, Richtarik, ICML 2021). The worker side is ``offbeat.workers.work.dual.Differences``.
 """
-
-from typing import Any
 
 from numpy.typing import NDArray
 
@@ -26,18 +24,19 @@ __all__ = ["LSVRG", "PAGE"]
 
 
 class LSVRG(Cohorts):
-    """L-SVRG: exact in the end, from single samples and an anchor that is renewed now and then.
+    """L-SVRG: converges exactly from stochastic gradients, using an occasionally refreshed anchor.
 
     Args:
-        lr: the step size.
-        p: probability of a round of exact gradients of all workers; theory: batch / samples.
-        cohort: workers of another round; None: all.
-        manifold: where x is to stay: "flat", "sphere", "stiefel(2)".
-        compressor: Q, an unbiased one, of what travels in the other rounds.
+        lr: Learning rate.
+        p: Probability of a round of full gradients from all workers. The theory uses batch /
+            samples.
+        cohort: Number of workers in the other rounds. None uses all workers.
+        manifold: The manifold that constrains the model: "flat", "sphere" or "stiefel(2)".
+        compressor: Spec string of the unbiased compressor Q for gradient differences.
     """
 
     alone = False
-    follows = False  # whether the anchor is always the last point
+    follows = False  # whether the anchor moves to the latest point in every round
 
     def __init__(
         self,
@@ -50,20 +49,22 @@ class LSVRG(Cohorts):
     ) -> None:
         super().__init__(cohort)
         self.needs = (f"differences({compressor!r}, manifold={manifold!r})",)
-        self.lr, self.p, self.manifold = lr, p, MANIFOLDS.parse(manifold)
-        self.anchor: Any = None  # [d]
-        self.known: Any = None  # [d], V
+        self.lr = lr
+        self.p = p
+        self.manifold = MANIFOLDS.parse(manifold)
+        self.anchor: NDArray | None = None  # a, [d]
+        self.known: NDArray | None = None  # V, [d]
 
     @property
     def schedulable(self) -> bool:  # type: ignore[override]
-        """Only in flat space is a shorter step on the line to the longer one."""
+        """Whether a scheduler may scale steps. A scaled step would leave a curved manifold."""
         return bool(self.manifold.spec.name == "flat")
 
     def start(self, server: Server) -> None:
         if self.manifold.off(server.x) > 1e-6:
             raise ConfigError(
-                f"the run does not begin on the manifold {self.manifold.spec}; take a task that "
-                'does, as leading-eigenvectors, or manifold = "flat"'
+                f"The initial model is not on the manifold {self.manifold.spec}. Use a task that "
+                'starts on it, such as leading-eigenvectors, or set manifold = "flat".'
             )
         super().start(server)
 
@@ -74,20 +75,30 @@ class LSVRG(Cohorts):
             self.give(server, worker, note=note)
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
-        x, on = server.x, self.manifold
-        v = on.tangent(x, self.mean(server, got))  # which compressed differences leave
+        x = server.x
+        manifold = self.manifold
+        v = manifold.tangent(x, self.mean(server, got))  # compression leaves the tangent space
         if not self.full:
-            v = on.carry(self.anchor, x, self.known) + v
+            v = manifold.carry(self.anchor, x, self.known) + v
         if self.full or self.follows:
-            self.anchor, self.known = x, v
-        server.replace(on.step(x, -self.lr * v))
+            self.anchor = x
+            self.known = v
+        server.replace(manifold.step(x, -self.lr * v))
 
 
 lsvrg = ALGORITHMS.register("l-svrg")(LSVRG)
 
 
 class PAGE(LSVRG):
-    """PAGE: as ``l-svrg``, whose options these are, with the last point for anchor."""
+    """PAGE: L-SVRG with the previous iterate as the anchor. With a compressor, it is MARINA.
+
+    Args:
+        lr: Learning rate.
+        p: Probability of a round of full gradients from all workers.
+        cohort: Number of workers in the other rounds. None uses all workers.
+        manifold: The manifold that constrains the model: "flat", "sphere" or "stiefel(2)".
+        compressor: Spec string of an unbiased compressor for gradient differences.
+    """
 
     follows = True
 

@@ -1,9 +1,9 @@
 """Rennala SGD.
 
 Tyurin, Richtarik, "Optimal Time Complexities of Parallel Stochastic Optimization Methods Under a
-Fixed Computation Model", NeurIPS 2023 (arXiv:2305.12387): collect S gradients at the current
-point from whoever delivers, ignore those of older points, take one step with their mean.
-Optimal in time where all workers share one distribution; it ignores slow workers' data otherwise.
+Fixed Computation Model", NeurIPS 2023 (arXiv:2305.12387). The server collects S gradients at the
+current model from any workers, discards gradients of older models, and steps with the mean. This is
+time-optimal if all workers share one distribution. Otherwise it neglects slow workers' data.
 """
 
 from offbeat.algorithms.server.contract import ALGORITHMS
@@ -22,6 +22,11 @@ __all__ = ["rennala"]
 
 @ALGORITHMS.register("rennala")
 def rennala(*, lr: Positive = 0.1, batch: Count = 8) -> Method:
-    """Rennala SGD: a step with the mean of ``batch`` fresh gradients; stale ones are ignored."""
+    """Rennala SGD: steps with the mean of a batch of fresh gradients and discards stale ones.
+
+    Args:
+        lr: Learning rate.
+        batch: Number of gradients per step.
+    """
     fresh = DiscardStale(threshold=1)
     return Method(Schedule(Finisher()), [fresh, Buffer(batch), StepSize(lr)])

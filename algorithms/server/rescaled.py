@@ -2,9 +2,9 @@
 
 Mahran, Maranjyan, Richtarik, "Rescaled Asynchronous SGD: Optimal Distributed Optimization under
 Data and System Heterogeneity", 2026 (arXiv:2605.13434).  Pure asynchronous SGD whose steps are
-proportional to the worker's computation time, so that all workers weigh alike over a cycle.
-Only the abstract was at hand: compute times are *observed* here, and the step of worker i is
-lr s_i / mean_j s_j over the workers heard of so far (both our reading, UNVERIFIED).
+proportional to the worker's compute time, so that all workers have equal weight over a cycle.
+UNVERIFIED, since we follow only the abstract: compute times s_i are *observed*, and worker i's step
+size is lr s_i / mean_j s_j, with the mean over the workers that have reported so far.
 """
 
 from dataclasses import dataclass, field
@@ -20,10 +20,10 @@ __all__ = ["Rescale", "rescaled"]
 
 @dataclass
 class Rescale(Rule):
-    """g s_i / mean_j s_j, s_i the mean seconds of worker i's jobs so far."""
+    """Scales an update by s_i / mean_j s_j, where s_i is worker i's mean job time so far."""
 
     seconds: dict[int, float] = field(default_factory=dict)  # worker -> s_i
-    total: float = 0.0  # sum of them
+    total: float = 0.0  # sum of all s_i
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
         s = 1.0 / server.speed(update.worker)
@@ -34,5 +34,9 @@ class Rescale(Rule):
 
 @ALGORITHMS.register("rescaled")
 def rescaled(*, lr: Positive = 0.1) -> Method:
-    """Rescaled ASGD: pure asynchronous SGD, each step scaled by the worker's compute time."""
+    """Rescaled ASGD: pure asynchronous SGD with each step scaled by the worker's compute time.
+
+    Args:
+        lr: Learning rate of a worker with the mean compute time.
+    """
     return Method(Schedule(Finisher()), [Rescale(), StepSize(lr)])

@@ -1,15 +1,15 @@
 """Ringleader ASGD: The First Asynchronous SGD with Optimal Time Complexity under Data
 Heterogeneity.
 
-Maranjyan, Richtarik, ICLR 2026 (arXiv:2509.22860).  A table holds, for each worker, the sum and
-the number of its gradients.  A round has two phases: (1) gradients are collected until every
-worker has one; (2) exactly n steps, one at the arrival of each worker's next gradient, each
-with the mean over workers of their means; that worker then gets the new model.  What a worker
-delivers beyond its step is kept for the next round's table.  Every delay is at most 2n - 2.
+Maranjyan, Richtarik, ICLR 2026 (arXiv:2509.22860). A table holds the sum and the count of each
+worker's gradients. A round has two phases. Phase 1 collects gradients until every worker has one.
+Phase 2 takes exactly n steps, one when each worker's next gradient arrives. Each step uses the mean
+over workers of their mean gradients, and that worker then gets the new model. Further gradients
+from it go into the next round's table. No delay exceeds 2n - 2.
 
-Read from summaries, not from the paper's algorithm box.  Our reading, UNVERIFIED: phase 2 begins
-with the arrival that fills the table, and a worker whose gradient is kept goes on at the model
-it has, since a round gives it one new model.
+UNVERIFIED, since we follow summaries and not the paper's pseudocode: phase 2 begins with the
+arrival that fills the table, and a worker whose gradient is deferred continues at its old model,
+because it gets only one new model per round.
 """
 
 from dataclasses import dataclass, field
@@ -26,14 +26,14 @@ __all__ = ["GradientTable", "Ringleader", "ringleader"]
 
 @dataclass
 class GradientTable:
-    """Gradients of a round, by worker."""
+    """The sum and the count of each worker's gradients in one round."""
 
     sums: dict[int, NDArray] = field(default_factory=dict)  # worker -> sum [d]
     counts: dict[int, int] = field(default_factory=dict)  # worker -> how many
     total: NDArray | float = 0.0  # [d], sum over workers of their means
 
     def add(self, i: int, g: NDArray) -> None:
-        """One more gradient ``g [d]`` of worker i."""
+        """Add a gradient ``g [d]`` from worker ``i``, and update the total."""
         if i in self.sums:
             self.total = self.total - self.sums[i] / self.counts[i]
             g = self.sums[i] + g
@@ -43,17 +43,18 @@ class GradientTable:
 
 
 class Ringleader(Algorithm):
-    """Gradient table, two phases a round."""
+    """Ringleader ASGD with learning rate ``lr``: fills a gradient table, then takes n steps."""
 
     def __init__(self, lr: float) -> None:
         self.lr = lr
-        self.table, self.kept = GradientTable(), GradientTable()  # this round's, the next one's
-        self.waiting: list[int] = []  # phase 2: workers that have not had their step
+        self.table = GradientTable()  # the current round
+        self.kept = GradientTable()  # gradients deferred to the next round
+        self.waiting: list[int] = []  # in phase 2, the workers that have not yet had their step
 
     def arrive(self, server: Server, update: Update) -> None:
-        """See the module."""
+        """Record the gradient, and step if this is the worker's first arrival in phase 2."""
         i = update.worker
-        if self.waiting and i not in self.waiting:  # phase 2, beyond its step: for the next round
+        if self.waiting and i not in self.waiting:  # phase 2, and the worker has had its step
             self.kept.add(i, update.payload)
             server.assign(i, like=update)
             return
@@ -67,12 +68,17 @@ class Ringleader(Algorithm):
         self.waiting.remove(i)
         server.assign(i)
         if not self.waiting:
-            self.table, self.kept = self.kept, GradientTable()
+            self.table = self.kept
+            self.kept = GradientTable()
 
 
 @ALGORITHMS.register("ringleader")
 def ringleader(*, lr: Positive = 0.1) -> Ringleader:
-    """Ringleader ASGD: steps with the mean over workers of their mean gradients, from a table."""
+    """Ringleader ASGD: steps with the mean over workers of their mean gradients, kept in a table.
+
+    Args:
+        lr: Learning rate.
+    """
     return Ringleader(lr)
 
 

@@ -1,4 +1,4 @@
-"""Any method in rounds, with a robust aggregator in place of its mean; and clipped differences.
+"""Wraps a round-based method so that a robust aggregator replaces its mean.
 
 With ``clip`` it is the heuristic of Malinovsky, Richtarik, Horvath, Gorbunov, Byzantine Robustness
 and Partial Participation Can Be Achieved Simultaneously: Just Clip Gradient Differences, NeurIPS
@@ -6,13 +6,13 @@ and Partial Participation Can Be Achieved Simultaneously: Just Clip Gradient Dif
 
     g_k = g_{k-1} + Agg(clip_{clip |x_k - x_{k-1}|}(v_i - g_{k-1}))
 
-so that even a round of liars alone moves g by no more than the model has moved.  Their method with
-a proof is ``byz-marina``.
+Even a round of only Byzantine workers can then move g no further than in proportion to the model's
+last step. The authors' method with a convergence proof is ``byz-marina``.
 """
 
 import copy
 from dataclasses import dataclass, field
-from typing import Annotated, Any
+from typing import Annotated
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,7 +21,7 @@ from offbeat.algorithms.compression.clip import clipped
 from offbeat.algorithms.robust import AGGREGATORS, Aggregator
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server
-from offbeat.algorithms.server.method import BarrierMean, Method
+from offbeat.algorithms.server.method import BarrierMean, Combine, Method
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Holds, Positive
 
@@ -30,24 +30,32 @@ __all__ = ["ClippedDifferences", "combining", "robust"]
 
 @dataclass
 class ClippedDifferences:
-    """What a round's updates ``[m, d]`` are taken for; see the module."""
+    """Aggregates a round's updates robustly, optionally after clipping their differences.
+
+    Args:
+        aggregate: The robust aggregator.
+        clip: Clip each update's difference to the previous aggregate to this multiple of the
+            model's last step. None aggregates the updates directly.
+    """
 
     aggregate: Aggregator
-    clip: float | None  # None: g = Agg(v_i)
+    clip: float | None
     round: int = 0
-    most: int = 0  # updates of a round so far
-    g: Any = field(default=None, init=False)  # [d]
-    x: Any = field(default=None, init=False)  # [d], the model of the round before
+    most: int = 0  # the largest number of updates in any round so far
+    g: NDArray | None = field(default=None, init=False)  # [d], the previous aggregate
+    x: NDArray | None = field(default=None, init=False)  # [d], the previous round's model
 
     def __call__(self, server: Server, rows: NDArray, who: list[int]) -> NDArray:
-        rng, self.round = server.rng("aggregate", self.round), self.round + 1
+        """Return the aggregate of ``rows [m, d]``, which came from the workers ``who``."""
+        rng = server.rng("aggregate", self.round)
+        self.round = self.round + 1
         self.most = max(self.most, len(rows))
         try:
             self.aggregate.check(len(rows))
         except ConfigError:
             if len(rows) == self.most:
                 raise
-            return np.zeros_like(rows[0])  # some are away, and the others too few to be believed
+            return np.zeros_like(rows[0])  # outages left too few updates to aggregate safely
         if self.clip is None:
             return self.aggregate(rows, rng)
         if self.g is None:
@@ -66,60 +74,69 @@ def robust(
     *,
     clip: Positive | None = None,
 ) -> Algorithm:
-    """Another method in rounds, with a robust aggregator in place of its mean.
+    """Run a round-based method with a robust aggregator in place of its mean.
 
-    A round of which so many are lost that the aggregator cannot bear its liars moves nothing.
+    If a round loses so many jobs that the aggregator has too few updates, its update is zero.
 
     Args:
-        method: whose rounds end with a mean, as those of ``local-sgd``, ``diloco``, ``scaffold``.
-            The default, ``fedavg``, is ``local-sgd`` with local steps as its default work.
-        aggregator: see ``offbeat.algorithms.robust``.
-        clip: of an update's difference to what the last round's were taken for, over how far the
-            model has moved since; about L.  The end is exact where all workers have one optimum,
-            whatever their data; where they have not, it is as near as they are alike, and so with
-            every aggregator that bears liars.  None: updates are taken as they are.
+        method: A method whose rounds end with a mean, such as ``local-sgd``, ``diloco`` or
+            ``scaffold``. The default, ``fedavg``, is ``local-sgd`` with local steps as its work.
+        aggregator: An aggregator of ``offbeat.algorithms.robust``, or its spec string.
+        clip: Clip each update's difference to the previous aggregate to this multiple of the
+            model's last step; use about the smoothness L. None disables clipping. As with any
+            robust aggregator, the result is exact if all workers share an optimum, and otherwise
+            its error grows with their heterogeneity.
+
+    Raises:
+        ConfigError: The method's rounds do not end with a mean.
 
     >>> robust("pure")
     Traceback (most recent call last):
     ...
-    offbeat.ConfigError: robust: pure has no rounds that end with a mean; take \
-local-sgd, diloco or scaffold
+    offbeat.ConfigError: robust: pure has no rounds that end with a mean. Use \
+local-sgd, diloco or scaffold.
     """
-    taken = AGGREGATORS.parse(aggregator) if isinstance(aggregator, str) else aggregator
+    aggregate = AGGREGATORS.parse(aggregator) if isinstance(aggregator, str) else aggregator
+    combine = ClippedDifferences(aggregate, clip)
     if clip is None:
-        return combining("robust", method, ClippedDifferences(taken, clip))
-    return combining("robust with a clip", method, ClippedDifferences(taken, clip), alone=True)
+        return combining("robust", method, combine)
+    return combining("robust with a clip", method, combine, alone=True)
 
 
 def combining(
-    called: str, method: str | Algorithm, combine: Any, *, alone: bool = False
+    called: str, method: str | Algorithm, combine: Combine, *, alone: bool = False
 ) -> Algorithm:
-    """``method``, whose rounds end with ``combine(server, rows [m, d], workers)`` for a mean.
+    """Return a copy of a round-based method in which ``combine`` replaces the mean.
 
     Args:
-        called: for errors.
-        method, combine: see above.
-        alone: whether ``combine`` compares an update with x, or with those of another round.
+        called: The wrapper's name, for error messages.
+        method: The method, or its spec string.
+        combine: Called as ``combine(server, rows [m, d], workers)``; returns the aggregate ``[d]``.
+        alone: Require each update to be meaningful by itself. Set it if ``combine`` compares
+            updates with the model or with those of other rounds.
 
     Raises:
-        ConfigError: they end with something else, or updates make no sense by themselves.
+        ConfigError: The method's rounds do not end with a mean, or ``alone`` is not satisfied.
     """
-    inner: Any = ALGORITHMS.parse(method) if isinstance(method, str) else copy.deepcopy(method)
-    rules = inner.rules if isinstance(inner, Method) else []
-    for one in [inner] if isinstance(inner, Cohorts) else rules:
-        if isinstance(one, Cohorts | BarrierMean):
-            if alone and not getattr(one, "alone", True):
-                raise ConfigError(
-                    f"{called} is for updates that are models or gradients alone, as of "
-                    "local-sgd, diloco or qsr"
-                )
-            if one.combine is not None:
-                raise ConfigError(
-                    f"{called}: rounds of {inner.spec} do not end with a mean any more"
-                )
-            one.combine = combine
-            return inner
+    inner: Algorithm = (
+        ALGORITHMS.parse(method) if isinstance(method, str) else copy.deepcopy(method)
+    )
+    for part in inner.rules if isinstance(inner, Method) else [inner]:
+        if not isinstance(part, Cohorts | BarrierMean):
+            continue
+        if alone and isinstance(part, Cohorts) and not part.alone:
+            raise ConfigError(
+                f"{called} needs updates that are plain model differences or gradients. "
+                "Use local-sgd, diloco or qsr."
+            )
+        if part.combine is not None:
+            raise ConfigError(
+                f"{called}: the mean of {inner.spec} has already been replaced. "
+                "Use only one of robust and ranked."
+            )
+        part.combine = combine
+        return inner
     name = inner.spec.name if inner.spec else type(inner).__name__
     raise ConfigError(
-        f"{called}: {name} has no rounds that end with a mean; take local-sgd, diloco or scaffold"
+        f"{called}: {name} has no rounds that end with a mean. Use local-sgd, diloco or scaffold."
     )

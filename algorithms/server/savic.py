@@ -1,12 +1,13 @@
-"""SAVIC: local steps under one preconditioner, which changes at communications only.
+"""SAVIC: local steps with a shared diagonal preconditioner D that changes only between rounds.
 
 Chezhegov, Skorik, Khachaturov, Shalagin, Avetisyan, Takac, Kholodov, Beznosikov, Local Methods
-with Adaptivity via Scaling, 2024 (arXiv:2406.00846).  b and a as defaults, and that D begins at the
-first statistic, are UNVERIFIED.  D must be common: one of each worker's own moves the fixed point.
-The largest local step is lr / a, which the defaults keep at 1: at 10, networks do not train.
+with Adaptivity via Scaling, 2024 (arXiv:2406.00846). The defaults of b and a, and initialising D
+with the first statistic, are UNVERIFIED. D must be shared, because per-worker preconditioners shift
+the fixed point. The largest effective step size is lr / a. The defaults keep it at 1; at 10, neural
+networks do not train.
 """
 
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,14 +22,17 @@ Statistic = Literal["rmsprop", "oasis"]
 
 
 class Savic(Cohorts):
-    """SAVIC: x <- mean_i y_i ;  D <- b D + (1 - b) mean_i statistic ;  scale = max(a, |D|).
+    """SAVIC: federated averaging of preconditioned local steps.
+
+    x <- mean_i y_i ;  D <- b D + (1 - b) mean_i statistic_i ;  scale = max(a, |D|).
 
     Args:
-        lr: of a local step.
-        steps: local steps a round; the first round's are not scaled.
-        statistic: "rmsprop" (g^2; the scale is D's root) or "oasis" (the Hessian's diagonal).
-        b: weight of the past.
-        a: the least scale.
+        lr: Learning rate of the local steps.
+        steps: Number of local steps per round. The first round is not preconditioned.
+        statistic: "rmsprop" uses squared gradients, and scales by the square root of D. "oasis"
+            uses the Hessian's diagonal.
+        b: Decay of the running average D.
+        a: Lower bound on the scale.
     """
 
     alone = False
@@ -44,19 +48,23 @@ class Savic(Cohorts):
     ) -> None:
         super().__init__()
         self.needs = (f'scaled-steps(lr={lr}, steps={steps}, statistic="{statistic}")',)
-        self.power, self.b, self.a = 0.5 if statistic == "rmsprop" else 1.0, b, a
-        self.d: Any = None  # D, [d]
+        self.power = 0.5 if statistic == "rmsprop" else 1.0
+        self.b = b
+        self.a = a
+        self.d: NDArray | None = None  # D, [d]
 
     def open(self, server: Server) -> None:
-        first = self.d is None
-        scale = 1 + 0 * server.x if first else np.maximum(np.abs(self.d) ** self.power, self.a)
+        if self.d is None:
+            scale = 1 + 0 * server.x
+        else:
+            scale = np.maximum(np.abs(self.d) ** self.power, self.a)
         for worker in self.members(server):
             self.give(server, worker, note={"scale": scale})
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
-        moved, met = self.mean(server, got).reshape(2, -1)
-        self.d = met if self.d is None else self.b * self.d + (1 - self.b) * met
-        server.apply(moved)
+        delta, statistic = self.mean(server, got).reshape(2, -1)
+        self.d = statistic if self.d is None else self.b * self.d + (1 - self.b) * statistic
+        server.apply(delta)
 
 
 savic = ALGORITHMS.register("savic")(Savic)

@@ -1,8 +1,8 @@
-"""Scaffnew (ProxSkip): local steps that lose nothing, a coin that says when to communicate.
+"""Scaffnew (ProxSkip): drift-corrected local steps, with a coin flip deciding when to communicate.
 
 Mishchenko, Malinovsky, Stich, Richtarik, ProxSkip: Yes! Local Gradient Steps Provably Lead to
-Communication Acceleration! Finally!, ICML 2022 (arXiv:2202.09357).  The half at the worker is
-``workers.corrected.ScaffnewSteps``; the sum of all h is zero at the end of each round.
+Communication Acceleration! Finally!, ICML 2022 (arXiv:2202.09357). The worker side is
+``offbeat.workers.work.corrected.ScaffnewSteps``. The control variates sum to zero after each round.
 """
 
 from numpy.typing import NDArray
@@ -15,18 +15,19 @@ __all__ = ["Scaffnew"]
 
 
 class Scaffnew(Cohorts):
-    """Scaffnew: x <- mean_i y_i, after L ~ Geometric(p) local steps of all workers.
+    """Scaffnew: averages all workers' models after a Geometric(p) number of corrected local steps.
 
     Args:
-        lr: of a local step, gamma; theory: 1 / L.
-        p: probability of communicating after a step; theory: 1 / sqrt(kappa).
+        lr: Learning rate gamma of the local steps. The theory uses 1 / L.
+        p: Probability of communicating after a step. The theory uses 1 / sqrt(kappa).
     """
 
     alone = False
 
     def __init__(self, lr: Positive = 0.1, p: Share = 0.1) -> None:
         super().__init__()
-        self.needs, self.p = (f"scaffnew(lr={lr}, p={p})",), p
+        self.needs = (f"scaffnew(lr={lr}, p={p})",)
+        self.p = p
 
     def open(self, server: Server) -> None:
         length = int(server.rng("coin", self.round).geometric(self.p))

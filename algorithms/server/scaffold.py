@@ -1,10 +1,8 @@
-"""SCAFFOLD: local steps, corrected by how each worker's gradients differ from all workers'.
+"""SCAFFOLD: local steps with control variates that correct for client drift.
 
-Karimireddy, Kale, Mohri, Reddi, Stich, Suresh, ICML 2020 (arXiv:1910.06378), option II.  The half
-at the worker is ``workers.corrected.ScaffoldSteps``.
+Karimireddy, Kale, Mohri, Reddi, Stich, Suresh, ICML 2020 (arXiv:1910.06378), option II. The worker
+side is ``offbeat.workers.work.corrected.ScaffoldSteps``.
 """
-
-from typing import Any
 
 from numpy.typing import NDArray
 
@@ -16,13 +14,15 @@ __all__ = ["Scaffold"]
 
 
 class Scaffold(Cohorts):
-    """SCAFFOLD: x <- x - outer mean_i (x - y_i) ;  c <- c + (C / n) mean_i (gain of c_i).
+    """SCAFFOLD: federated averaging with control variates c_i against client drift.
+
+    x <- x - outer mean_i (x - y_i) ;  c <- c + (cohort / n) mean_i (change in c_i).
 
     Args:
-        lr: of a local step.
-        steps: local steps a round.
-        outer: the server's step size.
-        cohort: workers of a round; None: all.
+        lr: Learning rate of the local steps.
+        steps: Number of local steps per round.
+        outer: Server learning rate.
+        cohort: Number of workers per round. None uses all workers.
     """
 
     alone = False
@@ -38,7 +38,7 @@ class Scaffold(Cohorts):
         super().__init__(cohort)
         self.needs = (f"scaffold(lr={lr}, steps={steps})",)
         self.outer = outer
-        self.common: Any = None  # c, [d]
+        self.common: NDArray | None = None  # the server's control variate c, [d]
 
     def open(self, server: Server) -> None:
         if self.common is None:
@@ -47,9 +47,9 @@ class Scaffold(Cohorts):
             self.give(server, worker, note={"common": self.common})
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
-        moved, gained = self.mean(server, got).reshape(2, -1)
-        self.common = self.common + len(got) / server.n * gained
-        server.apply(self.outer * moved)
+        delta, control_change = self.mean(server, got).reshape(2, -1)
+        self.common = self.common + len(got) / server.n * control_change
+        server.apply(self.outer * delta)
 
 
 scaffold = ALGORITHMS.register("scaffold")(Scaffold)

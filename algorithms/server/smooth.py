@@ -2,8 +2,9 @@
 
 Demidovich, Ostroukhov, Malinovsky, Horvath, Takac, Richtarik, Gorbunov, Methods with Local Steps
 and Random Reshuffling for Generally Smooth Non-Convex Federated Optimization, 2024
-(arXiv:2412.02781).  The roles are the paper's; the boxes, c0 ~ 4 L0 and c1 ~ 4 L1 are UNVERIFIED.
-With a task that samples in passes, and a pass of local steps, ``clip-local-gdj`` is CLERR.
+(arXiv:2412.02781). The structure follows the paper; its exact pseudocode and the choices c0 ~ 4 L0
+and c1 ~ 4 L1 are UNVERIFIED. With a task that samples in epochs, and one epoch of local steps per
+round, ``clip-local-gdj`` is CLERR.
 """
 
 import numpy as np
@@ -17,17 +18,18 @@ __all__ = ["ClippedRounds", "PermutedRounds"]
 
 
 class ClippedRounds(Cohorts):
-    """Clip-LocalGDJ: G = mean_i (x - y_i) / (a steps) ;  x <- x - G / (c0 + c1 |G|).
+    """Clip-LocalGDJ: local steps and a clipped server step, for (L0, L1)-smooth objectives.
 
-    Local steps have a = scale / (c0 + c1 r), r = |G| of the round before; a first round of one step
-    of all measures r.
+    G = mean_i (x - y_i) / (a steps) ;  x <- x - G / (c0 + c1 |G|). The local learning rate is a
+    = scale / (c0 + c1 r), where r is the previous round's |G|. The first round takes one step on
+    all workers, only to measure r.
 
     Args:
-        scale: of a local step.
-        c0: about 4 L0.
-        c1: about 4 L1.
-        steps: local steps a round.
-        cohort: workers of a round; None: all.
+        scale: Factor on the local learning rate.
+        c0: Constant term of the inverse step size; about 4 L0.
+        c1: Factor on the gradient norm in the inverse step size; about 4 L1.
+        steps: Number of local steps per round.
+        cohort: Number of workers per round. None uses all workers.
     """
 
     def __init__(
@@ -41,12 +43,15 @@ class ClippedRounds(Cohorts):
     ) -> None:
         super().__init__(cohort)
         self.needs = (f"guided-steps(steps={steps})",)
-        self.scale, self.c0, self.c1, self.steps = scale, c0, c1, steps
+        self.scale = scale
+        self.c0 = c0
+        self.c1 = c1
+        self.steps = steps
         self.norm = 0.0  # r
-        self.left: list[list[int]] = []  # cohorts whose turn comes before x moves
+        self.left: list[list[int]] = []  # cohorts that still run before the next server step
 
     def cohorts(self, server: Server) -> list[list[int]]:
-        """Who works before x moves, one cohort after the other."""
+        """Return the cohorts that run, one after another, before the next server step."""
         return [self.members(server)]
 
     def open(self, server: Server) -> None:
@@ -54,8 +59,8 @@ class ClippedRounds(Cohorts):
         if not self.left:
             self.left = self.cohorts(server) if self.round else [list(range(server.n))]
             self.rate = self.scale / (self.c0 + self.c1 * self.norm)
-            self.length = self.rate * steps * len(self.left)  # of all steps until x moves
-            self.z = server.x  # where the next cohort begins
+            self.length = self.rate * steps * len(self.left)  # sum of the local step sizes
+            self.z = server.x  # the model from which the next cohort starts
         for worker in self.left.pop(0):
             self.give(server, worker, steps=steps, at=self.z, note={"rate": self.rate})
 
@@ -72,13 +77,21 @@ class ClippedRounds(Cohorts):
 
 
 class PermutedRounds(ClippedRounds):
-    """Clipped RR-CLI: all cohorts of a fresh permutation go on from one another, then x moves."""
+    """Clipped RR-CLI: cohorts continue from one another in random order, then the server steps.
+
+    Args:
+        scale: Factor on the local learning rate.
+        c0: Constant term of the inverse step size; about 4 L0.
+        c1: Factor on the gradient norm in the inverse step size; about 4 L1.
+        steps: Number of local steps per cohort.
+        cohort: Number of workers per cohort. None uses all workers.
+    """
 
     def cohorts(self, server: Server) -> list[list[int]]:
-        """See ``ClippedRounds``."""
+        """Split a new random permutation of all workers into cohorts."""
         order = server.rng("permutation", self.round).permutation(server.n).tolist()
         size = self.cohort or server.n
-        return [sorted(order[at : at + size]) for at in range(0, server.n, size)]
+        return [sorted(order[start : start + size]) for start in range(0, server.n, size)]
 
 
 clip_local_gdj = ALGORITHMS.register("clip-local-gdj")(ClippedRounds)

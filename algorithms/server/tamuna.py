@@ -1,9 +1,9 @@
-"""TAMUNA: Scaffnew with cohorts, whose workers send the coordinates that they own.
+"""TAMUNA: Scaffnew with client sampling, in which each worker sends only some coordinates.
 
 Condat, Agarsky, Malinovsky, Richtarik, TAMUNA: Doubly Accelerated Federated Learning with Local
-Training, Compression, and Partial Participation, 2023 (arXiv:2302.09832).  Of a round's cohort of
-C workers, s own each coordinate: a worker is told its row of a template that all know.  The half at
-the worker is ``workers.corrected.TamunaSteps``.
+Training, Compression, and Partial Participation, 2023 (arXiv:2302.09832). Each coordinate is owned
+by s of a round's C workers. Ownership follows a fixed binary template ``[C, d]``, and each worker
+is sent the index of its row. The worker side is ``offbeat.workers.work.corrected.TamunaSteps``.
 """
 
 import numpy as np
@@ -18,20 +18,24 @@ __all__ = ["Tamuna", "owned"]
 
 
 def owned(row: int, cohort: int, owners: int, d: int) -> NDArray:
-    """Coordinates of a row of the template: column j has ones in ``owners`` rows, one by one."""
+    """Return the coordinates that one row of TAMUNA's ownership template selects.
+
+    The template has ``cohort`` rows and ``d`` columns. Each column has ones in ``owners``
+    cyclically consecutive rows, starting where the previous column ended.
+    """
     return np.flatnonzero((row - owners * np.arange(d)) % cohort < owners)
 
 
 class Tamuna(Cohorts):
-    """TAMUNA: x_j <- the mean of its owners' y_j, after L ~ Geometric(p) steps of a cohort.
+    """TAMUNA: each coordinate is averaged over its owners after Geometric(p) local steps.
 
     Args:
-        lr: of a local step, gamma; theory: about 1 / L.
-        p: probability of communicating after a step; theory: min(1, sqrt(n / (s kappa))).
-        eta: of the correction of h; None: p C (s - 1) / (s (C - 1)), the upper end of what theory
-            allows with C for n (UNVERIFIED).
-        cohort: C, workers of a round.
-        owners: s, workers that own a coordinate.
+        lr: Learning rate gamma of the local steps. The theory uses about 1 / L.
+        p: Probability of communicating after a step. The theory uses min(1, sqrt(n / (s kappa))).
+        eta: Step size of the control variates. None uses p C (s - 1) / (s (C - 1)), the theory's
+            upper bound with C in place of n (UNVERIFIED).
+        cohort: Number of workers per round, C.
+        owners: Number of workers that send each coordinate, s.
     """
 
     def __init__(
@@ -45,13 +49,15 @@ class Tamuna(Cohorts):
     ) -> None:
         super().__init__(cohort)
         if not 2 <= owners <= cohort:
-            raise ConfigError(f"tamuna: owners = {owners} must be from 2 to the cohort's {cohort}")
+            raise ConfigError(f"tamuna: owners = {owners} must be from 2 to cohort = {cohort}.")
         eta = p * (owners - 1) * cohort / (owners * (cohort - 1)) if eta is None else eta
         self.needs = (f"tamuna(lr={lr}, eta={eta}, cohort={cohort}, owners={owners})",)
-        self.p, self.size, self.owners = p, cohort, owners
+        self.p = p
+        self.size = cohort
+        self.owners = owners
 
     def rows(self, server: Server) -> list[int]:
-        """Of the template, for the round's workers."""
+        """Return the template row of each of the round's workers."""
         return server.rng("owners", self.round).permutation(self.size).tolist()
 
     def open(self, server: Server) -> None:
@@ -60,11 +66,12 @@ class Tamuna(Cohorts):
             self.give(server, worker, steps=length, note={"row": row})
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
-        moved, d = np.zeros_like(server.x), server.x.size
+        delta = np.zeros_like(server.x)
+        d = server.x.size
         for row, update in zip(self.rows(server), got.values(), strict=True):
-            mine = owned(row, self.size, self.owners, d)
-            moved[mine] += update[: len(mine)]
-        server.apply(moved / self.owners)
+            indices = owned(row, self.size, self.owners, d)
+            delta[indices] += update[: len(indices)]
+        server.apply(delta / self.owners)
         for worker in got:
             server.tell(worker, {"mean": server.x, "acked": 1.0})
 
