@@ -5,10 +5,13 @@ from typing import Literal, TypeVar, cast
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Registry
+from offbeat.core.renamed_members import Rename
 
 __all__ = ["completed"]
 
 Base = TypeVar("Base")
+
+COMPATIBLE_WORK = Rename("needs", "compatible_work", None)  # "needs" is also its checkpoint key
 
 OptimizerUse = Literal["step", "outer"] | None
 """How a method treats the update of a run's ``optimizer``.
@@ -57,8 +60,8 @@ def find_default_work(method: object, takes_outer_optimizer: bool = False) -> st
     """
     if takes_outer_optimizer:
         return getattr(method, "work_with_optimizer", "local-steps")
-    needs = getattr(method, "needs", ())
-    return getattr(method, "default_work", None) or (needs[0] if needs else "gradient")
+    compatible_work = getattr(method, "needs", ())
+    return getattr(method, "default_work", None) or (compatible[0] if compatible else "gradient")
 
 
 def completed(given: object, base: type[Base]) -> Base:

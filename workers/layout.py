@@ -16,8 +16,10 @@ EMBEDDING_NAME = re.compile(r"(emb\w*|wte|wpe)\.weight$")
 
 def unwrap_task(task: Task) -> Task:
     """Return the innermost task that has the same parameters as ``task``."""
-    while getattr(inner := getattr(task, "task", None), "dim", None) == task.dim:
+    inner = getattr(task, "task", None)
+    while getattr(inner, "dim", None) == task.dim:
         task = cast(Task, inner)
+        inner = getattr(task, "task", None)
     return task
 
 

@@ -12,9 +12,10 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
-    PURE, COMPRESSORS,
+    COMPRESSORS,
     HEADER,
-    MOST_NESTING,
+    MAX_NESTING,
+    PURE,
     Coded,
     Compressor,
     Message,
@@ -68,7 +69,7 @@ class Blocks(Coded):
     @classmethod
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
         size = source.number("<u4")
-        if not 1 <= size <= d or depth == MOST_NESTING:
+        if not 1 <= size <= d or depth == MAX_NESTING:
             raise PeerError(f"A frame has blocks of {size} in {d} entries, at depth {depth}.")
         parts: list[Message] = []
         for count, length in ((d // size, size), (1, d % size)):

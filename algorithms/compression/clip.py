@@ -8,7 +8,7 @@ is not contractive, because |x - C(x)| / |x| can approach 1.
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.contract import PURE, COMPRESSORS, Compressor, Message, overflow
+from offbeat.algorithms.compression.contract import COMPRESSORS, PURE, Compressor, Message, overflow
 from offbeat.algorithms.compression.identity import Dense
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Positive

@@ -51,10 +51,10 @@ __all__ = [
 
 COMPRESSORS = Registry("compressor", group="offbeat.compressors")
 
-MOST_PARAMETERS = 2**30  # limits the memory that a frame of a few bytes can make us allocate
-MOST_ROWS = 2**20
-MOST_NESTING = 6  # depth of messages inside messages; a sum holds two per level
-MOST_MEASURED = 2**20  # entries on which the error is measured; longer rows have no smaller error
+MAX_PARAMETERS = 2**30  # limits the memory that a frame of a few bytes can make us allocate
+MAX_ROWS = 2**20
+MAX_NESTING = 6  # depth of messages inside messages; a sum holds two per level
+MAX_MEASURED = 2**20  # entries on which the error is measured; longer rows have no smaller error
 ROWS_MEASURED = 64
 
 PURE = Capabilities(batch_invariant=True, mutates_inputs=False)
@@ -227,8 +227,8 @@ def nested(source: BitReader, depth: int, dtype: np.dtype, most: int) -> Message
     Raises:
         PeerError: The message is malformed, too long or nested too deeply.
     """
-    if depth == MOST_NESTING:
-        raise PeerError(f"A frame nests deeper than {MOST_NESTING} messages.")
+    if depth == MAX_NESTING:
+        raise PeerError(f"A frame nests deeper than {MAX_NESTING} messages.")
     cls, inner_dtype, d = header(source, most)
     if inner_dtype != dtype:
         raise PeerError(f"A frame holds {inner_dtype} inside {dtype}.")
@@ -257,12 +257,12 @@ def decode(frames: Sequence[Frame], d: int | None = None) -> Message:
     Raises:
         PeerError: A frame is malformed or has the wrong length.
     """
-    if not 0 < len(frames) <= MOST_ROWS:
-        raise PeerError(f"A message has {len(frames)} frames; 1 to {MOST_ROWS} are allowed.")
+    if not 0 < len(frames) <= MAX_ROWS:
+        raise PeerError(f"A message has {len(frames)} frames; 1 to {MAX_ROWS} are allowed.")
     rows: list[Message] = []
     for frame in frames:
         source = BitReader(frame)
-        cls, dtype, size = header(source, MOST_PARAMETERS)
+        cls, dtype, size = header(source, MAX_PARAMETERS)
         if rows and (size, dtype) != (rows[0].d, rows[0].dtype):
             raise PeerError("The frames of one message differ in d or dtype.")
         if size == 0 or size != (d or size):
@@ -336,9 +336,9 @@ class Compressor(ABC):
                 f"{list(x.shape)}."
             )
         *lead, d = x.shape
-        if d > MOST_PARAMETERS:
+        if d > MAX_PARAMETERS:
             raise ConfigError(
-                f"{self} compresses rows of at most {MOST_PARAMETERS} entries, not {d}."
+                f"{self} compresses rows of at most {MAX_PARAMETERS} entries, not {d}."
             )
         if not self.apart:
             x = fetch(x)
@@ -395,9 +395,9 @@ def error_of(compressor: Compressor, d: int) -> float:
     Worst-case bounds are pessimistic: the omega of qsgd(16) reaches 1 at d = 256, but its error
     on a Gaussian does so only at d = 1,600.
     """
-    d = min(d, MOST_MEASURED)
+    d = min(d, MAX_MEASURED)
     rng = np.random.default_rng(0)
-    rows = min(ROWS_MEASURED, MOST_MEASURED // d)
+    rows = min(ROWS_MEASURED, MAX_MEASURED // d)
     x = rng.standard_normal((rows, d), np.float32) * np.float32(1e-6)  # far below any threshold
     error = compressor.compress(x, rng).dense() - x
     return float(np.vecdot(error, error).sum() / np.vecdot(x, x).sum())
@@ -410,8 +410,8 @@ def nest(*inner: Compressor) -> int:
         ConfigError: The decoder would reject that depth.
     """
     depth = 1 + max(compressor.depth for compressor in inner)
-    if depth > MOST_NESTING:
-        raise ConfigError(f"Compressors nest {depth} deep, but at most {MOST_NESTING} is allowed.")
+    if depth > MAX_NESTING:
+        raise ConfigError(f"Compressors nest {depth} deep, but at most {MAX_NESTING} is allowed.")
     return depth
 
 

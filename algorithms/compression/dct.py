@@ -13,7 +13,8 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.combine import whole
 from offbeat.algorithms.compression.contract import (
-    PURE, COMPRESSORS,
+    COMPRESSORS,
+    PURE,
     Coded,
     Compressor,
     Message,

@@ -40,7 +40,8 @@ from offbeat.algorithms.compression.coding import (
     write_support,
 )
 from offbeat.algorithms.compression.contract import (
-    PURE, COMPRESSORS,
+    COMPRESSORS,
+    PURE,
     Coded,
     Compressor,
     Message,
@@ -63,7 +64,7 @@ __all__ = [
     "terngrad",
 ]
 
-MOST_LEVELS = 2**15 - 1
+MAX_LEVELS = 2**15 - 1
 DENSE = 0
 SPARSE = 1
 RICE = 2
@@ -153,7 +154,7 @@ class Levels(Coded):
         scale = source.array(dtype.newbyteorder("<").str, 1).astype(dtype, copy=False)
         s = source.number("<u2")
         mode = source.number("<u1")
-        if not 1 <= s <= MOST_LEVELS or mode > RICE:
+        if not 1 <= s <= MAX_LEVELS or mode > RICE:
             raise PeerError(f"A frame has {s} levels in form {mode}.")
         kind = np.int8 if s <= 127 else np.int16
         if mode == DENSE:
@@ -280,7 +281,7 @@ class Dithering(Compressor):
 
 @COMPRESSORS.register("qsgd")
 def qsgd(
-    s: Annotated[int, Field(ge=1, le=MOST_LEVELS)] = 16, *, norm: Literal["2", "max"] = "2"
+    s: Annotated[int, Field(ge=1, le=MAX_LEVELS)] = 16, *, norm: Literal["2", "max"] = "2"
 ) -> Dithering:
     """QSGD: unbiased stochastic rounding to evenly spaced fractions of the norm.
 

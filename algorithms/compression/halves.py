@@ -16,7 +16,8 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
-    PURE, COMPRESSORS,
+    COMPRESSORS,
+    PURE,
     Coded,
     Compressor,
     Frame,

@@ -35,8 +35,9 @@ from pydantic import Field
 
 from offbeat.algorithms.compression.coding import CHUNK, BitReader, subsets, words
 from offbeat.algorithms.compression.contract import (
-    PURE, COMPRESSORS,
-    MOST_NESTING,
+    COMPRESSORS,
+    MAX_NESTING,
+    PURE,
     Coded,
     Compressor,
     Message,
@@ -44,7 +45,7 @@ from offbeat.algorithms.compression.contract import (
     nested,
     overflow,
 )
-from offbeat.algorithms.compression.dithering import MOST_LEVELS, Dithering, Levels
+from offbeat.algorithms.compression.dithering import MAX_LEVELS, Dithering, Levels
 from offbeat.core.errors import PeerError
 
 __all__ = ["Framed", "Kashin", "hadamard", "kashin", "quick"]
@@ -53,7 +54,7 @@ __all__ = ["Framed", "Kashin", "hadamard", "kashin", "quick"]
 BOX = 1.3
 GROWTH = 1.1
 STEPS = 4
-MOST_REDUNDANCY = 4.0  # a frame has N < 8 d at most
+MAX_REDUNDANCY = 4.0  # a frame has N < 8 d at most
 
 
 def hadamard(x: NDArray) -> NDArray:
@@ -130,8 +131,8 @@ class Framed(Coded):
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
         seed = source.array("<u8", 1).astype(np.uint64)
         # The coefficients may not nest further: each level could be eight times as large.
-        deepest = max(depth, MOST_NESTING - 1)
-        inner = nested(source, deepest, dtype, int(2 * MOST_REDUNDANCY) * d)
+        deepest = max(depth, MAX_NESTING - 1)
+        inner = nested(source, deepest, dtype, int(2 * MAX_REDUNDANCY) * d)
         if inner.d < d or inner.d & (inner.d - 1):
             raise PeerError(
                 f"A frame has {inner.d} coefficients for {d} entries; "
@@ -194,9 +195,9 @@ class Kashin(Compressor):
 
 @COMPRESSORS.register("kashin")
 def kashin(
-    s: Annotated[int, Field(ge=1, le=MOST_LEVELS)] = 1,
+    s: Annotated[int, Field(ge=1, le=MAX_LEVELS)] = 1,
     *,
-    redundancy: Annotated[float, Field(ge=1, le=MOST_REDUNDANCY, allow_inf_nan=False)] = 2.0,
+    redundancy: Annotated[float, Field(ge=1, le=MAX_REDUNDANCY, allow_inf_nan=False)] = 2.0,
 ) -> Kashin:
     """Unbiased dithering in a redundant random frame, with an error that barely grows with d.
 

@@ -16,7 +16,7 @@ from offbeat.core.errors import PeerError
 __all__ = ["Basis", "Link", "orthonormal"]
 
 Matrices = Sequence[tuple[int, int, int]]  # first entry, rows, columns
-MOST_BASIS = 2**26  # entries of one B
+MAX_BASIS = 2**26  # entries of one B
 
 
 class Basis:
@@ -105,7 +105,7 @@ class Link(Coded):
         matrices = list(zip(numbers[::3], numbers[1::3], numbers[2::3], strict=True))
         end = 0
         for first, rows, columns in matrices:
-            good = rows and columns and rank and min(rank, rows) * rows <= MOST_BASIS
+            good = rows and columns and rank and min(rank, rows) * rows <= MAX_BASIS
             if not good or first < end or first + rows * columns > d:
                 raise PeerError(f"A frame has rank {rank} of {rows} x {columns} at {first} of {d}.")
             end = first + rows * columns

@@ -24,7 +24,8 @@ from offbeat.algorithms.compression.coding import (
     write_rice,
 )
 from offbeat.algorithms.compression.contract import (
-    PURE, COMPRESSORS,
+    COMPRESSORS,
+    PURE,
     Coded,
     Compressor,
     Message,

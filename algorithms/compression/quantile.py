@@ -20,7 +20,14 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from offbeat.algorithms.compression.coding import BitReader, pack, packed_size, unpack
-from offbeat.algorithms.compression.contract import PURE, COMPRESSORS, Coded, Compressor, Message, codec
+from offbeat.algorithms.compression.contract import (
+    COMPRESSORS,
+    PURE,
+    Coded,
+    Compressor,
+    Message,
+    codec,
+)
 from offbeat.core.errors import PeerError
 
 __all__ = ["Codebook", "Quantile", "quantile"]

@@ -8,7 +8,7 @@ omega = d / k - 1 (Wangni et al., NeurIPS 2018).
 import numpy as np
 
 from offbeat.algorithms.compression.coding import subsets
-from offbeat.algorithms.compression.contract import PURE, COMPRESSORS, Compressor, Message, overflow
+from offbeat.algorithms.compression.contract import COMPRESSORS, PURE, Compressor, Message, overflow
 from offbeat.algorithms.compression.sparse import Kept, Seeded, Sparsifier, carry, count, gather
 from offbeat.core.array_types import Array
 

@@ -14,7 +14,7 @@ __all__ = ["Runs"]
 
 @codec(17)
 class Runs(Coded):
-    """A row of ``d`` entries that is zero outside ``runs``. ``values [1, m]`` fills them in order."""
+    """A row that is zero outside ``runs``, which ``values [1, m]`` fills in order."""
 
     def __init__(self, d: int, runs: Sequence[slice], values: Message) -> None:
         super().__init__(1, d, values.dtype)

@@ -160,7 +160,7 @@ class Sparsifier(Compressor):
 
     @abstractmethod
     def sparsify(self, x: Array, rng: np.random.Generator, values: Compressor | None) -> Message:
-        """Sparsify ``x [n, d]``, and compress the kept entries with ``values`` unless it is None."""
+        """Sparsify ``x [n, d]``, and compress the kept entries with ``values``, if given."""
 
     def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         return self.sparsify(x, rng, None)

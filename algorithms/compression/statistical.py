@@ -10,7 +10,7 @@ to each tensor, which is ``layerwise(statistical)``.
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.contract import PURE, COMPRESSORS, Compressor, Message
+from offbeat.algorithms.compression.contract import COMPRESSORS, PURE, Compressor, Message
 from offbeat.algorithms.compression.quantile import Codebook
 
 __all__ = ["statistical"]

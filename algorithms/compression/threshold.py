@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
-from offbeat.algorithms.compression.contract import PURE, COMPRESSORS, Compressor, Message, Stack
+from offbeat.algorithms.compression.contract import COMPRESSORS, PURE, Compressor, Message, Stack
 from offbeat.algorithms.compression.sparse import Sparse, Sparsifier, carry
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Positive

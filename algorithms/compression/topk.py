@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import CHUNK
-from offbeat.algorithms.compression.contract import PURE, COMPRESSORS, Compressor, Message
+from offbeat.algorithms.compression.contract import COMPRESSORS, PURE, Compressor, Message
 from offbeat.algorithms.compression.sparse import Kept, Sparse, Sparsifier, carry, count, gather
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Count

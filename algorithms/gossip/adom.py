@@ -58,7 +58,7 @@ class Accelerated(Gossip):
         self.low = low
         self.high = high
 
-    def meet(self, topology: Topology, task: "Task") -> None:
+    def setup(self, topology: Topology, task: "Task") -> None:
         """Compute the step sizes from the task's curvature and the graph's spectrum."""
         smooth = self.smooth or getattr(task, "smoothness", None)
         mu = self.mu or getattr(task, "convexity", None)
@@ -98,7 +98,7 @@ class Adom(Accelerated):
         high: Largest eigenvalue of I - W. None computes it from the graph.
     """
 
-    needs = ("dual()",)
+    compatible_work = ("dual()",)
 
     def __init__(
         self,

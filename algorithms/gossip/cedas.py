@@ -43,7 +43,7 @@ class Cedas(Gossip):
         self.lr = lr
         self.gamma = gamma
 
-    def suits(self, d: int) -> None:
+    def validate_compressor(self, d: int) -> None:
         """Accept any unbiased compressor, since damping keeps the public copies stable."""
 
     def init(self, node: Node) -> None:

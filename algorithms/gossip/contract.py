@@ -34,7 +34,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.base import OptimizerUse, completed
+from offbeat.algorithms.base import COMPATIBLE_WORK, OptimizerUse, completed
+from offbeat.core.renamed_members import Rename, renamed_members
 from offbeat.algorithms.compression.contract import Compressor, error_of, is_identity, made
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.deprecation import warns_of_ambiguous_position
@@ -117,6 +118,12 @@ class Node(Protocol):
         ...
 
 
+@renamed_members(
+    Rename("meet", "setup", ("topology", "task")),
+    Rename("suits", "validate_compressor", ("d",)),
+    Rename("speaks", "should_communicate", ("k", "rng")),
+    COMPATIBLE_WORK,
+)
 class Gossip(ABC):
     """Base class of gossip methods. Subclasses implement ``init``, ``ask`` and ``tell``.
 
@@ -142,7 +149,7 @@ class Gossip(ABC):
     """Whether it uses ``push`` with column-stochastic weights instead of mixing."""
     overlap = False
     """Whether a round's gradient can be computed while that round's messages are in flight."""
-    needs: Sequence[str] = ()
+    compatible_work: Sequence[str] = ()
     """Spec strings of the local update rules it requires, such as "dual()"; empty allows any."""
     optimizer_use: OptimizerUse = None
     """Whether and how it uses a run's ``optimizer``; see ``OptimizerUse``."""
@@ -167,10 +174,10 @@ class Gossip(ABC):
     def check(self, n: int) -> None:  # noqa: B027 - optional hook
         """Raise ConfigError if the method cannot run on ``n`` nodes."""
 
-    def meet(self, topology: Topology, task: "Task") -> None:  # noqa: B027 - optional hook
+    def setup(self, topology: Topology, task: "Task") -> None:  # noqa: B027 - optional hook
         """Called before a run starts, to compute constants that depend on the graph or the task."""
 
-    def suits(self, d: int) -> None:
+    def validate_compressor(self, d: int) -> None:
         """Check that the public copies can track a model of ``d`` parameters.
 
         The compression error of one message is part of the next, so it must be smaller than the
@@ -211,7 +218,7 @@ class Gossip(ABC):
     def tell(self, node: Node, gradient: Any) -> None:
         """Apply the gradient and publish. ``gradient`` is a tuple if ``ask`` returned a tuple."""
 
-    def speaks(self, k: int, rng: np.random.Generator) -> bool:
+    def should_communicate(self, k: int, rng: np.random.Generator) -> bool:
         """Return whether messages are exchanged before round ``k``.
 
         In a round without messages no node waits, and ``mix`` returns 0.
@@ -225,7 +232,7 @@ class Gossip(ABC):
     @property
     def pauses(self) -> bool:
         """Whether some rounds may have no communication."""
-        return type(self).speaks is not Gossip.speaks
+        return type(self).should_communicate is not Gossip.should_communicate
 
     def models(self, node: Node) -> NDArray:
         """Return the current model estimate to evaluate, with the shape of ``node.x``."""

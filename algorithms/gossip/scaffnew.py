@@ -40,7 +40,7 @@ class GraphScaffnew(Gossip):
         self.p = p
         self.gain = gain
 
-    def speaks(self, k: int, rng: np.random.Generator) -> bool:
+    def should_communicate(self, k: int, rng: np.random.Generator) -> bool:
         """Return True with probability ``p``."""
         return bool(rng.random() < self.p)
 

@@ -56,7 +56,7 @@ class Adiana(Cohorts):
         super().__init__()
         if smooth is not None and mu > smooth:
             raise ConfigError(f"adiana: mu = {mu} must not exceed smooth = {smooth}.")
-        self.needs = (f"two-points({compressor!r}, shared={shared})",)
+        self.compatible_work = (f"two-points({compressor!r}, shared={shared})",)
         self.compressor = made(compressor)
         self.constants = constants
         self.boost = boost

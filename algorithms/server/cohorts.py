@@ -77,7 +77,7 @@ class Cohorts(Algorithm):
         del self.given[update.worker]
         self.got[update.worker] = update.payload
         if not self.given:
-            updates = server.answers(dict(sorted(self.got.items())))
+            updates = server.apply_attacks(dict(sorted(self.got.items())))
             self.got = {}
             self.close(server, updates)
             self.round += 1

@@ -31,7 +31,7 @@ class ConsensusADMM(Cohorts):
 
     def __init__(self, rho: Positive = 1.0) -> None:
         super().__init__()
-        self.needs = (f"consensus(rho={rho})",)
+        self.compatible_work = (f"consensus(rho={rho})",)
 
     def open(self, server: Server) -> None:
         for worker in self.members(server):

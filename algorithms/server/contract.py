@@ -12,7 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS as ALGORITHMS  # re-exported for the methods
-from offbeat.algorithms.base import OptimizerUse
+from offbeat.algorithms.base import COMPATIBLE_WORK, OptimizerUse
+from offbeat.core.renamed_members import Rename, renamed_members
 from offbeat.algorithms.server.neurons import NeuronLayout
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Spec
@@ -49,6 +50,13 @@ class Update(Protocol):
     """When the result reached the server."""
 
 
+SERVER_RENAMES = (
+    Rename("answers", "apply_attacks", ("got",)),
+    Rename("carry", "transfer_model", ("region", "back", "token")),
+)
+
+
+@renamed_members(*SERVER_RENAMES)
 class Server(Protocol):
     """The state and operations that the runtime offers to a server method."""
 
@@ -154,7 +162,7 @@ class Server(Protocol):
         """Return the loss of the model ``x [d]`` on a shard, whose data the server must have."""
         ...
 
-    def answers(self, got: dict[int, NDArray]) -> dict[int, NDArray]:
+    def apply_attacks(self, got: dict[int, NDArray]) -> dict[int, NDArray]:
         """Return a round's updates, by worker, with the fleet's Byzantine attacks applied.
 
         Without attackers, the updates are returned unchanged.
@@ -165,7 +173,7 @@ class Server(Protocol):
         """Call the method's ``timer`` with ``token`` after ``seconds``; never if that is inf."""
         ...
 
-    def carry(self, region: int, back: bool, token: int) -> bool:
+    def transfer_model(self, region: int, back: bool, token: int) -> bool:
         """Simulate sending a model between a regional server and the global one.
 
         Args:
@@ -196,6 +204,7 @@ class Server(Protocol):
         ...
 
 
+@renamed_members(COMPATIBLE_WORK)
 class Algorithm(ABC):
     """Base class of server methods. Subclasses implement ``arrive``; other hooks are optional.
 
@@ -207,7 +216,7 @@ class Algorithm(ABC):
     any_shard = False
     """Whether a job may use any shard. Only then may there be more shards than workers."""
 
-    needs: Sequence[str] = ()
+    compatible_work: Sequence[str] = ()
     """The local update rules that it accepts, as names or spec strings; empty allows any.
 
     An example is "scaffnew(lr=0.1, p=0.1)". The first entry is used if the run names no work.
@@ -300,5 +309,5 @@ def find_smoothness(
 
 def of_local_steps(method: M) -> M:
     """Restrict ``method`` to update rules that take local steps, and return it."""
-    method.needs = LOCAL
+    method.compatible_work = LOCAL
     return method

@@ -62,7 +62,7 @@ class Curriculum(Cohorts):
         ramp: Positive = 80.0,
     ) -> None:
         super().__init__()
-        self.needs = (f'curriculum-steps(lr={lr}, steps={steps}, order="{order}")',)
+        self.compatible_work = (f'curriculum-steps(lr={lr}, steps={steps}, order="{order}")',)
         self.order = order
         self.b = b
         self.ramp = ramp

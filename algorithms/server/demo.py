@@ -49,5 +49,5 @@ def demo(lr: Positive = 0.001, *, beta: Share = 0.999, k: Count = 4) -> Method:
     """
     method = Method(windows(math.inf), [BarrierMean(), OnlySigns(), StepSize(lr)])
     default_work = f'compressed("dct(topk({k}, chunk=64), 64)", feedback="ef14(decay={beta})")'
-    method.needs = (default_work, "compressed")
+    method.compatible_work = (default_work, "compressed")
     return method

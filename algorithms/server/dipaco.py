@@ -41,7 +41,7 @@ class DiPaCo(Algorithm):
 
     own_data = True
     any_shard = True
-    needs = ("path-steps",)
+    compatible_work = ("path-steps",)
 
     def __init__(
         self,

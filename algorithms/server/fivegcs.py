@@ -57,7 +57,7 @@ class FiveGCS(Cohorts):
         self.mu = mu
         self.compressor = made(compressor)
         self.chances = None if chances is None else np.array(chances)
-        self.needs = (f"dual-steps({compressor!r}, mu={mu}, smooth={smooth})",)
+        self.compatible_work = (f"dual-steps({compressor!r}, mu={mu}, smooth={smooth})",)
 
     def check(self, n: int) -> None:
         super().check(n)

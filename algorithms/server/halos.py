@@ -99,7 +99,7 @@ class Halos(Algorithm):
         """Send region ``r``'s change to the global server or, with ``back``, the global model."""
         self.sent[r] = vector
         token = 2 * r + back
-        if not server.carry(r, back, token):
+        if not server.transfer_model(r, back, token):
             self.timer(server, token)
 
     def timer(self, server: Server, token: int) -> None:

@@ -51,7 +51,7 @@ class Subnetworks(Cohorts):
     ) -> None:
         super().__init__(cohort)
         options = f"(lr={lr}, steps={steps}, parts={cohort})"
-        self.needs = (f"subnetwork-steps{options}", f"ist{options}")
+        self.compatible_work = (f"subnetwork-steps{options}", f"ist{options}")
         self.parts = cohort
         self.fixed = fixed
 

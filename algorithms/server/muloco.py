@@ -58,7 +58,7 @@ def muloco(
     plan = windows(math.inf, sample_shards=sample_shards)
     outer = Momentum(momentum, nesterov=True)
     method = MuLoCo(plan, [BarrierMean(), outer, StepSize(lr)])
-    method.needs = (_compress("local-steps(muon(fallback=true), steps=30)"), "compressed")
+    method.compatible_work = (_compress("local-steps(muon(fallback=true), steps=30)"), "compressed")
     method.optimizer_use = "outer"
     return method
 

@@ -28,7 +28,7 @@ class QuadraticSynchronization(Cohorts):
             and later rounds have ``base`` steps. It is required if the learning rate decays.
     """
 
-    needs = ("local-steps", "compressed")
+    compatible_work = ("local-steps", "compressed")
 
     def __init__(
         self, base: Count = 4, *, alpha: NonNegative = 0.0175, total: Count | None = None

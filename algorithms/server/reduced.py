@@ -48,7 +48,7 @@ class LSVRG(Cohorts):
         compressor: str = "identity",
     ) -> None:
         super().__init__(cohort)
-        self.needs = (f"differences({compressor!r}, manifold={manifold!r})",)
+        self.compatible_work = (f"differences({compressor!r}, manifold={manifold!r})",)
         self.lr = lr
         self.p = p
         self.manifold = MANIFOLDS.parse(manifold)

@@ -112,7 +112,7 @@ class SampledSGD(Cohorts):
         accuracy: The target squared distance from the optimum, used with ``squares``.
     """
 
-    needs = ("gradient",)
+    compatible_work = ("gradient",)
 
     def __init__(
         self,

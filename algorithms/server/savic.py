@@ -47,7 +47,7 @@ class Savic(Cohorts):
         a: Positive = 1e-3,
     ) -> None:
         super().__init__()
-        self.needs = (f'scaled-steps(lr={lr}, steps={steps}, statistic="{statistic}")',)
+        self.compatible_work = (f'scaled-steps(lr={lr}, steps={steps}, statistic="{statistic}")',)
         self.power = 0.5 if statistic == "rmsprop" else 1.0
         self.b = b
         self.a = a

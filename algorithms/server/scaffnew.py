@@ -26,7 +26,7 @@ class Scaffnew(Cohorts):
 
     def __init__(self, lr: Positive = 0.1, p: Share = 0.1) -> None:
         super().__init__()
-        self.needs = (f"scaffnew(lr={lr}, p={p})",)
+        self.compatible_work = (f"scaffnew(lr={lr}, p={p})",)
         self.p = p
 
     def open(self, server: Server) -> None:

@@ -36,7 +36,7 @@ class Scaffold(Cohorts):
         cohort: Count | None = None,
     ) -> None:
         super().__init__(cohort)
-        self.needs = (f"scaffold(lr={lr}, steps={steps})",)
+        self.compatible_work = (f"scaffold(lr={lr}, steps={steps})",)
         self.outer = outer
         self.common: NDArray | None = None  # the server's control variate c, [d]
 

@@ -42,7 +42,7 @@ class ClippedRounds(Cohorts):
         cohort: Count | None = None,
     ) -> None:
         super().__init__(cohort)
-        self.needs = (f"guided-steps(steps={steps})",)
+        self.compatible_work = (f"guided-steps(steps={steps})",)
         self.scale = scale
         self.c0 = c0
         self.c1 = c1

@@ -51,7 +51,7 @@ class Tamuna(Cohorts):
         if not 2 <= owners <= cohort:
             raise ConfigError(f"tamuna: owners = {owners} must be from 2 to cohort = {cohort}.")
         eta = p * (owners - 1) * cohort / (owners * (cohort - 1)) if eta is None else eta
-        self.needs = (f"tamuna(lr={lr}, eta={eta}, cohort={cohort}, owners={owners})",)
+        self.compatible_work = (f"tamuna(lr={lr}, eta={eta}, cohort={cohort}, owners={owners})",)
         self.p = p
         self.size = cohort
         self.owners = owners

@@ -1,4 +1,4 @@
-"""Error feedback: what is compressed in place of an update, and what both ends make of it."""
+"""Error feedback: what a worker compresses in place of its update, and how that is decoded."""
 
 from offbeat.workers.feedback.clip21 import clip21_sgd2m, clip_noise
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, beside

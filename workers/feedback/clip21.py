@@ -1,14 +1,14 @@
-"""Clipped messages with noise for privacy: as they are, and Clip21-SGD2M, of a momentum.
+"""Clipping with Gaussian noise for differential privacy: DP-SGD and Clip21-SGD2M.
 
 Islamov, Horvath, Lucchi, Richtarik, Gorbunov, Double Momentum and Error Feedback for Clipping with
-Fast Rates and Differential Privacy, 2025 (arXiv:2502.11682).  Clip21 itself is ``ef21`` of clip(t);
-without feedback it is what DP-SGD sends (Abadi et al., CCS 2016, arXiv:1607.00133).
+Fast Rates and Differential Privacy, 2025 (arXiv:2502.11682). Plain Clip21 is ``ef21`` with the
+compressor clip(t). ``clip-noise`` is what DP-SGD sends (Abadi et al., CCS 2016, arXiv:1607.00133).
 
-Of the run's seed, the noise is repeatable, and whoever knows the seed can take it away: it measures
-what privacy costs, and protects nobody.
+The noise is derived from the run's seed, so anyone who knows the seed can remove it. Use it to
+measure what privacy costs; it does not protect real data.
 """
 
-from typing import Any
+from offbeat.core.array_types import Array
 
 from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.compression.clip import clipped
@@ -21,13 +21,15 @@ __all__ = ["DoubleMomentumClip", "NoisyClip", "clip21_sgd2m", "clip_noise"]
 
 
 class NoisyClip(Feedback):
-    """v = clip_t(u) + s N(0, I)."""
+    """Sends the clipped update plus Gaussian noise: v = clip_t(u) + s N(0, I)."""
 
     def __init__(self, clip: float, noise: float, delta: float) -> None:
-        self.clip, self.noise, self.delta = clip, noise, delta
+        self.clip = clip
+        self.noise = noise
+        self.delta = delta
 
     def facts(self, messages: int) -> dict[str, float]:
-        """The privacy that is spent, where there is noise."""
+        """Return the privacy budget ``epsilon`` spent so far, if there is noise."""
         if not self.noise:
             return {}
         return {"epsilon": spent(messages, self.clip, self.noise, self.delta)}
@@ -35,22 +37,24 @@ class NoisyClip(Feedback):
     def check(self, compressor: Compressor, d: int) -> None:
         if compressor.alpha(d) != 1:
             raise ConfigError(
-                f"compressed: {self.spec and self.spec.name} clips by itself; give it identity, "
-                f"not {compressor}"
+                f"compressed: {self.spec and self.spec.name} clips by itself. Use the compressor "
+                f"identity, not {compressor}."
             )
 
-    def send(self, u: Any, h: Any, rows: Rows, jobs: Jobs) -> Any:
+    def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
         return self.noised(clipped(u, self.clip), jobs)
 
-    def noised(self, w: Any, jobs: Jobs) -> Any:
-        """What travels of w."""
+    def noised(self, w: Array, jobs: Jobs) -> Array:
+        """Return ``w`` plus the privacy noise."""
         return w + self.noise * beside(jobs.normal("privacy"), w) if self.noise else w
 
 
 class DoubleMomentumClip(NoisyClip):
-    """m <- (1 - beta) m + beta u ;  w = clip_t(m - g) ;  g <- g + b w ;  v = w + s N(0, I).
+    """Clip21-SGD2M: error feedback on the clipped difference to a momentum, with noise.
 
-    h <- h + b c, with the noise; g is the worker's own, without it.
+    m <- (1 - beta) m + beta u ;  w = clip_t(m - g) ;  g <- g + b w ;  v = w + s N(0, I). Both
+    ends set h <- h + b c, which includes the noise. g is the worker's private, noise-free
+    counterpart.
     """
 
     tracks = True
@@ -58,22 +62,30 @@ class DoubleMomentumClip(NoisyClip):
 
     def __init__(self, clip: float, beta: float, b: float, noise: float, delta: float) -> None:
         super().__init__(clip, noise, delta)
-        self.beta, self.b = beta, b
+        self.beta = beta
+        self.b = b
 
-    def send(self, u: Any, h: Any, rows: Rows, jobs: Jobs) -> Any:
-        m = rows["momentum"] = (1 - self.beta) * rows["momentum"] + self.beta * u
+    def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
+        m = (1 - self.beta) * rows["momentum"] + self.beta * u
+        rows["momentum"] = m
         w = clipped(m - rows["own"], self.clip)
         rows["own"] = rows["own"] + self.b * w
         return self.noised(w, jobs)
 
-    def receive(self, h: Any, c: Any, jobs: Jobs) -> tuple[Any, Any]:
+    def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
         h = h + self.b * c
         return h, h
 
 
 @FEEDBACK.register("clip-noise")
 def clip_noise(clip: Positive = 1.0, *, noise: NonNegative = 0.0, delta: Share = 1e-5) -> NoisyClip:
-    """Clipped updates with noise, as DP-SGD has them; arguments as of ``clip21-sgd2m``."""
+    """Clip each update and add Gaussian noise, as in DP-SGD.
+
+    Args:
+        clip: Norm to which an update is clipped.
+        noise: Standard deviation of the noise in each coordinate.
+        delta: The delta for which the metric ``epsilon`` is reported.
+    """
     return NoisyClip(clip, noise, delta)
 
 
@@ -86,13 +98,14 @@ def clip21_sgd2m(
     noise: NonNegative = 0.0,
     delta: Share = 1e-5,
 ) -> DoubleMomentumClip:
-    """Clipped differences of a momentum, with noise.
+    """Clip21-SGD2M: send clipped, noisy differences of a momentum.
 
     Args:
-        clip: t, the length that a message can have before noise.
-        beta: weight of the new update in the momentum.
-        b: what of a message enters the estimates (the authors' beta hat).
-        noise: s, of each number; ``algorithms.privacy.noise_for(epsilon, ...)`` says how much.
-        delta: for which the metrics tell the ``epsilon`` that is spent.
+        clip: Norm t to which a message is clipped before noise is added.
+        beta: Weight of the new update in the momentum.
+        b: Weight with which a message enters the estimates; the authors' beta hat.
+        noise: Standard deviation s of the noise. ``offbeat.algorithms.privacy.noise_for``
+            computes it for a given epsilon.
+        delta: The delta for which the metric ``epsilon`` is reported.
     """
     return DoubleMomentumClip(clip, beta, b, noise, delta)

@@ -1,20 +1,21 @@
-"""The contract of feedback: two halves, since the server follows from messages alone.
+"""The interface of error feedback, which has a worker side and a server side.
 
-    v = send(u, h, rows)            what C compresses, at the worker
-    c = C(v) ;  sent(v, c, rows)    c travels; the worker's own rows change
-    payload, h <- receive(h, c)     at both ends, from h = 0
+    v = send(u, h, rows)            the worker turns its update u into the compressor's input
+    c = C(v) ;  sent(v, c, rows)    c is sent, and the worker updates its private state
+    payload, h <- receive(h, c)     both ends compute this from c alone, starting from h = 0
 
-h is what a worker and the server both hold of it.  ``rows`` only the worker needs; they are kept
-with the run as inner moments are.  Real workers send them with each result, which ``bytes`` does
-not count.  Names and symbols are the papers'; rows of a batch have the bits of rows alone.
+h is the state that a worker and the server share. ``rows`` is the worker's private state, which is
+checkpointed like optimiser moments. Remote workers return it with each result, but the ``bytes``
+metric does not count that. Symbols follow the papers. A row's result must not depend on its batch.
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Compressor
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Registry, Spec
@@ -23,98 +24,97 @@ from offbeat.core.tensors import dtype_of, fetch, is_tensor, load
 __all__ = ["Feedback", "Jobs", "beside", "contractive", "none"]
 
 FEEDBACK = Registry("feedback")
-Rows = dict[str, Any]
+Rows = dict[str, Array]
 
 
 class Jobs(NamedTuple):
-    """Whose k updates they are."""
+    """Describes the k jobs whose updates are being compressed."""
 
-    x: Any  # [k, d], the models received
+    x: Array  # [k, d], the models that they started from
     shard: NDArray  # [k]
-    draw: NDArray  # [k]
+    draw: NDArray  # [k], their first minibatch indices
     seed: int
     compressor: Compressor
-    d: int  # numbers in an update
+    d: int  # length of an update
 
     @property
     def alpha(self) -> float | None:
-        """Of the compressor."""
+        """The compressor's contraction parameter, or None if it is not contractive."""
         return self.compressor.alpha(self.d)
 
     @property
     def slowest(self) -> float:
-        """1 / (1 + omega) of the compressor."""
+        """1 / (1 + omega) for an unbiased compressor, the default rate of a shift."""
         omega = self.compressor.omega(self.d)
-        assert omega is not None  # as ``check`` saw
+        assert omega is not None  # ensured by ``Feedback.check``
         return 1 / (1 + omega)
 
     def normal(self, purpose: str) -> NDArray:
-        """``[k, d]`` standard normal numbers, each row's by its own address."""
+        """Return standard normal noise ``[k, d]``, seeded by ``purpose`` and each job."""
         jobs = zip(self.shard.tolist(), self.draw.tolist(), strict=True)
         rows = [rng(self.seed, purpose, *job).standard_normal(self.d, np.float64) for job in jobs]
         return np.array(rows).astype(dtype_of(self.x))
 
     def coin(self, purpose: str, p: float) -> NDArray:
-        """``[k]``: whether each row's coin of probability p falls; both ends know it."""
+        """Return ``[k]`` booleans that are true with probability ``p`` and equal at both ends."""
         jobs = zip(self.shard.tolist(), self.draw.tolist(), strict=True)
         return np.array([rng(self.seed, purpose, *job).random() < p for job in jobs])
 
 
 class Feedback:
-    """No feedback: C(u) is the update."""
+    """Base class of error feedback. By itself it does nothing: the update is C(u)."""
 
     spec: Spec | None = None
     tracks = False
-    """Whether both ends hold an h."""
+    """Whether the worker and the server share a state h."""
     names: tuple[str, ...] = ()
-    """Rows ``[n, d]`` that the worker keeps, zero at the start,"""
+    """Names of each worker's private vectors ``[d]``, which start at zero."""
     counts: tuple[str, ...] = ()
-    """and whole numbers ``[n]``."""
+    """Names of each worker's private integer counters, which start at zero."""
 
     def facts(self, messages: int) -> dict[str, float]:
-        """What a row of metrics says of it, after at most so many messages of a worker."""
+        """Return extra metrics, given the largest number of ``messages`` that a worker has sent."""
         return {}
 
     def check(self, compressor: Compressor, d: int) -> None:
-        """Raise ConfigError where it would not converge with ``compressor`` at dimension d."""
+        """Raise ConfigError if it would not converge with ``compressor`` on ``d`` entries."""
 
     def needed(self, compressor: Compressor, d: int) -> bool:
-        """Whether it changes anything."""
+        """Return whether it has any effect with this compressor. If not, it is skipped."""
         return True
 
     def rows(self, n: int, x: NDArray) -> Rows:
-        """What n workers keep beside h."""
+        """Return the initial private state of ``n`` workers with updates like ``x [d]``."""
         vectors = {name: np.zeros((n, x.size), x.dtype) for name in self.names}
         return vectors | {name: np.zeros(n, np.int64) for name in self.counts}
 
     def whole(self, jobs: Jobs) -> NDArray | None:
-        """``[k]``: which rows travel as they are, uncompressed; None: none."""
+        """Return a mask ``[k]`` of the jobs to send uncompressed, or None if there are none."""
         return None
 
-    def send(self, u: Any, h: Any, rows: Rows, jobs: Jobs) -> Any:
-        """v ``[k, d]``, which may be u's memory."""
+    def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
+        """Return the compressor's input v ``[k, d]``. It may modify ``u`` and ``rows``."""
         return u
 
-    def sent(self, v: Any, c: Any, rows: Rows, jobs: Jobs) -> None:
-        """What C made of v is c; neither is to be changed."""
+    def sent(self, v: Array, c: Array, rows: Rows, jobs: Jobs) -> None:
+        """Update ``rows`` now that ``v`` was compressed to ``c``. Neither may be modified."""
 
-    def receive(self, h: Any, c: Any, jobs: Jobs) -> tuple[Any, Any]:
-        """The update that the method sees, and the new h; of the memory of c, but not of h."""
+    def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
+        """Return the update for the method, and the new h. Only ``c`` may be modified."""
         return c, h
 
 
 def contractive(compressor: Compressor, d: int) -> None:
-    """Refuse a compressor whose error need not be less than what it compresses."""
+    """Raise ConfigError if the compressor is unbiased but not contractive on ``d`` entries."""
     if compressor.alpha(d) is None and compressor.omega(d) is not None:
         raise ConfigError(
             f"compressed: {compressor} is unbiased but not contractive, and error feedback would "
-            f'not converge; take contractive({compressor}), feedback = "diana", or feedback = '
-            "false"
+            f'not converge. Use contractive({compressor}), feedback = "diana", or feedback = false.'
         )
 
 
-def beside(rows: Any, like: Any) -> Any:
-    """``rows`` where ``like`` is: of its device, or here."""
+def beside(rows: Array, like: Array) -> Array:
+    """Return ``rows`` on the device of ``like``, or on the host if that is a NumPy array."""
     if is_tensor(like):
         return rows if is_tensor(rows) else load(rows, like.device)
     return fetch(rows)
@@ -122,5 +122,5 @@ def beside(rows: Any, like: Any) -> Any:
 
 @FEEDBACK.register("none")
 def none() -> Feedback:
-    """C(u): nothing is made up for."""
+    """No error feedback: the update is C(u)."""
     return Feedback()

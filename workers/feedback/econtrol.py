@@ -1,11 +1,11 @@
-"""EControl: the error is fed back as strongly as is good, in the message of the difference.
+"""EControl: EF21 with a controlled share of the accumulated error added to each message.
 
 Gao, Islamov, Stich, EControl: Fast Distributed Optimization with Compression and Error Control,
 ICLR 2024 (arXiv:2311.05645).
 """
 
 import math
-from typing import Any
+from offbeat.core.array_types import Array
 
 from offbeat.algorithms.compression import Compressor
 from offbeat.core.errors import ConfigError
@@ -15,11 +15,12 @@ from offbeat.workers.feedback.ef21 import EF21
 
 __all__ = ["EControl", "econtrol"]
 
-CEILING = {"topk": 2.0, "scaled-sign": math.inf}  # of eta, in alphas, measured; of others 1
+# The largest stable eta, measured, as a multiple of alpha. It is 1 for other compressors.
+CEILING = {"topk": 2.0, "scaled-sign": math.inf}
 
 
 class EControl(EF21):
-    """v = eta e + u - h ;  e <- e + u - h - c ;  h <- h + c."""
+    """EControl: v = eta e + u - h ;  e <- e + u - h - c ;  h <- h + c."""
 
     names = ("error",)
 
@@ -34,33 +35,35 @@ class EControl(EF21):
         alpha = compressor.alpha(d)
         if alpha is None and self.eta is None:
             raise ConfigError(
-                f"compressed: alpha of {compressor} is not known; give econtrol's eta"
+                f"compressed: alpha of {compressor} is not known. Set econtrol's eta explicitly."
             )
         name = compressor.spec.name if compressor.spec else ""
-        most = math.inf if alpha is None else CEILING.get(name, 1.0) * alpha
-        if self.eta is not None and self.eta > most * (1 + 1e-9):
+        max_eta = math.inf if alpha is None else CEILING.get(name, 1.0) * alpha
+        if self.eta is not None and self.eta > max_eta * (1 + 1e-9):
             raise ConfigError(
-                f"compressed: econtrol(eta={self.eta:g}) diverges with {compressor} at d = {d}: "
-                f"take at most {most:g}"
+                f"compressed: econtrol(eta={self.eta:g}) diverges with {compressor} at d = {d}. "
+                f"Use at most {max_eta:g}."
             )
 
-    def send(self, u: Any, h: Any, rows: Rows, jobs: Jobs) -> Any:
+    def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
         return self._strength(jobs) * rows["error"] + u - h
 
-    def sent(self, v: Any, c: Any, rows: Rows, jobs: Jobs) -> None:
+    def sent(self, v: Array, c: Array, rows: Rows, jobs: Jobs) -> None:
         rows["error"] = (1 - self._strength(jobs)) * rows["error"] + v - c
 
-    def _strength(self, jobs: Jobs) -> Any:
-        return jobs.alpha if self.eta is None else self.eta
+    def _strength(self, jobs: Jobs) -> float:
+        eta = jobs.alpha if self.eta is None else self.eta
+        assert eta is not None  # ensured by ``check``
+        return eta
 
 
 @FEEDBACK.register("econtrol")
 def econtrol(*, eta: Share | None = None) -> EControl:
-    """Controlled error.
+    """EControl: error feedback of controlled strength.
 
     Args:
-        eta: strength of the feedback; None: the compressor's alpha (the paper's theory has alpha /
-            (3 sqrt(1 - alpha) (1 + sqrt(1 - alpha))), UNVERIFIED).  Above 2 alpha for top-k, and
-            alpha for others, runs blow up: that is refused.
+        eta: Strength of the feedback. None uses the compressor's alpha. The paper's theory uses
+            alpha / (3 sqrt(1 - alpha) (1 + sqrt(1 - alpha))) (UNVERIFIED). Values above 2 alpha
+            for top-k, or above alpha for most others, diverge and are rejected.
     """
     return EControl(eta)

@@ -1,12 +1,12 @@
-"""EF14: what was left out is added to the next update.
+"""EF14, classic error feedback: the compression error e is added to the next update.
 
-Seide et al., Interspeech 2014; Stich, Cordonnier, Jaggi, NeurIPS 2018 (arXiv:1809.07599).  With
-``noise`` and ``reset``, compressed SGD that escapes saddle points: Avdiukhin, Yaroslavtsev, NeurIPS
-2021 (where the noise goes and how often e is reset is UNVERIFIED).  With ``decay`` e is a momentum,
-too: SparseLoCo and DeMo, see ``offbeat.algorithms.compression.topk`` and ``dct``.
+Seide et al., Interspeech 2014; Stich, Cordonnier, Jaggi, NeurIPS 2018 (arXiv:1809.07599). With
+``noise`` and ``reset``, it is the compressed SGD that escapes saddle points of Avdiukhin and
+Yaroslavtsev, NeurIPS 2021; where the noise enters and how often e is reset are UNVERIFIED. With
+``decay``, e also acts as a momentum, as in SparseLoCo and DeMo.
 """
 
-from typing import Any
+from offbeat.core.array_types import Array
 
 from offbeat.algorithms.compression import Compressor
 from offbeat.core.registry import Natural, NonNegative, Share
@@ -17,39 +17,42 @@ __all__ = ["EF14", "ef14"]
 
 
 class EF14(Feedback):
-    """v = b e + u + r N(0, I) ;  e <- v - c ;  the update is c; e = 0 every ``reset`` jobs."""
+    """Error accumulation: v = decay e + u + noise N(0, I) ;  e <- v - c. The update is c."""
 
     names = ("error",)
 
     def __init__(self, noise: float, reset: int, decay: float) -> None:
-        self.noise, self.reset, self.decay = noise, reset, decay
+        self.noise = noise
+        self.reset = reset
+        self.decay = decay
         self.counts = ("jobs",) if reset else ()
 
     def check(self, compressor: Compressor, d: int) -> None:
         if not self.reset:
             contractive(compressor, d)
 
-    def send(self, u: Any, h: Any, rows: Rows, jobs: Jobs) -> Any:
+    def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
         e = self.decay * rows["error"]
         if self.reset:
-            again = beside(rows["jobs"] % self.reset == 0, u)[:, None]
-            e = library(u).where(again, 0 * e, e)
+            is_reset = beside(rows["jobs"] % self.reset == 0, u)[:, None]
+            e = library(u).where(is_reset, 0 * e, e)
             rows["jobs"] += 1
         if self.noise:
             u = u + self.noise * beside(jobs.normal("escape"), u)
         return e + u
 
-    def sent(self, v: Any, c: Any, rows: Rows, jobs: Jobs) -> None:
+    def sent(self, v: Array, c: Array, rows: Rows, jobs: Jobs) -> None:
         rows["error"] = v - c
 
 
 @FEEDBACK.register("ef14")
 def ef14(*, noise: NonNegative = 0.0, reset: Natural = 0, decay: Share = 1.0) -> EF14:
-    """What was left out is added to the next update.
+    """Classic error feedback: add the compression error to the next update.
 
     Args:
-        noise: r; each number of u has r N(0, 1) added.
-        reset: e = 0 again after so many jobs of a worker, which any compressor then bears.
-        decay: b, what is left of the error by the next job.
+        noise: Standard deviation of Gaussian noise that is added to each update.
+        reset: Clear the error after this many jobs of a worker, which makes any compressor safe.
+            0 never clears it.
+        decay: Fraction of the error that is carried over to the next job.
     """
     return EF14(noise, reset, decay)

@@ -1,10 +1,10 @@
-"""EF21: differences to what both ends hold.
+"""EF21: workers compress the difference to an estimate h that the server also holds.
 
 Richtarik, Sokolov, Fatkhullin, EF21: A New, Simpler, Theoretically Better, and Practically Faster
 Error Feedback, NeurIPS 2021 (arXiv:2106.05203).  With ``clip(t)`` it is Clip21 (arXiv:2305.18929).
 """
 
-from typing import Any
+from offbeat.core.array_types import Array
 
 from offbeat.algorithms.compression import Compressor
 from offbeat.core.tensors import library
@@ -14,7 +14,7 @@ __all__ = ["EF21", "ef21"]
 
 
 class EF21(Feedback):
-    """v = u - h ;  h <- h + c ;  the update is the new h."""
+    """EF21: v = u - h ;  h <- h + c. The method receives the new h as the update."""
 
     tracks = True
 
@@ -22,18 +22,18 @@ class EF21(Feedback):
         contractive(compressor, d)
 
     def needed(self, compressor: Compressor, d: int) -> bool:
-        """Not where C loses nothing: h would be u."""
+        """Return False for a lossless compressor, with which h would always equal u."""
         return compressor.alpha(d) != 1
 
-    def send(self, u: Any, h: Any, rows: Rows, jobs: Jobs) -> Any:
+    def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
         return library(u).subtract(u, h, out=u)
 
-    def receive(self, h: Any, c: Any, jobs: Jobs) -> tuple[Any, Any]:
+    def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
         c += h
         return c, c
 
 
 @FEEDBACK.register("ef21")
 def ef21() -> EF21:
-    """Differences to h; with the compressor clip(t), Clip21."""
+    """EF21: compress the difference to a shared estimate. With clip(t), it is Clip21."""
     return EF21()

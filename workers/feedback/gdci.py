@@ -3,7 +3,7 @@
 Shulgin, Richtarik, UAI 2022 (arXiv:2206.10452); the form is UNVERIFIED.
 """
 
-from typing import Any
+from offbeat.core.array_types import Array
 
 from offbeat.core.registry import Positive
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows, beside
@@ -13,30 +13,43 @@ __all__ = ["CompressedIterates", "gdci", "vr_gdci"]
 
 
 class CompressedIterates(Shift):
-    """T = x - gamma u ;  v = T - h ;  the update is x - (h + c) ;  h <- h + a c, or 0 for ever."""
+    """Compresses the stepped model T = x - gamma u instead of the update.
+
+    v = T - h, the update is x - (h + c), and h <- h + a c. With a = 0, h stays zero.
+    """
 
     def __init__(self, gamma: float, a: float | None) -> None:
         super().__init__(a)
-        self.gamma, self.tracks = gamma, a != 0
+        self.gamma = gamma
+        self.tracks = a != 0
 
-    def send(self, u: Any, h: Any, rows: Rows, jobs: Jobs) -> Any:
-        moved = beside(jobs.x, u) - self.gamma * u
-        return moved - h if self.tracks else moved
+    def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
+        iterate = beside(jobs.x, u) - self.gamma * u
+        return iterate - h if self.tracks else iterate
 
-    def receive(self, h: Any, c: Any, jobs: Jobs) -> tuple[Any, Any]:
+    def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
         if not self.tracks:
             return beside(jobs.x, c) - c, h
-        ahead, h = super().receive(h, c, jobs)
-        return beside(jobs.x, c) - ahead, h
+        decoded, h = super().receive(h, c, jobs)
+        return beside(jobs.x, c) - decoded, h
 
 
 @FEEDBACK.register("gdci")
 def gdci(*, gamma: Positive = 0.1) -> CompressedIterates:
-    """Compressed iterates without a shift: as x itself is compressed, they end near the optimum."""
+    """GDCI: compress the iterates. It converges only to a neighbourhood of the optimum.
+
+    Args:
+        gamma: Step size of the gradient step before compression.
+    """
     return CompressedIterates(gamma, 0)
 
 
 @FEEDBACK.register("vr-gdci")
 def vr_gdci(*, gamma: Positive = 0.1, a: Positive | None = None) -> CompressedIterates:
-    """``gdci`` with a shift that learns x - gamma u at the rate ``a``: it reaches the optimum."""
+    """VR-GDCI: compress the iterates relative to a learned shift. It converges exactly.
+
+    Args:
+        gamma: Step size of the gradient step before compression.
+        a: Learning rate of the shift. None uses 1 / (1 + omega).
+    """
     return CompressedIterates(gamma, a)

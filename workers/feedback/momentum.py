@@ -1,10 +1,10 @@
-"""EF21-SGDM and EF21-SGD2M: EF21 of a momentum, which takes the noise of gradients out.
+"""EF21-SGDM and EF21-SGD2M: EF21 applied to a momentum, which averages out gradient noise.
 
 Fatkhullin, Tyurin, Richtarik, Momentum Provably Improves Error Feedback!, NeurIPS 2023
 (arXiv:2305.15155).
 """
 
-from typing import Any
+from offbeat.core.array_types import Array
 
 from offbeat.algorithms.compression import Compressor
 from offbeat.core.registry import Share
@@ -16,21 +16,25 @@ __all__ = ["Momentum21", "ef21_sgd2m", "ef21_sgdm"]
 
 
 class Momentum21(EF21):
-    """m <- (1 - eta) m + eta u ;  s <- m, or (1 - eta) s + eta m ;  v = s - h ;  h <- h + c."""
+    """EF21 on a chain of momenta, one per entry of ``names``.
+
+    m <- (1 - eta) m + eta u ;  s <- m, or (1 - eta) s + eta m ;  v = s - h ;  h <- h + c.
+    """
 
     counts = ("begun",)
 
     def __init__(self, eta: float, *names: str) -> None:
-        self.eta, self.names = eta, names
+        self.eta = eta
+        self.names = names
 
     def needed(self, compressor: Compressor, d: int) -> bool:
         return True
 
-    def send(self, u: Any, h: Any, rows: Rows, jobs: Jobs) -> Any:
-        begun = beside(rows["begun"] > 0, u)[:, None]
-        for name in self.names:  # one after the other: s of the new m
-            # They start at the first u; h starts at 0, where the paper has the first u, too.
-            u = library(u).where(begun, (1 - self.eta) * rows[name] + self.eta * u, u)
+    def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
+        has_started = beside(rows["begun"] > 0, u)[:, None]
+        for name in self.names:  # each momentum averages the previous one's new value
+            # Momenta start at the first u. So does h in the paper, but here it starts at 0.
+            u = library(u).where(has_started, (1 - self.eta) * rows[name] + self.eta * u, u)
             rows[name] = u
         rows["begun"] += 1
         return u - h
@@ -38,11 +42,19 @@ class Momentum21(EF21):
 
 @FEEDBACK.register("ef21-sgdm")
 def ef21_sgdm(*, eta: Share = 0.1) -> Momentum21:
-    """EF21 of a momentum; ``eta`` is the weight of the new update in it, and 1 is EF21."""
+    """EF21-SGDM: EF21 applied to a momentum of the updates.
+
+    Args:
+        eta: Weight of the new update in the momentum. With 1, this is EF21.
+    """
     return Momentum21(eta, "momentum")
 
 
 @FEEDBACK.register("ef21-sgd2m")
 def ef21_sgd2m(*, eta: Share = 0.1) -> Momentum21:
-    """EF21 of a momentum of the momentum, with the same ``eta``."""
+    """EF21-SGD2M: EF21 applied to a momentum of the momentum.
+
+    Args:
+        eta: Weight of the new value in both momenta.
+    """
     return Momentum21(eta, "momentum", "smooth")

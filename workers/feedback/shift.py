@@ -1,12 +1,13 @@
-"""DCGD-SHIFT: unbiased messages of differences to shifts that learn; DIANA is one.
+"""DCGD-SHIFT, including DIANA: unbiased compression of the difference to a learned shift h.
 
 Shulgin, Richtarik, Shifted Compression Framework: Generalizations and Improvements, UAI 2022
 (arXiv:2206.10452).
 """
 
-from typing import Any
+from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Compressor
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive, Share
 from offbeat.core.tensors import library
@@ -16,7 +17,7 @@ __all__ = ["Refreshed", "Shift", "diana", "rand_diana"]
 
 
 class Shift(Feedback):
-    """v = u - h ;  the update is h + c ;  h <- h + a c."""
+    """DIANA: v = u - h. The update is h + c, and then h <- h + a c."""
 
     tracks = True
 
@@ -24,49 +25,57 @@ class Shift(Feedback):
         self.a = a
 
     def check(self, compressor: Compressor, d: int) -> None:
-        """Needs omega, and a up to 1 / (1 + omega): at twice that the shifts diverge."""
+        """Require an unbiased compressor and a <= 1 / (1 + omega). Twice that diverges."""
         omega = compressor.omega(d)
         if omega is None:
             raise ConfigError(
-                f"compressed: shifts learn from unbiased messages, and {compressor} is biased; "
-                'take feedback = "ef21", or randk(..., unbiased=true)'
+                f"compressed: shifts learn from unbiased messages, and {compressor} is biased. "
+                'Use feedback = "ef21", or randk(..., unbiased=true).'
             )
-        most = 1 / (1 + omega)
-        if self.a is not None and self.a > most * (1 + 1e-9):
+        max_rate = 1 / (1 + omega)
+        if self.a is not None and self.a > max_rate * (1 + 1e-9):
             raise ConfigError(
-                f"compressed: the shifts' a = {self.a:g} is above 1 / (1 + omega) = {most:g} of "
-                f"{compressor}"
+                f"compressed: the shifts' a = {self.a:g} is above 1 / (1 + omega) = {max_rate:g} of "
+                f"{compressor}. Lower a, or omit it."
             )
 
-    def send(self, u: Any, h: Any, rows: Rows, jobs: Jobs) -> Any:
+    def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
         return library(u).subtract(u, h, out=u)
 
-    def receive(self, h: Any, c: Any, jobs: Jobs) -> tuple[Any, Any]:
+    def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
         return h + c, h + (self.a or jobs.slowest) * c
 
 
 class Refreshed(Shift):
-    """The same, but h <- u with probability p, when u travels whole."""
+    """Rand-DIANA: with probability p, u is sent uncompressed and becomes the new shift h."""
 
     def __init__(self, p: float | None) -> None:
         super().__init__(None)
         self.p = p
 
-    def whole(self, jobs: Jobs) -> Any:
+    def whole(self, jobs: Jobs) -> NDArray:
         return jobs.coin("refresh", self.p or jobs.slowest)
 
-    def receive(self, h: Any, c: Any, jobs: Jobs) -> tuple[Any, Any]:
-        # The method sees u whole, too, where the paper sends it beside the message.
+    def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
+        # On a refresh the method receives the exact u. The paper sends it in a second message.
         return h + c, library(h).where(beside(self.whole(jobs), h)[:, None], h + c, h)
 
 
 @FEEDBACK.register("diana")
 def diana(*, a: Positive | None = None) -> Shift:
-    """Shifts that learn at the rate ``a``; None: 1 / (1 + omega), the largest."""
+    """DIANA: compress the difference to a shift that learns each worker's gradient.
+
+    Args:
+        a: Learning rate of the shift. None uses the largest stable one, 1 / (1 + omega).
+    """
     return Shift(a)
 
 
 @FEEDBACK.register("rand-diana")
 def rand_diana(*, p: Share | None = None) -> Refreshed:
-    """Shifts that are renewed with probability ``p``; None: 1 / (1 + omega)."""
+    """Rand-DIANA: compress the difference to a shift that is refreshed at random.
+
+    Args:
+        p: Probability of a refresh in each job. None uses 1 / (1 + omega).
+    """
     return Refreshed(p)

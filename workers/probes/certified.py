@@ -34,8 +34,12 @@ class Certify(Probe):
     def __init__(
         self, sigma: float, draws: int, risk: float, radius: float, mix: float, own: bool
     ) -> None:
-        self.sigma, self.draws, self.risk, self.radius = sigma, draws, risk, radius
-        self.mix, self.own = mix, own
+        self.sigma = sigma
+        self.draws = draws
+        self.risk = risk
+        self.radius = radius
+        self.mix = mix
+        self.own = own
 
     def measure(self, task: Task, x: NDArray, models: NDArray) -> dict[str, float]:
         """See ``Probe``."""
@@ -45,12 +49,13 @@ class Certify(Probe):
             mixed = (self.mix * x + (1 - self.mix) * own for own in models)
             jobs = ((one, at if self.own else None) for at, one in enumerate(mixed))
             radii = np.concatenate([self.radii(task, *job) for job in jobs])
-        share, mean = (radii > self.radius).mean(), radii.mean()
+        share = (radii > self.radius).mean()
+        mean = radii.mean()
         return {"certified": float(share), "certified_radius": float(mean)}
 
     def radii(self, task: Task, x: NDArray, worker: int | None) -> NDArray:
         """``[N]``: within which answers stay right, with probability 1 - risk; 0 of no such."""
-        answers: Any = [task.right(x, worker, self.sigma, draw) for draw in range(self.draws)]
+        answers: Any = [task.correct_predictions(x, worker, self.sigma, draw) for draw in range(self.draws)]
         if answers[0] is None:
             raise ConfigError("certify: the task classifies nothing; take logistic or mlp")
         return radius(np.sum(answers, axis=0), self.draws, self.sigma, self.risk)

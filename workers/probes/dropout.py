@@ -49,9 +49,11 @@ def _thin_module(task: TorchTask, x: NDArray, keep: float) -> NDArray:
     """Return ``thinned`` of a torch model, whose neurons are a convolution's channels too."""
     from offbeat.workers.tasks.torch.layers import find_chain
 
-    y, shapes = x.copy(), dict(task.shapes)
+    y = x.copy()
+    shapes = dict(task.shapes)
     for before, name in pairwise(find_chain(task, "dropout-stability")):
-        width, shape = shapes[f"{before}.weight"][0], shapes[f"{name}.weight"]
+        width = shapes[f"{before}.weight"][0]
+        shape = shapes[f"{name}.weight"]
         is_flattened = len(shapes[f"{before}.weight"]) > len(shape) == 2 and shape[1] % width == 0
         if shape[1] != width and not is_flattened:
             raise ConfigError(
@@ -98,7 +100,8 @@ def way(task: Task, a: NDArray, b: NDArray) -> list[NDArray]:
     if len(layers(task, a)) != 2:
         raise ConfigError("the way through halves is known for one hidden layer")
     half = len(layers(task, a)[1][0]) // 2
-    start, end = thinned(task, a, 0.5), thinned(task, b, 0.5)
+    start = thinned(task, a, 0.5)
+    end = thinned(task, b, 0.5)
     (into_b, bias_b), (out_b, last_b) = layers(task, end)
 
     corners = [a, start]

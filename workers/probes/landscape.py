@@ -66,7 +66,8 @@ class Sharpness(Probe):
     """See ``sharpness``."""
 
     def __init__(self, optimizer: Inner | None = None, steps: int = 10) -> None:
-        self.optimizer, self.steps = optimizer, steps
+        self.optimizer = optimizer
+        self.steps = steps
 
     def measure(self, task: Task, x: NDArray, models: NDArray) -> dict[str, float]:
         """``sharpness``, the mean over the workers."""
@@ -82,8 +83,10 @@ class Sharpness(Probe):
 
     def _find_update(self, optimizer: Inner, task: Task, x: NDArray, rows: NDArray) -> NDArray:
         """Return the optimiser's step from x, after its moments have seen some gradients there."""
-        work, workers = LocalSteps(optimizer, 1), np.arange(task.workers)
-        state, y = work.keep(1, x), x[None]
+        work = LocalSteps(optimizer, 1)
+        workers = np.arange(task.workers)
+        state = work.init_state(1, x)
+        y = x[None]
         for draw in range(self.steps):
             g = slope(task, rows, workers, np.full(task.workers, draw))[1].mean(axis=0)
             y = x[None].copy()
@@ -109,7 +112,8 @@ class AlphaBeta(Probe):
     """See ``alpha_beta``."""
 
     def __init__(self, end: NDArray, alpha: float) -> None:
-        self.end, self.alpha = end, alpha
+        self.end = end
+        self.alpha = alpha
 
     def measure(self, task: Task, x: NDArray, models: NDArray) -> dict[str, float]:
         """``beta``."""

@@ -28,11 +28,13 @@ class NoiseScale(Probe):
     """See ``noise_scale``."""
 
     def __init__(self, draws: int, top: float) -> None:
-        self.draws, self.top = draws, top
+        self.draws = draws
+        self.top = top
 
     def measure(self, task: Task, x: NDArray, models: NDArray) -> dict[str, float]:
         """``noise``, and ``tail``: Hill's estimate of the largest deviations."""
-        spread, tails = [], []
+        spread = []
+        tails = []
         for worker in range(task.workers):
             g = gradients(task, x, worker, self.draws)
             off = np.abs(g - g.mean(axis=0)) * (self.draws / (self.draws - 1)) ** 0.5
@@ -64,7 +66,8 @@ class Biased(Probe):
     """See ``biased``."""
 
     def __init__(self, compressor: Compressor, draws: int) -> None:
-        self.compressor, self.draws = compressor, draws
+        self.compressor = compressor
+        self.draws = draws
 
     def measure(self, task: Task, x: NDArray, models: NDArray) -> dict[str, float]:
         """``aligned``, b, and ``grown``, B."""

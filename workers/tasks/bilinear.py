@@ -22,8 +22,10 @@ class Bilinear(Task):
     """
 
     def __init__(self, a: NDArray, solution: NDArray, seed: int = 0) -> None:
-        self.a, self.optimum = a, solution
-        (self.workers, self.samples), self.dim = a.shape[:2], len(solution)
+        self.a = a
+        self.optimum = solution
+        (self.workers, self.samples) = a.shape[:2]
+        self.dim = len(solution)
         self._streams = Streams(seed, "sample", self.workers)
 
     def initial(self, seed: int) -> NDArray:

@@ -20,7 +20,8 @@ class Normalize(nn.Module):
 
     def __init__(self, mean: Sequence[float], std: Sequence[float]) -> None:
         super().__init__()
-        self.mean, self.std = tuple(mean), tuple(std)
+        self.mean = tuple(mean)
+        self.std = tuple(std)
 
     def forward(self, images: Tensor) -> Tensor:
         """Map ``[B, C, H, W]`` to the same shape."""
@@ -83,5 +84,7 @@ def build_cnn(shape: Sequence[int], classes: int, norm: str) -> nn.Sequential:
     layers: list[nn.Module] = []
     for outputs in CNN_WIDTHS:
         layers += [*_build_convolution(channels, outputs, norm, stride=2), nn.ReLU()]
-        channels, height, width = outputs, (height + 1) // 2, (width + 1) // 2
+        channels = outputs
+        height = (height + 1) // 2
+        width = (width + 1) // 2
     return nn.Sequential(*layers, nn.Flatten(), nn.Linear(channels * height * width, classes))

@@ -23,7 +23,9 @@ class Eigenvectors(Task):
     """
 
     def __init__(self, a: NDArray, columns: int, batch: BatchSize, seed: int = 0) -> None:
-        self.a, self.batch, self.columns = a, batch, columns
+        self.a = a
+        self.batch = batch
+        self.columns = columns
         self.workers, self.samples, features = a.shape
         self.dim = features * columns
         self._streams = Streams(seed, "sample", self.workers)
@@ -49,7 +51,8 @@ class Eigenvectors(Task):
 
     def _on(self, x: NDArray, a: NDArray) -> tuple[NDArray, NDArray]:
         along = np.matmul(a, x.reshape(len(x), -1, self.columns))
-        flat, count = along.reshape(len(x), -1), a.shape[1]
+        flat = along.reshape(len(x), -1)
+        count = a.shape[1]
         gradient = np.matmul(a.transpose(0, 2, 1), along).reshape(x.shape) / -count
         return np.vecdot(flat, flat) / (-2 * count), gradient
 

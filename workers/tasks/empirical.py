@@ -64,8 +64,13 @@ class EmpiricalRisk(Task):
     def __init__(
         self, shards: Shards, model: Model, *, l2: float = 0.0, nonconvex: float = 0.0
     ) -> None:
-        self.shards, self.model, self.l2, self.nonconvex = shards, model, l2, nonconvex
-        self.workers, self.dim, self.sizes = shards.workers, model.dim, shards.draws.sizes
+        self.shards = shards
+        self.model = model
+        self.l2 = l2
+        self.nonconvex = nonconvex
+        self.workers = shards.workers
+        self.dim = model.dim
+        self.sizes = shards.draws.sizes
         self.tensors: list[int] = getattr(model, "tensors", [model.dim])
         self.tensor_names = getattr(model, "tensor_names", ())
         self.matrices = getattr(model, "matrices", ())
@@ -104,7 +109,8 @@ class EmpiricalRisk(Task):
         model: Any = self.model
         if self._theirs or not hasattr(model, "slopes") or self.l2 or self.nonconvex:
             return self.gradient(x, worker, draw)
-        parts, most = [], self.shards.most
+        parts = []
+        most = self.shards.most
         for j in range(0, len(x), most):
             a, _ = self.shards.samples(worker[j : j + most], draw[j : j + most])
             parts.append(model.slopes(x[j : j + most], a, self._mean(a.shape[1])))
@@ -114,7 +120,7 @@ class EmpiricalRisk(Task):
         gradients = parts[0] if len(parts) == 1 else np.concatenate(parts)
         return None, self._scaled(worker, gradients)[0]
 
-    def expect(self, worker: NDArray, draw: NDArray) -> None:
+    def prefetch(self, worker: NDArray, draw: NDArray) -> None:
         """See ``Task``."""
         self.shards.draws.expect(worker, draw)
 
@@ -179,10 +185,10 @@ class EmpiricalRisk(Task):
         mu = 2 * self.l2 - 0.5 * self.nonconvex if hasattr(self.model, "bend") else -math.inf
         return mu if self._factors is None else float((mu * self._factors).min())
 
-    def nearest(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> NDArray:
+    def prox(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> NDArray:
         """See ``Task``; by ``newton.zero``, in double precision."""
         if self.convexity + rho <= 0:
-            return super().nearest(z, y, rho, worker)
+            return super().prox(z, y, rho, worker)
         c = np.ones(len(z)) if self._factors is None else self._factors[worker].astype(float)
         jobs = zip(z / c[:, None], y.astype(float), worker.tolist(), rho / c, strict=True)
         return np.array([self._nearest(*job) for job in jobs], y.dtype)
@@ -210,7 +216,7 @@ class EmpiricalRisk(Task):
         """Inputs and labels as a model of a user's own is given them: copies."""
         return copy.deepcopy(held) if self._theirs else held
 
-    def right(
+    def correct_predictions(
         self, x: NDArray, worker: int | None = None, noise: float = 0.0, draw: int = 0
     ) -> NDArray:
         """See ``Task``."""
@@ -218,7 +224,8 @@ class EmpiricalRisk(Task):
         a, y = s.test or (s.features, s.labels)
         if worker is not None:
             mine = s.draws.share(worker)
-            a, y = s.features[mine], s.labels[mine]
+            a = s.features[mine]
+            y = s.labels[mine]
         if noise:
             if not isinstance(a, np.ndarray) or (self.spec and self.spec.options.get("intercept")):
                 raise ConfigError("noise on inputs takes dense data, and no intercept")
@@ -227,14 +234,15 @@ class EmpiricalRisk(Task):
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
         """loss and grad_norm of f; accuracy, on held-out samples where there are any."""
-        one, s = x[None], self.shards
+        one = x[None]
+        s = self.shards
         a, y = self._private(*s.all())
         model: Any = self.model
         if s.test is None and hasattr(model, "judged"):
             losses, gradients, (right,) = model.judged(one, a, y, self._weights)
         else:
             losses, gradients = model.gradient(one, a, y, self._weights)
-            right = self.right(x)
+            right = self.correct_predictions(x)
         losses = self._regularise(one, losses, gradients)
         return {
             "loss": float(losses[0]),
@@ -265,7 +273,8 @@ def cross_entropy(
     assert y is not None
     k, b, classes = z.shape
     t = z.reshape(-1, classes).T.copy()  # [C, k B]: numpy is slow along a short axis
-    flat, mine = t.reshape(-1), np.multiply(y.ravel(), k * b, dtype=np.intp) + np.arange(k * b)
+    flat = t.reshape(-1)
+    mine = np.multiply(y.ravel(), k * b, dtype=np.intp) + np.arange(k * b)
     t -= np.maximum.reduce(t)
     picked = flat.take(mine)
     if hits is not None:  # argmax takes a third as long as all the rest

@@ -48,7 +48,9 @@ class External(Task):
         workers: int = 10,
         start: NDArray | None = None,
     ) -> None:
-        self.dim, self.workers, self.start = dim, workers, start
+        self.dim = dim
+        self.workers = workers
+        self.start = start
         self.shapes: Shapes = ()
         self.frozen: dict[str, str] = {}  # checksums of the loops' frozen parameters, by name
         self.splits = {"loss": TRAIN}
@@ -60,7 +62,8 @@ class External(Task):
     def arrange(self, shapes: Shapes) -> None:
         """The model is made of ``shapes``, in this order."""
         if shapes:
-            self.shapes, self.tensors = shapes, [math.prod(shape) for _, shape in shapes]
+            self.shapes = shapes
+            self.tensors = [math.prod(shape) for _, shape in shapes]
             self.tensor_names = [name for name, _ in shapes]
 
     def begin(self, x: NDArray) -> None:

@@ -30,7 +30,9 @@ class LeastSquares(Task):
     """
 
     def __init__(self, a: NDArray, b: NDArray, noise: float = 0.0, seed: int = 0) -> None:
-        self.a, self.b, self.noise = a, b, noise
+        self.a = a
+        self.b = b
+        self.noise = noise
         self.workers, _, self.dim = a.shape
         self._streams = Streams(seed, "noise", self.workers)
         self.curvature = np.einsum("nmi,nmj->ij", a, a) / self.workers
@@ -81,7 +83,7 @@ class LeastSquares(Task):
         a = self.a[worker]
         return np.vecmat(np.matvec(a, v), a)
 
-    def nearest(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> NDArray:
+    def prox(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> NDArray:
         """See ``Task``: one step of Newton's; with rho = 0 every f_i has to be strongly convex."""
         values, axes = (part[worker] for part in self._spectra)
         if (values[:, 0] + rho <= FLAT * values[:, -1]).any():

@@ -128,8 +128,10 @@ class LanguageModel(TorchTask):
         from offbeat.workers.tasks.transformer import Transformer, next_token_loss
 
         kept = len(text) - round(holdout * len(text))
-        self._train, held = torch.from_numpy(text[:kept]), torch.from_numpy(text[kept:])
-        self.length, windows = length, (kept - 1) // length
+        self._train = torch.from_numpy(text[:kept])
+        held = torch.from_numpy(text[kept:])
+        self.length = length
+        windows = (kept - 1) // length
         if windows < options["workers"] or len(held) <= length:
             raise ConfigError(
                 f"lm: {len(text)} tokens of text are too few for {options['workers']} workers and "
@@ -177,7 +179,8 @@ class LanguageModel(TorchTask):
         """Mean loss and perplexity on the text held out."""
         import torch
 
-        total, model = 0.0, self.torch_model
+        total = 0.0
+        model = self.torch_model
         with model.loaded(self.load(x)), torch.no_grad():
             for windows in self._held.split(EVALUATED):
                 value = model.compute_loss(model.forward(windows[:, :-1], None), windows[:, 1:])
@@ -222,7 +225,8 @@ def lm(
         raise ConfigError(f"lm: holdout={holdout} leaves nothing to learn from; give less than 1")
     text: NDArray[np.uint8 | np.int16]
     if tokens == "bytes":
-        text, vocabulary = np.frombuffer(read_text(data), np.uint8).copy(), BYTES
+        text = np.frombuffer(read_text(data), np.uint8).copy()
+        vocabulary = BYTES
     else:
         text, characters = read_characters(data)
         vocabulary = len(characters)

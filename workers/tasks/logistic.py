@@ -26,7 +26,8 @@ class Binary:
     """The largest curvature of a sample's loss in <a, x>."""
 
     def __init__(self, features: int, start: float = 0.0) -> None:
-        self.dim, self.start = features, start
+        self.dim = features
+        self.start = start
 
     def initial(self, seed: int) -> NDArray:
         """``start`` in every coordinate."""
@@ -52,7 +53,8 @@ class Binary:
     ) -> tuple[NDArray, NDArray, NDArray]:
         """What ``gradient`` answers, and ``hits [k, B]``, which cost no look at the data more."""
         u = np.matvec(a, x)  # minus the margin
-        losses, hits = np.vecdot(np.logaddexp(self._zero, u), c), u < 0
+        losses = np.vecdot(np.logaddexp(self._zero, u), c)
+        hits = u < 0
         return losses, self._slopes(u, a, c), hits
 
     def slopes(self, x: NDArray, a: Inputs, c: NDArray) -> NDArray | None:
@@ -89,7 +91,8 @@ class Multinomial:
 
     def __init__(self, features: int, classes: int, start: float = 0.0) -> None:
         self.shape = features, classes
-        self.dim, self.start = features * classes, start
+        self.dim = features * classes
+        self.start = start
 
     def initial(self, seed: int) -> NDArray:
         """``start`` in every coordinate."""

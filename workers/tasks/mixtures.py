@@ -44,10 +44,13 @@ class Mixtures(EmpiricalRisk):
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
         """loss and accuracy on the samples looked at."""
-        model, total, right = self.model, 0.0, 0
+        model = self.model
+        total = 0.0
+        right = 0
         assert isinstance(model, MLP)
         for rows in np.array_split(self._seen, -(-len(self._seen) // EVALUATED)):
-            a, y = self.shards.features[rows], self.shards.labels[rows]
+            a = self.shards.features[rows]
+            y = self.shards.labels[rows]
             logits = model.logits(x, a)
             right += int((logits.argmax(axis=1) == y).sum())
             weights = np.full(len(rows), 1.0 / len(self._seen))

@@ -45,7 +45,8 @@ class MLP:
 
     def initial(self, seed: int) -> NDArray:
         """Weights from N(0, 2/in) (ReLU; He et al. 2015) or N(0, 1/in) (tanh), biases zero."""
-        gain, draws = (2.0 if self.relu else 1.0), rng(seed, "initial")
+        gain = 2.0 if self.relu else 1.0
+        draws = rng(seed, "initial")
         pieces = []
         for i, o in self.shapes:
             pieces += [draws.standard_normal(i * o) * np.sqrt(gain / i), np.zeros(o)]
@@ -53,7 +54,8 @@ class MLP:
 
     def layers(self, x: NDArray) -> Layers:
         """Views ``(weights [k, in, out], bias [k, 1, out])`` into rows ``x [k, d]``."""
-        layers, at = [], 0
+        layers = []
+        at = 0
         for i, o in self.shapes:
             weights = x[:, at : at + i * o].reshape(-1, i, o)
             at += i * o
@@ -112,7 +114,8 @@ class MLP:
             yield delta
             delta = np.matmul(delta, weights.transpose(0, 2, 1))
             if more is not None:
-                delta, more = delta + more, None
+                delta = delta + more
+                more = None
             if h is not values[0]:
                 delta *= self.rising(h)
         yield delta

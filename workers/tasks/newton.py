@@ -43,5 +43,7 @@ def zero(slope: Field, product: Callable[[NDArray, NDArray], NDArray], x: NDArra
                 if length <= 1e-9 * max(first, 1.0):
                     return x
                 raise ConfigError("a minimiser was not found: the curvature is too small for it")
-        x, g, length = x - t * step, there, now
+        x = x - t * step
+        g = there
+        length = now
     raise ConfigError(f"a minimiser was not found in {MOST} steps: the curvature is too small")

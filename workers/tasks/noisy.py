@@ -25,7 +25,8 @@ class NoisySamples:
     """Shards whose samples come with noise; all else is theirs."""
 
     def __init__(self, shards: Any, sigma: float, seed: int) -> None:
-        self.shards, self.sigma = shards, sigma
+        self.shards = shards
+        self.sigma = sigma
         self.streams = Streams(seed, "inputs", shards.workers)
 
     def __getattr__(self, name: str) -> Any:

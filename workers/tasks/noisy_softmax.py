@@ -44,10 +44,12 @@ class NoisySoftmax:
 
     def gradient(self, x: NDArray, a: NDArray, y: NDArray, c: NDArray) -> tuple[NDArray, NDArray]:
         """See ``Model``."""
-        model, noise = self.model, a[..., -1:]
+        model = self.model
+        noise = a[..., -1:]
         layers = model.layers(x)
         *values, logits = model.forward(layers, np.ascontiguousarray(a[..., :-1]))
-        h, rows = values[-1], np.arange(len(x))[:, None]
+        h = values[-1]
+        rows = np.arange(len(x))[:, None]
         mine = layers[-1][0].transpose(0, 2, 1)[rows, y]  # W_y of each sample, [k, B, in]
         long_w, long_h = (np.sqrt(np.vecdot(v, v))[..., None] + 1e-12 for v in (mine, h))
         at = rows, np.arange(y.shape[1]), y
@@ -87,6 +89,7 @@ def noisy_softmax(
         raise ConfigError(f"noisy-softmax takes mlp or a torch task, not {made.spec}")
     inner: Any = copy.copy(made)
     taught: Any = copy.copy(made)
-    taught.model, taught.shards = NoisySoftmax(made.model), WithXi(made.shards, noise, seed)
+    taught.model = NoisySoftmax(made.model)
+    taught.shards = WithXi(made.shards, noise, seed)
     inner.gradient = taught.gradient
     return inner

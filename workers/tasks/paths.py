@@ -35,7 +35,9 @@ class Paths(Task):
         if isinstance(task, TorchTask):
             task = task.for_run(int(np.prod(grid)), None)
         self._path_task = task
-        self.task, self.workers, self.sizes = guarded(task), task.workers, task.sizes
+        self.task = guarded(task)
+        self.workers = task.workers
+        self.sizes = task.sizes
         if self.task.buffer_layout is not None:
             raise ConfigError(
                 f'paths: the model has buffers that change in training ("'
@@ -60,7 +62,8 @@ class Paths(Task):
             for module in range(grid[level])
             for name in names
         ]
-        self.tensor_names, self.tensors = [name for name, _ in held], [size for _, size in held]
+        self.tensor_names = [name for name, _ in held]
+        self.tensors = [size for _, size in held]
         self.dim = sum(self.tensors)
         lengths = [level.stop - level.start for level in self.levels]
         modules = [at for at, many in enumerate(grid) for _ in range(many)]
@@ -110,7 +113,8 @@ class Paths(Task):
 
     def initial(self, seed: int) -> NDArray:
         """All modules of a level begin alike."""
-        x, begun = np.empty(self.dim, self.task.initial(seed).dtype), self.task.initial(seed)
+        x = np.empty(self.dim, self.task.initial(seed).dtype)
+        begun = self.task.initial(seed)
         for path in self.paths:
             for module, level in zip(path, self.levels, strict=True):
                 x[module] = begun[level]
@@ -127,7 +131,8 @@ class Paths(Task):
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
         """Return loss and grad_norm of f, and the metrics of routed samples."""
-        loss, total = 0.0, np.zeros_like(x)
+        loss = 0.0
+        total = np.zeros_like(x)
         for path in range(self.workers):
             losses, gradients = self.full(x[None], np.array([path]))
             loss += float(losses[0]) / self.workers

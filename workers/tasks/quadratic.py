@@ -85,9 +85,10 @@ class Quadratic(Task):
         """See ``Task``."""
         return self._slope(v)
 
-    def nearest(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> NDArray:
+    def prox(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> NDArray:
         """See ``Task``: one step of Newton's."""
-        left, h = z - self.full(y, worker)[1], self.curvature + rho
+        left = z - self.full(y, worker)[1]
+        h = self.curvature + rho
         if self._axes is None:
             return y + left / h
         return y + np.matvec(self._axes, np.vecmat(left, self._axes) / h)

@@ -43,7 +43,8 @@ def inside(v: NDArray, dv: NDArray) -> float:
 
 def within(p: NDArray, dp: NDArray, most: float) -> float:
     """How much of the step ``dp`` leaves the rows of ``p`` shorter than ``most``."""
-    a, b = np.maximum(np.vecdot(dp, dp), 1e-300), np.vecdot(p, dp)
+    a = np.maximum(np.vecdot(dp, dp), 1e-300)
+    b = np.vecdot(p, dp)
     left = np.maximum(most**2 - np.vecdot(p, p), 0)
     return min(1.0, 0.99 * float(((np.sqrt(b * b + a * left) - b) / a).min()))
 
@@ -58,8 +59,12 @@ class ReLUConvex(Task):
     """
 
     def __init__(self, a: list[NDArray], y: list[NDArray], gates: NDArray, beta: float) -> None:
-        self.a, self.y, self.gates, self.beta = a, y, gates, beta
-        self.workers, self.dim = len(a), 2 * gates.size
+        self.a = a
+        self.y = y
+        self.gates = gates
+        self.beta = beta
+        self.workers = len(a)
+        self.dim = 2 * gates.size
         self.splits = {"loss": TRAIN, "accuracy": TRAIN}
         self.sizes = np.array([len(mine) for mine in a])
         self.tensors = [gates.shape[1]] * (2 * len(gates))
@@ -87,9 +92,11 @@ class ReLUConvex(Task):
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:
         """See ``Task``; constraints are not in it."""
-        losses, gradients = [], []
+        losses = []
+        gradients = []
         for row, i in zip(x, worker.tolist(), strict=True):
-            f, lengths = self._answers[i], self._lengths(row)
+            f = self._answers[i]
+            lengths = self._lengths(row)
             left = f @ row - self.y[i]
             losses.append(left @ left / (2 * len(f)) + self.beta * lengths.sum())
             scale = self.beta / np.where(lengths > 0, lengths, np.inf)
@@ -100,7 +107,7 @@ class ReLUConvex(Task):
         """Of all samples, without constraints: steps along it train a gated network."""
         return self.full(x, worker)
 
-    def nearest(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> NDArray:
+    def prox(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> NDArray:
         """See ``Task``."""
         jobs = zip(z, y, worker.tolist(), strict=True)
         return np.array([self._nearest(*job, rho) for job in jobs])
@@ -111,14 +118,19 @@ class ReLUConvex(Task):
         With s = G u, l = sqrt(|u|^2 + (mu / beta)^2) and multipliers nu and p, on the path
         nu s = mu and l p = beta u in each group.
         """
-        f, g, count = self._answers[worker], self._sides[worker], len(self.a[worker])
+        f = self._answers[worker]
+        g = self._sides[worker]
+        count = len(self.a[worker])
         curved = f.T @ f / count + rho * np.eye(self.dim)
         fixed = f.T @ self.y[worker] / count + rho * y + z
         u = np.repeat(self.gates[:, None], 2, axis=1)  # [K, 2, f]
         u /= np.linalg.norm(u, axis=-1, keepdims=True)
-        mu, p, nu = 1.0, np.zeros_like(u), 1 / np.matvec(g, u)
+        mu = 1.0
+        p = np.zeros_like(u)
+        nu = 1 / np.matvec(g, u)
         for _ in range(MOST):
-            s, turned = np.matvec(g, u), u[..., None] * p[..., None, :]
+            s = np.matvec(g, u)
+            turned = u[..., None] * p[..., None, :]
             long = np.sqrt(np.vecdot(u, u) + (mu / self.beta) ** 2)[..., None]
             held = (nu / s)[..., None] * g
             blocks = g.swapaxes(-1, -2) @ held + self.beta / long[..., None] * np.eye(u.shape[-1])
@@ -131,7 +143,9 @@ class ReLUConvex(Task):
             dnu = (mu - nu * ds) / s - nu
             dp = (self.beta * (u + du) - p * np.vecdot(u, du)[..., None] / long) / long - p
             steps = inside(s, ds), inside(nu, dnu), within(p, dp, self.beta)
-            u, nu, p = u + steps[0] * du, nu + steps[1] * dnu, p + steps[2] * dp
+            u = u + steps[0] * du
+            nu = nu + steps[1] * dnu
+            p = p + steps[2] * dp
             if mu == END and np.abs(du).max() < NEAR:
                 return u.ravel()
             mu = max(END, mu * (1 - 0.9 * min(steps)))

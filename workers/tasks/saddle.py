@@ -18,7 +18,10 @@ class Saddle(Task):
     """
 
     def __init__(self, dim: int, workers: int, depth: float, noise: float, seed: int) -> None:
-        self.dim, self.workers, self.depth, self.noise = dim, workers, depth, noise
+        self.dim = dim
+        self.workers = workers
+        self.depth = depth
+        self.noise = noise
         self._streams = Streams(seed, "noise", workers)
 
     def initial(self, seed: int) -> NDArray:
@@ -34,7 +37,8 @@ class Saddle(Task):
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:
         """See ``Task``."""
-        gradient, above = x.copy(), x[:, 0] ** 2 - self.depth
+        gradient = x.copy()
+        above = x[:, 0] ** 2 - self.depth
         gradient[:, 0] *= above
         return above**2 / 4 + np.vecdot(x[:, 1:], x[:, 1:]) / 2, gradient
 

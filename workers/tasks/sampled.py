@@ -28,7 +28,8 @@ class WeighedSamples(NoisySamples):
 
     def __init__(self, shards: Any, curvatures: NDArray, draw: Draw, seed: int) -> None:
         super().__init__(shards, 0.0, seed)
-        self.draw, self.below = draw, np.cumsum(curvatures)
+        self.draw = draw
+        self.below = np.cumsum(curvatures)
         shares = [curvatures[shards.draws.share(i)] for i in range(shards.workers)]
         even = draw == "uniform"
         weights = [np.ones_like(own) if even else own.mean() / own for own in shares]
@@ -36,14 +37,17 @@ class WeighedSamples(NoisySamples):
 
     def rows(self, worker: NDArray, draw: NDArray) -> NDArray[np.intp]:
         """``[k, B]``: which samples."""
-        draws, many = self.shards.draws, self.shards.draws.batch
-        first, size = draws.starts[worker], draws.sizes[worker]
+        draws = self.shards.draws
+        many = self.shards.draws.batch
+        first = draws.starts[worker]
+        size = draws.sizes[worker]
         if self.draw == "uniform":
             jobs = zip(worker, draw, size, strict=True)
             keys = (self.streams.uniform(w[None], t[None], int(m))[0] for w, t, m in jobs)
             return np.array([row.argsort()[:many] for row in keys]) + first[:, None]
         ends = np.concatenate([[0.0], self.below])
-        low, high = ends[first][:, None], ends[first + size][:, None]
+        low = ends[first][:, None]
+        high = ends[first + size][:, None]
         at = low + (high - low) * self.streams.uniform(worker, draw, many)
         return np.clip(self.below.searchsorted(at), first[:, None], (first + size - 1)[:, None])
 
@@ -100,11 +104,11 @@ def sampled(
     curvatures = bend * np.vecdot(shards.features, shards.features).astype(float) + 1e-12
     inner: Any = copy.copy(made)
     taught: Any = copy.copy(made)
-    taught.model, taught.shards = (
-        Weighing(made.model),
-        WeighedSamples(shards, curvatures, draw, seed),
-    )
-    inner.gradient, inner.slopes, inner.hessian = taught.gradient, taught.slopes, taught.hessian
+    taught.model = Weighing(made.model)
+    taught.shards = WeighedSamples(shards, curvatures, draw, seed)
+    inner.gradient = taught.gradient
+    inner.slopes = taught.slopes
+    inner.hessian = taught.hessian
     shares = [curvatures[shards.draws.share(i)] for i in range(made.workers)]
     batch = shards.draws.batch
     inner.scatter = np.array([constants(batch, 0.0, own, own, draw)[0] for own in shares])

@@ -43,7 +43,9 @@ class Draws:
     def __init__(self, parts: Parts, *, batch: BatchSize, sampling: Sampling, seed: int) -> None:
         self.sizes = np.array([len(part) for part in parts])
         self.starts = np.cumsum(self.sizes) - self.sizes
-        self.batch, self.sampling, self.seed = batch, sampling, seed
+        self.batch = batch
+        self.sampling = sampling
+        self.seed = seed
         self._streams = Streams(seed, "sample", len(parts))
         self._below = self.sizes.astype(np.uint64)[:, None]
         self._first = self.starts[:, None]
@@ -67,7 +69,8 @@ class Draws:
 
     def rows(self, worker: NDArray, draw: NDArray) -> NDArray[np.int64]:
         """``[k, B]``: the samples of each job."""
-        k, (workers, draws, rows) = len(worker), self._expected
+        k = len(worker)
+        (workers, draws, rows) = self._expected
         job = worker.tobytes(), draw.tobytes()
         if job == (workers[:k].tobytes(), draws[:k].tobytes()):
             if k > len(rows):
@@ -95,7 +98,8 @@ class Draws:
         return picked
 
     def _in_pass(self, worker: int, draw: int) -> NDArray[np.int64]:
-        size, batch = int(self.sizes[worker]), int(self.batch)
+        size = int(self.sizes[worker])
+        batch = int(self.batch)
         at, within = np.divmod(np.arange(draw * batch, (draw + 1) * batch), size)
         samples = np.empty(batch, np.int64)
         for number in np.unique(at).tolist():
@@ -117,7 +121,8 @@ class SparseRows:
     """
 
     def __init__(self, blocks: csr_array, shape: tuple[int, int, int]) -> None:
-        self.blocks, self.shape = blocks, shape
+        self.blocks = blocks
+        self.shape = shape
 
     @classmethod
     def of(cls, rows: csr_array, k: int) -> "SparseRows":
@@ -179,7 +184,8 @@ class Shards:
         dense = isinstance(features, np.ndarray)
         self.features = np.ascontiguousarray(features[order]) if dense else features[order]
         self.labels = labels[order]
-        self.workers, self.width = len(parts), features.shape[1]
+        self.workers = len(parts)
+        self.width = features.shape[1]
         self.classes = classes or int(labels.max()) + 1
         self.draws = Draws(parts, batch=batch, sampling=sampling, seed=seed)
         self.factors = factors(self.draws.sizes, mean)
@@ -219,7 +225,8 @@ class Shards:
         if holdout:
             kept, away = held_out(len(labels), holdout, seed)
             test = features[away], labels[away]
-            features, labels = features[kept], labels[kept]
+            features = features[kept]
+            labels = labels[kept]
             by = None if by is None else by[kept]
             if len(np.unique(labels)) < 2:
                 raise ConfigError(f"holdout={holdout} leaves one class only; hold out less")

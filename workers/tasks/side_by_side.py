@@ -28,7 +28,9 @@ class SideBySide(Task):
     """
 
     def __init__(self, tasks: Mapping[int, Task], seeds: Sequence[int]) -> None:
-        self.tasks, self.seeds, self.count = [tasks[seed] for seed in seeds], seeds, len(seeds)
+        self.tasks = [tasks[seed] for seed in seeds]
+        self.seeds = seeds
+        self.count = len(seeds)
         self.workers, self.dim = self.tasks[0].workers, self.count * self.tasks[0].dim
         self._calls = [(tasks[seed], len([*same])) for seed, same in groupby(seeds)]  # task, models
 
@@ -44,7 +46,11 @@ class SideBySide(Task):
         return self._asked("slopes", x, worker, draw)
 
     def _asked(self, oracle: str, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
-        k, d, at, losses, gradients = len(x), self.dim // self.count, 0, [], []
+        k = len(x)
+        d = self.dim // self.count
+        at = 0
+        losses = []
+        gradients = []
         for task, m in self._calls:
             mine = np.ascontiguousarray(x[:, at : (at := at + m * d)]).reshape(-1, d)
             loss, gradient = getattr(task, oracle)(mine, worker.repeat(m), draw.repeat(m))
@@ -53,9 +59,9 @@ class SideBySide(Task):
                 losses.append(loss.reshape(k, m))
         return _beside(losses).sum(axis=1) if losses else None, _beside(gradients)
 
-    def expect(self, worker: NDArray, draw: NDArray) -> None:
+    def prefetch(self, worker: NDArray, draw: NDArray) -> None:
         for task, m in self._calls:
-            task.expect(worker.repeat(m), draw.repeat(m))
+            task.prefetch(worker.repeat(m), draw.repeat(m))
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
         """The facts of each model, as "0:loss".

@@ -31,7 +31,8 @@ class OwnTargets:
     """A multilayer perceptron whose "gradients" are those of its layers' own targets."""
 
     def __init__(self, model: MLP, sign: bool, seed: int) -> None:
-        self.model, self.sign = model, sign
+        self.model = model
+        self.sign = sign
         classes = model.shapes[-1][1]
         self.targets = [
             model.active(rng(seed, "targets", layer).standard_normal((classes, width)))
@@ -40,7 +41,9 @@ class OwnTargets:
 
     def gradient(self, x: NDArray, a: NDArray, y: NDArray, c: NDArray) -> tuple[NDArray, NDArray]:
         """See ``Model``."""
-        model, h, gradient = self.model, a, np.empty(x.shape, x.dtype)
+        model = self.model
+        h = a
+        gradient = np.empty(x.shape, x.dtype)
         losses = np.zeros(len(x), x.dtype)
         for depth, (own, into) in enumerate(
             zip(model.layers(x), model.layers(gradient), strict=True)
@@ -85,5 +88,6 @@ def target_projection(
     inner: Any = copy.copy(made)
     taught: Any = copy.copy(made)
     taught.model = OwnTargets(made.model, norm == "l1", seed)
-    inner.gradient, inner.full = taught.gradient, taught.full
+    inner.gradient = taught.gradient
+    inner.full = taught.full
     return inner

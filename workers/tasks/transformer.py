@@ -13,10 +13,12 @@ class Block(nn.Module):
     def __init__(self, width: int, heads: int, head: int) -> None:
         super().__init__()
         self.heads = heads
-        self.before, self.between = nn.LayerNorm(width), nn.LayerNorm(width)
+        self.before = nn.LayerNorm(width)
+        self.between = nn.LayerNorm(width)
         self.qkv = nn.Linear(width, 3 * heads * head, bias=False)
         self.out = nn.Linear(heads * head, width, bias=False)
-        self.up, self.down = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
+        self.up = nn.Linear(width, 4 * width)
+        self.down = nn.Linear(4 * width, width)
 
     def forward(self, h: Tensor) -> Tensor:
         """``[b, L, width]`` to the same."""

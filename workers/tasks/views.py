@@ -7,9 +7,11 @@ from typing import Any, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
+from offbeat.core.renamed_members import renamed_members
 from offbeat.core.tensors import is_tensor
-from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.contract import PROX, Task
 
 __all__: list[str] = []
 
@@ -17,7 +19,7 @@ UpdateMethod = TypeVar("UpdateMethod", bound=Callable[..., Any])
 
 
 class TaskView:
-    """Everything that a subclass does not define is the task's."""
+    """Base class of task wrappers that forward everything they do not override."""
 
     def __init__(self, task: Any) -> None:
         self._viewed = task
@@ -26,6 +28,7 @@ class TaskView:
         return getattr(self._viewed, name)
 
 
+@renamed_members(PROX)
 class WithWeightDecay(TaskView):
     """Adds ``weight_decay * x`` to every gradient, as ``torch.optim.SGD`` does; not to the loss."""
 
@@ -35,35 +38,35 @@ class WithWeightDecay(TaskView):
 
     @property
     def task(self) -> "WithWeightDecay":
-        """The task within, of one that has paths."""
+        """The per-path task of a task with paths, also with weight decay."""
         return WithWeightDecay(self._viewed.task, self._weight_decay)
 
-    def _decay(self, x: Any, worker: NDArray) -> Any:
+    def _decay(self, x: Array, worker: NDArray) -> Array:
         weights = self._viewed.worker_weights
         decay = self._weight_decay * x
         return decay if weights is None else scale_rows(decay, weights[worker])
 
-    def gradient(self, x: Any, worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
+    def gradient(self, x: Array, worker: NDArray, draw: NDArray) -> tuple[Array, Array]:
         losses, gradients = self._viewed.gradient(x, worker, draw)
         return losses, gradients + self._decay(x, worker)
 
     slopes = gradient
 
-    def full(self, x: Any, worker: NDArray) -> tuple[Any, Any]:
+    def full(self, x: Array, worker: NDArray) -> tuple[Array, Array]:
         losses, gradients = self._viewed.full(x, worker)
         return losses, gradients + self._decay(x, worker)
 
-    def hessian(self, x: Any, v: Any, worker: NDArray, draw: NDArray) -> Any:
+    def hessian(self, x: Array, v: Array, worker: NDArray, draw: NDArray) -> Array:
         return self._viewed.hessian(x, v, worker, draw) + self._decay(v, worker)
 
-    def nearest(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> Any:
+    def prox(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> NDArray:
         if self._viewed.worker_weights is not None:
             raise ConfigError(
                 'weight_decay cannot be combined with mean="samples" in a method that solves '
                 "local problems exactly. Use the task's l2 option instead."
             )
-        both = rho + self._weight_decay  # two quadratic terms are one, around a point between
-        return self._viewed.nearest(z, y * (rho / both), both, worker)
+        both = rho + self._weight_decay  # the two quadratic terms merge into one
+        return self._viewed.prox(z, y * (rho / both), both, worker)
 
 
 class Unweighted(TaskView):
@@ -71,7 +74,7 @@ class Unweighted(TaskView):
 
     worker_weights = None
 
-    def gradient(self, x: Any, worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
+    def gradient(self, x: Array, worker: NDArray, draw: NDArray) -> tuple[Array, Array]:
         inverse = 1 / self._viewed.worker_weights[worker]
         losses, gradients = self._viewed.gradient(x, worker, draw)
         return scale_rows(losses, inverse), scale_rows(gradients, inverse)
@@ -84,7 +87,9 @@ def weight_updates(update: UpdateMethod) -> UpdateMethod:
     """
 
     @wraps(update)
-    def weighted(self: Any, task: Task, x: Any, worker: NDArray, *args: Any, **kwargs: Any) -> Any:
+    def weighted(
+        self: object, task: Task, x: Array, worker: NDArray, *args: Any, **kwargs: Any
+    ) -> tuple[Array, Array]:
         weights = getattr(task, "worker_weights", None)  # a user's task need not have it
         if weights is None:
             return update(self, task, x, worker, *args, **kwargs)
@@ -94,7 +99,7 @@ def weight_updates(update: UpdateMethod) -> UpdateMethod:
     return cast(UpdateMethod, weighted)
 
 
-def scale_rows(rows: Any, factors: NDArray) -> Any:
+def scale_rows(rows: Array, factors: NDArray) -> Array:
     """Return an array or tensor ``[k, ...]`` times ``factors [k]``, in its own dtype."""
     column = factors.reshape(-1, *[1] * (rows.ndim - 1))
     return rows * (rows.new_tensor(column) if is_tensor(rows) else np.asarray(column, rows.dtype))

@@ -31,9 +31,15 @@ class WorstCase:
     """
 
     def __init__(self, model: Any, gamma: float, ascent: int, rate: float) -> None:
-        self.model, self.gamma, self.ascent, self.rate = model, gamma, ascent, rate
-        self.dim, self.labelled, self.initial = model.dim, model.labelled, model.initial
-        self.inputs, self.hits = model.inputs, model.hits
+        self.model = model
+        self.gamma = gamma
+        self.ascent = ascent
+        self.rate = rate
+        self.dim = model.dim
+        self.labelled = model.labelled
+        self.initial = model.initial
+        self.inputs = model.inputs
+        self.hits = model.hits
 
     def gradient(
         self, x: NDArray, a: NDArray, y: NDArray | None, c: NDArray

@@ -6,34 +6,38 @@ from offbeat.core.lazy import export_lazily
 
 if TYPE_CHECKING:
     from offbeat.workers.work.contract import (
-        INNERS,
-        SGD,
         WORK,
-        AdamW,
         Gradient,
-        Inner,
         Kept,
-        LocalSteps,
-        MomentumSGD,
-        Muon,
         OwnLoop,
         Work,
-        adam,
-        adamw,
-        column,
+        WorkerState,
+        as_work,
         gradient,
         hears,
-        local_steps,
-        momentum,
-        muon,
-        orthogonal,
         own_loop,
-        sgd,
         updated,
         width,
     )
+    from offbeat.workers.work.optimizers.builtin import (
+        SGD,
+        AdamW,
+        MomentumSGD,
+        Muon,
+        adam,
+        adamw,
+        column,
+        momentum,
+        muon,
+        orthogonal,
+        sgd,
+    )
+    from offbeat.workers.work.optimizers.contract import INNERS, Inner, InnerOptimizer
+    from offbeat.workers.work.steps import LocalSteps, local_steps
 else:
-    __getattr__ = export_lazily(__name__, "contract")
+    __getattr__ = export_lazily(
+        __name__, "steps", "optimizers.builtin", "optimizers.contract", "contract"
+    )
 
 __all__ = [
     "INNERS",
@@ -42,14 +46,17 @@ __all__ = [
     "AdamW",
     "Gradient",
     "Inner",
+    "InnerOptimizer",
     "Kept",
     "LocalSteps",
     "MomentumSGD",
     "Muon",
     "OwnLoop",
     "Work",
+    "WorkerState",
     "adam",
     "adamw",
+    "as_work",
     "column",
     "gradient",
     "hears",

@@ -1,6 +1,6 @@
-"""Local steps that choose, or are told, their step sizes."""
+"""Local steps with adaptive or server-specified step sizes, and curriculum steps."""
 
-from typing import Any
+from offbeat.core.array_types import Array
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,43 +27,50 @@ __all__ = [
     "scaled_steps",
 ]
 
-PROBE = 1e-4  # of a difference of gradients that stands for a Hessian's product
+PROBE = 1e-4  # step of the finite difference that approximates a Hessian-vector product
 
 
 class DeltaSteps(Corrected):
-    """y <- y - eta g, where eta follows the curvature that the row itself has met.
+    """Delta-SGD: y <- y - eta g, where each worker adapts eta to the local curvature.
 
-    eta <- min(gamma |dy| / (2 |dg|), sqrt(1 + delta theta) eta) ;  theta = eta / eta before.
+    eta <- min(gamma |dy| / (2 |dg|), sqrt(1 + delta theta) eta) ;  theta = eta / previous eta.
     """
 
     def __init__(self, steps: int, eta: float, gamma: float, delta: float) -> None:
-        self.steps, self.eta, self.gamma, self.delta = steps, eta, gamma, delta
+        self.steps = steps
+        self.eta = eta
+        self.gamma = gamma
+        self.delta = delta
 
     @weight_updates
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``; from the second step on a second gradient, of the same sample."""
-        eta, theta, before = np.full(len(x), self.eta), np.ones(len(x)), library(x).asarray(x)
+        """Run the jobs. Each step after the first needs a second gradient of the same minibatch."""
+        eta = np.full(len(x), self.eta)
+        theta = np.ones(len(x))
+        previous_y = library(x).asarray(x)
 
-        def follows(y: Any, g: Any, on: NDArray, step: int) -> Any:
-            nonlocal before
+        def take_step(y: Array, g: Array, active: NDArray, step: int) -> Array:
+            nonlocal previous_y
             if step:
-                there = slope(task, before[on], worker[on], draw[on] + step)[1]
-                dg, dy = _lengths(g - there), _lengths(y - before[on])
-                grown = np.sqrt(1 + self.delta * theta[on]) * eta[on]
-                met = self.gamma * dy / np.where(dg > 0, 2 * dg, np.inf)
-                new = np.where(dg > 0, np.minimum(met, grown), grown)
-                theta[on], eta[on] = new / eta[on], new
-            before = library(before).asarray(before, copy=True)
-            before[on] = y
-            return y - per_row(eta[on], y) * g
+                previous_g = slope(task, previous_y[active], worker[active], draw[active] + step)[1]
+                dg = _compute_norms(g - previous_g)
+                dy = _compute_norms(y - previous_y[active])
+                grown = np.sqrt(1 + self.delta * theta[active]) * eta[active]
+                curvature_bound = self.gamma * dy / np.where(dg > 0, 2 * dg, np.inf)
+                new = np.where(dg > 0, np.minimum(curvature_bound, grown), grown)
+                theta[active] = new / eta[active]
+                eta[active] = new
+            previous_y = library(previous_y).asarray(previous_y, copy=True)
+            previous_y[active] = y
+            return y - per_row(eta[active], y) * g
 
-        losses, y = walked(task, x, worker, draw, steps, follows)
+        losses, y = walked(task, x, worker, draw, steps, take_step)
         return losses, x - y
 
 
-def _lengths(rows: Any) -> NDArray:
+def _compute_norms(rows: Array) -> NDArray:
     return fetch(library(rows).linalg.vecdot(rows, rows)).astype(float) ** 0.5
 
 
@@ -74,122 +81,135 @@ def delta_steps(
     """Delta-SGD: step sizes without tuning (Kim et al., ICLR 2024, arXiv:2306.11201).
 
     Args:
-        steps: of a job; each job begins again with ``eta``.
-        eta: the first step size.
-        gamma: of the bound by curvature; 2: its inverse.
-        delta: how fast a step size may grow.
+        steps: Number of local steps per job.
+        eta: The step size with which every job starts.
+        gamma: Factor on the curvature bound. With 2, the bound is the inverse curvature.
+        delta: Limits how fast the step size can grow.
     """
     return DeltaSteps(steps, eta, gamma, delta)
 
 
 class GuidedSteps(Corrected):
-    """y <- y - rate g, at the rate that the server says."""
+    """Local SGD at the learning rate that the server sends as the input "rate"."""
 
     def __init__(self, steps: int) -> None:
         self.steps = steps
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        """The rate."""
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
         return {"rate": ()}
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``."""
         rate = fetch(kept["rate"])
         losses, y = walked(
-            task, x, worker, draw, steps, lambda y, g, on, step: y - per_row(rate[on], y) * g
+            task,
+            x,
+            worker,
+            draw,
+            steps,
+            lambda y, g, active, step: y - per_row(rate[active], y) * g,
         )
         return losses, x - y
 
 
 @WORK.register("guided-steps")
 def guided_steps(steps: Count = 10) -> GuidedSteps:
-    """The workers' half of ``clip-local-gdj`` and ``clipped-rr-cli``."""
+    """The worker side of ``clip-local-gdj`` and ``clipped-rr-cli``, which set its options."""
     return GuidedSteps(steps)
 
 
 class ScaledSteps(Corrected):
-    """y <- y - lr g / scale; the update is x - y and, behind it, a statistic at x.
+    """Preconditioned local steps y <- y - lr g / scale, where the server sends "scale".
 
-    rmsprop: g g ;  oasis: v (H v) of random signs v, from two gradients of one sample.
+    The update ``[2 d]`` is x - y, followed by a curvature statistic at x. For "rmsprop" that is
+    g g. For "oasis" it is v (H v) with random signs v, from two gradients of the same minibatch.
     """
 
     def __init__(self, lr: float, steps: int, statistic: Statistic, seed: int) -> None:
-        self.lr, self.steps, self.statistic, self.seed = lr, steps, statistic, seed
+        self.lr = lr
+        self.steps = steps
+        self.statistic = statistic
+        self.seed = seed
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        """The scale, common to all."""
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
         return {"scale": (d,)}
 
-    def width(self, d: int) -> int:
-        """2 d."""
+    def update_size(self, d: int) -> int:
         return 2 * d
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``."""
         scale = kept["scale"]
-        at_x: Any = None  # the first gradients
+        at_x: Array = None  # the gradients of the first step
 
-        def scaled(y: Any, g: Any, on: NDArray, step: int) -> Any:
+        def take_step(y: Array, g: Array, active: NDArray, step: int) -> Array:
             nonlocal at_x
             at_x = at_x if step else g
-            return y - self.lr * g / scale[on]
+            return y - self.lr * g / scale[active]
 
-        losses, y = walked(task, x, worker, draw, steps, scaled)
-        met = at_x * at_x
+        losses, y = walked(task, x, worker, draw, steps, take_step)
+        statistic = at_x * at_x
         if self.statistic == "oasis":
             jobs = zip(worker.tolist(), draw.tolist(), strict=True)
-            drawn = [rng(self.seed, "signs", *job).integers(0, 2, x.shape[1]) for job in jobs]
-            v = library(x).asarray(2.0 * np.array(drawn) - 1, dtype=x.dtype, device=x.device)
-            met = v * (slope(task, x + PROBE * v, worker, draw)[1] - at_x) / PROBE
-        return losses, library(x).concatenate([x - y, met], axis=1)
+            bits = [rng(self.seed, "signs", *job).integers(0, 2, x.shape[1]) for job in jobs]
+            v = library(x).asarray(2.0 * np.array(bits) - 1, dtype=x.dtype, device=x.device)
+            statistic = v * (slope(task, x + PROBE * v, worker, draw)[1] - at_x) / PROBE
+        return losses, library(x).concatenate([x - y, statistic], axis=1)
 
 
 @WORK.register("scaled-steps")
 def scaled_steps(
     lr: Positive = 0.1, *, steps: Count = 10, statistic: Statistic = "rmsprop", seed: Seed = 0
 ) -> ScaledSteps:
-    """The workers' half of the method ``savic``, whose options these are."""
+    """The worker side of the method ``savic``, which sets its options."""
     return ScaledSteps(lr, steps, statistic, seed)
 
 
 class CurriculumSteps(Corrected):
-    """y <- y - lr g(y), on the first ``pace`` of the job's samples by their losses at x.
+    """Local SGD on the share "pace" of a job's minibatches that ranks first by its loss at x.
 
-    They are taken in the order in which the job has them.  Behind x - y is the mean loss of all.
+    The selected minibatches keep their original order. The update ``[d + 1]`` is x - y, followed
+    by the mean loss of all minibatches.
     """
 
     def __init__(self, lr: float, steps: int, order: Order, seed: int) -> None:
-        self.lr, self.steps, self.order, self.seed = lr, steps, order, seed
+        self.lr = lr
+        self.steps = steps
+        self.order = order
+        self.seed = seed
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        """The pace."""
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
         return {"pace": ()}
 
-    def width(self, d: int) -> int:
-        """d + 1."""
+    def update_size(self, d: int) -> int:
         return d + 1
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``; the look at all samples is not counted."""
-        looks = []
+        """Rank the minibatches, then train on the selected ones. Ranking counts as no steps."""
+        step_losses = []
         for step in range(steps.max()):
             check_deadline()
-            looks.append(slope(task, x, worker, draw + step)[0])
-        seen = [np.array(row[:m]) for row, m in zip(np.transpose(looks), steps, strict=True)]
-        jobs = zip(seen, fetch(kept["pace"]).tolist(), worker.tolist(), draw.tolist(), strict=True)
-        picked = [
-            first(row, p, self.order, rng(self.seed, "curriculum", *at)) for row, p, *at in jobs
+            step_losses.append(slope(task, x, worker, draw + step)[0])
+        job_losses = [
+            np.array(row[:count])
+            for row, count in zip(np.transpose(step_losses), steps, strict=True)
         ]
-        counts = np.array([len(mine) for mine in picked])
-        at = np.array([np.resize(mine, counts.max()) for mine in picked]) + draw[:, None]
-        losses, y = walked(task, x, worker, at, counts, lambda y, g, on, step: y - self.lr * g)
-        scores = per_row(np.array([row.mean() for row in seen]), x)
+        paces = fetch(kept["pace"]).tolist()
+        jobs = zip(job_losses, paces, worker.tolist(), draw.tolist(), strict=True)
+        selected = [
+            first(row, pace, self.order, rng(self.seed, "curriculum", shard, index))
+            for row, pace, shard, index in jobs
+        ]
+        counts = np.array([len(offsets) for offsets in selected])
+        draws = np.array([np.resize(offsets, counts.max()) for offsets in selected]) + draw[:, None]
+        losses, y = walked(
+            task, x, worker, draws, counts, lambda y, g, active, step: y - self.lr * g
+        )
+        scores = per_row(np.array([row.mean() for row in job_losses]), x)
         return losses, library(x).concatenate([x - y, scores], axis=1)
 
 
@@ -197,5 +217,5 @@ class CurriculumSteps(Corrected):
 def curriculum_steps(
     lr: Positive = 0.1, *, steps: Count = 50, order: Order = "easy", seed: Seed = 0
 ) -> CurriculumSteps:
-    """The workers' half of the method ``curriculum``, whose options these are."""
+    """The worker side of the method ``curriculum``, which sets its options."""
     return CurriculumSteps(lr, steps, order, seed)

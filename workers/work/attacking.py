@@ -1,4 +1,4 @@
-"""Work that lies, where the lie needs nothing but the liar's own update."""
+"""Byzantine workers as an update rule, for attacks that need only the attacker's own update."""
 
 from typing import Any
 
@@ -8,46 +8,43 @@ from numpy.typing import NDArray
 from offbeat.algorithms.attacks import ATTACKS, Attack
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Natural, Seed, Spec
+from offbeat.core.registry import Natural, Seed
 from offbeat.core.tensors import fetch, is_tensor
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import WORK, Kept, OwnLoop, Work, hears, updated, width
+from offbeat.workers.work.contract import WORK, Kept, OwnLoop, Work, as_work, updated
 
 __all__ = ["Attacking", "attacking"]
 
 
-class Attacking:
-    """``work``, whose updates of the data of ``attackers`` are lies."""
-
-    spec: Spec | None = None
+class Attacking(Work):
+    """Runs ``work``, and applies ``attack`` to the updates of the shards in ``attackers``."""
 
     def __init__(self, attackers: list[int], attack: Attack, work: Work, seed: int) -> None:
-        self.attackers, self.attack, self.work, self.seed = attackers, attack, work, seed
+        self.attackers = attackers
+        self.attack = attack
+        self.work = work
+        self.seed = seed
         self.steps = work.steps
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        """What ``work`` keeps."""
-        return self.work.keep(n, x)
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        return as_work(self.work).init_state(n, x)
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        """What ``work`` hears."""
-        return hears(self.work, d)
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
+        return as_work(self.work).server_input_shapes(d)
 
-    def width(self, d: int) -> int:
-        """Numbers in an update of ``work``."""
-        return width(self.work, d)
+    def update_size(self, d: int) -> int:
+        return as_work(self.work).update_size(d)
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``."""
         losses, updates = updated(self.work, task, x, worker, draw, steps, kept)
-        answers: Any = fetch(updates)
-        for j in np.flatnonzero(np.isin(worker, self.attackers)).tolist():
-            draws = rng(self.seed, "attack", int(worker[j]), int(draw[j]))
-            answers[j] = self.attack(answers[j], None, draws)
-        return losses, task.load(answers) if is_tensor(updates) else answers
+        sent = fetch(updates)
+        for job in np.flatnonzero(np.isin(worker, self.attackers)).tolist():
+            generator = rng(self.seed, "attack", int(worker[job]), int(draw[job]))
+            sent[job] = self.attack(sent[job], None, generator)
+        return losses, task.load(sent) if is_tensor(updates) else sent
 
 
 @WORK.register("attacking")
@@ -58,31 +55,29 @@ def attacking(
     *,
     seed: Seed = 0,
 ) -> Attacking:
-    """Another work, some of whose workers lie; see ``offbeat.algorithms.attacks``.
+    """Run another update rule in which some workers are Byzantine.
 
     Args:
-        attackers: the workers, known by their data.
-        attack: "sign-flip" or "noise"; the others need a fleet's attackers.
-        work: what is done with a job.
-        seed: of what is drawn; the run's own if absent.
+        attackers: The data shards whose updates are replaced.
+        attack: "sign-flip" or "noise". Other attacks observe the whole round, and must be
+            configured on the fleet.
+        work: The update rule to wrap, or its spec string.
+        seed: Seeds the attack. It defaults to the run's seed.
 
-    >>> attacking([1], "alie")
-    Traceback (most recent call last):
-    ...
-    offbeat.ConfigError: attacking: alie needs to see what others answer; let the fleet have the \
-attackers, as attackers = [1], attack = "alie"
+    Raises:
+        ConfigError: The attack needs other workers' updates, or ``work`` cannot be wrapped.
     """
-    lie = ATTACKS.parse(attack) if isinstance(attack, str) else attack
+    parsed = ATTACKS.parse(attack) if isinstance(attack, str) else attack
     inner = WORK.parse(work, seed=seed) if isinstance(work, str) else work
-    if not lie.alone:
-        name = lie.spec.name if lie.spec else type(lie).__name__
+    if not parsed.alone:
+        name = parsed.spec.name if parsed.spec else type(parsed).__name__
         raise ConfigError(
-            f"attacking: {name} needs to see what others answer; let the fleet have the attackers, "
-            f'as attackers = {attackers}, attack = "{name}"'
+            f"attacking: {name} needs to see the other workers' updates. Configure it on the "
+            f'fleet instead: attackers = {attackers}, attack = "{name}".'
         )
     if isinstance(inner, OwnLoop | Compressed):
         raise ConfigError(
-            "attacking: lies are told before they are compressed, and not by a user's loop; take "
-            'compressed(C, "attacking(...)")'
+            "attacking cannot wrap compressed work or own-loop. Put the compression outside: "
+            'compressed(C, "attacking(...)").'
         )
-    return Attacking(attackers, lie, inner, seed)
+    return Attacking(attackers, parsed, inner, seed)

@@ -28,7 +28,7 @@ from offbeat.core.trial import (
 )
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import Guarded, Task, ours
-from offbeat.workers.work.contract import Inner, Kept, Work, hears, updated
+from offbeat.workers.work.contract import Inner, Kept, Work, as_work, hears, updated
 from offbeat.workers.work.optimizers.custom import forget_verdicts
 
 __all__: list[str] = []
@@ -48,8 +48,8 @@ def may_batch(part: object) -> bool:
     verdict = BATCHES.get(part)
     if verdict is not None:
         return verdict
-    declared = [get_declared(one) for one in _find_parts(part)]
-    return all(one is not None and one.batch_invariant for one in declared)
+    declared = [get_declared(entry) for entry in _find_parts(part)]
+    return all(entry is not None and entry.batch_invariant for entry in declared)
 
 
 def update_jobs(
@@ -65,17 +65,18 @@ def choose_batching(task: Task, work: Work, seed: int) -> list[str]:
     """Decide whether ``task`` and ``work`` get batches of jobs, and return warnings about them."""
     for part in find_custom_parts(work):
         forget_verdicts(part)
-    own = task.task if isinstance(task, Guarded) else task
-    if _needs_trial(own):
-        BATCHES.store(own, compare_task(own, seed) is not False)
+    unwrapped = task.task if isinstance(task, Guarded) else task
+    if _needs_trial(unwrapped):
+        BATCHES.store(unwrapped, compare_task(unwrapped, seed) is not False)
     if not _needs_trial(work):
         return []
-    if names := _find_leaking_state(work, task, seed):
+    names = _find_leaking_state(work, task, seed)
+    if names:
         BATCHES.store(work, True)  # it may keep a row for each node of a synchronous round
         return [
             f"{names} changes from job to job and is shared by all workers, so one worker's job "
-            "affects another's, and a resumed run differs. Keep such state in the rows that keep() "
-            "or rows() returns."
+            "affects another's, and a resumed run differs. Keep such state in the rows that "
+            "init_state() or rows() returns."
         ]
     BATCHES.store(work, compare_work(work, task, seed) is not False)
     return []
@@ -90,7 +91,8 @@ def choose_compressor_batching(compressor: Compressor, d: int) -> list[str]:
     def compress(trial: Compressor, row: slice) -> list[NDArray]:
         return [trial.compress(x[row], np.random.default_rng(0)).dense()]
 
-    if names := _find_leak(compressor, [], compress):
+    names = _find_leak(compressor, [], compress)
+    if names:
         BATCHES.store(compressor, True)
         return [
             f"{names} changes from message to message and is shared by all nodes. A compressor "
@@ -117,12 +119,14 @@ def compare_task(task: Task, seed: int) -> bool | None:
 
 def compare_work(work: Work, task: Task, seed: int) -> bool | None:
     """Return whether two batches of jobs equal their single jobs; None if jobs alone fail."""
-    task, k = _make_trial_task(task), min(ROWS, task.workers)
+    task = _make_trial_task(task)
+    k = min(ROWS, task.workers)
 
     def compute(distance: float, batches: Rows) -> list[NDArray]:
         trial = copy_instance(work, [task])
         x = _spread_models(task, seed, k, distance)
-        kept, outputs = trial.keep(k, x[0]), []
+        kept = as_work(trial).init_state(k, x[0])
+        outputs = []
         for job in range(2):
             outputs += _run_jobs(trial, task, batches, x, job, kept)
         return outputs
@@ -144,14 +148,14 @@ def compare_compressor(compressor: Compressor, d: int) -> bool | None:
 
 def _make_trial_task(task: Task) -> Task:
     """Return ``task`` for a trial. A custom one shares its data, but not its counters and logs."""
-    own = task.task if isinstance(task, Guarded) else task
-    if ours(own):
-        return own
-    trial = copy(own)
-    for name, value in getattr(own, "__dict__", {}).items():
+    unwrapped = task.task if isinstance(task, Guarded) else task
+    if ours(unwrapped):
+        return unwrapped
+    trial = copy(unwrapped)
+    for name, value in getattr(unwrapped, "__dict__", {}).items():
         if isinstance(value, list | dict | set):
             vars(trial)[name] = copy(value)
-    if BATCHES.get(own) is False:
+    if BATCHES.get(unwrapped) is False:
         BATCHES.store(trial, False)
     return Guarded(trial)
 
@@ -164,11 +168,11 @@ def _find_parts(part: object) -> list[object]:
         return []
     if isinstance(part, Task):
         return [] if ours(part) else [part]
-    return [one for one in find_custom_parts(part) if not isinstance(one, Inner)]
+    return [component for component in find_custom_parts(part) if not isinstance(component, Inner)]
 
 
 def _needs_trial(part: object) -> bool:
-    """Return whether declarations leave the question open; if they settle it, store the answer."""
+    """Return whether declarations leave the question open; if they settle it, store the verdict."""
     declared = [get_declared(one) for one in _find_parts(part)]
     if any(one is not None and not one.batch_invariant for one in declared):
         BATCHES.store(part, False)
@@ -177,6 +181,7 @@ def _needs_trial(part: object) -> bool:
 
 
 def _compare(passes: Sequence[Compute], k: int) -> bool | None:
+    """Return whether a batch of k rows equals its single rows in every pass; None if all fail."""
     verdict = None
     for compute in passes:
         single = _attempt(partial(compute, _split(k)))
@@ -191,10 +196,11 @@ def _compare(passes: Sequence[Compute], k: int) -> bool | None:
 
 
 def _attempt(compute: Callable[[], list[NDArray]]) -> list[NDArray] | None:
+    """Return the result of ``compute``, or None if it raises."""
     with isolated_trial():
         try:
             return compute()
-        except Exception:  # a finding; if the run meets it too, the run reports it
+        except Exception:  # the trial only observes; the run reports any error that it also hits
             return None
 
 
@@ -217,6 +223,7 @@ def _spread_models(task: Task, seed: int, k: int, distance: float) -> NDArray:
 def _run_jobs(
     work: Work, task: Task, batches: Rows, x: NDArray, job: int, kept: Kept
 ) -> list[NDArray]:
+    """Run each worker's job number ``job`` in the given batches, and return losses and updates."""
     k = len(x)
     inputs = {
         name: np.zeros((k, *shape), x.dtype) for name, shape in hears(work, x.shape[1]).items()
@@ -238,6 +245,7 @@ def _update_batches(
     steps: NDArray,
     kept: Kept,
 ) -> tuple[NDArray, NDArray]:
+    """Call the work once per slice in ``batches``, and concatenate the results."""
     results = []
     for row in batches:
         state = {name: rows[row].copy() for name, rows in kept.items()}
@@ -249,13 +257,14 @@ def _update_batches(
 
 
 def _find_leaking_state(work: Work, task: Task, seed: int) -> str:
+    """Return the work's attributes through which one worker's job affects another's."""
     if task.workers < 2:
         return ""
     task = _make_trial_task(task)
 
     def run_job(trial: Work, row: slice) -> list[NDArray]:
         x = _spread_models(task, seed, 2, DISTANCES[0])
-        return _run_jobs(trial, task, [row], x, 0, trial.keep(2, x[0]))
+        return _run_jobs(trial, task, [row], x, 0, as_work(trial).init_state(2, x[0]))
 
     return _find_leak(work, [task], run_job)
 
@@ -264,13 +273,16 @@ def _find_leak(
     part: Part, shared: Sequence[object], compute: Callable[[Part, slice], list[NDArray]]
 ) -> str:
     """Return the attributes through which row 0 changes the result of row 1; "" if none do."""
-    fresh, used = copy_instance(part, shared), copy_instance(part, shared)
-    alone = _attempt(partial(compute, fresh, slice(1, 2)))
+    fresh = copy_instance(part, shared)
+    used = copy_instance(part, shared)
+    isolated = _attempt(partial(compute, fresh, slice(1, 2)))
     _attempt(partial(compute, used, slice(0, 1)))
     after = _attempt(partial(compute, used, slice(1, 2)))
-    if alone is None or after is None or rows_agree(_as_rows(alone), _as_rows(after), 0.0):
+    if isolated is None or after is None or rows_agree(_as_rows(isolated), _as_rows(after), 0.0):
         return ""
     pairs = zip(_find_parts(used), _find_parts(part), strict=False)
     return ", ".join(
-        f"{type(one).__name__}.{name}" for one, given in pairs for name in find_changes(one, given)
+        f"{type(component).__name__}.{name}"
+        for component, given in pairs
+        for name in find_changes(component, given)
     )

@@ -1,18 +1,17 @@
-"""Work whose updates travel compressed, with a feedback that makes up for what is left out.
+"""Wraps an update rule so that its updates are sent compressed, with error feedback.
 
-For the update u of a job a worker sends c = C(v), where v is what the feedback makes of u; see
-``offbeat.workers.feedback``.  With ``threshold`` and ``powersgd`` the default is EF14, as in their
-papers. With all others it is EF21: worker i and the server both hold h_i, zero at the start,
+For a job's update u, the worker sends c = C(v), where the feedback computes v from u; see
+``offbeat.workers.feedback``. ``threshold`` and ``powersgd`` default to EF14, as in their papers.
+All others default to EF21, in which worker i and the server both hold h_i, initially zero:
 
-    c = C(u - h_i)        the worker sends it
-    h_i <- h_i + c        at both ends; what the method sees as the update is the new h_i
+    c = C(u - h_i)        the worker sends c
+    h_i <- h_i + c        at both ends; the method receives the new h_i as the update
 
-What the server holds so follows from what was sent, and only c travels.  A job that is lost, taken
-back or handed to another worker has not changed the server's h_i, and it is the server's that
-counts: a worker of which the server cannot be sure is given h_i again with its next job.
+The server's h_i is authoritative. A job that is lost, cancelled or reassigned does not change it,
+and a worker whose copy may differ is sent h_i again with its next job.
 
-Where a task computes on a device and C can, too, v is compressed there, h stays there, and of
-the update only c crosses.
+If the task computes on a device and C supports that, v is compressed there and h stays there. Only
+c is copied to the host.
 """
 
 from copy import copy
@@ -24,146 +23,173 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression import Compressor, Message, identity
 from offbeat.algorithms.compression.contract import Stack, made
 from offbeat.algorithms.compression.powersgd import LayerwisePowerSGD
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Seed, Spec
+from offbeat.core.registry import Seed
 from offbeat.core.tensors import fetch, finite, is_tensor, library
 from offbeat.workers.feedback import FEEDBACK, Feedback, Jobs, beside
 from offbeat.workers.layout import find_tensor_shapes
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work.contract import WORK, Kept, OwnLoop, Work, hears, updated, width
+from offbeat.workers.work.contract import (
+    WORK,
+    Kept,
+    OwnLoop,
+    Work,
+    as_work,
+    list_missing_members,
+    updated,
+)
 
 __all__ = ["Compressed", "RoundedInTransit", "compressed"]
 
-SENT = "sent"  # h among what is kept: the sum of all that was sent
-WARM = "powersgd.q"  # among what is kept: the factors that PowerSGD starts from
+# Keys in the workers' state.
+SENT = "sent"  # h, which the worker and the server both hold
+WARM = "powersgd.q"  # the factors that PowerSGD starts from
 
 
-class Compressed:
-    """``work``, of whose updates a compressor's messages travel.
+class Compressed(Work):
+    """Runs another update rule, and sends its updates as compressed messages.
+
+    A subclass that sends other messages overrides ``coded``, not ``update``.
 
     Args:
-        compressor: C.
-        work: what is done with a job.
-        feedback: what is made up for.
-        seed: of what C draws, which is a function of it and of the job's shard and draw.
+        compressor: The compressor C.
+        work: The update rule to wrap.
+        feedback: The error feedback.
+        seed: Seeds the compressor, together with each job's shard and minibatch index.
     """
 
-    spec: Spec | None = None
-
     def __init__(self, compressor: Compressor, work: Work, feedback: Feedback, seed: int) -> None:
-        self.compressor, self.work, self.feedback, self.seed = compressor, work, feedback, seed
+        self.compressor = compressor
+        self.work = work
+        self.feedback = feedback
+        self.seed = seed
         self.steps = work.steps
 
     def for_task(self, task: Task) -> "Compressed":
         """Return this work with a compressor that knows the shapes of the task's tensors."""
-        models, rest = divmod(self.width(task.dim), task.dim)
-        if rest:
+        num_models, remainder = divmod(self.update_size(task.dim), task.dim)
+        if remainder:
             return self
-        compressor = self.compressor.for_shapes(find_tensor_shapes(task) * models)
+        compressor = self.compressor.for_shapes(find_tensor_shapes(task) * num_models)
         if compressor is self.compressor:
             return self
         bound = copy(self)
         bound.compressor = compressor
         return bound
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        """What ``work`` keeps, what the feedback does, and h ``[n, d]`` where there is one.
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        """Return the state of the wrapped work and of the feedback, including h ``[n, d]``.
 
         Raises:
-            ConfigError: with C the feedback would not converge.
+            ConfigError: The feedback would not converge with this compressor.
         """
-        kept, d = self.work.keep(n, x), self.width(x.size)
+        kept = as_work(self.work).init_state(n, x)
+        d = self.update_size(x.size)
         x = np.zeros(d, x.dtype)
         self.feedback.check(self.compressor, d)
         if isinstance(self.compressor, LayerwisePowerSGD) and self.compressor.warm_size:
             kept = kept | {WARM: np.zeros((n, self.compressor.warm_size), x.dtype)}
         if not self.feedback.needed(self.compressor, d):
             return kept
-        own = self.feedback.rows(n, x)
-        if both := kept.keys() & own.keys():
-            raise ConfigError(f"compressed: work and feedback both keep {', '.join(sorted(both))}")
-        return kept | own | ({SENT: np.zeros((n, d), x.dtype)} if self.feedback.tracks else {})
+        feedback_state = self.feedback.rows(n, x)
+        clashes = kept.keys() & feedback_state.keys()
+        if clashes:
+            raise ConfigError(
+                f"compressed: work and feedback both keep {', '.join(sorted(clashes))}. "
+                "Rename it in one of them."
+            )
+        if self.feedback.tracks:
+            feedback_state = feedback_state | {SENT: np.zeros((n, d), x.dtype)}
+        return kept | feedback_state
 
     def facts(self, messages: int) -> dict[str, float]:
-        """See ``Feedback``."""
+        """Return the feedback's metrics, given the most ``messages`` that any worker has sent."""
         return self.feedback.facts(messages)
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        """What ``work`` hears."""
-        return hears(self.work, d)
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
+        return as_work(self.work).server_input_shapes(d)
 
-    def width(self, d: int) -> int:
-        """Numbers in an update of ``work``."""
-        return width(self.work, d)
+    def update_size(self, d: int) -> int:
+        return as_work(self.work).update_size(d)
 
     def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
         if "update" in vars(cls) and "coded" not in vars(cls):
             raise ConfigError(
-                f"{cls.__name__}: runs ask compressed work for its message; write coded in place "
-                "of update, which is made of it"
+                f"{cls.__name__} overrides update, but runs call coded on compressed work. "
+                "Override coded instead; update is derived from it."
             )
 
     def there(self, task: Task) -> bool:
-        """Whether updates of ``task`` are compressed on its device."""
+        """Return whether the updates of ``task`` are compressed on its device."""
         return self.compressor.apart and task.apart
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``: the updates as the server will see them."""
+        """Return the losses, and the updates as the server will reconstruct them."""
         return self.coded(task, x, worker, draw, steps, kept)[:2]
 
     def coded(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray, Message]:
-        """``update``, and the message of k rows that travels.
+        """Compute k jobs and compress their updates. The arguments are those of ``update``.
 
-        The rows of h are not changed, but replaced in ``kept``, and are the updates: tensors of
-        the task's device where they were, else arrays.  What is not finite cannot be compressed:
-        its loss is not a number, and tells.
+        h is replaced in ``kept``, not modified, and stays on the host or device where it was. An
+        update that is not finite is sent as zeros with a NaN loss, which reports the failure.
+
+        Returns:
+            The losses, the updates as the server will reconstruct them, and the message of k rows.
         """
-        feedback, d = self.feedback, self.width(x.shape[1])
-        mine = [name for name in (*feedback.names, *feedback.counts) if name in kept]
-        own = {name: rows for name, rows in kept.items() if name not in (SENT, WARM, *mine)}
-        h: Any = kept.get(SENT)
-        there, stays = self.there(task), is_tensor(h)
-        if there and not is_tensor(x):
+        feedback = self.feedback
+        d = self.update_size(x.shape[1])
+        feedback_names = [name for name in (*feedback.names, *feedback.counts) if name in kept]
+        reserved = (SENT, WARM, *feedback_names)
+        work_state = {name: rows for name, rows in kept.items() if name not in reserved}
+        h: Array = kept.get(SENT)
+        on_device = self.there(task)
+        h_on_device = is_tensor(h)
+        if on_device and not is_tensor(x):
             x = task.load(x)
-        losses, updates = updated(self.work, task, x, worker, draw, steps, own)
-        losses, updates = fetch(losses), updates if there else fetch(updates)
-        kept |= own
+        losses, updates = updated(self.work, task, x, worker, draw, steps, work_state)
+        losses = fetch(losses)
+        updates = updates if on_device else fetch(updates)
+        kept |= work_state
         jobs = Jobs(x, worker, draw, self.seed, self.compressor, d)
-        rows: dict[str, Any] = {name: beside(kept[name], updates) for name in mine}
-        follows = feedback.needed(self.compressor, d)
-        if follows:
+        rows = {name: beside(kept[name], updates) for name in feedback_names}
+        uses_feedback = feedback.needed(self.compressor, d)
+        if uses_feedback:
             h = None if h is None else beside(h, updates)
             updates = feedback.send(updates, h, rows, jobs)
         if not finite(updates):
             lib = library(updates)
-            bad = ~lib.isfinite(updates).all(-1)
-            updates = lib.where(bad[:, None], 0, updates)
-            losses = np.where(fetch(bad), np.nan, losses)
+            diverged = ~lib.isfinite(updates).all(-1)
+            updates = lib.where(diverged[:, None], 0, updates)
+            losses = np.where(fetch(diverged), np.nan, losses)
         if WARM in kept:
             message = self._compress_warm(updates, jobs, kept)
         else:
-            message = self._message(updates, jobs)
-        if not follows:
+            message = self._compress_rows(updates, jobs)
+        if not uses_feedback:
             return losses, message.dense(), message
-        seen = message.dense(updates.device if there else None)
-        feedback.sent(updates, seen, rows, jobs)
+        decoded = message.dense(updates.device if on_device else None)
+        feedback.sent(updates, decoded, rows, jobs)
         for name, row in rows.items():
             kept[name] = row if is_tensor(kept[name]) else fetch(row)
-        update, h = feedback.receive(h, seen, jobs)
+        update, h = feedback.receive(h, decoded, jobs)
         if h is not None:
-            kept[SENT] = h if stays else fetch(h)
-        return losses, fetch(update) if h is None or not stays else update, message
+            kept[SENT] = h if h_on_device else fetch(h)
+        if h is None or not h_on_device:
+            update = fetch(update)
+        return losses, update, message
 
     def _make_generators(self, jobs: Jobs) -> list[np.random.Generator]:
         address = zip(jobs.shard.tolist(), jobs.draw.tolist(), strict=True)
         return [rng(self.seed, "compress update", *job) for job in address]
 
-    def _compress_warm(self, v: Any, jobs: Jobs, kept: Kept) -> Message:
+    def _compress_warm(self, v: Array, jobs: Jobs, kept: Kept) -> Message:
         """Return PowerSGD's message of v, and replace the factors in ``kept``."""
         assert isinstance(self.compressor, LayerwisePowerSGD)
         warm = np.array(fetch(kept[WARM]))
@@ -171,25 +197,39 @@ class Compressed:
         kept[WARM] = beside(warm, kept[WARM])
         return message
 
-    def _message(self, v: Any, jobs: Jobs) -> Message:
-        """C(v), each row's draws by its own address; rows that travel whole are not compressed."""
-        whole = self.feedback.whole(jobs)
+    def _compress_rows(self, v: Array, jobs: Jobs) -> Message:
+        """Compress each row of ``v``, except those that the feedback sends uncompressed."""
+        uncompressed = self.feedback.whole(jobs)
         generators = self._make_generators(jobs) if self.compressor.draws else None
-        if whole is None or not whole.any():
+        if uncompressed is None or not uncompressed.any():
             return self.compressor.compress(v, generators)
-        return Stack(
-            [
-                WHOLE.compress(v[j : j + 1])
-                if alone
-                else self.compressor.compress(v[j : j + 1], generators and generators[j : j + 1])
-                for j, alone in enumerate(whole.tolist())
-            ]
-        )
+        messages = []
+        for job, is_uncompressed in enumerate(uncompressed.tolist()):
+            row = slice(job, job + 1)
+            if is_uncompressed:
+                messages.append(WHOLE.compress(v[row]))
+            else:
+                messages.append(self.compressor.compress(v[row], generators and generators[row]))
+        return Stack(messages)
 
-    def receive(self, h: NDArray, c: NDArray, x: NDArray, shard: int, draw: int) -> Any:
-        """The server's half: of one job's message ``c [d]``, the update and the new h."""
-        at = x[None], np.array([shard]), np.array([draw])
-        jobs = Jobs(*at, self.seed, self.compressor, c.size)
+    def receive(
+        self, h: NDArray, c: NDArray, x: NDArray, shard: int, draw: int
+    ) -> tuple[NDArray, NDArray]:
+        """Reconstruct one job's update on the server.
+
+        Args:
+            h: The server's copy of the worker's h, ``[d]``.
+            c: The decoded message ``[d]``.
+            x: The model that the job started from.
+            shard: The job's data shard.
+            draw: The job's first minibatch index.
+
+        Returns:
+            The update ``[d]`` and the new h ``[1, d]``.
+        """
+        jobs = Jobs(
+            x[None], np.array([shard]), np.array([draw]), self.seed, self.compressor, c.size
+        )
         update, h = self.feedback.receive(h[None], c[None], jobs)
         return update[0], h
 
@@ -214,40 +254,40 @@ def compressed(
     feedback: bool | str | Feedback | None = None,
     seed: Seed = 0,
 ) -> Compressed:
-    """Another work whose updates travel compressed, with feedback or without.
+    """Send another update rule's updates compressed, by default with error feedback.
 
     Args:
-        compressor: C.
-        work: what is done with a job.
-        feedback: true: "ef21"; false: "none"; or "ef14", "ef21-sgdm(eta=0.1)", "econtrol", "diana",
-            "clip21-sgd2m(...)", ...: see ``offbeat.workers.feedback``. None: "ef14" for
-            ``threshold`` and ``powersgd``, and otherwise "ef21".
-        seed: of what C, and a work given as text, draw; the run's own if absent.
+        compressor: The compressor, or its spec string.
+        work: The update rule to wrap, or its spec string.
+        feedback: A feedback of ``offbeat.workers.feedback`` or its spec string, such as "ef14",
+            "ef21-sgdm(eta=0.1)", "econtrol" or "diana". True means "ef21" and False means "none".
+            None uses "ef14" for ``threshold`` and ``powersgd``, and otherwise "ef21".
+        seed: Seeds the compressor, and ``work`` if it is a string. It defaults to the run's seed.
+
+    Raises:
+        ConfigError: ``work`` is incomplete, already compressed, or a user's own loop.
 
     >>> work = WORK.parse("compressed(topk(0.1), local-steps(adamw, steps=20))")
     >>> str(work.compressor), work.steps
     ('topk(k=0.1)', 20)
-    >>> compressed("topk(0.1)", "own-loop")
-    Traceback (most recent call last):
-    ...
-    offbeat.ConfigError: compressed: own-loop sends its updates as they are; \
-take gradient or local-steps
     """
     inner = WORK.parse(work, seed=seed) if isinstance(work, str) else work
     if isinstance(inner, OwnLoop | Compressed) or not hasattr(inner, "update"):
-        named = getattr(inner, "spec", None)
+        spec = getattr(inner, "spec", None)
         raise ConfigError(
-            f"compressed: {named.name if named else repr(inner)} sends its updates as they are; "
-            "take gradient or local-steps"
+            f"compressed: the updates of {spec.name if spec else repr(inner)} cannot be "
+            "compressed. Use gradient or local-steps."
         )
-    if lacking := [name for name in ("steps", "keep") if not hasattr(inner, name)]:
+    missing = list_missing_members(inner)
+    if missing:
         raise ConfigError(
-            f"compressed: {type(inner).__name__} is no work: it has no {' and no '.join(lacking)}"
+            f"compressed: {type(inner).__name__} is not an update rule: it has no "
+            f"{' and no '.join(missing)}. Derive it from offbeat.extend.Work."
         )
     compressor = made(compressor)
     if feedback is None:
         feedback = compressor.default_feedback
     if isinstance(feedback, bool):
         feedback = "ef21" if feedback else "none"
-    made_up = FEEDBACK.parse(feedback) if isinstance(feedback, str) else feedback
-    return Compressed(compressor, inner, made_up, seed)
+    error_feedback = FEEDBACK.parse(feedback) if isinstance(feedback, str) else feedback
+    return Compressed(compressor, inner, error_feedback, seed)

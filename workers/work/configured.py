@@ -4,12 +4,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Message
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import fetch, is_tensor, joined
 from offbeat.workers.schedules import LRSchedule, ScheduledRates
@@ -17,18 +18,10 @@ from offbeat.workers.tasks.contract import Task, guarded
 from offbeat.workers.tasks.torch.buffers import BUFFERS, BufferLayout, JobBuffers, use_job_buffers
 from offbeat.workers.tasks.views import WithWeightDecay
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import (
-    Gradient,
-    Kept,
-    LocalSteps,
-    Work,
-    hears,
-    local_steps,
-    updated,
-    width,
-)
+from offbeat.workers.work.contract import Kept, Work, as_work, iter_layers, updated
 from offbeat.workers.work.corrected import Corrected
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
+from offbeat.workers.work.steps import LocalSteps, local_steps
 from offbeat.workers.work.subnetworks import NeuronSteps
 
 __all__: list[str] = []
@@ -42,8 +35,8 @@ class WorkSettings:
     """What a run adds to its work.
 
     Args:
-        optimizer: Makes the local steps.
-        scheduler: Scales the learning rate of local steps. Work without one leaves it alone.
+        optimizer: The torch optimiser that takes the local steps.
+        scheduler: Scales the learning rate of local steps. Work without one is unaffected.
         weight_decay: The factor of x that is added to each gradient.
         averaged_by_server: Whether each job starts from buffers that the server sends.
         synchronous_gossip: Whether job 0 is reserved for a method's first gradient.
@@ -63,7 +56,7 @@ def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
         ConfigError: The work cannot use the optimiser.
     """
     task = guarded(task)
-    work = _bind_to_task(work, task)
+    work = _bind_to_task(as_work(work), task)
     first_draw = work.steps if settings.synchronous_gossip else 0
     weight_decay = settings.weight_decay
     rule: Any = innermost(work)
@@ -74,7 +67,8 @@ def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
         steps = TorchSteps(
             like, task, settings.optimizer, settings.scheduler, weight_decay, first_draw
         )
-        work, weight_decay = _replace_innermost(work, steps), 0.0
+        work = _replace_innermost(work, steps)
+        weight_decay = 0.0
     elif settings.scheduler is not None and has_learning_rate(work):
         per_epoch = task.gradients_per_epoch and task.gradients_per_epoch / task.workers
         if isinstance(rule, LocalSteps):
@@ -92,48 +86,55 @@ def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
     return WorkWithExtras(work, extras)
 
 
-def _bind_to_task(work: Any, task: Task) -> Any:
+def _bind_to_task(work: Work, task: Task) -> Work:
     """Return the work with the model's layers made known to the parts that depend on them."""
-    if hasattr(work, "work") and (inner := _bind_to_task(work.work, task)) is not work.work:
-        work = copy(work)
-        work.work = inner
+    _, *nested = iter_layers(work)
+    if nested:
+        inner = _bind_to_task(nested[0], task)
+        if inner is not nested[0]:
+            work = copy(work)
+            work.work = inner
     return work.for_task(task) if isinstance(work, Compressed | NeuronSteps) else work
 
 
-def innermost(work: Any) -> Any:
+def innermost(work: Work) -> Work:
     """Return the update rule within compression and the other wrappers."""
-    while hasattr(work, "work"):
-        work = work.work
-    return work
+    *_, rule = iter_layers(as_work(work))
+    return rule
 
 
 def has_learning_rate(work: Work) -> bool:
-    """Return whether the work makes local steps with a learning rate that can be scheduled."""
+    """Return whether the work takes local steps with a learning rate that can be scheduled."""
     rule = innermost(work)
     return isinstance(rule, LocalSteps) or (isinstance(rule, Corrected) and hasattr(rule, "lr"))
 
 
-def _replace_innermost(work: Any, rule: Any) -> Any:
-    if not hasattr(work, "work"):
+def _replace_innermost(work: Work, rule: Work) -> Work:
+    """Return copies of the wrappers in ``work``, around ``rule`` instead of their own."""
+    _, *nested = iter_layers(work)
+    if not nested:
         return rule
     wrapper = copy(work)
-    wrapper.work = _replace_innermost(work.work, rule)
+    wrapper.work = _replace_innermost(nested[0], rule)
     return wrapper
 
 
-def _check_takes_optimizer(work: Any) -> LocalSteps:
+def _check_takes_optimizer(work: Work) -> LocalSteps:
     """Return the local steps that a torch optimiser takes over."""
-    rule, name = innermost(work), work.spec.name if work.spec else type(work).__name__
-    own_messages = isinstance(work, Compressed) and type(work) is not Compressed
-    if own_messages or type(rule) not in (Gradient, LocalSteps):
+    rule = innermost(work)
+    name = work.spec.name if work.spec else type(work.unconfigured or work).__name__
+    # The optimiser replaces these classes, which would discard whatever a subclass overrides.
+    has_custom_messages = isinstance(work, Compressed) and type(work) is not Compressed
+    if has_custom_messages or not (rule.is_plain_gradient or type(rule) is LocalSteps):
         raise ConfigError(
             f'optimizer: the work "{name}" has an update rule of its own. Remove optimizer, or use '
             'work="local-steps(steps=...)".'
         )
-    if type(rule) is Gradient:
+    if rule.is_plain_gradient:
         steps = local_steps(steps=1)
         steps.spec = rule.spec
         return steps
+    rule = cast(LocalSteps, rule)
     if rule.spec is None or rule.spec.options["inner"] != "sgd":
         raise ConfigError(
             "optimizer: the work names an inner optimiser too. Name only one, as in "
@@ -146,16 +147,35 @@ def _check_takes_optimizer(work: Any) -> LocalSteps:
     return rule
 
 
-class WorkWrapper:
-    """Work that does what ``work`` does, apart from what a subclass defines."""
+class WorkWrapper(Work):
+    """Base class of wrappers that forward everything they do not override to ``work``."""
 
-    def __init__(self, work: Any) -> None:
+    def __init__(self, work: Work) -> None:
         self.work = work
+        self.spec = work.spec
+        self.steps = work.steps
+        self.half = work.half
 
     def __getattr__(self, name: str) -> Any:
-        if name == "work":  # while it is unpickled
+        if "work" not in vars(self):  # while it is unpickled
             raise AttributeError(name)
         return getattr(self.work, name)
+
+    @property
+    def reads_whole_model(self) -> bool:
+        return self.work.reads_whole_model
+
+    def reads(self, task: Task, x: NDArray, shard: int, note: Kept) -> NDArray:
+        return self.work.reads(task, x, shard, note)
+
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        return self.work.init_state(n, x)
+
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
+        return self.work.server_input_shapes(d)
+
+    def update_size(self, d: int) -> int:
+        return self.work.update_size(d)
 
 
 class ScheduledWork(WorkWrapper):
@@ -175,20 +195,20 @@ class ScheduledWork(WorkWrapper):
     ) -> tuple[NDArray, NDArray]:
         results = []
         for job in range(len(x)):
-            one = slice(job, job + 1)
+            row = slice(job, job + 1)
             factor = self._rates.factor(max(0, int(draw[job]) - self._first_draw))
-            state = {name: rows[one] for name, rows in kept.items()}
+            state = {name: rows[row] for name, rows in kept.items()}
             work = self.work.with_lr_factor(max(factor, MIN_FACTOR))
-            results.append(work.update(task, x[one], worker[one], draw[one], steps[one], state))
+            results.append(work.update(task, x[row], worker[row], draw[row], steps[row], state))
             for name, rows in kept.items():
-                rows[one] = state[name]
+                rows[row] = state[name]
         losses, updates = zip(*results, strict=True)
         return joined(losses), joined(updates)
 
 
 @dataclass(frozen=True)
 class JobExtras:
-    """What any work needs around it for a task with buffers, or for weight decay."""
+    """Adds module buffers and weight decay to the jobs of any update rule."""
 
     layout: BufferLayout | None
     averaged_by_server: bool
@@ -211,7 +231,7 @@ class JobExtras:
         if self.layout is None:
             yield view
             return
-        stored: Any = kept.pop(BUFFERS)
+        stored: Array = kept.pop(BUFFERS)
         rows = fetch(stored)
         if AVERAGE in kept:
             rows[:, : self.layout.floats] = fetch(kept.pop(AVERAGE))
@@ -223,17 +243,17 @@ class JobExtras:
 
 
 class WorkWithExtras(WorkWrapper):
-    """``work`` with ``JobExtras``."""
+    """Runs ``work`` with the buffers and weight decay of ``JobExtras``."""
 
     def __init__(self, work: Work, extras: JobExtras) -> None:
         super().__init__(work)
         self._extras = extras
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        return dict(self.work.keep(n, x)) | self._extras.initial_state(n)
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        return dict(self.work.init_state(n, x)) | self._extras.initial_state(n)
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        return hears(self.work, d) | self._extras.server_inputs()
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
+        return self.work.server_input_shapes(d) | self._extras.server_inputs()
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
@@ -251,18 +271,24 @@ class CompressedWithExtras(Compressed):
         )
         self._compressed = compressed
         self._extras = extras
-        self.spec, self.steps = compressed.spec, compressed.steps
-        if hasattr(compressed, "reads"):
-            self.reads = compressed.reads
+        self.spec = compressed.spec
+        self.steps = compressed.steps
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        return self._compressed.keep(n, x) | self._extras.initial_state(n)
+    @property
+    def reads_whole_model(self) -> bool:
+        return self._compressed.reads_whole_model
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        return hears(self._compressed, d) | self._extras.server_inputs()
+    def reads(self, task: Task, x: NDArray, shard: int, note: Kept) -> NDArray:
+        return self._compressed.reads(task, x, shard, note)
 
-    def width(self, d: int) -> int:
-        return width(self._compressed, d)
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        return self._compressed.init_state(n, x) | self._extras.initial_state(n)
+
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
+        return self._compressed.server_input_shapes(d) | self._extras.server_inputs()
+
+    def update_size(self, d: int) -> int:
+        return self._compressed.update_size(d)
 
     def coded(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept

@@ -1,6 +1,6 @@
-"""The workers' half of consensus ADMM."""
+"""The worker side of consensus ADMM."""
 
-from typing import Any
+from offbeat.core.array_types import Array
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,30 +15,33 @@ __all__ = ["ConsensusSteps", "consensus"]
 
 
 class ConsensusSteps(Corrected):
-    """l <- sum - x ;  u <- argmin f(u) + (rho / 2) |u - x + l|^2 ;  sum <- u + l, the answer."""
+    """Solves a worker's ADMM subproblem exactly, and sends x - (u + l).
+
+    l <- sum - x ;  u <- argmin f(u) + (rho / 2) |u - x + l|^2 ;  sum <- u + l.
+    """
 
     half = True
 
     def __init__(self, rho: float) -> None:
         self.rho = rho
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        """u + l, at first x."""
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        """Return each worker's u + l, which starts at x."""
         return {"sum": np.tile(fetch(x), (n, 1))}
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``: x less the sum."""
-        x, held = fetch(x), fetch(kept["sum"])
-        away = held - x
-        u = task.nearest(np.zeros_like(x), x - away, self.rho, worker)
-        total: Any = (u + away).astype(x.dtype)
+        x = fetch(x)
+        previous_sum = fetch(kept["sum"])
+        dual = previous_sum - x
+        u = task.prox(np.zeros_like(x), x - dual, self.rho, worker)
+        total: Array = (u + dual).astype(x.dtype)
         kept["sum"] = total
         return task.full(u, worker)[0], x - total
 
 
 @WORK.register("consensus")
 def consensus(rho: Positive = 1.0) -> ConsensusSteps:
-    """The workers' half of the method ``consensus-admm``, whose option this is."""
+    """The worker side of the method ``consensus-admm``, which sets its penalty ``rho``."""
     return ConsensusSteps(rho)

@@ -1,23 +1,24 @@
-"""Local steps that a server corrects: work of methods with a half at the worker.
+"""Local steps with drift correction: FedProx, and the worker sides of SCAFFOLD, Scaffnew, TAMUNA.
 
-Each is one class: what a worker keeps (``keep``), what it is told with a job (``hears``), and what
-it does (``update``).  Where a task computes on a device, only its gradients are computed there.
+Each class defines the workers' state, the inputs that the server sends with a job, and the
+update. If the task computes on a device, only its gradients are computed there.
 """
 
 from collections.abc import Callable
 from copy import copy
 from typing import Any, Self
+from offbeat.core.array_types import Array
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.tamuna import owned
 from offbeat.core.deadline import check_deadline
-from offbeat.core.registry import Count, NonNegative, Positive, Share, Spec
+from offbeat.core.registry import Count, NonNegative, Positive, Share
 from offbeat.core.tensors import fetch, is_tensor, library
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
-from offbeat.workers.work.contract import WORK, Kept
+from offbeat.workers.work.contract import WORK, Kept, Work
 
 __all__ = [
     "Corrected",
@@ -34,30 +35,40 @@ __all__ = [
     "walked",
 ]
 
-Move = Callable[[Any, Any, NDArray, int], Any]
-"""New rows, of y ``[k, d]``, their gradients, which jobs they are of, and the step, from 0."""
+Move = Callable[[Array, Array, NDArray, int], Array]
+"""One local step: (models, gradients, indices of their jobs, step number from 0) -> new models."""
 
 
 def walked(
-    task: Task, x: Any, worker: NDArray, draw: NDArray, steps: NDArray, move: Move
-) -> tuple[NDArray, Any]:
-    """Mean losses ``[k]``, and k rows after so many steps of ``move`` from ``x [k, d]``.
+    task: Task, x: Array, worker: NDArray, draw: NDArray, steps: NDArray, move: Move
+) -> tuple[NDArray, Array]:
+    """Run local steps for k jobs, each of which may have a different number of steps.
 
-    ``draw`` has the first sample of each job ``[k]``, or that of each step ``[k, steps]``.
+    Args:
+        task: Provides the gradients.
+        x: The starting models ``[k, d]``, which are not modified.
+        worker: The data shard of each job, ``[k]``.
+        draw: The first minibatch index of each job ``[k]``, or that of every step ``[k, steps]``.
+        steps: The number of steps of each job, ``[k]``.
+        move: Computes the next models of the jobs that are still running.
+
+    Returns:
+        The mean losses ``[k]`` and the final models ``[k, d]``.
     """
-    y, total = library(x).asarray(x, copy=True), np.zeros(len(x))
+    y = library(x).asarray(x, copy=True)
+    total = np.zeros(len(x))
     for step in range(int(steps.max())):
         check_deadline()
-        on = np.flatnonzero(steps > step)
-        at = draw[on] + step if draw.ndim == 1 else draw[on, step]
-        losses, g = slope(task, y[on], worker[on], at)
-        total[on] += losses
-        y[on] = move(y[on], g, on, step)
+        active = np.flatnonzero(steps > step)
+        draws = draw[active] + step if draw.ndim == 1 else draw[active, step]
+        losses, g = slope(task, y[active], worker[active], draws)
+        total[active] += losses
+        y[active] = move(y[active], g, active, step)
     return total / steps, y
 
 
-def slope(task: Task, y: Any, worker: NDArray, draw: NDArray) -> tuple[NDArray, Any]:
-    """Losses and gradients, beside ``y``."""
+def slope(task: Task, y: Array, worker: NDArray, draw: NDArray) -> tuple[NDArray, Array]:
+    """Return the losses on the host, and the gradients on the host or device where ``y`` is."""
     if task.apart and not is_tensor(y):
         losses, g = task.gradient(task.load(y), worker, draw)
         return fetch(losses), fetch(g)
@@ -65,31 +76,16 @@ def slope(task: Task, y: Any, worker: NDArray, draw: NDArray) -> tuple[NDArray, 
     return fetch(losses), g
 
 
-def per_row(values: NDArray, like: Any) -> Any:
-    """``values [k]`` as ``[k, 1]``, in the precision of the rows ``like``, and beside them."""
+def per_row(values: NDArray, like: Array) -> Array:
+    """Return ``values [k]`` as a column ``[k, 1]`` with the dtype and device of ``like``."""
     column = values.astype(np.float64)[:, None]
     if is_tensor(like):
         return library(like).asarray(column, dtype=like.dtype, device=like.device)
     return column.astype(like.dtype)
 
 
-class Corrected:
-    """Base: nothing is kept, nothing heard, and an update has d numbers."""
-
-    spec: Spec | None = None
-    steps = 1
-
-    def keep(self, n: int, x: NDArray) -> Kept:
-        """Nothing."""
-        return {}
-
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        """Nothing."""
-        return {}
-
-    def width(self, d: int) -> int:
-        """d."""
-        return d
+class Corrected(Work):
+    """Base class of update rules that define their own local step. A schedule scales ``lr``."""
 
     def with_lr_factor(self, factor: float) -> Self:
         """Return a copy whose ``lr`` is multiplied by ``factor``, for a schedule."""
@@ -99,108 +95,113 @@ class Corrected:
 
 
 class Proximal(Corrected):
-    """y <- y - lr (g(y) + mu (y - x))."""
+    """FedProx steps: y <- y - lr (g(y) + mu (y - x))."""
 
     def __init__(self, lr: float, mu: float, steps: int) -> None:
-        self.lr, self.mu, self.steps = lr, mu, steps
+        self.lr = lr
+        self.mu = mu
+        self.steps = steps
 
     @weight_updates
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``."""
+        def take_step(y: Array, g: Array, active: NDArray, step: int) -> Array:
+            return y - self.lr * (g + self.mu * (y - x[active]))
 
-        def pulled(y: Any, g: Any, on: NDArray, step: int) -> Any:
-            return y - self.lr * (g + self.mu * (y - x[on]))
-
-        losses, y = walked(task, x, worker, draw, steps, pulled)
+        losses, y = walked(task, x, worker, draw, steps, take_step)
         return losses, x - y
 
 
 @WORK.register("fedprox")
 def fedprox(lr: Positive = 0.1, *, mu: NonNegative = 0.1, steps: Count = 50) -> Proximal:
-    """Local steps that a spring pulls back (Li et al., MLSys 2020, arXiv:1812.06127).
+    """FedProx: local steps with a proximal term (Li et al., MLSys 2020, arXiv:1812.06127).
 
     Args:
-        lr: of a local step.
-        mu: strength of the spring; 0: local SGD.
-        steps: of a job.
+        lr: Learning rate of the local steps.
+        mu: Strength of the pull towards the received model. With 0, this is local SGD.
+        steps: Number of local steps per job.
     """
     return Proximal(lr, mu, steps)
 
 
 class ScaffoldSteps(Corrected):
-    """y <- y - lr (g(y) - c_i + c) ;  c_i <- c_i - c + (x - y) / (steps lr).
+    """SCAFFOLD's local steps, with the worker's control variate c_i and the server's c ("common").
 
-    The update is x - y and, behind it, what c_i gained.
+    y <- y - lr (g(y) - c_i + c) ;  c_i <- c_i - c + (x - y) / (steps lr). The update ``[2 d]``
+    is x - y, followed by the change in c_i.
     """
 
     def __init__(self, lr: float, steps: int) -> None:
-        self.lr, self.steps = lr, steps
+        self.lr = lr
+        self.steps = steps
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        """c_i."""
+    def init_state(self, n: int, x: NDArray) -> Kept:
         return {"control": np.zeros((n, x.size), x.dtype)}
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        """c."""
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
         return {"common": (d,)}
 
-    def width(self, d: int) -> int:
-        """2 d."""
+    def update_size(self, d: int) -> int:
         return 2 * d
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``."""
-        apart = kept["common"] - kept["control"]
+        correction = kept["common"] - kept["control"]
         losses, y = walked(
-            task, x, worker, draw, steps, lambda y, g, on, step: y - self.lr * (g + apart[on])
+            task,
+            x,
+            worker,
+            draw,
+            steps,
+            lambda y, g, active, step: y - self.lr * (g + correction[active]),
         )
-        lib, moved = library(x), x - y
+        lib = library(x)
+        delta = x - y
         scale = 1 / (self.lr * steps)
-        gained = moved * per_row(scale, x) - kept["common"]
-        kept["control"] = kept["control"] + gained
-        return losses, lib.concatenate([moved, gained], axis=1)
+        control_change = delta * per_row(scale, x) - kept["common"]
+        kept["control"] = kept["control"] + control_change
+        return losses, lib.concatenate([delta, control_change], axis=1)
 
 
 @WORK.register("scaffold")
 def scaffold_steps(lr: Positive = 0.1, *, steps: Count = 50) -> ScaffoldSteps:
-    """Local steps with control variates: the workers' half of the method ``scaffold``.
+    """Local steps with control variates: the worker side of the method ``scaffold``.
 
     Args:
-        lr: of a local step.
-        steps: of a job.
+        lr: Learning rate of the local steps.
+        steps: Number of local steps per job.
     """
     return ScaffoldSteps(lr, steps)
 
 
 class ScaffnewSteps(Corrected):
-    """h <- h + (p / lr) (x - y_before) ;  y <- y - lr (g(y) - h).
+    """Scaffnew's local steps: h <- h + (p / lr) (x - y_previous) ;  y <- y - lr (g(y) - h).
 
-    x, with which a job begins, is the mean that the round of y_before ended with.
+    The received model x is the mean of the round in which the worker ended at y_previous.
     """
 
     def __init__(self, lr: float, p: float) -> None:
-        self.lr, self.p = lr, p
+        self.lr = lr
+        self.p = p
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        """h, and where the last job ended."""
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        """Return the control variate h, and the model at the end of the last job ("mine")."""
         return {name: np.zeros((n, x.size), x.dtype) for name in ("h", "mine")}
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        """1 where there was a round before; else 0."""
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
+        """Declare "acked", which is 0 in the first round and 1 afterwards."""
         return {"acked": ()}
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``."""
         rate = per_row(kept["acked"] * (self.p / self.lr), x)
-        h = kept["h"] = kept["h"] + rate * (x - kept["mine"])
+        h = kept["h"] + rate * (x - kept["mine"])
+        kept["h"] = h
         losses, y = walked(
-            task, x, worker, draw, steps, lambda y, g, on, step: y - self.lr * (g - h[on])
+            task, x, worker, draw, steps, lambda y, g, active, step: y - self.lr * (g - h[active])
         )
         kept["mine"] = y
         return losses, x - y
@@ -208,56 +209,59 @@ class ScaffnewSteps(Corrected):
 
 @WORK.register("scaffnew")
 def scaffnew_steps(lr: Positive = 0.1, p: Share = 0.1) -> ScaffnewSteps:
-    """The workers' half of the method ``scaffnew``.
+    """The worker side of the method ``scaffnew``.
 
     Args:
-        lr: of a local step.
-        p: probability with which a step is the last of its round.
+        lr: Learning rate of the local steps.
+        p: Probability that a step is the last one of its round.
     """
     return ScaffnewSteps(lr, p)
 
 
 class TamunaSteps(Corrected):
-    """``ScaffnewSteps`` whose worker answers, and corrects h at, the coordinates that it owns."""
+    """Scaffnew steps in which a worker sends, and corrects h on, only the coordinates it owns."""
 
     def __init__(self, lr: float, eta: float, cohort: int, owners: int) -> None:
-        self.lr, self.eta, self.cohort, self.owners = lr, eta, cohort, owners
+        self.lr = lr
+        self.eta = eta
+        self.cohort = cohort
+        self.owners = owners
 
     def with_lr_factor(self, factor: float) -> Self:
-        """See ``Corrected``. eta / lr stays the same for all workers, so the h still sum to 0."""
+        """Scale eta along with lr, so that the control variates still sum to zero."""
         work = super().with_lr_factor(factor)
         work.eta *= factor
         return work
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        """h, where the last job ended, and what was owned in its round."""
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        """Return h, and the last job's final model ("mine") and owned coordinates ("mask")."""
         return {name: np.zeros((n, x.size), x.dtype) for name in ("h", "mine", "mask")}
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        """The mean of the last job's round, 1 with it; and the row that says what is owned now."""
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
+        """Declare the "mean" of the last job's round, "acked" if it is sent, and the "row"."""
         return {"mean": (d,), "acked": (), "row": ()}
 
-    def width(self, d: int) -> int:
-        """Coordinates that a worker owns, at most."""
+    def update_size(self, d: int) -> int:
+        """Return the largest number of coordinates that a worker can own."""
         return -(-self.owners * d // self.cohort)
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``."""
-        x, rows = fetch(x), {name: fetch(row) for name, row in kept.items()}
+        x = fetch(x)
+        rows = {name: fetch(row) for name, row in kept.items()}
         rate = rows["acked"][:, None] * (self.eta / self.lr)
         h = rows["h"] + rate * rows["mask"] * (rows["mean"] - rows["mine"])
         losses, y = walked(
-            task, x, worker, draw, steps, lambda y, g, on, step: y - self.lr * (g - h[on])
+            task, x, worker, draw, steps, lambda y, g, active, step: y - self.lr * (g - h[active])
         )
         d = x.shape[1]
         mask = np.zeros_like(x)
-        updates = np.zeros((len(x), self.width(d)), x.dtype)
+        updates = np.zeros((len(x), self.update_size(d)), x.dtype)
         for j, row in enumerate(rows["row"].tolist()):
-            mine = owned(int(row), self.cohort, self.owners, d)
-            mask[j, mine] = 1
-            updates[j, : len(mine)] = (x - y)[j, mine]
+            indices = owned(int(row), self.cohort, self.owners, d)
+            mask[j, indices] = 1
+            updates[j, : len(indices)] = (x - y)[j, indices]
         for name, row in (("h", h), ("mine", y), ("mask", mask)):
             kept[name] = task.load(row) if is_tensor(kept[name]) else row
         return losses, updates
@@ -267,12 +271,12 @@ class TamunaSteps(Corrected):
 def tamuna_steps(
     lr: Positive = 0.1, eta: Positive = 0.1, *, cohort: Count = 4, owners: Count = 2
 ) -> TamunaSteps:
-    """The workers' half of the method ``tamuna``, whose options these are.
+    """The worker side of the method ``tamuna``, which sets its options.
 
     Args:
-        lr: of a local step.
-        eta: how much of a difference h takes, times 1 / lr.
-        cohort: workers of a round.
-        owners: workers that own a coordinate.
+        lr: Learning rate of the local steps.
+        eta: The control variates are updated with the step size eta / lr.
+        cohort: Number of workers per round.
+        owners: Number of workers that send each coordinate.
     """
     return TamunaSteps(lr, eta, cohort, owners)

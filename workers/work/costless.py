@@ -1,4 +1,4 @@
-"""Jobs that cost nothing, and weigh what others would: what is left is who waits for whom."""
+"""Jobs that compute nothing but report a realistic message size, for simulating timing alone."""
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,27 +15,27 @@ __all__ = ["Costless", "Weight", "costless"]
 
 
 class Weight(Dense):
-    """Numbers that travel as if they were ``nbytes`` bytes a row."""
+    """A dense message that reports a size of ``nbytes_each`` bytes per row."""
 
     nbytes_each = 0.0
 
     @property
     def sizes(self) -> NDArray:
-        """See ``Message``; they need not be whole."""
+        """The reported size of each row, which may be fractional."""
         return np.full(self.n, self.nbytes_each)
 
 
 class Costless(Compressed):
-    """See ``costless``."""
+    """Skips the computation, and sends updates that equal ``value`` and count as ``nbytes``."""
 
     def __init__(self, nbytes: float, work: Work, value: float = 1.0) -> None:
         super().__init__(identity(), work, Feedback(), 0)
-        self.nbytes, self.value = nbytes, value
+        self.nbytes = nbytes
+        self.value = value
 
     def coded(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray, Weight]:
-        """See ``Compressed``; every entry of an update is ``value``."""
         message = Weight(np.full_like(x, self.value))
         message.nbytes_each = self.nbytes
         return np.zeros(len(x)), message.dense(), message
@@ -43,8 +43,11 @@ class Costless(Compressed):
 
 @WORK.register("costless")
 def costless(nbytes: Positive, *, steps: Count = 1, value: Positive = 1.0) -> Costless:
-    """Steps that nobody computes, whose update weighs ``nbytes``: for plans, in virtual time.
+    """Simulated local steps that compute nothing, for planning under the virtual clock.
 
-    Every entry of an update is ``value``. A tiny one keeps the run from counting as diverging.
+    Args:
+        nbytes: The size in bytes that each update counts as.
+        steps: Number of local steps per job, which determines its simulated duration.
+        value: The value of every entry of an update. A tiny one keeps the run from diverging.
     """
     return Costless(nbytes, local_steps(steps=steps), value)

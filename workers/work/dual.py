@@ -1,7 +1,7 @@
-"""Work on duals: minimisers of the f_i, compressed gradients less a shift, dual steps."""
+"""The worker sides of dual and variance-reduced methods: ADOM, ADIANA, 5GCS, L-SVRG and PAGE."""
 
 from copy import copy
-from typing import Any
+from offbeat.core.array_types import Array
 
 import numpy as np
 from numpy.typing import NDArray
@@ -34,99 +34,106 @@ __all__ = [
 
 
 class Dual(Corrected):
-    """argmin_v f_i(v) - <x, v>: at x, the gradient of f_i's conjugate; exact."""
+    """Computes argmin_v f_i(v) - <x, v> exactly, which is the gradient at x of f_i's conjugate."""
 
     half = True
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``; the losses are those at the minimisers."""
-        found = task.nearest(x, 0 * x, 0.0, worker)
-        return task.full(found, worker)[0], found
+        """Return the losses at the minimisers, and the minimisers."""
+        minimisers = task.prox(x, 0 * x, 0.0, worker)
+        return task.full(minimisers, worker)[0], minimisers
 
 
 @WORK.register("dual")
 def dual() -> Dual:
-    """The nodes' half of the method ``adom``."""
+    """Exact gradients of the conjugate: the node side of the method ``adom``."""
     return Dual()
 
 
 class Answering(Compressed):
-    """Base: messages by an unbiased compressor, drawn by the job's address."""
+    """Base class of update rules that build their own messages with an unbiased compressor."""
 
-    shared = False
+    shared = False  # whether all workers' compressors use the same random numbers
 
     def __init__(self, compressor: Compressor, seed: int, work: Work | None = None) -> None:
         super().__init__(compressor, work or gradient(), Feedback(), seed)
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        """One vector a worker: the shift, or the dual."""
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        """Return one vector per worker, named "own": its shift or its dual variable."""
         if self.compressor.omega(x.size) is None:
-            raise ConfigError(f"{self.spec}: {self.compressor} is biased; take an unbiased one")
+            raise ConfigError(
+                f"{self.spec}: {self.compressor} is biased. Use an unbiased compressor, such as "
+                "randk(0.1, unbiased=true)."
+            )
         return {"own": np.zeros((n, x.size), x.dtype)}
 
     def rate(self, d: int) -> float:
-        """1 / (1 + omega)."""
+        """Return 1 / (1 + omega), the step size of the shift or the dual variable."""
         return 1 / (1 + (self.compressor.omega(d) or 0.0))
 
     def message(self, v: NDArray, worker: NDArray, draw: NDArray, by: Compressor) -> Message:
-        """C(v), row by row."""
+        """Compress each row of ``v`` with ``by``, seeded by its shard and minibatch index."""
         if not by.draws:
             return by.compress(v)
-        jobs = zip(worker.tolist(), draw.tolist(), strict=True)
-        whose = [(0, t) if self.shared else (i, t) for i, t in jobs]
-        return by.compress(v, [rng(self.seed, "compress update", *one) for one in whose])
+        generators = [
+            rng(self.seed, "compress update", 0 if self.shared else shard, index)
+            for shard, index in zip(worker.tolist(), draw.tolist(), strict=True)
+        ]
+        return by.compress(v, generators)
 
 
 class TwoPoints(Answering):
-    """Q(g(x) - h) and Q'(g(anchor) - h) of one sample, one behind the other ;  h <- h + a q'."""
+    """ADIANA's worker: sends Q(g(x) - h), followed by q = Q(g(anchor) - h) of the same minibatch.
+
+    It then updates its shift: h <- h + q / (1 + omega).
+    """
 
     def __init__(self, compressor: Compressor, shared: bool, seed: int) -> None:
         super().__init__(compressor, seed)
         self.shared = shared
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        """The anchor."""
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
         return {"anchor": (d,)}
 
-    def width(self, d: int) -> int:
-        """2 d."""
+    def update_size(self, d: int) -> int:
         return 2 * d
 
     def coded(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray, Message]:
-        """See ``Compressed``."""
         d = x.shape[1]
-        h: Any = fetch(kept["own"])
+        h: Array = fetch(kept["own"])
         losses, g = slope(task, x, worker, draw)
         anchored = slope(task, kept["anchor"], worker, draw)[1]
         v = np.concatenate([fetch(g) - h, fetch(anchored) - h], axis=1)
         message = self.message(v, worker, draw, Blockwise(self.compressor, d))
-        answer = message.dense()
-        kept["own"] = h + self.rate(d) * answer[:, d:]
-        return losses, answer, message
+        decoded = message.dense()
+        kept["own"] = h + self.rate(d) * decoded[:, d:]
+        return losses, decoded, message
 
 
 @WORK.register("two-points")
 def two_points(
     compressor: str = "randk(0.1, unbiased=true)", *, shared: bool = False, seed: Seed = 0
 ) -> TwoPoints:
-    """The workers' half of the method ``adiana``, whose options these are."""
+    """The worker side of the method ``adiana``, which sets its options."""
     return TwoPoints(made(compressor), shared, seed)
 
 
 class DualSteps(Answering):
-    """y by steps towards argmin F(y) + (tau / 2) |y - x - u / tau|^2 ;  q = Q(F'(y) - u).
+    """5GCS's worker: approximately solves a dual subproblem and sends the dual change q.
 
-    F = (f_i - mu |.|^2 / 2) / n ;  u <- u + q / (1 + omega) ;  q is the answer.  The gradient at y
-    is the last of the job's steps.
+    With F = (f_i - mu |.|^2 / 2) / n, local steps move y towards argmin F(y) + (tau / 2) |y - x
+    - u / tau|^2. The job's last gradient gives q = Q(F'(y) - u), and then u <- u + q / (1 +
+    omega).
     """
 
     def __init__(self, compressor: Compressor, mu: float, smooth: float | None, seed: int) -> None:
         super().__init__(compressor, seed, local_steps())
-        self.mu, self.smooth = mu, smooth
+        self.mu = mu
+        self.smooth = smooth
 
     def for_task(self, task: Task) -> "DualSteps":
         """Return this work with the task's bound on the curvature, if it was given none."""
@@ -134,29 +141,28 @@ class DualSteps(Answering):
         bound.smooth = self.smooth or getattr(task, "smoothness", 1.0)
         return bound
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        """tau and n."""
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
         return {"tau": (), "n": ()}
 
     def coded(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray, Message]:
-        """See ``Compressed``."""
-        x, u = fetch(x), fetch(kept["own"])
+        x = fetch(x)
+        u = fetch(kept["own"])
         tau, n = (fetch(kept[name])[:, None].astype(x.dtype) for name in ("tau", "n"))
-        assert self.smooth is not None  # since for_task
+        assert self.smooth is not None  # set by for_task
         lr = 1 / ((self.smooth - self.mu) / n + tau)
 
-        def towards(y: NDArray, g: NDArray, on: NDArray, step: int) -> NDArray:
-            pull = (g - self.mu * y) / n[on] + tau[on] * (y - x[on]) - u[on]
-            return y - lr[on] * pull
+        def towards(y: NDArray, g: NDArray, active: NDArray, step: int) -> NDArray:
+            pull = (g - self.mu * y) / n[active] + tau[active] * (y - x[active]) - u[active]
+            return y - lr[active] * pull
 
         losses, y = walked(task, x, worker, draw, steps - 1, towards)
         at_y = (slope(task, y, worker, draw + steps - 1)[1] - self.mu * y) / n
         message = self.message(at_y - u, worker, draw, self.compressor)
-        answer = message.dense()
-        kept["own"] = u + self.rate(x.shape[1]) * answer
-        return losses, answer, message
+        decoded = message.dense()
+        kept["own"] = u + self.rate(x.shape[1]) * decoded
+        return losses, decoded, message
 
 
 @WORK.register("dual-steps")
@@ -167,45 +173,49 @@ def dual_steps(
     smooth: Positive | None = None,
     seed: Seed = 0,
 ) -> DualSteps:
-    """The workers' half of the method ``5gcs``, whose options these are."""
+    """The worker side of the method ``5gcs``, which sets its options."""
     return DualSteps(made(compressor), mu, smooth, seed)
 
 
 class Differences(Answering):
-    """Q(g(x) - T g(before)) of one sample; where it is told "full", the exact gradient, as it is.
+    """Sends the compressed gradient difference Q(g(x) - T g(before)) of one minibatch.
 
-    T carries the tangents of a manifold from ``before`` to x; in flat space it changes nothing.
+    T transports tangent vectors from "before" to x, and is the identity in Euclidean space. If
+    the server sets the input "full", the exact gradient is sent uncompressed instead.
     """
 
     def __init__(self, compressor: Compressor, manifold: Manifold, seed: int) -> None:
         super().__init__(compressor, seed)
         self.manifold = manifold
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        """Nothing."""
-        super().keep(n, x)  # which looks at the compressor
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        super().init_state(n, x)  # validates the compressor
         return {}
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        """The model to compare with."""
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
         return {"before": (d,), "full": ()}
 
     def coded(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray, Message]:
-        """See ``Compressed``."""
-        x, before, full = fetch(x), fetch(kept["before"]), fetch(kept["full"]) > 0
-        losses, messages = np.zeros(len(x)), []
+        x = fetch(x)
+        before = fetch(kept["before"])
+        full = fetch(kept["full"]) > 0
+        losses = np.zeros(len(x))
+        messages = []
+        # Each run is a group of consecutive jobs with the same value of "full".
         for run in np.split(np.arange(len(x)), np.flatnonzero(np.diff(full)) + 1):
-            at = worker[run], draw[run]  # of jobs that were told the same
+            shards = worker[run]
+            draws = draw[run]
             if full[run[0]]:
-                losses[run], g = task.full(x[run], at[0])
+                losses[run], g = task.full(x[run], shards)
                 messages.append(WHOLE.compress(g))
             else:
-                losses[run], here = slope(task, x[run], *at)
-                rows = zip(x[run], here, before[run], slope(task, before[run], *at)[1], strict=True)
+                losses[run], g_now = slope(task, x[run], shards, draws)
+                _, g_before = slope(task, before[run], shards, draws)
+                rows = zip(x[run], g_now, before[run], g_before, strict=True)
                 g = np.array([self.manifold.apart(*row) for row in rows])
-                messages.append(self.message(g, *at, self.compressor))
+                messages.append(self.message(g, shards, draws, self.compressor))
         message = Stack(messages)
         return losses, message.dense(), message
 
@@ -214,5 +224,5 @@ class Differences(Answering):
 def differences(
     compressor: str = "identity", *, manifold: str = "flat", seed: Seed = 0
 ) -> Differences:
-    """The workers' half of ``l-svrg``, ``page`` and ``byz-marina``, whose options these are."""
+    """The worker side of ``l-svrg``, ``page`` and ``byz-marina``, which set its options."""
     return Differences(made(compressor), MANIFOLDS.parse(manifold), seed)

@@ -1,16 +1,16 @@
-"""Entropy-SGD: steps towards the mean of a walk around the model, which likes wide valleys.
+"""Entropy-SGD: steps towards the mean of a Langevin walk around the model, favouring wide minima.
 
-``around`` gradients are one step.  A walk begins at x and is held back to it; m is its mean:
+Each step uses ``around`` gradients. The walk x' starts at x and is pulled back to it, with mean m:
 
     x' <- x' - rate (g(x') + scope (x' - x)) + sqrt(2 rate) noise N(0, I) ;  m <- .75 m + .25 x'
     x <- x - lr (x - m)
 
 Chaudhari, Choromanska, Soatto, LeCun, Baldassi, Borgs, Chayes, Sagun, Zecchina, Entropy-SGD:
-Biasing Gradient Descent Into Wide Valleys, ICLR 2017 (arXiv:1611.01838).  As in the authors' code
-the scope is folded into lr, of which 1 is to go all the way to m.
+Biasing Gradient Descent Into Wide Valleys, ICLR 2017 (arXiv:1611.01838). As in the authors' code,
+the scope is folded into lr, so lr = 1 moves all the way to m.
 """
 
-from typing import Any
+from offbeat.core.array_types import Array
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,11 +25,11 @@ from offbeat.workers.work.corrected import Corrected, per_row, walked
 
 __all__ = ["EntropySteps", "entropy_sgd"]
 
-KEPT = 0.75  # of the mean, at each step of the walk
+MEAN_DECAY = 0.75  # decay of the walk's running mean
 
 
 class EntropySteps(Corrected):
-    """See the module."""
+    """Local steps of Entropy-SGD. ``entropy_sgd`` describes the arguments."""
 
     def __init__(
         self,
@@ -42,37 +42,44 @@ class EntropySteps(Corrected):
         noise: float,
         seed: int,
     ) -> None:
-        self.lr, self.steps, self.around, self.rate = lr, steps, around, rate
-        self.scope, self.growth, self.noise, self.seed = scope, growth, noise, seed
+        self.lr = lr
+        self.steps = steps
+        self.around = around
+        self.rate = rate
+        self.scope = scope
+        self.growth = growth
+        self.noise = noise
+        self.seed = seed
 
     @weight_updates
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``; a walk that the job cuts short counts as it is."""
+        """Run the jobs. A walk that the end of its job cuts short still yields a step."""
         lib = library(x)
-        centre, mean = lib.asarray(x, copy=True), lib.asarray(x, copy=True)
+        centre = lib.asarray(x, copy=True)
+        mean = lib.asarray(x, copy=True)
 
-        def walks(y: Any, g: Any, on: NDArray, step: int) -> Any:
-            at = draw[on] + step
-            scope = per_row(self.scope * (1 + self.growth) ** (at // self.around), y)
-            y = y - self.rate * (g + scope * (y - centre[on]))
+        def take_step(y: Array, g: Array, active: NDArray, step: int) -> Array:
+            draws = draw[active] + step
+            scope = per_row(self.scope * (1 + self.growth) ** (draws // self.around), y)
+            y = y - self.rate * (g + scope * (y - centre[active]))
             if self.noise:
-                drawn = [
+                normal = [
                     rng(self.seed, "walk", *job).standard_normal(y.shape[1])
-                    for job in zip(worker[on].tolist(), at.tolist(), strict=True)
+                    for job in zip(worker[active].tolist(), draws.tolist(), strict=True)
                 ]
-                thrown = (2 * self.rate) ** 0.5 * self.noise * np.array(drawn)
-                y = y + lib.asarray(thrown, dtype=y.dtype, device=y.device)
-            mean[on] = KEPT * mean[on] + (1 - KEPT) * y
-            done = ((step + 1) % self.around == 0) | (steps[on] == step + 1)
-            back = on[done]
-            centre[back] = centre[back] - self.lr * (centre[back] - mean[back])
-            mean[back] = centre[back]
-            y[done] = centre[back]
+                perturbation = (2 * self.rate) ** 0.5 * self.noise * np.array(normal)
+                y = y + lib.asarray(perturbation, dtype=y.dtype, device=y.device)
+            mean[active] = MEAN_DECAY * mean[active] + (1 - MEAN_DECAY) * y
+            done = ((step + 1) % self.around == 0) | (steps[active] == step + 1)
+            finished = active[done]
+            centre[finished] = centre[finished] - self.lr * (centre[finished] - mean[finished])
+            mean[finished] = centre[finished]
+            y[done] = centre[finished]
             return y
 
-        losses, y = walked(task, x, worker, draw, steps, walks)
+        losses, y = walked(task, x, worker, draw, steps, take_step)
         return losses, x - y
 
 
@@ -88,16 +95,16 @@ def entropy_sgd(
     noise: NonNegative = 1e-4,
     seed: Seed = 0,
 ) -> EntropySteps:
-    """Local steps that look for wide valleys (Entropy-SGD, ICLR 2017, arXiv:1611.01838).
+    """Local steps that favour wide minima (Entropy-SGD, ICLR 2017, arXiv:1611.01838).
 
     Args:
-        lr: how far a step goes to the mean of its walk.
-        steps: gradients of a job, ``around`` of them a step.
-        around: gradients of a walk.
-        rate: step size of the walk.
-        scope: how strongly it is held back, at the first step.
-        growth: of the scope, a step.
-        noise: of the walk.
-        seed: of the noise; the run's own if absent.
+        lr: Fraction of the way to the walk's mean that each step moves.
+        steps: Number of gradients per job.
+        around: Number of gradients per walk, and so per step.
+        rate: Step size of the walk.
+        scope: Initial strength of the pull towards the walk's start.
+        growth: Relative growth of the scope per step.
+        noise: Scale of the walk's Gaussian noise.
+        seed: Seeds the noise. It defaults to the run's seed.
     """
     return EntropySteps(lr, steps, around, rate, scope, growth, noise, seed)

@@ -1,6 +1,7 @@
-"""Extragradient steps, for games."""
+"""Extragradient steps for games and other saddle-point problems."""
 
-from typing import Annotated, Any
+from typing import Annotated
+from offbeat.core.array_types import Array
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,31 +17,32 @@ __all__ = ["Extragradient", "extragradient"]
 
 
 class Extragradient(Corrected):
-    """m <- beta m - lr F(z - lr F(z; s); s) ;  z <- z + m.
+    """Extragradient with momentum: m <- beta m - lr F(z - lr F(z; s); s) ;  z <- z + m.
 
-    Both F are on one sample s; on two it can run away.
+    Both evaluations of F use the same minibatch s. With two different ones, it can diverge.
     """
 
     def __init__(self, lr: float, steps: int, momentum: float = 0.0) -> None:
-        self.lr, self.steps, self.beta = lr, steps, momentum
+        self.lr = lr
+        self.steps = steps
+        self.beta = momentum
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        """m, where there is momentum."""
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        """Return the momentum m, if ``beta`` is not zero."""
         return {"moved": np.zeros((n, x.size), x.dtype)} if self.beta else {}
 
     @weight_updates
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``."""
-
-        def ahead(z: Any, g: Any, on: NDArray, step: int) -> Any:
-            move = -self.lr * slope(task, z - self.lr * g, worker[on], draw[on] + step)[1]
+        def take_step(z: Array, g: Array, active: NDArray, step: int) -> Array:
+            move = -self.lr * slope(task, z - self.lr * g, worker[active], draw[active] + step)[1]
             if self.beta:
-                move = kept["moved"][on] = self.beta * kept["moved"][on] + move
+                move = self.beta * kept["moved"][active] + move
+                kept["moved"][active] = move
             return z + move
 
-        losses, z = walked(task, x, worker, draw, steps, ahead)
+        losses, z = walked(task, x, worker, draw, steps, take_step)
         return losses, x - z
 
 
@@ -48,13 +50,13 @@ class Extragradient(Corrected):
 def extragradient(
     lr: Positive = 0.1, *, steps: Count = 1, momentum: Annotated[float, Field(gt=-1, lt=1)] = 0.0
 ) -> Extragradient:
-    """Steps with the gradient ahead, of the same sample (Mishchenko et al., AISTATS 2020).
+    """Same-sample extragradient steps (Mishchenko et al., AISTATS 2020, arXiv:1905.11373).
 
-    For games and other fields without a potential, as the task ``bilinear``; arXiv:1905.11373.
+    They suit games and other vector fields without a potential, such as the task ``bilinear``.
 
     Args:
-        lr: of both halves of a step.
-        steps: of a job.
-        momentum: beta; in games a negative one damps the turning.
+        lr: Step size of both the extrapolation and the update.
+        steps: Number of local steps per job.
+        momentum: The momentum beta. In games, a negative value damps the rotation.
     """
     return Extragradient(lr, steps, momentum)

@@ -1,19 +1,20 @@
-"""FedBR: local steps that neither forget what all workers know nor favour their own classes.
+"""FedBR: local steps with two extra losses that reduce the bias towards a worker's own classes.
 
-Everyone has the same few pseudo inputs, each the mean of 10 training samples of one worker.
-With u = features(.; w), the round's first features z, a projection P and cosines s, a step lowers
+All workers share a few pseudo inputs, each the mean of 10 training samples of one worker. Let
+u = features(.; w), z the features at the start of the round, P a projection and s the cosine
+similarity. Each step descends in w on
 
     loss + mu contrast + lam H(uniform, classifier(u(pseudo)))
     contrast = -log( e^{t s(P u(pseudo), P z(pseudo))} / (the same + e^{t s(P u(pseudo), P u(x))}) )
 
-in w, after P has made a step that raises the contrast: P looks for what tells local features from
-common ones.  Pseudo input j is contrasted with sample j of the batch; the shorter list is repeated.
+after P has taken an ascent step on the contrast, to separate local features from global ones.
+Pseudo input j is contrasted with sample j of the batch; the shorter list is repeated.
 
 Guo, Tang, Lin, FedBR: Improving Federated Learning on Heterogeneous Data via Local Learning Bias
-Reduction, ICML 2023 (arXiv:2205.13462).  Read against the authors' code (LINs-lab/FedBR).
+Reduction, ICML 2023 (arXiv:2205.13462). Checked against the authors' code (LINs-lab/FedBR).
 
-Departures.  P is as wide inside as the features, where the authors' is twice as wide: P is part of
-the model, and stored runs have this size.  ``hidden=2`` gives theirs.  Steps have no momentum.
+Departures: the hidden layers of P are as wide as the features, whereas the authors' are twice as
+wide (``hidden=2``). P is part of the model, and stored runs have this size. Steps have no momentum.
 """
 
 from collections.abc import Callable
@@ -24,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Count, NonNegative, Positive
@@ -36,7 +38,7 @@ from offbeat.workers.work.contract import WORK, Kept
 from offbeat.workers.work.corrected import Corrected, walked
 
 if TYPE_CHECKING:
-    from torch import Tensor
+    from torch import Tensor, nn
 
 __all__ = ["DebiasedSteps", "TwoPartTask", "fedbr"]
 
@@ -44,20 +46,23 @@ PSEUDO_SAMPLES = 10  # that are averaged into one pseudo input
 
 
 class TwoPartTask(TorchTask):
-    """``TorchTask`` of ``classifier(features(inputs))``, for ``fedbr``.
+    """A ``TorchTask`` for ``classifier(features(inputs))``, as the work ``fedbr`` requires.
 
     Args:
-        features, classifier: modules.
-        loss, dataset, options: see ``TorchTask``; samples are pairs, inputs are tensors of floats.
-        pseudo: how many pseudo inputs.
-        hidden: the projection's inner width, as a multiple of the features'.
+        features: The feature extractor.
+        classifier: The classification head.
+        loss: A function of the outputs and the targets.
+        dataset: (input, target) pairs whose inputs are float tensors.
+        pseudo: Number of pseudo inputs.
+        hidden: Width of the projection's hidden layers, as a multiple of the feature size.
+        **options: Passed to ``TorchTask``.
     """
 
     def __init__(
         self,
-        features: Any,
-        classifier: Any,
-        loss: Callable[[Any, Any], Any],
+        features: "nn.Module",
+        classifier: "nn.Module",
+        loss: Callable[["Tensor", "Tensor"], "Tensor"],
         dataset: Any,
         *,
         pseudo: int = 32,
@@ -72,7 +77,7 @@ class TwoPartTask(TorchTask):
         self._pseudo_count = pseudo
         sample = dataset[0][0][None]
         nn = torch.nn
-        with torch.no_grad():  # of a copy, which may count batches
+        with torch.no_grad():  # use a copy, since a forward pass can change buffers
             width = copy_module(features).eval()(sample).shape[1]
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(options.get("seed") or 0)
@@ -87,7 +92,8 @@ class TwoPartTask(TorchTask):
         """The pseudo inputs, to which the workers contribute in turn."""
         import torch
 
-        shards, means = self._division[0], []
+        shards = self._division[0]
+        means = []
         with generators(self.device) as seed:
             for number in range(self._pseudo_count):
                 shard = shards[number % len(shards)]
@@ -100,52 +106,83 @@ class TwoPartTask(TorchTask):
     def _copy(self, *outdated: str) -> Self:
         return super()._copy(*outdated, *(["pseudo"] if "_division" in outdated else []))
 
-    def _pieces(self, flat: Any) -> list[Any]:
+    def _split(self, flat: "Tensor") -> list["Tensor"]:
         return self.torch_model.split(flat)
 
-    def _part(self, name: str, pieces: list[Any], inputs: Any) -> Any:
+    def _run_submodule(self, name: str, pieces: list["Tensor"], inputs: "Tensor") -> "Tensor":
+        """Run the submodule ``name`` with its parameters taken from ``pieces``."""
         import torch
 
         named = zip(self.tensor_names, pieces, strict=True)
-        mine = {key.removeprefix(f"{name}."): p for key, p in named if key.startswith(f"{name}.")}
+        tensors = {
+            key.removeprefix(f"{name}."): p for key, p in named if key.startswith(f"{name}.")
+        }
         # Pseudo inputs are not data: they must not move the running statistics.
-        mine |= {key: buffer.clone() for key, buffer in self.module[name].named_buffers()}
-        return torch.func.functional_call(self.module[name], mine, (inputs,))
+        tensors |= {key: buffer.clone() for key, buffer in self.module[name].named_buffers()}
+        return torch.func.functional_call(self.module[name], tensors, (inputs,))
 
-    def terms(self, pieces: list[Any], start: list[Any], inputs: Any, t: float) -> tuple[Any, Any]:
-        """The contrast, and H, with parameters ``pieces`` in a round that began at ``start``."""
+    def terms(
+        self, pieces: list["Tensor"], start: list["Tensor"], inputs: "Tensor", t: float
+    ) -> tuple["Tensor", "Tensor"]:
+        """Return the contrastive loss and the cross-entropy to uniform labels.
+
+        Args:
+            pieces: The current parameter tensors.
+            start: The parameter tensors at the start of the round.
+            inputs: The minibatch's inputs.
+            t: Sharpness of the contrast.
+        """
         import torch
 
         f = torch.nn.functional
         pseudo = self.pseudo.to(self.device)
-        common = self._part("features", pieces, pseudo)
+        common = self._run_submodule("features", pieces, pseudo)
         with torch.no_grad():
-            first = self._part("features", start, pseudo)
-        local = self._part("features", pieces, inputs)
-        turned = [2 * piece.detach() - piece for piece in pieces]  # P climbs where w descends
-        u, z, v = (self._part("projection", turned, part) for part in (common, first, local))
+            initial = self._run_submodule("features", start, pseudo)
+        local = self._run_submodule("features", pieces, inputs)
+        # These have the same values but negated gradients, so P ascends where w descends.
+        reversed_pieces = [2 * piece.detach() - piece for piece in pieces]
+        u, z, v = (
+            self._run_submodule("projection", reversed_pieces, part)
+            for part in (common, initial, local)
+        )
         pairs = torch.arange(max(len(u), len(v)), device=u.device)
-        u, z, v = u[pairs % len(u)], z[pairs % len(z)], v[pairs % len(v)]
-        near, far = f.cosine_similarity(u, z), f.cosine_similarity(u, v)
-        even = -f.log_softmax(self._part("classifier", pieces, common), dim=1).mean()
-        return f.softplus(t * (far - near)).mean(), even
+        u = u[pairs % len(u)]
+        z = z[pairs % len(z)]
+        v = v[pairs % len(v)]
+        near = f.cosine_similarity(u, z)
+        far = f.cosine_similarity(u, v)
+        uniform_loss = -f.log_softmax(
+            self._run_submodule("classifier", pieces, common), dim=1
+        ).mean()
+        return f.softplus(t * (far - near)).mean(), uniform_loss
 
     @alone
     def bias(
         self,
-        y: Any,
-        start: Any,
+        y: Array,
+        start: Array,
         worker: NDArray,
         draw: NDArray,
         mu: float,
         lam: float,
         t: float,
         lr: float = 0.0,
-    ) -> Any:
-        """Gradients ``[k, d]`` at ``y`` of what comes to the loss in rounds from ``start``.
+    ) -> Array:
+        """Return the gradients ``[k, d]`` of FedBR's two extra losses.
 
-        The projection's part is minus the gradient of the contrast. The rest is taken after the
-        projection has made its step of size ``lr``.
+        The projection's part is the negative gradient of the contrast. The rest is computed after
+        the projection has taken its step.
+
+        Args:
+            y: The current models ``[k, d]``.
+            start: The models at the start of the round, ``[k, d]``.
+            worker: The data shard of each job.
+            draw: The minibatch index of each job.
+            mu: Weight of the contrastive loss.
+            lam: Weight of the cross-entropy to uniform labels.
+            t: Sharpness of the contrast.
+            lr: Step size of the projection.
         """
         import torch
 
@@ -154,20 +191,23 @@ class TwoPartTask(TorchTask):
                 "fedbr cannot differentiate its extra terms through activation checkpointing. "
                 "Switch checkpointing off, or use local-steps."
             )
-        numbers, slopes = self.numbers(worker, draw), []
+        numbers = self.numbers(worker, draw)
+        per_job = []
         projected = [name.startswith("projection.") for name in self.tensor_names]
         in_projection = self.load(np.repeat(projected, self.tensors))
         jobs = zip(self.load(y), self.load(start), self.rows(worker, draw), numbers, strict=True)
         with generators(self.device) as seed:
-            for one, first, mine, number in jobs:
+            for model, initial, rows, number in jobs:
                 seed(number)
-                inputs = self._samples(mine)[0]
-                climb = torch.zeros_like(one)
+                inputs = self._samples(rows)[0]
+                ascent = torch.zeros_like(model)
                 if mu:
-                    climb = in_projection * self._differentiate(one, first, inputs, 1.0, 0.0, t)
-                slope = self._differentiate(one - lr * climb, first, inputs, mu, lam, t)
-                slopes.append(torch.where(in_projection, climb, slope))
-        gradients = torch.stack(slopes)
+                    ascent = in_projection * self._differentiate(
+                        model, initial, inputs, 1.0, 0.0, t
+                    )
+                gradient = self._differentiate(model - lr * ascent, initial, inputs, mu, lam, t)
+                per_job.append(torch.where(in_projection, ascent, gradient))
+        gradients = torch.stack(per_job)
         return gradients if is_tensor(y) else fetch(gradients)
 
     def _differentiate(
@@ -176,34 +216,39 @@ class TwoPartTask(TorchTask):
         import torch
 
         flat = self.copy_for_module(y).requires_grad_()
-        contrast, even = self.terms(self._pieces(flat), self._pieces(start), inputs, t)
-        return torch.autograd.grad(mu * contrast + lam * even, flat)[0]
+        contrast, uniform_loss = self.terms(self._split(flat), self._split(start), inputs, t)
+        return torch.autograd.grad(mu * contrast + lam * uniform_loss, flat)[0]
 
 
 class DebiasedSteps(Corrected):
-    """Local steps on the loss and the two terms of the module."""
+    """Local SGD on the task's loss plus FedBR's contrastive and uniform-label losses."""
 
     def __init__(self, lr: float, steps: int, mu: float, lam: float, t: float) -> None:
-        self.lr, self.steps, self.mu, self.lam, self.t = lr, steps, mu, lam, t
+        self.lr = lr
+        self.steps = steps
+        self.mu = mu
+        self.lam = lam
+        self.t = t
 
     @weight_updates
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``."""
         bias = getattr(task, "bias", None)  # also of a TwoPartTask with weight decay
         if bias is None:
             raise ConfigError(
-                "fedbr needs features and a classifier: offbeat.workers.work.fedbr.TwoPartTask"
+                "fedbr needs features and a classifier. Use offbeat.workers.work.fedbr.TwoPartTask."
             )
 
-        def debiased(y: Any, g: Any, on: NDArray, step: int) -> Any:
+        def take_step(y: Array, g: Array, active: NDArray, step: int) -> Array:
             if self.mu or self.lam:
-                at = worker[on], draw[on] + step
-                g = g + bias(y, x[on], *at, self.mu, self.lam, self.t, self.lr)
+                draws = draw[active] + step
+                g = g + bias(
+                    y, x[active], worker[active], draws, self.mu, self.lam, self.t, self.lr
+                )
             return y - self.lr * g
 
-        losses, y = walked(task, x, worker, draw, steps, debiased)
+        losses, y = walked(task, x, worker, draw, steps, take_step)
         return losses, x - y
 
 
@@ -216,13 +261,13 @@ def fedbr(
     lam: NonNegative = 1.0,
     t: Positive = 2.0,
 ) -> DebiasedSteps:
-    """Local steps without local bias (FedBR), for a ``workers.fedbr.TwoPartTask``.
+    """FedBR: local steps that reduce local learning bias. It needs a ``TwoPartTask``.
 
     Args:
-        lr: of a local step.
-        steps: of a job.
-        mu: weight of the contrast; with mu = lam = 0 this is local SGD.
-        lam: weight of even answers to the pseudo inputs.
-        t: sharpness of the contrast, the paper's tau_1 = tau_2.
+        lr: Learning rate of the local steps.
+        steps: Number of local steps per job.
+        mu: Weight of the contrastive loss. With mu = lam = 0, this is local SGD.
+        lam: Weight of the loss that makes predictions on pseudo inputs uniform.
+        t: Sharpness of the contrast, the paper's tau_1 = tau_2.
     """
     return DebiasedSteps(lr, steps, mu, lam, t)

@@ -1,4 +1,4 @@
-"""Parts of a model by name: which entries of x a text means."""
+"""Selects parts of a model by name, as indices into the flat parameter vector."""
 
 import re
 from collections.abc import Mapping
@@ -12,15 +12,15 @@ __all__ = ["positions"]
 
 
 def positions(parts: Mapping[str, slice], wanted: str) -> NDArray[np.intp]:
-    """Entries of x that ``wanted`` names, in ascending order.
+    """Return the sorted indices of the entries of x that ``wanted`` selects.
 
     Args:
-        parts: where each tensor lies; see ``Task.parts``.
-        wanted: names, divided by spaces: of a tensor, of the module that it is in (all tensors
-            whose name goes on behind a dot), or "3:5", entries 3 and 4 of x.
+        parts: The slice of each tensor, by name, as in ``Task.parts``.
+        wanted: Space-separated selectors. Each is a tensor's name, a module's name (all tensors
+            below it), or an index range such as "3:5" (entries 3 and 4).
 
     Raises:
-        ConfigError: there is no such part.
+        ConfigError: A selector matches nothing.
 
     >>> parts = {"body.weight": slice(0, 4), "head.weight": slice(4, 6), "head.bias": slice(6, 7)}
     >>> positions(parts, "head").tolist(), positions(parts, "0:2 head.bias").tolist()
@@ -31,15 +31,18 @@ def positions(parts: Mapping[str, slice], wanted: str) -> NDArray[np.intp]:
     offbeat.ConfigError: the model has no part "haed"; did you mean "head"?
     """
     d = max(part.stop for part in parts.values())
-    inside = np.zeros(d, bool)
+    selected = np.zeros(d, bool)
     for name in wanted.split():
-        if match := re.fullmatch(r"(\d+):(\d+)", name):
+        match = re.fullmatch(r"(\d+):(\d+)", name)
+        if match:
             found = [slice(int(match[1]), int(match[2]))]
         else:
             found = [part for key, part in parts.items() if f"{key}.".startswith(f"{name}.")]
         if not found or any(not part.start < part.stop <= d for part in found):
-            modules = {key.rsplit(".", at)[0] for key in parts for at in range(key.count(".") + 1)}
+            modules = {
+                key.rsplit(".", depth)[0] for key in parts for depth in range(key.count(".") + 1)
+            }
             raise ConfigError(f'the model has no part "{name}"{nearest(name, modules)}')
         for part in found:
-            inside[part] = True
-    return np.flatnonzero(inside)
+            selected[part] = True
+    return np.flatnonzero(selected)

@@ -1,7 +1,7 @@
-"""Work on a part of the model: another work moves in few directions, along which it answers.
+"""Training in a subspace: sparse submodels, low-rank updates, subnetworks and paths.
 
-For S with few columns the other work is given F(z) = f(y + S z), from z = 0; what it moves travels
-as it is, where both ends can make S of a seed.
+For a matrix S with few columns, a wrapped update rule optimises F(z) = f(y + S z) from z = 0. Only
+the change in z is sent, since both ends can derive S from a seed.
 """
 
 import math
@@ -31,7 +31,15 @@ from offbeat.workers.feedback import Feedback
 from offbeat.workers.layout import find_embeddings, find_tensor_shapes
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import SGD, WORK, Kept, LocalSteps, Work
+from offbeat.workers.work.contract import (
+    SGD,
+    WORK,
+    Kept,
+    LocalSteps,
+    Work,
+    as_work,
+    list_missing_members,
+)
 from offbeat.workers.work.corrected import Corrected, slope
 
 __all__ = [
@@ -52,16 +60,17 @@ __all__ = [
 ]
 
 WEIGHT_NAME = re.compile(r"(weight|kernel)[^.]*$|\.weight\.original\d?$")
+MakeMessage = Callable[[NDArray], Message]  # builds a job's message from its update [1, m]
 
 
 class Along(Task):
-    """F(z) = f(y + S z), of another task's f.
+    """The restriction F(z) = f(y + S z) of another task to a subspace.
 
     Args:
-        task: whose f.
-        y: ``[d]``.
-        place: z ``[m]`` -> S z ``[d]``.
-        take: g ``[d]`` -> S' g ``[m]``.
+        task: The task with the objective f.
+        y: The subspace's origin ``[d]``.
+        place: Maps z ``[m]`` to S z ``[d]``.
+        take: Maps a gradient g ``[d]`` to S' g ``[m]``.
     """
 
     def __init__(
@@ -71,12 +80,15 @@ class Along(Task):
         place: Callable[[NDArray], NDArray],
         take: Callable[[NDArray], NDArray],
     ) -> None:
-        self.task, self.y, self.place, self.take = task, y, place, take
-        self.workers, self.dim = task.workers, len(take(y))
+        self.task = task
+        self.y = y
+        self.place = place
+        self.take = take
+        self.workers = task.workers
+        self.dim = len(take(y))
         self.worker_weights = task.worker_weights
 
     def initial(self, seed: int) -> NDArray:
-        """Zero."""
         return np.zeros(self.dim, self.y.dtype)
 
     def gradient(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray]:
@@ -91,97 +103,111 @@ class Along(Task):
 def moved(
     work: Work, along: Along, worker: NDArray, draw: NDArray, steps: NDArray
 ) -> tuple[NDArray, NDArray]:
-    """The loss ``[1]`` and the update ``[1, m]`` of one job."""
+    """Run one job on ``along`` from z = 0, and return its loss ``[1]`` and update ``[1, m]``."""
     return work.update(along, along.initial(0)[None], worker, draw, steps, {})
 
 
 def forgetful(name: str, work: Any, seed: int) -> Work:
-    """The work that is meant; ``seed`` is of what it draws, where a text leaves that out.
+    """Parse ``work``, and check that it can run in a different subspace in every job.
+
+    Args:
+        name: The wrapper's name, for error messages.
+        work: An update rule or its spec string.
+        seed: The default seed for a spec string.
 
     Raises:
-        ConfigError: it keeps something between jobs, which would belong to other directions.
+        ConfigError: The work is compressed, or keeps state between jobs.
     """
-    made: Work = WORK.parse(work, seed=seed) if isinstance(work, str) else work
-    if isinstance(made, Compressed) or not hasattr(made, "keep"):
-        raise ConfigError(f"{name}: take gradient or local-steps; what it sends is small already")
-    if made.keep(1, np.zeros(2)):
+    parsed: Work = WORK.parse(work, seed=seed) if isinstance(work, str) else work
+    if isinstance(parsed, Compressed) or list_missing_members(parsed):
         raise ConfigError(
-            f"{name}: what {made.spec} keeps between jobs belongs to other directions; give it "
-            "fresh = true"
+            f"{name} already sends small updates, and cannot wrap this work. "
+            "Use gradient or local-steps."
         )
-    return made
+    if as_work(parsed).init_state(1, np.zeros(2)):
+        raise ConfigError(
+            f"{name}: {parsed.spec} keeps state between jobs, but each job trains another "
+            "subspace. Set fresh = true."
+        )
+    return parsed
 
 
 class Forgetful(Compressed):
-    """Base: messages of its own, and nothing is kept between jobs."""
+    """Base class of stateless wrappers that build their own messages."""
 
     def __init__(self, work: Work, seed: int) -> None:
         super().__init__(identity(), work, Feedback(), seed)
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        """Nothing."""
+    def init_state(self, n: int, x: NDArray) -> Kept:
         return {}
 
 
 class Sketched(Forgetful, ABC):
-    """Base: a message a job, which says its S."""
+    """Base class of wrappers that train each job in its own subspace S."""
 
     @abstractmethod
-    def along(self, task: Task, x: NDArray, worker: int, draw: int) -> tuple[Along, Any]:
-        """F of one job, and what makes a message of values ``[1, m]``."""
+    def along(self, task: Task, x: NDArray, worker: int, draw: int) -> tuple[Along, MakeMessage]:
+        """Return a job's restricted task, and the function that builds its message."""
 
     def coded(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray, Message]:
-        """See ``Compressed``; row by row, as each job has its own S."""
-        losses, messages = np.zeros(len(x)), []
+        """Run the jobs one at a time, since each has its own subspace."""
+        losses = np.zeros(len(x))
+        messages = []
         for j, row in enumerate(fetch(x)):
             job = slice(j, j + 1)
-            along, message = self.along(task, row, int(worker[j]), int(draw[j]))
+            along, make_message = self.along(task, row, int(worker[j]), int(draw[j]))
             losses[job], u = moved(self.work, along, worker[job], draw[job], steps[job])
-            messages.append(message(u))
-        whole = Stack(messages)
-        return losses, whole.dense(), whole
+            messages.append(make_message(u))
+        stacked = Stack(messages)
+        return losses, stacked.dense(), stacked
 
 
 Sketch = Literal["randk", "bernoulli", "permk"]
 
 
 class Mast(Sketched):
-    """y = v + S (x - v), S = c on random coordinates, else 0; E S = I."""
+    """Trains the submodel y = v + S (x - v). S is c on random coordinates and else 0; E S = I."""
 
     def __init__(self, share: float | list[float], work: Work, sketch: Sketch, seed: int) -> None:
         super().__init__(work, seed)
-        self.share, self.sketch = share, sketch
+        self.share = share
+        self.sketch = sketch
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        """Nothing; there is a share for each worker."""
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        """Check that there is a share for each worker. There is no state."""
         if isinstance(self.share, list) and len(self.share) < n:
-            raise ConfigError(f"mast: {len(self.share)} shares for {n} workers; give one each")
+            raise ConfigError(f"mast: {len(self.share)} shares for {n} workers. Pass one each.")
         return {}
 
-    def drawn(self, d: int, worker: int, draw: int) -> tuple[NDArray, float, Any]:
-        """The coordinates, c, and what makes a message of values ``[1, m]`` at them."""
+    def drawn(self, d: int, worker: int, draw: int) -> tuple[NDArray, float, MakeMessage]:
+        """Return a job's coordinates, their scale c, and the function that builds its message."""
         share = self.share[worker] if isinstance(self.share, list) else self.share
         if self.sketch == "permk":
             parts = round(1 / share)
             key = int(rng(self.seed, "sketch", 0, draw).integers(KEYS))
-            at = np.sort(dealt(key, worker % parts, parts, d))
-            return at, parts, lambda u: Sparse(d, at[None], Dense(u))
-        draws, k = rng(self.seed, "sketch", worker, draw), count(share, d)
-        seeds, c = draws.integers(2**64, size=(1,), dtype=np.uint64), d / k
-        if self.sketch == "bernoulli":  # so many, and then any of them alike
-            k, c = int(draws.binomial(d, share)), 1 / share
+            indices = np.sort(dealt(key, worker % parts, parts, d))
+            return indices, parts, lambda u: Sparse(d, indices[None], Dense(u))
+        draws = rng(self.seed, "sketch", worker, draw)
+        k = count(share, d)
+        seeds = draws.integers(2**64, size=(1,), dtype=np.uint64)
+        c = d / k
+        if self.sketch == "bernoulli":  # draw the count, then a uniform subset of that size
+            k = int(draws.binomial(d, share))
+            c = 1 / share
         index = subsets(seeds, d, k)
         return index[0], c, lambda u: Seeded(d, seeds, Dense(u), index)
 
-    def along(self, task: Task, x: NDArray, worker: int, draw: int) -> tuple[Along, Any]:
-        """See ``Sketched``."""
-        d, v = len(x), task.initial(self.seed)
-        at, c, message = self.drawn(d, worker, draw)
+    def along(self, task: Task, x: NDArray, worker: int, draw: int) -> tuple[Along, MakeMessage]:
+        d = len(x)
+        v = task.initial(self.seed)
+        indices, c, make_message = self.drawn(d, worker, draw)
         y = v.copy()
-        y[at] += c * (x - v)[at]
-        return Along(task, y, lambda z: c * scattered(at, d, z), lambda g: c * g[at]), message
+        y[indices] += c * (x - v)[indices]
+        return Along(
+            task, y, lambda z: c * scattered(indices, d, z), lambda g: c * g[indices]
+        ), make_message
 
 
 @WORK.register("mast")
@@ -192,20 +218,23 @@ def mast(
     sketch: Sketch = "randk",
     seed: Seed = 0,
 ) -> Mast:
-    """Training that suits sparse submodels (MAST, Demidovich et al., 2023, arXiv:2311.16086).
+    """MAST: training for sparse submodels (Demidovich et al., 2023, arXiv:2311.16086).
 
-    A worker sees the model v + S (x - v), v where the run began, and answers S' of a gradient:
-    what is minimised is the mean loss of such submodels, whose minimum is not that of f.
+    A worker trains the submodel v + S (x - v), where v is the initial model, and sends S' times
+    its update. This minimises the mean loss of such submodels, whose minimum differs from that
+    of f.
 
     Args:
-        share: K / d, of the coordinates that a worker has; or one for each, as it can bear.
-        work: what it does with them.
-        sketch: "randk", K random ones; "bernoulli", each with that probability; "permk", K = d / m
-            ones that m workers deal among them anew in each job, m = 1 / ``share``.
-        seed: of S and v; the run's own if absent.
+        share: Fraction K / d of the coordinates that a worker trains, or one fraction per worker.
+        work: The update rule for those coordinates. It must keep no state.
+        sketch: "randk" selects K random coordinates. "bernoulli" selects each with probability
+            ``share``. "permk" partitions them among 1 / ``share`` workers in each job.
+        seed: Seeds S and v. It defaults to the run's seed.
     """
     if sketch == "permk" and (isinstance(share, list) or abs(1 / share - round(1 / share)) > 1e-6):
-        raise ConfigError(f"mast: permk deals d / m coordinates; give share = 1 / m, not {share}")
+        raise ConfigError(
+            f"mast: permk splits the coordinates into m parts. Set share = 1 / m, not {share}."
+        )
     return Mast(share, forgetful("mast", work, seed), sketch, seed)
 
 
@@ -220,14 +249,15 @@ def find_weight_matrices(task: Task) -> list[tuple[int, int, int]]:
 
 
 class LowRank(Sketched):
-    """y = x + B A."""
+    """Trains y = x + B A for each weight matrix, with a random B and A starting at zero."""
 
     def __init__(self, rank: int, work: Work, chain: bool, seed: int) -> None:
         super().__init__(work, seed)
-        self.rank, self.chain = rank, chain
+        self.rank = rank
+        self.chain = chain
 
-    def along(self, task: Task, x: NDArray, worker: int, draw: int) -> tuple[Along, Any]:
-        """See ``Sketched``; B goes by the draw alone, so that workers in step have one."""
+    def along(self, task: Task, x: NDArray, worker: int, draw: int) -> tuple[Along, MakeMessage]:
+        """Derive B from the minibatch index alone, so that synchronous workers share it."""
         link = rng(self.seed, "link", 0, draw if self.chain else 0)
         basis = Basis(int(link.integers(2**63)), find_weight_matrices(task), self.rank, len(x))
         return Along(task, x, basis.place, basis.take), lambda u: Link(basis, Dense(u))
@@ -237,27 +267,29 @@ class LowRank(Sketched):
 def low_rank(
     rank: Count = 8, work: Any = "local-steps(fresh=true)", *, chain: bool = True, seed: Seed = 0
 ) -> LowRank:
-    """Steps B A of a model's matrices (RAC-LoRA, Malinovsky et al., 2024, arXiv:2410.08305).
+    """Low-rank updates B A of a model's matrices (RAC-LoRA, Malinovsky et al., arXiv:2410.08305).
 
-    B is random and A is trained, from zero; A travels, and each job is a link of the chain.  The
-    matrices are the weights of linear, attention and recurrent layers, and convolution kernels as
-    [out, rest].  Biases, normalisation and embeddings stay as they are, as in LoRA.  A model
-    without matrices is taken for one of a column.
+    B is random, and A is trained from zero and sent. The matrices are the weights of linear,
+    attention and recurrent layers, and convolution kernels as [out, rest]. As in LoRA, biases,
+    normalisation layers and embeddings stay frozen. A model without matrices counts as a single
+    column.
 
     Args:
-        rank: r.
-        work: how A is trained.
-        chain: whether each link has a new B; with one for ever, as in LoRA, most is out of reach.
-        seed: of B; the run's own if absent.
+        rank: The rank r.
+        work: The update rule that trains A. It must keep no state.
+        chain: Draw a new B for each job. With one fixed B, as in LoRA, most directions are
+            unreachable.
+        seed: Seeds B. It defaults to the run's seed.
     """
     return LowRank(rank, forgetful("low-rank", work, seed), chain, seed)
 
 
 class SubnetworkSteps(Corrected):
-    """y <- y - lr P g(y) from P x; of what P x moved the worker's own coordinates travel."""
+    """Local SGD on a worker's own coordinates P, with all others zero: y <- y - lr P g(y)."""
 
     def __init__(self, lr: float, steps: int, parts: int) -> None:
-        self.steps, self.parts = steps, parts
+        self.steps = steps
+        self.parts = parts
         self.lr = lr
 
     @property
@@ -266,82 +298,85 @@ class SubnetworkSteps(Corrected):
         return LocalSteps(SGD(self.lr, 0.0), self.steps)
 
     def reads(self, task: Task, x: NDArray, shard: int, note: Kept) -> NDArray:
-        """The worker's own coordinates."""
-        part = np.zeros(self.width(x.size), x.dtype)
-        mine = dealt(int(note.get("key", 0)), int(note.get("slot", 0)), self.parts, x.size)
-        part[: len(mine)] = x[mine]
+        """Return the worker's own coordinates of ``x``, padded to ``update_size``."""
+        part = np.zeros(self.update_size(x.size), x.dtype)
+        indices = dealt(int(note.get("key", 0)), int(note.get("slot", 0)), self.parts, x.size)
+        part[: len(indices)] = x[indices]
         return part
 
-    def hears(self, d: int) -> dict[str, tuple[int, ...]]:
-        """The division, and which part is the worker's."""
+    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
+        """Declare the partition's seed, "key", and the index of the worker's part, "slot"."""
         return {"key": (), "slot": ()}
 
-    def width(self, d: int) -> int:
-        """d / parts."""
+    def update_size(self, d: int) -> int:
+        """Return the size of the largest part."""
         return -(-d // self.parts)
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray]:
-        """See ``Work``."""
-        x, d, inner = fetch(x), task.dim, self.inner
-        losses, updates = np.zeros(len(x)), np.zeros_like(x)
+        x = fetch(x)
+        d = task.dim
+        inner = self.inner
+        losses = np.zeros(len(x))
+        updates = np.zeros_like(x)
         for j, row in enumerate(x):
-            key, slot, job = int(kept["key"][j]), int(kept["slot"][j]), slice(j, j + 1)
-            mine = dealt(key, slot, self.parts, d)
-            place = partial(scattered, mine, d)
-            along = Along(task, place(row[: len(mine)]), place, itemgetter(mine))
+            key = int(kept["key"][j])
+            slot = int(kept["slot"][j])
+            job = slice(j, j + 1)
+            indices = dealt(key, slot, self.parts, d)
+            place = partial(scattered, indices, d)
+            along = Along(task, place(row[: len(indices)]), place, itemgetter(indices))
             losses[job], u = moved(inner, along, worker[job], draw[job], steps[job])
-            updates[j, : len(mine)] = u[0]
+            updates[j, : len(indices)] = u[0]
         return losses, updates
 
 
 def scattered(at: NDArray, d: int, z: NDArray) -> NDArray:
-    """``[d]``: z where ``at`` says, zero elsewhere."""
+    """Return a vector ``[d]`` with the values ``z`` at the indices ``at`` and zeros elsewhere."""
     x = np.zeros(d, z.dtype)
     x[at] = z
     return x
 
 
 class PathSteps(Forgetful):
-    """Another work, on the modules of the shard's path."""
+    """Runs another update rule on only the modules of the job's path."""
 
     def reads(self, task: Task, x: NDArray, shard: int, note: Kept) -> NDArray:
-        """Those modules, one after the other."""
+        """Return the concatenated modules of the shard's path."""
         return np.concatenate([x[module] for module in task.paths[shard]]) if task.paths else x
 
     def coded(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
     ) -> tuple[NDArray, NDArray, Message]:
-        """See ``Compressed``."""
         whole_task: Any = task
-        own = whole_task.task if task.paths else task
-        losses, updates = self.work.update(own, fetch(x), worker, draw, steps, {})
+        path_task = whole_task.task if task.paths else task
+        losses, updates = self.work.update(path_task, fetch(x), worker, draw, steps, {})
         whole = [[slice(0, task.dim)]] * task.workers
-        ways = [(task.paths or whole)[path] for path in worker.tolist()]
-        rows = zip(ways, fetch(updates)[:, None], strict=True)
-        message = Stack([Runs(task.dim, way, Dense(update)) for way, update in rows])
+        job_paths = [(task.paths or whole)[path] for path in worker.tolist()]
+        rows = zip(job_paths, fetch(updates)[:, None], strict=True)
+        message = Stack([Runs(task.dim, modules, Dense(update)) for modules, update in rows])
         return fetch(losses), message.dense(), message
 
 
 @WORK.register("path-steps")
 def path_steps(work: Any = "local-steps(fresh=true)", *, seed: Seed = 0) -> PathSteps:
-    """Another work on a part of the model, the path of its shard; for ``dipaco``.
+    """The worker side of ``dipaco``: trains the path that belongs to the job's shard.
 
     Args:
-        work: that keeps nothing, as the next path is another.
-        seed: of what a work given as text draws; the run's own if absent.
+        work: The update rule for the path. It must keep no state, since paths change between jobs.
+        seed: Seeds ``work`` if it is a string. It defaults to the run's seed.
     """
     return PathSteps(forgetful("path-steps", work, seed), seed)
 
 
 @WORK.register("ist")
 def ist_steps(lr: Positive = 0.1, *, steps: Count = 10, parts: Count = 4) -> SubnetworkSteps:
-    """The workers' half of the method ``ist``.
+    """The worker side of the method ``ist``, which splits any model by coordinates.
 
     Args:
-        lr: of a local step.
-        steps: of a job.
-        parts: that the model is divided in.
+        lr: Learning rate of the local steps.
+        steps: Number of local steps per job.
+        parts: Number of parts into which the model is split.
     """
     return SubnetworkSteps(lr, steps, parts)

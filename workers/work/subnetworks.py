@@ -1,4 +1,4 @@
-"""The workers' half of independent subnetwork training on neural networks."""
+"""The worker side of independent subnetwork training on neural networks."""
 
 import logging
 from collections.abc import Iterator
@@ -48,24 +48,25 @@ class NeuronSteps(SubnetworkSteps):
             log.warning(
                 "ist: the model has no hidden layer that can be divided among %d workers: two "
                 "linear or convolutional layers in a row, without normalisation between them. "
-                "Single coordinates are dealt out instead, which trains networks poorly.",
+                "It is split by single coordinates instead, which trains networks poorly.",
                 self.parts,
             )
         return bound
 
-    def width(self, d: int) -> int:
+    def update_size(self, d: int) -> int:
         """Return the size of the largest subnetwork."""
         if self.neuron_layout is None:
-            return super().width(d)
+            return super().update_size(d)
         return len(self.neuron_layout.find_subnetwork(0, 0, self.parts).entries)
 
     def reads(self, task: Task, x: NDArray, shard: int, note: Kept) -> NDArray:
-        """Return the parameters of the worker's subnetwork, padded to ``width``."""
+        """Return the parameters of the worker's subnetwork, padded to ``update_size``."""
         if self.neuron_layout is None:
             return super().reads(task, x, shard, note)
-        key, slot = int(note.get("key", 0)), int(note.get("slot", 0))
+        key = int(note.get("key", 0))
+        slot = int(note.get("slot", 0))
         entries = self.neuron_layout.find_subnetwork(key, slot, self.parts).entries
-        return np.pad(x[entries], (0, self.width(x.size) - len(entries)))
+        return np.pad(x[entries], (0, self.update_size(x.size) - len(entries)))
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
@@ -73,10 +74,12 @@ class NeuronSteps(SubnetworkSteps):
         if self.neuron_layout is None:
             return super().update(task, x, worker, draw, steps, kept)
         x = fetch(x)
-        losses, updates = np.zeros(len(x)), np.zeros_like(x)
+        losses = np.zeros(len(x))
+        updates = np.zeros_like(x)
         for j, row in enumerate(x):
             job = slice(j, j + 1)
-            key, slot = int(kept["key"][j]), int(kept["slot"][j])
+            key = int(kept["key"][j])
+            slot = int(kept["slot"][j])
             entries, scale, _ = self.neuron_layout.find_subnetwork(key, slot, self.parts)
             start = scattered(entries, task.dim, (scale * row[: len(entries)]).astype(x.dtype))
             place = partial(_scatter_scaled, entries, scale.astype(x.dtype), task.dim)
@@ -95,13 +98,13 @@ def find_hidden_layers(task: Task) -> list[HiddenLayer]:
     model = getattr(unwrap_task(task), "model", None)
     if isinstance(model, MLP):  # weights are [in, out], each followed by its bias
         return [
-            HiddenLayer(width, [Axis(2 * at, 1), Axis(2 * at + 1, 0)], Axis(2 * at + 2, 0))
-            for at, (_, width) in enumerate(model.shapes[:-1])
+            HiddenLayer(width, [Axis(2 * index, 1), Axis(2 * index + 1, 0)], Axis(2 * index + 2, 0))
+            for index, (_, width) in enumerate(model.shapes[:-1])
         ]
     module = find_module(task)
     if module is None:
         return []
-    tensors = {name: at for at, name in enumerate(unwrap_task(task).tensor_names)}
+    tensors = {name: index for index, name in enumerate(unwrap_task(task).tensor_names)}
     layers = []
     for first, second in _find_connected_layers(module):
         if f"{first}.weight" in tensors and f"{second}.weight" in tensors:  # trainable, not tied
@@ -134,7 +137,8 @@ def _find_connected_layers(module: "nn.Module") -> Iterator[tuple[str, str]]:
             return False
         if getattr(first, "groups", 1) > 1 or getattr(second, "groups", 1) > 1:
             return False
-        outputs, inputs = first.weight.shape[0], second.weight.shape[1]
+        outputs = first.weight.shape[0]
+        inputs = second.weight.shape[1]
         flattened = isinstance(second, nn.Linear) and not isinstance(first, nn.Linear)
         return inputs % outputs == 0 if flattened else inputs == outputs
 
@@ -153,7 +157,7 @@ def _find_connected_layers(module: "nn.Module") -> Iterator[tuple[str, str]]:
 
 @WORK.register("subnetwork-steps")
 def subnetwork_steps(lr: Positive = 0.1, *, steps: Count = 10, parts: Count = 4) -> NeuronSteps:
-    """The workers' half of ``ist``: steps on their own neurons, or else their own coordinates.
+    """The worker side of ``ist``: trains a worker's own neurons, or else its own coordinates.
 
     Args:
         lr: The learning rate of a local step.

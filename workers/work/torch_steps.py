@@ -11,7 +11,9 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
+from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline, get_deadline_s
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_memory
@@ -36,7 +38,7 @@ EMPTY = np.empty(0)
 
 
 class JobResult(NamedTuple):
-    """What a job leaves: its mean loss, the parameters, the optimiser's state, the buffers."""
+    """The outcome of a job: its mean loss, parameters, optimiser state and buffers."""
 
     loss: Tensor
     parameters: Tensor
@@ -49,12 +51,12 @@ class TorchSteps(LocalSteps):
     """``LocalSteps`` with a torch optimiser, whose state stays with the worker.
 
     Args:
-        like: Gives the number of steps, clipping, warm-up and ``fresh``.
+        like: Provides the number of steps, clipping, warm-up and ``fresh``.
         task: The task. One that is not a ``TorchTask`` is optimised as one tensor per part.
         optimizer: Builds the optimiser.
         scheduler: Its schedule, or None.
         weight_decay: The factor of the parameters that is added to each gradient.
-        first_draw: The draw of a worker's first local step.
+        first_draw: The minibatch index of a worker's first local step.
 
     Raises:
         ConfigError: The optimiser cannot be made, cannot step, or has state that cannot be kept.
@@ -69,23 +71,29 @@ class TorchSteps(LocalSteps):
         weight_decay: float,
         first_draw: int,
     ) -> None:
-        own: Any = task.task if isinstance(task, Guarded) else task
+        unwrapped: Any = task.task if isinstance(task, Guarded) else task
         self._factory = optimizer
-        self._model = own.torch_model if isinstance(own, TorchTask) else make_vector_model(task)
+        self._model = (
+            unwrapped.torch_model if isinstance(unwrapped, TorchTask) else make_vector_model(task)
+        )
         self._names = list(task.parts)
-        self._on_module = type(own).gradient is TorchTask.gradient and "gradient" not in vars(own)
+        self._on_module = type(unwrapped).gradient is TorchTask.gradient and "gradient" not in vars(
+            unwrapped
+        )
         self._weight_decay = weight_decay
-        self._optimizers: WeakKeyDictionary[TorchModel, Any] = WeakKeyDictionary()
+        self._optimizers: WeakKeyDictionary[TorchModel, Optimizer] = WeakKeyDictionary()
         template = self._build(self._model)
         optimizer.check_groups(template)
-        self._check(template)
+        self._check_optimizer(template)
         self._initial_rates = [group["lr"] for group in template.param_groups]
         self._needs_closure = _needs_closure(template)
         # Optimisers from other libraries may call .view(-1) on a gradient.
         self._any_format = type(template).__module__.startswith("torch.")
         inner = SGD(float(self._initial_rates[0] or 1.0), 0.0)  # only its learning rate is used
         super().__init__(inner, like.steps, like.clip, like.warmup, like.total, like.last_lr)
-        self.fresh, self.spec, self.first_draw = like.fresh, like.spec, first_draw
+        self.fresh = like.fresh
+        self.spec = like.spec
+        self.first_draw = first_draw
         if scheduler is not None:
             per_epoch = task.gradients_per_epoch and task.gradients_per_epoch / task.workers
             self.lr_schedule = scheduler.bind(per_epoch, 1.0, partial(self._build, self._model))
@@ -101,10 +109,10 @@ class TorchSteps(LocalSteps):
 
     # -- The optimiser -------------------------------------------------------------------------
 
-    def _build(self, model: TorchModel) -> Any:
+    def _build(self, model: TorchModel) -> Optimizer:
         """Return a new optimiser for ``model``, which may be a replica.
 
-        The factory is always passed the user's own module: it may well refer to that by itself.
+        The factory is always passed the user's original module, which it may refer to directly.
         """
         original = self._model.parameters()
         optimizer = self._factory.build(
@@ -125,7 +133,8 @@ class TorchSteps(LocalSteps):
         optimizer.state.update(initial)  # Adagrad has state before its first step
         return optimizer
 
-    def _check(self, optimizer: Any) -> None:
+    def _check_optimizer(self, optimizer: Optimizer) -> None:
+        """Reject a doubled weight decay, and warn of parameters that the optimiser lacks."""
         groups = optimizer.param_groups
         if self._weight_decay and any(group.get("weight_decay") for group in groups):
             raise ConfigError(
@@ -134,16 +143,18 @@ class TorchSteps(LocalSteps):
             )
         stepped = {id(p) for group in groups for p in group["params"]}
         named = zip(self._names, self._model.parameters(), strict=True)
-        if left := [name for name, p in named if id(p) not in stepped]:
+        omitted = [name for name, p in named if id(p) not in stepped]
+        if omitted:
             log.warning(
                 "optimizer: %d trainable parameters (%s, ...) are not in it, and will not change",
-                len(left),
-                left[0],
+                len(omitted),
+                omitted[0],
             )
 
     def _measure_state(self, x: Tensor) -> None:
         """Find the layout of the state from steps with made-up gradients, and check it."""
-        model, optimizer = self._model, self._build(self._model)
+        model = self._model
+        optimizer = self._build(self._model)
         parameters = model.parameters()
 
         def step() -> None:
@@ -151,7 +162,8 @@ class TorchSteps(LocalSteps):
                 for parameter in parameters:
                     grad = parameter.detach() + 0.5
                     parameter.grad = grad.to_sparse(1) if _is_sparse_only(optimizer) else grad
-                return sum(((p.detach() + 0.5) ** 2).sum() for p in parameters) / 2
+                squares = [((p.detach() + 0.5) ** 2).sum() for p in parameters]
+                return sum(squares[1:], squares[0]) / 2
 
             seed(0)
             self._step_optimizer(optimizer, closure)
@@ -163,7 +175,8 @@ class TorchSteps(LocalSteps):
                         step()
                 except (RuntimeError, ValueError, TypeError) as error:
                     raise ConfigError(f"optimizer cannot step this model: {error}") from error
-                self._layout = layout = StateLayout(optimizer, parameters)
+                layout = StateLayout(optimizer, parameters)
+                self._layout = layout
                 tensors, scalars = layout.read(optimizer, parameters)
             repeats = []
             for _ in range(2):
@@ -171,7 +184,7 @@ class TorchSteps(LocalSteps):
                     layout.load(optimizer, parameters, x.new_tensor(tensors), scalars)
                     step()
                     repeats.append(model.read_parameters())
-        if not torch.allclose(*repeats, rtol=0, atol=0, equal_nan=True):
+        if not torch.allclose(repeats[0], repeats[1], rtol=0, atol=0, equal_nan=True):
             raise ConfigError(
                 f"optimizer: {type(optimizer).__name__} keeps state outside its .state and "
                 '.param_groups, which workers would share. Move it there, or use work="local-steps('
@@ -180,11 +193,11 @@ class TorchSteps(LocalSteps):
         tensors, self._initial_scalars = layout.read(self._build(model), parameters)
         self._initial_tensors = tensors if tensors.any() else None
 
-    def _step_optimizer(self, optimizer: Any, closure: Callable[[], Tensor]) -> Tensor:
-        """Make one step, and return the loss before it."""
+    def _step_optimizer(self, optimizer: Optimizer, closure: Callable[[], Tensor]) -> Tensor:
+        """Take one step, and return the loss before it."""
         loss: Tensor
         if self._needs_closure:
-            loss = optimizer.step(closure)
+            loss = optimizer.step(closure)  # type: ignore[arg-type, assignment]
         else:
             loss = closure()
             optimizer.step()
@@ -198,7 +211,7 @@ class TorchSteps(LocalSteps):
             return ()
         return (TENSORS, SCALARS) if self._layout.tensor_size else (SCALARS,)
 
-    def keep(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> Kept:
         """Return the state of n new optimisers."""
         if self._layout is None:
             return {}
@@ -210,11 +223,12 @@ class TorchSteps(LocalSteps):
 
     @alone
     def update(
-        self, task: Any, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
-    ) -> tuple[NDArray, NDArray]:
+        self, task: Any, x: Array, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+    ) -> tuple[NDArray, Array]:
         device = self._model.device
         start = x if is_tensor(x) else torch.tensor(x, device=device)
-        total, deadline_s = int(steps.sum()), get_deadline_s()
+        total = int(steps.sum())
+        deadline_s = get_deadline_s()
         batch = getattr(task, "batch", 1)
         step_bytes = 8 * (2 + (batch if isinstance(batch, int) else 1))  # the samples' indices
         check_memory("work", f"jobs of {total:,} local steps in all", total * step_bytes)
@@ -240,7 +254,7 @@ class TorchSteps(LocalSteps):
         for job, result in enumerate(results):
             for name, row in ((TENSORS, result.tensors), (SCALARS, result.scalars)):
                 if name in kept:
-                    rows: Any = kept[name]
+                    rows: Array = kept[name]
                     rows[job] = torch.as_tensor(row) if is_tensor(rows) else fetch(row)
             if buffers[job] is not None:
                 buffers[job][:] = result.buffers
@@ -251,7 +265,9 @@ class TorchSteps(LocalSteps):
             updates *= updates.new_tensor(task.worker_weights[worker])[:, None]
         return losses, updates if is_tensor(x) else fetch(updates)
 
-    def _map_serially(self, compute: Any, items: Any) -> Any:
+    def _map_serially(
+        self, compute: Callable[[TorchModel, Seeded, int], JobResult], items: range
+    ) -> list[JobResult]:
         return [map_jobs(self._model, compute, [item])[0] for item in items]
 
     def _train(
@@ -264,7 +280,9 @@ class TorchSteps(LocalSteps):
     ) -> JobResult:
         """Make a job's steps on the loaded model. ``state`` is not changed."""
         parameters = model.parameters()
-        layout, tensors, scalars = self._layout, None, None
+        layout = self._layout
+        tensors = None
+        scalars = None
         if layout is None:
             optimizer = self._build(model)
         else:
@@ -285,7 +303,8 @@ class TorchSteps(LocalSteps):
         loss = torch.stack(losses).double().mean()
         return JobResult(loss, model.read_parameters(), tensors, scalars, model.read_buffers())
 
-    def _set_rates(self, optimizer: Any, draw: int) -> None:
+    def _set_rates(self, optimizer: Optimizer, draw: int) -> None:
+        """Apply the warm-up and the schedule for minibatch index ``draw``."""
         if self.lr_schedule is None and not self.warmup and self.total is None:
             return
         settings: list[dict[str, Any]] = [{"lr": rate} for rate in self._initial_rates]
@@ -296,7 +315,11 @@ class TorchSteps(LocalSteps):
             group.update(values, lr=values["lr"] * factor)
 
     def _differentiate(
-        self, optimizer: Any, parameters: list[Tensor], backward: Callable[[int], Tensor], step: int
+        self,
+        optimizer: Optimizer,
+        parameters: list[Tensor],
+        backward: Callable[[int], Tensor],
+        step: int,
     ) -> Tensor:
         """Set the gradients for a step, and return the loss."""
         for parameter in parameters:
@@ -308,9 +331,11 @@ class TorchSteps(LocalSteps):
                 parameter.grad = grad.to_dense()
         if self.clip is not None:
             nn.utils.clip_grad_norm_(parameters, self.clip)
-        for parameter in parameters if self._weight_decay else ():
-            if parameter.grad is not None:
-                parameter.grad = parameter.grad.add(parameter.detach(), alpha=self._weight_decay)
+        if self._weight_decay:
+            for parameter in parameters:
+                if parameter.grad is not None:
+                    decayed = parameter.grad.add(parameter.detach(), alpha=self._weight_decay)
+                    parameter.grad = decayed
         return loss
 
     def _backward(
@@ -343,14 +368,14 @@ def make_vector_model(task: Task) -> TorchModel:
     return TorchModel(module, None, _no_arguments)
 
 
-def _no_arguments(inputs: Any, targets: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def _no_arguments(inputs: object, targets: object) -> tuple[tuple[()], dict[str, object]]:
     return (), {}
 
 
-def _needs_closure(optimizer: Any) -> bool:
+def _needs_closure(optimizer: Optimizer) -> bool:
     closure = inspect.signature(optimizer.step).parameters.get("closure")
     return closure is not None and closure.default is closure.empty
 
 
-def _is_sparse_only(optimizer: Any) -> bool:
+def _is_sparse_only(optimizer: Optimizer) -> bool:
     return isinstance(optimizer, torch.optim.SparseAdam)

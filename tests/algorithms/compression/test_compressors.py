@@ -23,7 +23,7 @@ from offbeat.algorithms.compression.coding import (
     unpack,
     write_support,
 )
-from offbeat.algorithms.compression.contract import HEADER, MOST_PARAMETERS
+from offbeat.algorithms.compression.contract import HEADER, MAX_PARAMETERS
 from offbeat.algorithms.compression.kashin import hadamard
 from offbeat.core.errors import ConfigError, PeerError
 
@@ -234,7 +234,7 @@ def test_what_cannot_be_compressed_is_refused(text):
         with pytest.raises(ConfigError, match="compress"):
             c.compress(np.asarray(bad), g())
     with pytest.raises(ConfigError, match="rows of at most"):
-        c.compress(np.broadcast_to(np.float32(1), MOST_PARAMETERS + 1), g())
+        c.compress(np.broadcast_to(np.float32(1), MAX_PARAMETERS + 1), g())
     if c.draws:
         with pytest.raises(ConfigError, match="generator"):
             c.compress(np.ones(3))

@@ -121,7 +121,8 @@ class Evaluator:
         chunks = [chunk for done in map_jobs(self.model, measure_piece, pieces) for chunk in done]
 
         def summarise(model: TorchModel, seeded: Seeded, _: None) -> dict[str, float]:
-            loss, first = 0.0, 0
+            loss = 0.0
+            first = 0
             with seeded(0), self.loaded(model, x, buffers), torch.no_grad():
                 for weight, shard in zip(split.weights, per_shard, strict=True):
                     own = chunks[first : first + len(shard)]

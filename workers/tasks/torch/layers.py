@@ -49,7 +49,8 @@ def intercept(
 @contextmanager
 def trial_batch(task: TorchTask) -> Iterator[tuple[object, object]]:
     """Yield the inputs and targets of a few samples, with the model loaded and in eval mode."""
-    trial, model = task.trial, task.torch_model
+    trial = task.trial
+    model = task.torch_model
     with trial.seeding(), model.loaded(trial.x.clone()), model.evaluation_mode():
         yield trial.load_batch(trial.rows)
 
@@ -129,7 +130,8 @@ def find_classifier(task: TorchTask, user: str) -> tuple[str, int]:
     """
     with trial_batch(task) as batch, torch.no_grad():
         calls, _ = trace_layers(task, batch)
-    names, targets = [call.name for call in calls], batch[1]
+    names = [call.name for call in calls]
+    targets = batch[1]
     module = task.torch_model.module
     if (
         not calls

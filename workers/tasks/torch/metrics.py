@@ -38,7 +38,8 @@ class Denominators(TorchFunctionMode):
     ) -> Any:
         kwargs = kwargs or {}
         if func in (functional.cross_entropy, functional.nll_loss):
-            target, weight = args[1], kwargs.get("weight")
+            target = args[1]
+            weight = kwargs.get("weight")
             if kwargs.get("reduction", "mean") == "mean" and not target.is_floating_point():
                 counted = target[target != kwargs.get("ignore_index", -100)].long()
                 self.values.add(float(len(counted) if weight is None else weight[counted].sum()))

@@ -45,7 +45,9 @@ class WorstCaseLoss(Objective):
 
     def __init__(self, task: TorchTask, gamma: float, ascent: int, rate: float) -> None:
         _check_inputs(task, self.name)
-        self.gamma, self.ascent, self.rate = gamma, ascent, rate
+        self.gamma = gamma
+        self.ascent = ascent
+        self.rate = rate
 
     def compute(self, model: TorchModel, inputs: object, targets: object) -> Tensor:
         given = find_float_input(inputs, targets, self.name)
@@ -90,7 +92,8 @@ class NoisySoftmaxLoss(Objective):
 
         def lower(name: str, scores: Tensor) -> Tensor:
             classes, is_counted = _read_classes(targets, scores.shape[1])
-            h, w = features[0], cast(nn.Linear, model.module.get_submodule(name)).weight[classes]
+            h = features[0]
+            w = cast(nn.Linear, model.module.get_submodule(name)).weight[classes]
             margin = (w.norm(dim=1) + TINY) * (h.norm(dim=1) + TINY) - (w * h).sum(dim=1)
             lost = self.noise * torch.randn_like(margin).abs() * margin * is_counted
             return scores.scatter_add(1, classes[:, None], -lost[:, None].to(scores.dtype))
@@ -126,7 +129,8 @@ class LayerTargetsLoss(Objective):
         def record(name: str, given: Tensor) -> None:
             seen[name] = given
 
-        model, trial = task.torch_model, task.trial
+        model = task.torch_model
+        trial = task.trial
         with trial_batch(task), torch.no_grad():
             batch = trial.load_batch(np.resize(trial.rows, classes))
             with (

@@ -49,7 +49,8 @@ class Samples:
         self, dataset: Any, target: Part, collate: Callable[..., Any] | None, own_loss: bool = False
     ) -> None:
         _check(dataset)
-        self._dataset, self._target = dataset, target
+        self._dataset = dataset
+        self._target = target
         self._own_loss = own_loss
         self._collate = collate
         tensors = None if collate else _tensors(dataset)
@@ -133,7 +134,8 @@ class Samples:
         """
         from torch.utils.data import Subset
 
-        dataset, indices = self._dataset, np.arange(len(self))
+        dataset = self._dataset
+        indices = np.arange(len(self))
         while type(dataset) is Subset:
             dataset, indices = dataset.dataset, np.asarray(dataset.indices)[indices]
         listed: Any = getattr(dataset, "targets", getattr(dataset, "labels", None))
@@ -158,7 +160,8 @@ class Samples:
 
     def _parted(self, whole: Any) -> tuple[Any, Any]:
         """Inputs and target of a sample, or of a batch."""
-        target, named = self._target, isinstance(whole, Mapping)
+        target = self._target
+        named = isinstance(whole, Mapping)
         if not named and not (isinstance(whole, Sequence) and not isinstance(whole, str)):
             raise ConfigError(
                 f"TorchTask: a sample is {type(whole).__name__}, and (input, target) pairs are "
@@ -309,7 +312,8 @@ def generators(device: Any) -> Iterator[Callable[[int], None]]:
 
     states = [generator.get_state() for generator in ours]
     numpys: Any = np.random  # whose types do not know the two
-    before, pythons = numpys.get_bit_generator(), random.getstate()
+    before = numpys.get_bit_generator()
+    pythons = random.getstate()
     numpys.set_bit_generator(_spare())
     try:
         yield seed

@@ -27,7 +27,8 @@ def known(loss: Any, outputs: Any, targets: Any) -> Hits | None:
 
     if not (torch.is_tensor(outputs) and torch.is_tensor(targets)):
         return None
-    nn, functional = torch.nn, torch.nn.functional
+    nn = torch.nn
+    functional = torch.nn.functional
     largest = partial(_largest, _ignored(loss))
     rules: dict[Any, Hits] = dict.fromkeys(
         [
@@ -40,7 +41,8 @@ def known(loss: Any, outputs: Any, targets: Any) -> Hits | None:
         ],
         largest,
     )
-    logits, chances = partial(_above, 0.0), partial(_above, 0.5)
+    logits = partial(_above, 0.0)
+    chances = partial(_above, 0.5)
     rules |= {functional.binary_cross_entropy_with_logits: logits, nn.BCEWithLogitsLoss: logits}
     rules |= {functional.binary_cross_entropy: chances, nn.BCELoss: chances}
     bare = loss.func if isinstance(loss, partial) else loss

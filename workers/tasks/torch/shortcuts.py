@@ -93,7 +93,9 @@ class Shortcuts:
 
     def _passes(self, name: str, trial: Callable[[Callable[[int], None]], bool]) -> bool:
         """Return whether a trial succeeds. The reference works, so an exception means no."""
-        autocast, self._model.autocast = self._model.autocast, None  # its rounding hides mistakes
+        # its rounding hides mistakes
+        autocast = self._model.autocast
+        self._model.autocast = None
         try:
             with self._trial.seeding() as seed:
                 passed = trial(seed)
@@ -108,7 +110,8 @@ class Shortcuts:
 
     @cached_property
     def _operations(self) -> OperationCounter:
-        model, counter = self._model, OperationCounter()
+        model = self._model
+        counter = OperationCounter()
         with self._trial.seeding(), model.loaded(self._trial.x.clone()), torch.no_grad():
             batch = self._batches()[0]
             with counter:
@@ -222,7 +225,8 @@ class Shortcuts:
             return False  # it sets the global random generator in the backward pass
 
         def trial(seed: Callable[[int], None]) -> bool:
-            x, other = self._trial.perturb(0), self._trial.perturb(1)
+            x = self._trial.perturb(0)
+            other = self._trial.perturb(1)
             seed(0)
             batch = self._batches()[0]
             before = drawn()
@@ -324,5 +328,6 @@ class Shortcuts:
 
 
 def _is_close(found: Tensor, expected: Tensor, tolerance: float, margin: float = 1e-12) -> bool:
-    found, expected = found.double(), expected.double()
+    found = found.double()
+    expected = expected.double()
     return bool((found - expected).norm() <= tolerance * expected.norm() + margin)

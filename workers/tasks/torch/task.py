@@ -159,9 +159,13 @@ class TorchTask(Task):
         self.seed = seed or 0
         self.execution = Execution()
         self._open_settings = {"workers": workers is None, "seed": seed is None}
-        self._partition, self._mean, self._sampling = partition, mean, sampling
-        self._holdout, self._given_labels = holdout, labels
-        self._accumulate, self._augment = accumulate or 1, augment
+        self._partition = partition
+        self._mean = mean
+        self._sampling = sampling
+        self._holdout = holdout
+        self._given_labels = labels
+        self._accumulate = accumulate or 1
+        self._augment = augment
         self._metrics, self._perplexity = _read_metrics(metrics)
         self._compiles = compile
         self._data = Samples(dataset, target, collate, own_loss=loss is None)
@@ -173,7 +177,9 @@ class TorchTask(Task):
         self._torch_model = model = TorchModel(module, loss, self._data.arguments, autocast)
         trials.check_parameters(model.trainable_parameters())
         self.to(device)
-        self.tensor_names, self.tensors, self.dim = model.names, model.sizes, sum(model.sizes)
+        self.tensor_names = model.names
+        self.tensors = model.sizes
+        self.dim = sum(model.sizes)
         self.matrices = self._find_matrices()
         self._initial: NDArray = model.read_parameters().cpu().numpy()
         self._findings = trials.Findings(None, frozenset(), 0, False, False)
@@ -185,7 +191,8 @@ class TorchTask(Task):
             raise ConfigError(UNCOMPILED)
 
     def _run_trials(self, accuracy: OfBatch | None, stateful_buffers: Sequence[str]) -> None:
-        model, trial = self._torch_model, self.trial
+        model = self._torch_model
+        trial = self.trial
         found = trials.find_stateful_buffers(trial)
         model.track_buffers(list(dict.fromkeys([*found, *stateful_buffers])))
         self.buffer_layout = model.layout
@@ -233,7 +240,8 @@ class TorchTask(Task):
         task = self
         if (workers, seed) != (self.workers, self.seed):
             task = self._copy("_division", "_draws", "sizes", "_order", "_streams", "_splits")
-            task.workers, task.seed = workers, seed
+            task.workers = workers
+            task.seed = seed
         task._draws  # noqa: B018 - a partition that cannot be made is reported now
         return task
 
@@ -286,7 +294,9 @@ class TorchTask(Task):
         task = copy.copy(self)
         for name in ("shortcuts", "_vmaps", "_evaluator"):
             vars(task).pop(name, None)
-        task._own, task.spec, task.execution = False, None, Execution()
+        task._own = False
+        task.spec = None
+        task.execution = Execution()
         task._torch_model = model = copy.copy(self._torch_model)
         model.objective = objective
         trial = task.trial
@@ -509,7 +519,8 @@ class TorchTask(Task):
     def _computed(self, x: "Tensor", worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
         import torch
 
-        rows, numbers = self.rows(worker, draw), self.numbers(worker, draw)
+        rows = self.rows(worker, draw)
+        numbers = self.numbers(worker, draw)
         fewest = MIN_VMAP_JOBS if self.execution.path == "vmap" else VMAP_FROM
         if len(x) >= fewest and self._vmaps:
             vmapped = self._compute_vmapped(x, rows, numbers)
@@ -592,7 +603,9 @@ class TorchTask(Task):
         if isinstance(x, np.ndarray):
             losses, gradients = TorchTask.full(self, self.load(x), worker)
             return fetch(losses), fetch(gradients)
-        evaluator, train, scope = self._evaluator, self._splits["train"], SCOPE.get()
+        evaluator = self._evaluator
+        train = self._splits["train"]
+        scope = SCOPE.get()
         rows = self.find_job_buffers(worker, np.full(len(worker), np.iinfo(np.int64).max))
 
         def differentiate(model: "TorchModel", seeded: "Seeded", job: int) -> tuple[Any, ...]:
@@ -622,7 +635,8 @@ class TorchTask(Task):
 
         if isinstance(x, np.ndarray):
             return fetch(TorchTask.hessian(self, self.load(x), self.load(v), worker, draw))
-        rows, numbers = self.rows(worker, draw), self.numbers(worker, draw)
+        rows = self.rows(worker, draw)
+        numbers = self.numbers(worker, draw)
         buffers = self.find_job_buffers(worker, draw)
 
         def multiply(model: "TorchModel", seeded: "Seeded", job: int) -> "Tensor":
@@ -734,7 +748,9 @@ class TorchTask(Task):
         on the held-out samples if there are any, else on the training data. The metrics of the
         test set begin with ``test_``. A direct call uses all samples; a run may use a subset.
         """
-        scope, splits, flat = SCOPE.get() or EvaluationScope(), self._splits, self.load(x)
+        scope = SCOPE.get() or EvaluationScope()
+        splits = self._splits
+        flat = self.load(x)
         if self.is_customised:  # the user's own ``evaluate`` may read any metric from this one
             test_samples = scope.train_samples if scope.test_samples == 0 else scope.test_samples
             scope = scope._replace(grad_norm=True, test_samples=test_samples)
@@ -771,7 +787,7 @@ class TorchTask(Task):
         return self._evaluator.recompute_statistics(train, samples, self.load(x), buffers)
 
     @alone
-    def right(
+    def correct_predictions(
         self, x: NDArray, worker: int | None = None, noise: float = 0.0, draw: int = 0
     ) -> NDArray | None:
         """See ``Task``."""
@@ -781,7 +797,8 @@ class TorchTask(Task):
 
         if (hits := self._findings.hits) is None:
             return None
-        generator, evaluator = rng(draw, "inputs"), self._evaluator
+        generator = rng(draw, "inputs")
+        evaluator = self._evaluator
         rows = self._away if len(self._away) else self._order
         if worker is not None:
             rows = self._division[0][worker]

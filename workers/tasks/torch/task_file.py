@@ -22,8 +22,16 @@ __all__ = ["imported", "torch_file"]
 OWN_FILE = "torch"  # the task that runs a file of the user's
 # Arguments of TorchTask that the file's function may return in a dict.
 MADE = {
-    *("test", "metrics", "augment", "labels", "accuracy", "target", "collate"),
-    *("buffers", "stateful_buffers", "compile"),
+    "test",
+    "metrics",
+    "augment",
+    "labels",
+    "accuracy",
+    "target",
+    "collate",
+    "buffers",
+    "stateful_buffers",
+    "compile",
 }
 
 

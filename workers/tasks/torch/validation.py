@@ -228,7 +228,8 @@ def check_batch(trial: Trial, accuracy: Hits | None, metrics: Mapping[str, Hits]
     """Check one batch, its outputs, its loss and the metrics."""
     import torch
 
-    model, count = trial.model, len(trial.rows)
+    model = trial.model
+    count = len(trial.rows)
     with trial.seeding(), model.loaded(trial.x.clone()):
         inputs, targets = _load(trial)
         outputs, loss = _compute_loss(model, inputs, targets)
@@ -268,7 +269,8 @@ def check_test_set(trial: Trial) -> None:
 
 def check_augmentation(trial: Trial, augment: Callable[[tuple[Any, Any]], Any]) -> None:
     """Check that augmentation gives the same batch twice, and one that the model accepts."""
-    model, batches = trial.model, []
+    model = trial.model
+    batches = []
     with trial.seeding() as seed, model.loaded(trial.x.clone()):
         for _ in range(2):
             seed(0)
@@ -326,7 +328,8 @@ def _compute_loss(model: Any, inputs: Any, targets: Any) -> tuple[Any, Any]:
 
 def walk_graph(loss: Any) -> Iterator[Any]:
     """Yield every node of the autograd graph that leads to ``loss``."""
-    seen, pending = set(), [loss.grad_fn]
+    seen = set()
+    pending = [loss.grad_fn]
     while pending:
         node = pending.pop()
         if node is not None and node not in seen:
@@ -396,7 +399,8 @@ def check_repeatability(trial: Trial) -> None:
     """Compute jobs a, a, b, an evaluation, b, a and an evaluation; repeats must be equal."""
     import torch
 
-    model, rows = trial.model, trial.job_rows
+    model = trial.model
+    rows = trial.job_rows
     few = len(rows[0])
     points = [trial.x, trial.perturb()]  # state that follows the model shows where it moves
     frozen = {name: p for name, p in model.named_parameters().items() if not p.requires_grad}

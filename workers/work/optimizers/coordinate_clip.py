@@ -1,15 +1,15 @@
-"""Coordinate-wise clipping: whatever an optimiser's step is, its largest coordinates are cut.
+"""Coordinate-wise clipping of another optimiser's step u.
 
-    y <- y - clip(u, -t, t),  u the step of another optimiser
+    y <- y - clip(u, -t, t)
 
-where t is such that a ``share`` of the |u_j| are larger.
+The threshold t is chosen so that a fraction ``share`` of the |u_j| exceed it.
 
 Pan, Li, Toward Understanding Why Adam Converges Faster Than SGD for Transformers, 2023
-(arXiv:2306.00204): few coordinates carry most of the curvature in the direction of a step.  Where
-they carry the loss, too, clipping them hurts.
+(arXiv:2306.00204) observe that a few coordinates carry most of the curvature along a step. If those
+also carry most of the loss, clipping them hurts.
 """
 
-from typing import Any
+from offbeat.core.array_types import Array
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,46 +23,47 @@ __all__ = ["CoordinateClip", "coordinate_clip", "threshold"]
 
 
 class CoordinateClip(Inner):
-    """See the module."""
+    """Clips the largest ``share`` of the coordinates of each step that ``inner`` takes."""
 
     def __init__(self, inner: Inner, share: float) -> None:
-        self.inner, self.share = inner, share
-        self.lr, self.moments = inner.lr, inner.moments
+        self.inner = inner
+        self.share = share
+        self.lr = inner.lr
+        self.moments = inner.moments
 
     def blank(self, n: int, x: NDArray) -> Kept:
-        """Those of the other."""
         return self.inner.blank(n, x)
 
     def rows(
         self, task: Task, y: NDArray, g: NDArray, rate: NDArray, t: list[int], *m: NDArray
     ) -> None:
-        """See ``Inner``; t is one number for a whole row."""
+        """Take the inner step and clip it, with one threshold per model."""
         lib = library(y)
         before = lib.asarray(y, copy=True)
         self.inner.rows(task, y, g, rate, t, *m)
-        u: Any = before - y
-        most = threshold(abs(u), round(self.share * u.shape[1]))
-        y[:] = lib.where(abs(u) > most, before - lib.clip(u, -most, most), y)
+        u: Array = before - y
+        limit = threshold(abs(u), round(self.share * u.shape[1]))
+        y[:] = lib.where(abs(u) > limit, before - lib.clip(u, -limit, limit), y)
 
     def step(self, y: NDArray, g: NDArray, rate: NDArray, t: list[int], *m: NDArray) -> None:
-        """That of the other, of columns."""
+        """Take the inner step without clipping, which needs whole models."""
         self.inner.step(y, g, rate, t, *m)
 
 
-def threshold(a: Any, count: int) -> Any:
-    """``[k, 1]``: of each row of ``a [k, d]`` the largest number that ``count`` are beyond."""
-    at = a.shape[1] - 1 - count
+def threshold(a: Array, count: int) -> Array:
+    """Return the (``count`` + 1)-th largest value of each row of ``a [k, d]``, as ``[k, 1]``."""
+    rank = a.shape[1] - 1 - count
     if is_tensor(a):
-        return a.kthvalue(at + 1, 1).values[:, None]
-    return np.partition(a, at)[:, at, None]
+        return a.kthvalue(rank + 1, 1).values[:, None]
+    return np.partition(a, rank)[:, rank, None]
 
 
 @INNERS.register("coordinate-clip")
 def coordinate_clip(inner: str | Inner = "sgd", share: Fraction = 0.1) -> CoordinateClip:
-    """Another inner optimiser, with the largest coordinates of each step cut to the next smaller.
+    """Clip the largest coordinates of another optimiser's steps to the next smaller magnitude.
 
     Args:
-        inner: the other.
-        share: of the coordinates; 0 changes nothing.
+        inner: The optimiser to wrap, or its spec string.
+        share: Fraction of the coordinates to clip. With 0, steps are unchanged.
     """
     return CoordinateClip(INNERS.parse(inner) if isinstance(inner, str) else inner, share)

@@ -3,8 +3,8 @@
 Workers are stacked, and models are cut into blocks of columns, only where the class declares that
 safe or a short trial shows that the numbers stay the same.
 
-What the optimiser keeps on ``self`` belongs to one worker. It is serialised into a row of the
-worker's state, so that it is checkpointed, sent and taken back like the moments.
+Attributes that the optimiser changes on ``self`` belong to one worker. They are serialised into a
+row of the worker's state, so that they are checkpointed, sent and rolled back like the moments.
 """
 
 from collections.abc import Sequence
@@ -51,7 +51,7 @@ Form = Literal["single", "stacked", "sliced"]
 
 @dataclass(frozen=True)
 class InnerVerdict:
-    """Which fast paths give an inner optimiser's numbers."""
+    """Which fast paths leave an inner optimiser's results unchanged."""
 
     stacks: bool
     slices: bool
@@ -111,16 +111,17 @@ def step_custom(
             return
     for j in range(len(y)):
         row = slice(j, j + 1)
-        own = inner if instances is None else _load_instance(inner, fetch(instances[j]))
-        own.rows(task, y[row], g[row], rate[row], t[row], *(moment[row] for moment in moments))
+        instance = inner if instances is None else _load_instance(inner, fetch(instances[j]))
+        instance.rows(task, y[row], g[row], rate[row], t[row], *(moment[row] for moment in moments))
         if instances is not None:
-            packed = _pack_instance(own, inner, instances.shape[1])
+            packed = _pack_instance(instance, inner, instances.shape[1])
             instances[j] = load(packed, instances.device) if is_tensor(instances) else packed
 
 
 def compare_forms(inner: Inner, task: Task, d: int) -> InnerVerdict:
     """Return which of stacked workers and blocks of columns give the numbers of single rows."""
-    stacks, slices = True, _has_plain_rows(inner)
+    stacks = True
+    slices = _has_plain_rows(inner)
     columns = min(d, MAX_COLUMNS)
     if columns < d and _run_steps(inner, task, "single", SCALES[0], columns) is None:
         columns = d  # it has arrays of the model's size
@@ -143,7 +144,9 @@ def _has_plain_rows(inner: Inner) -> bool:
 
 
 def _choose_forms(inner: Inner, task: Task, d: int) -> InnerVerdict:
-    if (declared := get_declared(inner)) is not None:
+    """Return the fast paths for ``inner``: the declared ones, or else those of a cached trial."""
+    declared = get_declared(inner)
+    if declared is not None:
         return InnerVerdict(
             declared.batch_invariant, declared.elementwise and _has_plain_rows(inner)
         )
@@ -158,7 +161,8 @@ def _run_steps(
     inner: Inner, task: Task, form: Form, scales: Sequence[float], d: int
 ) -> list[NDArray] | None:
     """Return how far each step of a copy moves made-up models; None if it raises."""
-    rng, k = np.random.default_rng(0), len(scales)
+    rng = np.random.default_rng(0)
+    k = len(scales)
     y = draw_rows(rng, scales, d)
     rate = np.linspace(0.05, 0.1, k)[:, None]
     rows = [slice(None)] if form == "stacked" else [slice(j, j + 1) for j in range(k)]
@@ -170,17 +174,18 @@ def _run_steps(
             state = trial.blank(k, y[0])
             moments = [state[name] for name in trial.moments]
             for step in STEPS:
-                before, g = y.copy(), draw_rows(rng, scales, d)
+                before = y.copy()
+                g = draw_rows(rng, scales, d)
                 t = [step + j for j in range(k)] if moments else []
                 for row in rows:
                     if form != "sliced":
-                        own = (moment[row] for moment in moments)
-                        trial.rows(task, y[row], g[row], rate[row], t[row], *own)
+                        own_moments = (moment[row] for moment in moments)
+                        trial.rows(task, y[row], g[row], rate[row], t[row], *own_moments)
                     for part in parts if form == "sliced" else ():
-                        own = (moment[row, part] for moment in moments)
-                        trial.step(y[row, part], g[row, part], rate[row], t[row], *own)
+                        own_moments = (moment[row, part] for moment in moments)
+                        trial.step(y[row, part], g[row, part], rate[row], t[row], *own_moments)
                 moves.append(y - before)
-        except Exception:  # a finding; if the run meets it too, the run reports it
+        except Exception:  # the trial only observes; the run reports any error that it also hits
             return None
     return moves
 
@@ -194,7 +199,9 @@ class _FlatModel:
     matrices = ()
 
     def __init__(self, d: int) -> None:
-        self.dim, self.tensors, self.parts = d, [d], {"0": slice(0, d)}
+        self.dim = d
+        self.tensors = [d]
+        self.parts = {"0": slice(0, d)}
 
 
 def _measure_state(inner: Inner, d: int) -> int:
@@ -215,7 +222,7 @@ def _measure_state(inner: Inner, d: int) -> int:
             vars(carried).update({name: vars(used)[name] for name in changes})
             fresh_step = _step_once(copy_instance(inner), d)
             matters = not np.array_equal(_step_once(carried, d), fresh_step)
-        except Exception:  # a finding; if the run meets it too, the run reports it
+        except Exception:  # the trial only observes; the run reports any error that it also hits
             return 0
     names = ", ".join(f"{type(inner).__name__}.{name}" for name in changes)
     try:

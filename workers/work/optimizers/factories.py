@@ -1,6 +1,6 @@
-"""Reads an optimiser or a scheduler that is given as text, a table, a class or a function."""
+"""Reads an optimiser or scheduler given as a spec string, a mapping, a class or a function."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -13,7 +13,7 @@ __all__: list[str] = []
 
 
 class Given(NamedTuple):
-    """A name with options, which a file can hold; or a Python callable; or both."""
+    """A factory as a name with options, which can be stored in a file, as a callable, or both."""
 
     spec: Spec | None
     function: Callable[..., Any] | None
@@ -44,9 +44,11 @@ def read_factory(given: Any, setting: str, torch_package: str) -> Given:
             f"worker needs its own. Pass functools.partial({type(given).__name__}, ...), a "
             "function, or text."
         )
-    kind, options = given, {}
+    kind = given
+    options = {}
     if isinstance(given, partial) and not given.args:
-        kind, options = given.func, given.keywords
+        kind = given.func
+        options = given.keywords
     in_torch = isinstance(kind, type) and kind.__module__.startswith(torch_package)
     spec = Spec(getattr(kind, "__name__", ""), plain(options))
     return Given(spec, None) if in_torch and spec.portable() else Given(None, given)
@@ -62,13 +64,16 @@ def _read_table(table: Mapping[str, Any], setting: str) -> Given:
             f"the run's {setting} was a Python function, which its folder cannot hold. Pass it "
             f"again, as in offbeat.resume(folder, {setting}=...)."
         )
-    if own := OWN_ALONE.fullmatch(name):
-        path = Path(own[1]).expanduser().absolute()
-        return Given(Spec(f"{path}:{own[2]}", options), defined(path, own[2]))
+    in_file = OWN_ALONE.fullmatch(name)  # "path/to/file.py:name"
+    if in_file:
+        path = Path(in_file[1]).expanduser().absolute()
+        return Given(Spec(f"{path}:{in_file[2]}", options), defined(path, in_file[2]))
     return Given(Spec(name, options), None)
 
 
-def find_class(module: ModuleType, base: type, name: str, setting: str, others: Any = ()) -> type:
+def find_class(
+    module: ModuleType, base: type, name: str, setting: str, others: Iterable[str] = ()
+) -> type:
     """Return the subclass of ``base`` that ``module`` has under ``name``, in any case.
 
     Raises:

@@ -1,7 +1,7 @@
-"""MicroAdam: Adam that keeps its last few sparse gradients, and rebuilds its moments of them.
+"""MicroAdam: Adam that stores its last few sparse gradients and rebuilds its moments from them.
 
-Of the gradient and what was left of those before, each block's largest entries go into a window of
-the last m; the rest is left, in 4 bits a number:
+The largest entries of each block of gradient plus error go into a sliding window of the last m
+steps. The remainder becomes the new error e, stored with 4 bits per entry:
 
     a = g + read(e) ;  I = TopK(|a|) ;  V = a[I] ;  a[I] = 0 ;  e = write(a)
     first  = (1 - beta1) sum_age beta1^age scatter(I, V)   / (1 - beta1^t)
@@ -10,23 +10,23 @@ the last m; the rest is left, in 4 bits a number:
 
 Modoranu, Safaryan, Malinovsky, Kurtic, Robert, Richtarik, Alistarh, MicroAdam: Accurate Adaptive
 Optimization with Low Space Overhead and Provable Convergence, NeurIPS 2024 (arXiv:2405.15593).
-As in the authors' code, every tensor gets its share of the largest entries.  They round each share
-up; here a block of the flat model has a fixed number of places, which its tensors divide by size,
-with at least one each, so that the state's size follows from the model's alone.
-Values stay in the model's precision here, where the authors' are of 16 bits: with 32, ten windows
-of 1 % and what is left are 1.2 bytes a parameter, where AdamW keeps 8.
+As in the authors' code, every tensor gets its share of the largest entries. They round each share
+up. Here a block of the flat model has a fixed number of slots, which its tensors divide by size
+with at least one each, so the state's size depends only on the model's size. Values keep the
+model's precision, whereas the authors use 16 bits. In float32, a window of ten gradients at 1% plus
+the error takes 1.2 bytes per parameter, compared with 8 for AdamW.
 """
 
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import accumulate, pairwise
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.sparse import count
 from offbeat.algorithms.compression.topk import largest, largest_there
+from offbeat.core.array_types import Array
 from offbeat.core.registry import Count, Fraction, NonNegative, Positive, Share
 from offbeat.core.tensors import is_tensor, library
 from offbeat.workers.tasks.contract import Task
@@ -34,13 +34,14 @@ from offbeat.workers.work.contract import INNERS, Inner, Kept, column
 
 __all__ = ["MicroAdam", "microadam", "read", "write"]
 
-BLOCK = 2**15  # numbers whose places 16 bits can tell
-BUCKET = 64  # numbers whose rest has one scale
+BLOCK = 2**15  # positions within a block fit in 16 bits
+BUCKET = 64  # entries of the error that share one scale
 
 
 class MicroAdam(Inner):
-    """See the module."""
+    """Memory-efficient Adam over a window of sparse gradients; built by ``microadam``."""
 
+    # The window's indices and values, and the quantised error with its scales.
     moments = ("places", "values", "rest", "scales")
 
     def __init__(
@@ -53,21 +54,26 @@ class MicroAdam(Inner):
         eps: float,
         weight_decay: float,
     ) -> None:
-        self.lr, self.share, self.window = lr, share, window
-        self.beta1, self.beta2, self.eps = beta1, beta2, eps
+        self.lr = lr
+        self.share = share
+        self.window = window
+        self.beta1 = beta1
+        self.beta2 = beta2
+        self.eps = eps
         self.weight_decay = weight_decay
 
-    def _blocks(self, d: int) -> tuple[int, int]:
-        """How many, and how long, in whole buckets: what is beyond d is zero."""
-        many = -(-d // BLOCK)
-        return many, -(-d // (many * BUCKET)) * BUCKET
+    def _plan_blocks(self, d: int) -> tuple[int, int]:
+        """Return the number and size of the blocks: whole buckets, zero-padded beyond ``d``."""
+        num_blocks = -(-d // BLOCK)
+        return num_blocks, -(-d // (num_blocks * BUCKET)) * BUCKET
 
     def blank(self, n: int, x: NDArray) -> Kept:
-        """See ``Inner``: the window, and what is left, two numbers a byte."""
-        many, size = self._blocks(len(x))
-        window = n, self.window, many, count(self.share, min(size, len(x)))
-        buckets = many * size // BUCKET
-        lib, device = library(x), x.device
+        """Return an empty window, and a zero error with two entries per byte."""
+        num_blocks, size = self._plan_blocks(len(x))
+        window = n, self.window, num_blocks, count(self.share, min(size, len(x)))
+        buckets = num_blocks * size // BUCKET
+        lib = library(x)
+        device = x.device
         return {
             "places": lib.zeros(window, dtype=lib.int16, device=device),
             "values": lib.zeros(window, dtype=x.dtype, device=device),
@@ -78,47 +84,61 @@ class MicroAdam(Inner):
     def rows(
         self, task: Task, y: NDArray, g: NDArray, rate: NDArray, t: list[int], *m: NDArray
     ) -> None:
-        """See ``Inner``: largest entries are looked for in each tensor."""
+        """Take a step in which the largest entries are selected within each tensor."""
         if type(self).step is MicroAdam.step and sum(task.tensors) == y.shape[1]:
             self._step_tensors(tuple(task.tensors), y, g, rate, t, m)
         else:
             self.step(y, g, rate, t, *m)
 
-    def step(self, y: Any, g: Any, rate: Any, t: list[int], *m: Any) -> None:
+    def step(self, y: Array, g: Array, rate: Array, t: list[int], *m: Array) -> None:
         self._step_tensors((y.shape[1],), y, g, rate, t, m)
 
     def _step_tensors(
-        self, tensors: tuple[int, ...], y: Any, g: Any, rate: Any, t: list[int], m: Sequence[Any]
+        self,
+        tensors: tuple[int, ...],
+        y: Array,
+        g: Array,
+        rate: Array,
+        t: list[int],
+        m: Sequence[Array],
     ) -> None:
-        (places, values, rest, scales), (k, d), lib = m, y.shape, library(y)
-        many, size = self._blocks(d)
+        places, values, rest, scales = m
+        k, d = y.shape
+        lib = library(y)
+        num_blocks, size = self._plan_blocks(d)
         a = read(rest, scales).reshape(k, -1)
         a[:, :d] += g
-        blocks = a.reshape(k * many, size)
+        blocks = a.reshape(k * num_blocks, size)
         find_largest = largest_there if is_tensor(a) else largest
-        top = find_largest(blocks, values.shape[3]).reshape(k, many, -1)
+        top = find_largest(blocks, values.shape[3]).reshape(k, num_blocks, -1)
         for block, quotas in divide_places(tensors, size, values.shape[3]).items():
-            own = a[:, block * size : (block + 1) * size]
-            found = [first + find_largest(own[:, first:end], n) for first, end, n in quotas]
+            entries = a[:, block * size : (block + 1) * size]
+            found = [first + find_largest(entries[:, first:end], n) for first, end, n in quotas]
             top[:, block] = lib.concatenate(found, 1)
-        starts = lib.arange(0, k * many * size, size, device=y.device).reshape(k, many, 1)
-        flat, at = a.reshape(-1), top.reshape(k, many, -1) + starts
-        row, slot = list(range(k)), [(s - 1) % self.window for s in t]
-        places[row, slot] = lib.asarray(top.reshape(k, many, -1), dtype=lib.int16)
-        values[row, slot] = flat[at]
-        flat[at] = 0
+        starts = lib.arange(0, k * num_blocks * size, size, device=y.device).reshape(
+            k, num_blocks, 1
+        )
+        flat = a.reshape(-1)
+        positions = top.reshape(k, num_blocks, -1) + starts
+        row = list(range(k))
+        slot = [(s - 1) % self.window for s in t]
+        places[row, slot] = lib.asarray(top.reshape(k, num_blocks, -1), dtype=lib.int16)
+        values[row, slot] = flat[positions]
+        flat[positions] = 0
         write(a.reshape(rest.shape[0], -1, BUCKET), rest, scales)
-        first, second = lib.zeros_like(flat), lib.zeros_like(flat)
-        for s in range(self.window):  # of which some may be empty: zeros at the first places
+        first = lib.zeros_like(flat)
+        second = lib.zeros_like(flat)
+        for s in range(self.window):  # unused slots hold zeros, which add nothing
             ages = [((now - 1 - s) % self.window, now) for now in t]
-            at, v = lib.asarray(places[:, s], dtype=lib.int64) + starts, values[:, s]
-            for moment, beta, seen in ((first, self.beta1, v), (second, self.beta2, v * v)):
+            positions = lib.asarray(places[:, s], dtype=lib.int64) + starts
+            v = values[:, s]
+            for moment, beta, terms in ((first, self.beta1, v), (second, self.beta2, v * v)):
                 weights = [(1 - beta) * beta**age / (1 - beta**now) for age, now in ages]
-                moment[at] += column(weights, y)[:, :, None] * seen
+                moment[positions] += column(weights, y)[:, :, None] * terms
         if self.weight_decay:
             y *= 1 - rate * self.weight_decay
-        moved = (first / (lib.sqrt(second) + self.eps)).reshape(k, -1)[:, :d]
-        y -= rate * moved
+        direction = (first / (lib.sqrt(second) + self.eps)).reshape(k, -1)[:, :d]
+        y -= rate * direction
 
 
 @lru_cache(maxsize=16)
@@ -132,7 +152,8 @@ def divide_places(
     >>> divide_places((90, 6, 4), 128, 10)
     {0: [(0, 90, 8), (90, 96, 1), (96, 100, 1)]}
     """
-    ends, divided = list(accumulate(tensors)), {}
+    ends = list(accumulate(tensors))
+    divided = {}
     for block, start in enumerate(range(0, ends[-1], size)):
         stop = min(start + size, ends[-1])
         cuts = sorted({0, stop - start, *(end - start for end in ends if start < end < stop)})
@@ -148,15 +169,15 @@ def divide_places(
     return divided
 
 
-def read(rest: Any, scales: Any) -> Any:
-    """``[n, buckets, BUCKET]`` of what ``write`` wrote."""
+def read(rest: Array, scales: Array) -> Array:
+    """Return the error ``[n, buckets, BUCKET]``, decoded from its 4-bit codes and scales."""
     lib = library(rest)
     codes = lib.stack([rest >> 4, rest & 15], -1).reshape(*rest.shape[:2], BUCKET)
     return codes * scales[..., 1:] + scales[..., :1]
 
 
-def write(a: Any, rest: Any, scales: Any) -> None:
-    """The nearest of 16 levels from each bucket's least to its largest number."""
+def write(a: Array, rest: Array, scales: Array) -> None:
+    """Quantise ``a`` into ``rest`` and ``scales``: 16 levels over each bucket's range."""
     lib = library(a)
     least = lib.amin(a, -1)[..., None]
     step = (lib.amax(a, -1)[..., None] - least) / 15
@@ -177,11 +198,15 @@ def microadam(
     eps: Positive = 1e-8,
     weight_decay: NonNegative = 0.0,
 ) -> MicroAdam:
-    """Adam in a sixth of its memory: of each gradient the largest entries are kept, for a while.
+    """Adam in a sixth of the memory: it keeps only the largest entries of recent gradients.
 
     Args:
-        lr, beta1, beta2, eps, weight_decay: as of ``adamw``.
-        share: of the entries that are kept of a gradient.
-        window: gradients.
+        lr: Learning rate.
+        share: Fraction of each gradient's entries that is kept.
+        window: Number of recent gradients that are kept.
+        beta1: Decay of the first moment.
+        beta2: Decay of the second moment.
+        eps: Added to the square root of the second moment.
+        weight_decay: Decoupled weight decay.
     """
     return MicroAdam(lr, share, window, beta1, beta2, eps, weight_decay)

@@ -1,12 +1,16 @@
-"""``torch.optim`` optimisers as users give them: a class, a factory, text or a table."""
+"""Builds ``torch.optim`` optimisers from a class, a factory, a spec string or a mapping."""
 
 from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from offbeat.core.errors import ConfigError, nearest
 from offbeat.workers.work.optimizers.factories import describe_factory, find_class, read_factory
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+    from torch.optim import Optimizer
 
 __all__: list[str] = []
 
@@ -24,7 +28,8 @@ class OptimizerFactory:
     """
 
     def __init__(self, optimizer: str | Mapping[str, Any] | Callable[..., Any]) -> None:
-        self._given = spec, function = read_factory(optimizer, "optimizer", "torch.optim.")
+        self._given = read_factory(optimizer, "optimizer", "torch.optim.")
+        spec, function = self._given
         self._groups: Sequence[Mapping[str, Any]] = ()
         if spec is None:
             assert function is not None
@@ -47,7 +52,7 @@ class OptimizerFactory:
         """Return its form in an experiment file."""
         return describe_factory(self._given)
 
-    def build(self, module: Any, parameters: Mapping[str, Any]) -> Any:
+    def build(self, module: "nn.Module", parameters: Mapping[str, "Tensor"]) -> "Optimizer":
         """Return a new optimiser for the trainable ``parameters`` of ``module``, given by name."""
         import torch
 
@@ -67,9 +72,10 @@ class OptimizerFactory:
         both = "; from the model instead of its parameters: ".join(dict.fromkeys(failures))
         raise ConfigError(f"optimizer cannot be made: {both}")
 
-    def _make_groups(self, parameters: Mapping[str, Any]) -> list[dict[str, Any]]:
+    def _make_groups(self, parameters: Mapping[str, "Tensor"]) -> list[dict[str, Any]]:
         """Put each parameter in the first group that matches it; the rest form the last group."""
-        left, groups = dict(parameters), []
+        ungrouped = dict(parameters)
+        groups = []
         for group in self._groups:
             if not isinstance(group, Mapping) or "params" not in group:
                 raise ConfigError(
@@ -84,11 +90,13 @@ class OptimizerFactory:
                         f'optimizer: "{pattern}" in groups matches no trainable parameter'
                         f"{nearest(pattern, parameters)}"
                     )
-                members += [left.pop(name) for name in list(left) if fnmatchcase(name, pattern)]
+                members += [
+                    ungrouped.pop(name) for name in list(ungrouped) if fnmatchcase(name, pattern)
+                ]
             groups.append(_as_tuples(group) | {"params": members})
-        return [*groups, {"params": list(left.values())}] if left else groups
+        return [*groups, {"params": list(ungrouped.values())}] if ungrouped else groups
 
-    def check_groups(self, optimizer: Any) -> None:
+    def check_groups(self, optimizer: "Optimizer") -> None:
         """Raise ConfigError if a group has an option that the optimiser would ignore."""
         for group in self._groups:
             for key in group.keys() - optimizer.defaults.keys() - {"params"}:

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.optim import Optimizer
 
 from offbeat.core.errors import ConfigError
 
@@ -37,7 +38,7 @@ class StateEntry(NamedTuple):
     on_host: bool
 
 
-def describe_entry(owner: int, key: str, value: Any, name: str) -> StateEntry:
+def describe_entry(owner: int, key: str, value: object, name: str) -> StateEntry:
     """Return the entry for a value in the state of the optimiser called ``name``."""
     if isinstance(value, Tensor):
         return StateEntry(owner, key, tuple(value.shape), value.dtype, value.device.type == "cpu")
@@ -54,11 +55,11 @@ class StateLayout:
     """Where each entry of an optimiser's state lies in the two vectors.
 
     Args:
-        optimizer: One that has made steps with gradients for all parameters.
+        optimizer: An optimiser that has taken steps with gradients for all parameters.
         parameters: The model's trainable parameters.
     """
 
-    def __init__(self, optimizer: Any, parameters: Sequence[Tensor]) -> None:
+    def __init__(self, optimizer: Optimizer, parameters: Sequence[Tensor]) -> None:
         self._name = type(optimizer).__name__
         entries = [
             describe_entry(index, key, value, self._name)
@@ -67,8 +68,8 @@ class StateLayout:
             if value is not None
         ]
         dtype = parameters[0].dtype
-        self._tensors = [one for one in entries if one.kind == dtype and one.shape]
-        self._scalars = [one for one in entries if not (one.kind == dtype and one.shape)]
+        self._tensors = [entry for entry in entries if entry.kind == dtype and entry.shape]
+        self._scalars = [entry for entry in entries if not (entry.kind == dtype and entry.shape)]
         # Some optimisers from other libraries count their steps in the parameter groups.
         self._in_groups = [
             describe_entry(index, key, value, self._name)
@@ -76,10 +77,10 @@ class StateLayout:
             for key, value in group.items()
             if type(value) in (int, float) and not type(optimizer).__module__.startswith("torch.")
         ]
-        self._sizes = [math.prod(one.shape) for one in self._tensors]
+        self._sizes = [math.prod(entry.shape) for entry in self._tensors]
         self._flags = len(entries)
         self.tensor_size = sum(self._sizes)
-        small = sum(math.prod(one.shape) for one in self._scalars)
+        small = sum(math.prod(entry.shape) for entry in self._scalars)
         self.scalar_size = self._flags + small + len(self._in_groups)
 
     def _views(self, tensors: Tensor, parameters: Sequence[Tensor]) -> list[Tensor]:
@@ -94,7 +95,7 @@ class StateLayout:
         return views
 
     def load(
-        self, optimizer: Any, parameters: Sequence[Tensor], tensors: Tensor, scalars: NDArray
+        self, optimizer: Optimizer, parameters: Sequence[Tensor], tensors: Tensor, scalars: NDArray
     ) -> list[Tensor]:
         """Give the optimiser the state in the vectors; return its views of ``tensors``."""
         optimizer.state.clear()
@@ -103,30 +104,33 @@ class StateLayout:
         for entry, view, exists in zip(self._tensors, views, values, strict=False):
             if exists:
                 optimizer.state[parameters[entry.owner]][entry.key] = view
-        at = self._flags
+        offset = self._flags
         for entry, exists in zip(self._scalars, values[len(views) :], strict=False):
             size = math.prod(entry.shape)
             if exists and isinstance(entry.kind, type):
-                optimizer.state[parameters[entry.owner]][entry.key] = entry.kind(values[at])
+                optimizer.state[parameters[entry.owner]][entry.key] = entry.kind(values[offset])
             elif exists:
                 parameter = parameters[entry.owner]
                 value = torch.tensor(
-                    scalars[at : at + size].reshape(entry.shape),
+                    scalars[offset : offset + size].reshape(entry.shape),
                     dtype=entry.kind,
                     device="cpu" if entry.on_host else parameter.device,
                 )
                 optimizer.state[parameter][entry.key] = value
-            at += size
-        for entry, value in zip(self._in_groups, values[at:], strict=True):
+            offset += size
+        for entry, value in zip(self._in_groups, values[offset:], strict=True):
             if not math.isnan(value):
-                whole = entry.kind is int and value.is_integer()
-                optimizer.param_groups[entry.owner][entry.key] = int(value) if whole else value
+                is_integer = entry.kind is int and value.is_integer()
+                optimizer.param_groups[entry.owner][entry.key] = int(value) if is_integer else value
         return views
 
-    def save(self, optimizer: Any, parameters: Sequence[Tensor], views: list[Tensor]) -> NDArray:
+    def save(
+        self, optimizer: Optimizer, parameters: Sequence[Tensor], views: list[Tensor]
+    ) -> NDArray:
         """Write the optimiser's tensors into ``views``, and return the vector of scalars."""
         states = [optimizer.state.get(parameter, {}) for parameter in parameters]
-        flags, values = [], []
+        flags = []
+        values = []
         for entry, view in zip(self._tensors, views, strict=True):
             value = states[entry.owner].get(entry.key)
             flags.append(value is not None)
@@ -150,7 +154,7 @@ class StateLayout:
         values += [groups[entry.owner].get(entry.key, math.nan) for entry in self._in_groups]
         return np.array([*flags, *values], np.float64)
 
-    def read(self, optimizer: Any, parameters: Sequence[Tensor]) -> tuple[NDArray, NDArray]:
+    def read(self, optimizer: Optimizer, parameters: Sequence[Tensor]) -> tuple[NDArray, NDArray]:
         """Return the optimiser's present state as two new vectors."""
         tensors = parameters[0].new_zeros(self.tensor_size).detach()
         scalars = self.save(optimizer, parameters, self._views(tensors, parameters))

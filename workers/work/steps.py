@@ -1,0 +1,205 @@
+"""Local steps: a job that runs an inner optimiser for several steps and sends the change."""
+
+import math
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.core.array_types import Array
+from offbeat.core.deadline import check_deadline
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Count, Natural, NonNegative, Positive
+from offbeat.core.tensors import fetch, is_tensor, library, load
+from offbeat.workers.schedules import ScheduledRates
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.views import weight_updates
+from offbeat.workers.work.contract import WORK, Kept, Work
+from offbeat.workers.work.optimizers import custom as custom_inner
+from offbeat.workers.work.optimizers.builtin import column
+from offbeat.workers.work.optimizers.contract import INNERS, Inner
+
+__all__ = ["LocalSteps", "local_steps"]
+
+
+class LocalSteps(Work):
+    """Runs ``steps`` steps of an inner optimiser, and sends the update x_received - x_after.
+
+    The learning rate follows the position t in the job's *shard*: the number of gradients
+    computed on that shard so far, by any worker (Liu et al., arXiv:2401.09135). With T =
+    ``total`` and eta the inner learning rate,
+
+        eta_t = eta t / warmup                                                   t < warmup
+        eta_t = last + (eta - last)(1 + cos(pi min(1, (t - warmup) / (T - warmup)))) / 2   beyond
+
+    Args:
+        inner: The inner optimiser.
+        steps: Number of local steps per job, unless the method requests another number.
+        clip: Clip each gradient to this norm. None disables clipping.
+        warmup: Number of steps of linear warm-up.
+        total: The step at which the cosine decay reaches ``last_lr``. None disables the decay.
+        last_lr: The learning rate from then on.
+        fresh: Reset the optimiser's state for each job, instead of keeping it with the worker.
+    """
+
+    lr_schedule: ScheduledRates | None = None
+    """The run's ``scheduler``, by whose factor the learning rate is multiplied."""
+    first_draw = 0
+    """The draw of a worker's first local step, from which that schedule counts."""
+
+    def __init__(
+        self,
+        inner: Inner,
+        steps: int,
+        clip: float | None = None,
+        warmup: int = 0,
+        total: int | None = None,
+        last_lr: float = 0.0,
+        fresh: bool = False,
+    ) -> None:
+        self.inner = inner
+        self.steps = steps
+        self.clip = clip
+        self.fresh = fresh
+        self.warmup = warmup
+        self.total = total
+        self.last_lr = last_lr
+
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        """Return the optimiser's moments ``[n, d]`` and step counts ``[n]``; none if ``fresh``."""
+        return {} if self.fresh else self._blank(n, x)
+
+    def _blank(self, n: int, x: NDArray) -> Kept:
+        kept = self.inner.blank(n, x)
+        if kept:
+            kept = kept | {"steps": np.zeros(n, np.int64)}
+        return kept | custom_inner.make_instance_rows(self.inner, n, len(x))
+
+    @property
+    def optimizer_state_names(self) -> tuple[str, ...]:
+        """The keys of the inner optimiser's state within the workers' state."""
+        return (*self.inner.moments, "steps") if self.inner.moments and not self.fresh else ()
+
+    def count_steps(self, draw: int) -> int:
+        """Return how many local steps were made on a shard before ``draw``."""
+        return max(0, draw - self.first_draw)
+
+    def rate(self, position: int, step: int) -> float:
+        """Return the learning rate at a shard's ``position``, which is step ``step`` of its job."""
+        rate = self.unscheduled_rate(position)
+        if self.lr_schedule is None:
+            return rate
+        return rate * self.lr_schedule.factor(self.count_steps(position))
+
+    def unscheduled_rate(self, position: int) -> float:
+        """Return the learning rate at ``position`` without the run's ``scheduler``."""
+        t = position
+        eta = self.inner.lr
+        if t < self.warmup:
+            return eta * t / self.warmup
+        if self.total is None:
+            return eta
+        done = min(1.0, (t - self.warmup) / max(1, self.total - self.warmup))
+        return self.last_lr + 0.5 * (eta - self.last_lr) * (1 + math.cos(math.pi * done))
+
+    @weight_updates
+    def update(
+        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+    ) -> tuple[NDArray, NDArray]:
+        if (steps[1:] > steps[:-1]).any():
+            # Sort the longest jobs first, so that the jobs still running are always a prefix.
+            order = np.argsort(-steps, kind="stable")
+            rows = {name: values[order] for name, values in kept.items()}
+            results = self.update(task, x[order], worker[order], draw[order], steps[order], rows)
+            for name, values in kept.items():
+                values[order] = rows[name]
+            inverse = np.argsort(order)
+            return results[0][inverse], results[1][inverse]
+        if task.apart and not is_tensor(x):
+            losses, updates = self.update(task, task.load(x), worker, draw, steps, kept)
+            return losses, fetch(updates)
+        state: dict[str, Array] = self._blank(len(x), x[0]) if self.fresh else kept
+        y = library(x).asarray(x, copy=True)
+        host_moments = []  # moved to the device for this job, and copied back afterwards
+        if is_tensor(x):
+            host_moments = [name for name in self.inner.moments if not is_tensor(state[name])]
+            state = state | {name: load(state[name], y.device) for name in host_moments}
+        step_losses: list[Array] = []  # read only at the end, to avoid waiting for a GPU
+        active = len(x)
+        counts = steps.tolist()
+        for step in range(counts[0] if counts else 0):
+            check_deadline()
+            while counts[active - 1] <= step:
+                active -= 1
+            positions = draw[:active] + step
+            losses, g = task.gradient(y[:active], worker[:active], positions)
+            step_losses.append(losses)
+            rates = [self.rate(position, step) for position in positions.tolist()]
+            rows = {name: row[:active] for name, row in state.items()}
+            self._step(task, y[:active], g, rates, rows)
+        for name in host_moments:
+            kept[name][:] = fetch(state[name])
+        total = np.zeros(len(x))
+        for losses in step_losses:
+            total[: len(losses)] += losses.tolist()
+        return total / steps, library(y).subtract(x, y, out=y)
+
+    def _step(self, task: Task, y: NDArray, g: NDArray, rates: list[float], state: Kept) -> None:
+        """Clip the gradients ``g [k, d]``, and take one optimiser step of the models ``y``."""
+        if self.clip is not None:
+            lib = library(g)
+            lengths = lib.sqrt(lib.linalg.vecdot(g, g))  # vecdot is independent of the batch size
+            if is_tensor(g):  # a branch on the norms would wait for the device
+                g *= (self.clip / lengths).clip(max=1)[:, None]
+            elif lengths.max() > self.clip:
+                g *= column([min(1.0, self.clip / s) if s else 1.0 for s in lengths.tolist()], g)
+        t: list[int] = []
+        if "steps" in state:
+            state["steps"] += 1
+            t = state["steps"].tolist()
+        rate = column(rates, y)
+        moments = [state[name] for name in self.inner.moments]
+        if custom_inner.is_builtin(self.inner):
+            self.inner.rows(task, y, g, rate, t, *moments)
+        else:
+            instances = state.get(custom_inner.INSTANCE)
+            custom_inner.step_custom(self.inner, task, y, g, rate, t, moments, instances)
+
+
+@WORK.register("local-steps")
+def local_steps(
+    inner: str | Inner = "sgd",
+    *,
+    steps: Count = 50,
+    clip: Positive | None = None,
+    warmup: Natural = 0,
+    total: Count | None = None,
+    last_lr: NonNegative = 0.0,
+    fresh: bool = False,
+) -> LocalSteps:
+    """Local steps of an inner optimiser. The update is the pseudo-gradient x_received - x_after.
+
+    Args:
+        inner: The inner optimiser, or its spec string such as "adamw(lr=1e-3)".
+        steps: Number of local steps per job.
+        clip: Clip each gradient to this norm. None disables clipping.
+        warmup: Number of steps of linear learning-rate warm-up.
+        total: The step at which a cosine decay reaches ``last_lr``. None disables the decay.
+        last_lr: The learning rate at the end of the decay.
+        fresh: Reset the optimiser's state for each job.
+
+    Raises:
+        ConfigError: The optimiser is unknown, or the schedule's options contradict each other.
+
+    >>> str(WORK.parse("local-steps(adamw(lr=1e-3), steps=20)").inner.spec)
+    'adamw(lr=0.001, beta1=0.9, beta2=0.999, eps=1e-08, weight_decay=0.0)'
+    """
+    optimizer = INNERS.parse(inner) if isinstance(inner, str) else inner
+    if total is not None and total <= warmup:
+        raise ConfigError(f"local-steps: total={total} must be more than warmup={warmup}.")
+    if last_lr and total is None:
+        raise ConfigError(f"local-steps: last_lr={last_lr} ends a cosine decay. Set total too.")
+    if last_lr > optimizer.lr:
+        raise ConfigError(
+            f"local-steps: last_lr={last_lr} is above the learning rate {optimizer.lr}."
+        )
+    return LocalSteps(optimizer, steps, clip, warmup, total, last_lr, fresh)
