@@ -4,7 +4,8 @@ import math
 import re
 from typing import TYPE_CHECKING, cast
 
-from offbeat.workers.tasks.contract import Task, guarded
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.isolation import guarded
 
 if TYPE_CHECKING:
     from torch import nn

@@ -35,12 +35,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import COMPATIBLE_WORK, OptimizerUse, completed
-from offbeat.core.renamed_members import Rename, renamed_members
 from offbeat.algorithms.compression.contract import Compressor, error_of, is_identity, made
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.deprecation import warns_of_ambiguous_position
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Spec
+from offbeat.core.renamed_members import Rename, renamed_members
 from offbeat.topologies import Topology
 
 if TYPE_CHECKING:

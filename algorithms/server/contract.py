@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS as ALGORITHMS  # re-exported for the methods
 from offbeat.algorithms.base import COMPATIBLE_WORK, OptimizerUse
-from offbeat.core.renamed_members import Rename, renamed_members
 from offbeat.algorithms.server.neurons import NeuronLayout
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Spec
+from offbeat.core.renamed_members import Rename, renamed_members
 
 __all__ = ["Algorithm", "Server", "Update", "of_local_steps"]
 

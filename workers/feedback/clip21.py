@@ -8,11 +8,10 @@ The noise is derived from the run's seed, so anyone who knows the seed can remov
 measure what privacy costs; it does not protect real data.
 """
 
-from offbeat.core.array_types import Array
-
 from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.compression.clip import clipped
 from offbeat.algorithms.privacy import spent
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegative, Positive, Share
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside

@@ -5,9 +5,9 @@ ICLR 2024 (arXiv:2311.05645).
 """
 
 import math
-from offbeat.core.array_types import Array
 
 from offbeat.algorithms.compression import Compressor
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Share
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows

@@ -6,9 +6,8 @@ Yaroslavtsev, NeurIPS 2021; where the noise enters and how often e is reset are 
 ``decay``, e also acts as a momentum, as in SparseLoCo and DeMo.
 """
 
-from offbeat.core.array_types import Array
-
 from offbeat.algorithms.compression import Compressor
+from offbeat.core.array_types import Array
 from offbeat.core.registry import Natural, NonNegative, Share
 from offbeat.core.tensors import library
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside, contractive

@@ -4,9 +4,8 @@ Richtarik, Sokolov, Fatkhullin, EF21: A New, Simpler, Theoretically Better, and 
 Error Feedback, NeurIPS 2021 (arXiv:2106.05203).  With ``clip(t)`` it is Clip21 (arXiv:2305.18929).
 """
 
-from offbeat.core.array_types import Array
-
 from offbeat.algorithms.compression import Compressor
+from offbeat.core.array_types import Array
 from offbeat.core.tensors import library
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, contractive
 

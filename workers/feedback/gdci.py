@@ -4,7 +4,6 @@ Shulgin, Richtarik, UAI 2022 (arXiv:2206.10452); the form is UNVERIFIED.
 """
 
 from offbeat.core.array_types import Array
-
 from offbeat.core.registry import Positive
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows, beside
 from offbeat.workers.feedback.shift import Shift

@@ -4,9 +4,8 @@ Fatkhullin, Tyurin, Richtarik, Momentum Provably Improves Error Feedback!, NeurI
 (arXiv:2305.15155).
 """
 
-from offbeat.core.array_types import Array
-
 from offbeat.algorithms.compression import Compressor
+from offbeat.core.array_types import Array
 from offbeat.core.registry import Share
 from offbeat.core.tensors import library
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows, beside

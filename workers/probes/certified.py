@@ -55,7 +55,9 @@ class Certify(Probe):
 
     def radii(self, task: Task, x: NDArray, worker: int | None) -> NDArray:
         """``[N]``: within which answers stay right, with probability 1 - risk; 0 of no such."""
-        answers: Any = [task.correct_predictions(x, worker, self.sigma, draw) for draw in range(self.draws)]
+        answers: Any = [
+            task.correct_predictions(x, worker, self.sigma, draw) for draw in range(self.draws)
+        ]
         if answers[0] is None:
             raise ConfigError("certify: the task classifies nothing; take logistic or mlp")
         return radius(np.sum(answers, axis=0), self.draws, self.sigma, self.risk)

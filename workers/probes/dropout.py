@@ -13,7 +13,8 @@ from numpy.typing import NDArray
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Share
 from offbeat.workers.probes.contract import PROBES, Probe
-from offbeat.workers.tasks.contract import Guarded, Task
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.isolation import Guarded
 from offbeat.workers.tasks.mlp import MLP
 from offbeat.workers.tasks.torch.task import TorchTask
 

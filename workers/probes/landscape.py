@@ -11,8 +11,9 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Count, File, Positive
 from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work.contract import INNERS, Inner, LocalSteps
 from offbeat.workers.work.corrected import slope
+from offbeat.workers.work.optimizers.contract import INNERS, Inner
+from offbeat.workers.work.steps import LocalSteps
 
 __all__ = [
     "AlphaBeta",

@@ -12,7 +12,8 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.workers.data.partition import held
 from offbeat.workers.tasks import newton
-from offbeat.workers.tasks.contract import HELD_OUT, TRAIN, Task, ours
+from offbeat.workers.tasks.contract import HELD_OUT, TRAIN, Task
+from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.shards import Features, Inputs, Shards, scaled, stretch
 
 __all__ = ["EmpiricalRisk", "Model", "cross_entropy"]
@@ -80,7 +81,7 @@ class EmpiricalRisk(Task):
         self._factors = None if c is None else c.astype(self._weights.dtype)
         self.worker_weights = self._factors
         self.gradients_per_epoch = shards.draws.per_epoch
-        self._theirs = not ours(model)  # then it may change what it is given
+        self._theirs = not is_builtin(model)  # then it may change what it is given
         self._even: dict[int, NDArray] = {}  # batch size -> [B], all 1/B
         accuracy = TRAIN if shards.test is None else HELD_OUT
         self.splits = {"loss": TRAIN, "grad_norm": TRAIN, "accuracy": accuracy}

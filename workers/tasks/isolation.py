@@ -14,7 +14,14 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.renamed_members import renamed_members
 from offbeat.core.tensors import joined
 from offbeat.core.trial import BATCHES
-from offbeat.workers.tasks.contract import CORRECT_PREDICTIONS, ORACLES, PREFETCH, PROX, Task, lacking
+from offbeat.workers.tasks.contract import (
+    CORRECT_PREDICTIONS,
+    ORACLES,
+    PREFETCH,
+    PROX,
+    Task,
+    lacking,
+)
 from offbeat.workers.tasks.locking import synchronized
 
 __all__ = ["Guarded", "copied", "guarded", "is_builtin"]

@@ -13,7 +13,8 @@ from numpy.typing import NDArray
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Count, Positive, Reads, Seed
 from offbeat.core.tables import read_bytes
-from offbeat.workers.tasks.contract import HELD_OUT, TASKS, alone
+from offbeat.workers.tasks.contract import HELD_OUT, TASKS
+from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.shards import Sampling
 from offbeat.workers.tasks.torch.task import TorchTask
 
@@ -174,7 +175,7 @@ class LanguageModel(TorchTask):
         windows = self._held[self.load(rows)]
         return windows[:, :-1], windows[:, 1:]
 
-    @alone
+    @synchronized
     def evaluate(self, x: NDArray) -> dict[str, float]:
         """Mean loss and perplexity on the text held out."""
         import torch

@@ -16,7 +16,8 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Count, Holds, Seed
-from offbeat.workers.tasks.contract import TASKS, TRAIN, Task, guarded
+from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
+from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.routing import Router, make_router
 from offbeat.workers.tasks.torch.task import TorchTask
 

@@ -1,19 +1,18 @@
 """Local steps with adaptive or server-specified step sizes, and curriculum steps."""
 
-from offbeat.core.array_types import Array
-
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.curriculum import Order, first
 from offbeat.algorithms.server.savic import Statistic
+from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Count, NonNegative, Positive, Seed
 from offbeat.core.tensors import fetch, library
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
-from offbeat.workers.work.contract import WORK, Kept
+from offbeat.workers.work.contract import WORK, WorkerState
 from offbeat.workers.work.corrected import Corrected, per_row, slope, walked
 
 __all__ = [
@@ -44,7 +43,13 @@ class DeltaSteps(Corrected):
 
     @weight_updates
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         """Run the jobs. Each step after the first needs a second gradient of the same minibatch."""
         eta = np.full(len(x), self.eta)
@@ -99,7 +104,13 @@ class GuidedSteps(Corrected):
         return {"rate": ()}
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         rate = fetch(kept["rate"])
         losses, y = walked(
@@ -139,7 +150,13 @@ class ScaledSteps(Corrected):
         return 2 * d
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         scale = kept["scale"]
         at_x: Array = None  # the gradients of the first step
@@ -187,7 +204,13 @@ class CurriculumSteps(Corrected):
         return d + 1
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         """Rank the minibatches, then train on the selected ones. Ranking counts as no steps."""
         step_losses = []

@@ -12,7 +12,7 @@ from offbeat.core.registry import Natural, Seed
 from offbeat.core.tensors import fetch, is_tensor
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import WORK, Kept, OwnLoop, Work, as_work, updated
+from offbeat.workers.work.contract import WORK, OwnLoop, Work, WorkerState, as_work, updated
 
 __all__ = ["Attacking", "attacking"]
 
@@ -27,7 +27,7 @@ class Attacking(Work):
         self.seed = seed
         self.steps = work.steps
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         return as_work(self.work).init_state(n, x)
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
@@ -37,7 +37,13 @@ class Attacking(Work):
         return as_work(self.work).update_size(d)
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         losses, updates = updated(self.work, task, x, worker, draw, steps, kept)
         sent = fetch(updates)

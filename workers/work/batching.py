@@ -27,8 +27,10 @@ from offbeat.core.trial import (
     rows_agree,
 )
 from offbeat.workers.tasks import TorchTask
-from offbeat.workers.tasks.contract import Guarded, Task, ours
-from offbeat.workers.work.contract import Inner, Kept, Work, as_work, hears, updated
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.isolation import Guarded, is_builtin
+from offbeat.workers.work.contract import Work, WorkerState, as_work, hears, updated
+from offbeat.workers.work.optimizers.contract import InnerOptimizer
 from offbeat.workers.work.optimizers.custom import forget_verdicts
 
 __all__: list[str] = []
@@ -53,7 +55,13 @@ def may_batch(part: object) -> bool:
 
 
 def update_jobs(
-    work: Work, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+    work: Work,
+    task: Task,
+    x: NDArray,
+    worker: NDArray,
+    draw: NDArray,
+    steps: NDArray,
+    kept: WorkerState,
 ) -> tuple[NDArray, NDArray]:
     """Return ``work.update`` of k jobs, computed one at a time if the trial asks for that."""
     if BATCHES.get(work) is not False:
@@ -149,7 +157,7 @@ def compare_compressor(compressor: Compressor, d: int) -> bool | None:
 def _make_trial_task(task: Task) -> Task:
     """Return ``task`` for a trial. A custom one shares its data, but not its counters and logs."""
     unwrapped = task.task if isinstance(task, Guarded) else task
-    if ours(unwrapped):
+    if is_builtin(unwrapped):
         return unwrapped
     trial = copy(unwrapped)
     for name, value in getattr(unwrapped, "__dict__", {}).items():
@@ -167,8 +175,12 @@ def _find_parts(part: object) -> list[object]:
     if isinstance(part, TorchTask) and type(part).gradient is TorchTask.gradient:
         return []
     if isinstance(part, Task):
-        return [] if ours(part) else [part]
-    return [component for component in find_custom_parts(part) if not isinstance(component, Inner)]
+        return [] if is_builtin(part) else [part]
+    return [
+        component
+        for component in find_custom_parts(part)
+        if not isinstance(component, InnerOptimizer)
+    ]
 
 
 def _needs_trial(part: object) -> bool:
@@ -221,7 +233,7 @@ def _spread_models(task: Task, seed: int, k: int, distance: float) -> NDArray:
 
 
 def _run_jobs(
-    work: Work, task: Task, batches: Rows, x: NDArray, job: int, kept: Kept
+    work: Work, task: Task, batches: Rows, x: NDArray, job: int, kept: WorkerState
 ) -> list[NDArray]:
     """Run each worker's job number ``job`` in the given batches, and return losses and updates."""
     k = len(x)
@@ -243,7 +255,7 @@ def _update_batches(
     worker: NDArray,
     draw: NDArray,
     steps: NDArray,
-    kept: Kept,
+    kept: WorkerState,
 ) -> tuple[NDArray, NDArray]:
     """Call the work once per slice in ``batches``, and concatenate the results."""
     results = []

@@ -33,9 +33,9 @@ from offbeat.workers.layout import find_tensor_shapes
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.contract import (
     WORK,
-    Kept,
     OwnLoop,
     Work,
+    WorkerState,
     as_work,
     list_missing_members,
     updated,
@@ -79,7 +79,7 @@ class Compressed(Work):
         bound.compressor = compressor
         return bound
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         """Return the state of the wrapped work and of the feedback, including h ``[n, d]``.
 
         Raises:
@@ -127,13 +127,25 @@ class Compressed(Work):
         return self.compressor.apart and task.apart
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         """Return the losses, and the updates as the server will reconstruct them."""
         return self.coded(task, x, worker, draw, steps, kept)[:2]
 
     def coded(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
         """Compute k jobs and compress their updates. The arguments are those of ``update``.
 
@@ -189,7 +201,7 @@ class Compressed(Work):
         address = zip(jobs.shard.tolist(), jobs.draw.tolist(), strict=True)
         return [rng(self.seed, "compress update", *job) for job in address]
 
-    def _compress_warm(self, v: Array, jobs: Jobs, kept: Kept) -> Message:
+    def _compress_warm(self, v: Array, jobs: Jobs, kept: WorkerState) -> Message:
         """Return PowerSGD's message of v, and replace the factors in ``kept``."""
         assert isinstance(self.compressor, LayerwisePowerSGD)
         warm = np.array(fetch(kept[WARM]))

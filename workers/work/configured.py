@@ -14,11 +14,12 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import fetch, is_tensor, joined
 from offbeat.workers.schedules import LRSchedule, ScheduledRates
-from offbeat.workers.tasks.contract import Task, guarded
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.buffers import BUFFERS, BufferLayout, JobBuffers, use_job_buffers
 from offbeat.workers.tasks.views import WithWeightDecay
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import Kept, Work, as_work, iter_layers, updated
+from offbeat.workers.work.contract import Work, WorkerState, as_work, iter_layers, updated
 from offbeat.workers.work.corrected import Corrected
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 from offbeat.workers.work.steps import LocalSteps, local_steps
@@ -165,10 +166,10 @@ class WorkWrapper(Work):
     def reads_whole_model(self) -> bool:
         return self.work.reads_whole_model
 
-    def reads(self, task: Task, x: NDArray, shard: int, note: Kept) -> NDArray:
+    def reads(self, task: Task, x: NDArray, shard: int, note: WorkerState) -> NDArray:
         return self.work.reads(task, x, shard, note)
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         return self.work.init_state(n, x)
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
@@ -191,7 +192,13 @@ class ScheduledWork(WorkWrapper):
         self._first_draw = first_draw
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         results = []
         for job in range(len(x)):
@@ -214,7 +221,7 @@ class JobExtras:
     averaged_by_server: bool
     weight_decay: float
 
-    def initial_state(self, n: int) -> Kept:
+    def initial_state(self, n: int) -> WorkerState:
         """Return the buffers of n workers at the start."""
         return {} if self.layout is None else {BUFFERS: np.tile(self.layout.initial, (n, 1))}
 
@@ -225,7 +232,9 @@ class JobExtras:
         return {AVERAGE: (self.layout.floats,)}
 
     @contextmanager
-    def around(self, task: Task, worker: NDArray, draw: NDArray, kept: Kept) -> Iterator[Any]:
+    def around(
+        self, task: Task, worker: NDArray, draw: NDArray, kept: WorkerState
+    ) -> Iterator[Any]:
         """Yield the task for these jobs. Within the block, ``kept`` is the work's own state."""
         view = WithWeightDecay(task, self.weight_decay) if self.weight_decay else task
         if self.layout is None:
@@ -249,14 +258,20 @@ class WorkWithExtras(WorkWrapper):
         super().__init__(work)
         self._extras = extras
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         return dict(self.work.init_state(n, x)) | self._extras.initial_state(n)
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
         return self.work.server_input_shapes(d) | self._extras.server_inputs()
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         with self._extras.around(task, worker, draw, kept) as view:
             return updated(self.work, view, x, worker, draw, steps, kept)
@@ -278,10 +293,10 @@ class CompressedWithExtras(Compressed):
     def reads_whole_model(self) -> bool:
         return self._compressed.reads_whole_model
 
-    def reads(self, task: Task, x: NDArray, shard: int, note: Kept) -> NDArray:
+    def reads(self, task: Task, x: NDArray, shard: int, note: WorkerState) -> NDArray:
         return self._compressed.reads(task, x, shard, note)
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         return self._compressed.init_state(n, x) | self._extras.initial_state(n)
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
@@ -291,7 +306,13 @@ class CompressedWithExtras(Compressed):
         return self._compressed.update_size(d)
 
     def coded(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
         with self._extras.around(task, worker, draw, kept) as view:
             return self._compressed.coded(view, x, worker, draw, steps, kept)

@@ -1,14 +1,13 @@
 """The worker side of consensus ADMM."""
 
-from offbeat.core.array_types import Array
-
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.core.array_types import Array
 from offbeat.core.registry import Positive
 from offbeat.core.tensors import fetch
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work.contract import WORK, Kept
+from offbeat.workers.work.contract import WORK, WorkerState
 from offbeat.workers.work.corrected import Corrected
 
 __all__ = ["ConsensusSteps", "consensus"]
@@ -25,12 +24,18 @@ class ConsensusSteps(Corrected):
     def __init__(self, rho: float) -> None:
         self.rho = rho
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         """Return each worker's u + l, which starts at x."""
         return {"sum": np.tile(fetch(x), (n, 1))}
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         x = fetch(x)
         previous_sum = fetch(kept["sum"])

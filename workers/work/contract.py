@@ -146,7 +146,7 @@ class AdaptedWork(Work):
         self.unconfigured = original
         self._original = original
         self.spec = getattr(original, "spec", None)
-        self.steps = original.steps
+        self.steps = getattr(original, "steps", 1)
         self.half = getattr(original, "half", False)
 
     def __getattr__(self, name: str) -> Any:
@@ -241,7 +241,7 @@ def updated(
     A custom work is passed a copy of ``x``, and its updates are copied, so it may modify or reuse
     both arrays.
     """
-    if is_builtin(work):
+    if as_work(work).is_plain_gradient or is_builtin(work):
         return work.update(task, x, worker, draw, steps, kept)
     x_copy = library(x).asarray(x, copy=True)
     losses, updates = work.update(task, x_copy, worker, draw, steps, kept)

@@ -7,18 +7,18 @@ update. If the task computes on a device, only its gradients are computed there.
 from collections.abc import Callable
 from copy import copy
 from typing import Any, Self
-from offbeat.core.array_types import Array
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.tamuna import owned
+from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline
 from offbeat.core.registry import Count, NonNegative, Positive, Share
 from offbeat.core.tensors import fetch, is_tensor, library
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
-from offbeat.workers.work.contract import WORK, Kept, Work
+from offbeat.workers.work.contract import WORK, Work, WorkerState
 
 __all__ = [
     "Corrected",
@@ -104,7 +104,13 @@ class Proximal(Corrected):
 
     @weight_updates
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         def take_step(y: Array, g: Array, active: NDArray, step: int) -> Array:
             return y - self.lr * (g + self.mu * (y - x[active]))
@@ -136,7 +142,7 @@ class ScaffoldSteps(Corrected):
         self.lr = lr
         self.steps = steps
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         return {"control": np.zeros((n, x.size), x.dtype)}
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
@@ -146,7 +152,13 @@ class ScaffoldSteps(Corrected):
         return 2 * d
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         correction = kept["common"] - kept["control"]
         losses, y = walked(
@@ -186,7 +198,7 @@ class ScaffnewSteps(Corrected):
         self.lr = lr
         self.p = p
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         """Return the control variate h, and the model at the end of the last job ("mine")."""
         return {name: np.zeros((n, x.size), x.dtype) for name in ("h", "mine")}
 
@@ -195,7 +207,13 @@ class ScaffnewSteps(Corrected):
         return {"acked": ()}
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         rate = per_row(kept["acked"] * (self.p / self.lr), x)
         h = kept["h"] + rate * (x - kept["mine"])
@@ -233,7 +251,7 @@ class TamunaSteps(Corrected):
         work.eta *= factor
         return work
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         """Return h, and the last job's final model ("mine") and owned coordinates ("mask")."""
         return {name: np.zeros((n, x.size), x.dtype) for name in ("h", "mine", "mask")}
 
@@ -246,7 +264,13 @@ class TamunaSteps(Corrected):
         return -(-self.owners * d // self.cohort)
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         x = fetch(x)
         rows = {name: fetch(row) for name, row in kept.items()}

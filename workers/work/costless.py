@@ -9,7 +9,8 @@ from offbeat.core.registry import Count, Positive
 from offbeat.workers.feedback import Feedback
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import WORK, Kept, Work, local_steps
+from offbeat.workers.work.contract import WORK, Work, WorkerState
+from offbeat.workers.work.steps import local_steps
 
 __all__ = ["Costless", "Weight", "costless"]
 
@@ -34,7 +35,13 @@ class Costless(Compressed):
         self.value = value
 
     def coded(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Weight]:
         message = Weight(np.full_like(x, self.value))
         message.nbytes_each = self.nbytes

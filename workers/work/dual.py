@@ -1,7 +1,6 @@
 """The worker sides of dual and variance-reduced methods: ADOM, ADIANA, 5GCS, L-SVRG and PAGE."""
 
 from copy import copy
-from offbeat.core.array_types import Array
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,6 +9,7 @@ from offbeat.algorithms.compression import Compressor, Message
 from offbeat.algorithms.compression.blocks import Blockwise
 from offbeat.algorithms.compression.contract import Stack, made
 from offbeat.algorithms.manifolds import MANIFOLDS, Manifold
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Positive, Seed
@@ -17,8 +17,9 @@ from offbeat.core.tensors import fetch
 from offbeat.workers.feedback import Feedback
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import WHOLE, Compressed
-from offbeat.workers.work.contract import WORK, Kept, Work, gradient, local_steps
+from offbeat.workers.work.contract import WORK, Work, WorkerState, gradient
 from offbeat.workers.work.corrected import Corrected, slope, walked
+from offbeat.workers.work.steps import local_steps
 
 __all__ = [
     "Answering",
@@ -39,7 +40,13 @@ class Dual(Corrected):
     half = True
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         """Return the losses at the minimisers, and the minimisers."""
         minimisers = task.prox(x, 0 * x, 0.0, worker)
@@ -60,7 +67,7 @@ class Answering(Compressed):
     def __init__(self, compressor: Compressor, seed: int, work: Work | None = None) -> None:
         super().__init__(compressor, work or gradient(), Feedback(), seed)
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         """Return one vector per worker, named "own": its shift or its dual variable."""
         if self.compressor.omega(x.size) is None:
             raise ConfigError(
@@ -101,7 +108,13 @@ class TwoPoints(Answering):
         return 2 * d
 
     def coded(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
         d = x.shape[1]
         h: Array = fetch(kept["own"])
@@ -145,7 +158,13 @@ class DualSteps(Answering):
         return {"tau": (), "n": ()}
 
     def coded(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
         x = fetch(x)
         u = fetch(kept["own"])
@@ -188,7 +207,7 @@ class Differences(Answering):
         super().__init__(compressor, seed)
         self.manifold = manifold
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         super().init_state(n, x)  # validates the compressor
         return {}
 
@@ -196,7 +215,13 @@ class Differences(Answering):
         return {"before": (d,), "full": ()}
 
     def coded(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
         x = fetch(x)
         before = fetch(kept["before"])

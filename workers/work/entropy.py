@@ -10,17 +10,16 @@ Biasing Gradient Descent Into Wide Valleys, ICLR 2017 (arXiv:1611.01838). As in 
 the scope is folded into lr, so lr = 1 moves all the way to m.
 """
 
-from offbeat.core.array_types import Array
-
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.core.array_types import Array
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Count, NonNegative, Positive, Seed
 from offbeat.core.tensors import library
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
-from offbeat.workers.work.contract import WORK, Kept
+from offbeat.workers.work.contract import WORK, WorkerState
 from offbeat.workers.work.corrected import Corrected, per_row, walked
 
 __all__ = ["EntropySteps", "entropy_sgd"]
@@ -53,7 +52,13 @@ class EntropySteps(Corrected):
 
     @weight_updates
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         """Run the jobs. A walk that the end of its job cuts short still yields a step."""
         lib = library(x)

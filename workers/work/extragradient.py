@@ -1,16 +1,16 @@
 """Extragradient steps for games and other saddle-point problems."""
 
 from typing import Annotated
-from offbeat.core.array_types import Array
 
 import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
+from offbeat.core.array_types import Array
 from offbeat.core.registry import Count, Positive
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
-from offbeat.workers.work.contract import WORK, Kept
+from offbeat.workers.work.contract import WORK, WorkerState
 from offbeat.workers.work.corrected import Corrected, slope, walked
 
 __all__ = ["Extragradient", "extragradient"]
@@ -27,13 +27,19 @@ class Extragradient(Corrected):
         self.steps = steps
         self.beta = momentum
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         """Return the momentum m, if ``beta`` is not zero."""
         return {"moved": np.zeros((n, x.size), x.dtype)} if self.beta else {}
 
     @weight_updates
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         def take_step(z: Array, g: Array, active: NDArray, step: int) -> Array:
             move = -self.lr * slope(task, z - self.lr * g, worker[active], draw[active] + step)[1]

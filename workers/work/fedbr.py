@@ -30,11 +30,12 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Count, NonNegative, Positive
 from offbeat.core.tensors import fetch, is_tensor
-from offbeat.workers.tasks.contract import Task, alone
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.torch.samples import generators
 from offbeat.workers.tasks.torch.task import TorchTask
 from offbeat.workers.tasks.views import weight_updates
-from offbeat.workers.work.contract import WORK, Kept
+from offbeat.workers.work.contract import WORK, WorkerState
 from offbeat.workers.work.corrected import Corrected, walked
 
 if TYPE_CHECKING:
@@ -157,7 +158,7 @@ class TwoPartTask(TorchTask):
         ).mean()
         return f.softplus(t * (far - near)).mean(), uniform_loss
 
-    @alone
+    @synchronized
     def bias(
         self,
         y: Array,
@@ -232,7 +233,13 @@ class DebiasedSteps(Corrected):
 
     @weight_updates
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         bias = getattr(task, "bias", None)  # also of a TwoPartTask with weight decay
         if bias is None:

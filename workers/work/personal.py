@@ -26,9 +26,9 @@ from offbeat.workers.tasks.torch.task import TorchTask
 from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.contract import (
     WORK,
-    Kept,
     OwnLoop,
     Work,
+    WorkerState,
     as_work,
     hears,
     iter_layers,
@@ -58,7 +58,7 @@ class Personal(Work):
         self.lr = lr
         self.steps = self.fit + work.steps
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         """Return each worker's model ``[n, d]``, and the state of the wrapped work."""
         return as_work(self.work).init_state(n, x) | {OWN: np.tile(x, (n, 1))}
 
@@ -84,7 +84,13 @@ class Personal(Work):
         return y
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         """Run the jobs. The first minibatches of each job are used for the fit."""
         own = kept.pop(OWN)

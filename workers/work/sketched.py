@@ -31,16 +31,10 @@ from offbeat.workers.feedback import Feedback
 from offbeat.workers.layout import find_embeddings, find_tensor_shapes
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import (
-    SGD,
-    WORK,
-    Kept,
-    LocalSteps,
-    Work,
-    as_work,
-    list_missing_members,
-)
+from offbeat.workers.work.contract import WORK, Work, WorkerState, as_work, list_missing_members
 from offbeat.workers.work.corrected import Corrected, slope
+from offbeat.workers.work.optimizers.builtin import SGD
+from offbeat.workers.work.steps import LocalSteps
 
 __all__ = [
     "Along",
@@ -138,7 +132,7 @@ class Forgetful(Compressed):
     def __init__(self, work: Work, seed: int) -> None:
         super().__init__(identity(), work, Feedback(), seed)
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         return {}
 
 
@@ -150,7 +144,13 @@ class Sketched(Forgetful, ABC):
         """Return a job's restricted task, and the function that builds its message."""
 
     def coded(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
         """Run the jobs one at a time, since each has its own subspace."""
         losses = np.zeros(len(x))
@@ -175,7 +175,7 @@ class Mast(Sketched):
         self.share = share
         self.sketch = sketch
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         """Check that there is a share for each worker. There is no state."""
         if isinstance(self.share, list) and len(self.share) < n:
             raise ConfigError(f"mast: {len(self.share)} shares for {n} workers. Pass one each.")
@@ -297,7 +297,7 @@ class SubnetworkSteps(Corrected):
         """The steps on the worker's own coordinates."""
         return LocalSteps(SGD(self.lr, 0.0), self.steps)
 
-    def reads(self, task: Task, x: NDArray, shard: int, note: Kept) -> NDArray:
+    def reads(self, task: Task, x: NDArray, shard: int, note: WorkerState) -> NDArray:
         """Return the worker's own coordinates of ``x``, padded to ``update_size``."""
         part = np.zeros(self.update_size(x.size), x.dtype)
         indices = dealt(int(note.get("key", 0)), int(note.get("slot", 0)), self.parts, x.size)
@@ -313,7 +313,13 @@ class SubnetworkSteps(Corrected):
         return -(-d // self.parts)
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         x = fetch(x)
         d = task.dim
@@ -342,12 +348,18 @@ def scattered(at: NDArray, d: int, z: NDArray) -> NDArray:
 class PathSteps(Forgetful):
     """Runs another update rule on only the modules of the job's path."""
 
-    def reads(self, task: Task, x: NDArray, shard: int, note: Kept) -> NDArray:
+    def reads(self, task: Task, x: NDArray, shard: int, note: WorkerState) -> NDArray:
         """Return the concatenated modules of the shard's path."""
         return np.concatenate([x[module] for module in task.paths[shard]]) if task.paths else x
 
     def coded(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
         whole_task: Any = task
         path_task = whole_task.task if task.paths else task

@@ -13,10 +13,10 @@ from offbeat.core.tensors import fetch, is_tensor, library, load
 from offbeat.workers.schedules import ScheduledRates
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
-from offbeat.workers.work.contract import WORK, Kept, Work
+from offbeat.workers.work.contract import WORK, Work, WorkerState
 from offbeat.workers.work.optimizers import custom as custom_inner
 from offbeat.workers.work.optimizers.builtin import column
-from offbeat.workers.work.optimizers.contract import INNERS, Inner
+from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
 
 __all__ = ["LocalSteps", "local_steps"]
 
@@ -48,7 +48,7 @@ class LocalSteps(Work):
 
     def __init__(
         self,
-        inner: Inner,
+        inner: InnerOptimizer,
         steps: int,
         clip: float | None = None,
         warmup: int = 0,
@@ -64,11 +64,11 @@ class LocalSteps(Work):
         self.total = total
         self.last_lr = last_lr
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         """Return the optimiser's moments ``[n, d]`` and step counts ``[n]``; none if ``fresh``."""
         return {} if self.fresh else self._blank(n, x)
 
-    def _blank(self, n: int, x: NDArray) -> Kept:
+    def _blank(self, n: int, x: NDArray) -> WorkerState:
         kept = self.inner.blank(n, x)
         if kept:
             kept = kept | {"steps": np.zeros(n, np.int64)}
@@ -103,7 +103,13 @@ class LocalSteps(Work):
 
     @weight_updates
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         if (steps[1:] > steps[:-1]).any():
             # Sort the longest jobs first, so that the jobs still running are always a prefix.
@@ -143,7 +149,9 @@ class LocalSteps(Work):
             total[: len(losses)] += losses.tolist()
         return total / steps, library(y).subtract(x, y, out=y)
 
-    def _step(self, task: Task, y: NDArray, g: NDArray, rates: list[float], state: Kept) -> None:
+    def _step(
+        self, task: Task, y: NDArray, g: NDArray, rates: list[float], state: WorkerState
+    ) -> None:
         """Clip the gradients ``g [k, d]``, and take one optimiser step of the models ``y``."""
         if self.clip is not None:
             lib = library(g)
@@ -167,7 +175,7 @@ class LocalSteps(Work):
 
 @WORK.register("local-steps")
 def local_steps(
-    inner: str | Inner = "sgd",
+    inner: str | InnerOptimizer = "sgd",
     *,
     steps: Count = 50,
     clip: Positive | None = None,

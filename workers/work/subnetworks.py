@@ -16,7 +16,7 @@ from offbeat.core.tensors import fetch
 from offbeat.workers.layout import find_module, find_tensor_shapes, is_network, unwrap_task
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.mlp import MLP
-from offbeat.workers.work.contract import WORK, Kept
+from offbeat.workers.work.contract import WORK, WorkerState
 from offbeat.workers.work.sketched import Along, SubnetworkSteps, moved, scattered
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class NeuronSteps(SubnetworkSteps):
             return super().update_size(d)
         return len(self.neuron_layout.find_subnetwork(0, 0, self.parts).entries)
 
-    def reads(self, task: Task, x: NDArray, shard: int, note: Kept) -> NDArray:
+    def reads(self, task: Task, x: NDArray, shard: int, note: WorkerState) -> NDArray:
         """Return the parameters of the worker's subnetwork, padded to ``update_size``."""
         if self.neuron_layout is None:
             return super().reads(task, x, shard, note)
@@ -69,7 +69,13 @@ class NeuronSteps(SubnetworkSteps):
         return np.pad(x[entries], (0, self.update_size(x.size) - len(entries)))
 
     def update(
-        self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self,
+        task: Task,
+        x: NDArray,
+        worker: NDArray,
+        draw: NDArray,
+        steps: NDArray,
+        kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         if self.neuron_layout is None:
             return super().update(task, x, worker, draw, steps, kept)

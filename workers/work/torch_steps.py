@@ -19,14 +19,18 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_memory
 from offbeat.core.tensors import fetch, is_tensor
 from offbeat.workers.schedules import LRSchedule
-from offbeat.workers.tasks.contract import Guarded, Task, alone
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.isolation import Guarded
+from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.torch.jobs import Seeded, map_jobs
 from offbeat.workers.tasks.torch.model import TorchModel
 from offbeat.workers.tasks.torch.samples import generators
 from offbeat.workers.tasks.torch.task import TorchTask
-from offbeat.workers.work.contract import SGD, Kept, LocalSteps
+from offbeat.workers.work.contract import WorkerState
+from offbeat.workers.work.optimizers.builtin import SGD
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 from offbeat.workers.work.optimizers.torch_state import StateLayout
+from offbeat.workers.work.steps import LocalSteps
 
 __all__: list[str] = []
 
@@ -211,7 +215,7 @@ class TorchSteps(LocalSteps):
             return ()
         return (TENSORS, SCALARS) if self._layout.tensor_size else (SCALARS,)
 
-    def init_state(self, n: int, x: NDArray) -> Kept:
+    def init_state(self, n: int, x: NDArray) -> WorkerState:
         """Return the state of n new optimisers."""
         if self._layout is None:
             return {}
@@ -221,9 +225,9 @@ class TorchSteps(LocalSteps):
         state = {TENSORS: tensors, SCALARS: np.tile(self._initial_scalars, (n, 1))}
         return {name: state[name] for name in self.optimizer_state_names}
 
-    @alone
+    @synchronized
     def update(
-        self, task: Any, x: Array, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept
+        self, task: Any, x: Array, worker: NDArray, draw: NDArray, steps: NDArray, kept: WorkerState
     ) -> tuple[NDArray, Array]:
         device = self._model.device
         start = x if is_tensor(x) else torch.tensor(x, device=device)
@@ -275,7 +279,7 @@ class TorchSteps(LocalSteps):
         model: TorchModel,
         backward: Callable[[int], Tensor],
         draws: list[int],
-        state: Kept,
+        state: WorkerState,
         deadline_s: float | None = None,
     ) -> JobResult:
         """Make a job's steps on the loaded model. ``state`` is not changed."""

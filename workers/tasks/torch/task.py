@@ -17,7 +17,9 @@ from offbeat.core.randomness import Streams, rng
 from offbeat.core.registry import Count, Fraction, Seed, validated
 from offbeat.core.tensors import fetch, load, memory
 from offbeat.workers.data.partition import PARTITIONS, divided, held, held_out
-from offbeat.workers.tasks.contract import HELD_OUT, TRAIN, Task, alone, ours
+from offbeat.workers.tasks.contract import HELD_OUT, TRAIN, Task
+from offbeat.workers.tasks.isolation import is_builtin
+from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.shards import BatchSize, Draws, Mean, Sampling, factors, scaled
 from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.tasks.torch import validation as trials
@@ -171,7 +173,7 @@ class TorchTask(Task):
         self._data = Samples(dataset, target, collate, own_loss=loss is None)
         self._test = None if test is None else Samples(test, target, collate, loss is None)
         # The built-in language model draws and changes nothing, so it needs no trial.
-        self._own = ours(module) and ours(loss) and isinstance(dataset, range)
+        self._own = is_builtin(module) and is_builtin(loss) and isinstance(dataset, range)
         if not any(part.training for part in module.modules()):
             module.train()
         self._torch_model = model = TorchModel(module, loss, self._data.arguments, autocast)
@@ -248,7 +250,7 @@ class TorchTask(Task):
     @property
     def is_customised(self) -> bool:
         """Whether it is of a user's subclass, or has had one of its methods replaced."""
-        return not ours(self) or "evaluate" in vars(self) or "gradient" in vars(self)
+        return not is_builtin(self) or "evaluate" in vars(self) or "gradient" in vars(self)
 
     @property
     def has_own_workers(self) -> bool:
@@ -499,7 +501,7 @@ class TorchTask(Task):
         draws = {"model_may_draw": not self._own, "data_may_draw": not plain_data}
         return map_jobs(self._torch_model, compute, items, **draws)
 
-    @alone
+    @synchronized
     def gradient(self, x: Any, worker: NDArray, draw: NDArray) -> tuple[Any, Any]:
         """Return losses ``[k]`` and gradients ``[k, d]``; see ``Task``.
 
@@ -595,7 +597,7 @@ class TorchTask(Task):
         )
         return losses.detach().reshape(len(x)).to(x.dtype), gradients.detach()
 
-    @alone
+    @synchronized
     def full(self, x: Any, worker: NDArray) -> tuple[Any, Any]:
         """See ``Task``. Dropout is off; in a job, BatchNorm uses and updates batch statistics."""
         import torch
@@ -627,7 +629,7 @@ class TorchTask(Task):
         means = torch.tensor(values, dtype=x.dtype, device=x.device)
         return self._scaled(worker, means, torch.stack(gradients))
 
-    @alone
+    @synchronized
     def hessian(self, x: Any, v: Any, worker: NDArray, draw: NDArray) -> Any:
         """See ``Task``; the gradient of <gradient, v>."""
         import torch
@@ -720,7 +722,7 @@ class TorchTask(Task):
         with trial.seeding():
             return find_main_input(trial.load_batch(trial.rows)[0]) is not None
 
-    @alone
+    @synchronized
     def measure_rows(
         self, x: NDArray, load_batch: Callable[[NDArray], tuple[object, object]], rows: NDArray
     ) -> dict[str, float]:
@@ -740,7 +742,7 @@ class TorchTask(Task):
         with self._torch_model.evaluation_mode(), generators(self.device) as seed:
             yield seed
 
-    @alone
+    @synchronized
     def evaluate(self, x: NDArray) -> dict[str, float]:
         """Return the metrics of the model ``x [d]`` in eval mode.
 
@@ -770,13 +772,13 @@ class TorchTask(Task):
             metrics |= {f"test_{name}": value for name, value in test.items()}
         return metrics
 
-    @alone
+    @synchronized
     def measure_grad_norm(self, x: NDArray, buffers: NDArray | None, samples: int | None) -> float:
         """Return the norm of the gradient of f, on a subset of ``samples`` or on all (None)."""
         train = self._splits["train"]
         return float(self._evaluator.compute_gradient(train, samples, self.load(x), buffers).norm())
 
-    @alone
+    @synchronized
     def recompute_statistics(
         self, x: NDArray, buffers: NDArray | None, samples: int | None = None
     ) -> NDArray | None:
@@ -786,7 +788,7 @@ class TorchTask(Task):
         train = self._splits["train"]
         return self._evaluator.recompute_statistics(train, samples, self.load(x), buffers)
 
-    @alone
+    @synchronized
     def correct_predictions(
         self, x: NDArray, worker: int | None = None, noise: float = 0.0, draw: int = 0
     ) -> NDArray | None:
@@ -834,7 +836,7 @@ class TorchTask(Task):
             tensors |= layout.unpack(layout.initial if buffers is None else buffers)
         return tensors
 
-    @alone
+    @synchronized
     def copy_trained(self, x: NDArray, buffers: NDArray | None, part: str = "") -> "nn.Module":
         """Return a copy of the module, or of the loss ("<loss>."), with the trained tensors."""
         return self._torch_model.copy_with(self.name_tensors(x, buffers), part)

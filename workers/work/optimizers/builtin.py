@@ -10,7 +10,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, NonNegative, Positive
 from offbeat.core.tensors import dtype_of, is_tensor, library, load
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work.optimizers.contract import ELEMENTWISE, INNERS, Inner
+from offbeat.workers.work.optimizers.contract import ELEMENTWISE, INNERS, InnerOptimizer
 
 __all__ = [
     "SGD",
@@ -27,7 +27,7 @@ __all__ = [
 ]
 
 
-class SGD(Inner):
+class SGD(InnerOptimizer):
     """Plain SGD: y <- y - rate (g + weight_decay y)."""
 
     capabilities = ELEMENTWISE
@@ -43,7 +43,7 @@ class SGD(Inner):
         y -= g
 
 
-class MomentumSGD(Inner):
+class MomentumSGD(InnerOptimizer):
     """SGD with momentum: m <- beta m + g ;  y <- y - rate m, or rate (g + beta m) for Nesterov."""
 
     capabilities = ELEMENTWISE
@@ -69,7 +69,7 @@ class MomentumSGD(Inner):
         y -= g
 
 
-class AdamW(Inner):
+class AdamW(InnerOptimizer):
     """Adam with decoupled weight decay, as torch.optim.AdamW (Loshchilov, Hutter, ICLR 2019)."""
 
     capabilities = ELEMENTWISE

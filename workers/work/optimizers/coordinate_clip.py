@@ -9,29 +9,29 @@ Pan, Li, Toward Understanding Why Adam Converges Faster Than SGD for Transformer
 also carry most of the loss, clipping them hurts.
 """
 
-from offbeat.core.array_types import Array
-
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.core.array_types import Array
 from offbeat.core.registry import Fraction
 from offbeat.core.tensors import is_tensor, library
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work.contract import INNERS, Inner, Kept
+from offbeat.workers.work.contract import WorkerState
+from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
 
 __all__ = ["CoordinateClip", "coordinate_clip", "threshold"]
 
 
-class CoordinateClip(Inner):
+class CoordinateClip(InnerOptimizer):
     """Clips the largest ``share`` of the coordinates of each step that ``inner`` takes."""
 
-    def __init__(self, inner: Inner, share: float) -> None:
+    def __init__(self, inner: InnerOptimizer, share: float) -> None:
         self.inner = inner
         self.share = share
         self.lr = inner.lr
         self.moments = inner.moments
 
-    def blank(self, n: int, x: NDArray) -> Kept:
+    def blank(self, n: int, x: NDArray) -> WorkerState:
         return self.inner.blank(n, x)
 
     def rows(
@@ -59,7 +59,7 @@ def threshold(a: Array, count: int) -> Array:
 
 
 @INNERS.register("coordinate-clip")
-def coordinate_clip(inner: str | Inner = "sgd", share: Fraction = 0.1) -> CoordinateClip:
+def coordinate_clip(inner: str | InnerOptimizer = "sgd", share: Fraction = 0.1) -> CoordinateClip:
     """Clip the largest coordinates of another optimiser's steps to the next smaller magnitude.
 
     Args:

@@ -36,7 +36,7 @@ from offbeat.core.trial import (
     rows_agree,
 )
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work.optimizers.contract import Inner
+from offbeat.workers.work.optimizers.contract import InnerOptimizer
 
 __all__: list[str] = []
 
@@ -62,7 +62,7 @@ _ROW_BYTES = Verdicts[dict[int, int]]()  # by the size of the model
 _BUILTIN = Verdicts[bool]()
 
 
-def is_builtin(inner: Inner) -> bool:
+def is_builtin(inner: InnerOptimizer) -> bool:
     """Return whether no custom optimiser is in ``inner``."""
     known = _BUILTIN.get(inner)
     if known is None:
@@ -71,7 +71,7 @@ def is_builtin(inner: Inner) -> bool:
     return known
 
 
-def make_instance_rows(inner: Inner, n: int, d: int) -> dict[str, NDArray]:
+def make_instance_rows(inner: InnerOptimizer, n: int, d: int) -> dict[str, NDArray]:
     """Return the rows in which n workers keep the attributes of ``inner``, if it changes any.
 
     Raises:
@@ -93,7 +93,7 @@ def forget_verdicts(inner: object) -> None:
 
 
 def step_custom(
-    inner: Inner,
+    inner: InnerOptimizer,
     task: Task,
     y: NDArray,
     g: NDArray,
@@ -118,7 +118,7 @@ def step_custom(
             instances[j] = load(packed, instances.device) if is_tensor(instances) else packed
 
 
-def compare_forms(inner: Inner, task: Task, d: int) -> InnerVerdict:
+def compare_forms(inner: InnerOptimizer, task: Task, d: int) -> InnerVerdict:
     """Return which of stacked workers and blocks of columns give the numbers of single rows."""
     stacks = True
     slices = _has_plain_rows(inner)
@@ -139,11 +139,11 @@ def compare_forms(inner: Inner, task: Task, d: int) -> InnerVerdict:
     return InnerVerdict(stacks, slices)
 
 
-def _has_plain_rows(inner: Inner) -> bool:
-    return type(inner).rows is Inner.rows
+def _has_plain_rows(inner: InnerOptimizer) -> bool:
+    return type(inner).rows is InnerOptimizer.rows
 
 
-def _choose_forms(inner: Inner, task: Task, d: int) -> InnerVerdict:
+def _choose_forms(inner: InnerOptimizer, task: Task, d: int) -> InnerVerdict:
     """Return the fast paths for ``inner``: the declared ones, or else those of a cached trial."""
     declared = get_declared(inner)
     if declared is not None:
@@ -158,7 +158,7 @@ def _choose_forms(inner: Inner, task: Task, d: int) -> InnerVerdict:
 
 
 def _run_steps(
-    inner: Inner, task: Task, form: Form, scales: Sequence[float], d: int
+    inner: InnerOptimizer, task: Task, form: Form, scales: Sequence[float], d: int
 ) -> list[NDArray] | None:
     """Return how far each step of a copy moves made-up models; None if it raises."""
     rng = np.random.default_rng(0)
@@ -204,7 +204,7 @@ class _FlatModel:
         self.parts = {"0": slice(0, d)}
 
 
-def _measure_state(inner: Inner, d: int) -> int:
+def _measure_state(inner: InnerOptimizer, d: int) -> int:
     """Return the bytes of a row for the attributes of ``inner``; 0 if it needs none."""
     with isolated_trial(inner):
         try:
@@ -236,7 +236,7 @@ def _measure_state(inner: Inner, d: int) -> int:
     return LENGTH_BYTES + max(sizes) + SPARE_BYTES
 
 
-def _step_once(inner: Inner, d: int) -> NDArray:
+def _step_once(inner: InnerOptimizer, d: int) -> NDArray:
     """Return a made-up model after a step of ``inner``, which always gets the same inputs."""
     y, g = draw_rows(np.random.default_rng(0), (1.0, 1.0), d)[:, None]
     state = inner.blank(1, y[0])
@@ -247,7 +247,7 @@ def _step_once(inner: Inner, d: int) -> NDArray:
     return y
 
 
-def _load_instance(inner: Inner, row: NDArray) -> Inner:
+def _load_instance(inner: InnerOptimizer, row: NDArray) -> InnerOptimizer:
     instance = copy_instance(inner, find_generators(inner))
     length = int.from_bytes(row[:LENGTH_BYTES].tobytes(), "little")
     if length:
@@ -255,7 +255,7 @@ def _load_instance(inner: Inner, row: NDArray) -> Inner:
     return instance
 
 
-def _pack_instance(instance: Inner, inner: Inner, size: int) -> NDArray:
+def _pack_instance(instance: InnerOptimizer, inner: InnerOptimizer, size: int) -> NDArray:
     changes = dump_changes(instance, inner)
     data = trees.dumps(changes)
     if LENGTH_BYTES + len(data) > size:

@@ -30,7 +30,9 @@ from offbeat.core.array_types import Array
 from offbeat.core.registry import Count, Fraction, NonNegative, Positive, Share
 from offbeat.core.tensors import is_tensor, library
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work.contract import INNERS, Inner, Kept, column
+from offbeat.workers.work.contract import WorkerState
+from offbeat.workers.work.optimizers.builtin import column
+from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
 
 __all__ = ["MicroAdam", "microadam", "read", "write"]
 
@@ -38,7 +40,7 @@ BLOCK = 2**15  # positions within a block fit in 16 bits
 BUCKET = 64  # entries of the error that share one scale
 
 
-class MicroAdam(Inner):
+class MicroAdam(InnerOptimizer):
     """Memory-efficient Adam over a window of sparse gradients; built by ``microadam``."""
 
     # The window's indices and values, and the quantised error with its scales.
@@ -67,7 +69,7 @@ class MicroAdam(Inner):
         num_blocks = -(-d // BLOCK)
         return num_blocks, -(-d // (num_blocks * BUCKET)) * BUCKET
 
-    def blank(self, n: int, x: NDArray) -> Kept:
+    def blank(self, n: int, x: NDArray) -> WorkerState:
         """Return an empty window, and a zero error with two entries per byte."""
         num_blocks, size = self._plan_blocks(len(x))
         window = n, self.window, num_blocks, count(self.share, min(size, len(x)))
