@@ -60,7 +60,7 @@ def find_default_work(method: object, takes_outer_optimizer: bool = False) -> st
     """
     if takes_outer_optimizer:
         return getattr(method, "work_with_optimizer", "local-steps")
-    compatible_work = getattr(method, "needs", ())
+    compatible = COMPATIBLE_WORK.find(method)
     return getattr(method, "default_work", None) or (compatible[0] if compatible else "gradient")
 
 

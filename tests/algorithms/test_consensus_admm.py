@@ -25,7 +25,7 @@ def test_unlike_data_end_at_the_common_optimum():
 
 
 def test_a_task_without_minimisers_is_refused():
-    with pytest.raises(offbeat.ConfigError, match=r"lm knows no minimisers of its f_i"):
+    with pytest.raises(offbeat.ConfigError, match=r"lm does not provide exact minimisers"):
         offbeat.run(lm(workers=2), consensus_admm(), 2, stop={"steps": 1})
 
 

@@ -36,7 +36,7 @@ def test_adiana_by_hand(constants):
     task, n, d, steps = qa(6, 8, 20), 6, 8, 25
     method = adiana(1.0, 0.05, compressor=RAND, constants=constants, boost=10.0)
     ours = offbeat.run(task, method, n, stop={"steps": steps})
-    method._constants(n, d)
+    method._set_constants(n, d)
     y, h, common, c = np.zeros(d), np.zeros((n, d)), np.zeros(d), COMPRESSORS.parse(RAND)
     z, w = y, y
     for k in range(steps):
@@ -61,7 +61,7 @@ def test_adiana_by_hand(constants):
 def test_both_refuse_what_is_biased_or_no_curvature(method):
     with pytest.raises(ConfigError, match=r"topk.* is biased"):
         offbeat.run(qa(4, 8, 10), method(compressor="topk(2)"), 4, stop={"steps": 3})
-    with pytest.raises(ConfigError, match=r"mu = 2\.0 is above smooth = 1\.0"):
+    with pytest.raises(ConfigError, match=r"mu = 2\.0 must not exceed smooth = 1\.0"):
         method(1.0, 2.0)
     quoted = method(compressor="""blocks("randk(0.5, unbiased=true)", 4)""")
     assert offbeat.run(qa(4, 8, 10), quoted, 4, stop={"steps": 3}).reason == "steps"

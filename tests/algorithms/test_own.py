@@ -172,7 +172,10 @@ def but(kind, **other):
 @pytest.mark.parametrize(
     ("parts", "said"),
     [
-        ({"algorithm": without(OwnGossip, "tell")}, "Less has no tell; see .*Gossip"),
+        (
+            {"algorithm": without(OwnGossip, "tell")},
+            "Less has no tell.*abstract methods of .*Gossip",
+        ),
         ({"algorithm": without(OwnGossip, "channels")}, "Less has no channels"),
         ({"algorithm": but(OwnGossip, channels=["x"])}, "Other has no channels"),
         (
@@ -189,11 +192,17 @@ def but(kind, **other):
             {"task": but(OwnTask, gradient=lambda self, x, *job: (x[:, 0], x[0]))},
             r"the gradient of one job is float64\[3\]; an array of floats \[1, 3\]",
         ),
-        ({"task": but(OwnTask, evaluate=lambda self, x: 0.5)}, r"answered 0\.5; numbers by name"),
-        ({"algorithm": Slotted(0.1)}, "Slotted cannot be completed .*derive it from .*Algorithm"),
+        (
+            {"task": but(OwnTask, evaluate=lambda self, x: 0.5)},
+            r"returned 0\.5\. Return a dict of numbers",
+        ),
+        (
+            {"algorithm": Slotted(0.1)},
+            "Slotted cannot be given default methods .*Derive it from .*Algorithm",
+        ),
         ({"task": without(OwnTask, "evaluate")}, "Less is no task: it has no evaluate"),
         ({"task": without(OwnTask, "dim")}, "Less is no task: it has no dim"),
-        ({"work": without(OwnWork, "keep")}, "Less is no work: it has no keep"),
+        ({"work": without(OwnWork, "keep")}, "Less is no work: it has no init_state"),
         ({"work": without(OwnWork, "steps")}, "Less is no work: it has no steps"),
     ],
 )

@@ -106,9 +106,9 @@ def test_the_optimal_batch_is_where_noise_and_curvature_weigh_the_same():
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"curvatures": [1.0] * 3}, "3 curvatures are not one for each of 6"),
+        ({"curvatures": [1.0] * 3}, "curvatures has 3 entries for 6 workers"),
         ({"draw": "curvature"}, "needs curvatures"),
-        ({"mu": 2.0}, "mu = 2.0 is at most smooth = 1.0"),
+        ({"mu": 2.0}, "mu = 2.0 must not exceed smooth = 1.0"),
     ],
 )
 def test_what_contradicts_itself_is_refused(options, said):

@@ -29,5 +29,5 @@ def test_a_batch_four_times_as_large_leaves_as_much_noise():
 
 def test_more_than_a_moment_remembers_is_refused():
     one = {"lr": 0.01, "beta1": 0.9, "beta2": 0.99, "eps": 1e-8, "weight_decay": 0.0}
-    with pytest.raises(ConfigError, match="20 steps in one are more than a moment"):
+    with pytest.raises(ConfigError, match="merging 20 steps into one exceeds"):
         scaled_adam(one, NoiseSetting(), NoiseSetting(workers=20))

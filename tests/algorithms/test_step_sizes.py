@@ -180,7 +180,7 @@ def test_at_a_constant_rate_rounds_are_alike():
 def test_rounds_do_not_grow_without_end(last):
     work = f"local-steps(sgd(lr=0.1), total=100, last_lr={last})"
     assert syncs(qsr(2, alpha=0.5, total=100), work, 104)[-2:] == [2, 2]
-    with pytest.raises(ConfigError, match="give the total"):
+    with pytest.raises(ConfigError, match="Set total"):
         syncs(qsr(2, alpha=0.5), work, 100)
 
 

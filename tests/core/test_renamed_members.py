@@ -102,7 +102,7 @@ def test_compatible_work_is_stored_under_its_checkpoint_key():
 
 
 def run_gossip(method):
-    options = {"workers": 4, "topology": "ring", "steps": 5, "progress": False}
+    options = {"fleet": {"workers": 4}, "topology": "ring", "stop": {"steps": 5}, "progress": False}
     return offbeat.run("quadratic(3)", method, **options).x
 
 
@@ -151,7 +151,7 @@ def test_duck_typed_work_may_use_either_name(names):
     work = as_work(duck)
     assert list(work.init_state(2, np.zeros(3))) == ["count"]
     assert (work.update_size(3), work.server_input_shapes(3), work.half) == (3, {}, False)
-    options = {"workers": 2, "steps": 6, "progress": False}
+    options = {"fleet": {"workers": 2}, "stop": {"steps": 6}, "progress": False}
     result = offbeat.run(quadratic(3, workers=2), "pure", work=duck, **options)
     expected = offbeat.run(quadratic(3, workers=2), "pure", **options)
     np.testing.assert_array_equal(result.x, expected.x)

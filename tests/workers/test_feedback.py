@@ -341,14 +341,14 @@ def test_the_feedback_of_econtrol_has_a_ceiling(compressor, good, bad):
 @pytest.mark.parametrize(
     ("compressor", "feedback", "said"),
     [
-        (TOP, "econtrol(eta=0.5)", "diverges with topk.* take at most 0.4"),
-        ("randk(4)", "econtrol(eta=0.3)", "take at most 0.2"),
-        (RAND, "ef21-sgdm", "would not converge; take contractive"),
+        (TOP, "econtrol(eta=0.5)", "diverges with topk.* Use at most 0.4"),
+        ("randk(4)", "econtrol(eta=0.3)", "Use at most 0.2"),
+        (RAND, "ef21-sgdm", "would not converge. Use contractive"),
         (RAND, "ef14", "would not converge"),
         (TOP, "diana", "shifts learn from unbiased messages"),
         (RAND, "diana(a=0.5)", "is above 1 / .1 . omega. = 0.2"),
-        (TOP, "clip21-sgd2m", "give it identity, not topk"),
-        ("threshold(0.1)", "econtrol", "alpha of threshold.* is not known; give econtrol's eta"),
+        (TOP, "clip21-sgd2m", "Use the compressor identity, not topk"),
+        ("threshold(0.1)", "econtrol", "alpha of threshold.* is not known. Set econtrol's eta"),
         (TOP, "ef22", 'no feedback is called "ef22"; did you mean "ef21"'),
     ],
 )

@@ -35,8 +35,8 @@ class Shift(Feedback):
         max_rate = 1 / (1 + omega)
         if self.a is not None and self.a > max_rate * (1 + 1e-9):
             raise ConfigError(
-                f"compressed: the shifts' a = {self.a:g} is above 1 / (1 + omega) = {max_rate:g} of "
-                f"{compressor}. Lower a, or omit it."
+                f"compressed: the shifts' a = {self.a:g} is above 1 / (1 + omega) = "
+                f"{max_rate:g} of {compressor}. Lower a, or omit it."
             )
 
     def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:

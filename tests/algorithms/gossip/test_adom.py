@@ -175,10 +175,10 @@ def test_refusals():
         offbeat.run(qa(10), "dsgd", 8, work="dual", **run)
     with pytest.raises(ConfigError, match="equally many rounds"):
         offbeat.run(qa(10), "adom", 8, mode="asynchronous", **run)
-    with pytest.raises(ConfigError, match="logistic knows no minimisers"):
+    with pytest.raises(ConfigError, match="logistic does not provide exact minimisers"):
         offbeat.run(logistic("iris", workers=8), "adom(1.0, 0.1)", 8, **run)
     for task, method in ((logistic, "adom-plus"), (mlp, "adom-plus"), (logistic, "adom(1, 2)")):
-        with pytest.raises(ConfigError, match="adom needs 0 < mu <= smooth, the curvatures"):
+        with pytest.raises(ConfigError, match="adom needs curvature bounds 0 < mu <= smooth"):
             offbeat.run(task("iris", workers=8), method, 8, **run)
     with pytest.raises(ConfigError, match="adom needs low <= high"):
         offbeat.run(qa(10), "adom(low=2.0)", 8, **run)

@@ -42,7 +42,7 @@ def test_the_error_of_a_gaussian_tells_who_diverges(method, compressor, contract
     if contracts:
         method(compressor=compressor).suits(D)
     else:
-        with pytest.raises(ConfigError, match=r"would diverge .* take contractive\("):
+        with pytest.raises(ConfigError, match=r"would diverge .* Use contractive\("):
             method(compressor=compressor).suits(D)
         assert largest(method, f"contractive({compressor})") < 10
 
@@ -60,7 +60,7 @@ def test_what_contracts_for_sure_is_not_measured(d, monkeypatch):
 def test_an_error_that_has_a_size_of_its_own():
     """A threshold leaves out no more than there is; signs put in what is not there."""
     choco(compressor="threshold(0.1)").suits(D)
-    with pytest.raises(ConfigError, match=r"diverge with sign at .* take scaled-sign or"):
+    with pytest.raises(ConfigError, match=r"diverge with sign at .* Use scaled-sign or"):
         choco(compressor="sign").suits(D)
 
 

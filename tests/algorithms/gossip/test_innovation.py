@@ -49,5 +49,5 @@ def test_without_noise_nobody_leaves():
 
 
 def test_mixing_has_to_outlast_steps():
-    with pytest.raises(ConfigError, match=r"gain_fade = 0\.7 is not below fade = 0\.6"):
+    with pytest.raises(ConfigError, match=r"gain_fade = 0\.7 must be below fade = 0\.6"):
         innovation(gain_fade=0.7)

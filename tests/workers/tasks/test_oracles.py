@@ -8,7 +8,7 @@ from scipy.sparse import csr_array
 
 from offbeat import ConfigError
 from offbeat.workers.tasks import least_squares, lm, logistic, mlp, quadratic
-from offbeat.workers.tasks.contract import guarded
+from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.shards import SparseRows, stretch
 
 EVERYONE = np.arange(3)
@@ -129,7 +129,7 @@ def test_what_a_task_cannot_answer_is_refused():
             ConfigError, match=r"minimisers .* take quadratic, least-squares, relu-convex, or"
         ):
             getattr(task, name)(x, x, 0.0, EVERYONE)
-    with pytest.raises(ConfigError, match="mlp knows no products with its Hessian"):
+    with pytest.raises(ConfigError, match="mlp does not provide Hessian-vector products"):
         mlp("iris").hessian(x, x, EVERYONE, EVERYONE)
 
 
@@ -137,5 +137,5 @@ def test_a_users_oracle_is_given_copies():
     x, task = np.zeros((3, 2)), guarded(Own())
     np.testing.assert_array_equal(task.full(x, EVERYONE)[1], np.ones((3, 2)))
     assert not x.any()
-    with pytest.raises(ConfigError, match=r"Own knows no minimisers of its f_i \(nearest\)"):
+    with pytest.raises(ConfigError, match=r"Own does not provide exact minimisers .* \(prox\)"):
         task.nearest(x, x, 0.0, EVERYONE)

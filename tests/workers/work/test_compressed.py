@@ -264,9 +264,9 @@ def test_what_is_not_finite_ends_the_run(work):
     [
         ("compressed(topk(0))", "greater than"),
         ("compressed(topq)", 'no compressor is called "topq"; did you mean "topk"'),
-        ("compressed(topk, own-loop)", "own-loop sends its updates as they are"),
-        ("compressed(topk, compressed(topk))", "compressed sends its updates as they are"),
-        ("compressed(qsgd(4))", r"take contractive\(qsgd\(s=4.*, or feedback = false"),
+        ("compressed(topk, own-loop)", "updates of own-loop cannot be compressed"),
+        ("compressed(topk, compressed(topk))", "updates of compressed cannot be compressed"),
+        ("compressed(qsgd(4))", r"Use contractive\(qsgd\(s=4.*, or feedback = false"),
         ("compressed(topk, feedbak=false)", 'unknown key "feedbak"; did you mean "feedback"'),
     ],
 )

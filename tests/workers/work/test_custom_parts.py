@@ -9,8 +9,9 @@ from offbeat.testing import verify_capabilities
 from offbeat.workers.feedback import Feedback
 from offbeat.workers.tasks import Quadratic
 from offbeat.workers.work.compressed import compressed
-from offbeat.workers.work.contract import Gradient, LocalSteps
+from offbeat.workers.work.contract import Gradient
 from offbeat.workers.work.optimizers.coordinate_clip import CoordinateClip
+from offbeat.workers.work.steps import LocalSteps
 
 N = 4
 CENTRES = np.random.default_rng(0).standard_normal((N, 6)) * np.arange(1, N + 1)[:, None]

@@ -42,7 +42,7 @@ def test_features_lower_a_term_and_the_projection_raises_the_contrast(mu, lam):
     inputs = task._samples(task.rows(*job)[0])[0]
 
     def value(x):
-        pieces = (task._pieces(torch.tensor(at)) for at in (x, start))
+        pieces = (task._split(torch.tensor(at)) for at in (x, start))
         contrast, even = task.terms(*pieces, inputs, 2.0)
         return mu * float(contrast) + lam * float(even)
 

@@ -108,8 +108,8 @@ class TestPersonalModels(ServerMethod):
     [
         ({"work": "personal(head)"}, 'has no part "head"; known: 0'),
         ({"work": "personal('0:10')"}, 'personal: "0:10" is 10 of 10 parameters'),
-        ({"work": "personal('0:1', scaffold)"}, "scaffold has no parts of its own"),
-        ({"work": "personal('0:1', fit=0)"}, "own parts never move"),
+        ({"work": "personal('0:1', scaffold)"}, "personal cannot wrap scaffold"),
+        ({"work": "personal('0:1', fit=0)"}, "personal parameters never move"),
         ({"algorithm": "local-sgd(sample_shards=true)"}, "leave out sample_shards"),
         ({"algorithm": "dsgd", "topology": "ring"}, "need a server"),
     ],

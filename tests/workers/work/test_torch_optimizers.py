@@ -302,7 +302,7 @@ def test_qsr_lengthens_its_rounds_as_a_torch_scheduler_lowers_the_learning_rate(
     options["scheduler"] = factors(lambda t: (t + 1) / 4 if t < 4 else 1 if t < 8 else 0.5)
     result = offbeat.run("logistic:iris", "qsr(base=2, alpha=0.21, total=100)", 2, **options)
     assert result.column("gradients").tolist() == [0, 8, 16, 50, 84]
-    with pytest.raises(ConfigError, match="give the total steps"):
+    with pytest.raises(ConfigError, match="Set total"):
         offbeat.run("logistic:iris", "qsr", 2, **options)
 
 

@@ -10,7 +10,9 @@ from offbeat.algorithms.server import Algorithm
 from offbeat.runtime.compute import in_process
 from offbeat.runtime.run.records import column
 from offbeat.workers.tasks import Quadratic, logistic, mlp, quadratic
-from offbeat.workers.work.contract import INNERS, WORK, orthogonal
+from offbeat.workers.work.contract import WORK
+from offbeat.workers.work.optimizers.builtin import orthogonal
+from offbeat.workers.work.optimizers.contract import INNERS
 from offbeat.workers.work.optimizers.coordinate_clip import coordinate_clip  # noqa: F401 - which registers it
 from offbeat.workers.work.optimizers.microadam import microadam  # noqa: F401 - which registers it
 
@@ -310,10 +312,10 @@ def test_evaluations_are_at_their_gradients():
         ("local-step", 'no work is called "local-step"; did you mean "local-steps"?'),
         ("local-steps(adamv)", 'no inner optimiser is called "adamv"; did you mean "adam"?'),
         ("local-steps(sgd(lr=-1.0))", 'inner optimiser "sgd": "lr" should be greater than 0'),
-        ("local-steps(muon)", "muon needs a task with matrices, such as lm or mlp; take adamw"),
+        ("local-steps(muon)", "muon needs a task with matrices, such as lm or mlp. Use adamw"),
         ("local-steps(steps=0)", 'work "local-steps": "steps" should be greater than or equal'),
         ("local-steps(warmup=9, total=9)", "total=9 must be more than warmup=9"),
-        ("local-steps(last_lr=0.01)", "last_lr=0.01 is where a cosine ends; give its total"),
+        ("local-steps(last_lr=0.01)", "last_lr=0.01 ends a cosine decay. Set total"),
         (
             "local-steps(sgd(lr=0.1), total=9, last_lr=0.2)",
             "last_lr=0.2 is above the learning rate",
