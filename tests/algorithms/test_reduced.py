@@ -105,7 +105,7 @@ def test_compressed_differences_reach_the_eigenvector_with_fewer_bytes():
 
 
 def test_a_start_off_the_manifold_is_refused():
-    with pytest.raises(ConfigError, match="is not on the manifold sphere. Use a task that"):
+    with pytest.raises(ConfigError, match=r"is not on the manifold sphere. Use a task that"):
         offbeat.run(least_squares(workers=4), "l-svrg(manifold=sphere)", 4, stop={"steps": 3})
     with pytest.raises(ConfigError, match=r"is not on the manifold stiefel\(columns=3\)"):
         offbeat.run(leading_eigenvectors(4, workers=4), "page(manifold=stiefel(3))", 4)

@@ -154,11 +154,11 @@ def test_they_resume_and_replay(part, tmp_path):
 
 
 def test_what_would_be_kept_is_refused():
-    with pytest.raises(ConfigError, match="trains another subspace. Set fresh = true"):
+    with pytest.raises(ConfigError, match=r"trains another subspace. Set fresh = true"):
         low_rank(2, "local-steps(adamw)")
     with pytest.raises(ConfigError, match="already sends small updates"):
         mast(0.5, "compressed")
     with pytest.raises(ConfigError, match=r"Set share = 1 / m, not 0\.4"):
         mast(0.4, sketch="permk")
-    with pytest.raises(ConfigError, match="2 shares for 5 workers. Pass one each"):
+    with pytest.raises(ConfigError, match=r"2 shares for 5 workers. Pass one each"):
         run(quadratic(3, workers=5), "minibatch", "mast([0.5, 1.0])", 1)
