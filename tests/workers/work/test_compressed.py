@@ -143,11 +143,11 @@ def test_only_the_frame_travels_and_what_the_work_keeps_itself():
     assert isinstance(answer.payload, bytes)
     assert len(answer.payload) < 150 < 8000
     assert set(answer.kept) == {"momentum", "steps"}
-    h = runner._kept[1][SENT][0]
+    h = runner._states[1][SENT][0]
     np.testing.assert_array_equal(h, decode([answer.payload]).dense())
     assert np.count_nonzero(h) == 10
     (answer,) = runner.compute([Job(1, 1, 1, x).addressed(1, 2, 2)])
-    np.testing.assert_array_equal(runner._kept[1][SENT][0], h + decode([answer.payload]).dense())
+    np.testing.assert_array_equal(runner._states[1][SENT][0], h + decode([answer.payload]).dense())
 
 
 def workers(work, dim=20, bandwidth=None, n=1):
@@ -167,7 +167,7 @@ def test_a_job_that_is_taken_back_has_not_changed_what_was_sent(dim, bandwidth):
     np.testing.assert_array_equal(made.store.rows[SENT][0], first.payload)
     held = first.payload.copy()
     made.assign(0, x, 0)
-    job = made.running()[0]
+    job = made._running[0]
     if dim == 20 or bandwidth:  # it is computed, and nobody has it yet
         made._compute(job)
         assert not np.array_equal(job.payload, held)
