@@ -16,7 +16,8 @@ from common import arguments, finish, where
 
 import offbeat
 from offbeat.workers.tasks import mixtures
-from offbeat.workers.work.contract import LocalSteps, adamw
+from offbeat.workers.work.optimizers.builtin import adamw
+from offbeat.workers.work.steps import LocalSteps
 
 SECONDS = [0.58, 0.75, 1.51, 3.33]
 H, ALL = 20, 8000

@@ -51,5 +51,11 @@ def find_custom_parts(part: object) -> list[object]:
 
 def _is_component(value: object) -> bool:
     """Return whether ``value`` is a work, an inner optimiser, a feedback or a compressor."""
-    signatures = (("keep", "update"), ("blank", "step"), ("send", "receive"), ("compress", "omega"))
+    signatures = (
+        ("keep", "update"),
+        ("init_state", "update"),
+        ("blank", "step"),
+        ("send", "receive"),
+        ("compress", "omega"),
+    )
     return any(all(hasattr(value, name) for name in names) for names in signatures)

@@ -26,7 +26,12 @@ NAMES = {
     "workers.fleet.speeds:away": "runtime.compat.workers:away",
     "workers.fleet.speeds:recorded_workers": "workers.fleet.traces:recorded_workers",
     "workers.tasks.torch.task:torch_file": "workers.tasks.torch.task_file:torch_file",
-    "workers.work.contract:Momentum": "workers.work.contract:MomentumSGD",
+    "workers.tasks.contract:Guarded": "workers.tasks.isolation:Guarded",
+    "workers.tasks.contract:alone": "workers.tasks.locking:synchronized",
+    "workers.tasks.contract:copied": "workers.tasks.isolation:copied",
+    "workers.tasks.contract:guarded": "workers.tasks.isolation:guarded",
+    "workers.tasks.contract:ours": "workers.tasks.isolation:is_builtin",
+    "workers.work.contract:Momentum": "workers.work.optimizers.builtin:MomentumSGD",
 }
 
 # Public modules that no longer exist as files; NAMES has their contents.

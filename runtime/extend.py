@@ -60,7 +60,8 @@ from offbeat.workers.fleet.links import LINKS, Links, Route
 from offbeat.workers.fleet.speeds import SPEEDS, Clock, Law
 from offbeat.workers.probes import PROBES, Probe
 from offbeat.workers.tasks.contract import TASKS, Task
-from offbeat.workers.work.contract import INNERS, WORK, Inner, Work
+from offbeat.workers.work.contract import WORK, Work
+from offbeat.workers.work.optimizers.contract import INNERS, Inner, InnerOptimizer
 
 __all__ = [
     "ALGORITHMS",
@@ -93,6 +94,7 @@ __all__ = [
     "GossipBackend",
     "GossipDriver",
     "Inner",
+    "InnerOptimizer",
     "Job",
     "JobFailed",
     "Law",

@@ -27,7 +27,7 @@ from offbeat.runtime.server.linked import LinkedLiveScheduler, LinkedVirtualSche
 from offbeat.runtime.server.live import LiveScheduler
 from offbeat.runtime.server.loop import ServerLoop
 from offbeat.runtime.server.virtual import ReplayScheduler, VirtualScheduler
-from offbeat.workers.tasks.contract import Guarded, guarded
+from offbeat.workers.tasks.isolation import Guarded, guarded
 
 Progress = Callable[[float], None]
 

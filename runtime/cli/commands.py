@@ -62,7 +62,8 @@ from offbeat.workers.fleet.speeds import SPEEDS
 from offbeat.workers.probes import PROBES
 from offbeat.workers.schedules import SCHEDULES
 from offbeat.workers.tasks import TASKS
-from offbeat.workers.work.contract import INNERS, WORK
+from offbeat.workers.work.contract import WORK
+from offbeat.workers.work.optimizers.contract import INNERS
 
 LISTS = {
     "algorithms": ALGORITHMS,

@@ -7,7 +7,7 @@ import typer
 from offbeat.algorithms.scaling import NoiseSetting, scaled, scaled_adam
 from offbeat.core.errors import ConfigError, nearest
 from offbeat.core.registry import Spec
-from offbeat.workers.work.contract import INNERS
+from offbeat.workers.work.optimizers.contract import INNERS
 
 KEYS = ("batch", "workers", "omega")
 

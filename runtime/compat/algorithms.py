@@ -16,7 +16,8 @@ from offbeat.algorithms.server.outer import Momentum
 from offbeat.core.deprecation import warn_deprecated
 from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.configured import innermost
-from offbeat.workers.work.contract import Gradient, LocalSteps, OwnLoop, Work
+from offbeat.workers.work.contract import Gradient, OwnLoop, Work
+from offbeat.workers.work.steps import LocalSteps
 
 # The first release ran these on single gradients, as a momentum method.
 ONCE_TOOK_GRADIENTS = (
@@ -84,7 +85,7 @@ def build_muloco_with_compressor(
     outer = Momentum(momentum, nesterov=True)
     rules = [ErrorFeedback(made(compressor)), BarrierMean(), outer, StepSize(lr)]
     method = Method(windows(math.inf, sample_shards=sample_shards), rules)
-    method.needs = ("local-steps(muon(fallback=true), steps=30)", *OLD_WORKS)
+    method.compatible_work = ("local-steps(muon(fallback=true), steps=30)", *OLD_WORKS)
     return method
 
 
@@ -94,7 +95,7 @@ def adapt_to_old_work(method: Any, work: Work) -> Any:
     if name == "muloco" and type(work) in (Gradient, LocalSteps, OwnLoop):
         options = dict(method.spec.options) | {"compressor": OLD_MULOCO_COMPRESSOR}
         return ALGORITHMS["muloco"](**options)
-    sends_gradients = type(work) in (Gradient, Compressed) and type(innermost(work)) is Gradient
+    sends_gradients = type(work) in (Gradient, Compressed) and innermost(work).is_plain_gradient
     if name not in ONCE_TOOK_GRADIENTS or not sends_gradients:
         return method
     warn_deprecated(
@@ -102,5 +103,5 @@ def adapt_to_old_work(method: Any, work: Work) -> Any:
         'or use work = "local-steps(...)".'
     )
     adapted: Algorithm = copy(method)
-    adapted.needs = ()
+    adapted.compatible_work = ()
     return adapted

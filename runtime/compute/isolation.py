@@ -16,7 +16,7 @@ from offbeat.core.instances import (
     find_generators,
     load_changes,
 )
-from offbeat.workers.tasks.contract import copied
+from offbeat.workers.tasks.isolation import copied
 
 if TYPE_CHECKING:
     from offbeat.algorithms.gossip import Gossip, Points
@@ -157,9 +157,9 @@ class IsolatedGossip:
             vars(instance)["lr"] = self.lr
         return instance
 
-    def speaks(self, k: int, rng: np.random.Generator) -> bool:
+    def should_communicate(self, k: int, rng: np.random.Generator) -> bool:
         """Return whether the nodes communicate in round ``k``."""
-        return (self.template if self._first is None else self._first).speaks(k, rng)
+        return (self.template if self._first is None else self._first).should_communicate(k, rng)
 
     def models(self, node: object) -> NDArray:
         """Return a copy of the node's model, leaving its fields unchanged."""

@@ -19,8 +19,7 @@ def select_model_part(
 
     It is the whole model unless the work defines ``reads``, and has the same size for every job.
     """
-    part: NDArray = work.reads(task, x, shard, inputs or {}) if hasattr(work, "reads") else x
-    return part
+    return work.reads(task, x, shard, inputs or {})
 
 
 @final

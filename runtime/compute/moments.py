@@ -12,8 +12,9 @@ import secrets
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.workers.tasks.contract import ours
-from offbeat.workers.work.contract import Kept, LocalSteps
+from offbeat.workers.tasks.isolation import is_builtin
+from offbeat.workers.work.contract import Kept, as_work
+from offbeat.workers.work.steps import LocalSteps
 
 # Keys in the worker state.
 STAMP = "moments.stamp"  # 0 stands for the initial moments
@@ -23,10 +24,10 @@ LOST_EVENT = "moments_lost"
 
 def list_moment_names(work: object) -> tuple[str, ...]:
     """Return the state keys that belong to the inner optimiser; none for a custom work."""
-    if not ours(work):
+    if not is_builtin(work):
         return ()
     if not isinstance(work, LocalSteps):
-        return list_moment_names(work.work) if hasattr(work, "work") else ()
+        return () if work.work is None else list_moment_names(as_work(work.work))
     return work.optimizer_state_names
 
 

@@ -16,7 +16,7 @@ from offbeat.workers.work.contract import Kept, Work
 POLL_S = 1.0  # between checks of the deadline
 
 
-class RemoteWork:
+class RemoteWork(Work):
     """A local update rule that submits each row as a job to ``backend``.
 
     The results are bitwise identical to those of ``work`` in this process.
@@ -27,11 +27,11 @@ class RemoteWork:
     def __init__(self, work: Work, backend: ComputeBackend) -> None:
         self.steps = work.steps
         self.backend = backend
-        self._keep = work.keep
+        self._init_state = work.init_state
         self._serials = count()
 
-    def keep(self, n: int, x: NDArray) -> Kept:
-        return self._keep(n, x)
+    def init_state(self, n: int, x: NDArray) -> Kept:
+        return self._init_state(n, x)
 
     def update(
         self, task: Task, x: NDArray, worker: NDArray, draw: NDArray, steps: NDArray, kept: Kept

@@ -12,10 +12,11 @@ from offbeat.core.tensors import fetch, finite, is_tensor, joined, keep_freed
 from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.moments import LOST, STAMP
-from offbeat.workers.tasks.contract import Task, guarded
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.work.batching import may_batch
 from offbeat.workers.work.compressed import SENT, Compressed
-from offbeat.workers.work.contract import Gradient, Kept, Work, hears, updated
+from offbeat.workers.work.contract import Kept, Work, updated
 
 LARGE_MODEL_BYTES = 2**20  # models of this size are computed one at a time
 MAX_BATCH_BYTES = 2**22  # of the models in one batched call
@@ -45,7 +46,7 @@ class Runner:
         """Fill in the results of ``jobs`` and return them."""
         is_large = jobs[0].x.nbytes >= LARGE_MODEL_BYTES
         repeats_worker = len({job.worker for job in jobs}) < len(jobs)
-        must_be_ordered = repeats_worker and type(self.work) is not Gradient
+        must_be_ordered = repeats_worker and not self.work.is_plain_gradient
         if self._may_batch and not is_large and not must_be_ordered:
             self._compute_batch(list(jobs))
         else:
@@ -93,7 +94,7 @@ class Runner:
         """Return the state that ``job`` starts from: the server's, the stored one or a new one."""
         if job.kept is None and job.worker in self._states:
             return self._states[job.worker]
-        state = self.work.keep(1, job.x) if job.kept is None else job.kept
+        state = self.work.init_state(1, job.x) if job.kept is None else job.kept
         if STAMP in state:
             state = self._add_moments(job, state)
         if not self._on_device:
@@ -115,7 +116,7 @@ class Runner:
                 break
         else:
             lost = stamp != 0
-            stored = self.work.keep(1, job.x) | {STAMP: np.zeros(1, np.int64)}
+            stored = self.work.init_state(1, job.x) | {STAMP: np.zeros(1, np.int64)}
         found = {name: stored[name] for name in (STAMP, *self._moment_names)}
         return state | found | {LOST: np.array([lost], np.int64)}
 
@@ -130,7 +131,7 @@ def stack_server_inputs(
 ) -> Kept:
     """Return the jobs' server inputs as rows ``[k, ...]``, with zeros for missing ones."""
     stacked: Kept = {}
-    for name, shape in hears(work, d).items():
+    for name, shape in work.server_input_shapes(d).items():
         zeros = np.zeros(shape, jobs[0].x.dtype)
         rows = np.array([(job.note or {}).get(name, zeros) for job in jobs])
         stacked[name] = to_device(rows) if shape else rows  # scalars stay on the host
@@ -159,7 +160,7 @@ def compute_results(
     shards = np.array([job.shard for job in jobs])
     draws = np.array([job.draw for job in jobs])
     message = None
-    if type(work) is Gradient:
+    if work.is_plain_gradient:
         losses, updates = task.gradient(x, shards, draws)
     else:
         steps = np.array([job.steps for job in jobs])

@@ -26,7 +26,7 @@ from offbeat.workers.fleet.links import SERVER
 from offbeat.workers.tasks import OWN_FILE, TorchTask
 from offbeat.workers.work.attacking import Attacking
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import WORK, Work, hears, width
+from offbeat.workers.work.contract import WORK, Work, as_work
 from offbeat.workers.work.personal import apart
 
 if TYPE_CHECKING:
@@ -176,7 +176,7 @@ def find_attack_errors(experiment: Experiment) -> Messages:
             "fleet.attackers needs a method with whole rounds, such as byz-marina, scaffold or "
             f'qsr; for {name} use work = "attacking({experiment.fleet.attackers}, sign-flip)"'
         )
-    if attack.models and width(experiment.work, experiment.task.dim) != experiment.task.dim:
+    if attack.models and experiment.work.update_size(experiment.task.dim) != experiment.task.dim:
         attack_name = get_method_name(attack)
         yield f"{attack_name}: updates of {name} are not models; use sign-flip, alie or ipm"
 
@@ -188,8 +188,8 @@ def of_work(experiment: Experiment) -> Messages:
     while work is not None:
         if isinstance(work, Attacking) and max(work.attackers, default=0) >= parts:
             yield f"attacking: there is no worker {max(work.attackers)}; they are 0..{parts - 1}"
-        work = getattr(work, "work", None)
-    needs = experiment.algorithm.needs
+        work = as_work(work).work
+    needs = experiment.algorithm.compatible_work
     spec = getattr(experiment.work, "spec", None)
     name = get_method_name(experiment.algorithm)
     if needs and spec is not None and not fits(needs, experiment.work, experiment.seed):
@@ -203,14 +203,18 @@ def half(experiment: Experiment) -> bool:
     """Return whether the work belongs to one method: it has server inputs or special updates."""
     d = experiment.task.dim
     is_half = getattr(experiment.work, "half", False)
-    return is_half or bool(hears(experiment.work, d)) or width(experiment.work, d) != d
+    return (
+        is_half
+        or bool(experiment.work.server_input_shapes(d))
+        or experiment.work.update_size(d) != d
+    )
 
 
 def fits(needs: Sequence[str], work: Work, seed: int) -> bool:
     """Return whether ``work`` is one of ``needs``, each a name or a complete spec string."""
     if isinstance(work, Attacking):
-        return fits(needs, work.work, seed)
-    inner = getattr(work, "work", work).spec  # of compressed work
+        return fits(needs, as_work(work.work), seed)
+    inner = as_work(work.work or work).spec  # of compressed work
     names = {need for need in needs if "(" not in need}
     whole = {str(WORK.parse(need, seed=seed).spec) for need in needs if "(" in need}
     own = {getattr(spec, "name", None) for spec in (inner, work.spec)}
@@ -251,7 +255,7 @@ def find_gossip_errors(experiment: Experiment, method: Gossip) -> Messages:
     if experiment.topology is None:
         yield f'{name} is a gossip method: set a topology, such as topology = "ring"'
     yield from of_work(experiment)
-    if half(experiment) and not method.needs:
+    if half(experiment) and not method.compatible_work:
         yield f"{name}: this work is half of a parameter-server method, and gossip has no server"
     if apart(experiment.work):
         yield f"{name}: personal parameters need a server; use local-sgd or pure"
@@ -288,7 +292,7 @@ def find_gossip_errors(experiment: Experiment, method: Gossip) -> Messages:
     ):
         yield 'replicas = "global" needs identical links; with fleet.links, use "links"'
     yield from find_network_errors(experiment, method)
-    method.suits(experiment.task.dim)
+    method.validate_compressor(experiment.task.dim)
 
 
 def dropping(fleet: Fleet) -> bool:

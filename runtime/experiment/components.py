@@ -45,7 +45,6 @@ IDENTIFYING_ATTRIBUTES = {
 # All that a custom object of that kind must have.
 REQUIRED_ATTRIBUTES = {
     "task": ("workers", "dim", "initial", "gradient", "evaluate"),
-    "work": ("steps", "keep", "update"),
 }
 
 

@@ -38,10 +38,10 @@ from offbeat.topologies.saved import SAVED, SavedTopology
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.schedules import LRSchedule, ScheduledRates
 from offbeat.workers.tasks import Task, TorchTask
-from offbeat.workers.tasks.contract import guarded
+from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.execution import Execution, count_cores
 from offbeat.workers.work.configured import WorkSettings, configure_work, has_learning_rate
-from offbeat.workers.work.contract import OwnLoop, Work, gradient
+from offbeat.workers.work.contract import OwnLoop, Work, as_work, gradient
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 
 GRAPH = "graph.json"  # in a run folder, for a topology that was built in Python
@@ -142,7 +142,7 @@ class Experiment:
 
         ``work`` becomes the work with optimiser, schedule, weight decay and buffers applied.
         """
-        self._set("work", self.given_work)
+        self._set("work", as_work(self.given_work))
         with rules.use(self.input_rules):
             self._arrange_nodes()
         if isinstance(self.task, TorchTask):
@@ -272,14 +272,14 @@ class Experiment:
             ),
         )
         if work is not self.work:
-            work.unconfigured = self.work  # for ``dataclasses.replace``, which starts over
+            work.unconfigured = self.given_work  # for ``dataclasses.replace``, which starts over
             self._set("work", work)
 
     @property
     def given_work(self) -> Work:
         """The work as it was given, without optimiser, schedule, weight decay and buffers."""
-        work: Work = getattr(self.work, "unconfigured", self.work)
-        return work
+        original = as_work(self.work).unconfigured
+        return self.work if original is None else original
 
     @property
     def is_legacy(self) -> bool:

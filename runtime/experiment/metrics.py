@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from offbeat.core.errors import ConfigError, nearest
-from offbeat.workers.tasks.contract import Task, guarded
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.isolation import guarded
 
 LOWER = "lower"
 HIGHER = "higher"

@@ -5,7 +5,8 @@ from typing import TYPE_CHECKING, Any
 
 from offbeat.core.errors import ConfigError
 from offbeat.workers.probes.certified import Certify
-from offbeat.workers.tasks.contract import HELD_OUT, TEST, TRAIN, guarded
+from offbeat.workers.tasks.contract import HELD_OUT, TEST, TRAIN
+from offbeat.workers.tasks.isolation import guarded
 
 if TYPE_CHECKING:
     from offbeat.runtime.experiment.experiment import Experiment

@@ -13,14 +13,15 @@ from offbeat.algorithms.server.method import BarrierMean, Buffer
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment.checks import get_method_name
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.workers.tasks.contract import Task, guarded
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.isolation import guarded
 
 Rule = TypeVar("Rule", Stop, Evaluate)
 
 
 def find_optimizer_use(method: Algorithm | Gossip) -> OptimizerUse:
     """Return how ``method`` treats the update of a torch optimiser; None if it takes none."""
-    return method.optimizer_use or ("outer" if "local-steps" in method.needs else None)
+    return method.optimizer_use or ("outer" if "local-steps" in method.compatible_work else None)
 
 
 def adapt_to_optimizer(method: Any) -> tuple[Any, str]:

@@ -34,7 +34,7 @@ from offbeat.runtime.run.records import ROWS_HELD, Records
 from offbeat.workers.fleet.traffic import Traffic
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.tasks.torch.execution import computes_in_threads
-from offbeat.workers.work.contract import Gradient, Kept
+from offbeat.workers.work.contract import Kept
 
 MAX_REPORTED_LINKS = 10_000  # the summary lists each link's ages up to this many
 
@@ -75,7 +75,8 @@ class AsynchronousLoop(VirtualGossipLoop):
         fleet = self.fleet
         self.nodes = [AsynchronousNode(self.network, i, closes=False) for i in range(self.n)]
         self.uplinks = [Uplink(fleet, experiment.seed, i) for i in range(self.n)]
-        self.kept = self.work.keep(self.n, self.network.start)  # the worker state of all nodes
+        # the worker state of all nodes
+        self.kept = self.work.init_state(self.n, self.network.start)
         self._lend_buffers()
         self._batch_factor = PARALLEL_BATCH_FACTOR if computes_in_threads(experiment.task) else 1
         self.now_s = 0.0
@@ -339,7 +340,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         self, points: tuple[NDArray, ...], nodes: NDArray, numbers: NDArray, kept: Kept
     ) -> list[NDArray]:
         """Return the gradients at each of ``points`` for k nodes; raise Diverged unless finite."""
-        if type(self.work) is Gradient:
+        if self.work.is_plain_gradient:
             results = [self.task.gradient(x, nodes, numbers) for x in points]
         else:
             steps = np.full(len(nodes), self.work.steps)

@@ -46,7 +46,7 @@ from offbeat.topologies import Topology
 from offbeat.workers.fleet.speeds import Constant
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.batching import choose_compressor_batching, update_jobs
-from offbeat.workers.work.contract import Gradient, Kept
+from offbeat.workers.work.contract import Kept
 
 log = logging.getLogger("offbeat")
 
@@ -102,7 +102,7 @@ class SynchronousLoop(VirtualGossipLoop):
 
         wires = {name: self._make_channel(name, experiment.seed) for name in method.channels}
         x = np.repeat(network.start[None], self.n, axis=0) if initial is None else np.array(initial)
-        self._kept = self.work.keep(self.n, network.start)  # the worker state of all nodes
+        self._kept = self.work.init_state(self.n, network.start)  # the worker state of all nodes
         if self._mixes_on_device():
             x = self.task.load(x)
         self.node = StackedNodes(x, wires, initial is None)
@@ -318,7 +318,7 @@ class SynchronousLoop(VirtualGossipLoop):
         first = self.round
         messages: list[Message] = []
         draws = self.work.steps * np.arange(first + 1, first + rounds + 1)
-        self.task.expect(np.tile(self._all, rounds), draws.repeat(self.n))
+        self.task.prefetch(np.tile(self._all, rounds), draws.repeat(self.n))
         is_compressed = not self.method.exact
         self._send(graph)
         spans = self._plan_times(graph, rounds)
@@ -376,7 +376,7 @@ class SynchronousLoop(VirtualGossipLoop):
     def _compute_gradients(self, points: Points, number: int) -> Points:
         """Return the gradients of job ``number`` of all nodes."""
         self._draws.fill(number * self.work.steps)
-        if type(self.work) is Gradient and not isinstance(points, tuple):  # no losses are needed
+        if self.work.is_plain_gradient and not isinstance(points, tuple):  # no losses are needed
             return self._check_finite(*self.task.slopes(points, self._all, self._draws))
         job = (self._all, self._draws, self._steps, self._kept)
         if isinstance(points, tuple):

@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.experiment.evaluation import default_samples, evaluates_subsets, is_small
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.workers.tasks.contract import guarded
+from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.scope import EvaluationScope
 
 GRAD_NORM = "grad_norm"

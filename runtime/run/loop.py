@@ -21,7 +21,7 @@ from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks import TorchTask
-from offbeat.workers.tasks.contract import guarded
+from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.execution import use_cores
 from offbeat.workers.tasks.torch.scope import EvaluationScope
 from offbeat.workers.work.batching import choose_batching

@@ -18,7 +18,7 @@ from offbeat.runtime.run.records import Records
 from offbeat.runtime.server.scheduler import JobScheduler
 from offbeat.workers.layout import find_embeddings, is_network
 from offbeat.workers.work.configured import innermost
-from offbeat.workers.work.contract import Gradient, LocalSteps
+from offbeat.workers.work.steps import LocalSteps
 
 MAX_SCHEDULED_STEPS = 2**40  # a learning-rate schedule counts as finished beyond this
 MAX_WARMUP_STEPS = 10**5  # searched for a schedule's peak
@@ -45,6 +45,7 @@ class ServerState:
         "attackers",
         "cancel",
         "carry",
+        "transfer_model",
         "n",
         "regions",
         "shards",
@@ -63,12 +64,12 @@ class ServerState:
         self.steps = scheduler.work.steps
         self.regions = scheduler.regions
         self.cancel = scheduler.cancel
-        self.carry = scheduler.transfer_model
+        self.transfer_model = self.carry = scheduler.transfer_model
         self.speed = records.speed
         self.attackers: Attackers | None = None
         self._seed = seed
         self._scheduler = scheduler
-        self._sends_model_parts = hasattr(scheduler.work, "reads")
+        self._sends_model_parts = not scheduler.work.reads_whole_model
         self._embeddings: list[bool] | None = None
 
     @property
@@ -121,7 +122,7 @@ class ServerState:
         if steps is not None and steps < 1:
             raise ConfigError(f"the method assigned {steps} local steps; a job needs at least one")
         work = self._scheduler.work
-        if (steps or 1) > 1 and work.steps == 1 and type(innermost(work)) is Gradient:
+        if (steps or 1) > 1 and work.steps == 1 and innermost(work).is_plain_gradient:
             raise ConfigError(
                 f"the method assigned {steps} local steps to workers that compute one gradient per "
                 'job. Set work = "local-steps(adamw, steps=50)", for example.'
@@ -175,9 +176,11 @@ class ServerState:
         losses, _ = self._scheduler.task.full(x[None], np.array([shard]))
         return float(losses[0])
 
-    def answers(self, got: dict[int, NDArray]) -> dict[int, NDArray]:
+    def apply_attacks(self, got: dict[int, NDArray]) -> dict[int, NDArray]:
         """Return a round's updates by worker, with those of Byzantine workers replaced."""
         return got if self.attackers is None else self.attackers.answer(self, got)
+
+    answers = apply_attacks  # the name in earlier releases
 
     @property
     def sizes(self) -> NDArray:

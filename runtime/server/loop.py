@@ -33,10 +33,9 @@ from offbeat.runtime.server.live import LiveScheduler
 from offbeat.runtime.server.scheduler import JobScheduler, ServerEvent
 from offbeat.runtime.server.vectorized.blocks import ArrivalBlocks, LoopCallbacks, find_obstacle
 from offbeat.workers.fleet.traces import UNEVEN
-from offbeat.workers.tasks.contract import ours
+from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.torch.scope import use_scope
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import Gradient
 from offbeat.workers.work.personal import apart, evaluated
 
 FAST_PATH = "vectorised arrivals"
@@ -79,7 +78,7 @@ class ServerLoop(Loop):
         self.attackers = self.server.attackers = experiment.fleet.liars()
 
         # A custom algorithm may modify arrays in place, so it is given copies.
-        self._copies_inputs = not ours(self.algorithm)
+        self._copies_inputs = not is_builtin(self.algorithm)
         view = IsolatedServer(self.server) if self._copies_inputs else self.server
         self._server_view = cast(Server, view)
         self._unstarted_algorithm = copy.deepcopy(self.algorithm)
@@ -312,7 +311,7 @@ class ServerLoop(Loop):
 
     def _reassign(self, worker: int, job: Job) -> None:
         """Assign a job like ``job`` on the newest model; the scheduler picks a substitute."""
-        steps = None if type(self.workers.work) is Gradient else job.steps
+        steps = None if self.workers.work.is_plain_gradient else job.steps
         shard = None if job.shard == job.worker else job.shard  # None: the substitute's own data
         self.server.assign(worker, steps=steps, shard=shard, note=job.note)
 

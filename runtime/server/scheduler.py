@@ -37,9 +37,8 @@ from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.server.outages import Outages, StrandedJob
 from offbeat.runtime.server.worker_state import WorkerStateStore
-from offbeat.workers.tasks.contract import guarded
+from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import Gradient, width
 
 log = logging.getLogger("offbeat")
 
@@ -83,11 +82,11 @@ class JobScheduler(ABC, Stateful):
         self.regional = 0
         self.regions = [] if fleet.links is None else fleet.links.regions
         self._model_bytes = int(x.nbytes)
-        self._is_plain_gradient = type(work) is Gradient
+        self._is_plain_gradient = work.is_plain_gradient
 
         upload_size_differs = (
             isinstance(work, Compressed)
-            or width(work, x.size) != x.size
+            or work.update_size(x.size) != x.size
             or experiment.averages_buffers
         )
         download_bytes = int(select_model_part(work, task, x).nbytes)

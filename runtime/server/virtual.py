@@ -256,7 +256,7 @@ class ReplayScheduler(VirtualScheduler):
     def _submit_with_state(self, job: Job) -> None:
         """Reset the optimiser's moments first if the recorded run lost them at this job."""
         if (job.worker, job.number) in self._jobs_without_moments:
-            initial = self.work.keep(1, job.x)
+            initial = self.work.init_state(1, job.x)
             for name in moments.list_moment_names(self.work):
                 self.store.rows[name][job.worker] = initial[name][0]
         super()._submit_with_state(job)

@@ -43,7 +43,7 @@ from offbeat.runtime.gossip.loop import summarise_nodes
 from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.topologies.spectral import WINDOW, effective_gap
 from offbeat.workers.probes.landscape import between, hill
-from offbeat.workers.tasks.contract import ours
+from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.side_by_side import SideBySide
 from offbeat.workers.tasks.torch.scope import EvaluationScope, use_scope
 
@@ -257,7 +257,7 @@ def _stackable(table: dict[str, Any]) -> bool:
         and {*table.get("stop", ()), *table.get("evaluate", ())} <= {*STACKED_BUDGETS}
         and not (fleet.bandwidth or fleet.links or fleet.attackers)
         and type(method) is Method
-        and ours(ALGORITHMS[table["algorithm"]["name"]])
+        and is_builtin(ALGORITHMS[table["algorithm"]["name"]])
         and type(method.schedule) is Schedule
         and type(method.rules[-1]) is StepSize
         and all(type(rule) in STACKED_RULES for rule in method.rules[:-1])

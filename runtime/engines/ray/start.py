@@ -24,7 +24,7 @@ from offbeat.core.install import describe_install_command
 from offbeat.core.user_pickle import dump_with_folders, has_helper_modules
 from offbeat.runtime.engines.ray.loopback import loopback_only
 from offbeat.runtime.run.loop import uninterrupted
-from offbeat.workers.tasks.contract import ours
+from offbeat.workers.tasks.isolation import is_builtin
 
 OLDEST = 2, 40
 # What Ray prints of its own accord; a run says it better.
@@ -142,7 +142,9 @@ class Private:
 
 def private(held: Any, *parts: Any) -> Any:
     """``held`` as it is to be sent: ``Private``, where code of a user's is in one of its parts."""
-    shared = all(ours(part) and not hasattr(part, "to") for part in parts)  # else torch computes it
+    shared = all(
+        is_builtin(part) and not hasattr(part, "to") for part in parts
+    )  # else torch computes it
     return held if shared and not has_helper_modules() else Private(held)
 
 

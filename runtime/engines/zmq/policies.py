@@ -26,7 +26,7 @@ from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.model_files import write_task_files
 from offbeat.runtime.run.records import Records
-from offbeat.workers.tasks.contract import guarded
+from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.scope import use_scope
 
 LEAVE_S = 10.0  # for the node's state, once the process is asked to end

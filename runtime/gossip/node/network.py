@@ -24,7 +24,7 @@ from offbeat.workers.fleet.fleet import Fleet, Timing
 from offbeat.workers.fleet.links import Links, Route
 from offbeat.workers.fleet.traffic import Layers
 from offbeat.workers.layout import find_tensor_shapes
-from offbeat.workers.tasks.contract import guarded, ours
+from offbeat.workers.tasks.isolation import guarded, is_builtin
 
 KEPT_ROUNDS = 64  # cached
 MAX_PADDING = 4  # a padded neighbour table may have this many entries per message or node
@@ -201,9 +201,9 @@ class Network:
             algorithm = copy(algorithm)
         if compressor is not algorithm.compressor:
             algorithm.compressor = compressor
-        algorithm.meet(topology, task)
+        algorithm.setup(topology, task)
         self.method: Any = algorithm  # a ``Gossip``, or a wrapper with the same members
-        if not ours(algorithm):
+        if not is_builtin(algorithm):
             shared = list_shared(algorithm, task, topology)
             algorithm = copy_instance(algorithm, shared)
             adopt_class_state(algorithm, shared, task.dim)
@@ -289,7 +289,7 @@ class Network:
         return self.whole(key) if self._asynchronous or not self.loss else self.round(key)
 
     def _skips_communication(self, k: int) -> bool:
-        return not self.method.speaks(k, rng(self.experiment.seed, "coin", 0, k))
+        return not self.method.should_communicate(k, rng(self.experiment.seed, "coin", 0, k))
 
     @cached_property
     def _silence(self) -> RoundGraph:

@@ -49,7 +49,7 @@ from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.gossip.node.channels import Item, MethodNode, decode_items
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
 from offbeat.runtime.gossip.node.network import LocalView, Network
-from offbeat.workers.tasks.contract import guarded
+from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.contract import Kept, updated
 
@@ -134,7 +134,9 @@ class GossipNode(ABC, trees.Stateful):
         self.counts: Counter[str] = Counter()
         # Optimiser state and buffers, ``[1, ...]``. Under the virtual clock the loop holds them.
         self._owns_state = closes
-        self.worker_state: Kept = network.experiment.work.keep(1, network.start) if closes else {}
+        self.worker_state: Kept = (
+            network.experiment.work.init_state(1, network.start) if closes else {}
+        )
         self._state_after: Kept | None = None  # applied once the current job counts
         self._cached_view = lru_cache(KEPT_VIEWS)(
             lambda key: LocalView.of(network.graph_for_key(key), i)

@@ -50,9 +50,10 @@ from offbeat.runtime.gossip.vectorized.waves import (
 )
 from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks import LeastSquares, Quadratic
-from offbeat.workers.tasks.contract import ours
 from offbeat.workers.tasks.empirical import EmpiricalRisk
-from offbeat.workers.work.contract import Gradient, LocalSteps
+from offbeat.workers.tasks.isolation import is_builtin
+from offbeat.workers.work.contract import Gradient
+from offbeat.workers.work.steps import LocalSteps
 
 MIN_NODES = 8  # fewer are faster in the reference loop
 MAX_NODE_BYTES = 2**14  # of one node's channels
@@ -103,7 +104,7 @@ class VectorizedPairLoop(AsynchronousLoop):
             return "nodes have outages"
         if period is None or period > KEPT_VIEWS:
             return "the graph does not repeat within a short period"
-        if not ours(self.experiment.task) or type(self.task) not in BATCH_INVARIANT_TASKS:
+        if not is_builtin(self.experiment.task) or type(self.task) not in BATCH_INVARIANT_TASKS:
             return "the task's results may depend on the batch size"
         if find_custom_parts(method.compressor):
             return "the compressor is custom"

@@ -31,7 +31,6 @@ from offbeat.runtime.server.vectorized.running import choose_running_difference
 from offbeat.runtime.server.vectorized.timeline import Timeline, group_by_worker
 from offbeat.runtime.server.virtual import PendingJobs, VirtualScheduler
 from offbeat.workers.tasks import TorchTask
-from offbeat.workers.work.contract import Gradient
 
 MIN_ARRIVALS = 16  # fewer are not worth a block
 BLOCK_S = 0.1  # target wall time of a block; signals wait this long
@@ -58,7 +57,7 @@ def find_obstacle(
         return "the run has a real clock, simulated links or a recorded trace"
     if type(scheduler.backend) is not InProcessBackend:
         return "jobs are computed in other processes"
-    if type(scheduler.work) is not Gradient:
+    if not scheduler.work.is_plain_gradient:
         return "a job is more than one gradient"
     if type(method) is not Method or type(method.schedule) is not Schedule:
         return "the algorithm assigns jobs by its own logic"
@@ -285,7 +284,7 @@ class ArrivalBlocks:
             cuts.append(bisect_left(newest_needed, m + cuts[-1], cuts[-1]))
         if len(cuts) > 1:
             upcoming = slice(computed, m + cuts[-2])
-            task.expect(self.worker[upcoming], self.number[upcoming])
+            task.prefetch(self.worker[upcoming], self.number[upcoming])
 
         good = k
         done = 0

@@ -21,8 +21,8 @@ from offbeat.algorithms.server import Algorithm
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import Runner
 from offbeat.workers.fleet.speeds import Constant, Law
-from offbeat.workers.tasks.contract import guarded
 from offbeat.workers.tasks.empirical import EmpiricalRisk
+from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.mlp import MLP
 from offbeat.workers.tasks.shards import Shards
 from offbeat.workers.work.compressed import Compressed
@@ -83,7 +83,7 @@ class Forgetful(Rude):
 @pytest.mark.parametrize("more", [{}, {"topology": "ring"}, {"engine": "ray"}])
 def test_a_task_of_ones_own_whose_jobs_do_not_repeat_is_refused(more):
     method = "dsgd" if "topology" in more else "pure"
-    with pytest.raises(offbeat.ConfigError, match="Forgetful: a job computed again, after another"):
+    with pytest.raises(offbeat.ConfigError, match="Forgetful: computing the same job again"):
         offbeat.run(Forgetful(), method, "3 1..3", stop={"steps": 5}, **more)
 
 
@@ -300,7 +300,7 @@ def test_what_is_derived_from_a_fast_path_is_asked_itself():
     assert method.exact
     method.compressor = Rounded()
     assert not method.exact
-    with pytest.raises(offbeat.ConfigError, match="write coded in place of update"):
+    with pytest.raises(offbeat.ConfigError, match="Override coded instead"):
         type("Mine", (Compressed,), {"update": lambda *job: job})
 
 

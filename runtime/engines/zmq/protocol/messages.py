@@ -21,7 +21,7 @@ from offbeat.runtime.engines.zmq.protocol.wire import (
 from offbeat.runtime.engines.zmq.protocol.wire import Counter as Natural
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import SENT
-from offbeat.workers.work.contract import Kept, OwnLoop, Work, hears, width
+from offbeat.workers.work.contract import Kept, OwnLoop, Work
 
 MOST_TEXT = 2**17
 KEPT = "kept."  # before the names of what a worker keeps between jobs,
@@ -175,8 +175,15 @@ LOOP_KINDS = {
 
 def of_work(task: Task, x: NDArray, work: Work, moments_stay: bool = False) -> dict[str, Kind]:
     """All that is spoken in a run with models like ``x [d]`` and workers that do ``work``."""
-    kept = replace_with_stamps(work, work.keep(1, x)) if moments_stay else work.keep(1, x)
-    common = kinds(select_model_part(work, task, x), kept, hears(work, x.size), width(work, x.size))
+    kept = (
+        replace_with_stamps(work, work.init_state(1, x)) if moments_stay else work.init_state(1, x)
+    )
+    common = kinds(
+        select_model_part(work, task, x),
+        kept,
+        work.server_input_shapes(x.size),
+        work.update_size(x.size),
+    )
     return common | LOOP_KINDS if isinstance(work, OwnLoop) else common
 
 
