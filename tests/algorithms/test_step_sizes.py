@@ -98,6 +98,9 @@ class Quartic:
         return {"loss": float(self.value(x) - self.least)}
 
 
+TUNED = "c0=30.0, c1=2.0, steps=5"  # the smoothness constants of this quartic
+
+
 def best(method):
     result = ends(Quartic(), method, steps=300, evaluate={"steps": 1})
     return min(row["loss"] for row in result.metrics)
@@ -106,12 +109,14 @@ def best(method):
 @pytest.mark.wide
 def test_cohorts_of_a_permutation_end_nearer_than_random_ones():
     """2.6e-6 and 6.8e-3 were known of another quartic."""
-    assert best("clipped-rr-cli(steps=5, cohort=2)") < 1e-5
-    assert 1e-3 < best("clip-local-gdj(steps=5, cohort=2)") < 2e-2
+    assert best(f"clipped-rr-cli({TUNED}, cohort=2)") < 1e-5
+    assert 1e-3 < best(f"clip-local-gdj({TUNED}, cohort=2)") < 2e-2
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("method", ["clip-local-gdj(steps=5)", "clipped-rr-cli(steps=5, cohort=2)"])
+@pytest.mark.parametrize(
+    "method", [f"clip-local-gdj({TUNED})", f"clipped-rr-cli({TUNED}, cohort=2)"]
+)
 def test_they_come_down_from_where_unclipped_steps_blow_up(method):
     assert Quartic().evaluate(np.full(4, 22.0))["loss"] > 9e5
     assert best(method) < 1e-5

@@ -17,7 +17,7 @@ def test_a_line_is_one_object_whatever_was_logged():
         raise ValueError("two\nlines")
     except ValueError:
         record = logging.LogRecord("x", 40, "f", 1, "%s\n%d", ("a", 2), sys.exc_info())
-    line = logs.Lines().format(record)
+    line = logs.JsonFormatter().format(record)
     assert "\n" not in line
     row = json.loads(line)
     assert (row["event"], row["level"], row["message"]) == ("log", "error", "a\n2")
@@ -25,7 +25,10 @@ def test_a_line_is_one_object_whatever_was_logged():
 
 
 def test_another_form_of_logs_is_refused():
-    with pytest.raises(ConfigError, match='no "jason"; did you mean "json"'), logs.telling("jason"):
+    with (
+        pytest.raises(ConfigError, match='unknown format "jason"; did you mean "json"'),
+        logs.telling("jason"),
+    ):
         pass
 
 

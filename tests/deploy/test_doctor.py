@@ -77,7 +77,7 @@ def test_a_healthy_machine(tmp_path):
     assert done.exit_code == 0, done.output
     assert "0 of 4 checks found something wrong" in done.output
     assert re.search(r"bind +good +tcp://127.0.0.1:\d+ can be bound", done.output)
-    assert re.search(r"reach +note +tcp://127.0.0.2:\d+ answers .*nobody listens", done.output)
+    assert re.search(r"reach +note +tcp://127.0.0.2:\d+ replies .*nobody listens", done.output)
 
 
 def test_what_is_wrong_makes_the_exit_code(tmp_path):
@@ -85,7 +85,7 @@ def test_what_is_wrong_makes_the_exit_code(tmp_path):
     done = CliRunner().invoke(app, ["doctor", str(path), "--host", "a"])
     assert done.exit_code == 2
     assert "1 of 3 checks found something wrong" in done.output
-    assert "b: nowhere.invalid is not known here" in done.output
+    assert "b: nowhere.invalid cannot be resolved here" in done.output
     assert "enter it in DNS or /etc/hosts" in done.output
 
 
@@ -260,7 +260,7 @@ def test_an_experiment_that_cannot_be_read(tmp_path):
     (tmp_path / "run.toml").write_text(deploying.SERVER.replace('"pure"', '"pur"'))
     ((state, said, _),) = of(look(path, "a", experiment=tmp_path / "run.toml"), "experiment")
     assert state == "wrong"
-    assert 'no algorithm is called "pur"; did you mean "pure"?' in said
+    assert 'unknown algorithm "pur"; did you mean "pure"?' in said
 
 
 # -- Keys ------------------------------------------------------------------------------------------

@@ -104,7 +104,7 @@ def test_slurm_directives(shape, tmp_path):
     ]
     assert sum(map(len, parts)) == head.count("#SBATCH --")
     *server, workers = (int(part.pop("mem").removesuffix("M")) for part in parts)
-    assert workers >= 2 * plans.LEAST_MB  # of two tasks
+    assert workers >= 2 * plans.MIN_MEMORY_MB  # of two tasks
     assert server == ([workers // 2] if shape == "server" else [])
     job = {
         "job-name": "run", "time": "12:00:00", "requeue": "", "signal": "B:USR1@180",
@@ -217,7 +217,7 @@ def test_kubernetes_objects_fit_together(shape, tmp_path):
 
 @pytest.mark.parametrize("text", ["on", "a\nb", " a\n...\n", "ä\x85b\n\n\n", "\n\ta: 'b' \\\n#"])
 def test_a_text_is_in_a_document_as_it_is(text):
-    document = f"data:\n  one: {render._block(text)}\n  other: 1\n"
+    document = f"data:\n  one: {render._to_yaml_block(text)}\n  other: 1\n"
     assert yaml.safe_load(document) == {"data": {"one": text, "other": 1}}
 
 
@@ -535,7 +535,7 @@ def test_keys_are_made_where_the_script_runs(recipe, shape, tmp_path):
         ("slurm", ["--partition", "a b"], '"a b" is not a partition name'),
         ("slurm", ["--name", "My run"], '"My run" is no name; take lower-case'),
         ("kubernetes", ["--name", "a" * 40], 'a-worker-2" is no name; take lower-case'),
-        ("systemd", ["--offbeat", "/home/me/offbeat"], "so not /home/me/offbeat; put it"),
+        ("systemd", ["--offbeat", "/home/me/offbeat"], "so not /home/me/offbeat; install it"),
         ("slurm", ["--offbeat", "a; rm b"], "characters that scripts would have to quote"),
         ("slurm", ["--device", "tpu"], '--device must be cpu or cuda, not "tpu"'),
         ("systemd", ["--offbeat", "offbeat"], "units need the absolute path of the program"),
@@ -668,11 +668,11 @@ def test_every_node_has_a_limit_on_memory(recipe, tmp_path):
         "kubernetes": r"memory: (\d+)Mi",
     }
     (mb,) = set(re.findall(said[recipe], text))
-    assert int(mb) >= plans.LEAST_MB * (2 if recipe == "slurm" else 1)
+    assert int(mb) >= plans.MIN_MEMORY_MB * (2 if recipe == "slurm" else 1)
 
 
 def test_limits_grow_with_the_model_and_its_workers():
     (small,) = from_table({"task": "quadratic(10)", "algorithm": "pure", "fleet": "8"})
     (large,) = from_table({"task": "quadratic(1000000)", "algorithm": "pure", "fleet": "8"})
-    assert plans._memory_mb(small, []) == plans.LEAST_MB
-    assert plans._memory_mb(large, []) == plans.LEAST_MB + 8 * 64
+    assert plans._estimate_memory_mb(small, []) == plans.MIN_MEMORY_MB
+    assert plans._estimate_memory_mb(large, []) == plans.MIN_MEMORY_MB + 8 * 64

@@ -86,7 +86,10 @@ def test_what_dies_is_started_again(keep, machine, tmp_path):
     code, _, said = machine.call(keep, "bash", "-c", script)
     assert code == 0
     assert (tmp_path / "tries").read_text() == "x\n" * 3
-    assert re.findall(r"ended with (\d+), again in (\d) s", said) == [("137", "1"), ("137", "2")]
+    assert re.findall(r"ended with (\d+), restarting in (\d) s", said) == [
+        ("137", "1"),
+        ("137", "2"),
+    ]
 
 
 def test_sigterm_is_handed_on_once_and_the_status_handed_back(keep, machine, tmp_path):
@@ -177,7 +180,7 @@ def test_a_launch_from_keys_to_stop(launch, machine):
     ]
     code, said, _ = call("start")  # again: nothing happens
     assert code == 0
-    assert len(re.findall("runs already, as", said)) == 4
+    assert len(re.findall("is already running, as", said)) == 4
     code, said, _ = call("status")
     assert code == 0
     assert len(re.findall("runs on", said)) == 4
@@ -246,7 +249,7 @@ def test_a_launch_over_a_mailbox_has_no_keys(launch, machine, tmp_path):
     assert call("keys")[0] == 2
     assert [call(word)[0] for word in ("push", "start", "status")] == [0, 0, 0]
     until(lambda: len(machine.lines("started: ")) == 4)
-    assert len(re.findall("runs already, as", call("start")[1])) == 4
+    assert len(re.findall("is already running, as", call("start")[1])) == 4
     assert call("live")[0] == 0
     assert machine.lines("^server (?:started|asked): (.*)") == [
         "serve experiment.toml --bind /shared/run --out run",
@@ -271,7 +274,7 @@ def test_a_worker_that_dies_comes_back(launch, machine):
     until(lambda: len(machine.lines("^cpu1 started")) == 2)
     assert call("status")[0] == 0
     said = call("logs", "cpu1")[1]
-    assert "cpu1: keep.sh: ended with 137, again in 1 s" in said
+    assert "cpu1: keep.sh: ended with 137, restarting in 1 s" in said
     assert call("stop")[0] == 0
 
 
@@ -290,7 +293,7 @@ def test_what_a_killed_keeper_left_is_found_and_stopped(launch, machine):
     (keeper,) = re.findall(r"runs on fd00::3, as (\d+)", call("status", "cpu1")[1])
     os.kill(int(keeper), signal.SIGKILL)
     until(lambda: f"as {keeper}" not in call("status", "cpu1")[1])
-    assert "cpu1: runs already, as" in call("start", "cpu1")[1]
+    assert "cpu1: is already running, as" in call("start", "cpu1")[1]
     assert "cpu1: stopped" in call("stop", "cpu1")[1]
     assert machine.lines("^cpu1 stopped") == ["cpu1 stopped"]
     assert call("stop")[0] == 0

@@ -631,7 +631,7 @@ def test_pieces_are_named():
 
 
 MISTAKES = [
-    ("rng:16", 'no topology is called "rng"; did you mean "ring"'),
+    ("rng:16", 'unknown topology "rng"; did you mean "ring"'),
     ("ring:0", '"n" should be greater than or equal to 1'),
     ("ring:x", '"n" should be a valid integer'),
     ("ring", '"n" is missing'),
@@ -641,8 +641,8 @@ MISTAKES = [
     ("star(8, weights=uniform)", "all degrees are equal, and here they go from 1 to 7"),
     ("exponential(8, weights=metropolis)", "metropolis weights need an undirected graph"),
     ("ring(8, weights=attribute)", "edge 0, 1 has None"),
-    ("hypercube:12", "2\\^d nodes, not 12; take 8 or 16"),
-    ("margulis:10", "m\\^2 nodes, not 10; take 9"),
+    ("hypercube:12", "2\\^d nodes, not 12; use 8 or 16"),
+    ("margulis:10", "m\\^2 nodes, not 10; use 9"),
     ("paley:15", "prime n with n mod 4 = 1, not 15"),
     ("barbell:3", "do not form a barbell"),
     ("random-regular(5, 3)", "no graph of 5 nodes has the degree 3"),

@@ -349,7 +349,7 @@ def test_the_feedback_of_econtrol_has_a_ceiling(compressor, good, bad):
         (RAND, "diana(a=0.5)", "is above 1 / .1 . omega. = 0.2"),
         (TOP, "clip21-sgd2m", "Use the compressor identity, not topk"),
         ("threshold(0.1)", "econtrol", "alpha of threshold.* is not known. Set econtrol's eta"),
-        (TOP, "ef22", 'no feedback is called "ef22"; did you mean "ef21"'),
+        (TOP, "ef22", 'unknown feedback "ef22"; did you mean "ef21"'),
     ],
 )
 def test_what_would_not_converge_is_refused(compressor, feedback, said):

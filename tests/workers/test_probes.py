@@ -37,7 +37,7 @@ def test_a_probe_of_ones_own_joins_the_metrics(gossip, tmp_path):
 
 
 def test_an_unknown_probe_is_refused():
-    with pytest.raises(offbeat.ConfigError, match='no probe is called "hessian"'):
+    with pytest.raises(offbeat.ConfigError, match='unknown probe "hessian"'):
         offbeat.run("quadratic", "pure", evaluate={"probe": ["hessian"]})
 
 

@@ -185,7 +185,7 @@ MISTAKES = [
      'did you mean "steps"'),
     (["run", "--task", "quadratic", "--algorithm", "pure", "--set", "flet.workers=3"],
      'unknown key "flet"; did you mean "fleet"'),
-    (["run", "--task", "quadratic", "--algorithm", "pure", "--set", "engine=rai"], "no engine"),
+    (["run", "--task", "quadratic", "--algorithm", "pure", "--set", "engine=rai"], "unknown engine"),
     (["run", "--task", "quadratic", "--algorithm", "pure", "--seed", "-1"], "seed"),
     (["run", "--task", "quadratic", "--algorithm", "pure", "--set", "x"], "--set key.key=value"),
     (["run", "--task", "logistic:iris", "--algorithm", "pure", "--workers", "151"],
@@ -413,7 +413,7 @@ def test_engine_clock_and_pace_are_settings(offbeat_):
     assert 'clock must be virtual with engine = "virtual", not "real"' in err
     code, _, err = offbeat_("resume", "out", "--engine", "virtaul")
     assert code == 2
-    assert 'no engine is called "virtaul"; did you mean "virtual"?' in err
+    assert 'unknown engine "virtaul"; did you mean "virtual"?' in err
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,10 @@ def test_a_new_method_passes_every_test_in_under_60_lines(tmp_path, monkeypatch,
     assert "15 passed" in done.stdout, done.stdout
     with pytest.raises(offbeat.StorageError, match=r"cannot be written .File exists"):
         new("method", "heavy_ball")
-    for words, said in ((("methd", "A"), 'did you mean "method"'), (("method", "a-b"), "no name")):
+    for words, said in (
+        (("methd", "A"), 'did you mean "method"'),
+        (("method", "a-b"), "not a Python name"),
+    ):
         with pytest.raises(offbeat.ConfigError, match=said):
             new(*words)
 

@@ -45,7 +45,7 @@ def test_result_table_and_report_mark_the_diverging_run_only(tmp_path, capsys):
         marks.append(any("the loss rose from" in note for note in result.notes))
         marks.append(offbeat.resume(tmp_path / label).diverging)
         assert marks == [label == "unstable"] * 5
-    runs._report(results, tmp_path)
+    runs._print_results(results, tmp_path)
     table = capsys.readouterr().out
     assert "unstable (diverging)" in table
     assert table.count("(diverging)") == 1

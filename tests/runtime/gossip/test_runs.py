@@ -144,7 +144,7 @@ def api_from(algorithm, topology, fleet=None):
 def test_time_that_stands_still_is_noticed(mode, monkeypatch):
     from offbeat.runtime.run import loop
 
-    monkeypatch.setattr(loop, "MOST_AT_ONCE", 500)
+    monkeypatch.setattr(loop, "MAX_INSTANT_JOBS", 500)
     with pytest.raises(ConfigError, match="virtual time stands still at 0 s"):
         offbeat.run(
             "quadratic(3)", "dsgd", "4 poisson(1e-12)", "ring", mode=mode, stop={"seconds": 5}

@@ -230,7 +230,7 @@ def test_a_flipped_bit_is_noticed_wherever_it_is(name, folder):
         data[at] ^= 1 << at % 8
         path.write_bytes(data)
         keeps = records.Records(offbeat.Fleet(workers=6), folder)
-        with pytest.raises(StorageError, match=rf"{name}: its first {len(whole)} bytes are not"):
+        with pytest.raises(StorageError, match=rf"{name}: its first {len(whole)} bytes differ"):
             keeps.restore(state["records"])
         keeps.close()
         assert path.read_bytes() == data  # nothing was cut
@@ -343,7 +343,7 @@ def test_checkpoints_round_trip_and_only_the_last_are_kept(tmp_path):
     for number in range(5):
         state = {"n": number, "deep": [{"a": np.arange(number)}, float("inf"), None]}
         checkpoint.write(tmp_path, number, state)
-    assert len(list(tmp_path.iterdir())) == checkpoint.KEPT
+    assert len(list(tmp_path.iterdir())) == checkpoint.KEPT_CHECKPOINTS
     state, skipped = checkpoint.read(tmp_path)
     assert not skipped
     assert state["n"] == 4
@@ -454,13 +454,13 @@ def test_a_crafted_checkpoint_is_refused_before_memory_is_taken(tmp_path):
 
 def test_what_a_full_disk_does_not_take_waits_up_to_a_limit(monkeypatch):
     """A device that is always full."""
-    monkeypatch.setattr(records, "MOST_HELD", 3 * records.HELD_BYTES)
+    monkeypatch.setattr(records, "MAX_BUFFER_BYTES", 3 * records.BUFFER_BYTES)
     file = records.Growing(Path("/dev/full"))
-    file.write("x" * 2 * records.HELD_BYTES)
+    file.write("x" * 2 * records.BUFFER_BYTES)
     with pytest.raises(StorageError, match="No space left on device"):
         file.durable()
     with pytest.raises(StorageError, match="the last checkpoint is intact"):
-        file.write("x" * records.HELD_BYTES)
+        file.write("x" * records.BUFFER_BYTES)
     file.close()
 
 

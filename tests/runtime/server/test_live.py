@@ -270,7 +270,7 @@ def test_code_that_raises_again_and_again_ends_the_run(clock):
         ({"clock": "real"}, 'clock must be virtual with engine = "virtual", not "real"'),
         ({"engine": "here", "clock": "rael"}, 'clock must be virtual or real .* not "rael"'),
         ({"engine": "here", "clock": "real", "pace": 0}, "pace must be positive"),
-        ({"engine": "hare"}, 'no engine is called "hare"; did you mean "here"'),
+        ({"engine": "hare"}, 'unknown engine "hare"; did you mean "here"'),
         ({"fleet": "8 real"}, 'fleet.speeds = "real" needs a real clock'),
         ({"engine": "here", "clock": "real", "fleet": "8 real stragglers=1x5"}, "nothing is emu"),
     ],

@@ -116,7 +116,7 @@ def test_the_example_of_shakespeare_learns_by_roles(tmp_path, monkeypatch):
 )
 def test_what_is_none_of_leafs_files_is_refused(tmp_path, text, said):
     (tmp_path / "a.json").write_text(text)
-    with pytest.raises(ConfigError, match=rf"a\.json: not one of LEAF's files .*{said}"):
+    with pytest.raises(ConfigError, match=rf"a\.json: .*LEAF.*{said}"):
         load(str(tmp_path / "a.json"))
 
 

@@ -162,7 +162,7 @@ def test_where_all_go_at_once_each_leaves_and_returns_by_turns():
     ],
 )
 def test_jobs_that_nobody_stays_for_end_a_run(on_outage, run, monkeypatch):
-    monkeypatch.setattr(loop, "MOST_IN_VAIN", 50)
+    monkeypatch.setattr(loop, "MAX_LOST_JOBS", 50)
     fleet = f"4 120 availability=failures(100, 10, up=constant) on_outage={on_outage}"
     with pytest.raises(ConfigError, match="401 jobs in a row were lost"):
         offbeat.run("quadratic(2)", fleet=fleet, stop={"steps": 10}, **run)
@@ -176,8 +176,8 @@ def test_text_forms_and_mistakes():
         "failures(90, 10, up=weibul)": 'did you mean "weibull"',
         "failures(90, 10, startup_s=5)": "startup_s applies only to spares",
         "failures(90, 10), diurnal": r"join models by \+",
-        "diurnal(workers=3..9)": "they are 0..7",
-        "diurnal(workers=8)": "they are 0..7",
+        "diurnal(workers=3..9)": "workers are 0..7",
+        "diurnal(workers=8)": "workers are 0..7",
         "diurnl": 'did you mean "diurnal"',
     }.items():
         with pytest.raises(ConfigError, match=said):

@@ -183,7 +183,7 @@ def test_text_and_table_are_printed_back(tmp_path):
         ("direct(shared={'eu': 1.0})", 'shared: there is no region "eu"; known: server'),
         ("direct(latncy_s=1.0)", 'unknown key "latncy_s"; did you mean "latency_s"?'),
         ("direct(bandwidth=0.0)", "bandwidth"),
-        ("drect()", 'no network is called "drect"; did you mean "direct"?'),
+        ("drect()", 'unknown network "drect"; did you mean "direct"?'),
         ("direct() latency_s=1.0", "fleet.latency_s cannot be combined with fleet.links"),
     ],
 )

@@ -105,7 +105,7 @@ def test_shuffled_rows_are_the_same_fleet(tmp_path):
         ("host,start,end\na,5,2026-01-01\n", 'written as "5" and as "2026-01-01"'),
         (json.dumps(TWICE), 'worker "w0" is in several instances'),
         ("a,1700000000000,1700000001000\n", "its start is too large; times are in seconds"),
-        ("1.5,0\n2.5,1\n", '"1.5" is no worker; a trace has worker,seconds'),
+        ("1.5,0\n2.5,1\n", '"1.5" is not a worker; a trace has worker,seconds'),
         ("host,seconds\na,2026-01-01\n", 'its seconds "2026-01-01" is not a time'),
     ],
 )

@@ -263,7 +263,7 @@ def test_what_is_not_finite_ends_the_run(work):
     ("work", "said"),
     [
         ("compressed(topk(0))", "greater than"),
-        ("compressed(topq)", 'no compressor is called "topq"; did you mean "topk"'),
+        ("compressed(topq)", 'unknown compressor "topq"; did you mean "topk"'),
         ("compressed(topk, own-loop)", "updates of own-loop cannot be compressed"),
         ("compressed(topk, compressed(topk))", "updates of compressed cannot be compressed"),
         ("compressed(qsgd(4))", r"Use contractive\(qsgd\(s=4.*, or feedback = false"),

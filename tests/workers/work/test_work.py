@@ -309,8 +309,8 @@ def test_evaluations_are_at_their_gradients():
 @pytest.mark.parametrize(
     ("work", "message"),
     [
-        ("local-step", 'no work is called "local-step"; did you mean "local-steps"?'),
-        ("local-steps(adamv)", 'no inner optimiser is called "adamv"; did you mean "adam"?'),
+        ("local-step", 'unknown work "local-step"; did you mean "local-steps"?'),
+        ("local-steps(adamv)", 'unknown inner optimiser "adamv"; did you mean "adam"?'),
         ("local-steps(sgd(lr=-1.0))", 'inner optimiser "sgd": "lr" should be greater than 0'),
         ("local-steps(muon)", "muon needs a task with matrices, such as lm or mlp. Use adamw"),
         ("local-steps(steps=0)", 'work "local-steps": "steps" should be greater than or equal'),
