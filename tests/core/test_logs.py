@@ -1,4 +1,4 @@
-"""Logs as JSON: what a line says, and what of many alike is told."""
+"""JSON logs, and the rate limit on repeated events."""
 
 import json
 import logging
@@ -12,7 +12,7 @@ from offbeat.core import logs
 from offbeat.core.errors import ConfigError
 
 
-def test_a_line_is_one_object_whatever_was_logged():
+def test_any_record_becomes_one_line_of_json():
     try:
         raise ValueError("two\nlines")
     except ValueError:
@@ -24,7 +24,7 @@ def test_a_line_is_one_object_whatever_was_logged():
     assert row["traceback"].endswith("ValueError: two\nlines")
 
 
-def test_another_form_of_logs_is_refused():
+def test_an_unknown_log_format_is_refused():
     with (
         pytest.raises(ConfigError, match='unknown format "jason"; did you mean "json"'),
         logs.telling("jason"),
@@ -34,14 +34,14 @@ def test_another_form_of_logs_is_refused():
 
 @pytest.fixture
 def told(monkeypatch):
-    """What is told, and a clock that a test sets."""
+    """Return the list of logged events, and a clock that the test sets."""
     said, clock = [], SimpleNamespace(monotonic=lambda: clock.now_s, now_s=100.0)
     monkeypatch.setattr(logs, "time", clock)
     monkeypatch.setattr(logs, "tell", lambda event, text, *_, **fields: said.append((text, fields)))
     return said, clock
 
 
-def test_of_many_alike_the_first_is_told_and_then_a_count_a_second(told):
+def test_repeated_events_are_logged_once_a_second_with_a_count(told):
     (said, clock), seldom = told, logs.Seldom()
     for _ in range(1000):
         seldom.tell("rejected", "no header", reason="bad_header")
@@ -64,7 +64,7 @@ def test_of_many_alike_the_first_is_told_and_then_a_count_a_second(told):
     assert len(said) == 4
 
 
-def test_what_is_not_for_others_to_cause_is_told_each_time(told):
+def test_other_events_are_not_rate_limited(told):
     (said, _), seldom = told, logs.Seldom()
     for _ in range(5):
         seldom.tell("joined", "a is worker 0")
@@ -72,7 +72,7 @@ def test_what_is_not_for_others_to_cause_is_told_each_time(told):
 
 
 @pytest.mark.parametrize("form", logs.FORMS)
-def test_telling_leaves_loggers_as_they_were(form, monkeypatch):
+def test_logging_settings_are_restored_afterwards(form, monkeypatch):
     monkeypatch.delenv(logs.FORM, raising=False)
     ours, root = logging.getLogger("offbeat"), logging.getLogger()
     before = ours.level, root.handlers[:], root.level

@@ -1,4 +1,4 @@
-"""The doctor: each defect, made here, and what it says of it."""
+"""offbeat doctor: each defect is set up locally, and the finding is checked."""
 
 import os
 import re
@@ -22,7 +22,7 @@ from offbeat.runtime.engines.zmq.hosts import read_hosts
 from offbeat.runtime.engines.zmq.routes.mailbox_store import Lease, Letters
 from offbeat.runtime.engines.zmq.transport import keys
 
-# Runs the command here, for each target in a home folder of its own.
+# A stand-in for ssh: runs the command locally, in a separate home folder for each host.
 SSH = """#!/usr/bin/env bash
 while [[ $1 == -o ]]; do shift 2; done
 [[ $1 != unreachable ]] || { echo "ssh: connect to host $1: No route to host" >&2; exit 255; }
@@ -68,7 +68,7 @@ def of(found, check):
 # -- One machine -----------------------------------------------------------------------------------
 
 
-def test_a_healthy_machine(tmp_path):
+def test_a_healthy_machine_passes_all_checks(tmp_path):
     path = host_file(tmp_path, ("a", "127.0.0.1", free()), ("b", "127.0.0.2", free("127.0.0.2")))
     (tmp_path / "run.toml").write_text(deploying.PEERS)
     done = CliRunner().invoke(
@@ -80,7 +80,7 @@ def test_a_healthy_machine(tmp_path):
     assert re.search(r"reach +note +tcp://127.0.0.2:\d+ replies .*nobody listens", done.output)
 
 
-def test_what_is_wrong_makes_the_exit_code(tmp_path):
+def test_a_failed_check_sets_the_exit_code(tmp_path):
     path = host_file(tmp_path, ("a", "127.0.0.1", free()), ("b", "nowhere.invalid", 5555))
     done = CliRunner().invoke(app, ["doctor", str(path), "--host", "a"])
     assert done.exit_code == 2
@@ -89,14 +89,14 @@ def test_what_is_wrong_makes_the_exit_code(tmp_path):
     assert "enter it in DNS or /etc/hosts" in done.output
 
 
-def test_names_that_are_known_are_shown(tmp_path):
+def test_resolved_names_are_shown(tmp_path):
     path = host_file(tmp_path, ("a", "localhost", free()))
     ((state, said, _),) = of(look(path, "a"), "names")
     assert state == "good"
     assert re.match("a: localhost is (127.0.0.1|::1)", said)
 
 
-def test_a_port_that_is_taken(tmp_path):
+def test_a_port_in_use_is_noted(tmp_path):
     with listener() as port:
         path = host_file(tmp_path, ("a", "127.0.0.1", port))
         ((state, said, mend),) = of(look(path, "a"), "bind")
@@ -104,23 +104,23 @@ def test_a_port_that_is_taken(tmp_path):
     assert mend.startswith("fine if it is the run; otherwise stop that process")
 
 
-def test_an_address_of_another_machine(tmp_path):
+def test_an_address_of_another_machine_is_noted(tmp_path):
     path = host_file(tmp_path, ("a", "192.0.2.1", 5555))
     ((state, said, mend),) = of(look(path, "a"), "bind")
     assert (state, said) == ("note", "tcp://192.0.2.1:5555 is not an address of this machine")
     assert mend.startswith("fine if it is forwarded here; otherwise use the address")
 
 
-def test_it_listens_at_all_addresses_as_nodes_do():
-    """A name that is 127.0.1.1 on its own machine, as Debian has it, is another elsewhere."""
+def test_the_bind_check_listens_on_all_addresses_like_a_node():
+    """Debian resolves a machine's own name to 127.0.1.1, which differs from what others see."""
     found = doctor.Found("a")
     with doctor.listening(found, ("127.0.1.1", free())) as server:
         socket.create_connection(("127.0.0.1", server.getsockname()[1]), 5).close()
     assert [one.state for one in found.all] == ["good"]
 
 
-def test_a_firewall_that_swallows(tmp_path, monkeypatch):
-    """A full backlog drops what knocks, as a firewall does."""
+def test_a_dropped_connection_is_reported_as_a_timeout(tmp_path, monkeypatch):
+    """A full backlog drops connection attempts, as a firewall does."""
     monkeypatch.setattr(doctor, "CONNECT_S", 0.5)
     with listener(backlog=0) as port:
         waiting = []
@@ -141,7 +141,7 @@ def test_a_firewall_that_swallows(tmp_path, monkeypatch):
     assert f"let TCP port {port} through the firewalls" in mend
 
 
-def test_only_the_server_has_to_be_reached_where_there_is_one(tmp_path):
+def test_with_a_server_only_the_server_must_be_reachable(tmp_path):
     hosts = [(name, f"127.0.0.{i}", free()) for i, name in enumerate("abc", 1)]
     path = host_file(tmp_path, *hosts, server="b")
     assert len(of(look(path, "a"), "reach")) == 1
@@ -175,7 +175,9 @@ def router():
         (False, True, "wrong", r"listens without keys \(NULL\)"),
     ],
 )
-def test_what_zeromq_says_first(curve, keys, state, said, router, tmp_path):
+def test_the_security_mechanism_is_read_from_the_greeting(
+    curve, keys, state, said, router, tmp_path
+):
     port = router(curve)
     path = host_file(tmp_path, ("a", "127.0.0.2", free("127.0.0.2")), ("b", "127.0.0.1", port))
     found = look(path, "a", keys=tmp_path if keys else None)
@@ -191,7 +193,7 @@ def test_what_zeromq_says_first(curve, keys, state, said, router, tmp_path):
         (b"", "accepts connections, but sends nothing in 0.3 s"),
     ],
 )
-def test_a_port_that_another_program_has(first, said, tmp_path, monkeypatch):
+def test_a_port_used_by_another_program_is_reported(first, said, tmp_path, monkeypatch):
     monkeypatch.setattr(doctor, "CONNECT_S", 0.3)
     with closing(socket.create_server(("127.0.0.1", 0))) as server:
         port = server.getsockname()[1]
@@ -207,7 +209,7 @@ def test_a_port_that_another_program_has(first, said, tmp_path, monkeypatch):
     assert mend
 
 
-def test_which_host_this_is(tmp_path):
+def test_this_host_is_found_by_name_or_address(tmp_path):
     path = host_file(tmp_path, ("a", "192.0.2.1", 1), ("b", "127.0.0.1", 2))
     assert doctor.this_host(read_hosts(path), None).name == "b"
     assert doctor.this_host(read_hosts(path), "a").name == "a"
@@ -217,7 +219,7 @@ def test_which_host_this_is(tmp_path):
     assert doctor.this_host(read_hosts(path), None) is None
 
 
-def test_an_experiment_is_read_as_machines_run_it(tmp_path):
+def test_an_experiment_is_read_with_the_zmq_engine(tmp_path):
     path = host_file(tmp_path, ("a", "127.0.0.1", free()))
     text = deploying.SERVER.replace("workers = 3", 'workers = 3\nspeeds = "real"')
     (tmp_path / "run.toml").write_text(text)
@@ -225,7 +227,7 @@ def test_an_experiment_is_read_as_machines_run_it(tmp_path):
     assert (state, "run.toml is " in said) == ("good", True)
 
 
-def test_files_are_compared_by_what_is_in_them(tmp_path, monkeypatch):
+def test_files_are_compared_by_contents(tmp_path, monkeypatch):
     told = {}
     for name, label in (("a", 1), ("b", 1), ("c", 0)):
         (tmp_path / name).mkdir()
@@ -246,7 +248,7 @@ def test_files_are_compared_by_what_is_in_them(tmp_path, monkeypatch):
     assert told == [("good", "1 that it reads are present, 0.0 MB", "")]
 
 
-def test_hosts_that_are_no_nodes_of_the_graph(tmp_path):
+def test_hosts_that_do_not_match_the_graph_are_reported(tmp_path):
     path = host_file(tmp_path, ("a", "127.0.0.1", free()), ("b", "127.0.0.2", free("127.0.0.2")))
     (tmp_path / "graph.csv").write_text("a,c\n")
     graph = f'topology = "file:{tmp_path}/graph.csv"\n'
@@ -255,7 +257,7 @@ def test_hosts_that_are_no_nodes_of_the_graph(tmp_path):
     assert (state, said[:48]) == ("wrong", 'no host is called "c", as a node of the graph is')
 
 
-def test_an_experiment_that_cannot_be_read(tmp_path):
+def test_an_invalid_experiment_is_reported(tmp_path):
     path = host_file(tmp_path, ("a", "127.0.0.1", free()))
     (tmp_path / "run.toml").write_text(deploying.SERVER.replace('"pure"', '"pur"'))
     ((state, said, _),) = of(look(path, "a", experiment=tmp_path / "run.toml"), "experiment")
@@ -268,7 +270,7 @@ def test_an_experiment_that_cannot_be_read(tmp_path):
 
 @pytest.fixture
 def keyed(tmp_path):
-    """A host file of two peers, and the keys of the first; answers what is found of them."""
+    """Return the keys of the first of two peers, and a function that checks them."""
     path = host_file(tmp_path, ("a", "127.0.0.1", free()), ("b", "127.0.0.2", free("127.0.0.2")))
     keys = tmp_path / "keys"
     (keys / "authorized").mkdir(parents=True)
@@ -283,11 +285,11 @@ def keyed(tmp_path):
     return keys, found
 
 
-def test_good_keys(keyed):
+def test_valid_keys_pass(keyed):
     assert keyed[1]()[0] == "good"
 
 
-def test_keys_may_lie_in_a_folder_a_node(keyed, tmp_path):
+def test_keys_may_be_in_one_folder_per_node(keyed, tmp_path):
     keys, found = keyed
     keys.rename(tmp_path / "a")
     keys.mkdir()
@@ -320,7 +322,7 @@ def test_keys_may_lie_in_a_folder_a_node(keyed, tmp_path):
         ),
     ],
 )
-def test_bad_keys(spoil, said, mend, keyed):
+def test_damaged_keys_are_reported_with_a_fix(spoil, said, mend, keyed):
     keys, found = keyed
     spoil(keys)
     state, found_said, found_mend = found()
@@ -329,7 +331,7 @@ def test_bad_keys(spoil, said, mend, keyed):
     assert found_mend == mend
 
 
-def test_a_secret_beside_another_public_key(keyed):
+def test_a_mismatched_key_pair_is_reported(keyed):
     keys, found = keyed
     other = Path(create_certificates(keys, "c")[1])
     secret = (keys / "a.key_secret").read_text()
@@ -351,7 +353,7 @@ def through(folder, where):
     return path
 
 
-def test_a_mailbox_has_to_be_the_same_at_all_hosts(tmp_path):
+def test_a_mailbox_must_be_shared_by_all_hosts(tmp_path):
     box = tmp_path / "box"
     path = through(tmp_path, box)
     ((state, said, _),) = of(look(path, "cpu1"), "mailbox")
@@ -367,15 +369,15 @@ def test_a_mailbox_has_to_be_the_same_at_all_hosts(tmp_path):
         assert of(look(path, "cpu1"), "mailbox")[-1][0] == state
     letters.take(Lease("0" * 16, "a", 1, 0.05))
     assert "has a lease that nobody renews" in of(look(path, "cpu1"), "mailbox")[1][1]
-    assert len([*box.iterdir()]) == 4  # nothing of its own is left
+    assert len([*box.iterdir()]) == 4  # the doctor removes its own files
 
 
-def test_a_bucket_needs_its_driver(tmp_path):
+def test_an_unknown_bucket_scheme_is_reported(tmp_path):
     ((state, said, _),) = of(look(through(tmp_path, "s4://bucket/run"), "cpu1"), "mailbox")
     assert (state, "no mailbox can be there" in said) == ("wrong", True)
 
 
-def test_a_relay_has_to_answer(tmp_path, router):
+def test_a_relay_must_be_listening(tmp_path, router):
     path = through(tmp_path, f"relay://127.0.0.1:{free()}")
     assert "nobody listens there" in of(look(path, "cpu1"), "reach")[0][1]
     path = through(tmp_path, f"relay://127.0.0.1:{router(curve=True)}")
@@ -387,7 +389,7 @@ def test_a_relay_has_to_answer(tmp_path, router):
 
 @pytest.fixture
 def examine(tmp_path, monkeypatch):
-    """Runs the doctor from all of three hosts, each with the experiment."""
+    """Return a function that runs the doctor on three hosts, each with the experiment."""
     deploying.program(tmp_path / "bin", "ssh", SSH)
     deploying.program(
         tmp_path / "bin",
@@ -411,7 +413,7 @@ def examine(tmp_path, monkeypatch):
 
 
 @pytest.mark.wide
-def test_every_host_looks_at_every_other(examine):
+def test_from_all_checks_every_pair_of_hosts(examine):
     _, _, found = examine
     all_found = found()
     assert {one.state for one in all_found} == {"good"}
@@ -428,7 +430,7 @@ def test_every_host_looks_at_every_other(examine):
 
 
 @pytest.mark.wide
-def test_every_host_sees_what_the_others_wrote(examine):
+def test_from_all_checks_that_the_mailbox_is_shared(examine):
     tmp_path, path, found = examine
     (tmp_path / "box").mkdir()
     path.write_text(
@@ -442,7 +444,7 @@ def test_every_host_sees_what_the_others_wrote(examine):
 
 
 @pytest.mark.wide
-def test_what_tells_hosts_apart(examine):
+def test_from_all_reports_differences_between_hosts(examine):
     tmp_path, path, found = examine
     experiment = tmp_path / "home" / "127.0.0.2" / "run" / "experiment.toml"
     experiment.write_text(deploying.PEERS.replace("0.1", "0.2"))
@@ -467,7 +469,7 @@ def test_what_tells_hosts_apart(examine):
     assert all(re.match(r"its clock is [\d,]+\.\d s away", one.said) for one in clocks)
 
 
-def test_versions_have_to_agree():
+def test_differing_versions_are_reported():
     same = {"offbeat": "1.0", "numpy": "2.0"}
     told = {
         name: {"versions": same | other, "keys": {}, "settings": {}}
@@ -482,7 +484,7 @@ def test_versions_have_to_agree():
     assert found[0].mend == "pip install offbeat==1.0"
 
 
-def test_keys_have_to_be_those_of_whom_they_are_listed_for(tmp_path):
+def test_an_outdated_public_key_is_reported(tmp_path):
     hosts = read_hosts(
         host_file(tmp_path, *((name, "127.0.0.1", i) for i, name in enumerate("ab", 1)))
     )
@@ -499,14 +501,14 @@ def test_keys_have_to_be_those_of_whom_they_are_listed_for(tmp_path):
         return found
 
     assert compared() == []
-    create_certificates(tmp_path / "b", "b")  # anew, and a was not told
+    create_certificates(tmp_path / "b", "b")  # new keys, of which a does not know
     ((host, check, state, said, mend),) = compared()
     assert (host, check, state) == ("a", "keys", "wrong")
     assert said == "a has an outdated public key of b"
     assert keys.show(tmp_path / "b", "b") in mend
 
 
-def test_peers_have_no_server_to_be_reached(tmp_path):
+def test_gossip_checks_every_peer_and_no_server(tmp_path):
     hosts = [(name, f"127.0.0.{i}", free(f"127.0.0.{i}")) for i, name in enumerate("abc", 1)]
     path = host_file(tmp_path, *hosts, server="b")
     found = {}

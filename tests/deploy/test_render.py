@@ -1,4 +1,4 @@
-"""What is rendered: read by the parsers of those it is for, and by our own command line."""
+"""Rendered recipes, checked with their own systems' parsers and with offbeat's command line."""
 
 import json
 import os
@@ -67,7 +67,7 @@ def scripts(out):
 
 
 @each_recipe
-def test_scripts_are_bash_and_can_be_executed(recipe, shape, tmp_path):
+def test_scripts_are_valid_executable_bash(recipe, shape, tmp_path):
     for path in scripts(deploying.deploy(tmp_path, recipe, shape)):
         passes("bash", "-n", str(path))
         if path.suffix == ".sh":
@@ -89,12 +89,12 @@ def test_units_pass_systemd(shape, devices, tmp_path):
     units = list(map(str, (out / "units").glob("*.service")))
     assert len(units) == (2 if shape == "server" else 1)
     assert passes(analyze, "verify", *units) == ""
-    for unit in units:  # 0: nothing can be reached from it; 100: everything
+    for unit in units:  # the exposure score, from 0 (sandboxed) to 100
         passes(analyze, "security", "--offline=true", "--threshold=25", unit)
 
 
 @each_shape
-def test_slurm_directives(shape, tmp_path):
+def test_slurm_directives_request_the_right_resources(shape, tmp_path):
     words = ["--per-machine", "2", "--device", "cuda", "--time", "12:00:00", "--partition", "gpu"]
     out = deploying.deploy(tmp_path, "slurm", shape, *words)
     head = (out / "offbeat.sbatch").read_text().split("set -euo")[0]
@@ -119,7 +119,7 @@ def test_slurm_directives(shape, tmp_path):
 
 
 @pytest.mark.parametrize(("recipe", "options"), [("slurm", ["--device", "cuda"]), ("ssh", [])])
-def test_no_gpu_is_asked_for_by_who_cannot_use_it(recipe, options, tmp_path):
+def test_a_gpu_is_refused_for_a_numpy_task(recipe, options, tmp_path):
     text = deploying.SERVER.replace("dim = 4", "dim = 5")
     with pytest.raises(ConfigError, match=r"run.toml: quadratic is computed by numpy, on the CPU"):
         deploying.deploy(tmp_path, recipe, "server", *options, text=text)
@@ -129,7 +129,7 @@ def test_no_gpu_is_asked_for_by_who_cannot_use_it(recipe, options, tmp_path):
 
 @each_shape
 def test_slurm_steps_have_the_cpus_of_the_job(shape, tmp_path):
-    """Since 22.05 srun takes them from its own command line only; the layout has to be one."""
+    """Since Slurm 22.05, srun does not inherit --cpus-per-task; all steps need one layout."""
     out = deploying.deploy(tmp_path, "slurm", shape, "--cpus", "4")
     steps = re.findall(r"^srun (.*)", (out / "offbeat.sbatch").read_text(), re.MULTILINE)
     assert len(steps) == (1 if shape == "server" else 2)
@@ -155,7 +155,7 @@ def test_kubernetes_documents_fit_their_schemas(shape, device, tmp_path):
 
 @each_shape
 def test_a_pods_keys_can_be_copied_again(shape, tmp_path):
-    """A new sandbox of the same pod begins anew, with the volume that was there."""
+    """A restarted pod copies its keys into a volume that already has them."""
     out = deploying.deploy(tmp_path, "kubernetes", shape)
     made = list(yaml.safe_load_all((out / "offbeat.yaml").read_text()))[2]
     (container,) = made["spec"]["template"]["spec"]["initContainers"]
@@ -175,7 +175,7 @@ def test_a_pods_keys_can_be_copied_again(shape, tmp_path):
 
 
 @each_shape
-def test_kubernetes_objects_fit_together(shape, tmp_path):
+def test_kubernetes_objects_refer_to_each_other_correctly(shape, tmp_path):
     out = deploying.deploy(tmp_path, "kubernetes", shape, "--port", "6000")
     objects = {}
     for document in yaml.safe_load_all((out / "offbeat.yaml").read_text()):
@@ -216,12 +216,12 @@ def test_kubernetes_objects_fit_together(shape, tmp_path):
 
 
 @pytest.mark.parametrize("text", ["on", "a\nb", " a\n...\n", "ä\x85b\n\n\n", "\n\ta: 'b' \\\n#"])
-def test_a_text_is_in_a_document_as_it_is(text):
+def test_text_embedded_in_yaml_round_trips(text):
     document = f"data:\n  one: {render._to_yaml_block(text)}\n  other: 1\n"
     assert yaml.safe_load(document) == {"data": {"one": text, "other": 1}}
 
 
-def test_rayjob(tmp_path):
+def test_a_rayjob_has_the_expected_cluster(tmp_path):
     text = RAY.replace("num_cpus = 1", 'num_cpus = 1, num_gpus = 1, device = "cuda"')
     image = ["--image", "registry:5000/us/offbeat:1"]
     out = deploying.deploy(tmp_path, "kuberay", "server", "--device", "cuda", *image, text=text)
@@ -251,7 +251,7 @@ def test_rayjob(tmp_path):
 
 
 @pytest.mark.parametrize("there", [False, True])
-def test_a_rayjob_goes_on_where_it_was(there, tmp_path):
+def test_a_rayjob_resumes_an_existing_run(there, tmp_path):
     config, _, job = yaml.safe_load_all((rayjob(tmp_path) / "rayjob.yaml").read_text())
     folder = tmp_path / "run-folder"
     entry = config["data"]["entry.sh"].replace("/run-folder", str(folder))
@@ -268,7 +268,7 @@ def test_a_rayjob_goes_on_where_it_was(there, tmp_path):
 
 @each_shape
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
-def test_compose_fits_together(shape, device, tmp_path):
+def test_compose_services_secrets_and_configs_match(shape, device, tmp_path):
     out = deploying.deploy(tmp_path, "compose", shape, "--device", device)
     document = yaml.safe_load((out / "compose.yaml").read_text())
     dockerfile = (out / "Dockerfile").read_text()
@@ -299,8 +299,8 @@ def test_compose_fits_together(shape, device, tmp_path):
 
 
 @each_shape
-def test_all_files_that_an_experiment_reads_are_brought(shape, tmp_path, monkeypatch):
-    """Relative paths, one of them in a part of a part, one a glob; each node finds its copy."""
+def test_all_files_that_an_experiment_reads_are_shipped(shape, tmp_path, monkeypatch):
+    """Relative paths, a path in a nested component, and a glob: each node finds its copy."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "a $x.svm").write_text("".join(f"{i % 2} 1:{i} 2:1\n" for i in range(12)))
     (tmp_path / "edges.txt").write_text("0 1\n1 2\n2 0\n")
@@ -332,8 +332,8 @@ def test_all_files_that_an_experiment_reads_are_brought(shape, tmp_path, monkeyp
     assert {tmp_path / "slurm" / "files" / one for one in found} == set(read_there)
 
 
-def test_the_graph_that_a_run_left_is_brought(tmp_path, monkeypatch):
-    """Its path is from the run's folder, not from where one is; below a home, from there."""
+def test_the_stored_graph_of_a_run_is_shipped(tmp_path, monkeypatch):
+    """Its path is relative to the run folder, not to the working directory."""
     offbeat.run("quadratic", "dsgd", "3", nx.path_graph(3), stop={"steps": 1}, folder=tmp_path)
     (tmp_path / "hosts.toml").write_text(deploying.HOSTS.replace('"cuda"', '"cpu"'))
     text = (tmp_path / "experiment.toml").read_text()
@@ -346,7 +346,7 @@ def test_the_graph_that_a_run_left_is_brought(tmp_path, monkeypatch):
         assert sorted(graph.edges) == [(0, 1), (1, 2)]
 
 
-def test_a_globs_files_are_brought_and_none_that_were_there_before(tmp_path, monkeypatch):
+def test_a_glob_ships_only_its_current_matches(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "books").mkdir()
     text = deploying.SERVER.replace(
@@ -372,7 +372,7 @@ def test_compose_passes_docker(shape, tmp_path):
     assert len(json.loads(said)["services"]) == (4 if shape == "server" else 3)
 
 
-def test_dockerfile_stages(tmp_path):
+def test_the_dockerfile_has_cpu_and_cuda_stages(tmp_path):
     text = (deploying.deploy(tmp_path, "compose", "server") / "Dockerfile").read_text()
     known = {"FROM", "ENV", "RUN", "COPY", "USER", "WORKDIR", "STOPSIGNAL", "ENTRYPOINT"}
     lines = [line for line in text.replace("\\\n", " ").splitlines() if line and line[0] != "#"]
@@ -397,7 +397,7 @@ def test_experiments_and_host_files_are_read_back(recipe, shape, tmp_path):
 
 
 def in_yaml(value):
-    """Every list of words that begins with a command of ours."""
+    """Yield every list of words in a YAML document that is an offbeat command."""
     if isinstance(value, dict):
         for one in value.values():
             yield from in_yaml(one)
@@ -409,13 +409,13 @@ def in_yaml(value):
 
 
 def in_text(text):
-    """Every command line of ours in a script or unit."""
+    """Yield every offbeat command line in a script or unit."""
     for line in text.splitlines():
         if line.lstrip().startswith("#"):
             continue
         for found in re.findall(rf"\S*offbeat ((?:{'|'.join(OURS)}) [^|;&)]*)", line):
             told = found.split(" || ")[0].strip()
-            if told[-1] in "'\"" and told.count(told[-1]) % 2:  # closes what began before it
+            if told[-1] in "'\"" and told.count(told[-1]) % 2:  # a quote opened before the command
                 told = told[:-1]
             yield shlex.split(told)
 
@@ -442,7 +442,7 @@ def parses(words):
 
 
 @each_recipe
-def test_command_lines_are_ours(recipe, shape, tmp_path):
+def test_rendered_command_lines_parse(recipe, shape, tmp_path):
     names = {"server": {"keys", "serve", "join"}, "peers": {"keys", "peer"}}[shape]
     if (recipe, shape) == ("ssh", "server"):
         names |= {"status"}
@@ -456,7 +456,7 @@ def test_command_lines_are_ours(recipe, shape, tmp_path):
         pytest.skip(f"this build has no offbeat {', '.join(missing)}")
 
 
-def test_the_rayjobs_command_lines_are_ours(tmp_path):
+def test_the_rayjobs_command_lines_parse(tmp_path):
     config, *_ = yaml.safe_load_all((rayjob(tmp_path) / "rayjob.yaml").read_text())
     found = list(in_text(config["data"]["entry.sh"]))
     assert [words[0] for words in found] == ["resume", "run"]
@@ -466,7 +466,7 @@ def test_the_rayjobs_command_lines_are_ours(tmp_path):
 @pytest.mark.parametrize("recipe", deploying.BY_HOSTS)
 @each_shape
 @pytest.mark.parametrize("through", ["/shared/run", "s3://bucket/run", "relay://hub:5556"])
-def test_nobody_listens_where_all_go_through_something_else(through, shape, recipe, tmp_path):
+def test_with_a_mailbox_or_relay_no_node_listens(through, shape, recipe, tmp_path):
     (tmp_path / "hosts.toml").write_text(f'through = "{through}"\n' + deploying.HOSTS)
     out = deploying.deploy(tmp_path, recipe, shape)
     for path in scripts(out):
@@ -498,7 +498,7 @@ def test_nobody_listens_where_all_go_through_something_else(through, shape, reci
 
 
 @each_recipe
-def test_keys_are_made_where_the_script_runs(recipe, shape, tmp_path):
+def test_keys_are_created_by_the_script_and_never_rendered(recipe, shape, tmp_path):
     out = deploying.deploy(tmp_path, recipe, shape)
     before = {path: path.read_text() for path in out.rglob("*") if path.is_file()}
     assert not any("secret-key" in text for text in before.values())
@@ -517,7 +517,7 @@ def test_keys_are_made_where_the_script_runs(recipe, shape, tmp_path):
         known = {path.stem for path in (keys / node / "authorized").iterdir()}
         if shape == "peers":
             assert known == set(nodes) - {node}
-        else:  # the server knows its own, so that `offbeat status` may ask with it
+        else:  # the server authorises its own key, for `offbeat status`
             assert known == (set(nodes) if node == "server" else {"server"})
     assert all(path.read_text() == text for path, text in before.items())
 
@@ -547,20 +547,20 @@ def test_keys_are_made_where_the_script_runs(recipe, shape, tmp_path):
         ("kuberay", [], 'kuberay needs engine = "ray", but this has "virtual"'),
     ],
 )
-def test_mistakes_are_one_sentence(recipe, options, said, tmp_path):
+def test_invalid_options_are_refused(recipe, options, said, tmp_path):
     with pytest.raises(ConfigError, match=re.escape(said)):
         deploying.deploy(tmp_path, recipe, "server", *options)
 
 
 @pytest.mark.parametrize("recipe", [*deploying.BY_COUNT, *deploying.BY_HOSTS])
-def test_speeds_of_the_machines_themselves_need_no_engine_in_the_file(recipe, tmp_path):
-    """As offbeat serve, which takes such a file."""
+def test_real_speeds_need_no_engine_in_the_file(recipe, tmp_path):
+    """offbeat serve accepts such a file too."""
     text = deploying.SERVER.replace("workers = 3", 'workers = 3\nspeeds = "real"')
     out = deploying.deploy(tmp_path, recipe, "server", text=text)
     assert 'speeds = "real"' in (out / "experiment.toml").read_text()
 
 
-def test_what_an_image_needs_is_told(tmp_path, capsys):
+def test_notes_explain_how_to_build_and_push_the_image(tmp_path, capsys):
     deploying.deploy(tmp_path, "kubernetes", "server")
     said = capsys.readouterr().out
     assert re.search(r"pip wheel --no-deps --wheel-dir \S+/wheels PATH-OF-OFFBEAT", said)
@@ -569,7 +569,7 @@ def test_what_an_image_needs_is_told(tmp_path, capsys):
     assert "say where" not in capsys.readouterr().out
 
 
-def test_names_that_files_suggest(tmp_path, capsys):
+def test_the_run_name_is_derived_from_the_file_name(tmp_path, capsys):
     for stem, made in (("My Run $x", "my-run-x"), ("a" * 39 + "-b", "a" * 39)):
         file = tmp_path / f"{stem}.toml"
         file.write_text(deploying.SERVER)
@@ -591,12 +591,12 @@ def test_gossip_on_ray_has_pods_for_its_actors(tmp_path):
     assert job["spec"]["rayClusterSpec"]["workerGroupSpecs"][0]["replicas"] == 1
 
 
-def test_a_rayjob_with_gpus_has_actors_that_use_them(tmp_path):
+def test_a_rayjob_with_gpus_needs_actors_that_use_them(tmp_path):
     with pytest.raises(ConfigError, match=r'set \[engine\] num_gpus = 1 and device = "cuda"'):
         deploying.deploy(tmp_path, "kuberay", "server", "--device", "cuda", text=RAY)
 
 
-def test_a_rayjob_joins_its_cluster(tmp_path, capsys):
+def test_a_rayjob_must_join_the_existing_cluster(tmp_path, capsys):
     with pytest.raises(ConfigError, match="start its own Ray; to join the cluster, set"):
         deploying.deploy(tmp_path, "kuberay", "server", text='engine = "ray"\n' + deploying.SERVER)
     text = RAY.replace(", num_cpus = 1", ", workers_per_actor = 2")
@@ -615,7 +615,7 @@ def test_gossip_needs_all_its_nodes(tmp_path):
         deploying.deploy(tmp_path, "slurm", "peers", "--nodes", "2")
 
 
-def test_one_run_a_deployment(tmp_path):
+def test_a_file_of_several_runs_is_refused(tmp_path):
     text = deploying.SERVER.replace("[algorithm]", "[[algorithm]]")
     with pytest.raises(ConfigError, match="describes 2 runs; use a file of one"):
         deploying.deploy(
@@ -623,18 +623,18 @@ def test_one_run_a_deployment(tmp_path):
         )
 
 
-def test_a_method_with_a_server_needs_a_host_for_it(tmp_path):
+def test_a_server_method_needs_a_server_host(tmp_path):
     (tmp_path / "hosts.toml").write_text(deploying.HOSTS.replace('server = "head"', ""))
     with pytest.raises(ConfigError, match='say on which host it runs, as server = "head"'):
         deploying.deploy(tmp_path, "ssh", "server")
 
 
-def test_fewer_workers_than_the_fleet_has_is_said(tmp_path, capsys):
+def test_fewer_nodes_than_workers_gives_a_note(tmp_path, capsys):
     deploying.deploy(tmp_path, "slurm", "server", "--nodes", "2")
     assert "1 of them are unavailable until they join" in capsys.readouterr().out
 
 
-def test_files_are_not_replaced_unasked(tmp_path):
+def test_existing_files_need_overwrite(tmp_path):
     out = deploying.deploy(tmp_path, "ssh", "server")
     (out / "keys").mkdir()
     (out / "keys" / "mine").write_text("kept")
@@ -647,8 +647,8 @@ def test_files_are_not_replaced_unasked(tmp_path):
     assert (out / "keys" / "mine").read_text() == "kept"
 
 
-def test_scripts_need_no_quotes(tmp_path):
-    """What is filled in was checked: an option cannot become a command."""
+def test_options_with_shell_characters_are_refused(tmp_path):
+    """Values are validated instead of quoted, so an option cannot inject a command."""
     assert render._environment.autoescape is False
     for bad in ("$(reboot)", "`reboot`", "a b", "a;b", "a\nb", "'", '"', "-rf"):
         with pytest.raises(ConfigError):
@@ -656,8 +656,8 @@ def test_scripts_need_no_quotes(tmp_path):
 
 
 @pytest.mark.parametrize("recipe", ["slurm", "systemd", "compose", "kubernetes"])
-def test_every_node_has_a_limit_on_memory(recipe, tmp_path):
-    """Of one number, for all of a machine's nodes in Slurm."""
+def test_every_node_has_a_memory_limit(recipe, tmp_path):
+    """Slurm's limit covers all nodes of a machine together."""
     options = ["--per-machine", "2"] if recipe == "slurm" else []
     out = deploying.deploy(tmp_path, recipe, "server", *options)
     text = "\n".join(path.read_text() for path in out.rglob("*") if path.is_file())

@@ -31,7 +31,7 @@ METHODS = {
     "delayed-nesterov": {
         "buffer": 4, "c": 0.1, "momentum": 0.5, "grace_s": 0.3, "charged": False, "dylu": True,
     },
-    "dylu": {"momentum": 0.5},
+    "dylu": {"momentum": 0.5, "lr": 0.2},  # its buffer of n updates makes it slower
     "look-ahead": {"momentum": 0.5, "grace_s": 0.2},
     "decoupled-diloco": {
         "momentum": 0.5, "quorum": 3, "fragments": 2, "overlap": 1, "alpha": 0.3,

@@ -1,4 +1,4 @@
-"""Graphs from files: the right W, by the file's own names, or one sentence."""
+"""Graphs from files: the right mixing matrix and node names, or a clear error."""
 
 import bz2
 import gzip
@@ -140,13 +140,13 @@ RIGHT = [
 
 
 @pytest.mark.parametrize(("name", "text", "w", "names"), RIGHT, ids=[row[0] for row in RIGHT])
-def test_a_graph_is_what_its_file_says(name, text, w, names):
+def test_each_format_gives_the_expected_matrix_and_names(name, text, w, names):
     topology = read(name, text)
     np.testing.assert_allclose(topology.matrix().toarray(), w, atol=1e-15)
     assert topology.names == names
 
 
-def test_w_may_be_packed():
+def test_a_matrix_file_may_be_compressed():
     np.save("w.npy", PATH)
     with open("w.npy", "rb") as file:
         topology = read("w.npy.gz", gzip.compress(file.read()))
@@ -264,7 +264,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("name", "text", "said"), REFUSED, ids=[row[0] for row in REFUSED])
-def test_what_cannot_be_told_is_refused_in_a_sentence(name, text, said):
+def test_ambiguous_or_broken_files_are_refused(name, text, said):
     with pytest.raises(ConfigError, match=re.escape(said)) as caught:
         read(name, text)
     assert str(caught.value).startswith(name)
@@ -289,11 +289,11 @@ PARALLEL = {
 
 
 @pytest.mark.parametrize("name", PARALLEL)
-def test_parallel_edges_of_two_weights_are_refused_in_the_same_words(name):
+def test_parallel_edges_with_different_weights_are_refused(name):
     said = 'weights: edge a, b has 0.1 and 0.3 as its "weight"; use one weight per edge'
     with pytest.raises(ConfigError, match=re.escape(f"{name}: {said}")):
         read(name, PARALLEL[name])
-    plain = read(name, PARALLEL[name], weights="metropolis")  # which asks for none
+    plain = read(name, PARALLEL[name], weights="metropolis")  # this rule ignores the weights
     np.testing.assert_array_equal(plain.matrix().toarray(), np.full((2, 2), 0.5))
     with pytest.raises(ConfigError, match=re.escape(said)):
         from_networkx(
@@ -301,7 +301,7 @@ def test_parallel_edges_of_two_weights_are_refused_in_the_same_words(name):
         )
 
 
-def test_a_label_of_the_file_is_kept():
+def test_node_labels_are_kept():
     key = '<key id="d" for="node" attr.name="label" attr.type="string"/>'
     text = graphml([1, 0], [(1, 0, None)], key=key)
     for i, city in ((1, "Oslo"), (0, "Bern")):
@@ -313,7 +313,7 @@ def test_a_label_of_the_file_is_kept():
     assert topology.graph().nodes[0]["label"] == "Bern"
 
 
-def test_times_of_contacts():
+def test_timed_edges_are_read_from_contact_lists():
     rows = "20\t1148\t1644\n20\t1\t1148\n40\t1644\t1\n"
     topology = parse("timed:" + written("contacts.tsv", rows))
     assert (topology.n, topology.period, topology.names) == (3, 41, ("1", "1148", "1644"))
@@ -333,7 +333,7 @@ def test_times_of_contacts():
         parse("timed:last.txt")
 
 
-def test_names_go_with_the_graph():
+def test_derived_topologies_keep_the_node_names():
     written("cities.csv", "oslo,bern\nbern,rome\n")
     for text in (
         "file:cities.csv",
@@ -352,10 +352,14 @@ def test_names_go_with_the_graph():
         parse("cycle(['file:cities.csv', 'file:others.csv'])")
 
 
-def test_hosts_are_nodes_by_name():
+def test_hosts_are_matched_to_nodes_by_name():
     topology = read("cities.csv", "oslo,bern\nbern,rome\n")
     assert topology.seated({"bern": 1, "oslo": 2, "rome": 3}) == [2, 1, 3]
-    assert topology.seated({"n0": 1, "n1": 2, "n2": 3}) == [1, 2, 3]  # hosts that are counted
+    assert topology.seated({"n0": 1, "n1": 2, "n2": 3}) == [
+        1,
+        2,
+        3,
+    ]  # numbered hosts are matched in order
     assert parse("ring:3").seated({"bern": 1, "oslo": 2, "rome": 3}) == [1, 2, 3]
     with pytest.raises(ConfigError, match='no host is called "rome", as a node of the graph is;'):
         topology.seated({"bern": 1, "oslo": 2, "paris": 3})
@@ -397,7 +401,7 @@ WRITERS = {
 
 @settings(max_examples=5, deadline=None)
 @given(n=st.integers(2, 7), seed=st.integers(0, 10**6), small=st.booleans())
-def test_every_format_gives_back_the_w_that_was_written(n, seed, small, tmp_path_factory):
+def test_every_format_round_trips_a_mixing_matrix(n, seed, small, tmp_path_factory):
     g = np.random.default_rng(seed)
     graph = nx.path_graph(n)
     graph.add_edges_from(nx.gnp_random_graph(n, 0.4, seed=seed).edges)

@@ -1,4 +1,4 @@
-"""One table of all topologies: what each must be, whatever it is; then the numbers of each."""
+"""All built-in topologies: properties that each must have, then known values of each."""
 
 import networkx as nx
 import numpy as np
@@ -111,7 +111,7 @@ def test_the_table_is_complete():
 @EVERY
 @settings(max_examples=12, deadline=None)
 @given(n=st.integers(1, 40), k=st.integers(0, 200), seed=st.integers(0, 5))
-def test_every_matrix_is_doubly_stochastic_and_sits_on_its_graph(name, n, k, seed):
+def test_every_matrix_is_doubly_stochastic_and_matches_its_graph(name, n, k, seed):
     if not TABLE[name][1](n):
         with pytest.raises(ConfigError, match=f"{n}|no edges|no nodes"):
             make(name, n, seed=seed)
@@ -131,7 +131,7 @@ def test_every_matrix_is_doubly_stochastic_and_sits_on_its_graph(name, n, k, see
 
 
 @EVERY
-def test_a_text_says_all(name):
+def test_a_topology_is_rebuilt_from_its_spec(name):
     n = {"hypercube": 16, "margulis": 16, "barbell": 17, "paley": 17}.get(name, 12)
     topology = make(name, n, seed=3)
     again = parse(str(topology.spec))
@@ -141,8 +141,8 @@ def test_a_text_says_all(name):
 
 
 @SEEDED
-def test_rounds_are_addressed_by_seed_and_number(name):
-    """Rounds asked for in another order, of another object, are the same; seeds differ."""
+def test_rounds_depend_only_on_seed_and_round_number(name):
+    """Another object gives the same rounds in any order, and another seed gives others."""
     one, other, third = make(name, 24, seed=1), make(name, 24, seed=1), make(name, 24, seed=2)
     rounds = [dense(one, k) for k in range(6)]
     for k in (5, 2, 4, 0, 3, 1):
@@ -173,7 +173,7 @@ def test_dense_regular_graphs_are_drawn(n, degree):
 
 @pytest.mark.wide
 def test_equidyn_mixes_whatever_shifts_are_drawn():
-    """A shift that shares a divisor with n keeps nodes apart for ever."""
+    """A shift that shares a divisor with n would never connect the nodes."""
     for seed in range(12):
         union = nx.compose_all(
             parse(f"equidyn(8, shifts=1, seed={seed})").graph(k) for k in range(64)
@@ -181,7 +181,7 @@ def test_equidyn_mixes_whatever_shifts_are_drawn():
         assert nx.is_connected(union)
 
 
-def test_a_given_matrix_stays_its_owners():
+def test_a_given_matrix_is_copied():
     w = np.full((3, 3), 1 / 3)
     mixing = sparse.csr_array(w)
     topology = from_matrix(mixing)
@@ -190,7 +190,7 @@ def test_a_given_matrix_stays_its_owners():
     np.testing.assert_array_equal(dense(topology), w)
 
 
-def test_convention_x_i_gets_from_j():
+def test_w_ij_is_the_weight_that_i_gives_to_j():
     """i sends to i + 1: what node 0 had is at node 1."""
     moved = parse("one-peer-exponential:8").matrix(0) @ np.eye(8)[0]
     np.testing.assert_array_equal(np.flatnonzero(moved), [0, 1])
@@ -219,7 +219,7 @@ GAPS = [
 
 
 @pytest.mark.parametrize(("text", "gap"), GAPS)
-def test_gaps(text, gap):
+def test_spectral_gaps_match_reference_values(text, gap):
     digits = len(str(gap).split(".")[1])
     assert spectral_gap(parse(text).matrix()) == pytest.approx(gap, abs=0.51 * 10**-digits)
 
@@ -253,7 +253,7 @@ def test_random_regular_graphs_are_those_of_networkx(n, degree):
 
 
 def test_margulis_without_and_with_loops_in_the_degree():
-    """Loops are no neighbours; counted twice, as networkx's degree does, the gap is .2566."""
+    """Loops are not neighbours; counted twice, as in networkx's degree, the gap is .2566."""
     assert spectral_gap(parse("margulis:64").matrix()) == pytest.approx(0.28168, abs=1e-5)
     graph = nx.Graph(nx.margulis_gabber_galil_graph(8))
     a = nx.to_numpy_array(graph, weight=None)
@@ -329,7 +329,7 @@ def test_base_graphs_reach_the_mean_exactly_with_few_peers(name, peers):
         assert topology.period <= 2 * np.log(n) / np.log(peers + 1) + 2
 
 
-def test_lengths_of_base_graphs():
+def test_base_graphs_have_the_published_lengths():
     for peers, lengths in BASE_LENGTHS.items():
         for n, length in lengths.items():
             assert parse(f"base({n}, peers={peers})").period == length
@@ -387,7 +387,7 @@ def test_contraction_of_matchings_and_of_single_edges(n):
 
 
 @pytest.mark.wide
-def test_draws_are_even():
+def test_random_pairs_are_drawn_uniformly():
     """Every pair is as likely as every other."""
     for text, pairs in (("matching:6", 3), ("random-edge:6", 1)):
         topology = parse(text)
@@ -397,7 +397,7 @@ def test_draws_are_even():
 
 
 @pytest.mark.wide
-def test_equidyn_contracts_alike_whatever_the_size():
+def test_equidyn_contraction_does_not_depend_on_n():
     """lambda_2 of E W^T W over all draws; eta = 1 is the bad choice."""
 
     def contraction(n, eta, directed):
@@ -438,7 +438,7 @@ def test_equistatic_keeps_its_gap_with_log_n_shifts(n, shifts, directed, undirec
         assert mean == pytest.approx(expected, abs=0.06)
 
 
-def test_permuted_nodes_have_the_graph_they_had():
+def test_permuted_rounds_are_isomorphic_to_the_original():
     ring, turned = parse("ring(8)"), parse("permuted(ring(8))")
     for k in range(20):
         assert nx.is_isomorphic(ring.graph(), turned.graph(k))
@@ -446,7 +446,7 @@ def test_permuted_nodes_have_the_graph_they_had():
     assert len({tuple(turned.matrix(k).indices) for k in range(20)}) == 20
 
 
-def test_dropout_keeps_the_weights_of_what_is_left():
+def test_dropout_keeps_the_weights_of_surviving_edges():
     whole = dense(parse("grid(4, 4)"))
     drop = parse("dropout(grid(4, 4), p=0.25)")
     kept = []
@@ -469,7 +469,7 @@ def test_dropout_keeps_the_weights_of_what_is_left():
 
 
 @pytest.mark.wide
-def test_mobile_nodes_walk_straight_and_hear_whom_they_are_near():
+def test_mobile_nodes_move_straight_and_connect_within_the_radius():
     topology = parse("mobile(20, radius=0.3, leg=10, seed=4)")
     places = [np.array([topology.graph(k).nodes[i]["pos"] for i in range(20)]) for k in range(60)]
     for k, at in enumerate(places):
@@ -503,14 +503,14 @@ def test_a_cycle_runs_each_topology_through_its_own_rounds():
     assert parse("cycle([ring(4), matching(4)])").period is None
 
 
-def test_a_seed_reaches_what_is_inside():
+def test_the_seed_reaches_nested_topologies():
     for text in ("cycle([erdos-renyi(12)])", "dropout(erdos-renyi(12), p=0.0)"):
         inside = dense(parse("erdos-renyi:12", seed=5))
         np.testing.assert_array_equal(dense(parse(text, seed=5)), inside)
         assert (dense(parse(text)) != inside).any()
 
 
-def test_timed_edges_come_when_the_file_says(files):
+def test_timed_edges_appear_in_their_rounds(files):
     (files / "t.csv").write_text("# round,i,j\n0,0,1\n2,1,2\n2,3,0\n2,0,3\n")
     topology = parse("timed:t.csv")
     assert topology.period == 3
@@ -519,7 +519,7 @@ def test_timed_edges_come_when_the_file_says(files):
     np.testing.assert_array_equal(dense(topology, 1), np.eye(4))
 
 
-def test_weights():
+def test_weight_rules_give_the_expected_matrices():
     graph = nx.star_graph(4)
     maximal = weigh(graph, "max-degree").toarray()
     np.testing.assert_allclose(np.diag(maximal), [0.2, *[0.8] * 4])
@@ -544,7 +544,7 @@ def test_weights():
     assert sorted(WEIGHTS) == known
 
 
-def test_loops_and_parallel_edges_are_no_neighbours():
+def test_loops_and_parallel_edges_are_ignored():
     plain = nx.path_graph(3)
     doubled = nx.MultiGraph([(0, 1), (0, 1), (1, 2), (2, 2)])
     for name in ("metropolis", "max-degree", "best-constant", "lazy"):
@@ -566,7 +566,7 @@ def test_weights_of_random_graphs_sum_to_one_both_ways(name, n, seed):
         assert w.min() >= 0
 
 
-def test_facts():
+def test_facts_match_known_values():
     assert facts(parse("torus(4, 5)")) == {
         "n": 20, "edges": 40, "degree_min": 4, "degree_max": 4, "connected": True,
         "symmetric": True, "doubly_stochastic": True, "gap": pytest.approx(0.276393),
@@ -581,7 +581,7 @@ def test_facts():
     assert facts(parse("ring:1"))["rounds_to_1e-6"] == 1
 
 
-def test_the_rounds_that_facts_promise_are_enough():
+def test_the_reported_rounds_reach_the_tolerance():
     for text in ("ring:12", "erdos-renyi:20", "exponential:12", "star:9"):
         topology = parse(text)
         rounds = facts(topology)["rounds_to_1e-6"]
@@ -605,20 +605,20 @@ BAD = [
 
 
 @pytest.mark.parametrize(("matrix", "options", "said"), BAD)
-def test_a_matrix_that_does_not_mix_is_named_by_its_worst_row(matrix, options, said):
+def test_an_invalid_matrix_is_reported_by_its_worst_row(matrix, options, said):
     with pytest.raises(ConfigError, match=said):
         check(matrix, **options)
     with pytest.raises(ConfigError, match=said):
         check(sparse.csr_array(np.array(matrix, float)), **options)
 
 
-def test_sums_are_held_to_1e_9():
+def test_row_sums_must_be_1_within_1e_9():
     check([[0.5, 0.5 + 9e-10], [0.5 + 9e-10, 0.5]])
     with pytest.raises(ConfigError, match=r"sums to 1\.00000001;"):
         check([[0.5, 0.5 + 1e-8], [0.5 + 1e-8, 0.5]])
 
 
-def test_pieces_are_named():
+def test_a_disconnected_graph_lists_its_components():
     graph = nx.disjoint_union_all([nx.path_graph(9), nx.path_graph(7), nx.path_graph(1)])
     said = (
         "3 components, of 9, 7, 1 nodes; cut off from the largest: 9, 10, 11, 12, 13, [.]{3}; 16;"
@@ -676,7 +676,7 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(("text", "said"), MISTAKES)
-def test_mistakes(files, text, said):
+def test_invalid_specs_are_refused(files, text, said):
     (files / "empty.txt").write_text("# nothing\n")
     np.save(files / "rows.npy", np.full((2, 2), 0.7))
     nx.write_graphml(nx.Graph([(0, 1, {"weight": np.nan})]), files / "nan.graphml")

@@ -1,4 +1,4 @@
-"""offbeat from Python, as people expect it: results, callbacks, arguments, progress, studies."""
+"""The Python API: results, callbacks, argument types, progress and studies."""
 
 import signal
 import sys
@@ -37,7 +37,7 @@ class Tied(nn.Module):
         return self.last(self.second(self.first(x))) * self.scale
 
 
-def test_a_result_fills_a_module_so_that_it_has_the_runs_loss():
+def test_result_model_reproduces_the_final_loss():
     inputs, targets = torch.eye(4), torch.arange(4) % 2
     data = torch.utils.data.TensorDataset(inputs, targets)
     task = TorchTask(Tied(3.0), nn.functional.cross_entropy, data, workers=2)
@@ -52,7 +52,7 @@ def test_a_result_fills_a_module_so_that_it_has_the_runs_loss():
         offbeat.run(**RUN).model()
 
 
-def test_a_result_is_a_table_and_a_page(monkeypatch):
+def test_a_result_converts_to_a_dataframe_and_to_html(monkeypatch):
     result = offbeat.run(**RUN, evaluate={"steps": 7})
     assert result.frame()["step"].tolist() == [0, 7, 14, 20]
     assert "<td>20</td>" in result._repr_html_()
@@ -64,7 +64,7 @@ def test_a_result_is_a_table_and_a_page(monkeypatch):
 
 
 @pytest.mark.parametrize("settings", [RUN, GOSSIP], ids=["server", "gossip"])
-def test_callbacks_are_told_of_start_evaluations_and_end(settings, tmp_path):
+def test_callbacks_receive_start_evaluations_and_end(settings, tmp_path):
     told = []
 
     class Listener:
@@ -80,7 +80,7 @@ def test_callbacks_are_told_of_start_evaluations_and_end(settings, tmp_path):
     options = {"evaluate": {"steps": 10}, "callbacks": [Listener()]}
     result = offbeat.run(**settings, **options, folder=tmp_path / "run")
     assert told == [(4, tmp_path / "run"), 0, 10, 20, result]
-    assert result.metrics[0]["step"] == 0  # each has a row of its own
+    assert result.metrics[0]["step"] == 0  # each callback gets a copy of the row
     with pytest.raises(offbeat.Diverged):
         offbeat.run(**RUN | {"algorithm": "pure(lr=1e200)"}, **options)
     assert told[-1] is None
@@ -90,7 +90,7 @@ W = np.full((4, 4), 0.25)
 GRAPHS = [sparse.csr_matrix(W), sparse.coo_array(W), torch.tensor(W), W.tolist(), tuple(W)]
 
 
-def test_what_python_has_is_taken_where_numbers_files_and_graphs_are(tmp_path):
+def test_arrays_tensors_and_paths_are_accepted_as_arguments(tmp_path):
     known = offbeat.run(**GOSSIP | {"topology": W}).x
     for graph in GRAPHS:
         assert np.array_equal(offbeat.run(**GOSSIP | {"topology": graph}).x, known)
@@ -105,7 +105,7 @@ def test_what_python_has_is_taken_where_numbers_files_and_graphs_are(tmp_path):
     assert str(method.spec) == "pure(lr=0.5, wait=2)"
     folder, stop = tmp_path / "run", {"steps": np.int32(20)}
     result = offbeat.run("quadratic(5)", method, fleet, stop=stop, seed=np.uint8(3), folder=folder)
-    assert np.array_equal(offbeat.replay(folder).x, result.x)  # a file holds all of it
+    assert np.array_equal(offbeat.replay(folder).x, result.x)  # all of it can be stored in a file
 
 
 MISTAKES = [
@@ -119,7 +119,7 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(("options", "words"), MISTAKES, ids=[words for _, words in MISTAKES])
-def test_a_mistake_is_the_same_sentence_as_on_the_command_line(options, words, monkeypatch, capsys):
+def test_python_and_the_command_line_give_the_same_error(options, words, monkeypatch, capsys):
     given = {"task": "quadratic(5)", "algorithm": "pure"} | options
     with pytest.raises(offbeat.ConfigError) as error:
         offbeat.run(**given)
@@ -131,8 +131,8 @@ def test_a_mistake_is_the_same_sentence_as_on_the_command_line(options, words, m
 
 
 @pytest.mark.parametrize("given", [{"stop": {"steps": 40}}, {"evaluate": {}}, {"files": {}}])
-def test_a_run_that_goes_on_keeps_its_settings(tmp_path, given):
-    """Else its experiment.toml would say another run than it is."""
+def test_resume_refuses_new_settings(tmp_path, given):
+    """Otherwise its experiment.toml would describe another run."""
     offbeat.run(**RUN, folder=tmp_path / "run")
     for go_on in (offbeat.resume, offbeat.replay):
         with pytest.raises(offbeat.ConfigError, match=f'"{next(iter(given))}" cannot be given'):
@@ -140,11 +140,11 @@ def test_a_run_that_goes_on_keeps_its_settings(tmp_path, given):
 
 
 @pytest.mark.parametrize("run", [RUN, GOSSIP])
-def test_columns_of_tables_have_titles(run):
+def test_every_recorded_metric_has_a_title(run):
     assert columns(offbeat.run(**run).final).keys() <= METRICS.keys()
 
 
-def test_who_loops_over_runs_hears_of_one_that_was_cut_short(tmp_path, caplog):
+def test_an_interrupted_run_logs_a_warning(tmp_path, caplog):
     class Stop:
         def on_evaluation(self, row):
             if row["step"]:
@@ -156,7 +156,7 @@ def test_who_loops_over_runs_hears_of_one_that_was_cut_short(tmp_path, caplog):
     assert warning == "the run was interrupted; its result covers only the steps so far"
 
 
-def test_a_notebook_shows_how_far_a_run_is(monkeypatch):
+def test_a_notebook_shows_a_progress_bar(monkeypatch):
     seen = []
     cell = SimpleNamespace(update=seen.append)
     shell = SimpleNamespace(HTML=str, display=lambda text, display_id: seen.append(text) or cell)
@@ -174,7 +174,7 @@ def test_a_notebook_shows_how_far_a_run_is(monkeypatch):
 
 
 @pytest.mark.wide
-def test_a_study_from_a_table(tmp_path):
+def test_a_study_runs_from_a_python_table(tmp_path):
     table = {
         "seeds": np.arange(2),
         "experiment": {"task": "quadratic(3)", "stop": {"steps": 30}},

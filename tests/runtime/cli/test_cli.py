@@ -1,4 +1,4 @@
-"""The command line as its user meets it: tables, files, mistakes in one sentence."""
+"""The command line: its tables, files, error messages and exit codes."""
 
 import subprocess
 import sys
@@ -40,7 +40,7 @@ lr = 0.2
 
 @pytest.fixture
 def offbeat_(monkeypatch, capsys, tmp_path):
-    """Runs the command line in a folder of its own; answers (exit code, stdout, stderr)."""
+    """Run the command line in a temporary folder; return (exit code, stdout, stderr)."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "200")
 
@@ -57,7 +57,7 @@ def offbeat_(monkeypatch, capsys, tmp_path):
     return call
 
 
-def test_run_from_options_as_in_the_readme(offbeat_, tmp_path):
+def test_run_from_options_writes_a_complete_experiment(offbeat_, tmp_path):
     words = "--algorithm shuffled --task logistic:digits --workers 16 --speeds lognormal(1.0)"
     code, out, _ = offbeat_("run", *words.split(), "--steps", "300")
     assert code == 0
@@ -111,7 +111,7 @@ def test_overwrite_removes_only_runs(offbeat_, tmp_path):
         ("weights", ["lazy(of='metropolis')", "Metropolis-Hastings"]),
     ],
 )
-def test_list(offbeat_, what, expected):
+def test_list_shows_the_components(offbeat_, what, expected):
     code, out, _ = offbeat_("list", what)
     assert code == 0
     for text in expected:
@@ -136,7 +136,7 @@ def test_topology_prints_facts_and_draws(offbeat_, tmp_path, words, facts, pictu
     assert (tmp_path / "runs" / picture).read_bytes().startswith(b"\x89PNG")
 
 
-def test_a_graph_whose_places_are_names_is_drawn(offbeat_):
+def test_a_graph_with_non_numeric_positions_is_drawn(offbeat_):
     import networkx as nx
 
     graph = nx.path_graph(3)
@@ -147,14 +147,14 @@ def test_a_graph_whose_places_are_names_is_drawn(offbeat_):
 
 
 @pytest.mark.wide
-def test_a_sequence_is_a_strip_of_rounds(offbeat_, tmp_path):
+def test_a_time_varying_graph_is_drawn_round_by_round(offbeat_, tmp_path):
     widths = []
     for rounds in (2, 6):
         code, _, _ = offbeat_("topology", "matching:10", "--rounds", str(rounds), "--out", "a.png")
         assert code == 0
         header = (tmp_path / "a.png").read_bytes()[16:20]
         widths.append(int.from_bytes(header, "big") / rounds)
-    assert widths == [585, 338]  # pixels a round: two are drawn larger
+    assert widths == [585, 338]  # pixels per round: two are drawn larger
     seeds = []
     for seed in ("1", "1", "2"):
         offbeat_("topology", "matching:10", "--seed", seed, "--out", "a.svg")
@@ -202,7 +202,7 @@ MISTAKES = [
 ]  # fmt: skip
 
 
-def test_who_resumes_a_served_run_is_told_what_it_waits_for(offbeat_, tmp_path, caplog):
+def test_resuming_a_served_run_logs_what_it_waits_for(offbeat_, tmp_path, caplog):
     engine = 'engine = { name = "zmq", processes = 0, most_idle_s = 1.5 }\nfleet = "2 real"\n'
     (tmp_path / "a.toml").write_text(f'task = "quadratic"\nalgorithm = "pure"\n{engine}')
     api.prepare(read(tmp_path / "a.toml")[0], tmp_path / "run")
@@ -233,7 +233,7 @@ TWICE = [
 
 
 @pytest.mark.parametrize(("line", "said"), TWICE)
-def test_what_counts_once_is_given_once(offbeat_, tmp_path, line, said):
+def test_a_repeated_single_value_option_is_refused(offbeat_, tmp_path, line, said):
     (tmp_path / "a.toml").write_text('task = "quadratic"\nalgorithm = "pure"\n')
     study = '[experiment]\ntask = "quadratic"\nalgorithm = "pure"\n[grid]\nseed = [1]\n'
     (tmp_path / "s.toml").write_text(study)
@@ -244,14 +244,14 @@ def test_what_counts_once_is_given_once(offbeat_, tmp_path, line, said):
     assert f"{said} more than once; keep only one" in err
 
 
-def test_what_may_be_given_often_still_can(offbeat_):
+def test_repeatable_options_may_repeat(offbeat_):
     words = "run --task quadratic --algorithm pure --algorithm sgd --set stop.steps=5 --set seed=3"
     code, out, err = offbeat_(*words.split(), "--overwrite", "--overwrite", "--out", "run")
     assert code == 0, err
     assert "sgd" in out
 
 
-def test_a_file_that_ends_too_soon_in_a_users_code_is_no_abort(offbeat_, tmp_path, monkeypatch):
+def test_an_eoferror_in_user_code_is_not_shown_as_aborted(offbeat_, tmp_path, monkeypatch):
     def torn(*parts, **more):
         raise EOFError("no data left")
 
@@ -269,7 +269,7 @@ def test_a_key_may_begin_with_a_dash(offbeat_, tmp_path, start):
 
 
 @pytest.mark.parametrize(("words", "said"), MISTAKES)
-def test_mistakes_cost_one_sentence_and_exit_2(offbeat_, tmp_path, words, said):
+def test_mistakes_print_a_message_and_exit_with_2(offbeat_, tmp_path, words, said):
     (tmp_path / "bad.toml").write_text("task = [")
     (tmp_path / "typo.toml").write_text('task = "quadratic"\nalgorithm = "pure"\nstp = 3\n')
     code, _, err = offbeat_(*words)
@@ -277,7 +277,7 @@ def test_mistakes_cost_one_sentence_and_exit_2(offbeat_, tmp_path, words, said):
     assert code == 2
     assert err.startswith("offbeat: ")
     assert "Traceback" not in err
-    assert not (tmp_path / "runs").exists()  # nothing was begun
+    assert not (tmp_path / "runs").exists()  # no run was started
 
 
 @pytest.mark.parametrize(
@@ -285,7 +285,7 @@ def test_mistakes_cost_one_sentence_and_exit_2(offbeat_, tmp_path, words, said):
     ["task = 3", "task = []", "algorithm = 3", "algorithm = [3]", "algorithm = []", "fleet = []",
      'stop = "x"', "seed = 1.5", "[evaluate]\nsteps = 0", "record = 1", "engine = 2"],
 )  # fmt: skip
-def test_tables_of_the_wrong_type(offbeat_, tmp_path, line):
+def test_settings_of_the_wrong_type_are_refused(offbeat_, tmp_path, line):
     key = line.split()[0].strip("[]")
     lines = {"task": 'task = "quadratic"', "algorithm": 'algorithm = "pure"', key: line}
     (tmp_path / "a.toml").write_text("\n".join(lines.values()) + "\n")
@@ -296,7 +296,7 @@ def test_tables_of_the_wrong_type(offbeat_, tmp_path, line):
     assert "constrained" not in err
 
 
-def test_overwrite_needs_a_run_even_where_the_name_fits(offbeat_, tmp_path):
+def test_overwrite_refuses_a_folder_that_only_looks_like_a_run(offbeat_, tmp_path):
     (tmp_path / "proj").mkdir()
     (tmp_path / "proj" / "thesis.txt").write_text("...")
     (tmp_path / "proj" / "experiment.toml").write_text(FILE)
@@ -315,7 +315,7 @@ def test_overwrite_needs_a_run_even_where_the_name_fits(offbeat_, tmp_path):
 
 
 @pytest.mark.wide
-def test_overwrite_leaves_a_run_where_no_other_begins(offbeat_, tmp_path):
+def test_overwrite_keeps_the_old_run_if_the_new_one_fails_to_start(offbeat_, tmp_path):
     words = ["--task", "quadratic", "--algorithm", "pure", "--steps", "9", "--out", "out"]
     assert offbeat_("run", *words)[0] == 0
     before = (tmp_path / "out" / "trace.jsonl").read_bytes()
@@ -348,15 +348,15 @@ def test_options_may_hold_quotes_in_a_files_run(offbeat_, tmp_path):
     assert code == 0, err
 
 
-def test_divergence_is_one_sentence_and_exit_7(offbeat_):
+def test_divergence_prints_one_line_and_exits_with_7(offbeat_):
     code, _, err = offbeat_("run", "--task", "quadratic", "--algorithm", "pure(lr=100.0)")
     assert code == 7
     assert "is not finite, at step" in err
     assert err.count("\n") == 1
 
 
-def test_help_and_version_need_nothing_loaded():
-    """And say of each command what it says of itself."""
+def test_help_and_version_avoid_slow_imports():
+    """The short help also matches each command's own first line."""
     code = (
         "import sys; sys.argv = ['offbeat', sys.argv[1]]\n"
         "from offbeat.runtime.cli import start\n"
@@ -385,7 +385,7 @@ def test_a_shell_completes_commands_and_options(line, said):
     assert done.stdout.split() == said.split()
 
 
-def test_help_says_what_there_is():
+def test_run_help_lists_the_options():
     line = [sys.executable, "-m", "offbeat.runtime.cli.commands", "run", "--help"]
     env = {"COLUMNS": "120", "PATH": ""}
     done = subprocess.run(line, capture_output=True, text=True, check=True, env=env)
@@ -395,7 +395,7 @@ def test_help_says_what_there_is():
 
 @pytest.mark.parametrize("path", sorted((ROOT / "examples").glob("*.toml")), ids=lambda p: p.stem)
 def test_examples_run(path):
-    """Each of them as it stands, but for its end."""
+    """Each example file runs unchanged, apart from a shorter stop rule."""
     for experiment in read(path, {"stop": {"steps": 2}}):
         result = api.execute(experiment)
         assert result.reason == "steps"
@@ -430,7 +430,7 @@ def test_engine_clock_and_pace_are_settings(offbeat_):
         ),
     ],
 )
-def test_what_cannot_be_is_one_sentence(offbeat_, words, code, said):
+def test_impossible_settings_print_one_line(offbeat_, words, code, said):
     task = [] if "--task" in words else ["--task", "quadratic"]
     ended, _, err = offbeat_("run", "--algorithm", "pure", *task, *words)
     assert ended == code

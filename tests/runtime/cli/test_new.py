@@ -1,4 +1,4 @@
-"""Parts of one's own: a new method, files that runs know, other packages."""
+"""Custom components: offbeat new, components in a user's file, and entry points."""
 
 import subprocess
 import sys
@@ -40,7 +40,7 @@ def pairs(n: int):
 
 
 @pytest.mark.wide
-def test_a_new_method_passes_every_test_in_under_60_lines(tmp_path, monkeypatch, capsys):
+def test_a_generated_method_passes_its_generated_tests(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     new("method", "HeavyBall")
     new("gossip", "PushPull")
@@ -60,14 +60,14 @@ def test_a_new_method_passes_every_test_in_under_60_lines(tmp_path, monkeypatch,
 
 @pytest.fixture
 def mine(tmp_path, monkeypatch):
-    place = tmp_path / "mine (1)"  # a run's file has the whole path, and is read again
+    place = tmp_path / "mine (1)"  # the absolute path is stored, and parsed again on resume
     place.mkdir()
     monkeypatch.chdir(place)
     Path("mine.py").write_text(PARTS)
     return place
 
 
-def test_a_part_of_any_kind_is_in_a_file_of_ones_own(mine):
+def test_components_of_every_kind_load_from_a_file(mine):
     known = offbeat.run(algorithm="pure(lr=0.05)", **RUN).x
     assert np.array_equal(offbeat.run(algorithm="mine.py:Mine(lr=0.05)", **RUN).x, known)
     work = "compressed('mine.py:best(2)')"
@@ -79,7 +79,7 @@ def test_a_part_of_any_kind_is_in_a_file_of_ones_own(mine):
     assert np.array_equal(offbeat.replay("run").x, result.x)
 
 
-def test_a_folder_may_be_called_as_no_text_can_say(mine, monkeypatch):
+def test_a_folder_name_that_no_spec_string_can_hold_is_handled(mine, monkeypatch):
     monkeypatch.chdir(mine.rename(mine.with_name("lr=0.1, 'b'")))
     offbeat.run(algorithm="mine.py:Mine", folder="run", **RUN)
     assert offbeat.resume("run", overrides=["stop.steps=50"]).final["step"] == 50
@@ -87,7 +87,7 @@ def test_a_folder_may_be_called_as_no_text_can_say(mine, monkeypatch):
         offbeat.run(algorithm="pure", work="compressed('mine.py:best(2)')", folder="b", **RUN)
 
 
-def test_a_run_knows_what_was_in_the_file(mine):
+def test_resume_notices_a_changed_python_file(mine):
     offbeat.run(algorithm="mine.py:Mine", folder="run", **RUN)
     Path("mine.py").write_text(PARTS.replace("self.lr *", "0.5 * self.lr *"))
     with pytest.raises(offbeat.ConfigError, match=r"mine.py. has other contents"):
@@ -99,7 +99,7 @@ def test_a_run_knows_what_was_in_the_file(mine):
         offbeat.run(algorithm="mine.py:Mine", **RUN)
 
 
-def test_installed_packages_have_parts_too(mine, monkeypatch, capsys):
+def test_entry_points_of_other_packages_are_found(mine, monkeypatch, capsys):
     assert "theirs" not in list(ALGORITHMS)  # what is found now is put back afterwards
     there = mine / "theirs-1.0.dist-info"
     there.mkdir()
@@ -113,14 +113,14 @@ def test_installed_packages_have_parts_too(mine, monkeypatch, capsys):
     assert np.array_equal(result.x, offbeat.run(algorithm="pure(lr=0.05)", **RUN).x)
     with pytest.raises(offbeat.ConfigError, match=r'"broken" .* fails: ModuleNotFoundError'):
         offbeat.run(algorithm="broken", **RUN)
-    cli.list_("algorithms")  # the others are told all the same
+    cli.list_("algorithms")  # a broken plugin does not hide the others
     said = capsys.readouterr().out
     assert "theirs(lr=0.1)" in said
     assert "No module named 'nothing'" in said
 
 
-def test_a_worker_elsewhere_need_not_have_the_method(mine):
-    """The server alone runs it; a task in a file would be run, and is refused."""
+def test_a_remote_worker_does_not_need_the_methods_file(mine):
+    """Only the server runs the method. A task in a file would have to run, so it is refused."""
     text = offbeat.run(algorithm="mine.py:Mine", **RUN).experiment.toml()
     Path("mine.py").unlink()
     assert built(text, "cpu")[0].task.dim == 5

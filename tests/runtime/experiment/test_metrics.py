@@ -1,4 +1,4 @@
-"""Which way a metric is better decides when a target is reached, and what is best."""
+"""A metric's direction decides when a target is reached, and which value is best."""
 
 import math
 import sys
@@ -16,7 +16,7 @@ from offbeat.runtime.experiment.loading import from_table, read, with_more
 DIGITS = "logistic:digits", "shuffled(lr=0.5)"
 
 
-def test_a_run_ends_when_the_metric_is_there_by_its_direction():
+def test_a_run_stops_when_a_target_is_reached():
     result = offbeat.run(*DIGITS, stop={"steps": 2000, "accuracy": 0.9}, evaluate={"steps": 20})
     assert result.reason == "target accuracy"
     accuracies = result.column("accuracy")
@@ -26,7 +26,7 @@ def test_a_run_ends_when_the_metric_is_there_by_its_direction():
     assert both.reason == "target loss"  # the first that is met
 
 
-def test_a_task_says_which_way_its_own_metrics_go():
+def test_a_task_declares_the_direction_of_custom_metrics():
     better = {"auc": "higher", "miss": "lower"}
     ends = {}
     for metric, level in (("auc", 0.999), ("miss", 0.001)):
@@ -57,13 +57,13 @@ def test_a_task_says_which_way_its_own_metrics_go():
         ({"stepz": 5}, 'a target stepz may never be reached; .*did you mean "steps"'),
     ],
 )
-def test_what_is_no_target_is_refused_before_the_first_step(stop, said):
+def test_an_invalid_target_is_refused_before_the_run(stop, said):
     with pytest.raises(ConfigError, match=said):
         offbeat.run(*DIGITS, stop=stop)
 
 
-def test_a_target_is_said_alike_everywhere(tmp_path):
-    """In a file, on the command line, in Python, and when a run goes on."""
+def test_a_target_has_the_same_form_everywhere(tmp_path):
+    """In a file, on the command line, in Python, and on resume."""
     path = tmp_path / "a.toml"
     path.write_text('task = "logistic:digits"\nalgorithm = "pure"\nstop = {steps = 9}\n')
     (one,) = read(path, overrides=["stop.accuracy=0.9"])
@@ -74,7 +74,7 @@ def test_a_target_is_said_alike_everywhere(tmp_path):
     assert (more.steps, more.targets) == (20, {"accuracy": 0.9, "loss": 0.1})
 
 
-def test_the_time_to_a_level():
+def test_time_to_interpolates_between_evaluations():
     result = offbeat.run(*DIGITS, stop={"steps": 200}, evaluate={"steps": 10})
     accuracy, time_s = result.column("accuracy"), result.column("time_s")
     at = int(np.argmax(accuracy >= 0.8))
@@ -85,7 +85,7 @@ def test_the_time_to_a_level():
         result.time_to("acuracy", 0.8)
 
 
-def test_between_evaluations_what_falls_is_geometric_and_what_rises_linear():
+def test_falling_metrics_interpolate_geometrically_and_rising_ones_linearly():
     curve = {"step": [0, 10, 20], "loss": [1.0, 0.01, 0.0001], "time_s": [0.0, 5.0, 30.0]}
     found = metrics.reached(curve, "loss", 0.001, "lower")
     assert found == {"step": pytest.approx(15), "time_s": pytest.approx(17.5)}
@@ -105,7 +105,7 @@ def test_between_evaluations_what_falls_is_geometric_and_what_rises_linear():
         ("study", 'task = "quadratic(3)"', "is an experiment; begin it with: offbeat run"),
     ],
 )
-def test_a_file_of_the_other_kind_is_one_sentence(
+def test_a_study_passed_to_run_or_the_reverse_is_explained(
     command, text, said, tmp_path, monkeypatch, capsys
 ):
     (tmp_path / "a.toml").write_text(text)

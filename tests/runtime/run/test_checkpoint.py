@@ -1,4 +1,4 @@
-"""Checkpoints, resuming and replaying; damage, and what must not be touched."""
+"""Checkpoints, resume and replay, including damaged and edited run folders."""
 
 import json
 import pickle
@@ -53,7 +53,7 @@ def test_experiment_file_is_complete(folder, tmp_path):
     assert table["task"]["noise"] == 0.2
 
 
-def test_a_longer_run_goes_on(folder):
+def test_resume_with_a_later_stop_equals_a_longer_run(folder):
     longer = offbeat.resume(folder, overrides=["stop.steps=500"])
     whole = offbeat.run(**RUN, stop={"steps": 500})
     np.testing.assert_array_equal(longer.x, whole.x)
@@ -61,7 +61,7 @@ def test_a_longer_run_goes_on(folder):
     assert load_experiment(folder).stop.steps == 500
 
 
-def test_what_came_after_the_checkpoint_is_counted(folder, caplog):
+def test_results_after_the_checkpoint_are_counted_as_lost(folder, caplog):
     with (folder / "trace.jsonl").open("a") as file:
         file.write('[1, 0]\n{"event": "x"}\n[2, 0]\n[3')
     with caplog.at_level("INFO", "offbeat"):
@@ -83,11 +83,11 @@ def test_saves_come_soon_at_first_and_take_a_small_share_of_the_time(monkeypatch
 
     assert list(waits(0.01)) == [1, 2, 4, 8, 16, 30, 30, 30]
     assert list(waits(0.1)) == pytest.approx([1, 10, 20, 30, 30, 30, 30, 30])
-    assert list(waits(5.0))[1:] == [30] * 7  # as often as was asked for, in the end
+    assert list(waits(5.0))[1:] == [30] * 7  # the configured interval is the maximum
     assert list(waits(0.01, 1e-3))[1:] == [1e-3] * 7
 
 
-def test_only_ends_can_change(folder):
+def test_resume_may_change_only_stop_rules(folder):
     with pytest.raises(ConfigError, match="another run"):
         offbeat.resume(folder, overrides=["algorithm.lr=0.5"])
 
@@ -114,14 +114,14 @@ def test_no_good_checkpoint_is_an_error_and_nothing_is_deleted(folder):
     assert sorted((folder / "checkpoint").iterdir()) == files
 
 
-def test_cut_records_are_noticed(folder):
+def test_a_truncated_trace_is_refused(folder):
     trace = folder / "trace.jsonl"
     trace.write_bytes(trace.read_bytes()[:1000])
     with pytest.raises(StorageError, match=r"trace\.jsonl: has 1000 bytes"):
         offbeat.resume(folder)
 
 
-def test_a_folder_is_not_run_over(folder, tmp_path):
+def test_an_existing_folder_is_not_overwritten(folder, tmp_path):
     with pytest.raises(ConfigError, match="is not empty"):
         offbeat.run(**RUN, folder=folder)
     with pytest.raises(ConfigError, match="not a run folder"):
@@ -139,7 +139,7 @@ def test_summary_and_metrics_are_json(folder):
     assert rows[0]["step"] == 0
 
 
-def test_runs_made_by_hand_resume_with_their_objects(tmp_path):
+def test_runs_with_python_objects_resume_when_given_them_again(tmp_path):
     task = Quadratic(np.eye(4))
     offbeat.run(task, "pure", "4 1..4", stop={"steps": 50}, folder=tmp_path / "run")
     with pytest.raises(ConfigError, match=r'"python:Quadratic".*resume.*task='):
@@ -159,8 +159,8 @@ def edited(folder, *pairs):
     path.write_text(text)
 
 
-def test_objects_of_one_class_are_told_apart(tmp_path):
-    """By the fields of a method, and by where a task begins."""
+def test_resume_tells_objects_of_one_class_apart(tmp_path):
+    """A method is identified by its attributes, and a task by its initial model."""
 
     class Shifted(Quadratic):
         def initial(self, seed):
@@ -186,13 +186,13 @@ def test_a_changed_experiment_is_not_resumed_as_the_run(folder):
         with pytest.raises(ConfigError, match=told):
             go_on(folder)
     offbeat.resume(folder, changed=True, overrides=["stop.steps=400"])
-    assert offbeat.resume(folder).final["step"] == 400  # it is the run now
+    assert offbeat.resume(folder).final["step"] == 400  # the changed settings are now the run's
     edited(folder, ("dim = 5", "dim = 6"))
     with pytest.raises(ConfigError, match="has a model of 5 numbers, and the task one of 6"):
         offbeat.resume(folder, changed=True)
 
 
-def test_a_server_goes_on_with_the_run_of_its_file_alone(tmp_path):
+def test_serve_resumes_only_the_run_of_its_own_file(tmp_path):
     table = {"task": "quadratic(5)", "algorithm": "pure", "engine": "zmq", "stop": {"steps": 9}}
     (one,) = from_table(table)
     api.prepare(one, tmp_path / "run")
@@ -206,12 +206,12 @@ def test_a_server_goes_on_with_the_run_of_its_file_alone(tmp_path):
             CliRunner().invoke(app, words, catch_exceptions=False, standalone_mode=False)
 
 
-def test_ends_saves_and_engines_may_be_edited(folder):
+def test_stop_rules_and_saving_may_be_edited(folder):
     edited(folder, ("steps = 300", "steps = 350"), ("save_every_s = 0.001", "save_every_s = 9.0"))
     assert offbeat.resume(folder).final["step"] == 350
 
 
-def test_a_cut_experiment_is_refused_wherever_it_was_cut(folder):
+def test_a_truncated_experiment_file_is_refused(folder):
     path = folder / "experiment.toml"
     lines = path.read_text().splitlines(keepends=True)
     for count in range(len(lines)):
@@ -233,14 +233,14 @@ def test_a_flipped_bit_is_noticed_wherever_it_is(name, folder):
         with pytest.raises(StorageError, match=rf"{name}: its first {len(whole)} bytes differ"):
             keeps.restore(state["records"])
         keeps.close()
-        assert path.read_bytes() == data  # nothing was cut
+        assert path.read_bytes() == data  # nothing was truncated
     for go_on in (offbeat.resume, offbeat.replay) if name == "trace.jsonl" else (offbeat.resume,):
         with pytest.raises(StorageError, match=f"{name}: its first"):
             go_on(folder)
 
 
-def test_a_digest_goes_on_where_a_run_does(tmp_path):
-    """Written in pieces, cut back, and written again, a file is known by what is in it."""
+def test_the_digest_of_a_truncated_and_extended_file_is_right(tmp_path):
+    """The digest depends only on the final contents, however the file was written."""
     file = records.Growing(tmp_path / "a")
     file.write("one\n")
     length, digest = file.durable(), file.digest
@@ -263,10 +263,10 @@ def test_records_without_a_checkpoint_are_not_deleted(folder):
     assert {path.name: path.read_bytes() for path in folder.glob("*.jsonl")} == before
     for name in before:
         (folder / name).unlink()
-    assert offbeat.resume(folder).final["step"] == 300  # begun again, as was asked for
+    assert offbeat.resume(folder).final["step"] == 300  # restarted, as requested
 
 
-def test_a_run_is_known_by_what_is_in_its_files(tmp_path, monkeypatch):
+def test_resume_notices_changed_data_files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     np.savez("a.npz", X=np.eye(8), y=[0, 1] * 4)
     Path("edges.txt").write_text("0 1\n1 2\n2 3\n")
@@ -285,14 +285,14 @@ def test_a_run_is_known_by_what_is_in_its_files(tmp_path, monkeypatch):
     Path("a.npz").write_bytes(Path("b.npz").read_bytes())
     assert offbeat.resume("run", changed=True, overrides=["stop.steps=12"]).final["step"] == 12
     assert offbeat.resume("run").final["step"] == 12
-    # Elsewhere it is the same.
+    # The same contents at another path are accepted.
     Path("c.npz").write_bytes(Path("b.npz").read_bytes())
     Path("a.npz").unlink()
     edited(Path("run"), ("a.npz", "c.npz"))
     assert offbeat.resume("run", overrides=["stop.steps=14"]).final["step"] == 14
 
 
-def test_what_a_torch_file_imports_is_part_of_it(tmp_path, monkeypatch):
+def test_modules_that_a_torch_file_imports_count_as_its_files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "parts").mkdir()
     Path("mine.py").write_text("def make():\n    from helper import made\n    return made()\n")
@@ -318,7 +318,7 @@ def test_replay_needs_a_trace(tmp_path):
         offbeat.replay(tmp_path / "r")
 
 
-def test_trees_round_trip():
+def test_state_trees_round_trip():
     class Thing:
         def __init__(self):
             self.a, self.b, self.c = 1, [np.arange(3), None], {3: np.float64(0.5), "k": [True]}
@@ -351,7 +351,7 @@ def test_checkpoints_round_trip_and_only_the_last_are_kept(tmp_path):
     assert state["deep"][1:] == [float("inf"), None]
 
 
-def test_an_array_that_is_there_twice_is_kept_once(tmp_path):
+def test_an_array_referenced_twice_is_stored_once(tmp_path):
     x, y = np.arange(1000.0), np.arange(1000.0)
     checkpoint.write(tmp_path, 0, {"x": x, "jobs": [{"x": x}, {"x": y}]})
     assert 2 * x.nbytes < next(tmp_path.iterdir()).stat().st_size < 3 * x.nbytes
@@ -360,7 +360,7 @@ def test_an_array_that_is_there_twice_is_kept_once(tmp_path):
     np.testing.assert_array_equal(state["jobs"][1]["x"], state["x"])
 
 
-def test_a_run_does_not_go_back(folder):
+def test_a_stop_behind_the_checkpoint_is_refused(folder):
     with pytest.raises(ConfigError, match="is behind the run, which has reached step 300"):
         offbeat.resume(folder, overrides="stop.steps=5")
     with pytest.raises(ConfigError, match="another run"):
@@ -368,7 +368,7 @@ def test_a_run_does_not_go_back(folder):
     assert load_experiment(folder).stop.steps == 300
 
 
-def test_the_way_to_the_data_is_kept(tmp_path, monkeypatch):
+def test_data_paths_are_stored_as_absolute_paths(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     np.savez("a.npz", X=np.eye(8), y=[0, 1] * 4)
     offbeat.run("logistic(a.npz, batch=2)", "pure", "4 1.0", stop={"steps": 9}, folder="run")
@@ -376,7 +376,7 @@ def test_the_way_to_the_data_is_kept(tmp_path, monkeypatch):
     assert offbeat.resume(tmp_path / "run").final["step"] == 9
 
 
-def test_a_model_that_is_not_finite_at_the_end_is_no_success(tmp_path):
+def test_a_final_model_that_is_not_finite_raises_diverged(tmp_path):
     with pytest.raises(offbeat.Diverged, match="not finite at step 3"):
         offbeat.run(
             "quadratic", "pure(lr=1e308)", stop={"steps": 3}, evaluate={}, folder=tmp_path / "r"
@@ -385,7 +385,7 @@ def test_a_model_that_is_not_finite_at_the_end_is_no_success(tmp_path):
 
 
 def crafted(arrays, data, tree='{"a": 1}', length=None):
-    """A checkpoint's bytes, whatever its header says."""
+    """Return the bytes of a checkpoint with an arbitrary header."""
     said = {"__metadata__": {"format": checkpoint.FORMAT, "state": tree, "digest": "0"}, **arrays}
     header = json.dumps(said).encode()
     return struct.pack("<Q", length or len(header)) + header + data
@@ -396,7 +396,7 @@ def declared(shape, start, end, dtype="F64"):
 
 
 def nested(depth):
-    """A tree whose digest is right, and which no reader could descend."""
+    """Return a checkpoint with a valid digest and a tree that is nested too deeply."""
     tree = "[" * depth + "]" * depth
     metadata = {"format": checkpoint.FORMAT, "state": tree, "digest": checkpoint._digest(tree, {})}
     header = json.dumps({"__metadata__": metadata}).encode()
@@ -439,7 +439,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
 """
 
 
-def test_a_crafted_checkpoint_is_refused_before_memory_is_taken(tmp_path):
+def test_a_crafted_checkpoint_is_refused_without_allocating(tmp_path):
     for name, data in CRAFTED.items():
         (tmp_path / name).mkdir()
         (tmp_path / name / "000000000001.safetensors").write_bytes(data)
@@ -452,7 +452,7 @@ def test_a_crafted_checkpoint_is_refused_before_memory_is_taken(tmp_path):
     assert int(grown_kb) < 50_000  # the largest file has 2 MB
 
 
-def test_what_a_full_disk_does_not_take_waits_up_to_a_limit(monkeypatch):
+def test_writes_to_a_full_disk_are_buffered_up_to_a_limit(monkeypatch):
     """A device that is always full."""
     monkeypatch.setattr(records, "MAX_BUFFER_BYTES", 3 * records.BUFFER_BYTES)
     file = records.Growing(Path("/dev/full"))
@@ -480,7 +480,7 @@ def test_a_method_may_count_with_numpys_integers(tmp_path):
 
 
 @pytest.mark.parametrize("law", ["trace('times.csv')", "trace(recorded)", "trace:recorded"])
-def test_a_run_goes_on_from_anywhere(law, tmp_path, monkeypatch):
+def test_a_run_resumes_from_another_working_directory(law, tmp_path, monkeypatch):
     here = tmp_path / "here"
     here.mkdir()
     monkeypatch.chdir(here)
@@ -497,12 +497,12 @@ def test_a_run_goes_on_from_anywhere(law, tmp_path, monkeypatch):
         assert again.final["step"] == 3
 
 
-def test_a_file_that_cannot_be_written_whole_is_what_it_was(tmp_path, monkeypatch):
+def test_a_failed_atomic_write_keeps_the_old_file(tmp_path, monkeypatch):
     path = tmp_path / "state.json"
     checkpoint.write_whole(path, b"before")
 
     def full(number):
-        assert path.read_bytes() == b"before"  # whoever kills the process now
+        assert path.read_bytes() == b"before"  # what a kill at this moment would leave
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr("os.fsync", full)

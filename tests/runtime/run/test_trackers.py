@@ -12,13 +12,13 @@ EVERY = {"steps": 10}
 
 
 def tracked(name, folder=None, **options):
-    """A run with that tracker; its losses by step."""
+    """Run with this tracker, and return the losses by step."""
     record = {"track": [name]}
     result = offbeat.run(**RUN | options, evaluate=EVERY, record=record, folder=folder)
     return [(row["step"], pytest.approx(row["loss"], rel=1e-5)) for row in result.rows]
 
 
-def test_tensorboard(tmp_path):
+def test_tensorboard_gets_the_metrics(tmp_path):
     pytest.importorskip("tensorboard")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -30,7 +30,7 @@ def test_tensorboard(tmp_path):
         assert offbeat.resume(tmp_path / "run").reason == "steps"
 
 
-def test_mlflow(tmp_path, monkeypatch):
+def test_mlflow_gets_the_metrics(tmp_path, monkeypatch):
     mlflow = pytest.importorskip("mlflow")
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
     mlflow.set_tracking_uri(f"file:{tmp_path / 'mlruns'}")
@@ -42,7 +42,7 @@ def test_mlflow(tmp_path, monkeypatch):
     assert (run.info.status, run.data.params["algorithm.lr"]) == ("FINISHED", "0.1")
 
 
-def test_wandb(tmp_path, monkeypatch):
+def test_wandb_gets_the_metrics(tmp_path, monkeypatch):
     wandb = pytest.importorskip("wandb")
     monkeypatch.setenv("WANDB_MODE", "offline")
     monkeypatch.setenv("WANDB_DIR", str(tmp_path))
@@ -58,7 +58,7 @@ def test_wandb(tmp_path, monkeypatch):
     assert [*tmp_path.rglob("*.wandb")]
 
 
-def test_trackio(tmp_path, monkeypatch):
+def test_trackio_gets_the_metrics(tmp_path, monkeypatch):
     monkeypatch.setenv("TRACKIO_DIR", str(tmp_path))
     storage = pytest.importorskip("trackio.sqlite_storage").SQLiteStorage
     known = tracked("trackio")
@@ -66,7 +66,7 @@ def test_trackio(tmp_path, monkeypatch):
     assert [(one["step"], one["loss"]) for one in storage.get_logs("offbeat", run)] == known
 
 
-def test_a_tracker_that_fails_says_so_once_and_ends_nothing(monkeypatch, caplog):
+def test_a_failing_tracker_warns_once_and_the_run_continues(monkeypatch, caplog):
     def broken(**options):
         raise OSError("no network")
 
@@ -76,7 +76,7 @@ def test_a_tracker_that_fails_says_so_once_and_ends_nothing(monkeypatch, caplog)
     assert said == "wandb failed, and the run continues without it: OSError: no network"
 
 
-def test_one_that_is_not_installed_is_told_before_the_run(monkeypatch, tmp_path):
+def test_a_missing_tracker_is_reported_before_the_run(monkeypatch, tmp_path):
     monkeypatch.setitem(sys.modules, "trackio", None)
     with pytest.raises(offbeat.ConfigError, match=r"needs trackio.*pip install .*\[trackio\]"):
         tracked("trackio", tmp_path / "run")

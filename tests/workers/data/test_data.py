@@ -1,4 +1,4 @@
-"""Data files, whole and broken; partitions."""
+"""Data files, valid and broken, and partitions."""
 
 import bz2
 import gzip
@@ -22,8 +22,8 @@ LINES = "+1 1:0.5 3:2\n-1 2:1\n+1 1:1.5\n"
 
 
 @pytest.mark.parametrize("name", BUNDLED)
-def test_bundled(name):
-    """Scikit-learn's own, scaled; its package is not loaded for them."""
+def test_bundled_data_equal_scikit_learns(name):
+    """The features are scaled, and scikit-learn is not imported to read them."""
     features, labels = load(name)
     theirs, classes = getattr(datasets, f"load_{name}")(return_X_y=True)
     scaled = theirs / 16 if name == "digits" else (theirs - theirs.mean(0)) / theirs.std(0)
@@ -33,7 +33,7 @@ def test_bundled(name):
 
 
 OPEN = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
-# As they are called where LibSVM's authors publish them.
+# The file names under which LibSVM's authors publish them.
 NAMES = (
     "a9a a9a.t news20.binary.bz2 mnist.scale.xz ijcnn1.tr.bz2 ijcnn1.val w1a.svm.gz cod-rna.r "
     "letter.scale.val shuttle.scale.tr covtype.libsvm.binary.scale.bz2 sector.t.scale heart.txt"
@@ -41,7 +41,7 @@ NAMES = (
 
 
 @pytest.mark.parametrize("name", NAMES.split())
-def test_libsvm_by_the_names_its_files_have(tmp_path, name):
+def test_libsvm_files_are_read_under_their_usual_names(tmp_path, name):
     path = tmp_path / name
     with OPEN.get(path.suffix, open)(path, "wb") as file:
         file.write(LINES.encode())
@@ -50,7 +50,7 @@ def test_libsvm_by_the_names_its_files_have(tmp_path, name):
     np.testing.assert_array_equal(labels, [1, 0, 1])
 
 
-def test_what_is_packed_is_told_by_what_is_in_it(tmp_path):
+def test_compression_is_detected_from_the_contents(tmp_path):
     (tmp_path / "a.t").write_bytes(bz2.compress(LINES.encode()))
     (tmp_path / "a.csv.gz").write_bytes(TABLE.encode("utf-16"))
     assert load(str(tmp_path / "a.t"))[0].sum() == 5
@@ -81,7 +81,7 @@ def test_other_formats_are_refused_by_name(tmp_path, name):
         ("age,label\n", 'line 1: the label "age,label" is not a number'),
     ],
 )
-def test_what_is_wrong_in_a_libsvm_file_has_its_line(tmp_path, text, said):
+def test_libsvm_errors_name_the_line(tmp_path, text, said):
     (tmp_path / "a.t").write_text(text)
     with pytest.raises(ConfigError, match=rf"a\.t: .*{said}"):
         load(str(tmp_path / "a.t"))
@@ -102,7 +102,7 @@ TABLE = "width,length,kind\n1,0.5,rose\n2,-1,daisy\n3,4e1,rose\n"
         ("a.csv.xz", TABLE),
     ],
 )
-def test_csv(tmp_path, name, text):
+def test_csv_variants_give_the_same_data(tmp_path, name, text):
     path = tmp_path / name
     with OPEN.get(path.suffix, open)(path, "wb") as file:
         file.write(text.encode())
@@ -118,7 +118,7 @@ def test_the_target_is_any_column_and_flags_are_numbers(tmp_path):
     np.testing.assert_array_equal(labels, [1, 0, 1])
 
 
-def test_a_csv_on_the_command_line_and_in_a_file(tmp_path):
+def test_a_csv_works_in_a_spec_string_and_in_a_table(tmp_path):
     path = tmp_path / "a.csv"
     path.write_text("a,b,kind\n" + "0.5,1,x\n-1,2,y\n2,0,z\n" * 4)
     for name in ("logistic", "mlp"):
@@ -160,7 +160,7 @@ def test_a_csv_on_the_command_line_and_in_a_file(tmp_path):
         ("a,b,y\n", "y", "has no rows below its header"),
     ],
 )
-def test_a_csv_that_is_not_understood_is_refused(tmp_path, text, target, said):
+def test_invalid_csv_files_are_refused(tmp_path, text, target, said):
     (tmp_path / "a.csv").write_text(text)
     with pytest.raises(ConfigError, match=said) as caught:
         load(str(tmp_path / "a.csv"), target=target)
@@ -170,7 +170,7 @@ def test_a_csv_that_is_not_understood_is_refused(tmp_path, text, target, said):
 
 @pytest.fixture
 def wide(tmp_path, monkeypatch):
-    """A LibSVM file with two of fifty values a row, and what is dense and sparse of it."""
+    """Return a function that loads a sparse LibSVM file as a dense or a sparse task."""
     rows, draws = [], np.random.default_rng(0)
     for row in range(60):
         first, second = sorted(draws.choice(50, 2, replace=False) + 1)
@@ -192,7 +192,7 @@ def wide(tmp_path, monkeypatch):
     "options",
     [{}, {"batch": "full"}, {"sampling": "passes"}, {"intercept": True, "holdout": 0.3, "l2": 0.1}],
 )
-def test_sparse_rows_compute_what_dense_ones_do(wide, tmp_path, classes, options):
+def test_sparse_and_dense_features_give_the_same_gradients(wide, tmp_path, classes, options):
     if classes == 2:
         text = (tmp_path / "wide.t").read_text().replace("\n2 ", "\n1 ")
         (tmp_path / "wide.t").write_text(text)
@@ -206,13 +206,13 @@ def test_sparse_rows_compute_what_dense_ones_do(wide, tmp_path, classes, options
     for one, other in zip(found, expected, strict=True):
         np.testing.assert_allclose(one, other, rtol=1e-12, atol=1e-14)
     alone = [sparse.gradient(x[[j]], worker[[j]], draw[[j]])[1][0] for j in range(len(x))]
-    assert np.array_equal(found[1], alone)  # to the bit, whatever is computed beside it
+    assert np.array_equal(found[1], alone)  # bitwise, whatever else is in the batch
     one, other = sparse.evaluate(x[0]), dense.evaluate(x[0])
     assert one == pytest.approx(other, rel=1e-12)
     assert one["accuracy"] == other["accuracy"]
 
 
-def test_a_run_on_sparse_rows(wide):
+def test_a_run_on_sparse_features_equals_a_dense_one(wide):
     runs = [
         offbeat.run(wide(sparse), "shuffled(lr=0.5)", "4 1..4", stop={"steps": 100})
         for sparse in (True, False)
@@ -221,8 +221,8 @@ def test_a_run_on_sparse_rows(wide):
 
 
 @pytest.mark.wide
-def test_sparse_data_take_the_memory_of_what_is_not_zero(tmp_path):
-    """As dense rows 305 MiB, and more while they are divided."""
+def test_sparse_data_stay_sparse_in_memory(tmp_path):
+    """A dense array would need 305 MiB, and more during partitioning."""
     path = tmp_path / "wide.binary"
     path.write_text("".join(f"{row % 2} {row + 1}:1 200000:0.5\n" for row in range(400)))
     code = f"""
@@ -238,7 +238,7 @@ print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) // 1024)
     assert int(done.stdout) < 60, done.stderr
 
 
-def test_what_is_too_large_as_dense_rows_is_refused_with_its_size(tmp_path):
+def test_data_too_large_for_a_dense_array_are_refused(tmp_path):
     path = tmp_path / "wide.binary"
     path.write_text("0 1:1\n1 600000000:1\n" + "1 2:1\n" * 2)
     said = "4 x 600,000,000 values are 8.9 GiB as dense rows, and twice that .*; the limit is 4 GiB"
@@ -248,14 +248,14 @@ def test_what_is_too_large_as_dense_rows_is_refused_with_its_size(tmp_path):
         TASKS.parse(f"mlp('{path}', workers=2, dtype='float64')")
 
 
-def test_sparse_data_with_a_value_that_is_not_finite(tmp_path, monkeypatch):
+def test_sparse_data_with_a_non_finite_value_are_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(data, "SPARSE_BYTES", 0)
     (tmp_path / "a.t").write_text("0 1:1\n1 50:2\n1 3:1 40:1e39\n")
     with pytest.raises(ConfigError, match=r"row 3 has a value that is not finite.*\(1 such"):
         logistic(str(tmp_path / "a.t"), workers=1)
 
 
-def test_npz(tmp_path):
+def test_npz_samples_are_flattened_and_pixels_scaled(tmp_path):
     np.savez(tmp_path / "a.npz", X=np.arange(12).reshape(3, 2, 2), y=[3, 5, 3])
     features, labels = load(str(tmp_path / "a.npz"))
     assert features.shape == (3, 4)
@@ -301,7 +301,7 @@ def ragged(path):
         (lambda p: p.write_bytes(b""), "cannot be read"),
     ],
 )
-def test_broken_npz_is_one_sentence(tmp_path, write, said):
+def test_broken_npz_files_are_refused(tmp_path, write, said):
     path = tmp_path / "a.npz"
     write(path)
     with pytest.raises(ConfigError, match=said) as caught:
@@ -310,7 +310,7 @@ def test_broken_npz_is_one_sentence(tmp_path, write, said):
     assert "\n" not in str(caught.value)
 
 
-def test_unknown_names():
+def test_unknown_data_names_get_a_suggestion():
     with pytest.raises(ConfigError, match='did you mean "digits"'):
         load("digit")
     with pytest.raises(ConfigError, match="no data set or file"):
@@ -338,7 +338,7 @@ def test_partitions_are_disjoint_and_complete(text, workers):
     assert all(np.array_equal(a, b) for a, b in zip(parts, again, strict=True))
 
 
-def test_skew_is_what_it_says():
+def test_non_iid_partitions_have_the_expected_skew():
     labels = load("digits")[1]
     seen = [len(set(labels[p])) for p in PARTITIONS.parse("sorted")(labels, 10, 0)]
     assert max(seen) <= 3
@@ -363,14 +363,14 @@ def test_clusters_have_the_samples_nearest_to_their_centre():
 
 
 @pytest.mark.wide
-def test_more_workers_than_samples():
+def test_more_workers_than_samples_are_refused():
     with pytest.raises(ConfigError, match="151 workers but only 150 samples"):
         logistic("iris", workers=151)
     with pytest.raises(ConfigError, match="without samples"):
         logistic("iris", workers=150, partition="dirichlet(0.001)")
 
 
-def test_holdout_is_held_out():
+def test_held_out_samples_are_not_trained_on():
     task = logistic("digits", workers=4, holdout=0.25)
     features, labels = task.shards.test
     assert len(labels) == round(0.25 * 1797)

@@ -1,4 +1,4 @@
-"""Data that come with their users: tables, LEAF's files, the hub's; and what f is the mean of."""
+"""Data grouped by user (tables, LEAF, the hub), and how workers' losses are weighted."""
 
 import io
 import json
@@ -29,7 +29,7 @@ def held(task):
     ]
 
 
-def test_a_column_divides_a_table_and_is_no_feature(tmp_path):
+def test_a_partition_column_is_not_a_feature(tmp_path):
     path = tmp_path / "a.csv"
     path.write_text("site,a,kind\n" + "rome,1,x\nbonn,2,y\nrome,3,y\noslo,4,x\n" * 2)
     task = TASKS.parse(f"logistic('{path}', target='kind', partition='column(site)', workers=3)")
@@ -46,7 +46,7 @@ def test_a_column_divides_a_table_and_is_no_feature(tmp_path):
             TASKS.parse(other.format("partition='column(site)'"))
 
 
-def test_a_torch_task_is_divided_by_users_that_are_given():
+def test_a_torch_task_is_partitioned_by_given_users():
     data = torch.utils.data.TensorDataset(torch.eye(6), torch.arange(6) % 2)
     module, loss = torch.nn.Linear(6, 2), torch.nn.functional.cross_entropy
     users = ["b", "a", "b", "c", "c", "b"]
@@ -59,7 +59,7 @@ def leaf(**users):
     return json.dumps({"users": [*users], "num_samples": counts, "user_data": users})
 
 
-def test_leafs_images_by_their_writers(tmp_path):
+def test_leaf_images_are_partitioned_by_writer(tmp_path):
     one = leaf(f01={"x": [[0, 0.5], [1, 1]], "y": [3, 61]}, f00={"x": [[0.25, 0]], "y": [3]})
     (tmp_path / "all_data_0.json").write_text(one)
     (tmp_path / "all_data_1.json").write_text(leaf(f02={"x": [[0, 1]] * 3, "y": [7] * 3}))
@@ -71,7 +71,7 @@ def test_leafs_images_by_their_writers(tmp_path):
     assert task.sizes.tolist() == [1, 2, 3]
 
 
-def test_leafs_texts_by_their_roles(tmp_path, monkeypatch):
+def test_leaf_texts_are_one_hot_encoded_by_role(tmp_path, monkeypatch):
     """Each character of a sample is one of C features that are 1."""
     text = leaf(romeo={"x": ["to b", "o be"], "y": ["e", " "]}, nurse={"x": ["ay  "], "y": ["m"]})
     (tmp_path / "a.json").write_text(text)
@@ -114,7 +114,7 @@ def test_the_example_of_shakespeare_learns_by_roles(tmp_path, monkeypatch):
         (leaf(a={"x": [[1.0]], "y": [1]}).replace('["a"]', "[]"), "list different users"),
     ],
 )
-def test_what_is_none_of_leafs_files_is_refused(tmp_path, text, said):
+def test_invalid_leaf_files_are_refused(tmp_path, text, said):
     (tmp_path / "a.json").write_text(text)
     with pytest.raises(ConfigError, match=rf"a\.json: .*LEAF.*{said}"):
         load(str(tmp_path / "a.json"))
@@ -149,7 +149,7 @@ FILES = {"/files/0": lambda: digits(6), "/files/6": writers, "/files/s": roles}
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    """A hub of one's own, with one data set in two files; what it was asked for."""
+    """Serve a local stand-in for the hub, with one data set in two files; record its requests."""
     asked = []
 
     class Hub(BaseHTTPRequestHandler):
@@ -190,7 +190,7 @@ def site(tmp_path, monkeypatch):
         thread.join()
 
 
-def test_data_of_the_hub_are_fetched_once_and_known_by_their_digest(site, tmp_path):
+def test_hub_data_are_downloaded_once_and_recorded_by_digest(site, tmp_path):
     """An image alone is the features; the run's folder has the digest of what was fetched."""
     text = "logistic('hf:ab/digits', target='label', partition='column(writer)', workers=3)"
     task = TASKS.parse(text)
@@ -211,7 +211,7 @@ def test_data_of_the_hub_are_fetched_once_and_known_by_their_digest(site, tmp_pa
         files.check(table)
 
 
-def test_who_fetches_what_another_process_has_fetched_meanwhile_takes_that(site, monkeypatch):
+def test_a_concurrent_download_by_another_process_is_reused(site, monkeypatch):
     def quicker(dir):
         (dir / "ab--digits").mkdir()
         (dir / "ab--digits" / "theirs").touch()
@@ -223,21 +223,25 @@ def test_who_fetches_what_another_process_has_fetched_meanwhile_takes_that(site,
     assert [path.name for path in cache.parent.glob("*/*")] == ["theirs"]
 
 
-def test_data_with_a_name_need_no_other_words(site, tmp_path):
-    """Their labels are known, and whose a sample is: by the hub's word for it, or LEAF's."""
+def test_named_data_sets_know_their_label_and_user_columns(site, tmp_path):
+    """The user column may be called by the hub's name for it, or by LEAF's."""
     for by in ("user", "writer_id"):
         task = logistic("femnist", partition=f"column({by})", workers=3)
         assert (task.sizes.tolist(), task.dim) == ([2, 2, 2], 4)
     assert files.named({"task": {"name": "mlp", "data": "femnist"}}).keys() == {"femnist"}
     task = logistic("shakespeare", partition="column(user)", workers=2)
     assert task.sizes.tolist() == [1, 2]
-    assert task.shards.features.sum(axis=1).tolist() == [4, 4, 4]  # a feature a character and place
+    assert task.shards.features.sum(axis=1).tolist() == [
+        4,
+        4,
+        4,
+    ]  # one feature per character and position
     assert load("shakespeare")[1].tolist() == [1, 0, 2]
     with pytest.raises(ConfigError, match='no data set or file "mnst"; did you mean "mnist"'):
         load("mnst")
 
 
-def test_what_the_hub_does_not_have_is_one_sentence(site, tmp_path, monkeypatch):
+def test_download_errors_are_reported_clearly(site, tmp_path, monkeypatch):
     assert len(load("hf:ab/digits/all/test", target="label")[1]) == 3
     for name, said in {
         "ab/none": r"cannot be downloaded .*HTTP Error 404.*copy the folder",
@@ -257,7 +261,7 @@ def test_what_the_hub_does_not_have_is_one_sentence(site, tmp_path, monkeypatch)
     ]
 
 
-def test_who_has_what_is_counted(tmp_path):
+def test_held_counts_each_workers_classes(tmp_path):
     task = logistic("digits", workers=7, partition="classes(2)")
     by_hand = [np.bincount(classes, minlength=10).tolist() for classes in held(task)]
     assert task.held().tolist() == by_hand
@@ -269,8 +273,8 @@ def by_sample(workers, mean):
     )
 
 
-def test_the_mean_over_samples_is_that_of_one_worker_who_has_them_all():
-    """In evaluation, and in the mean of the workers' gradients; over workers it is another f."""
+def test_mean_over_samples_equals_a_single_worker_with_all_data():
+    """This holds for the loss and the mean gradient; the mean over workers differs."""
     x = np.random.default_rng(0).standard_normal(12)
     whole = by_sample(1, "workers").evaluate(x)["loss"]
     for mean, same in (("samples", True), ("workers", False)):
@@ -284,7 +288,7 @@ def test_the_mean_over_samples_is_that_of_one_worker_who_has_them_all():
         assert task.evaluate(x)["grad_norm"] == pytest.approx(np.linalg.norm(gradient), rel=1e-12)
 
 
-def test_a_torch_tasks_mean_over_samples_is_the_same():
+def test_a_torch_task_has_the_same_mean_over_samples():
     features, labels = load("iris")
     data = torch.utils.data.TensorDataset(torch.tensor(features), torch.tensor(labels))
     loss = torch.nn.functional.cross_entropy
@@ -301,7 +305,7 @@ def test_a_torch_tasks_mean_over_samples_is_the_same():
     np.testing.assert_allclose(gradients.mean(axis=0), there, rtol=1e-4, atol=1e-6)
 
 
-def test_sizes_are_as_unequal_as_alpha_says():
+def test_quantity_skew_has_the_dirichlet_variance():
     """Var of a share is (1/n)(1 - 1/n) / (n alpha + 1), and a worker has one sample at least."""
     labels, n = np.zeros(100_000), 50
     for alpha in (0.1, 1.0, 10.0):

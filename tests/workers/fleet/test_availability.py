@@ -1,4 +1,4 @@
-"""Laws of failure, repair and presence: their means, their addresses, and runs on such fleets."""
+"""Availability models: their means, their reproducibility, and runs with outages."""
 
 import tracemalloc
 from itertools import pairwise
@@ -13,7 +13,7 @@ from offbeat.runtime.run import loop
 from offbeat.workers.fleet.availability import SPELLS, spell
 from offbeat.workers.tasks import quadratic
 
-SHARES = [  # law, the share of time that it takes away
+SHARES = [  # model, and the share of time that a worker is down
     ("failures(90, 10)", 0.1),
     ("failures(90, 10, up=weibull(0.7), repair=lognormal(1.0))", 0.1),
     ("failures(90, 10, up=constant, repair=constant, together=8)", 0.1),
@@ -28,7 +28,7 @@ def absences(text, workers=1500, seed=0):
 
 
 def changes(absence, until_s):
-    """When it leaves and returns, by turns."""
+    """Return the times at which a worker goes down and comes back."""
     times = [absence.next_s(-1.0)]
     while times[-1] <= until_s:
         times.append(absence.next_s(times[-1]))
@@ -36,7 +36,7 @@ def changes(absence, until_s):
 
 
 @pytest.mark.parametrize(("text", "share"), SHARES)
-def test_a_law_takes_away_the_share_it_says_from_the_first_second_on(text, share):
+def test_the_share_of_downtime_holds_from_the_start(text, share):
     drawn = absences(text)
     for second in (0.0, 37.0, 160.0):
         out = np.mean([drawn[w].back_s(second) > second for w in range(1500)])
@@ -44,7 +44,7 @@ def test_a_law_takes_away_the_share_it_says_from_the_first_second_on(text, share
 
 
 @pytest.mark.parametrize("text", ["weibull(0.7)", "weibull(3)", "lognormal(0.8)", *SPELLS])
-def test_spells_have_their_mean_and_what_is_left_of_one_too(text):
+def test_durations_and_residual_durations_have_their_means(text):
     """E rest = E spell^2 / (2 E spell)."""
     law, draws = spell(text, 5.0), np.random.default_rng(0)
     spells = np.array([law.draw(draws) for _ in range(20000)])
@@ -53,7 +53,7 @@ def test_spells_have_their_mean_and_what_is_left_of_one_too(text):
     assert rests.mean() == pytest.approx((spells**2).mean() / 10, rel=0.12)
 
 
-def test_a_rack_goes_at_once_and_what_is_asked_changes_nothing():
+def test_a_rack_fails_together_whatever_the_order_of_queries():
     one, other = (absences("failures(90, 10, together=4, workers=2..9)", 12) for _ in range(2))
     far = changes(other[9], 5000.0)
     assert changes(one[6], 900.0) == [at for at in far if at <= 900]
@@ -62,8 +62,8 @@ def test_a_rack_goes_at_once_and_what_is_asked_changes_nothing():
     assert other[9].there_s(5000.0) == pytest.approx(4500, rel=0.03)
 
 
-def test_a_spare_stands_in_while_there_is_one():
-    """A fleet of n machines with enough spares is away for startup_s, not for repair_s."""
+def test_a_spare_replaces_a_failed_worker():
+    """With enough spares, an outage lasts startup_s, not repair_s."""
     text = "failures(1000, 100, repair=constant, spares={}, startup_s=2)"
     windows = {}
     for spares in (1, 60):
@@ -92,7 +92,7 @@ class Few(Algorithm):
         server.assign(update.worker)
 
 
-def test_of_a_million_workers_only_those_in_the_run_are_drawn():
+def test_outages_are_drawn_only_for_workers_that_take_part():
     fleet = Fleet(workers=10**6, availability="failures(50, 5) + diurnal(period_s=100)")
     tracemalloc.start()
     drawn = fleet.absences(0)
@@ -105,7 +105,7 @@ def test_of_a_million_workers_only_those_in_the_run_are_drawn():
 
 
 @pytest.mark.parametrize("on_outage", ["pause", "lose", "reassign"])
-def test_a_run_resumes_and_replays_to_the_byte(tmp_path, on_outage):
+def test_a_run_with_outages_resumes_and_replays_exactly(tmp_path, on_outage):
     fleet = {
         "workers": 6,
         "speeds": "1..3",
@@ -127,7 +127,7 @@ def test_a_run_resumes_and_replays_to_the_byte(tmp_path, on_outage):
     assert final["participation"] > 0.7
 
 
-def test_who_is_replaced_at_once_loses_its_job_and_returns():
+def test_a_worker_replaced_at_once_loses_its_job_and_returns():
     fleet = Fleet(workers=3, availability="failures(20, 5, spares=9)", on_outage="lose")
     run = offbeat.run(quadratic(2, workers=3), "pure(lr=0.1)", fleet, stop={"seconds": 400})
     left = [event["worker"] for event in run.events if event["event"] == "left"]
@@ -136,7 +136,7 @@ def test_who_is_replaced_at_once_loses_its_job_and_returns():
 
 
 @pytest.mark.parametrize("on_outage", ["pause", "lose"])
-def test_who_is_away_is_at_no_work_that_is_lost(on_outage):
+def test_downtime_is_not_counted_as_lost_work(on_outage):
     fleet = Fleet.parse(f"8 1..8 availability=failures(20, 60) on_outage={on_outage}")
     method = "ringmaster(threshold=6, stop_stale=true)"
     final = offbeat.run(quadratic(2, workers=8), method, fleet, stop={"seconds": 2000}).final
@@ -144,7 +144,7 @@ def test_who_is_away_is_at_no_work_that_is_lost(on_outage):
     assert final["goodput"] + final["lost_work"] == pytest.approx(0.25, abs=0.03)
 
 
-def test_where_all_go_at_once_each_leaves_and_returns_by_turns():
+def test_events_alternate_when_all_workers_fail_together():
     fleet = Fleet(workers=4, availability="failures(30, 10, together=4)", on_outage="reassign")
     run = offbeat.run(quadratic(2, workers=4), "pure(lr=0.1)", fleet, stop={"seconds": 500})
     for worker in range(4):
@@ -161,14 +161,14 @@ def test_where_all_go_at_once_each_leaves_and_returns_by_turns():
         ("lose", {"algorithm": "dsgd", "topology": "ring", "mode": "asynchronous"}),
     ],
 )
-def test_jobs_that_nobody_stays_for_end_a_run(on_outage, run, monkeypatch):
+def test_a_run_that_loses_every_job_is_refused(on_outage, run, monkeypatch):
     monkeypatch.setattr(loop, "MAX_LOST_JOBS", 50)
     fleet = f"4 120 availability=failures(100, 10, up=constant) on_outage={on_outage}"
     with pytest.raises(ConfigError, match="401 jobs in a row were lost"):
         offbeat.run("quadratic(2)", fleet=fleet, stop={"steps": 10}, **run)
 
 
-def test_text_forms_and_mistakes():
+def test_availability_specs_parse_and_mistakes_are_refused():
     text = "8 1.0 availability=failures(90, 10, up=weibull(0.7)) + diurnal(0.5) on_outage=lose"
     assert str(Fleet.parse(text)) == text
     for law, said in {
@@ -185,7 +185,7 @@ def test_text_forms_and_mistakes():
 
 
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
-def test_gossip_nodes_sit_out_what_a_law_says(tmp_path, mode):
+def test_gossip_nodes_miss_rounds_during_outages(tmp_path, mode):
     fleet = "6 1.0 availability=failures(20, 5) on_outage=lose"
     run = {"task": quadratic(3, workers=6), "algorithm": "dsgt", "topology": "ring", "mode": mode}
     whole = offbeat.run(**run, fleet=fleet, stop={"steps": 60}).final

@@ -1,4 +1,4 @@
-"""Speed laws and fleets: means, addresses, windows, links, text forms."""
+"""Compute-time models and fleets: means, reproducibility, outages, links and spec strings."""
 
 import gzip
 import re
@@ -37,13 +37,13 @@ HALF_NORMAL = np.exp(-0.5) * np.sqrt(2 / np.pi) + (2 * 0.8413447 - 1)  # E|N(1, 
         ("normal(3.0)", HALF_NORMAL * 3 + 1),
     ],
 )
-def test_laws_have_their_means(text, mean):
+def test_models_have_their_means(text, mean):
     drawn = durations(text)
     assert drawn.mean() == pytest.approx(mean, rel=0.03)
     assert (drawn >= 0).all()
 
 
-def test_every_law_is_covered_and_has_a_text():
+def test_every_registered_model_is_tested():
     laws = {
         "list": "list([1.0, 2.0])",
         "markov": "markov(10.0)",
@@ -56,7 +56,7 @@ def test_every_law_is_covered_and_has_a_text():
             assert parse(text).clock(2, 0).finish(1, 0, 5.0) >= 5.0
 
 
-def test_durations_are_addressed():
+def test_durations_depend_only_on_worker_and_job():
     """Asking one worker more often does not change what another gets."""
     one, other = parse("lognormal(1.0)").clock(3, 7), parse("lognormal(1.0)").clock(3, 7)
     for number in range(100):
@@ -66,14 +66,14 @@ def test_durations_are_addressed():
     assert parse("lognormal(1.0)").clock(3, 8).finish(2, 0, 0.0) != other.finish(2, 0, 0.0)
 
 
-def test_once_per_worker():
+def test_per_worker_draws_one_fixed_time():
     clock = parse("lognormal(1.0, per=worker)").clock(50, 0)
     firsts = [clock.finish(w, 0, 0.0) for w in range(50)]
     assert len(set(firsts)) == 50
     assert [clock.finish(w, 9, 0.0) for w in range(50)] == firsts
 
 
-def test_ranges_lists_and_stragglers():
+def test_ranges_lists_and_stragglers_give_the_expected_times():
     fleet = Fleet(workers=4, speeds="1..4", stragglers="1x10")
     clock = fleet.law().clock(4, 0, fleet.factors())
     assert [clock.finish(w, 0, 0.0) for w in range(4)] == [1, 2, 3, 40]
@@ -88,7 +88,7 @@ def test_periodic_integrates_over_its_phases():
     assert clock.finish(0, 2, 9.5) == 10.0 + 0.75  # a quarter is done when it is fast again
 
 
-def test_markov_spends_its_time_as_it_says():
+def test_markov_has_the_expected_throughput():
     clock = parse("markov(10.0, fast_s=100.0, slow_s=20.0)").clock(1, 3)
     now, jobs = 0.0, 0
     while now < 50_000:
@@ -121,7 +121,7 @@ TRACES = [
 
 
 @pytest.mark.parametrize(("text", "times"), TRACES)
-def test_a_trace_says_by_its_header_what_its_columns_are(tmp_path, text, times):
+def test_trace_columns_are_identified_by_the_header(tmp_path, text, times):
     path = tmp_path / "times.csv"
     path.write_text(text)
     assert recorded_times(path, len(times)) == times
@@ -147,7 +147,7 @@ def test_a_trace_says_by_its_header_what_its_columns_are(tmp_path, text, times):
         ("a,1\nb,2\nc,3\n", "has times of the 3 workers a, b, c, and the fleet has 2"),
     ],
 )
-def test_a_trace_that_could_be_read_in_two_ways_is_refused(tmp_path, text, said):
+def test_an_ambiguous_trace_is_refused(tmp_path, text, said):
     path = tmp_path / "times.csv"
     path.write_text(text)
     with pytest.raises(ConfigError, match=re.escape(said)):
@@ -186,7 +186,7 @@ def test_jitter_keeps_the_order_of_a_link():
         assert (column(mine, "start_s")[1:] >= column(mine, "end_s")[:-1]).all()
 
 
-def test_a_paused_worker_stands_still():
+def test_a_paused_worker_makes_no_progress():
     task = quadratic(3, workers=2)
     windows = [Outage(worker=0, from_s=4.5, to_s=10.0), Outage(worker=0, from_s=12.0, to_s=13.0)]
     fleet = Fleet(workers=2, speeds=1.0, outages=windows)
@@ -197,7 +197,7 @@ def test_a_paused_worker_stands_still():
     assert result.final["busy"] == pytest.approx((16.5 - 6.5 + 16.5) / 33)
 
 
-def test_what_is_begun_in_a_pause_ends_after_it_however_short_it_is():
+def test_a_job_started_in_an_outage_ends_after_it():
     task = quadratic(3, workers=2)
     windows = [Outage(worker=0, from_s=4.5, to_s=10.0), Outage(worker=1, from_s=20.0)]
     clock = Fleet(workers=2, speeds="poisson(0.01)", outages=windows).timing(0, 0).clock
@@ -209,7 +209,7 @@ def test_what_is_begun_in_a_pause_ends_after_it_however_short_it_is():
     assert (column(trace, "end_s") >= column(trace, "start_s")).all()
 
 
-def test_lost_jobs_are_lost_and_reassigned_ones_are_not():
+def test_lose_drops_jobs_and_reassign_keeps_them():
     task = quadratic(3, workers=3)
     outages = [Outage(worker=0, from_s=4.5, to_s=10.0)]
     for policy, in_flight in (("lose", 2), ("reassign", 3)):
@@ -243,7 +243,7 @@ def test_a_fleet_that_never_returns_ends_the_run():
         "3 [1.0, 2.0, 3.0]",
     ],
 )
-def test_text_form_is_printed_back(text):
+def test_a_fleet_round_trips_through_its_spec_string(text):
     fleet = Fleet.parse(text)
     assert str(Fleet.parse(str(fleet))) == str(fleet)
 
@@ -277,7 +277,7 @@ def test_text_form_is_printed_back(text):
         ({"on_outage": "loose"}, "on_outage.*'pause', 'lose' or 'reassign'"),
     ],
 )
-def test_mistakes_are_one_sentence(options, said):
+def test_invalid_fleets_are_refused(options, said):
     with pytest.raises(ConfigError, match=said) as caught:
         Fleet(**options)
     assert "\n" not in str(caught.value)
@@ -285,7 +285,7 @@ def test_mistakes_are_one_sentence(options, said):
 
 @pytest.mark.parametrize("law", ["markov(20.0, fast_s=3.0, slow_s=3.0)", "periodic(3.0, 10.0)"])
 def test_clocks_are_functions_of_the_start(law):
-    """Asked in any order, as cancelled jobs make happen, they answer the same."""
+    """Queries may come in any order, as after cancelled jobs, and give the same times."""
     one, other = parse(law).clock(2, 1), parse(law).clock(2, 1)
     starts = [0.0, 50.0, 3.2, 7.7, 3.3, 120.0]
     asked = [one.finish(1, 0, start) for start in starts]
@@ -294,7 +294,7 @@ def test_clocks_are_functions_of_the_start(law):
     assert all(a[1] <= b[1] for a, b in pairwise(ordered))
 
 
-def test_stragglers_are_slower_whatever_the_law():
+def test_stragglers_are_slower_under_every_model():
     for law in ("uniform(1.0)", "normal(1.0)", "lognormal(0.5)", "poisson(3.0)"):
         fleet = Fleet(workers=2, speeds=law, stragglers="1x10")
         clock, plain = fleet.law().clock(2, 0, fleet.factors()), fleet.law().clock(2, 0)

@@ -1,4 +1,4 @@
-"""Networks: routes, fair shares against a small exact solver, text forms, refusals."""
+"""Network models: routes, fair sharing against an exact solver, spec strings and errors."""
 
 import math
 from fractions import Fraction
@@ -14,7 +14,7 @@ from offbeat.workers.fleet.traffic import Layers, Traffic
 
 
 def rates(messages, capacity):
-    """Max-min fair: all are raised alike, until they or a link of theirs can take no more."""
+    """Return max-min fair rates: raise all equally until a message or a link is saturated."""
     rate, rising = dict.fromkeys(messages, Fraction(0)), set(messages)
     while rising:
         room = {
@@ -36,7 +36,7 @@ def rates(messages, capacity):
 
 
 def solved(messages, capacity):
-    """When each of ``(start, bytes, most, links, name)`` is through."""
+    """Return when each message ``(start, bytes, most, links, name)`` has been sent."""
     left, now, ends = {m: Fraction(m[1]) for m in messages}, Fraction(0), {}
     while left:
         under_way = [m for m in left if m[0] <= now]
@@ -59,7 +59,7 @@ LINKS = st.sets(st.integers(0, 2), max_size=3).map(lambda links: tuple(sorted(li
     capacity=st.tuples(whole, whole, whole),
     drawn=st.lists(st.tuples(st.integers(0, 9), whole, whole, LINKS), min_size=1, max_size=6),
 )
-def test_shares_are_those_of_a_solver_and_no_link_carries_more_than_it_can(capacity, drawn):
+def test_shared_links_match_the_exact_solver(capacity, drawn):
     messages = sorted((*one, name) for name, one in enumerate(drawn))
     traffic, ends = Traffic([float(c) for c in capacity]), {}
 
@@ -82,7 +82,7 @@ def test_shares_are_those_of_a_solver_and_no_link_carries_more_than_it_can(capac
         assert ends[name] == pytest.approx(float(end), rel=1e-9)
 
 
-def test_a_line_carries_one_message_after_the_other():
+def test_a_line_sends_one_message_at_a_time():
     traffic = Traffic([10.0])
     traffic.send(0.0, 0, "a", 20.0, 5.0)
     traffic.send(1.0, 0, "b", 20.0, 20.0, (0,))
@@ -96,7 +96,7 @@ def test_a_line_carries_one_message_after_the_other():
 
 
 def test_an_older_round_goes_first():
-    """Node 1 begins its old round in the midst of node 0's new one, which gets what is left."""
+    """Node 1 starts its old round during node 0's new one, which gets the remaining capacity."""
     layers, route = Layers([10.0]), [Route(shared=(0,))]
     nodes, nbytes = np.arange(2), np.array([50.0, 100.0])
     first = layers.through(np.array([0.0, 10.0]), nodes, nbytes, 2 * route)
@@ -109,7 +109,7 @@ REGIONS = {"eu": [0, 1, 2], "us": [3, 4]}
 MATRIX = [[0.001, 0.04], [0.05, 0.002]]
 
 
-def test_the_worse_end_counts_a_matrix_has_each_way_and_borders_are_shared():
+def test_direct_routes_combine_endpoints_matrices_and_shared_links():
     links = direct(
         latency_s=MATRIX, bandwidth=[8.0, 4.0], down=[9.0, 6.0], regions=REGIONS, server="eu",
         shared={"us": [3.0, 2.0], "server": 7.0},
@@ -128,7 +128,7 @@ def test_the_worse_end_counts_a_matrix_has_each_way_and_borders_are_shared():
 NETWORK = "source,target,bandwidth,latency_s\n0,a,5,1\n1,a,5,1\na,server,9,1\n1,server,1,3\n"
 
 
-def test_a_message_takes_the_shortest_way_through_a_graph(tmp_path):
+def test_a_message_takes_the_shortest_route(tmp_path):
     (path := tmp_path / "links.csv").write_text(NETWORK)
     links = graph(str(path))
     assert links.route(0, 1) == Route(2.0, shared=(0, 3))
@@ -137,7 +137,7 @@ def test_a_message_takes_the_shortest_way_through_a_graph(tmp_path):
     assert [links.capacity[link] for link in (0, 4)] == [5.0, 9.0]
     with pytest.raises(ConfigError, match='has no node "2"; known: 0, 1, a, server'):
         Fleet(workers=3, links=links)
-    path.write_text(NETWORK + "a,0,7,2\n")  # the way back is another
+    path.write_text(NETWORK + "a,0,7,2\n")  # the reverse direction differs
     links = graph(str(path))
     assert [links.capacity[link] for link in links.route(1, 0).shared] == [5.0, 7.0]
     assert links.route(1, 0).latency_s == 3.0
@@ -158,7 +158,7 @@ def test_mistakes_in_a_network_file_are_refused(lines, said, tmp_path):
         Fleet(workers=2, links=graph(str(path)))
 
 
-def test_text_and_table_are_printed_back(tmp_path):
+def test_links_round_trip_through_spec_and_table(tmp_path):
     (tmp_path / "links.csv").write_text(NETWORK)
     for links in (
         f"direct(latency_s={MATRIX}, regions={REGIONS}, server='eu', shared={{'us': [3.0, 2.0]}})",
@@ -187,7 +187,7 @@ def test_text_and_table_are_printed_back(tmp_path):
         ("direct() latency_s=1.0", "fleet.latency_s cannot be combined with fleet.links"),
     ],
 )
-def test_mistakes_in_links_are_one_sentence(links, said):
+def test_invalid_links_are_refused(links, said):
     with pytest.raises(ConfigError) as caught:
         Fleet.parse(f"3 1.0 links={links}")
     assert said in str(caught.value)

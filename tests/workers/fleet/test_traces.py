@@ -1,4 +1,4 @@
-"""Traces of other programs: what is a job in each, and what is refused."""
+"""Traces written by other programs: what counts as a job, and what is refused."""
 
 import json
 import random
@@ -53,15 +53,15 @@ TWICE = {
         (json.dumps(PROMETHEUS), [[0.5, 0.5, 2.0]]),
     ],
 )
-def test_what_other_programs_write_is_read(tmp_path, text, times):
+def test_each_trace_format_is_read(tmp_path, text, times):
     path = tmp_path / "trace.txt"
     path.write_text(text)
     assert recorded_times(path, recorded_workers(path)) == times
     assert Fleet.parse(f"trace:{path}").workers == len(times)
 
 
-def test_files_that_the_programs_wrote():
-    """A job of Slurm counts once a node, whatever its steps; one of an array is one."""
+def test_real_files_of_slurm_ray_and_torch_are_read():
+    """A Slurm job counts once per node, whatever its steps; each array element is one job."""
     assert recorded_workers(HERE / "slurm.txt") == 2
     slurm = recorded_times(HERE / "slurm.txt", 2)
     assert slurm == [[2.0, 3.0, 1.0, 2.0, 3.0, 2.0], [2.0, 3.0, 1.0, 2.0, 3.0]]
@@ -109,7 +109,7 @@ def test_shuffled_rows_are_the_same_fleet(tmp_path):
         ("host,seconds\na,2026-01-01\n", 'its seconds "2026-01-01" is not a time'),
     ],
 )
-def test_another_file_is_refused_in_a_sentence(tmp_path, text, said):
+def test_unknown_trace_files_are_refused(tmp_path, text, said):
     (tmp_path / "file").write_text(text)
     with pytest.raises(ConfigError) as caught:
         recorded_workers(tmp_path / "file")
@@ -139,7 +139,7 @@ def test_an_exported_run_is_the_trace_of_another(tmp_path):
         recorded_workers(path)
 
 
-def test_a_run_whose_jobs_have_steps_of_their_own_is_refused(tmp_path):
+def test_a_run_with_varying_local_steps_is_refused_as_a_trace(tmp_path):
     folder, path = tmp_path / "a", tmp_path / "timeline.json"
     offbeat.run("quadratic(3)", "scaffnew(p=0.3)", "3 1..3", stop={"steps": 9}, folder=folder)
     export(folder, path)

@@ -1,4 +1,4 @@
-"""Probes of noise and landscape reproduce numbers that are known otherwise."""
+"""The noise and loss-landscape probes reproduce known values."""
 
 import numpy as np
 import pytest
@@ -17,7 +17,7 @@ def measured(text, task, x, models=None):
 
 
 class HeavyTails(Quadratic):
-    """Noise of Student's law: its tail index is the degrees of freedom."""
+    """Student-t noise, whose tail index is its degrees of freedom."""
 
     def gradient(self, x, worker, draw):
         losses, g = super().gradient(x, worker, draw)
@@ -25,7 +25,7 @@ class HeavyTails(Quadratic):
         return losses, g + [rng(0, "t", i, t).standard_t(1.5, self.dim) for i, t in jobs]
 
 
-def test_noise_and_its_tail():
+def test_the_noise_probe_measures_variance_and_tail_index():
     x = np.zeros(400)
     found = measured("noise-scale", quadratic(400, workers=3, noise=0.5), x)
     assert found["noise"] == pytest.approx(0.5, rel=0.02)
@@ -35,7 +35,7 @@ def test_noise_and_its_tail():
 
 
 @pytest.mark.wide
-def test_a_bias_is_what_a_compressor_keeps():
+def test_the_bias_probe_measures_what_a_compressor_keeps():
     """Top-K aligns by the share of the square that it keeps, unbiased ones by 1."""
     task, x = quadratic(10, workers=1, condition=30, seed=3), np.zeros(10)
     g = np.sort(task.full(x[None], np.array([0]))[1][0] ** 2)
@@ -53,7 +53,7 @@ def test_sharpness_is_the_curvature_along_the_gradient():
         assert found["sharpness"] == pytest.approx(expected)
 
 
-def test_alpha_beta_of_parabolas(tmp_path):
+def test_alpha_beta_probe_on_parabolas(tmp_path):
     """With a common minimum the inner product is 2 f_i: beta is alpha - 2 above that, else 0."""
     task, x = Quadratic(np.zeros((3, 4)), np.geomspace(0.1, 1, 4)), np.ones(4)
     np.save(tmp_path / "end.npy", np.zeros(4))
@@ -72,7 +72,7 @@ def trained(task, seed, steps=150):
 
 
 @pytest.mark.wide
-def test_wide_networks_bear_the_loss_of_half_their_neurons_and_are_connected():
+def test_wide_networks_are_dropout_stable_and_connected():
     """1.7 with 8 neurons, 0.04 with 256; a way through halves is nowhere above its corners."""
     lost = []
     for width in (8, 256):
@@ -88,7 +88,7 @@ def test_wide_networks_bear_the_loss_of_half_their_neurons_and_are_connected():
     assert lost[1] < 0.2 * lost[0]
 
 
-def test_there_is_no_barrier_where_the_loss_is_convex_and_one_between_networks():
+def test_barrier_is_zero_for_convex_losses_and_positive_for_networks():
     convex, deep = logistic("iris", workers=3), mlp("iris", workers=3, hidden=[8])
     found = [hill(between(t, trained(t, 1), trained(t, 2), 9)) for t in (convex, deep)]
     assert found[0] < 1e-6
