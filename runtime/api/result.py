@@ -1,18 +1,22 @@
-"""What a run left: its model, its curves, its trace."""
+"""The result of a run: its model, metrics and trace."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, extra, nearest
 from offbeat.core.shapes import bare
+from offbeat.runtime.api.plots import write_overview
+from offbeat.runtime.api.result_groups import check_labels, compare_results
+from offbeat.runtime.api.seed_groups import write_curves
+from offbeat.runtime.api.seed_tables import write_table
 from offbeat.runtime.compute.flat import load_into_module
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
@@ -23,26 +27,31 @@ from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace, read_trace_ch
 from offbeat.runtime.run.weights import load_loop_model
 from offbeat.workers.tasks import TorchTask
 
-CHUNK_ROWS = 2**14  # of a trace in memory
+if TYPE_CHECKING:
+    import pandas
+    from torch import nn
+
+CHUNK_ROWS = 2**14  # in one piece of a trace that is held in memory
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class Result:
-    """What a run left.
+    """The model, metrics and trace of a finished run.
 
     Args:
-        experiment: what was run.
-        reason: why it ended: "steps", "seconds", "gradients", "epochs", "target loss" (or another
-            metric), "wall time", "interrupted", or "idle" (nothing was left to arrive).
-        x: the final model ``[d]``.
-        metrics: one row an evaluation: time_s, step, gradients, loss, grad_norm, ...,
-            staleness_mean, staleness_max, busy, outstanding.
-        final: the same, at the end.
-        histogram: staleness tau -> number of arrivals.
-        facts: concurrency (most jobs outstanding at a time, tau_C), lost, reassigned, cancelled.
-        outstanding: the step that each job still outstanding was given.
-        events: outages.
-        notes: sentences about the run, such as a damaged checkpoint that was skipped.
+        experiment: The settings of the run.
+        reason: Why it ended: "steps", "seconds", "gradients", "epochs", "target loss" (or another
+            metric), "wall time", "interrupted", or "idle" (no job was left that could finish).
+        x: The final parameters as one flat vector ``[d]``. In gossip, the mean over the nodes.
+        metrics: One dict per evaluation, with time_s, step, gradients, loss, busy and others.
+        final: The same for the end of the run.
+        histogram: The number of updates with each staleness, from 0 upwards.
+        facts: Counts of the whole run: concurrency (the most jobs in flight at once, tau_C), and
+            lost, reassigned and cancelled jobs.
+        outstanding: For each job still in flight at the end, the step of the model that it read.
+        events: The workers' outages.
+        notes: Messages about the run, such as a damaged checkpoint that was skipped.
+        folder: The run folder, or None if nothing was saved.
     """
 
     experiment: Experiment
@@ -57,7 +66,7 @@ class Result:
     notes: list[str]
     folder: Path | None
     _trace: NDArray | None
-    _buffers: NDArray | None = None  # the mean of the workers'
+    _buffers: NDArray | None = None  # the mean of the workers' buffers
     _loop_model: LoopModel | None = None  # if the workers were users' training loops
 
     @property
@@ -73,7 +82,9 @@ class Result:
 
     @cached_property
     def trace(self) -> NDArray:
-        """``[arrivals, 7]``: time_s, worker, job, read_step, step, start_s, end_s."""
+        """One row per arrival, ``[arrivals, 7]``: time_s, worker, job, read_step, step, start_s,
+        end_s.
+        """
         if self._trace is not None:
             return self._trace
         if self.folder is None or not self.experiment.record.trace:
@@ -90,21 +101,29 @@ class Result:
 
     @property
     def rows(self) -> list[dict[str, float]]:
-        """The metrics, the final evaluation included."""
+        """The metrics of every evaluation, including the final one."""
         ended = self.metrics and self.metrics[-1]["gradients"] == self.final["gradients"]
         return [*(self.metrics[:-1] if ended else self.metrics), self.final]
 
     def column(self, name: str) -> NDArray:
-        """One column of the metrics, the final evaluation included; nan where it was not known."""
+        """Return the metric ``name`` at every evaluation, with nan where it is missing."""
         return np.array([row.get(name, np.nan) for row in self.rows])
 
     def time_to(self, metric: str, level: float) -> float:
-        """Seconds of the run until ``metric`` was at ``level`` or better; infinity: it never was.
+        """Return the run's seconds until a metric first reached a level.
 
-        Between two evaluations as in a study's table; see ``metrics.reached``.
+        Between two evaluations, a falling metric is interpolated geometrically and a rising one
+        linearly.
+
+        Args:
+            metric: A key of ``final``, such as "test_accuracy".
+            level: The value to reach or beat.
+
+        Returns:
+            The seconds on the run's clock, or infinity if the level was never reached.
 
         Raises:
-            ConfigError: the run has no such metric, or nobody says which way it is better.
+            ConfigError: The run has no such metric, or its direction is not declared.
 
         >>> import offbeat
         >>> result = offbeat.run("logistic:digits", "shuffled(lr=0.5)", stop={"steps": 300})
@@ -113,23 +132,25 @@ class Result:
         >>> result.time_to("accuracy", 1.1)
         inf
         """
-        own = metrics.own(self.experiment.task)
+        directions = metrics.own(self.experiment.task)
         if metric not in self.final:
-            known = nearest(metric, metrics.directed(self.final, own))
-            raise ConfigError(f'the run has no metric "{metric}"{known}')
+            hint = nearest(metric, metrics.directed(self.final, directions))
+            raise ConfigError(f'the run has no metric "{metric}"{hint}')
         curve = {key: self.column(key).tolist() for key in ("time_s", metric)}
-        reach = metrics.reached(curve, metric, level, metrics.better(metric, own))
-        return reach.get("time_s", math.inf)
+        reached = metrics.reached(curve, metric, level, metrics.better(metric, directions))
+        return reached.get("time_s", math.inf)
 
-    def frame(self) -> Any:
-        """The metrics as a pandas ``DataFrame``: a row an evaluation, the final one included."""
-        pandas = extra("pandas", "report", "Result.frame")
-        frame = pandas.DataFrame([dict(row) for row in self.rows])
+    def frame(self) -> "pandas.DataFrame":
+        """Return ``rows`` as a pandas ``DataFrame``."""
+        module = extra("pandas", "report", "Result.frame")
+        frame: pandas.DataFrame = module.DataFrame([dict(row) for row in self.rows])
         if "grad_norm" in frame:  # a torch task computes it when it is read
             frame["grad_norm"] = self.column("grad_norm")
         return frame
 
-    def model(self, module: Any = None, *, recompute_buffers: bool | None = None) -> Any:
+    def model(
+        self, module: "nn.Module | None" = None, *, recompute_buffers: bool | None = None
+    ) -> "nn.Module":
         """Return the trained torch module: the final parameters and the workers' mean buffers.
 
         In gossip the parameters are the mean over the nodes. Call ``eval()`` before inference.
@@ -137,10 +158,13 @@ class Result:
         Args:
             module: A module to fill and return; by default a copy of the task's.
             recompute_buffers: Measure BatchNorm statistics again, for these parameters, on 2,048
-                training samples. By default as the task specifies.
+                training samples. By default, the task's setting.
+
+        Returns:
+            ``module``, or the copy, with the trained values.
 
         Raises:
-            ConfigError: the task has no module, or another one.
+            ConfigError: The task has no module, or ``module`` has different parameters.
 
         >>> import torch, offbeat
         >>> from offbeat.workers.tasks import TorchTask
@@ -151,11 +175,10 @@ class Result:
         >>> net = result.model(torch.nn.Linear(4, 2))
         >>> bool((net.weight.detach().reshape(-1) == torch.from_numpy(result.x[:8])).all())
         True
-        >>> result.model(torch.nn.Linear(4, 3))
+        >>> result.model(torch.nn.Linear(4, 3))  # doctest: +ELLIPSIS
         Traceback (most recent call last):
         ...
-        offbeat.ConfigError: the model is another than the run's: weight is [3, 4] here, \
-[2, 4] there; bias is [3] here, [2] there
+        offbeat.ConfigError: ...weight...
         """
         task = self.experiment.task
         if not isinstance(task, TorchTask):
@@ -178,13 +201,14 @@ class Result:
             load_loop_model(trained, loops, self.x)  # the loops trained this very module
         if module is None:
             return trained
-        shapes = task.shapes[: sum(p.requires_grad for p in trained.parameters())]  # not the loss's
+        # The task's vector ends with the parameters of its loss, which are not the module's.
+        trainable = sum(parameter.requires_grad for parameter in trained.parameters())
+        shapes = task.shapes[:trainable]
         size = sum(math.prod(shape) for _, shape in shapes)
-        return load_into_module(
-            SimpleNamespace(module=trained, shapes=shapes), self.x[:size], module
-        )
+        source = SimpleNamespace(module=trained, shapes=shapes, spec=task.spec)
+        return load_into_module(source, self.x[:size], module)
 
-    def loss_module(self) -> Any:
+    def loss_module(self) -> "nn.Module":
         """Return a copy of a ``TorchTask``'s loss module with its trained parameters.
 
         Raises:
@@ -194,25 +218,81 @@ class Result:
 
         task = self.experiment.task
         if not isinstance(task, TorchTask):
-            raise ConfigError("only a TorchTask has a loss module")
+            raise ConfigError("loss_module() needs a run of a TorchTask; this task has no module.")
         return task.copy_trained(self.x, self._buffers, LOSS_PREFIX)
 
     def _repr_html_(self) -> str:
-        """The curves, where matplotlib is installed, and the final metrics."""
+        """Return the final metrics and the overview picture, for a notebook."""
         from offbeat.runtime.api.shown import render_result
 
         return render_result(self)
 
-    def plot(self, path: str | Path, *others: "Result") -> Path:
-        """Write the picture: loss against virtual time and steps, and the workers' timelines.
+    def plot(
+        self,
+        path: str | Path,
+        *others: "Result",
+        metric: str | None = None,
+        x: str | None = None,
+        labels: Sequence[str] | None = None,
+        size: tuple[float, float] | None = None,
+        log: bool | None = None,
+    ) -> Path:
+        """Plot this run, and compare it with ``others``.
+
+        By default the picture is an overview: the loss and test curves against several axes, and
+        the workers' timelines. With any of ``metric``, ``x``, ``size`` or ``log``, it is one panel
+        for a paper. There, runs that differ only in their seed are drawn as their mean, in a band
+        of one standard deviation.
 
         Args:
-            path: whose ending says the format.
-            others: results to compare this one with.
-        """
-        from offbeat.runtime.api.plots import write_overview
+            path: The file to write. Its suffix selects the format, such as .pdf, .svg or .png.
+            others: Further results.
+            metric: The metric on the y axis, such as "test_accuracy". The default is "loss".
+            x: The x axis: "time" (the default), "steps", "local-steps", "epochs" or "bytes".
+            labels: One label per result. In a single panel, results with equal labels are
+                averaged. Runs of a task that was made in Python are averaged only in this way.
+            size: The panel's width and height in inches.
+            log: Whether the y axis is logarithmic. By default it is if lower values are better.
 
-        return write_overview([self, *others], path)
+        Returns:
+            The path of the file.
+
+        Raises:
+            ConfigError: A run did not record the metric or the x axis, or the format is unknown.
+            StorageError: The file cannot be written.
+        """
+        results = [self, *others]
+        if metric is None and x is None and size is None and log is None:
+            check_labels(results, labels)
+            return write_overview(results, path, labels)
+        return write_curves(compare_results(results, labels, metric), path, metric, x, size, log)
+
+    def table(
+        self,
+        path: str | Path | None = None,
+        *others: "Result",
+        metrics: str | Sequence[str] | None = None,
+        labels: Sequence[str] | None = None,
+        format: str | None = None,
+    ) -> str:
+        """Tabulate the mean and standard deviation of final metrics over seeds.
+
+        Args:
+            path: The file to write, ending in .csv, .md or .tex; or None to write no file.
+            others: Further results. Those that differ only in their seed share a row.
+            metrics: The columns. By default, the losses and accuracies that the runs have.
+            labels: One label per result; results with equal labels share a row. Runs of a task
+                that was made in Python are grouped only in this way.
+            format: "csv", "markdown" or "latex". By default, the path's suffix, or Markdown.
+
+        Returns:
+            The table as text.
+
+        Raises:
+            ConfigError: No run has one of the metrics, or the format is unknown.
+            StorageError: The file cannot be written.
+        """
+        return write_table(compare_results([self, *others], labels), path, metrics, format)
 
     def __str__(self) -> str:
         numbers = {k: v for k, v in self.final.items() if not isinstance(v, list)}

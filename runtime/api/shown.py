@@ -1,4 +1,4 @@
-"""What is shown where somebody looks: how far a run is, and results in a notebook."""
+"""Progress bars and tables for terminals and notebooks."""
 
 import sys
 import time
@@ -9,7 +9,7 @@ from html import escape
 from importlib import import_module
 from io import BytesIO
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Console, JustifyMethod
 from rich.progress import BarColumn, TextColumn, TimeRemainingColumn
@@ -19,34 +19,39 @@ from rich.text import Text
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.names import replace_unprintable
+from offbeat.runtime.api.figure_style import keep_text_literal
 from offbeat.runtime.api.launch import Progress
-from offbeat.runtime.api.plots import draw_overview, keep_text_literal
+from offbeat.runtime.api.plots import draw_overview
 from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.experiment.metrics import columns, said
 from offbeat.runtime.experiment.splits import get_splits
 
-BAR_DELAY_S = 1.0  # what is over sooner needs none
-COLUMN_GAP = 2  # characters between the columns of a sheet
-NOTEBOOK_REFRESH_S = 0.2  # between two pictures of it in a notebook
+if TYPE_CHECKING:
+    from offbeat.runtime.api.result import Result
+
+BAR_DELAY_S = 1.0  # a shorter run shows no progress bar
+COLUMN_GAP = 2  # characters between the columns of a table
+NOTEBOOK_REFRESH_S = 0.2  # between two updates of the bar in a notebook
 
 
 def in_notebook() -> bool:
-    """Whether a notebook's cell shows what this process displays."""
+    """Return whether this process is a notebook kernel."""
     shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
     return hasattr(shell, "kernel")
 
 
 class ProgressBar:
-    """Call it with the fraction done; as a context it is gone at the end.
+    """A progress bar for a terminal or a notebook. As a context manager, it disappears on exit.
 
     Args:
-        label: what stands before it.
-        console: where it is drawn; None: on standard error, so that output stays as it is.
+        label: The text before the bar.
+        console: Where to draw it. The default is standard error, which keeps the output clean.
     """
 
     def __init__(self, label: str, console: Console | None = None) -> None:
-        self._label, self._next_s = label, time.monotonic() + BAR_DELAY_S
-        self._cell: Any = None  # of a notebook
+        self._label = label
+        self._next_s = time.monotonic() + BAR_DELAY_S
+        self._display: Any = None  # IPython's handle of the output in a notebook
         self._console = console or Console(stderr=True)
         self._bar = RichProgress(
             TextColumn("{task.description:<18}", markup=False),
@@ -63,13 +68,13 @@ class ProgressBar:
         return self
 
     def __call__(self, fraction: float, note: str = "") -> None:
-        """So much is done; ``note`` says more of it."""
+        """Show that ``fraction`` of the work is done, with ``note`` after the bar."""
         if time.monotonic() < self._next_s:
             return
         if in_notebook():
             self._next_s = time.monotonic() + NOTEBOOK_REFRESH_S
-            words = f"<progress value={fraction}></progress> {fraction:.0%} {escape(note)}"
-            self._draw(f"{escape(self._label)} {words}")
+            html = f"<progress value={fraction}></progress> {fraction:.0%} {escape(note)}"
+            self._draw(f"{escape(self._label)} {html}")
             return
         if not self._bar.tasks:
             self._bar.add_task(replace_unprintable(self._label), total=1.0, note="")
@@ -78,10 +83,10 @@ class ProgressBar:
 
     def _draw(self, text: str) -> None:
         shell = import_module("IPython.display")
-        if self._cell is None:
-            self._cell = shell.display(shell.HTML(text), display_id=True)
+        if self._display is None:
+            self._display = shell.display(shell.HTML(text), display_id=True)
         else:
-            self._cell.update(shell.HTML(text))
+            self._display.update(shell.HTML(text))
 
     def __exit__(
         self,
@@ -90,13 +95,13 @@ class ProgressBar:
         trace: TracebackType | None,
     ) -> None:
         self._bar.stop()
-        if self._cell is not None:
+        if self._display is not None:
             self._draw("")
 
 
 @contextmanager
 def open_progress(progress: Progress | bool, label: str) -> Iterator[Progress | None]:
-    """What to call with the fraction done: a ``ProgressBar`` where ``progress`` is True."""
+    """Yield the function that receives the fraction done: a bar if ``progress`` is True."""
     if progress is True:
         with ProgressBar(label) as bar:
             yield bar
@@ -105,15 +110,18 @@ def open_progress(progress: Progress | bool, label: str) -> Iterator[Progress | 
 
 
 def build_table(
-    heads: Sequence[str], rows: Iterable[Sequence[str]], words: int = 1, title: str | None = None
+    heads: Sequence[str],
+    rows: Iterable[Sequence[str]],
+    text_columns: int = 1,
+    title: str | None = None,
 ) -> Table:
-    """A table for a terminal; its first ``words`` columns are text, the others numbers."""
+    """Return a terminal table with ``text_columns`` columns of text, and then numbers."""
     table = Table(box=None, header_style="bold", pad_edge=False)
     if title is not None:
         table.title = Text(replace_unprintable(title), style="table.title", justify="left")
-    for at, head in enumerate(heads):
-        justify: JustifyMethod = "left" if at < words else "right"
-        table.add_column(_as_text(head), justify=justify, no_wrap=at >= words)
+    for index, heading in enumerate(heads):
+        justify: JustifyMethod = "left" if index < text_columns else "right"
+        table.add_column(_as_text(heading), justify=justify, no_wrap=index >= text_columns)
     for row in rows:
         table.add_row(*map(_as_text, row))
     return table
@@ -125,12 +133,12 @@ def _as_text(cell: str) -> Text:
 
 
 def split_table_to_width(
-    heads: Sequence[str], rows: Sequence[Sequence[str]], width: int, words: int = 1
+    heads: Sequence[str], rows: Sequence[Sequence[str]], width: int, text_columns: int = 1
 ) -> list[Table]:
-    """Lay out a ``sheet`` so that no number is cut off in a terminal of ``width`` characters.
+    """Lay out a table so that no number is cut off in a terminal of ``width`` characters.
 
     If it is too wide, its headings take two lines. If it still is, it continues in further tables,
-    each of which repeats the first ``words`` columns.
+    each of which repeats the first ``text_columns`` columns.
     """
 
     def measure(titles: Sequence[str]) -> list[int]:
@@ -139,20 +147,20 @@ def split_table_to_width(
         ]
         return [max(map(len, column)) + COLUMN_GAP for column in texts]
 
-    room = width + COLUMN_GAP  # the last column has no gap after it
-    if sum(measure(heads)) > room:
-        heads = [*heads[:words], *map(_break_heading, heads[words:])]
+    available = width + COLUMN_GAP  # the last column has no gap after it
+    if sum(measure(heads)) > available:
+        heads = [*heads[:text_columns], *map(_break_heading, heads[text_columns:])]
     widths = measure(heads)
-    room -= min(sum(widths[:words]), width // 2)  # text columns can wrap
+    available -= min(sum(widths[:text_columns]), width // 2)  # text columns can wrap
     groups: list[list[int]] = [[]]
-    for at in range(words, len(heads)):
-        if groups[-1] and sum(widths[column] for column in (*groups[-1], at)) > room:
+    for at in range(text_columns, len(heads)):
+        if groups[-1] and sum(widths[column] for column in (*groups[-1], at)) > available:
             groups.append([])
         groups[-1].append(at)
-    selections = [[*range(words), *group] for group in groups]
+    selections = [[*range(text_columns), *group] for group in groups]
     return [
         build_table(
-            [heads[at] for at in chosen], [[row[at] for at in chosen] for row in rows], words
+            [heads[at] for at in chosen], [[row[at] for at in chosen] for row in rows], text_columns
         )
         for chosen in selections
     ]
@@ -168,14 +176,17 @@ def _break_heading(heading: str) -> str:
 
 
 def render_html_table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A table in HTML."""
-    lines = [("th", heads), *(("td", row) for row in rows)]
-    cells = ("".join(f"<{kind}>{escape(one)}</{kind}>" for one in line) for kind, line in lines)
-    return f"<table>{''.join(f'<tr>{line}</tr>' for line in cells)}</table>"
+    """Return a table as HTML, with its text escaped."""
+
+    def render_row(tag: str, cells: Sequence[str]) -> str:
+        return "<tr>" + "".join(f"<{tag}>{escape(cell)}</{tag}>" for cell in cells) + "</tr>"
+
+    body = "".join(render_row("td", row) for row in rows)
+    return f"<table>{render_row('th', heads)}{body}</table>"
 
 
-def render_result(result: Any) -> str:
-    """A result in HTML: its final metrics as a table, and its curves."""
+def render_result(result: "Result") -> str:
+    """Return a result as HTML: its final metrics as a table, and its overview picture."""
     titles = columns(result.final, splits=get_splits(result.experiment))
     table = render_html_table(
         [*titles.values()], [[said(key, result.final[key]) for key in titles]]
@@ -184,7 +195,7 @@ def render_result(result: Any) -> str:
     text = f"<b>{escape(result.name)}</b> ({escape(status)}){table}"
     try:
         figure = draw_overview([result])
-    except ConfigError:  # without matplotlib there is the table
+    except ConfigError:  # matplotlib is not installed
         return text
     keep_text_literal(figure)
     data = BytesIO()

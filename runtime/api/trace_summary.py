@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import NotRequired, TypedDict
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,26 +10,47 @@ from numpy.typing import NDArray
 from offbeat.runtime.run.records import TRACE_COLUMNS, column
 
 COMPUTE, COMMUNICATE, QUEUE = range(3)
-JOBS = 1000  # that start within the window
-WORKERS = 64  # drawn
-SLOWEST = 2.5  # the window, in slowest jobs
+MAX_JOBS = 1000  # drawn one by one; a longer run shows its first jobs, and a summary of all
+MAX_WORKERS = 64  # drawn
+JOBS_PER_LANE = 30  # the first jobs of a longer run: this many per worker,
+SLOWEST_JOBS = 2.5  # or the time of this many of the slowest job, if that is longer
+LOAD_BINS = 100  # time intervals of the summary
 
 Span = tuple[int, int, float, float, int]  # kind, worker, start, end, whether the job is odd
 
 
-def summarize_timeline(
-    read_chunks: Callable[[], Iterable[NDArray]], workers: int, gossip: bool
-) -> dict[str, Any] | None:
-    """Return spans of the first jobs, and the shares of the workers' time in all of them.
+class Timeline(TypedDict):
+    """When each of the first ``workers`` workers was busy."""
 
-    A server's job is assigned when the model it starts from was made; until it starts, it is queued
-    if its worker is busy, and on its way if not. What a gossip node waits for is not recorded, so
-    messages on their way count as waiting.
+    workers: int
+    end_s: float  # of the run
+    until_s: float  # the end of the window that ``spans`` cover
+    spans: list[Span]
+    # [workers, LOAD_BINS]: the share of each interval of the whole run that was spent computing
+    load: list[list[float]]
+    # Shares of all workers' time: compute, communicate and wait; and the mean length of the queue.
+    shares: dict[str, float]
+    name: NotRequired[str]
+
+
+def summarize_timeline(
+    read_chunks: Callable[[], Iterable[NDArray]],
+    workers: int,
+    gossip: bool,
+    busy: float | None = None,
+) -> Timeline | None:
+    """Return the spans of the first jobs, and how the workers spent the whole run.
+
+    A server's job is assigned when the model that it starts from is created. Until it starts, it is
+    queued if its worker is busy, and in transit if not. A gossip trace has no messages, so their
+    time in transit counts as waiting.
 
     Args:
         read_chunks: Returns the trace in chunks ``[k, 7]``. It is called twice.
-        workers: n.
-        gossip: Whether there is no server.
+        workers: The number of workers.
+        gossip: Whether the run has no server.
+        busy: The run's own ``busy`` metric. It replaces the compute share of the trace, which
+            lacks the jobs that were cancelled or still running at the end.
 
     Returns:
         None if the trace is empty.
@@ -39,25 +60,30 @@ def summarize_timeline(
         extent.add(chunk)
     if not extent.arrivals:
         return None
-    lanes = _Lanes(workers, extent.choose_window_s())
+    drawn_workers = min(workers, MAX_WORKERS)
+    end_s = extent.last_arrival_s or 1.0
+    lanes = _Lanes(workers, extent.choose_window_s(drawn_workers))
+    load = _Load(drawn_workers, end_s)
     history = _StepTimes(extent.staleness)
     for chunk in filter(len, read_chunks()):
         lanes.add(chunk, column(chunk, "start_s") if gossip else history.find_assigned(chunk))
-    whole = workers * extent.last_arrival_s or 1.0
-    compute, communicate = lanes.totals[COMPUTE] / whole, lanes.totals[COMMUNICATE] / whole
+        load.add(chunk)
+    compute = float(lanes.totals[COMPUTE]) / (workers * end_s) if busy is None else busy
+    communicate = float(lanes.totals[COMMUNICATE]) / (workers * end_s)
     shares = {
         "compute": compute,
         "communicate": communicate,
         "wait": max(0.0, 1 - compute - communicate),
-        "queue": lanes.totals[QUEUE] / (whole / workers),
+        "queue": float(lanes.totals[QUEUE]) / end_s,
     }
-    return {
-        "workers": min(workers, WORKERS),
-        "until_s": lanes.until_s,
-        "unit": "seconds",
-        "spans": sorted(lanes.spans, key=lambda span: span[1]),
-        "shares": {key: float(value) for key, value in shares.items()},
-    }
+    return Timeline(
+        workers=drawn_workers,
+        end_s=end_s,
+        until_s=lanes.until_s,
+        spans=sorted(lanes.spans, key=lambda span: span[1]),
+        load=load.compute_shares().round(2).tolist(),
+        shares=shares,
+    )
 
 
 def find_first_arrivals(chunks: Iterable[NDArray], count: int) -> NDArray:
@@ -71,42 +97,73 @@ def find_first_arrivals(chunks: Iterable[NDArray], count: int) -> NDArray:
 
 @dataclass
 class _Extent:
-    """What the first pass finds: the run's length, its slowest job and its first starts."""
+    """The result of the first pass: the run's length, its slowest job and its first starts."""
 
     arrivals: int = 0
     longest_job_s: float = 0.0
-    last_end_s: float = 0.0
     last_arrival_s: float = 0.0
     staleness: float = 0.0
-    starts: NDArray = field(default_factory=lambda: np.empty(0))
     drawn_starts: NDArray = field(default_factory=lambda: np.empty(0))  # of the drawn workers
 
     def add(self, chunk: NDArray) -> None:
-        start, end = column(chunk, "start_s"), column(chunk, "end_s")
+        start = column(chunk, "start_s")
+        end = column(chunk, "end_s")
         self.arrivals += len(chunk)
         self.longest_job_s = max(self.longest_job_s, float((end - start).max()))
-        self.last_end_s = max(self.last_end_s, float(end.max()))
         self.last_arrival_s = max(self.last_arrival_s, float(column(chunk, "time_s").max()))
         staleness = column(chunk, "step") - column(chunk, "read_step")
         self.staleness = max(self.staleness, float(staleness.max()))
-        self.starts = np.sort(np.append(self.starts, start))[: JOBS + 1]
-        drawn = start[column(chunk, "worker") < WORKERS]
-        self.drawn_starts = np.sort(np.append(self.drawn_starts, drawn))[: JOBS + 1]
+        drawn = start[column(chunk, "worker") < MAX_WORKERS]
+        self.drawn_starts = np.sort(np.append(self.drawn_starts, drawn))[: MAX_JOBS + 1]
 
-    def choose_window_s(self) -> float:
-        until_s = min(SLOWEST * self.longest_job_s, self.last_end_s) or 1.0
-        for starts in (self.starts, self.drawn_starts):  # a large fleet starts JOBS jobs at once
-            if len(starts) > JOBS and starts[JOBS] > 0:
-                return min(until_s, float(starts[JOBS]))
+    def choose_window_s(self, drawn_workers: int) -> float:
+        """Return the end of the window in which jobs are drawn one by one."""
+        if len(self.drawn_starts) <= MAX_JOBS:
+            return self.last_arrival_s or 1.0
+        enough = min(JOBS_PER_LANE * drawn_workers, MAX_JOBS)
+        until_s = max(SLOWEST_JOBS * self.longest_job_s, float(self.drawn_starts[enough]))
+        until_s = min(until_s, self.last_arrival_s) or 1.0
+        if self.drawn_starts[MAX_JOBS] > 0:
+            return min(until_s, float(self.drawn_starts[MAX_JOBS]))
         return until_s
 
 
+class _Load:
+    """The seconds that each drawn worker computes in each interval of the run.
+
+    Up to time e, a job has computed for relu(e - start) - relu(e - end) seconds. Summed over jobs,
+    that needs only the signed count and the signed sum of the starts and ends before each edge.
+    """
+
+    def __init__(self, workers: int, end_s: float) -> None:
+        self._edges_s = np.linspace(0, end_s, LOAD_BINS + 1)
+        self._counts = np.zeros((workers, LOAD_BINS + 2))
+        self._sums_s = np.zeros((workers, LOAD_BINS + 2))
+
+    def add(self, chunk: NDArray) -> None:
+        chunk = chunk[column(chunk, "worker") < len(self._counts)]
+        worker = column(chunk, "worker").astype(int)
+        for name, sign in (("start_s", 1), ("end_s", -1)):
+            times_s = column(chunk, name)
+            next_edge = np.searchsorted(self._edges_s, times_s)
+            np.add.at(self._counts, (worker, next_edge), sign)
+            np.add.at(self._sums_s, (worker, next_edge), sign * times_s)
+
+    def compute_shares(self) -> NDArray:
+        counts = self._counts.cumsum(axis=1)[:, :-1]
+        sums_s = self._sums_s.cumsum(axis=1)[:, :-1]
+        computed_s = counts * self._edges_s - sums_s
+        shares: NDArray = np.diff(computed_s, axis=1) / self._edges_s[1]
+        return shares.clip(0, 1)
+
+
 class _StepTimes:
-    """When each of the server's recent steps ended; older ones than any job reads are forgotten."""
+    """When each of the server's recent steps ended, as far back as a job can read."""
 
     def __init__(self, staleness: float) -> None:
         self._staleness = staleness
-        self._steps, self._times_s = np.array([-np.inf]), np.zeros(1)
+        self._steps = np.array([-np.inf])
+        self._times_s = np.zeros(1)
 
     def find_assigned(self, chunk: NDArray) -> NDArray:
         order = np.argsort(column(chunk, "time_s"), kind="stable")
@@ -115,19 +172,20 @@ class _StepTimes:
         before = np.searchsorted(steps, column(chunk, "read_step")) - 1
         keep = np.append(steps[1:] != steps[:-1], True)  # the last arrival of each step
         keep[: max(0, int(np.searchsorted(steps, steps[-1] - self._staleness)) - 1)] = False
-        self._steps, self._times_s = steps[keep], times_s[keep]
+        self._steps = steps[keep]
+        self._times_s = times_s[keep]
         return times_s[before.clip(0)]
 
 
 class _Lanes:
-    """What the second pass finds: seconds of each kind, and the spans within the window."""
+    """The result of the second pass: seconds of each kind, and the spans within the window."""
 
     def __init__(self, workers: int, until_s: float) -> None:
         self.until_s = until_s
         self.totals = np.zeros(3)
         self.spans: list[Span] = []
         self._free_s = np.zeros(workers)  # when each worker's last job ended
-        self._drawn = [0] * WORKERS  # jobs of each
+        self._drawn = [0] * MAX_WORKERS  # the number of jobs drawn per worker
 
     def add(self, chunk: NDArray, assigned_s: NDArray) -> None:
         order = np.lexsort((column(chunk, "start_s"), column(chunk, "worker")))
@@ -138,15 +196,15 @@ class _Lanes:
         is_last = np.roll(is_first, -1)
         free = np.where(is_first, self._free_s[worker], np.roll(end, 1))
         self._free_s[worker[is_last]] = end[is_last]
-        came = np.minimum(assigned_s[order], start)
-        queued = free > came
+        assigned = np.minimum(assigned_s[order], start)
+        queued = free > assigned
         self.totals[COMPUTE] += (end - start).sum()
-        self.totals[QUEUE] += (start - came)[queued].sum()
-        self.totals[COMMUNICATE] += (start - came)[~queued].sum() + (arrival - end).sum()
-        for job in np.flatnonzero((worker < WORKERS) & (came <= self.until_s)):
+        self.totals[QUEUE] += (start - assigned)[queued].sum()
+        self.totals[COMMUNICATE] += (start - assigned)[~queued].sum() + (arrival - end).sum()
+        for job in np.flatnonzero((worker < MAX_WORKERS) & (assigned <= self.until_s)):
             self._draw(
                 int(worker[job]),
-                (QUEUE if queued[job] else COMMUNICATE, came[job], start[job]),
+                (QUEUE if queued[job] else COMMUNICATE, assigned[job], start[job]),
                 (COMPUTE, start[job], end[job]),
                 (COMMUNICATE, end[job], arrival[job]),
             )

@@ -1,137 +1,188 @@
-"""Commands of many runs, and of what runs left: ``study``, ``plan``, ``report``, ``whatif``, ..."""
+"""The commands that run many experiments, or analyse recorded ones."""
 
 import signal
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any
+from types import FrameType
+from typing import Annotated
 
 import typer
 
 from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError
+from offbeat.core.logs import log as logger
+from offbeat.runtime.api.seed_groups import X_AXES, Comparison, write_curves
+from offbeat.runtime.api.seed_tables import write_table
 from offbeat.runtime.api.shown import build_table, split_table_to_width
 from offbeat.runtime.cli.runs import INTERRUPTED, console, say
 from offbeat.runtime.cli.threads import release_torch_threads
 from offbeat.runtime.experiment.overrides import apply_override
 from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.report import recorded, studied
-from offbeat.runtime.studies import study as studies
+from offbeat.runtime.report.collection import collect_runs
 from offbeat.runtime.studies.lines import read_cells
+from offbeat.runtime.studies.study import Study
 from offbeat.workers.fleet.fleet import Fleet
+
+Folders = Annotated[list[Path], typer.Argument(help="Folders of runs, comparisons or studies.")]
+Where = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="KEY=VALUE",
+        help="Keep only settings with this value, as topology=ring. Repeat it to allow several.",
+    ),
+]
 
 
 def mount(app: typer.Typer) -> None:
-    """Add the commands to ``app``."""
-    for command in (study, plan, report, watch, whatif, export):
+    """Add this module's commands to ``app``."""
+    for command in (study, plan, report, plot, table, watch, whatif, export):
         app.command()(command)
 
 
 def study(
-    file: Annotated[Path, typer.Argument(help="A study (TOML).")],
+    file: Annotated[Path, typer.Argument(help="The study file (TOML).")],
     out: Annotated[
-        Path | None, typer.Option(help="The folder of its results (else runs/NAME); it grows.")
+        Path | None, typer.Option(help="The folder for the results. The default is runs/NAME.")
     ] = None,
-    jobs: Annotated[int, typer.Option("--jobs", "-j", help="Cells at a time.", min=1)] = 2,
+    jobs: Annotated[int, typer.Option("--jobs", "-j", help="Runs at a time.", min=1)] = 2,
     quick: Annotated[
-        bool, typer.Option("--quick", help="As the section quick of the file says.")
+        bool, typer.Option("--quick", help="Apply the file's section named quick.")
     ] = False,
-    retry: Annotated[bool, typer.Option("--retry", help="Run failed cells again.")] = False,
+    retry: Annotated[bool, typer.Option("--retry", help="Repeat runs that failed.")] = False,
     folders: Annotated[
-        bool, typer.Option("--folders", help="Keep a run folder, with trace, of every cell.")
+        bool, typer.Option("--folders", help="Keep a run folder, with its trace, for every run.")
     ] = False,
     engine: Annotated[
-        str, typer.Option(help="Where cells run: processes, ray or ray:ADDRESS.")
+        str, typer.Option(help="Where runs are computed: processes, ray or ray:ADDRESS.")
     ] = "processes",
     overrides: Annotated[
         list[str] | None,
         typer.Option("--set", metavar="KEY=VALUE", help="Override a key of the file."),
     ] = None,
 ) -> None:
-    """Run the cells of a study that are not done yet; write its table and its report."""
-    made = studies.Study.read(file, overrides or [], quick)
-    folder = studied.find_study_folder(made, out)
-    before = signal.signal(signal.SIGTERM, _interrupt)
+    """Run a parameter sweep, or continue one, and write its table and report."""
+    sweep = Study.read(file, overrides or [], quick)
+    folder = studied.find_study_folder(sweep.name, out)
+    previous_handler = signal.signal(signal.SIGTERM, _raise_interrupt)
     try:
-        found = studied.study(made, folder, jobs=jobs, engine=engine, retry=retry, folders=folders)
+        result = studied.study(
+            sweep, folder, jobs=jobs, engine=engine, retry=retry, folders=folders
+        )
     except KeyboardInterrupt:
         done = len(read_cells(folder))
-        say(f"interrupted; {done:,} runs are done and stay; go on with the same command")
+        say(f"interrupted; {done:,} runs are done and saved. Run the same command to continue.")
         raise typer.Exit(INTERRUPTED) from None
     finally:
-        signal.signal(signal.SIGTERM, before)
-    _print(found)
-    rows, seeds = found.rows, len(found.study.seeds)
-    if failed := [row for row in rows if row["error"]]:
-        say(f"{len(failed)} of {len(rows)} cells failed; the first: {failed[0]['error']}")
-    medians = f"; above, medians over {seeds} seeds" if seeds > 1 else ""
-    say(f"table: {found.folder / 'results.csv'}, .parquet ({len(rows):,} rows{medians})")
-    say(f"report: {found.report()}")
+        signal.signal(signal.SIGTERM, previous_handler)
+    _print_summary(result)
+    say(f"table: {folder / 'results.csv'} and .parquet ({len(result.rows):,} rows)")
+    say(f"report: {result.report()}")
+
+
+def _raise_interrupt(signal_number: int, frame: FrameType | None) -> None:
+    raise KeyboardInterrupt
+
+
+def _print_summary(result: studied.StudyResult) -> None:
+    """Print a study's medians, how it was tuned, and its failures."""
+    headings, text_columns, lines = result.summary()
+    shown = lines[: studied.MAX_SHOWN]
+    console.print(*split_table_to_width(headings, shown, console.width, text_columns))
+    if len(lines) > len(shown):
+        say(f"... and {len(lines) - len(shown)} more settings")
+    if len(result.study.seeds) > 1:
+        say(f"The table shows medians over {len(result.study.seeds)} seeds.")
+    if result.tuning is not None:
+        say(result.tuning)
+    errors = [row["error"] for row in result.rows if row["error"]]
+    if errors:
+        say(f"{len(errors)} of {len(result.rows)} cells failed; the first: {errors[0]}")
 
 
 def plan(
-    fleet: Annotated[str, typer.Argument(help='As "64 0.5 latency_s=0.05 bandwidth=1e8".')],
-    parameters: Annotated[float | None, typer.Option(help="Of the model.", min=1)] = None,
-    measure: Annotated[
-        str | None, typer.Option(help="A task: its size, and its seconds a step on this machine.")
+    fleet: Annotated[
+        str, typer.Argument(help='The fleet, such as "64 0.5 latency_s=0.05 bandwidth=1e8".')
+    ],
+    parameters: Annotated[
+        float | None, typer.Option(help="The model's number of parameters.", min=1)
     ] = None,
-    algorithm: Annotated[list[str] | None, typer.Option(help="A method to plan for.")] = None,
+    measure: Annotated[
+        str | None,
+        typer.Option(help="A task whose size and step time are measured on this machine."),
+    ] = None,
+    algorithm: Annotated[
+        list[str] | None, typer.Option(help="A method to compare. Repeat it for several.")
+    ] = None,
     local: Annotated[
-        list[int] | None, typer.Option("--local", help="Local steps of a job.", min=1)
+        list[int] | None, typer.Option("--local", help="Local steps per job to compare.", min=1)
     ] = None,
     compressor: Annotated[
-        list[str] | None, typer.Option(help="From the most exact to the least.")
+        list[str] | None, typer.Option(help="A compressor to compare. List the most exact first.")
     ] = None,
     steps: Annotated[
-        int, typer.Option(help="Steps of each worker that are wanted.", min=1)
+        int, typer.Option(help="The length of the planned run, in local steps per worker.", min=1)
     ] = 100_000,
     within: Annotated[
         float,
-        typer.Option(
-            help="By how much less busy than the busiest the choice may be.", min=0, max=1
-        ),
+        typer.Option(help="How much utilisation the recommendation may give up.", min=0, max=1),
     ] = 0.05,
-    rounds: Annotated[int, typer.Option(help="Jobs of each worker that are run.", min=1)] = 50,
-    out: Annotated[Path, typer.Option(help="A folder; what is in it is not run again.")] = Path(
-        "runs/plan"
-    ),
+    rounds: Annotated[
+        int, typer.Option(help="Jobs per worker in the first, shortest simulations.", min=1)
+    ] = 50,
+    out: Annotated[
+        Path, typer.Option(help="The output folder. Simulations that it has are not repeated.")
+    ] = Path("runs/plan"),
 ) -> None:
-    """Say how busy a fleet would be, what it would send, and until when; choose a setting."""
-    from offbeat.runtime.studies import plan as plans
+    """Predict a cluster's utilisation, traffic and training time, and recommend a setting."""
+    from offbeat.runtime.studies import plan as planning
 
-    made = Fleet.parse(fleet)
+    cluster = Fleet.parse(fleet)
     if (parameters is None) == (measure is None):
-        raise ConfigError("give --parameters, or --measure TASK, which has them")
+        raise ConfigError("Pass either --parameters or --measure TASK, to set the model's size.")
     if measure is not None:
-        if made.speeds != 1.0:
-            raise ConfigError("--measure says how long a step takes; leave speeds out of the fleet")
-        parameters, seconds = plans.measure_task(measure)
-        say(f"{measure}: {parameters:,} parameters, {seconds:.3g} s a step")
-        made = replace(made, speeds=seconds)
-    elif made.speeds == 1.0:
-        say('a step is taken to last a second; the fleet says it otherwise, as "64 0.35 ..."')
+        if cluster.speeds != 1.0:
+            raise ConfigError("--measure determines the step time. Remove the fleet's speeds.")
+        parameters, step_s = planning.measure_task(measure)
+        say(f"{measure}: {parameters:,} parameters, {step_s:.3g} s per step")
+        cluster = replace(cluster, speeds=step_s)
+    elif cluster.speeds == 1.0:
+        say('Assuming one second per step. Set another time in the fleet, as in "64 0.35".')
     assert parameters is not None
-    if made.links is None and not (made.latency_s or made.bandwidth):
-        say("messages take no time: the fleet has no latency_s, no bandwidth and no links")
-    grid = (algorithm or plans.METHODS, local or plans.STEPS, compressor or plans.MESSAGES)
-    found = plans.plan(made, int(parameters), out, *grid, wanted=steps, rounds=rounds)
-    best = plans.choose_setting(found, within)
-    heads = ["method", "local steps", "compressor", "busy", "GB a day", f"days to {steps:,} steps"]
-    console.print(build_table(heads, [plans.format_row(one, one is best) for one in found], 3))
-    plans.write_experiment(best, made, measure, out / "chosen.toml")
+    if cluster.links is None and not (cluster.latency_s or cluster.bandwidth):
+        say("Messages take no time, because the fleet has no latency_s, bandwidth or links.")
+    predictions = planning.plan(
+        cluster,
+        int(parameters),
+        out,
+        algorithm or planning.METHODS,
+        local or planning.STEPS,
+        compressor or planning.COMPRESSOR_SPECS,
+        wanted=steps,
+        rounds=rounds,
+    )
+    best = planning.choose_setting(predictions, within)
+    headings = ["method", "local steps", "compressor", "busy", "GB per day"]
+    headings.append(f"days to {steps:,} steps")
+    rows = [planning.format_row(prediction, prediction is best) for prediction in predictions]
+    console.print(build_table(headings, rows, text_columns=3))
+    planning.write_experiment(best, cluster, measure, out / "chosen.toml")
     say(f"chosen (*): {out / 'chosen.toml'}")
-    say(f"picture: {plans.draw(found, best, out / 'plan.png')}")
+    say(f"picture: {planning.draw(predictions, best, out / 'plan.png')}")
 
 
 def report(
-    folders: Annotated[list[Path], typer.Argument(help="Runs, comparisons or studies.")],
+    folders: Folders,
     out: Annotated[
-        Path | None, typer.Option(help="The page (else report.html in the first folder).")
+        Path | None, typer.Option(help="The file. The default is report.html in the first folder.")
     ] = None,
     figures: Annotated[
-        bool, typer.Option("--figures/--no-figures", help="Also a PNG and an SVG of each figure.")
+        bool,
+        typer.Option("--figures/--no-figures", help="Also write each figure as PNG, SVG and PDF."),
     ] = True,
 ) -> None:
-    """Write one self-contained HTML page about runs or studies."""
+    """Write a self-contained HTML report of runs or studies."""
     from offbeat.runtime.report.report import write
 
     page = write(folders, out or folders[0] / "report.html", figures=figures)
@@ -140,15 +191,82 @@ def report(
         say(f"figures: {page.with_suffix('')}-figures")
 
 
-def watch(
-    folder: Annotated[Path, typer.Argument(help="A run, a comparison or a study.")],
-    web: Annotated[
-        bool, typer.Option("--web", help="Serve its report on this machine, refreshing.")
-    ] = False,
-    port: Annotated[int, typer.Option(help="Of --web; 0: any that is free.", min=0)] = 0,
-    every: Annotated[float, typer.Option(help="Seconds between two looks.", min=0.1)] = 2.0,
+def plot(
+    folders: Folders,
+    metric: Annotated[
+        str | None,
+        typer.Option(
+            help="The metric, such as test_accuracy. The default is a study's, or the loss."
+        ),
+    ] = None,
+    x: Annotated[str, typer.Option("--x", help=f"The x axis: {', '.join(X_AXES)}.")] = "time",
+    out: Annotated[Path, typer.Option(help="The file to write: .pdf, .svg or .png.")] = Path(
+        "figure.pdf"
+    ),
+    where: Where = None,
+    size: Annotated[
+        tuple[float, float] | None, typer.Option(metavar="WIDTH HEIGHT", help="The size in inches.")
+    ] = None,
+    log: Annotated[
+        bool | None,
+        typer.Option("--log/--linear", help="The y axis. The default is log if lower is better."),
+    ] = None,
 ) -> None:
-    """Follow a job that is running, until it ends or Ctrl-C."""
+    """Plot one metric for a paper, as the mean and standard deviation over seeds."""
+    say(f"figure: {write_curves(_compare(folders, where), out, metric, x, size, log)}")
+
+
+def table(
+    folders: Folders,
+    metric: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="A column, such as test_accuracy or seconds_to_target. Repeat it for more."
+        ),
+    ] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option(help="The file to write: .csv, .md or .tex. The default is to print."),
+    ] = None,
+    where: Where = None,
+    table_format: Annotated[
+        str | None,
+        typer.Option(
+            "--format", help="csv, markdown or latex. The default follows the file's suffix."
+        ),
+    ] = None,
+) -> None:
+    """Tabulate the mean and standard deviation over seeds, as CSV, Markdown or LaTeX."""
+    text = write_table(_compare(folders, where), out, metric, table_format)
+    if out is None:
+        typer.echo(text, nl=False)
+    else:
+        say(f"table: {out}")
+
+
+def _compare(folders: Sequence[Path], conditions: Sequence[str] | None) -> Comparison:
+    """Read the folders, log what a reader should know, and group the selected runs by setting."""
+    where: dict[str, list[str]] = {}
+    for condition in conditions or ():
+        key, separator, value = condition.partition("=")
+        if not separator:
+            raise ConfigError(f'--where must be KEY=VALUE, as topology=ring, not "{condition}".')
+        where.setdefault(key.strip(), []).append(value.strip())
+    collection = collect_runs(folders)
+    for warning in collection.warnings:
+        logger.warning("%s", warning)
+    return collection.compare(where)
+
+
+def watch(
+    folder: Annotated[Path, typer.Argument(help="The folder of a run, a comparison or a study.")],
+    web: Annotated[
+        bool, typer.Option("--web", help="Serve a live report on this machine instead.")
+    ] = False,
+    port: Annotated[int, typer.Option(help="The port for --web; 0 picks a free one.", min=0)] = 0,
+    every: Annotated[float, typer.Option(help="Seconds between updates.", min=0.1)] = 2.0,
+) -> None:
+    """Show the progress of a run or study, until it ends or you press Ctrl-C."""
     from offbeat.runtime.report import watch as watching
 
     if web:
@@ -158,51 +276,42 @@ def watch(
 
 
 def whatif(
-    folder: Annotated[Path, typer.Argument(help="A recorded run.")],
+    folder: Annotated[Path, typer.Argument(help="The folder of a run with a trace.")],
     algorithm: Annotated[
-        list[str] | None, typer.Option(help="A method to try, instead of the recorded one.")
+        list[str] | None, typer.Option(help="A method to try instead of the recorded one.")
     ] = None,
     topology: Annotated[list[str] | None, typer.Option(help="A graph to try.")] = None,
     workers: Annotated[
-        list[str] | None, typer.Option(help="+2: two more; -1: one less; 16: so many.")
+        list[str] | None, typer.Option(help="A number of workers to try, or a change: 16, +2, -1.")
     ] = None,
     target: Annotated[
-        str | None, typer.Option(help="As accuracy=0.9 (else the loss that the run came to).")
+        str | None,
+        typer.Option(help="The target, as accuracy=0.9. The default is the run's final loss."),
     ] = None,
-    seeds: Annotated[int, typer.Option(help="Predictions of each candidate.", min=1)] = 3,
+    seeds: Annotated[int, typer.Option(help="Simulations of each candidate.", min=1)] = 3,
     loss: Annotated[float | None, typer.Option(hidden=True)] = None,  # now --target loss=VALUE
 ) -> None:
     """Predict the time to a target with other methods, graphs or workers from a recorded trace."""
     from offbeat.runtime.report.whatif import predict, tabulate_predictions
 
     release_torch_threads()
-    goal: dict[str, Any] = {}
+    levels: dict[str, float] = {}
     if loss is not None:
         target = load_wrapper("whatif loss")(loss, target)
     if target is not None:
-        apply_override(goal, target)
-    rows = predict(folder, algorithm or [], topology or [], workers or [], goal or None, seeds)
-    console.print(tabulate_predictions(*rows, read_splits(recorded.read_settings(folder))))
+        apply_override(levels, target)
+    found = predict(folder, algorithm or [], topology or [], workers or [], levels or None, seeds)
+    console.print(tabulate_predictions(*found, read_splits(recorded.read_settings(folder))))
 
 
 def export(
-    folder: Annotated[Path, typer.Argument(help="A run, or a comparison.")],
-    out: Annotated[Path | None, typer.Option(help="The file (else timeline.json there).")] = None,
+    folder: Annotated[Path, typer.Argument(help="The folder of a run or a comparison.")],
+    out: Annotated[
+        Path | None, typer.Option(help="The file. The default is timeline.json in the folder.")
+    ] = None,
 ) -> None:
-    """Write who worked when as a timeline for ui.perfetto.dev."""
-    from offbeat.runtime.report.timeline import export as write
+    """Export the workers' timelines for ui.perfetto.dev."""
+    from offbeat.runtime.report import timeline
 
     path = out or folder / "timeline.json"
-    say(f"timeline: {path} ({write(folder, path):,} events)")
-
-
-def _interrupt(number: int, frame: Any) -> None:
-    raise KeyboardInterrupt
-
-
-def _print(found: studied.StudyResult) -> None:
-    """Medians over the seeds, a line for each setting."""
-    heads, names, lines = found.summary()
-    console.print(*split_table_to_width(heads, lines[: studied.MAX_SHOWN], console.width, names))
-    if len(lines) > studied.MAX_SHOWN:
-        say(f"... and {len(lines) - studied.MAX_SHOWN} more settings")
+    say(f"timeline: {path} ({timeline.export(folder, path):,} events)")

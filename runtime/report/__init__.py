@@ -1,1 +1,1 @@
-"""What was recorded, drawn and asked again: reports, following, what-if."""
+"""Reports, figures and tables of recorded runs and studies, and what-if predictions."""

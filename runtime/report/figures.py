@@ -1,204 +1,250 @@
-"""The figures of a report as files: a PNG and an SVG of each."""
+"""Draw the figures of a report with matplotlib, and write them as PNG, SVG and PDF."""
 
-from collections.abc import Callable, Sequence
-from functools import partial
+import math
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from offbeat.runtime.api.plots import (
-    COLOURS,
+from offbeat.runtime.api.figure_style import (
     MARKS,
     add_legend,
-    draw_network,
-    draw_timeline,
     escape_text,
     label_legend,
     new_figure,
     save_figure,
 )
+from offbeat.runtime.api.graph_plots import draw_network
+from offbeat.runtime.api.plots import MAX_TIMELINES, add_timeline_legend, draw_timeline
 from offbeat.runtime.experiment.metrics import HIGHER
+from offbeat.runtime.report.sections import ReportData
+from offbeat.runtime.studies.fits import FitFigure
+from offbeat.runtime.studies.layout import Setting
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 DPI = 90
-LONGEST = 60  # settings named on one axis
-REDUNDANT = {"gradients_to_target", "epochs_to_target"}  # nearly the same panel as steps
-LEGEND = 14  # entries
-TWO_DECADES = 30.0  # from which ratio on powers of ten are ticks enough
+FORMATS = ("png", "svg", "pdf")
+MAX_LISTED_SETTINGS = 60  # along one axis
+MAX_LEGEND_ENTRIES = 14
+REDUNDANT_MEASURES = {"gradients_to_target", "epochs_to_target"}  # nearly the same as steps
+LOG_AXIS_RATIO = 5.0  # an axis is logarithmic if its values differ by more than this
+DECADE_TICKS_RATIO = 30.0  # beyond this, it has ticks only at powers of ten
 
 
-def draw(data: dict[str, Any], folder: Path) -> list[Path]:
-    """Draw the figures of ``data`` (see ``report.data``) into ``folder``; answers the files."""
-    drawers: dict[str, Callable[..., Any]] = {
-        "progress": _progress,
-        **{f"progress-{key}": partial(_progress, metric=key) for key in data["test_y"]},
-        "targets": _targets,
-        **{one["id"]: partial(_against, one) for one in data["against"]},
-        "graphs": _graphs,
-        "timeline": _timeline,
-        "staleness": _staleness,
-    }
+def draw(data: ReportData, folder: Path) -> list[Path]:
+    """Write every figure of a report into ``folder``, and return the files."""
     return [
-        save_figure(figure, folder / f"{name}.{kind}", DPI)
-        for name, drawer in drawers.items()
-        if (figure := drawer(data)) is not None
-        for kind in ("png", "svg")
+        save_figure(figure, folder / f"{name}.{suffix}", DPI)
+        for name, figure in _draw_all(data)
+        if figure is not None
+        for suffix in FORMATS
     ]
 
 
-def _shown(data: dict[str, Any], every: bool = False) -> dict[int, dict[str, Any]]:
-    """The settings that the page shows at first, or ``every`` one, by number."""
-    return {at: one for at, one in enumerate(data["settings"]) if every or one["first"]}
+def _draw_all(data: ReportData) -> Iterator[tuple[str, "Figure | None"]]:
+    """Yield each figure's name and the figure, or None if the report has no data for it."""
+    yield "progress", _draw_progress(data)
+    for metric in data["test_y"]:
+        yield f"progress-{metric}", _draw_progress(data, metric)
+    yield "targets", _draw_measures(data)
+    for fit in data["against"]:
+        yield fit["id"], _draw_fit(fit)
+    yield "graphs", _draw_graphs(data)
+    yield "timeline", _draw_timelines(data)
+    yield "staleness", _draw_staleness(data)
 
 
-def _fixed(data: dict[str, Any]) -> str:
-    """What the settings that are shown have in common, and how many they are."""
-    chosen = [a for a in data["axes"] if a["first"] is not None]
-    if not chosen:
+def _select_settings(data: ReportData, everything: bool = False) -> dict[int, Setting]:
+    """Return the settings that the page shows at first, or all of them, by index."""
+    settings = enumerate(data["settings"])
+    return {index: setting for index, setting in settings if everything or setting["first"]}
+
+
+def _describe_selection(data: ReportData) -> str:
+    """Return the values that the selected settings share, or nothing if all are selected."""
+    fixed = [
+        f"{axis['label']} {axis['values'][axis['first']]}"
+        for axis in data["axes"]
+        if axis["first"] is not None
+    ]
+    if not fixed:
         return ""
-    runs, every = (sum(s["runs"] for s in _shown(data, all_).values()) for all_ in (False, True))
-    words = ", ".join(f"{a['label']} {a['values'][a['first']]}" for a in chosen)
-    return f"{words} (of the best setting): {runs} of {every} runs"
+    selected = sum(setting["runs"] for setting in _select_settings(data).values())
+    total = sum(setting["runs"] for setting in data["settings"])
+    return f"{', '.join(fixed)} (as in the best setting): {selected} of {total} runs"
 
 
-def _progress(data: dict[str, Any], metric: str | None = None) -> Any:
+def _draw_progress(data: ReportData, metric: str | None = None) -> "Figure | None":
+    """Draw a metric against each default x axis: the median over seeds, and their range."""
     if not data["curves"] or not data["y"]:
         return None
-    wide = len(data["x"])
-    figure = new_figure((1 + 4 * wide, 3.8))
-    panels = figure.subplots(1, wide, squeeze=False, sharey=True)
-    metric, columns, shown = metric or data["y"][0], data["columns"], _shown(data)
-    curves = [one for one in data["curves"] if metric in one["bands"] and one["s"] in shown]
-    for axes, x in zip(panels[0], data["x"], strict=True):
-        for curve in (curve for curve in curves if curve["x"] == x):
-            line, bands = shown[curve["s"]]["line"], np.array(curve["bands"][metric], float)
-            axes.plot(curve["at"], bands[0], label=label_legend(shown[curve["s"]]["short"]), **line)
-            if len(bands) > 1:
-                axes.fill_between(curve["at"], *bands[1:], color=line["color"], alpha=0.15, lw=0)
-        values = [v for one in curves for v in one["bands"][metric][:2][-1] if v is not None]
-        falls = columns.get(metric, {}).get("better") != HIGHER
-        axes.set_yscale("log" if falls and min(values, default=0) > 0 else "linear")
+    metric = metric or data["y"][0]
+    column = data["columns"][metric]
+    settings = _select_settings(data)
+    curves = [
+        curve for curve in data["curves"] if metric in curve["bands"] and curve["s"] in settings
+    ]
+    values = [
+        v for curve in curves for band in curve["bands"][metric] for v in band if v is not None
+    ]
+    is_log = column["better"] != HIGHER and min(values, default=0) > 0
+    figure = new_figure((1 + 4 * len(data["x"]), 3.8))
+    panels = figure.subplots(1, len(data["x"]), squeeze=False, sharey=True)[0]
+    for axes, x in zip(panels, data["x"], strict=True):
+        for curve in curves:
+            if curve["x"] != x:
+                continue
+            setting = settings[curve["s"]]
+            median, *extremes = np.array(curve["bands"][metric], float)
+            axes.plot(curve["at"], median, label=label_legend(setting["short"]), **setting["line"])
+            if extremes:
+                colour = setting["line"]["color"]
+                axes.fill_between(curve["at"], *extremes, color=colour, alpha=0.15, lw=0)
+        axes.set_yscale("log" if is_log else "linear")
         if data["target"] is not None and data["target"]["metric"] == metric:
             axes.axhline(data["target"]["level"], color="0.5", ls=":", lw=1)
-        axes.set_xlabel(columns[x]["label"])
+        axes.set_xlabel(data["columns"][x]["label"])
         axes.grid(alpha=0.25)
-    panels[0, 0].set_ylabel(columns.get(metric, {}).get("label", metric))
-    if len(shown) <= LEGEND:
-        add_legend(figure, panels[0, 0])  # where all are: bytes are not counted of every run
-    if fixed := _fixed(data):
-        figure.suptitle(fixed, fontsize=9)
+    panels[0].set_ylabel(column["label"])
+    if len(settings) <= MAX_LEGEND_ENTRIES:
+        add_legend(figure, panels[0])  # every run has steps, but not every run has bytes
+    if selection := _describe_selection(data):
+        figure.suptitle(selection, fontsize=9)
     return figure
 
 
-def _targets(data: dict[str, Any]) -> Any:
-    from matplotlib.ticker import FuncFormatter, LogLocator
-
-    every = len(data["settings"]) <= LONGEST
-    shown = _shown(data, every)
-    there = {one["key"] for one in data["reached"] if one["mid"] is not None}
-    wide = [m for m in data["measures"] if m["key"] in there - REDUNDANT]
-    if not wide or not 2 <= len(shown) <= LONGEST:
+def _draw_measures(data: ReportData) -> "Figure | None":
+    """Draw one panel per measure, with a row for each setting."""
+    everything = len(data["settings"]) <= MAX_LISTED_SETTINGS
+    settings = _select_settings(data, everything)
+    known = {entry["key"] for entry in data["reached"] if entry["mid"] is not None}
+    measures = [one for one in data["measures"] if one["key"] in known - REDUNDANT_MEASURES]
+    if not measures or not 2 <= len(settings) <= MAX_LISTED_SETTINGS:
         return None
-    figure = new_figure((2.5 + 2.6 * len(wide), 1.1 + 0.19 * len(shown)))
-    panels = figure.subplots(1, len(wide), squeeze=False, sharey=True)
-    places = {setting: place for place, setting in enumerate(shown)}
-    for axes, measure in zip(panels[0], wide, strict=True):
-        middles = []
-        for one in data["reached"]:
-            if one["key"] != measure["key"] or one["s"] not in shown or one["mid"] is None:
+    figure = new_figure((2.5 + 2.6 * len(measures), 1.1 + 0.19 * len(settings)))
+    panels = figure.subplots(1, len(measures), squeeze=False, sharey=True)[0]
+    rows = {index: row for row, index in enumerate(settings)}
+    for axes, measure in zip(panels, measures, strict=True):
+        medians = []
+        for entry in data["reached"]:
+            if entry["key"] != measure["key"] or entry["s"] not in settings or entry["mid"] is None:
                 continue
-            middles.append(one["mid"])
-            place, colour = places[one["s"]], shown[one["s"]]["line"]["color"]
-            axes.plot([one["lo"], one["hi"]], [place] * 2, color=colour, lw=1)
-            axes.plot([one["mid"]], [place], "o", color=colour, ms=5)
-        if middles and min(middles) > 0 and max(middles) > 5 * min(middles):
-            axes.set_xscale("log", subs=())
-            subs = (1, 2, 5) if max(middles) < TWO_DECADES * min(middles) else (1,)
-            axes.xaxis.set_major_locator(LogLocator(subs=subs))
-            axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,g}"))
+            medians.append(entry["mid"])
+            row = rows[entry["s"]]
+            colour = settings[entry["s"]]["line"]["color"]
+            axes.plot([entry["lo"], entry["hi"]], [row, row], color=colour, lw=1)
+            axes.plot([entry["mid"]], [row], "o", color=colour, ms=5)
+        if medians and max(medians) > LOG_AXIS_RATIO * min(medians) > 0:
+            _use_log_x_axis(axes, max(medians) / min(medians))
         axes.set_xlabel(measure["label"].replace(", ", ",\n"), fontsize=8)
         axes.grid(alpha=0.25)
-    names = [escape_text(one["short"]) for one in shown.values()]
-    panels[0, 0].set_yticks(range(len(shown)), names, fontsize=7)
-    panels[0, 0].invert_yaxis()
-    target = data["target"]
-    caption = ""
-    if target is not None:
-        metric = data["columns"].get(target["metric"], {}).get("label", target["metric"])
-        caption = f"to {metric} {target['level']:g}"
-    if fixed := ", ".join(filter(None, [caption, "" if every else _fixed(data)])):
-        figure.suptitle(fixed, fontsize=9)
+    names = [escape_text(setting["short"]) for setting in settings.values()]
+    panels[0].set_yticks(range(len(settings)), names, fontsize=7)
+    panels[0].invert_yaxis()
+    captions = []
+    if (target := data["target"]) is not None:
+        captions.append(f"target: {data['columns'][target['metric']]['label']} {target['level']:g}")
+    if not everything:
+        captions.append(_describe_selection(data))
+    if any(captions):
+        figure.suptitle(", ".join(filter(None, captions)), fontsize=9)
     return figure
 
 
-def _against(one: dict[str, Any], data: dict[str, Any]) -> Any:
-    figure = new_figure((6, 4 + 0.2 * len(one["series"])))  # the legend is above
+def _use_log_x_axis(axes: "Axes", ratio: float) -> None:
+    """Make the x axis logarithmic, with few enough ticks for values that span ``ratio``."""
+    from matplotlib.ticker import FuncFormatter, LogLocator
+
+    axes.set_xscale("log", subs=())
+    axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if ratio < DECADE_TICKS_RATIO else (1,)))
+    axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,g}"))
+
+
+def _draw_fit(fit_figure: FitFigure) -> "Figure":
+    figure = new_figure((6, 4 + 0.2 * len(fit_figure["series"])))  # the legend is above
     axes = figure.subplots()
-    for series in one["series"]:
-        line, fit = series["line"], series["fit"]
-        if fit is not None:
-            axes.plot(fit["x"], fit["y"], **{**line, "linewidth": 1})
-        mark = {"marker": MARKS[series["mark"]], "color": line["color"]}
-        axes.plot(series["x"], series["y"], ls="", ms=5, label=label_legend(series["name"]), **mark)
-    axes.set(xscale="log", yscale="log", xlabel=one["x"], ylabel=one["y"])
+    for series in fit_figure["series"]:
+        colour = series["line"]["color"]
+        if (fit := series["fit"]) is not None:
+            axes.plot(fit["x"], fit["y"], color=colour, ls=series["line"]["linestyle"], lw=1)
+        label = label_legend(series["name"])
+        marker = MARKS[series["mark"]]
+        axes.plot(series["x"], series["y"], ls="", ms=5, label=label, marker=marker, color=colour)
+    axes.set(xscale="log", yscale="log", xlabel=fit_figure["x"], ylabel=fit_figure["y"])
     axes.grid(alpha=0.25)
     figure.legend(frameon=False, fontsize=8, loc="outside upper left")
     return figure
 
 
-def _staleness(data: dict[str, Any]) -> Any:
-    shown = _shown(data)
-    histograms = [one for one in data["staleness"] if one["s"] in shown]
+def _draw_staleness(data: ReportData) -> "Figure | None":
+    settings = _select_settings(data)
+    histograms = [histogram for histogram in data["staleness"] if histogram["s"] in settings]
     if not histograms:
         return None
     figure = new_figure((7, 3.6))
     axes = figure.subplots()
-    for one in histograms:
-        label = f"{shown[one['s']]['short']} (mean {one['mean']:.3g})"
-        axes.stairs(one["y"][:-1], one["x"], label=label_legend(label), **shown[one["s"]]["line"])
-    axes.set(yscale="log", xlabel="staleness, steps", ylabel="share of results")
+    for histogram in histograms:
+        setting = settings[histogram["s"]]
+        label = label_legend(f"{setting['short']} (mean {histogram['mean']:.3g})")
+        shares = np.array(histogram["y"][:-1], float)
+        axes.stairs(shares, histogram["x"], label=label, **setting["line"])
+    axes.set(yscale="log", xlabel="staleness in steps", ylabel="share of updates")
     axes.grid(alpha=0.25)
-    if len(histograms) <= LEGEND:
+    if len(histograms) <= MAX_LEGEND_ENTRIES:
         add_legend(figure, axes)
     return figure
 
 
-def _timeline(data: dict[str, Any]) -> Any:
-    shown: Sequence[dict[str, Any]] = data["timelines"][:6]
-    if not shown:
+def _draw_timelines(data: ReportData) -> "Figure | None":
+    """Draw each run's jobs. If only the first fit, draw the load of the whole run beside them."""
+    timelines = data["timelines"][:MAX_TIMELINES]
+    if not timelines:
         return None
-    figure = new_figure((9, 0.6 + 2.2 * len(shown)))
-    panels = figure.subplots(len(shown), 1, squeeze=False)
-    for axes, one in zip(panels[:, 0], shown, strict=True):
-        draw_timeline(axes, one, one["until_s"])
-        axes.set_title(one["name"], fontsize=9, loc="left")
+    is_cut = any(timeline["until_s"] < timeline["end_s"] for timeline in timelines)
+    figure = new_figure((12 if is_cut else 9, 0.6 + 2.2 * len(timelines)))
+    panels = figure.subplots(len(timelines), 2 if is_cut else 1, squeeze=False)
+    for row, timeline in zip(panels, timelines, strict=True):
+        row[0].set_title(timeline["name"], fontsize=9, loc="left")
+        draw_timeline(row[-1], timeline, timeline["until_s"])
+        if is_cut:
+            extent = (0, timeline["end_s"], timeline["workers"] - 0.5, -0.5)
+            image = row[0].imshow(
+                timeline["load"], "Blues", vmin=0, vmax=1, extent=extent, aspect="auto"
+            )
+            image.set_interpolation("nearest")
+            row[0].set_ylabel("worker")
+            row[0].locator_params(axis="y", integer=True)
+            figure.colorbar(image, ax=row[0], label="share of time computing")
     panels[-1, 0].set_xlabel("seconds")
-    if (every := data["timelines_of"]) > len(shown):
-        figure.suptitle(f"the first {len(shown)} of {every} runs", fontsize=9)
-    panels[0, 0].legend(
-        frameon=False, fontsize=8, ncols=3, loc="lower right", bbox_to_anchor=(1, 1)
-    )
+    panels[-1, -1].set_xlabel("seconds (the start of the run)" if is_cut else "seconds")
+    if data["timelines_of"] > len(timelines):
+        figure.suptitle(f"the first {len(timelines)} of {data['timelines_of']} runs", fontsize=9)
+    add_timeline_legend(panels[0, -1])
     return figure
 
 
-def _graphs(data: dict[str, Any]) -> Any:
-    shown = data["graphs"]
-    if not shown:
+def _draw_graphs(data: ReportData) -> "Figure | None":
+    scenes = data["graphs"]
+    if not scenes:
         return None
-    columns = min(4, len(shown))
-    rows = -(-len(shown) // columns)
+    columns = min(4, len(scenes))
+    rows = math.ceil(len(scenes) / columns)
     figure = new_figure((2.7 * columns, 3.1 * rows))
-    panels = figure.subplots(rows, columns, squeeze=False)
-    for axes in panels.flat:
+    for index, scene in enumerate(scenes):
+        axes = figure.add_subplot(rows, columns, index + 1)
         axes.set_axis_off()
-    for axes, one in zip(panels.flat, shown, strict=False):
-        frame, edges = one["frames"][-1], [edge for k in one["rounds"] for edge in k]
-        at, lines = np.array(one["at"]) * [1, -1], np.array(edges, int).reshape(-1, 2)
-        if "loss" in frame:
-            nodes = draw_network(axes, at, lines, c=np.log10(frame["loss"]), cmap="cividis")
+        positions = np.array(scene["positions"]) * [1, -1]
+        all_edges = [edge for edges in scene["rounds"] for edge in edges]
+        edges = np.array(all_edges, int).reshape(-1, 2)
+        losses = scene["frames"][-1].get("loss")
+        values = None if losses is None else np.log10(losses)
+        nodes = draw_network(axes, positions, edges, node_values=values)
+        if losses is not None:
             label = f"log10 of the {data['columns']['loss']['label']}"
             figure.colorbar(nodes, ax=axes, shrink=0.5, label=label)
-        else:
-            draw_network(axes, at, lines, color=COLOURS[0])
-        axes.set_title(f"{one['name']}\ngap {one['gap']:.3g}", fontsize=8)
+        axes.set_title(f"{scene['name']}\ngap {scene['gap']:.3g}", fontsize=8)
     return figure

@@ -1,14 +1,15 @@
-"""What the folders of runs have, read as it is: nothing of a run is made again for a page."""
+"""Read run folders for reports. No task is built, and none of the user's code is executed."""
 
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.core.errors import CodeForbidden, ConfigError, StorageError, forbid_code
 from offbeat.core.registry import MADE_BY_HAND, Spec, told_apart
+from offbeat.runtime.api.result_groups import describe_without_seed
+from offbeat.runtime.api.seed_groups import add_epochs
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.experiment import GRAPH
@@ -16,120 +17,164 @@ from offbeat.runtime.experiment.loading import read_toml
 from offbeat.runtime.experiment.splits import read_splits
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.gossip.replayed import PEER
-from offbeat.runtime.studies import table as tables
+from offbeat.runtime.run.model_files import TASK_SUMMARY
 from offbeat.runtime.studies.cell import describe_topology
-from offbeat.runtime.studies.study import FACTORIES
+from offbeat.runtime.studies.lines import Line, Table
+from offbeat.runtime.studies.study_table import FACTORIES
+from offbeat.runtime.studies.table import Row, build_row, label_setting
 from offbeat.topologies import TOPOLOGIES, Topology
 from offbeat.topologies.saved import SAVED
+
+UNFINISHED = "still running"  # the reason of a run without a summary; it may also have crashed
 
 
 @dataclass
 class RecordedRun:
-    """What is known of one run.
+    """One run, from a run folder or from a study.
 
     Args:
-        axes: what tells it from others; the seed is apart.
-        seed: of the run.
-        line: as in a study's file; see ``cell.run``.
-        row: of the table; see ``table.row``.
-        folder: of its records, if it has one.
+        axes: The settings that distinguish it from the other runs, except the seed.
+        seed: Its seed.
+        line: Its settings, curves and final metrics, in the form of a line of ``cells.jsonl``.
+        row: Its row of a study's table.
+        folder: Its run folder, if it has one.
     """
 
-    axes: dict[str, Any]
+    axes: dict[str, object]
     seed: int
-    line: dict[str, Any]
-    row: dict[str, Any]
+    line: Line
+    row: Row
     folder: Path | None = None
+
+    def __post_init__(self) -> None:
+        if "curve" in self.line:
+            curve = add_epochs(self.line["curve"], self.line.get("gradients_per_epoch"))
+            self.line = self.line | {"curve": curve}
+
+    @property
+    def is_gossip(self) -> bool:
+        """Whether the run had a topology instead of a server."""
+        return self.line["topology"] is not None
+
+    @property
+    def trace_path(self) -> Path | None:
+        """The path of its trace, or None if it has none."""
+        path = None if self.folder is None else self.folder / "trace.jsonl"
+        return path if path is not None and path.exists() else None
 
 
 def find_run_folders(folder: Path) -> list[Path]:
-    """The run folders that ``folder`` holds (a comparison's, in its order, or peers'), or itself.
+    """Return the run folders of a comparison or of gossip peers, or ``folder`` if it is one run.
 
     Raises:
-        ConfigError: it is no such folder.
+        ConfigError: It is none of these.
+        StorageError: A later release wrote one of the runs.
     """
     if folder.is_file():
-        raise ConfigError(f"{folder}: is a file; name the folder it is in, {folder.parent}")
+        raise ConfigError(f"{folder}: is a file. Pass the folder that contains it: {folder.parent}")
     try:
-        folders = [folder / line for line in (folder / "runs.txt").read_text().splitlines()]
+        runs = [folder / name for name in (folder / "runs.txt").read_text().splitlines()]
     except FileNotFoundError:
-        own = (folder / "experiment.toml").exists()
-        folders = [] if own else sorted(path.parent for path in folder.glob(f"*/{PEER}"))
-    for part in folders or [folder]:
-        if not (part / "experiment.toml").exists():
-            raise ConfigError(
-                f"{part}: is neither a run (experiment.toml) nor a study (study.toml)"
-            )
-        path = part / "experiment.toml"
+        is_one_run = (folder / "experiment.toml").exists()
+        runs = [] if is_one_run else sorted(path.parent for path in folder.glob(f"*/{PEER}"))
+    runs = runs or [folder]
+    for run in runs:
+        path = run / "experiment.toml"
+        if not path.exists():
+            raise ConfigError(f"{run}: is neither a run (experiment.toml) nor a study (study.toml)")
         read_format(path, read_toml(path), "run folder", RUN_FORMAT)
-    return folders or [folder]
+    return runs
 
 
-def read_settings(folder: Path) -> dict[str, Any]:
-    """What a run was: its experiment.toml."""
-    (part, *others) = find_run_folders(folder)
-    if others or part != folder:
-        raise ConfigError(f"{folder}: holds several runs; name one of them, as {part}")
+def read_settings(folder: Path) -> Table:
+    """Return a run's experiment.toml; raise ConfigError if the folder has several runs."""
+    runs = find_run_folders(folder)
+    if runs != [folder]:
+        raise ConfigError(f"{folder}: holds several runs. Pass one of them, such as {runs[0]}")
     return read_toml(folder / "experiment.toml")
 
 
 def read_runs(folder: Path) -> list[RecordedRun]:
-    """The runs of a folder, of a comparison, or of peers, as far as they are."""
-    there = [part for part in find_run_folders(folder) if (part / "metrics.jsonl").exists()]
-    return [run for part in there if (run := _run(part)) is not None]
+    """Return the runs in a folder that have at least one evaluation, finished or not."""
+    started = [run for run in find_run_folders(folder) if (run / "metrics.jsonl").exists()]
+    return [run for run in map(_read_run, started) if run is not None]
 
 
-def _run(folder: Path) -> RecordedRun | None:
+def _read_run(folder: Path) -> RecordedRun | None:
     settings = read_toml(folder / "experiment.toml")
-    table = read_evaluations(folder)
-    if not table:
+    evaluations = read_evaluations(folder)
+    if not evaluations:
         return None
-    final, histogram = table[-1], [1]
+    final = evaluations[-1]
     if (folder / "summary.json").exists():
         final = json.loads((folder / "summary.json").read_text())
-        histogram = final.get("histogram", histogram)  # a single peer has none
-    own, splits = settings["task"].get("better", {}), read_splits(settings)
-    curves = metrics.kept(final, [*own, *splits])
-    gossip, n = "topology" in settings, settings["fleet"]["workers"]
-    its_graph = (
-        build_topology(settings["topology"], n, settings["seed"], folder) if gossip else None
-    )
-    unknown = {"n": n, "gap": None} if gossip else None
+    directions = settings["task"].get("better", {})
+    splits = read_splits(settings)
+    curve_names = metrics.kept(final, [*directions, *splits])
     line = {
         "cell": folder.resolve().name,
         "settings": settings,
-        "reason": final.get("reason", "still running"),
-        "final": {key: v for key, v in final.items() if isinstance(v, int | float)},
-        "curve": {key: [row.get(key) for row in table] for key in curves},
-        "histogram": histogram,
-        "topology": unknown if its_graph is None else describe_topology(its_graph),
-        "asynchronous": gossip and _asynchronous(settings, final),
-        "better": own,
+        "reason": final.get("reason", UNFINISHED),
+        "final": {key: value for key, value in final.items() if isinstance(value, int | float)},
+        "curve": {key: [row.get(key) for row in evaluations] for key in curve_names},
+        "histogram": final.get("histogram", [1]),  # a single peer has none
+        "topology": None,
+        "asynchronous": False,
+        "better": directions,
         "splits": splits,
+        "gradients_per_epoch": read_task_summary(folder).get("gradients_per_epoch"),
         "wall_s": None,
     }
-    axes: dict[str, Any] = {"algorithm": read_spec(settings["algorithm"]), "topology": None}
-    axes |= {key: read_spec(settings[key]) if key in settings else None for key in FACTORIES}
-    if gossip:
-        axes["topology"] = read_spec(settings["topology"])
+    axes: dict[str, object] = {
+        key: read_spec(settings[key]) if key in settings else None
+        for key in ("algorithm", "topology", *FACTORIES)
+    }
+    if "topology" in settings:
+        n = settings["fleet"]["workers"]
+        topology = build_topology(settings["topology"], n, settings["seed"], folder)
+        unknown = {"n": n, "gap": None}
+        line["topology"] = unknown if topology is None else describe_topology(topology)
+        line["asynchronous"] = _is_asynchronous(settings, final)
         axes["mode"] = "asynchronous" if line["asynchronous"] else "synchronous"
-    return RecordedRun(axes, settings["seed"], line, tables.build_row(line, None), folder)
+    return RecordedRun(axes, settings["seed"], line, build_row(line, None), folder)
 
 
-def read_evaluations(folder: Path) -> list[dict[str, Any]]:
+def read_task_summary(folder: Path) -> Table:
+    """Return a run's task.json. Older runs, and those of a task without data, have none."""
+    path = folder / TASK_SUMMARY
+    try:
+        return dict(json.loads(path.read_bytes()))
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, TypeError) as error:
+        raise StorageError(f"{path}: cannot be read ({error}). You can delete it.") from None
+
+
+def read_evaluations(folder: Path) -> list[Row]:
     """Return a run's rows of metrics, with its final evaluation if it has ended."""
-    table = read_rows(folder / "metrics.jsonl")
-    if not table or not (folder / "summary.json").exists():
-        return table
+    rows = read_rows(folder / "metrics.jsonl")
+    if not rows or not (folder / "summary.json").exists():
+        return rows
     final = json.loads((folder / "summary.json").read_text())
-    if final.get("gradients") in (None, table[-1].get("gradients")):
+    if final.get("gradients") in (None, rows[-1].get("gradients")):
         # It may use more samples than the row of the same step, so it takes precedence.
-        return [*table[:-1], table[-1] | final]
-    return [*table, final]
+        return [*rows[:-1], rows[-1] | final]
+    return [*rows, final]
+
+
+def read_rows(path: Path) -> list[Row]:
+    """Return the rows of a JSON-lines file, without a last one that is still being written."""
+    complete = path.read_bytes().rpartition(b"\n")[0]
+    try:
+        return [json.loads(text) for text in complete.splitlines()]
+    except ValueError as error:
+        raise StorageError(f"{path}: cannot be read ({error})") from None
 
 
 @forbid_code()
-def build_topology(given: Any, n: int, seed: int, folder: Path | None = None) -> Topology | None:
+def build_topology(
+    given: str | Table, n: int, seed: int, folder: Path | None = None
+) -> Topology | None:
     """Return the topology that a file names, or None if it cannot be built without running code.
 
     For one from a user's Python file, the copy in the run's ``folder`` is used.
@@ -137,18 +182,16 @@ def build_topology(given: Any, n: int, seed: int, folder: Path | None = None) ->
     try:
         topology: Topology = make_part(TOPOLOGIES, given, n=n, seed=seed)
     except CodeForbidden:
-        return (
-            None
-            if folder is None
-            else build_topology({"name": SAVED, "path": folder / GRAPH}, n, seed)
-        )
+        if folder is None:
+            return None
+        return build_topology({"name": SAVED, "path": folder / GRAPH}, n, seed)
     except ConfigError:
         return None
     return topology
 
 
 @forbid_code()
-def _asynchronous(settings: dict[str, Any], final: dict[str, Any]) -> bool:
+def _is_asynchronous(settings: Table, final: Row) -> bool:
     if "mode" in settings:
         return bool(settings["mode"] == "asynchronous")
     try:
@@ -157,47 +200,43 @@ def _asynchronous(settings: dict[str, Any], final: dict[str, Any]) -> bool:
         return "staleness_mean" in final  # which synchronous rounds do not record
 
 
-def read_spec(part: dict[str, Any]) -> Spec:
-    """What a part of a recorded experiment is called."""
+def read_spec(part: Table) -> Spec:
+    """Return the name and options of a part of a recorded experiment."""
     options = {key: value for key, value in part.items() if key not in ("name", "better")}
     name = part["name"].removeprefix(MADE_BY_HAND)
     return Spec("graph", {}) if name == SAVED else Spec(name, options)
 
 
-def read_rows(path: Path) -> list[Any]:
-    """The rows of a file that may be growing: a last one that is not whole is left out."""
-    whole = path.read_bytes().rpartition(b"\n")[0]
-    try:
-        return [json.loads(text) for text in whole.splitlines()]
-    except ValueError as error:
-        raise StorageError(f"{path}: cannot be read ({error})") from None
-
-
 def label_recorded_runs(runs: Sequence[RecordedRun]) -> None:
-    """Name recorded runs by method, topology and mode; by their folders where these are the same.
+    """Reduce the runs' ``axes`` to the labels that distinguish them.
 
-    Runs of the same settings but for the seed stay together, unless a part was made in Python: its
-    settings are not known.
+    Runs that differ only in their seed get equal axes. Other runs with the same method, topology
+    and mode get the axis "run", with their folder's name. That includes runs with a part that was
+    made in Python, whose settings are not recorded.
     """
     for key in ("algorithm", "topology", *FACTORIES):
-        specs = [run.axes[key] or Spec("", {}) for run in runs]
+        specs = [spec if isinstance(spec := run.axes[key], Spec) else Spec("", {}) for run in runs]
         for run, text in zip(runs, told_apart(specs), strict=True):
             run.axes[key] = text
-    for key in ("topology", "mode", *FACTORIES):  # what is the same everywhere tells nothing
+    for key in ("topology", "mode", *FACTORIES):
         if len({run.axes.get(key, "") for run in runs}) == 1:
             for run in runs:
                 run.axes.pop(key, None)
-    settings: dict[str, dict[str, str]] = {}  # what it is called -> its settings -> a folder
-    for run in runs:
-        same = {key: v for key, v in run.line["settings"].items() if key not in ("seed", "splits")}
-        for part in same.values():
-            if isinstance(part, dict):
-                part.pop("seed", None)  # filled in from the run's
-        alike = settings.setdefault(tables.label_setting(run.axes), {})
-        text = json.dumps(same, sort_keys=True, default=str)
-        if MADE_BY_HAND in text or (run.folder is not None and (run.folder / PEER).exists()):
-            text += str(run.folder)
-        run.line["named"] = alike.setdefault(text, run.line["cell"])
-    for run in runs:
-        if len(settings[tables.label_setting(run.axes)]) > 1:
-            run.axes["run"] = run.line["named"]
+    names: dict[str, dict[str, str]] = {}  # label -> complete settings -> name of the first folder
+    identities = [_identify_setting(run) for run in runs]
+    labels = [label_setting(run.axes) for run in runs]
+    for run, label, identity in zip(runs, labels, identities, strict=True):
+        taken = names.setdefault(label, {})
+        if identity not in taken:
+            name = run.line["cell"]
+            taken[identity] = str(run.folder) if name in taken.values() else name
+    for run, label, identity in zip(runs, labels, identities, strict=True):
+        if len(names[label]) > 1:
+            run.axes["run"] = names[label][identity]
+
+
+def _identify_setting(run: RecordedRun) -> str:
+    """Return a text that is equal for runs that are known to differ only in their seed."""
+    is_peer = run.folder is not None and (run.folder / PEER).exists()
+    settings = None if is_peer else describe_without_seed(run.line["settings"])
+    return settings or str(run.folder)

@@ -1,398 +1,775 @@
 "use strict";
-// Draws what report.py has computed, with Plotly: nothing is averaged, named or fitted here.
+// Draws a report with Plotly. Every number comes from report.py; sections.py documents DATA.
+
 let DATA = JSON.parse(document.getElementById("data").textContent);
-const MARKS = ["circle", "square", "triangle-up", "diamond", "triangle-down", "x", "cross", "star"];
-const BUTTONS = [["zoomIn2d", "zoomOut2d", "resetScale2d"]];
+
+const MARKERS = ["circle", "square", "triangle-up", "diamond", "triangle-down", "x", "cross", "star"];
+const PALETTE_SIZE = 8;
+const TOUCH_BUTTONS = [["zoomIn2d", "zoomOut2d", "resetScale2d"]];
+const FRAME_MS = 350;
+const MAX_UNFILTERED_SETTINGS = 12;
+// The bars of a timeline, in the order of their kinds in trace_summary.py.
+const SPAN_STYLES = [
+  { name: "computing", colour: 0, offset: 0, width: 0.8 },
+  { name: "communicating", colour: 4, offset: 0, width: 0.4 },
+  { name: "job queued", colour: 3, offset: 0.27, width: 0.25 },
+];
+
 const main = document.querySelector("main");
-const state = { hidden: new Set(), filters: {}, logx: false, logy: true, logtau: true, timeline: 0, round: 0 };
-const touch = matchMedia("(pointer: coarse)").matches;
-const boxes = {}; // of figures, by name: a page that follows a job keeps their zoom
-const redraws = [];
-const redraw = () => redraws.forEach((one) => one());
+const isTouch = matchMedia("(pointer: coarse)").matches;
+// The reader's choices. They are stored by name, so they survive when a live page gets new data.
+const state = {
+  hidden: new Set(), // names that are switched off in the legends
+  filters: {}, // axis key -> the only value shown, or null for all
+  x: "", // the only x axis, or "" for the default ones
+  logX: false,
+  logY: true,
+  logStaleness: true,
+  timeline: 0,
+  timelineView: "whole",
+  frame: 0,
+};
+const plotElements = {}; // by figure name; reusing them keeps the zoom of a live page
+const drawFunctions = [];
 
-// -- Small things ------------------------------------------------------------------------------
+function redrawAll() {
+  drawFunctions.forEach((draw) => draw());
+}
 
-const css = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
-const colour = (at) => css(`--c${at % 8}`);
-function num(v, digits = 4) {
-  if (typeof v !== "number") return v ?? "";
-  const small = v !== 0 && (Math.abs(v) >= 1e6 || Math.abs(v) < 1e-3);
-  const notation = small ? "scientific" : "standard";
-  const counted = Number.isInteger(v) && !small; // a count is exact
-  return v.toLocaleString("en-US", { notation, maximumSignificantDigits: counted ? 6 : digits });
+// -- Page elements -------------------------------------------------------------------------------
+
+function cssValue(name) {
+  return getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 }
-function el(tag, attributes = {}, ...children) {
-  const made = document.createElement(tag);
-  for (const [key, value] of Object.entries(attributes)) {
-    if (key.startsWith("on")) made.addEventListener(key.slice(2), value);
-    else if (value !== null) made.setAttribute(key, value);
-  }
-  made.append(...children);
-  return made;
+
+function paletteColour(index) {
+  return cssValue(`--c${index % PALETTE_SIZE}`);
 }
-function section(id, title, note, ...tools) {
-  const top = el("div", { class: "top" }, el("h2", {}, title), ...tools);
-  const made = el("section", { id }, top, el("p", { class: "note" }, note));
-  if (id !== "table") top.append(el("button", { type: "button", onclick: () => save(made) }, "save"));
-  main.append(made);
-  return made;
-}
-function save(host) {
-  host.querySelectorAll("[role=img]").forEach((box, at) => {
-    for (const format of ["svg", "png"])
-      Plotly.downloadImage(box, { format, scale: 2, filename: `${host.id}-${at + 1}` });
+
+function formatNumber(value, digits = 4) {
+  if (typeof value !== "number") return value ?? "";
+  const isExtreme = value !== 0 && (Math.abs(value) >= 1e6 || Math.abs(value) < 1e-3);
+  const isCount = Number.isInteger(value) && !isExtreme;
+  return value.toLocaleString("en-US", {
+    notation: isExtreme ? "scientific" : "standard",
+    maximumSignificantDigits: isCount ? 6 : digits,
   });
 }
-function select(label, values, chosen, change) {
-  const made = el("select", { "aria-label": label, onchange: () => { change(made.value); redraw(); } });
-  for (const [value, text] of values)
-    made.append(el("option", { value, selected: value === chosen ? "" : null }, text));
-  return el("label", {}, label, made);
-}
-function toggle(text, key) {
-  const made = el("button", { type: "button", "aria-pressed": state[key], onclick: () => {
-    state[key] = !state[key];
-    made.setAttribute("aria-pressed", state[key]);
-    redraw();
-  } }, text);
-  return made;
+
+function element(tag, attributes = {}, ...children) {
+  const node = document.createElement(tag);
+  for (const [key, value] of Object.entries(attributes)) {
+    if (key.startsWith("on")) node.addEventListener(key.slice(2), value);
+    else if (value !== null) node.setAttribute(key, value);
+  }
+  node.append(...children);
+  return node;
 }
 
-// -- Figures -----------------------------------------------------------------------------------
+function addSection(id, title, note, ...controls) {
+  const header = element("div", { class: "top" }, element("h2", {}, title), ...controls);
+  const section = element("section", { id }, header, element("p", { class: "note" }, note));
+  main.append(section);
+  return section;
+}
 
-// Plotly reads tags and entities in its texts; names of runs, metrics and nodes have to stay as they are.
-const literal = (text) => (Array.isArray(text) ? text.map(literal)
-  : String(text).replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;"));
-const TEXTS = new Set(["name", "text", "ticktext"]);
-function literally(part) {
-  if (Array.isArray(part)) return typeof part[0] === "object" ? part.map(literally) : part;
+function addFigureSection(id, title, note, ...controls) {
+  const save = element("button", { type: "button", onclick: () => downloadFigures(section) }, "save");
+  const section = addSection(id, title, note, ...controls, save);
+  return section;
+}
+
+function downloadFigures(section) {
+  section.querySelectorAll("[role=img]").forEach((plot, index) => {
+    for (const format of ["svg", "png"]) {
+      Plotly.downloadImage(plot, { format, scale: 2, filename: `${section.id}-${index + 1}` });
+    }
+  });
+}
+
+// `options` are pairs of a value and its text.
+function makeSelect(label, options, chosen, onChange) {
+  const select = element("select", { "aria-label": label });
+  select.addEventListener("change", () => {
+    onChange(select.value);
+    redrawAll();
+  });
+  for (const [value, text] of options) {
+    select.append(element("option", { value, selected: value === chosen ? "" : null }, text));
+  }
+  return element("label", {}, label, select);
+}
+
+function makeToggle(text, stateKey) {
+  const button = element("button", { type: "button", "aria-pressed": state[stateKey] }, text);
+  button.addEventListener("click", () => {
+    state[stateKey] = !state[stateKey];
+    button.setAttribute("aria-pressed", state[stateKey]);
+    redrawAll();
+  });
+  return button;
+}
+
+// `columns` are pairs of a heading and whether the column is numeric. A click on a heading sorts.
+function makeTable(columns, rows) {
+  const alignment = (index) => ({ class: columns[index][1] ? "" : "text" });
+  const makeCell = (value, index) => element("td", alignment(index), formatNumber(value));
+  const body = element("tbody");
+  const fill = () => body.replaceChildren(...rows.map((row) => element("tr", {}, ...row.map(makeCell))));
+  const headings = columns.map(([heading], index) => {
+    let sign = -1;
+    const sort = () => {
+      sign = -sign;
+      rows.sort((a, b) => sign * compareCells(a[index], b[index]));
+      fill();
+    };
+    return element("th", { ...alignment(index), onclick: sort }, heading);
+  });
+  fill();
+  return element("table", {}, element("thead", {}, element("tr", {}, ...headings)), body);
+}
+
+function compareCells(a, b) {
+  if (a === null || b === null) return (a === null) - (b === null);
+  return typeof a === "number" ? a - b : String(a).localeCompare(String(b), "en", { numeric: true });
+}
+
+// -- Plotly --------------------------------------------------------------------------------------
+
+// Plotly interprets tags and entities, but the names of runs, metrics and nodes must stay literal.
+const TEXT_KEYS = new Set(["name", "text", "ticktext"]);
+
+function escapeText(text) {
+  if (Array.isArray(text)) return text.map(escapeText);
+  return String(text).replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;");
+}
+
+function escapeTexts(part) {
+  if (Array.isArray(part)) return typeof part[0] === "object" ? part.map(escapeTexts) : part;
   if (part === null || typeof part !== "object") return part;
-  return Object.fromEntries(Object.entries(part).map(([key, value]) => [key, TEXTS.has(key) ? literal(value) : literally(value)]));
+  const escapeEntry = ([key, value]) => [key, TEXT_KEYS.has(key) ? escapeText(value) : escapeTexts(value)];
+  return Object.fromEntries(Object.entries(part).map(escapeEntry));
 }
 
-// `describe` answers traces and layout; what a reader has zoomed to stays while `view` is the same.
-function figure(host, name, label, describe) {
-  const begun = name in boxes, box = (boxes[name] ??= el("div", { role: "img" }));
-  box.setAttribute("aria-label", label);
-  host.append(box);
-  const draw = () => {
-    const { traces, view = "", legend = true, ...layout } = literally(describe(box.clientWidth || 600));
-    const names = new Set(traces.filter((one) => legend && one.showlegend !== false).map((one) => one.name));
-    const widest = 45 + 7 * Math.max(0, ...[...names].map((one) => one.length));
-    const rows = Math.ceil(names.size / Math.max(1, Math.floor((box.clientWidth - 70) / widest)));
-    const lines = { gridcolor: css("--grid"), linecolor: css("--line"), mirror: true, zeroline: false };
-    lines.exponentformat = "power";
-    for (const one of traces) if (legend && state.hidden.has(one.name)) one.visible = "legendonly";
-    Plotly.react(box, traces, {
-      margin: { l: 60, r: 14, t: (touch ? 30 : 8) + 20 * rows, b: 44 },
-      paper_bgcolor: css("--card"), plot_bgcolor: css("--card"), hoverlabel: { namelength: -1 },
-      font: { color: css("--ink"), family: "system-ui, DejaVu Sans, sans-serif", size: 12 },
-      dragmode: touch ? false : "zoom", // a finger scrolls the page, and buttons zoom
-      showlegend: legend && names.size > 1, uirevision: view,
-      legend: { orientation: "h", x: 0, y: 1, yanchor: "bottom" },
-      template: { layout: { xaxis: lines, yaxis: lines } },
-      ...layout, height: layout.height + 20 * rows,
-    }, { responsive: true, displaylogo: false, displayModeBar: touch && legend, modeBarButtons: BUTTONS });
-  };
-  redraws.push(draw);
+// Adds a figure and returns the function that draws it. `describe(width)` returns a Plotly layout
+// with `traces`, and optionally `legend: false` and `view`. The zoom is kept while `view` is equal.
+function addFigure(parent, name, label, describe) {
+  const isNew = !(name in plotElements);
+  const plot = (plotElements[name] ??= element("div", { role: "img" }));
+  plot.setAttribute("aria-label", label);
+  parent.append(plot);
+  const draw = () => drawPlot(plot, escapeTexts(describe(plot.clientWidth || 600)));
+  drawFunctions.push(draw);
   draw();
-  if (begun) return;
-  // A name in a legend stands for the same in all figures: a click hides it, two leave it alone.
-  const others = ({ data, curveNumber }) => data.map((one) => one.name).filter((one) => one !== data[curveNumber].name);
-  box.on("plotly_legendclick", ({ data, curveNumber }) => {
+  if (isNew) shareLegendClicks(plot);
+  return draw;
+}
+
+function drawPlot(plot, { traces, view = "", legend = true, ...layout }) {
+  const listed = traces.filter((trace) => legend && trace.showlegend !== false);
+  const names = [...new Set(listed.map((trace) => trace.name))];
+  const entryWidth = 45 + 7 * Math.max(0, ...names.map((name) => name.length));
+  const entriesPerRow = Math.max(1, Math.floor((plot.clientWidth - 70) / entryWidth));
+  const legendHeight = 20 * Math.ceil(names.length / entriesPerRow);
+  for (const trace of traces) {
+    if (legend && state.hidden.has(trace.name)) trace.visible = "legendonly";
+  }
+  const axisStyle = {
+    gridcolor: cssValue("--grid"),
+    linecolor: cssValue("--line"),
+    mirror: true,
+    zeroline: false,
+    automargin: true,
+    exponentformat: "power",
+  };
+  const fullLayout = {
+    margin: { l: 60, r: 14, t: (isTouch ? 30 : 8) + legendHeight, b: 44 },
+    paper_bgcolor: cssValue("--card"),
+    plot_bgcolor: cssValue("--card"),
+    hoverlabel: { namelength: -1 },
+    font: { color: cssValue("--ink"), family: "system-ui, DejaVu Sans, sans-serif", size: 12 },
+    dragmode: isTouch ? false : "zoom", // a finger scrolls the page, and buttons zoom
+    showlegend: names.length > 1,
+    uirevision: view,
+    legend: { orientation: "h", x: 0, y: 1, yanchor: "bottom" },
+    template: { layout: { xaxis: axisStyle, yaxis: axisStyle } },
+    ...layout,
+    height: layout.height + legendHeight,
+  };
+  Plotly.react(plot, traces, fullLayout, {
+    responsive: true,
+    displaylogo: false,
+    displayModeBar: isTouch && legend,
+    modeBarButtons: TOUCH_BUTTONS,
+  });
+}
+
+// A click on a legend entry hides that name in every figure. A double click hides all the others.
+function shareLegendClicks(plot) {
+  plot.on("plotly_legendclick", ({ data, curveNumber }) => {
     const { name } = data[curveNumber];
     if (!state.hidden.delete(name)) state.hidden.add(name);
-    redraw();
+    redrawAll();
     return false;
   });
-  box.on("plotly_legenddoubleclick", (event) => {
-    const rest = others(event);
-    state.hidden = new Set(rest.every((one) => state.hidden.has(one)) ? [] : rest);
-    redraw();
+  plot.on("plotly_legenddoubleclick", ({ data, curveNumber }) => {
+    const others = data.map((trace) => trace.name).filter((name) => name !== data[curveNumber].name);
+    state.hidden = new Set(others.every((name) => state.hidden.has(name)) ? [] : others);
+    redrawAll();
     return false;
   });
 }
-const axis = (text, log) => ({ title: { text }, type: log ? "log" : "linear" });
-const styled = ({ colour: c, line }) => ({
-  color: colour(c), width: 1.2 * line.linewidth,
-  dash: line.linestyle === "-" ? "solid" : line.linestyle[1].map((v) => `${v * line.linewidth}px`).join(),
-});
-function range(mid, lo, hi) { // bars from the least to the greatest
-  const minus = mid.map((v, i) => v - lo[i]), plus = mid.map((v, i) => hi[i] - v);
-  return { type: "data", symmetric: false, array: plus, arrayminus: minus, width: 0, thickness: 1.2 };
+
+function makeAxis(text, isLog) {
+  // By default, Plotly labels the ticks at 5, 50 and 500 of a log axis all as "5".
+  return { title: { text }, type: isLog ? "log" : "linear", minorloglabels: "complete" };
 }
 
-// What is chosen is kept by its name, not by its place: a page that follows a job gets new data.
-const fits = (one) => DATA.axes.every(({ key, values }, i) => [null, undefined, values[one.at[i]]].includes(state.filters[key]));
-const shown = () => DATA.settings.map((one, s) => ({ ...one, s })).filter(fits);
-const runsOf = (settings) => settings.reduce((sum, one) => sum + one.runs, 0);
-const seeded = (text) => (DATA.settings.some((one) => one.runs > 1) ? text : "");
-const label = (key) => DATA.columns[key]?.label ?? key;
+// Converts the matplotlib line style of a setting or series.
+function makeLine({ colour, line }) {
+  const { linestyle, linewidth } = line;
+  return {
+    color: colour < 0 ? cssValue("--soft") : paletteColour(colour),
+    width: 1.2 * linewidth,
+    dash: linestyle === "-" ? "solid" : linestyle[1].map((length) => `${length * linewidth}px`).join(),
+  };
+}
 
-function curves() {
+function makeErrorBars(medians, minima, maxima) {
+  return {
+    type: "data",
+    symmetric: false,
+    array: medians.map((median, index) => maxima[index] - median),
+    arrayminus: medians.map((median, index) => median - minima[index]),
+    width: 0,
+    thickness: 1.2,
+  };
+}
+
+// -- Settings ------------------------------------------------------------------------------------
+
+// Returns the settings that pass the filters, each with its index `s`.
+function listShownSettings() {
+  const passes = (setting) => DATA.axes.every(({ key, values }, index) => {
+    const wanted = state.filters[key] ?? null;
+    return wanted === null || wanted === values[setting.at[index]];
+  });
+  return DATA.settings.map((setting, s) => ({ ...setting, s })).filter(passes);
+}
+
+function countRuns(settings) {
+  return settings.reduce((sum, setting) => sum + setting.runs, 0);
+}
+
+function ifSeveralSeeds(text) {
+  return DATA.settings.some((setting) => setting.runs > 1) ? text : "";
+}
+
+function labelOf(metric) {
+  return DATA.columns[metric]?.label ?? metric;
+}
+
+function makeFilters() {
+  const filters = element("div", { class: "top" });
+  DATA.axes.forEach(({ key, label, values, first }, index) => {
+    const isInLegend = index === DATA.colour && DATA.settings.length <= MAX_UNFILTERED_SETTINGS;
+    if (values.length < 2 || isInLegend) return;
+    if (!(key in state.filters)) state.filters[key] = first === null ? null : values[first];
+    const options = [["-1", "all"], ...values.map((value, at) => [String(at), value || "none"])];
+    const chosen = String(values.indexOf(state.filters[key]));
+    filters.append(makeSelect(label, options, chosen, (at) => {
+      state.filters[key] = values[at] ?? null;
+    }));
+  });
+  return filters;
+}
+
+// -- Sections ------------------------------------------------------------------------------------
+
+function addConfiguration() {
+  if (!DATA.configuration.length) return;
+  const varies = DATA.configuration.some(([, text]) => text.includes(" | "));
+  const note = varies ? "Values that differ between runs are separated by |." : "";
+  const entries = DATA.configuration.flatMap(([key, text]) => [element("dt", {}, key), element("dd", {}, text)]);
+  addSection("configuration", "Configuration", note).append(element("dl", {}, ...entries));
+}
+
+function addProgress() {
   if (!DATA.curves.length) return;
   if (!DATA.y.includes(state.y)) state.y = DATA.y[0];
-  const host = section("curves", "Progress", seeded("Lines: median over the seeds. Bands: from the least to the greatest."),
-    select("of", DATA.y.map((key) => [key, label(key)]), state.y, (value) => { state.y = value; }),
-    toggle("log x", "logx"), toggle("log y", "logy"));
-  const bar = el("div", { class: "top" }), count = el("p", { class: "note" });
-  host.append(bar, count);
-  DATA.axes.forEach(({ key, label, values, first }, i) => {
-    if (values.length < 2 || (i === DATA.colour && DATA.settings.length <= 12)) return;
-    if (!(key in state.filters)) state.filters[key] = first === null ? null : values[first];
-    const options = [["-1", "all"], ...values.map((v, at) => [String(at), v || "none"])], at = values.indexOf(state.filters[key]);
-    bar.append(select(label, options, String(at), (value) => { state.filters[key] = values[value] ?? null; }));
-  });
-  figure(host, "curves", "progress", (width) => {
-    const runs = runsOf(shown()), every = runsOf(DATA.settings);
-    count.textContent = runs === every ? ""
-      : `Shown: ${runs} of ${every} runs; “all” above shows more. The page opens where the best setting is.`;
-    return curvePanels(state.y, width);
+  const withLabels = (keys) => keys.map((key) => [key, labelOf(key)]);
+  const section = addFigureSection(
+    "curves",
+    "Progress",
+    ifSeveralSeeds("Lines are medians over the seeds. Bands span the minimum to the maximum."),
+    makeSelect("metric", withLabels(DATA.y), state.y, (key) => { state.y = key; }),
+    makeSelect("x axis", [["", "overview"], ...withLabels(DATA.x_choices)], state.x, (key) => { state.x = key; }),
+    makeToggle("log x", "logX"),
+    makeToggle("log y", "logY"),
+  );
+  const count = element("p", { class: "note" });
+  section.append(makeFilters(), count);
+  addFigure(section, "curves", "progress", (width) => {
+    const shown = countRuns(listShownSettings());
+    const total = countRuns(DATA.settings);
+    count.textContent = shown === total ? ""
+      : `Showing ${shown} of ${total} runs. The filters start at the best setting; choose “all” to see more.`;
+    return describeCurves(state.y, width);
   });
 }
 
-function testCurves() {
+function addTestCurves() {
   if (!DATA.curves.length || !DATA.test_y.length) return;
-  const host = section("test", "On the test set", "Of the runs that are shown under Progress.");
-  for (const key of DATA.test_y) figure(host, key, label(key), (width) => curvePanels(key, width));
+  const section = addFigureSection("test", "Test set", "The same runs as under Progress.");
+  for (const metric of DATA.test_y) {
+    addFigure(section, metric, labelOf(metric), (width) => describeCurves(metric, width));
+  }
 }
 
-function curvePanels(metric, width) {
-  const columns = width < 700 ? 1 : DATA.x.length, rows = DATA.x.length / columns;
-  const log = state.logy && DATA.columns[metric]?.better !== "higher";
-  const layout = { grid: { rows, columns, pattern: "independent" }, height: 330 * rows, traces: [] };
-  layout.view = [metric, state.logx, log, columns, JSON.stringify(state.filters)].join();
-  DATA.x.forEach((key, panel) => {
-    const end = panel ? panel + 1 : "", at = { xaxis: `x${end}`, yaxis: `y${end}` };
-    layout[`xaxis${end}`] = axis(label(key), state.logx);
-    layout[`yaxis${end}`] = axis(panel % columns ? "" : label(metric), log);
-    for (const one of shown()) {
-      const curve = DATA.curves.find((c) => c.s === one.s && c.x === key), x = curve?.at;
-      if (!curve?.bands[metric]) continue;
-      const [mid, lo, hi] = curve.bands[metric], line = styled(one);
-      const common = { ...at, mode: "lines", name: one.short, legendgroup: one.short };
-      if (lo) {
-        const least = log ? Math.min(...mid.filter((v) => v > 0)) : -Infinity; // a logarithm has no 0
-        layout.traces.push({ ...common, showlegend: false, hoverinfo: "skip", fill: "toself", line: { width: 0 },
-          x: [...x, ...[...x].reverse()], fillcolor: `${line.color}28`,
-          y: [...hi, ...[...lo].reverse()].map((v) => Math.max(v, least)) });
-      }
-      layout.traces.push({ ...common, showlegend: !panel, line, x, y: mid,
-        text: x.map((_, i) => (lo ? ` (${num(lo[i])} to ${num(hi[i])})` : "")),
-        hovertemplate: "%{x:.4~g}: %{y:.4~g}%{text}" });
+function describeCurves(metric, width) {
+  const xKeys = state.x ? [state.x] : DATA.x;
+  const columns = width < 700 ? 1 : xKeys.length;
+  const rows = xKeys.length / columns;
+  const isLog = state.logY && DATA.columns[metric]?.better !== "higher";
+  const layout = {
+    grid: { rows, columns, pattern: "independent" },
+    height: 330 * rows,
+    view: [metric, state.x, state.logX, isLog, columns, JSON.stringify(state.filters)].join(),
+    traces: [],
+    shapes: [],
+  };
+  xKeys.forEach((xKey, panel) => {
+    const suffix = panel ? panel + 1 : ""; // Plotly names its axes x, x2, x3, ...
+    layout[`xaxis${suffix}`] = makeAxis(labelOf(xKey), state.logX);
+    layout[`yaxis${suffix}`] = makeAxis(panel % columns ? "" : labelOf(metric), isLog);
+    for (const setting of listShownSettings()) {
+      const findCurves = (key) => DATA.curves.find((entry) => entry.s === setting.s && entry.x === key);
+      const curves = findCurves(xKey);
+      const bands = findCurves(curves?.same_as ?? xKey)?.bands[metric];
+      if (!bands) continue;
+      const placement = { xaxis: `x${suffix}`, yaxis: `y${suffix}`, showlegend: !panel };
+      layout.traces.push(...makeCurveTraces(setting, curves.at, bands, placement, isLog));
     }
-    if (DATA.target?.metric === metric)
-      (layout.shapes ??= []).push({ type: "line", xref: `x${end} domain`, yref: `y${end}`, x0: 0, x1: 1,
-        y0: DATA.target.level, y1: DATA.target.level, line: { color: css("--soft"), width: 1, dash: "dot" } });
+    if (DATA.target?.metric === metric) {
+      layout.shapes.push({
+        type: "line",
+        xref: `x${suffix} domain`,
+        yref: `y${suffix}`,
+        x0: 0,
+        x1: 1,
+        y0: DATA.target.level,
+        y1: DATA.target.level,
+        line: { color: cssValue("--soft"), width: 1, dash: "dot" },
+      });
+    }
   });
   return layout;
 }
 
-function targets() {
-  const measures = DATA.measures.filter((m) => DATA.reached.some((one) => one.key === m.key && one.mid !== null));
+// Returns a setting's line, preceded by its band if it has several seeds.
+function makeCurveTraces(setting, x, [median, minimum, maximum], placement, isLog) {
+  const line = makeLine(setting);
+  const shared = { ...placement, mode: "lines", name: setting.short, legendgroup: setting.short };
+  const describeRange = (index) => ` (${formatNumber(minimum[index])} to ${formatNumber(maximum[index])})`;
+  const curve = {
+    ...shared,
+    line,
+    x,
+    y: median,
+    text: x.map((_, index) => (minimum ? describeRange(index) : "")),
+    hovertemplate: "%{x:.4~g}: %{y:.4~g}%{text}",
+  };
+  if (!minimum) return [curve];
+  const smallestPositive = Math.min(...minimum.concat(median).filter((value) => value > 0));
+  const floor = isLog ? smallestPositive : -Infinity;
+  const band = {
+    ...shared,
+    showlegend: false,
+    hoverinfo: "skip",
+    fill: "toself",
+    fillcolor: `${line.color}28`,
+    line: { width: 0 },
+    x: [...x, ...[...x].reverse()],
+    y: [...maximum, ...[...minimum].reverse()].map((value) => Math.max(value, floor)),
+  };
+  return [band, curve];
+}
+
+function addMeasures() {
+  const hasValue = ({ key }) => DATA.reached.some((entry) => entry.key === key && entry.mid !== null);
+  const measures = DATA.measures.filter(hasValue);
   if (!measures.length || DATA.settings.length < 2) return;
-  if (!measures.some((m) => m.key === state.measure)) state.measure = measures[0].key;
-  const title = DATA.target ? `To ${label(DATA.target.metric)} ${num(DATA.target.level)}` : "Where runs end";
-  const host = section("targets", title, seeded("Marks: median over the seeds. Lines: from the least to the greatest."),
-    select("", measures.map((m) => [m.key, m.label]), state.measure, (value) => { state.measure = value; }));
-  const missing = el("p", { class: "note" });
-  figure(host, "targets", title, (width) => {
-    const measure = measures.find((m) => m.key === state.measure), sign = measure.better === "higher" ? -1 : 1;
-    const every = shown().filter((one) => !state.hidden.has(literal(one.short)))
-      .map((one) => ({ ...one, ...DATA.reached.find((r) => r.s === one.s && r.key === measure.key) }));
-    const rows = every.filter((one) => one.mid !== null).sort((a, b) => sign * (a.mid - b.mid));
-    const never = every.filter((one) => one.mid === null).map((one) => one.short);
-    missing.textContent = never.length ? `Not reached in at least half of the runs: ${never.join("; ")}.` : "";
-    const mids = rows.map((one) => one.mid), log = Math.min(...mids) > 0 && Math.max(...mids) > 5 * Math.min(...mids);
-    const most = Math.floor(width / 18), cut = (text) => text.length > most ? `${text.slice(0, most)}…` : text;
-    const places = { tickvals: rows.map((_, i) => i), ticktext: rows.map((one) => cut(one.short)) };
-    return {
-      legend: false, view: measure.key,
-      height: 70 + 24 * Math.max(2, rows.length), margin: { l: 20, r: 14, t: 8, b: 44 },
-      xaxis: { ...axis(measure.label, log), rangemode: "tozero" },
-      yaxis: { ...places, range: [rows.length - 0.5, -0.5], automargin: true },
-      traces: rows.map((one, i) => ({
-        x: [one.mid], y: [i], name: one.short, error_x: range([one.mid], [one.lo], [one.hi]),
-        marker: { color: colour(one.colour), symbol: MARKS[one.colour % 8], size: 9 }, hovertemplate: "%{x:.4~g}",
-      })),
-    };
+  if (!measures.some(({ key }) => key === state.measure)) state.measure = measures[0].key;
+  const target = DATA.target ? ` (target: ${labelOf(DATA.target.metric)} ${formatNumber(DATA.target.level)})` : "";
+  const title = `Ranking${target}`;
+  const section = addFigureSection(
+    "targets",
+    title,
+    ifSeveralSeeds("Markers are medians over the seeds. Lines span the minimum to the maximum."),
+    makeSelect("by", measures.map(({ key, label }) => [key, label]), state.measure, (key) => { state.measure = key; }),
+  );
+  const unreachedNote = element("p", { class: "note" });
+  addFigure(section, "targets", title, (width) => {
+    const measure = measures.find(({ key }) => key === state.measure);
+    const findEntry = (setting) => DATA.reached.find(({ s, key }) => s === setting.s && key === measure.key);
+    const settings = listShownSettings()
+      .filter((setting) => !state.hidden.has(escapeText(setting.short)))
+      .map((setting) => ({ ...setting, ...findEntry(setting) }));
+    const unreached = settings.filter(({ mid }) => mid === null).map(({ short }) => short);
+    unreachedNote.textContent = unreached.length ? `Not reached in at least half of the runs: ${unreached.join("; ")}.` : "";
+    return describeRanking(settings.filter(({ mid }) => mid !== null), measure, width);
   });
-  host.append(missing);
+  section.append(unreachedNote);
 }
 
-function against(one) {
-  const host = section(one.id, one.title, `A mark for each setting, median over the seeds; what did not get there has none.
-    Lines: least squares on the logarithms of the marks.`);
-  figure(host, one.id, one.title, () => ({
-    height: 400, xaxis: axis(one.x, true), yaxis: axis(one.y, true),
-    traces: one.series.flatMap((series) => {
-      const { name, fit, x, y, lo, hi, labels } = series, line = styled(series);
-      const common = { name, legendgroup: name };
-      const marks = { ...common, x, y, mode: "markers", text: labels, error_y: range(y, lo, hi),
-        marker: { color: line.color, symbol: MARKS[series.mark], size: 9 },
-        hovertemplate: "%{text}<br>%{x:.4~g}: %{y:.4~g}<extra></extra>" };
-      if (!fit) return [marks];
-      return [marks, { ...common, x: fit.x, y: fit.y, mode: "lines", line, showlegend: false, hoverinfo: "skip" }];
-    }),
+function describeRanking(settings, measure, width) {
+  const sign = measure.better === "higher" ? -1 : 1;
+  settings.sort((a, b) => sign * (a.mid - b.mid));
+  const medians = settings.map(({ mid }) => mid);
+  const isLog = Math.min(...medians) > 0 && Math.max(...medians) > 5 * Math.min(...medians);
+  const maxLength = Math.floor(width / 18);
+  const shorten = (text) => (text.length > maxLength ? `${text.slice(0, maxLength)}…` : text);
+  return {
+    legend: false,
+    view: measure.key,
+    height: 70 + 24 * Math.max(2, settings.length),
+    margin: { l: 20, r: 14, t: 8, b: 44 },
+    xaxis: { ...makeAxis(measure.label, isLog), rangemode: "tozero" },
+    yaxis: {
+      tickvals: settings.map((_, row) => row),
+      ticktext: settings.map(({ short }) => shorten(short)),
+      range: [settings.length - 0.5, -0.5],
+    },
+    traces: settings.map(({ short, colour, mid, lo, hi }, row) => ({
+      name: short,
+      x: [mid],
+      y: [row],
+      error_x: makeErrorBars([mid], [lo], [hi]),
+      marker: { color: paletteColour(colour), symbol: MARKERS[colour % MARKERS.length], size: 9 },
+      hovertemplate: "%{x:.4~g}",
+    })),
+  };
+}
+
+function addFit(figure) {
+  const note = "Each marker is a setting's median over the seeds; settings that missed the target have none. "
+    + "Slopes are least-squares fits on the logarithms.";
+  const section = addFigureSection(figure.id, figure.title, note);
+  addFigure(section, figure.id, figure.title, () => ({
+    height: 400,
+    xaxis: makeAxis(figure.x, true),
+    yaxis: makeAxis(figure.y, true),
+    traces: figure.series.flatMap(makeSeriesTraces),
   }));
 }
 
-function staleness() {
+function makeSeriesTraces(series) {
+  const { name, fit, x, y, lo, hi, labels } = series;
+  const line = makeLine(series);
+  const shared = { name, legendgroup: name };
+  const markers = {
+    ...shared,
+    x,
+    y,
+    mode: "markers",
+    text: labels,
+    error_y: makeErrorBars(y, lo, hi),
+    marker: { color: line.color, symbol: MARKERS[series.mark], size: 9 },
+    hovertemplate: "%{text}<br>%{x:.4~g}: %{y:.4~g}<extra></extra>",
+  };
+  if (!fit) return [markers];
+  return [markers, { ...shared, x: fit.x, y: fit.y, mode: "lines", line, showlegend: false, hoverinfo: "skip" }];
+}
+
+function addStaleness() {
   if (!DATA.staleness.length) return;
-  const note = "Steps between the model a result was computed at and its use.";
-  const host = section("staleness", "Staleness", note, toggle("log y", "logtau"));
-  figure(host, "staleness", "staleness", () => ({
-    height: 360, view: state.logtau, xaxis: axis("staleness, steps"), yaxis: axis("share of results", state.logtau),
-    traces: shown().flatMap((one) => DATA.staleness.filter((h) => h.s === one.s).map((h) => ({
-      x: h.x, y: h.y, name: one.short, mode: "lines", line: { ...styled(one), shape: "hv" },
-      hovertemplate: `%{x}: %{y:.3~g}<br>mean ${num(h.mean, 3)}, most ${h.most}`,
-    }))),
+  const note = "The number of steps between reading a model and applying the update computed from it.";
+  const section = addFigureSection("staleness", "Staleness", note, makeToggle("log y", "logStaleness"));
+  const makeTraces = (setting) => DATA.staleness.filter(({ s }) => s === setting.s).map(({ x, y, mean, most }) => ({
+    x,
+    y,
+    name: setting.short,
+    mode: "lines",
+    line: { ...makeLine(setting), shape: "hv" },
+    hovertemplate: `%{x}: %{y:.3~g}<br>mean ${formatNumber(mean, 3)}, maximum ${most}`,
+  }));
+  addFigure(section, "staleness", "staleness", () => ({
+    height: 360,
+    view: state.logStaleness,
+    xaxis: makeAxis("staleness in steps"),
+    yaxis: makeAxis("share of updates", state.logStaleness),
+    traces: listShownSettings().flatMap(makeTraces),
   }));
 }
 
-function timelines() {
-  if (!DATA.timelines.length) return;
-  state.timeline = Math.min(state.timeline, DATA.timelines.length - 1);
-  const names = DATA.timelines.map((one, at) => [String(at), one.name]);
-  const some = DATA.timelines_of > names.length ? ` of ${names.length} of ${DATA.timelines_of} runs` : "";
-  const note = `Shown: the first jobs${some}. In the table: shares of all workers’ time in the whole run.`;
-  const host = section("timeline", "Who computed when", note,
-    select("", names, String(state.timeline), (value) => { state.timeline = +value; }));
-  const kinds = [["computes", 0, 0, 0.8], ["sends", 4, 0, 0.4], ["jobs are queued", 3, 0.27, 0.25]];
-  figure(host, "timeline", "workers' timeline", () => {
-    const one = DATA.timelines[state.timeline], lane = Math.max(7, Math.min(22, 320 / one.workers));
-    return {
-      height: 60 + lane * one.workers, view: state.timeline, barmode: "overlay", plot_bgcolor: css("--lane"),
-      xaxis: { ...axis("seconds"), range: [0, one.until_s] },
-      yaxis: { ...axis("worker"), range: [one.workers - 0.5, -0.5], fixedrange: true },
-      traces: kinds.map(([name, c, place, width], kind) => {
-        const spans = one.spans.filter((span) => span[0] === kind); // kind, worker, start, end, whether odd
-        return {
-          type: "bar", orientation: "h", name, width, hovertemplate: "%{base:.4~g} s, for %{x:.4~g} s",
-          base: spans.map((span) => span[2]), x: spans.map((span) => span[3] - span[2]), y: spans.map((span) => span[1] + place),
-          marker: { color: colour(c), line: { width: 0 }, opacity: spans.map((span) => (kind === 0 && span[4] ? 0.55 : 1)) },
-        };
-      }),
-    };
-  });
-  const heads = [["run", 0], ["computes", 1], ["sends", 1], ["waits", 1], ["queued jobs, mean", 1]];
-  const rows = DATA.timelines.map(({ name, shares: { compute, communicate, wait, queue } }) =>
-    [name, ...[compute, communicate, wait].map((share) => `${(100 * share).toFixed(0)}%`), queue]);
-  host.append(el("div", { class: "scroll" }, sheet(heads, rows)));
-}
-
-// -- Graphs ------------------------------------------------------------------------------------
-
-function graphs() {
-  if (!DATA.graphs.length) return;
-  const host = section("graphs", "Who talks to whom", "");
-  const player = el("div", { class: "player" }), grid = el("div", { class: "graphs" });
-  host.append(player, grid);
-  const most = Math.max(...DATA.graphs.map((one) => one.frames.length));
-  const slider = el("input", { type: "range", min: 0, max: most - 1, value: state.round, "aria-label": "round" });
-  const draws = DATA.graphs.map((one) => graph(grid, one));
-  const show = (round) => { state.round = slider.value = round % most; draws.forEach((draw) => draw()); };
-  slider.addEventListener("input", () => show(+slider.value));
-  const play = el("button", { type: "button", onclick: () => { state.playing = !state.playing; run(); } });
-  const run = () => {
-    clearInterval(state.timer);
-    play.textContent = state.playing ? "❚❚ pause" : "▶ play";
-    if (state.playing) state.timer = setInterval(() => show(state.round + 1), 350);
-  };
-  run();
-  if (most > 1) player.append(play, slider);
-}
-function graph(host, one) {
-  const caption = el("figcaption"), box = el("figure", {}, el("b", {}, one.name));
-  host.append(box);
-  const x = one.at.map((at) => at[0]), y = one.at.map((at) => at[1]);
-  const size = Math.max(6, Math.min(20, 120 / Math.sqrt(one.n)));
-  const losses = one.frames.flatMap((frame) => frame.loss ?? []).filter((v) => v > 0);
-  const ends = [Math.min(...losses), Math.max(...losses)], logs = ends.map(Math.log10);
-  const lines = (edges, color, width) => ({
-    x: edges.flatMap(([i, j]) => [x[i], x[j], null]), y: edges.flatMap(([i, j]) => [y[i], y[j], null]),
-    mode: one.directed ? "lines+markers" : "lines", line: { color, width }, hoverinfo: "skip",
-    marker: { symbol: "arrow", angleref: "previous", standoff: size / 2, color, line: { width: 0 }, // at each second end
-      size: edges.flatMap(() => [0, 8, 0]) },
-  });
-  const nodes = ({ loss }, busy) => {
-    const edge = { color: x.map((_, i) => (busy.has(i) ? colour(1) : css("--card"))), width: busy.size ? 3 : 1 };
-    const marker = { size, opacity: 1, color: colour(0), line: edge };
-    if (loss) Object.assign(marker, { color: loss.map(Math.log10), colorscale: "Cividis", cmin: logs[0], cmax: logs[1] });
-    if (loss) marker.colorbar = { orientation: "h", thickness: 7, y: 0, yanchor: "top", tickvals: logs,
-      ticktext: ends.map((v) => num(v, 3)), title: { text: `${label("loss")} at the node’s model`, side: "bottom" } };
-    const text = one.names.map((name, i) => (loss ? `${name}: ${label("loss")} ${num(loss[i])}` : name));
-    return { x, y, mode: "markers", marker, text, hovertemplate: "node %{text}<extra></extra>" };
-  };
-  const hidden = { visible: false, fixedrange: true }, room = losses.length ? 50 : 5;
-  figure(box, `graph ${one.name}`, one.name, () => {
-    const frame = one.frames[state.round % one.frames.length], busy = new Set(frame.active), used = one.rounds[frame.edges];
-    const lit = busy.size ? used.filter(([i, j]) => busy.has(i) || busy.has(j)) : used;
-    caption.textContent = `${one.facts}; ${frame.said}`;
-    return {
-      legend: false, height: 275 + room, margin: { l: 5, r: 5, t: 5, b: room }, dragmode: false,
-      xaxis: { ...hidden, range: [-0.08, 1.08] }, yaxis: { ...hidden, range: [1.08, -0.08], scaleanchor: "x" },
-      traces: [lines(one.rounds.flat(), css("--line"), 0.7), lines(lit, colour(1), one.n > 40 ? 0.9 : 1.6), nodes(frame, busy)],
-    };
-  });
-  box.append(caption);
-  return redraws.at(-1);
-}
-
-// -- The table ---------------------------------------------------------------------------------
-
-function sheet(columns, rows) {
-  const body = el("tbody"), kind = (i) => ({ class: columns[i][1] ? "" : "text" });
-  const line = (row) => el("tr", {}, ...row.map((v, i) => el("td", kind(i), num(v))));
-  const fill = () => body.replaceChildren(...rows.map(line));
-  const compare = (a, b) => (a === null) - (b === null)
-    || (typeof a === "number" ? a - b : String(a).localeCompare(String(b), "en", { numeric: true }));
-  const heads = columns.map(([name], i) => {
-    let sign = -1;
-    const sort = () => { sign = -sign; rows.sort((a, b) => sign * compare(a[i], b[i])); fill(); };
-    return el("th", { ...kind(i), onclick: sort }, name);
-  });
-  fill();
-  return el("table", {}, el("thead", {}, el("tr", {}, ...heads)), body);
-}
-function summary() {
-  if (!DATA.table.rows.length) return;
-  const { columns, rows, note } = DATA.table;
-  section("table", "Numbers", note).append(el("div", { class: "scroll tall" }, sheet(columns, rows)));
-}
-
-// -- The page ----------------------------------------------------------------------------------
-
-function build() {
-  redraws.length = 0;
-  main.replaceChildren(...DATA.notes.map((note) => el("p", { class: "note" }, note)));
-  for (const id of ["about", "made"]) said(id, DATA[id]);
-  curves();
-  testCurves();
-  targets();
-  DATA.against.forEach(against);
-  for (const part of [graphs, timelines, staleness, summary]) part();
-}
-const said = (id, text) => { document.getElementById(id).textContent = text; };
-const dark = matchMedia("(prefers-color-scheme: dark)");
-const theme = () => { document.documentElement.classList.toggle("dark", state.dark ?? dark.matches); redraw(); };
-dark.addEventListener("change", theme);
-document.getElementById("theme").addEventListener("click", () => { state.dark = !(state.dark ?? dark.matches); theme(); });
-theme();
-build();
-let width = innerWidth; // how panels are laid out depends on it
-addEventListener("resize", () => { if (innerWidth !== width) { width = innerWidth; redraw(); } });
-if (DATA.live_s) setInterval(async () => {
-  try {
-    const answer = await fetch("data.json", { cache: "no-store" });
-    const text = answer.ok ? await answer.text() : build.last;
-    if (text === build.last) return;
-    build.last = text;
-    DATA = JSON.parse(text);
-    const y = scrollY;
-    build();
-    scrollTo(0, y);
-  } catch (error) {
-    said("made", "The server that showed this page has ended; this is what it last said.");
+function addTimelines() {
+  const { timelines } = DATA;
+  if (!timelines.length) return;
+  state.timeline = Math.min(state.timeline, timelines.length - 1);
+  const isCut = (timeline) => timeline.until_s < timeline.end_s;
+  const runs = timelines.map(({ name }, index) => [String(index), name]);
+  const controls = [makeSelect("run", runs, String(state.timeline), (index) => { state.timeline = +index; })];
+  if (timelines.some(isCut)) {
+    const views = [["whole", "whole run"], ["first", "first jobs"]];
+    controls.push(makeSelect("show", views, state.timelineView, (view) => { state.timelineView = view; }));
   }
-}, 1000 * DATA.live_s);
+  const section = addFigureSection("timeline", "Worker timelines", "", ...controls);
+  const note = section.querySelector(".note");
+  addFigure(section, "timeline", "worker timelines", () => {
+    const timeline = timelines[state.timeline];
+    const showsLoad = isCut(timeline) && state.timelineView === "whole";
+    note.textContent = showsLoad ? "The stronger the colour, the more of that interval the worker spent computing."
+      : "Each bar is a job.";
+    note.textContent += " Jobs that were cancelled or unfinished at the end are not drawn, but the table counts them.";
+    if (DATA.timelines_of > timelines.length) {
+      note.textContent += ` These are the first ${timelines.length} of ${DATA.timelines_of} runs.`;
+    }
+    const laneHeight = Math.max(7, Math.min(22, 320 / timeline.workers));
+    return {
+      height: 60 + laneHeight * Math.max(3, timeline.workers),
+      view: `${state.timeline} ${showsLoad}`,
+      barmode: "overlay",
+      plot_bgcolor: cssValue("--lane"),
+      xaxis: { ...makeAxis("seconds"), range: [0, showsLoad ? timeline.end_s : timeline.until_s] },
+      yaxis: {
+        ...makeAxis("worker"),
+        range: [timeline.workers - 0.5, -0.5],
+        dtick: Math.ceil(timeline.workers / 10),
+        fixedrange: true,
+      },
+      traces: showsLoad ? [makeLoadTrace(timeline)] : makeSpanTraces(timeline),
+    };
+  });
+  const columns = [["run", 0], ["computing", 1], ["communicating", 1], ["idle", 1], ["mean queued jobs", 1]];
+  const percent = (share) => `${(100 * share).toFixed(0)}%`;
+  const rows = timelines.map(({ name, shares }) => (
+    [name, percent(shares.compute), percent(shares.communicate), percent(shares.wait), shares.queue]
+  ));
+  section.append(element("div", { class: "scroll" }, makeTable(columns, rows)));
+}
+
+function makeSpanTraces(timeline) {
+  const spans = timeline.spans.map(([kind, worker, start, end, isOdd]) => ({ kind, worker, start, end, isOdd }));
+  return SPAN_STYLES.map(({ name, colour, offset, width }, kind) => {
+    const bars = spans.filter((span) => span.kind === kind);
+    return {
+      type: "bar",
+      orientation: "h",
+      name,
+      width,
+      base: bars.map(({ start }) => start),
+      x: bars.map(({ start, end }) => end - start),
+      y: bars.map(({ worker }) => worker + offset),
+      marker: {
+        color: paletteColour(colour),
+        line: { width: 0 },
+        opacity: bars.map(({ isOdd }) => (kind === 0 && isOdd ? 0.55 : 1)),
+      },
+      hovertemplate: "from %{base:.4~g} s",
+    };
+  });
+}
+
+// Returns one bar per worker and interval. Neighbouring intervals with equal load are merged.
+function makeLoadTrace({ load, end_s: end }) {
+  const bars = [];
+  load.forEach((shares, worker) => {
+    const duration = end / shares.length;
+    shares.forEach((share, index) => {
+      if (index && share === shares[index - 1]) bars.at(-1).duration += duration;
+      else bars.push({ worker, share, duration, start: index * duration });
+    });
+  });
+  return {
+    type: "bar",
+    orientation: "h",
+    name: "computing",
+    width: 0.8,
+    base: bars.map(({ start }) => start),
+    x: bars.map(({ duration }) => duration),
+    y: bars.map(({ worker }) => worker),
+    customdata: bars.map(({ share }) => share),
+    marker: { color: paletteColour(0), line: { width: 0 }, opacity: bars.map(({ share }) => share) },
+    hovertemplate: "from %{base:.4~g} s: %{customdata:.0%}",
+  };
+}
+
+function addGraphs() {
+  if (!DATA.graphs.length) return;
+  const section = addFigureSection("graphs", "Topology", "");
+  const player = element("div", { class: "player" });
+  const grid = element("div", { class: "graphs" });
+  section.append(player, grid);
+  const draws = DATA.graphs.map((scene) => addGraph(grid, scene));
+  const frames = Math.max(...DATA.graphs.map((scene) => scene.frames.length));
+  const slider = element("input", { type: "range", min: 0, max: frames - 1, value: state.frame, "aria-label": "round" });
+  const button = element("button", { type: "button" });
+  const showFrame = (frame) => {
+    state.frame = frame % frames;
+    slider.value = state.frame;
+    draws.forEach((draw) => draw());
+  };
+  const setPlaying = (isPlaying) => {
+    state.isPlaying = isPlaying;
+    button.textContent = isPlaying ? "❚❚ pause" : "▶ play";
+    clearInterval(state.timer);
+    if (isPlaying) state.timer = setInterval(() => showFrame(state.frame + 1), FRAME_MS);
+  };
+  slider.addEventListener("input", () => showFrame(+slider.value));
+  button.addEventListener("click", () => setPlaying(!state.isPlaying));
+  setPlaying(state.isPlaying);
+  if (frames > 1) player.append(button, slider);
+}
+
+// Adds one graph and returns the function that draws its current frame.
+function addGraph(parent, scene) {
+  const figure = element("figure", {}, element("b", {}, scene.name));
+  const caption = element("figcaption", { class: "note" });
+  parent.append(figure);
+  const nodeSize = Math.max(6, Math.min(20, 120 / Math.sqrt(scene.n)));
+  const losses = scene.frames.flatMap((frame) => frame.loss ?? []).filter((loss) => loss > 0);
+  const lossRange = [Math.min(...losses), Math.max(...losses)];
+  const bottomMargin = losses.length ? 50 : 5;
+  const hiddenAxis = { visible: false, fixedrange: true };
+  const draw = addFigure(figure, `graph ${scene.name}`, scene.name, () => {
+    const frame = scene.frames[state.frame % scene.frames.length];
+    const active = new Set(frame.active);
+    const edges = scene.rounds[frame.edges].filter(([i, j]) => !active.size || active.has(i) || active.has(j));
+    caption.textContent = `${scene.caption}; ${frame.caption}`;
+    return {
+      legend: false,
+      height: 275 + bottomMargin,
+      margin: { l: 5, r: 5, t: 5, b: bottomMargin },
+      dragmode: false,
+      xaxis: { ...hiddenAxis, range: [-0.08, 1.08] },
+      yaxis: { ...hiddenAxis, range: [1.08, -0.08], scaleanchor: "x" },
+      traces: [
+        makeEdgeTrace(scene, scene.rounds.flat(), cssValue("--line"), 0.7, nodeSize),
+        makeEdgeTrace(scene, edges, paletteColour(1), scene.n > 40 ? 0.9 : 1.6, nodeSize),
+        makeNodeTrace(scene, frame.loss, lossRange, active, nodeSize),
+      ],
+    };
+  });
+  figure.append(caption);
+  return draw;
+}
+
+function makeEdgeTrace({ positions, directed }, edges, color, width, nodeSize) {
+  // Each edge is its two ends and a gap. A directed one has an arrow at the second end.
+  const coordinates = (axis) => edges.flatMap(([i, j]) => [positions[i][axis], positions[j][axis], null]);
+  return {
+    x: coordinates(0),
+    y: coordinates(1),
+    mode: directed ? "lines+markers" : "lines",
+    line: { color, width },
+    hoverinfo: "skip",
+    marker: {
+      symbol: "arrow",
+      angleref: "previous",
+      standoff: nodeSize / 2,
+      color,
+      line: { width: 0 },
+      size: edges.flatMap(() => [0, 8, 0]),
+    },
+  };
+}
+
+function makeNodeTrace({ positions, names }, losses, lossRange, active, size) {
+  const outline = {
+    color: positions.map((_, node) => (active.has(node) ? paletteColour(1) : cssValue("--card"))),
+    width: active.size ? 3 : 1,
+  };
+  const marker = { size, opacity: 1, color: paletteColour(0), line: outline };
+  if (losses) {
+    const logRange = lossRange.map(Math.log10);
+    marker.color = losses.map(Math.log10);
+    marker.colorscale = "Cividis";
+    [marker.cmin, marker.cmax] = logRange;
+    marker.colorbar = {
+      orientation: "h",
+      thickness: 7,
+      y: 0,
+      yanchor: "top",
+      tickvals: logRange,
+      ticktext: lossRange.map((loss) => formatNumber(loss, 3)),
+      title: { text: `${labelOf("loss")} of the node’s model`, side: "bottom" },
+    };
+  }
+  return {
+    x: positions.map(([x]) => x),
+    y: positions.map(([, y]) => y),
+    mode: "markers",
+    marker,
+    text: names.map((name, node) => (losses ? `${name}: ${labelOf("loss")} ${formatNumber(losses[node])}` : name)),
+    hovertemplate: "node %{text}<extra></extra>",
+  };
+}
+
+function addSummary() {
+  const { columns, rows, note } = DATA.table;
+  if (!rows.length) return;
+  addSection("table", "Results", note).append(element("div", { class: "scroll tall" }, makeTable(columns, rows)));
+}
+
+// -- The page ------------------------------------------------------------------------------------
+
+function buildPage() {
+  drawFunctions.length = 0;
+  document.getElementById("about").textContent = DATA.about;
+  document.getElementById("made").textContent = DATA.made;
+  main.replaceChildren(
+    ...DATA.notes.map((note) => element("p", { class: "note" }, note)),
+    ...DATA.warnings.map((warning) => element("p", { class: "warning" }, warning)),
+  );
+  addConfiguration();
+  addProgress();
+  addTestCurves();
+  addMeasures();
+  DATA.against.forEach(addFit);
+  addGraphs();
+  addTimelines();
+  addStaleness();
+  addSummary();
+}
+
+const prefersDark = matchMedia("(prefers-color-scheme: dark)");
+
+function applyTheme() {
+  document.documentElement.classList.toggle("dark", state.isDark ?? prefersDark.matches);
+  redrawAll();
+}
+
+let lastResponse = null;
+
+async function refreshData() {
+  let text;
+  try {
+    const response = await fetch("data.json", { cache: "no-store" });
+    if (!response.ok) return; // the run's files are being replaced
+    text = await response.text();
+  } catch {
+    document.getElementById("made").textContent = "The server has stopped. This is its last update.";
+    return;
+  }
+  if (text === lastResponse) return;
+  lastResponse = text;
+  DATA = JSON.parse(text);
+  const scrollPosition = scrollY;
+  buildPage();
+  scrollTo(0, scrollPosition);
+}
+
+prefersDark.addEventListener("change", applyTheme);
+document.getElementById("theme").addEventListener("click", () => {
+  state.isDark = !(state.isDark ?? prefersDark.matches);
+  applyTheme();
+});
+let windowWidth = innerWidth;
+addEventListener("resize", () => {
+  if (innerWidth === windowWidth) return; // only the width affects the layout of panels
+  windowWidth = innerWidth;
+  redrawAll();
+});
+applyTheme();
+buildPage();
+if (DATA.live_s) setInterval(refreshData, 1000 * DATA.live_s);

@@ -1,115 +1,216 @@
-"""A study from its file or table to what it found: the runs, a table of them, a page."""
+"""``offbeat.study``, which runs a parameter sweep, and the ``StudyResult`` that it returns."""
 
+import html
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError, extra
+from offbeat.core.logs import log
 from offbeat.core.registry import plain
+from offbeat.runtime.api.seed_groups import Comparison, write_curves
+from offbeat.runtime.api.seed_tables import write_table
 from offbeat.runtime.api.shown import ProgressBar, render_html_table
 from offbeat.runtime.experiment.divergence import mark_diverging
 from offbeat.runtime.experiment.metrics import TEST_METRICS, describe
 from offbeat.runtime.report import report
-from offbeat.runtime.studies import study as studies
+from offbeat.runtime.report.collection import RunCollection
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.graphs import store_graphs
+from offbeat.runtime.studies.runner import Progress, run_study
+from offbeat.runtime.studies.study import Study
+from offbeat.runtime.studies.table import Row
+from offbeat.runtime.studies.tuning import describe_tuning, warn_of_edges
 
-MAX_SHOWN = 60  # settings; the table has all
-SHOWN = {
-    "steps_to_target": "steps to target",
-    "seconds_to_target": "virtual s to target",
-    "bytes_to_target": "MB to target",
-    "floor": "last fifth",
-    "loss": "loss",
-    **{key: describe(key).column for key in TEST_METRICS},
-    "barrier": "barrier",
-    "certified": "certified",
-    "bad_majorities": "bad majorities",
-    "epsilon": "epsilon",
-    "time_s": "virtual s",
-    "busy": "busy",
-    "goodput": "goodput",
-    "gap": "gap",
-}
+if TYPE_CHECKING:
+    import pandas
+
+MAX_SHOWN = 60  # settings in a printed summary; results.csv has all
+SUMMARY_COLUMNS = (
+    "steps_to_target",
+    "seconds_to_target",
+    "bytes_to_target",
+    "floor",
+    "loss",
+    *TEST_METRICS,
+    "barrier",
+    "certified",
+    "bad_majorities",
+    "epsilon",
+    "time_s",
+    "busy",
+    "goodput",
+    "gap",
+)
 
 
 @dataclass(frozen=True, repr=False)
 class StudyResult:
-    """What a study found.
+    """The results of a study.
 
     Args:
-        study: what was run.
-        rows: one a cell: its axes, its seed, and what came of it.
-        folder: of the runs and the table.
-        splits: the data that each metric is measured on, as ``{"loss": "train"}``.
+        study: The study that was run.
+        rows: One dict per run, with its varied and tuned settings, its seed and its results.
+        folder: The folder with the study's files.
+        splits: The data that each metric is measured on, as ``{"loss": "train"}``.
+        directions: Whether each custom metric of the task is better "lower" or "higher".
     """
 
-    study: studies.Study
-    rows: list[dict[str, Any]]
+    study: Study
+    rows: list[Row]
     folder: Path
     splits: Mapping[str, str] = field(default_factory=dict)
+    directions: Mapping[str, str] = field(default_factory=dict)
 
-    def frame(self) -> Any:
-        """The rows as a pandas ``DataFrame``."""
-        return extra("pandas", "report", "Studied.frame").DataFrame(self.rows)
+    @property
+    def tuning(self) -> str | None:
+        """What was tuned, by which metric and on which seeds; None if nothing was tuned."""
+        return describe_tuning(self.study, self.splits, self.directions)
+
+    @property
+    def warnings(self) -> list[str]:
+        """A message for each tuned key whose best value is at the edge of its candidates."""
+        return warn_of_edges(self.study, (row for row in self.rows if not row["error"]))
+
+    def frame(self) -> "pandas.DataFrame":
+        """Return ``rows`` as a pandas ``DataFrame``."""
+        module = extra("pandas", "report", "StudyResult.frame")
+        frame: pandas.DataFrame = module.DataFrame(self.rows)
+        return frame
 
     def report(self) -> Path:
-        """Write the page about it; see ``offbeat report``."""
+        """Write report.html into the study's folder, and return its path."""
         return report.write([self.folder], self.folder / "report.html")
 
+    def plot(
+        self,
+        path: str | Path,
+        *,
+        metric: str | None = None,
+        x: str | None = None,
+        where: Mapping[str, object] | None = None,
+        size: tuple[float, float] | None = None,
+        log: bool | None = None,
+    ) -> Path:
+        """Plot one metric for each setting: its mean over seeds, and one standard deviation.
+
+        Args:
+            path: The file to write. Its suffix selects the format, such as .pdf, .svg or .png.
+            metric: The metric on the y axis. By default, the one that the study was tuned by, or
+                its target's, or the loss.
+            x: The x axis: "time" (the default), "steps", "local-steps", "epochs" or "bytes".
+            where: Keeps only some settings, as ``{"topology": ["ring", "complete"]}``.
+            size: The width and height in inches.
+            log: Whether the y axis is logarithmic. By default it is if lower values are better.
+
+        Returns:
+            The path of the file.
+
+        Raises:
+            ConfigError: A run did not record the metric or the x axis, or ``where`` matches no run.
+            StorageError: The file cannot be written.
+        """
+        return write_curves(self._compare(where), path, metric, x, size, log)
+
+    def table(
+        self,
+        path: str | Path | None = None,
+        *,
+        metrics: str | Sequence[str] | None = None,
+        where: Mapping[str, object] | None = None,
+        format: str | None = None,
+    ) -> str:
+        """Tabulate the mean and standard deviation over seeds, with one row per setting.
+
+        Args:
+            path: The file to write, ending in .csv, .md or .tex; or None to write no file.
+            metrics: Columns of ``rows``, such as "test_accuracy" or "seconds_to_target". By
+                default, the tuning criterion, the cost of the target, and losses and accuracies.
+            where: Keeps only some settings, as ``{"topology": ["ring", "complete"]}``.
+            format: "csv", "markdown" or "latex". By default, the path's suffix, or Markdown.
+
+        Returns:
+            The table as text.
+
+        Raises:
+            ConfigError: No run has one of the metrics, or ``where`` matches no run.
+            StorageError: The file cannot be written.
+        """
+        return write_table(self._compare(where), path, metrics, format)
+
+    def _compare(self, where: Mapping[str, object] | None) -> Comparison:
+        """Return the runs of ``rows``, with their curves from the folder, grouped by setting."""
+        study = self.study.for_folder(self.folder)
+        collection = RunCollection()
+        collection.add_study(study, study.read_done(self.folder), self.folder)
+        return collection.compare(where)
+
     def summary(self) -> tuple[list[str], int, list[list[str]]]:
-        """Medians over the seeds, a line a setting: heads, how many name the setting, lines."""
+        """Return a table of medians over the seeds, with one row per setting.
+
+        Returns:
+            The headings, the number of leading columns that name the setting, and the rows as text.
+        """
         study = self.study
-        names = [*study.axes, *(key for group in study.zipped for key in group)]
-        groups = tables.group_rows(self.rows, names)
+        varied = [*study.axes, *(key for group in study.zipped for key in group)]
         tuned = list(study.tune.grid) if study.tune else []
-        there = {key for row in self.rows for key in row}
-        hidden = "busy" if "goodput" in there else ""  # nearly the same
-        columns = [key for key in SHOWN if key in there and key != hidden]
-        cells = [
-            tables.drop_arguments([str(v) for v in column]) for column in zip(*groups, strict=True)
-        ]
-        lines = []
-        for at, group in enumerate(groups.values()):
-            medians = []
-            for key in columns:
-                value = tables.median([row.get(key) for row in group])
-                unit = 1e6 if key.startswith("bytes") else 1.0
-                form = ",.0f" if value is not None and 1e4 <= value / unit < 1e9 else ",.4g"
-                medians.append("" if value is None else f"{value / unit:{form}}")
-            best = [str(group[0].get(key, "")) for key in tuned]
-            lines.append([*(column[at] for column in cells), *best, *medians])
-        labels = {key: f"{self.splits[key]} {SHOWN[key]}" for key in SHOWN if key in self.splits}
-        labels["floor"] = tables.label_floor(study.judge.metric, self.splits)
-        heads = [*names, *tuned, *(labels.get(key, SHOWN[key]) for key in columns)]
+        present = {key for row in self.rows for key in row}
+        if "goodput" in present and study.judge.by != "busy":
+            present.discard("busy")  # nearly the same
+        criterion = [study.judge.by] if study.judge.by else []
+        wanted = dict.fromkeys((*criterion, *SUMMARY_COLUMNS, study.judge.metric))
+        columns = [key for key in wanted if key in present]
+        labels = tables.label_derived_columns(study.judge.metric, self.splits)
+        headings = [*varied, *tuned]
+        headings += [labels.get(key) or describe(key, self.splits).column for key in columns]
+
+        groups = tables.group_rows(self.rows, varied)
+        names = [tables.drop_arguments(list(map(str, axis))) for axis in zip(*groups, strict=True)]
         marks = [mark_diverging(group) for group in groups.values()]
         if any(marks):
-            heads.append("status")
-            lines = [[*line, mark] for line, mark in zip(lines, marks, strict=True)]
-        return heads, len(names) + len(tuned), lines
+            headings.append("status")
+        lines = []
+        for index, group in enumerate(groups.values()):
+            line = [axis[index] for axis in names]
+            line += [str(group[0].get(key, "")) for key in tuned]
+            line += [_format_median(group, key) for key in columns]
+            if any(marks):
+                line.append(marks[index])
+            lines.append(line)
+        return headings, len(varied) + len(tuned), lines
 
     def _repr_html_(self) -> str:
-        heads, _, lines = self.summary()
-        return render_html_table(heads, lines[:MAX_SHOWN])
+        headings, _, lines = self.summary()
+        notes = filter(None, [self.tuning, *self.warnings])
+        paragraphs = "".join(f"<p>{html.escape(note)}</p>" for note in notes)
+        return render_html_table(headings, lines[:MAX_SHOWN]) + paragraphs
 
     def __repr__(self) -> str:
-        return f"<Studied {self.study.name}: {len(self.rows)} runs in {self.folder}>"
+        return f"<StudyResult {self.study.name}: {len(self.rows)} runs in {self.folder}>"
 
 
-def find_study_folder(study: studies.Study, folder: Path | None) -> Path:
-    """Where the results of ``study`` are, ``folder`` if one is given."""
-    return _find_folder(study.name, folder)
+def _format_median(rows: Sequence[Row], key: str) -> str:
+    median = tables.median([row.get(key) for row in rows])
+    if median is None:
+        return ""
+    if key.startswith("bytes"):
+        median /= 1e6
+    return f"{median:,.0f}" if 1e4 <= median < 1e9 else f"{median:,.4g}"
 
 
-def _find_folder(name: str, folder: str | Path | None) -> Path:
-    if folder is None and (not name.strip(".") or "/" in name):
-        raise ConfigError(f'no folder can be called "{name}"; say where with --out')
-    return Path("runs") / name if folder is None else Path(folder)
+def find_study_folder(name: str, folder: str | Path | None) -> Path:
+    """Return ``folder``, or by default runs/NAME; raise ConfigError if that would leave runs/."""
+    if folder is not None:
+        return Path(folder)
+    if not name.strip(".") or "/" in name:
+        raise ConfigError(f'name: no folder can be called "{name}". Change it, or pass --out.')
+    return Path("runs") / name
 
 
 def study(
-    source: studies.Study | str | Path | Mapping[str, Any],
+    source: Study | str | Path | Mapping[str, Any],
     folder: str | Path | None = None,
     *,
     jobs: int = 2,
@@ -118,45 +219,69 @@ def study(
     engine: str = "processes",
     retry: bool = False,
     folders: bool = False,
-    progress: studies.Progress | bool = True,
+    progress: Progress | bool = True,
 ) -> StudyResult:
-    """Run the cells of a study that are not done yet, and write its table.
+    """Run a grid of experiments with tuning and seeds. Runs that the folder has are not repeated.
+
+    It writes results.csv and results.parquet, and logs a warning if a tuned value is at the edge of
+    its candidates.
 
     Args:
-        source: its file, a table like one, or a ``Study``. A table may have graphs, and lists or
-            functions of graphs, wherever a file names a topology.
-        folder: of its results, which may hold some; runs/NAME if absent.
-        jobs: cells at a time.
-        quick: as the section quick of the file says.
-        overrides: keys of the file with other values, ``["seeds=5"]``.
-        engine: where cells run: "processes", "ray" or "ray:ADDRESS".
-        retry: whether cells that failed are run again.
-        folders: whether every cell keeps a run folder.
-        progress: whether a bar is shown where there is a terminal or a notebook; or what is called
-            with the cells done, of how many, and how many failed.
+        source: The path of a study file, or a dict with the same keys. In a dict, a topology may be
+            a networkx graph, or a list or function of graphs.
+        folder: The folder for the results. The default is runs/NAME.
+        jobs: The number of runs at a time.
+        quick: Whether to apply the study's ``[quick]`` section.
+        overrides: Changes to the study's keys, such as ``["seeds=5"]``.
+        engine: Where runs are computed: "processes", "ray" or "ray:ADDRESS".
+        retry: Whether to repeat runs that failed.
+        folders: Whether each run keeps a run folder, with its trace and checkpoints.
+        progress: Whether to show a progress bar in a terminal or notebook; or a function that
+            receives the number of runs done, the number to do, and the number that failed.
+
+    Returns:
+        The rows of all runs, with methods for figures, tables and a report.
 
     Raises:
-        ConfigError: before anything runs; StorageError.
+        ConfigError: The study is invalid. This is found before any run starts.
+        StorageError: The folder cannot be read or written.
     """
-    if isinstance(source, studies.Study):
-        made = source
+    if isinstance(source, Study):
+        sweep = source
     elif isinstance(source, Mapping):
-        where = _find_folder(str(source.get("name", "study")), folder)
-        made = studies.Study.made(plain(store_graphs(source, where)), overrides, quick)
+        graph_folder = find_study_folder(str(source.get("name", "study")), folder)
+        sweep = Study.made(plain(store_graphs(source, graph_folder)), overrides, quick)
     else:
-        made = studies.Study.read(Path(source), overrides, quick)
-    extra("pyarrow", "report", "a study's table")  # before hours of runs
-    folder = find_study_folder(made, None if folder is None else Path(folder))
-    with ProgressBar(made.name) as bar:
+        sweep = Study.read(Path(source), overrides, quick)
+    extra("pyarrow", "report", "a study's table")  # fail now, not after hours of runs
+    folder = find_study_folder(sweep.name, folder)
+    with ProgressBar(sweep.name) as bar:
 
-        def show(done: int, of: int, failed: int) -> None:
-            bar(done / of, f"{done:,} of {of:,}" + (f", {failed:,} failed" if failed else ""))
+        def report_progress(done: int, total: int, failed: int) -> None:
+            if callable(progress):
+                progress(done, total, failed)
+            elif progress:
+                failures = f", {failed:,} failed" if failed else ""
+                bar(done / total, f"{done:,} of {total:,}{failures}")
 
-        told = show if progress is True else progress or (lambda done, of, failed: None)
-        cells = studies.run(
-            made, folder, jobs=jobs, engine=engine, retry=retry, folders=folders, progress=told
+        cells = run_study(
+            sweep,
+            folder,
+            jobs=jobs,
+            engine=engine,
+            retry=retry,
+            folders=folders,
+            progress=report_progress,
         )
-    rows = tables.build_rows(made, cells)
-    for kind in ("csv", "parquet"):
-        tables.write(rows, folder / f"results.{kind}")
-    return StudyResult(made, rows, folder, tables.collect_splits(line for _, line in cells))
+    rows = tables.build_rows(sweep, cells)
+    for suffix in ("csv", "parquet"):
+        tables.write(rows, folder / f"results.{suffix}")
+    lines = [line for _, line in cells]
+    directions = {key: way for line in lines for key, way in line.get("better", {}).items()}
+    result = StudyResult(sweep, rows, folder, tables.collect_splits(lines), directions)
+    for warning in result.warnings:
+        log.warning("%s", warning)
+    return result
+
+
+__getattr__ = old_names(__name__)

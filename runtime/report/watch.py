@@ -1,4 +1,4 @@
-"""Following a job that is running: from its files, so that it need not know."""
+"""Follow a run or a study while it runs, by reading its files, in a terminal or a browser."""
 
 import json
 import time
@@ -6,7 +6,6 @@ from collections.abc import Callable
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
 
 from rich.console import Console, Group
 from rich.live import Live
@@ -18,21 +17,25 @@ from offbeat.runtime.experiment.loading import read_toml
 from offbeat.runtime.experiment.metrics import TEST_METRICS, describe, said
 from offbeat.runtime.experiment.splits import merge_splits, read_splits
 from offbeat.runtime.report import recorded, report
-from offbeat.runtime.studies import study as studies
-from offbeat.runtime.studies.table import REACHED
+from offbeat.runtime.studies.stored import FILE
+from offbeat.runtime.studies.study import open_study
+from offbeat.runtime.studies.table import REACHED, Row
 
 BARS = "▁▂▃▄▅▆▇█"
-SPARKS = 40  # evaluations in a sparkline
-HOST = "127.0.0.1"  # who is on this machine, and nobody else
-SHOWN = (
+SPARKLINE_LENGTH = 40  # evaluations in a sparkline
+HOST = "127.0.0.1"  # the page is served to this machine only
+SHOWN_METRICS = (
     *("time_s", "step", "epoch", "loss", "accuracy", "perplexity", *TEST_METRICS),
-    *("consensus", "bytes", "staleness_mean", "busy"),
+    "consensus",
+    "bytes",
+    "staleness_mean",
+    "busy",
 )
 DEFAULT_WIDTH = 140  # characters per line
 
 
 def follow(folder: Path, every_s: float, console: Console) -> None:
-    """Show a run, a comparison or a study in the terminal until it has ended, or Ctrl-C."""
+    """Show a run, a comparison or a study in the terminal, until it ends or Ctrl-C is pressed."""
     try:
         with Live(console=console, refresh_per_second=4) as live:
             while True:
@@ -47,68 +50,72 @@ def follow(folder: Path, every_s: float, console: Console) -> None:
 
 @forbid_code()
 def render_status(folder: Path, width: int = DEFAULT_WIDTH) -> tuple[Group, bool]:
-    """What there is to see, and whether it has ended.
+    """Return the current state of a run, comparison or study, and whether it has ended.
 
     Raises:
-        ConfigError: the folder holds no job.
+        ConfigError: The folder has none of these.
     """
-    if not folder.is_file() and (folder / studies.FILE).exists():
-        return _study(folder)
-    parts = recorded.find_run_folders(folder)
-    metrics = [
-        recorded.read_evaluations(part) if (part / "metrics.jsonl").exists() else []
-        for part in parts
+    if not folder.is_file() and (folder / FILE).exists():
+        return _render_study_status(folder)
+    runs = recorded.find_run_folders(folder)
+    evaluations = [
+        recorded.read_evaluations(run) if (run / "metrics.jsonl").exists() else [] for run in runs
     ]
-    keys = [key for key in SHOWN if any(rows and key in rows[-1] for rows in metrics)]
-    ends = [(part / "summary.json").exists() for part in parts]
+    keys = [key for key in SHOWN_METRICS if any(rows and key in rows[-1] for rows in evaluations)]
+    finished = [(run / "summary.json").exists() for run in runs]
     lines = []
-    for part, rows, ended in zip(parts, metrics, ends, strict=True):
+    for run, rows, ended in zip(runs, evaluations, finished, strict=True):
         last = rows[-1] if rows else {}
         cells = [said(key, last[key]) if key in last else "" for key in keys]
-        done = f"{1.0 if ended else _fraction(part, last):.0%}"
+        done = f"{1.0 if ended else _estimate_progress(run, last):.0%}"
         line = sparkline([row["loss"] for row in rows if "loss" in row])
-        lines.append([part.name, done, *cells, line])
-    splits = merge_splits(read_splits(read_toml(part / "experiment.toml")) for part in parts)
+        lines.append([run.name, done, *cells, line])
+    splits = merge_splits(read_splits(read_toml(run / "experiment.toml")) for run in runs)
     labels = [describe(key, splits).column for key in keys]
-    heads = ["run", "done", *labels, f"{describe('loss', splits).column} so far"]
-    return Group(*split_table_to_width(heads, lines, width)), all(ends)
+    headings = ["run", "done", *labels, f"{describe('loss', splits).column} so far"]
+    return Group(*split_table_to_width(headings, lines, width)), all(finished)
 
 
-def _fraction(folder: Path, last: dict[str, Any]) -> float:
-    """How much of a run is done, by whichever of its ends is nearest."""
+def _estimate_progress(folder: Path, last: Row) -> float:
+    """Return the fraction of a run that is done, by the stop rule that is closest to being met."""
     stop = read_toml(folder / "experiment.toml")["stop"]
-    ends = {of: stop.get(key) for key, of in REACHED.items()}
-    return min(1.0, max((last.get(key, 0) / end for key, end in ends.items() if end), default=0.0))
+    limits = {metric: stop.get(key) for key, metric in REACHED.items()}
+    return min(
+        1.0, max((last.get(key, 0) / limit for key, limit in limits.items() if limit), default=0.0)
+    )
 
 
-def _study(folder: Path) -> tuple[Group, bool]:
-    study, done = studies.open_study(folder)
+def _render_study_status(folder: Path) -> tuple[Group, bool]:
+    study, done = open_study(folder)
     missing, wanted = study.plan(done)
     failed = [line for line in done.values() if "error" in line]
     text = Text(f"{study.name}: {len(done):,} runs done, {len(missing):,} to go")
     if len(wanted) < len(study.settings()) * len(study.seeds):
-        text.append(", and those of the settings that are being tuned")
+        text.append(", plus the runs that depend on tuning")
     if failed:
-        text.append(f"; {len(failed)} failed, the last: {failed[-1]['error']}", style="red")
+        text.append(
+            f"; {len(failed)} failed, most recently with: {failed[-1]['error']}", style="red"
+        )
     return Group(text), not missing
 
 
 def sparkline(values: list[float]) -> str:
-    """The last values as a row of bars.
+    """Return the last values as a row of bars.
 
     >>> sparkline([4.0, 3.0, 1.0, 1.0])
     '█▆▁▁'
     """
-    values = values[-SPARKS:]
-    low, high = min(values, default=0.0), max(values, default=0.0)
+    values = values[-SPARKLINE_LENGTH:]
+    low = min(values, default=0.0)
+    high = max(values, default=0.0)
     scale = (len(BARS) - 1) / (high - low) if high > low else 0.0
     return "".join(BARS[round((value - low) * scale)] for value in values)
 
 
-def serve(folder: Path, port: int, every_s: float, say: Callable[[str], None]) -> None:
-    """Serve the report of ``folder`` on this machine, made anew at each look, until Ctrl-C."""
+def serve(folder: Path, port: int, every_s: float, announce: Callable[[str], None]) -> None:
+    """Serve a live report of ``folder`` until Ctrl-C, and pass its address to ``announce``."""
     server = make_server(folder, port, every_s)
-    say(f"http://{HOST}:{server.server_port}/  (Ctrl-C ends it)")
+    announce(f"http://{HOST}:{server.server_port}/  (press Ctrl-C to stop)")
     try:
         server.serve_forever()
     except KeyboardInterrupt:
@@ -116,38 +123,42 @@ def serve(folder: Path, port: int, every_s: float, say: Callable[[str], None]) -
 
 
 def make_server(folder: Path, port: int, every_s: float) -> ThreadingHTTPServer:
-    """A server on the loopback address that knows two pages: ``/`` and ``/data.json``.
+    """Return a loopback HTTP server with the report at ``/`` and its data at ``/data.json``.
 
     Raises:
-        ConfigError: the port is taken.
+        ConfigError: The port is in use.
     """
 
     class Handler(BaseHTTPRequestHandler):
-        """Answers with the report as it is now."""
+        """Builds the report again for every request."""
 
         def do_GET(self) -> None:
-            """The page, or what it asks for."""
-            # A name that leads here from a page elsewhere (DNS rebinding) is not ours.
+            """Send the page or its data."""
+            # Other host names could come from a foreign page, through DNS rebinding.
             name = self.headers.get("Host", "").rsplit(":", 1)[0]
             if name not in (HOST, "localhost"):
-                return self._answer(HTTPStatus.FORBIDDEN, "text/plain", "only for this machine")
+                return self._respond(
+                    HTTPStatus.FORBIDDEN, "text/plain", "This page is served only as localhost."
+                )
             if self.path not in ("/", "/data.json"):
-                return self._answer(HTTPStatus.NOT_FOUND, "text/plain", "there is / and /data.json")
+                return self._respond(
+                    HTTPStatus.NOT_FOUND, "text/plain", "Only / and /data.json exist."
+                )
             try:
                 content = report.collect_data([folder], every_s)
             except OffbeatError as error:  # nothing is recorded yet, or a file is being replaced
-                return self._answer(
+                return self._respond(
                     HTTPStatus.SERVICE_UNAVAILABLE, "text/plain; charset=utf-8", str(error)
                 )
             if self.path == "/":
-                return self._answer(
+                return self._respond(
                     HTTPStatus.OK, "text/html; charset=utf-8", report.render_page(content)
                 )
-            return self._answer(
+            return self._respond(
                 HTTPStatus.OK, "application/json", json.dumps(content, allow_nan=False)
             )
 
-        def _answer(self, code: int, kind: str, text: str) -> None:
+        def _respond(self, code: int, kind: str, text: str) -> None:
             body = text.encode()
             self.send_response(code)
             self.send_header("Content-Type", kind)
@@ -158,10 +169,12 @@ def make_server(folder: Path, port: int, every_s: float) -> ThreadingHTTPServer:
             self.end_headers()
             self.wfile.write(body)
 
-        def log_message(self, format: str, *arguments: Any) -> None:
-            """Nothing: requests are of no interest."""
+        def log_message(self, format: str, *arguments: object) -> None:
+            """Do not log requests."""
 
     try:
         return ThreadingHTTPServer((HOST, port), Handler)
     except OSError as error:
-        raise ConfigError(f"port {port} cannot be used ({error.strerror}); take --port 0") from None
+        raise ConfigError(
+            f"port {port} cannot be used ({error.strerror}). Use --port 0 for any free port."
+        ) from None

@@ -1,8 +1,8 @@
-"""What if: a recorded trace predicts how long other methods, graphs or fleets would have taken.
+"""Predict, from a recorded trace, how long other methods, graphs or fleet sizes would take.
 
-The recorded seconds of each worker's jobs are run through again in their order, from a place drawn
-for each prediction, under the virtual clock; further workers take after the recorded ones.
-Pauses during outages are taken out of those seconds, and the fleet's availability is drawn again.
+Each worker's recorded job times are replayed in order under the virtual clock, from a random
+starting point for each prediction. Additional workers copy the recorded ones. Pauses during outages
+are removed from those times, and the fleet's availability is drawn again.
 """
 
 import json
@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 from rich.table import Table
@@ -34,26 +33,29 @@ from offbeat.runtime.run.folders import check_same, check_trace
 from offbeat.runtime.run.records import column, read_trace
 from offbeat.runtime.studies import cell, judge
 from offbeat.runtime.studies.judge import Target
-from offbeat.runtime.studies.table import median
+from offbeat.runtime.studies.lines import Table as Settings
+from offbeat.runtime.studies.table import Row, median
 from offbeat.topologies import Topology
 from offbeat.workers.fleet.availability import Absences
 from offbeat.workers.fleet.speeds import Law, Recorded
 from offbeat.workers.fleet.traces import local_steps, recorded_times
 from offbeat.workers.tasks import Task
 
-LONGEST = 10.0  # recorded lengths that a prediction is given to reach the target
-LOOKS = 200  # evaluations in a recorded length
+MAX_DURATION_FACTOR = (
+    10.0  # a prediction gives up after this many times the recorded run's duration
+)
+EVALUATIONS = 200  # within the recorded run's duration
 
 
 @dataclass(frozen=True)
 class Prediction:
-    """How long a candidate takes to the target.
+    """The predicted time to the target for one candidate.
 
     Args:
-        name: its method, and its topology.
-        workers: in its fleet.
-        seconds: of each prediction; infinity where the target was not reached.
-        recorded: whether it is what was recorded.
+        name: Its method, and its topology if that was changed.
+        workers: The size of its fleet.
+        seconds: The time in each simulation; infinity if the target was not reached.
+        recorded: Whether the candidate is the recorded setting itself.
     """
 
     name: str
@@ -63,7 +65,7 @@ class Prediction:
 
     @property
     def middle(self) -> float:
-        """The median."""
+        """The median of ``seconds``."""
         median_s = median(self.seconds)
         return math.inf if median_s is None else median_s
 
@@ -77,80 +79,98 @@ def predict(
     seeds: int = 3,
     task: Task | str | None = None,
 ) -> tuple[Target, float, list[Prediction]]:
-    """The target, the recorded seconds to it, and predictions: of what was recorded, then others.
+    """Predict the time to a target for every combination of the candidates.
 
     Args:
-        folder: a recorded run.
-        algorithms, topologies: candidates, as ``run`` takes them; all combinations are tried, and
-            what is not named stays as it was recorded.
-        workers: sizes of the fleet, as "16", "+2" or "-1".
-        target: a metric and its level, ``{"accuracy": 0.9}``; where None, the mean loss of the
-            recorded run's last fifth.
-        seeds: predictions of each candidate.
-        task: needed where the recorded one was made in Python.
+        folder: The folder of a run with a trace.
+        algorithms: Methods to try. By default, the recorded one.
+        topologies: Graphs to try. By default, the recorded one.
+        workers: Fleet sizes to try, as "16", "+2" or "-1".
+        target: A metric and its level, as ``{"accuracy": 0.9}``. By default, the mean loss over the
+            last fifth of the recorded run.
+        seeds: The number of simulations of each candidate.
+        task: The task, if the recorded one was made in Python.
+
+    Returns:
+        The target, the recorded seconds to it, and the predictions, with the recorded setting
+        first.
 
     Raises:
-        ConfigError: nothing recorded, a target that was not reached, or a candidate that cannot be.
+        ConfigError: The run has no trace, did not reach the target, or a candidate is invalid.
     """
-    table: Any = recorded.read_settings(folder)
+    table = recorded.read_settings(folder)
     if not (folder / "trace.jsonl").exists() or not (folder / "metrics.jsonl").exists():
-        raise ConfigError(f"{folder}: has no trace; run with record.trace = true")
+        raise ConfigError(f"{folder}: has no trace. Run it with record.trace = true.")
     if checkpoint.exist(folder / "checkpoint"):
-        _check(folder, table, task)
+        _check_unchanged(folder, table, task)
     rows = recorded.read_evaluations(folder)
-    goal, better = _goal(folder, rows, target, task or table["task"])
-    came_s = _came(folder, rows, goal, better)
+    goal, better = _choose_target(folder, rows, target, task or table["task"])
+    recorded_s = _find_recorded_time(folder, rows, goal, better)
     if task is not None:
         table["task"] = task
     elif table["task"]["name"].startswith(MADE_BY_HAND):
         raise ConfigError(
-            f"{folder}: its task, {table['task']['name']}, was made in Python and can be computed "
-            "there alone: offbeat.runtime.report.whatif.predict(folder, task=...)"
+            f"{folder}: its task, {table['task']['name']}, was made in Python and is not stored. "
+            "Pass it from Python: offbeat.runtime.report.whatif.predict(folder, task=...)"
         )
-    was = table["fleet"]["workers"]
-    sizes = [_size(text, was) for text in workers] or [was]
-    none: list[Any] = [None]
-    candidates = [*product([*algorithms] or none, [*topologies] or none, sizes)]
+    recorded_size = table["fleet"]["workers"]
+    sizes = [_parse_size(text, recorded_size) for text in workers] or [recorded_size]
+    # None stands for the recorded method or topology.
+    methods: list[str | Algorithm | Gossip | None] = [*algorithms] or [None]
+    graphs: list[str | Topology | None] = [*topologies] or [None]
+    candidates = list(product(methods, graphs, sizes))
     if not table["algorithm"]["name"].startswith(MADE_BY_HAND):
-        candidates.insert(0, (None, None, was))
+        candidates.insert(0, (None, None, recorded_size))
     elif not algorithms:
-        raise ConfigError(f"{folder}: its method was made in Python; name others to be tried")
+        raise ConfigError(
+            f"{folder}: its method was made in Python and is not stored. Pass --algorithm."
+        )
     fleet = replace(
         make_fleet({k: v for k, v in table["fleet"].items() if k != "speeds"}),
         stragglers="",
-        latency_s=_latency(folder, table),
+        latency_s=_find_latency(folder, table),
     )
-    times = recorded_times(folder, was)
+    times = recorded_times(folder, recorded_size)
     if fleet.on_outage == "pause" and fleet.unsteady:
-        times = _remove_pauses(folder, fleet.absences(table["seed"]), was)
+        times = _remove_pauses(folder, fleet.absences(table["seed"]), recorded_size)
     predictions = []
     for method, topology, size in dict.fromkeys(candidates):
-        changed = _changed(table, method, topology, size, goal, rows)
+        changed = _build_candidate(table, method, topology, size, goal, rows)
         seconds = []
         for seed in range(seeds):
             outages = [outage for outage in fleet.outages if outage.worker < size]
-            mine = replace(fleet, workers=size, speeds=_law(times, size, seed), outages=outages)
-            settings = {**changed, "fleet": mine, "seed": (table["seed"] + 1 + seed) % 2**32}
-            seconds.append(_seconds(cell.build_experiment(settings), goal))
-        name = str(recorded.read_spec(table["algorithm"])) if method is None else _named(method)
-        name = name if topology is None else f"{name}, {_named(topology)}"
-        as_it_was = (method, topology, size) == (None, None, was)
-        predictions.append(Prediction(name, size, seconds, as_it_was))
-    return goal, came_s, predictions
+            candidate_fleet = replace(
+                fleet, workers=size, speeds=_replay_times(times, size, seed), outages=outages
+            )
+            settings = {
+                **changed,
+                "fleet": candidate_fleet,
+                "seed": (table["seed"] + 1 + seed) % 2**32,
+            }
+            seconds.append(_simulate(cell.build_experiment(settings), goal))
+        name = (
+            str(recorded.read_spec(table["algorithm"]))
+            if method is None
+            else _name_candidate(method)
+        )
+        name = name if topology is None else f"{name}, {_name_candidate(topology)}"
+        is_recorded = (method, topology, size) == (None, None, recorded_size)
+        predictions.append(Prediction(name, size, seconds, is_recorded))
+    return goal, recorded_s, predictions
 
 
-def _check(folder: Path, table: Mapping[str, Any], task: Task | str | None) -> None:
-    """Refuse records, and settings as far as a file holds them, that are not those of the run."""
+def _check_unchanged(folder: Path, table: Settings, task: Task | str | None) -> None:
+    """Raise ConfigError if the trace or experiment.toml does not match the run's checkpoint."""
     state = api.checkpointed(folder)
     check_trace(folder, state)
-    parts: dict[str, Any] = {} if task is None else {"task": task}
+    parts: Settings = {} if task is None else {"task": task}
     if MADE_BY_HAND not in json.dumps({**table, **dict.fromkeys(parts)}):
-        apart = ("stop.", *(f"{key}." for key in parts))
-        check_same(folder, state, api.load_experiment(folder, **parts), apart=apart)
+        ignored = ("stop.", *(f"{key}." for key in parts))
+        check_same(folder, state, api.load_experiment(folder, **parts), apart=ignored)
 
 
-def _came(folder: Path, rows: Sequence[dict[str, Any]], goal: Target, better: str) -> float:
-    """The recorded seconds to the target."""
+def _find_recorded_time(folder: Path, rows: Sequence[Row], goal: Target, better: str) -> float:
+    """Return the seconds that the recorded run took to the target."""
     curve = {key: [row.get(key) for row in rows] for key in ("time_s", goal.metric)}
     reach = metrics.reached(curve, goal.metric, goal.level, better)
     if "time_s" in reach:
@@ -158,58 +178,68 @@ def _came(folder: Path, rows: Sequence[dict[str, Any]], goal: Target, better: st
     values = [value for value in curve[goal.metric] if value is not None]
     best = (max if better == metrics.HIGHER else min)(values)
     raise ConfigError(
-        f"{folder}: did not reach {goal.metric} {goal.level:g}; its best is {best:.6g}"
+        f"{folder}: did not reach {goal.metric} {goal.level:g}; its best is {best:.6g}. "
+        "Set an easier target."
     )
 
 
-def _goal(
-    folder: Path, rows: Sequence[dict[str, Any]], target: Mapping[str, float] | None, task: Any
+def _choose_target(
+    folder: Path,
+    rows: Sequence[Row],
+    target: Mapping[str, float] | None,
+    task: Task | str | Settings,
 ) -> tuple[Target, str]:
-    """The target, and which way it is better."""
+    """Return the target, and whether "lower" or "higher" is better."""
     if target is None:
         losses = [row["loss"] for row in rows if "loss" in row]
         if not losses:
-            raise ConfigError(f"{folder}: has no loss; name a target, as accuracy=0.9")
+            raise ConfigError(f"{folder}: has no loss. Set a target, such as accuracy=0.9.")
         target = {"loss": metrics.tail(losses)}
     goal = judge.parse_target(target)
-    own = task.get("better", {}) if isinstance(task, Mapping) else metrics.own(task)
-    better = metrics.better(goal.metric, own)
+    directions: Mapping[str, str] = {}
+    if isinstance(task, Mapping):
+        directions = task.get("better", {})
+    elif not isinstance(task, str):
+        directions = metrics.own(task)
+    better = metrics.better(goal.metric, directions)
     if goal.metric == "grad_norm" and not any(goal.metric in row for row in rows[:-1]):
         raise ConfigError(
             f"{folder}: has no curve of grad_norm. Record the run with evaluate.grad_norm = true, "
             "or choose another target."
         )
     if not any(goal.metric in row for row in rows):
-        meant = nearest(goal.metric, metrics.directed(rows[-1] if rows else (), own))
-        raise ConfigError(f'{folder}: has no metric "{goal.metric}"{meant}')
+        hint = nearest(goal.metric, metrics.directed(rows[-1] if rows else (), directions))
+        raise ConfigError(f'{folder}: has no metric "{goal.metric}"{hint}')
     return goal, better
 
 
-def _named(candidate: Any) -> str:
+def _name_candidate(candidate: str | Algorithm | Gossip | Topology) -> str:
     if isinstance(candidate, str):
         return candidate
     return str(candidate.spec or type(candidate).__name__)
 
 
-def _size(text: str, recorded: int) -> int:
+def _parse_size(text: str, recorded: int) -> int:
     try:
         size = int(text) + (recorded if text[:1] in ("+", "-") else 0)
     except ValueError:
-        raise ConfigError(f'workers: cannot read "{text}"; write 16, +2 or -1') from None
+        raise ConfigError(
+            f'workers: cannot read "{text}". Write a number or a change: 16, +2 or -1.'
+        ) from None
     if size < 1:
-        raise ConfigError(f"workers: {text} leaves none of the {recorded}")
+        raise ConfigError(f"workers: {text} leaves none of the {recorded} recorded workers.")
     return size
 
 
-def _changed(
-    table: dict[str, Any],
-    method: Any,
-    topology: Any,
+def _build_candidate(
+    table: Settings,
+    method: str | Algorithm | Gossip | None,
+    topology: str | Topology | None,
     size: int,
     goal: Target,
-    rows: Sequence[dict[str, Any]],
-) -> dict[str, Any]:
-    """The settings of a candidate, without its fleet and seed."""
+    rows: Sequence[Row],
+) -> Settings:
+    """Return the settings of a candidate, without its fleet and seed."""
     changed = {k: v for k, v in table.items() if k not in ("engine", "clock", "pace", "fleet")}
     if method is not None:
         changed["algorithm"] = method
@@ -220,18 +250,19 @@ def _changed(
     elif "topology" in table:
         changed["topology"] = {k: v for k, v in table["topology"].items() if k != "n"}
     length_s = rows[-1]["time_s"]
-    changed["stop"] = {"seconds": LONGEST * length_s, goal.metric: goal.level}
+    changed["stop"] = {"seconds": MAX_DURATION_FACTOR * length_s, goal.metric: goal.level}
     # A network is evaluated on the recorded subset and no more often than it was: it is expensive.
     subset = {key: value for key, value in table.get("evaluate", {}).items() if key == "samples"}
-    looks = min(LOOKS, len(rows)) if subset else LOOKS
-    changed["evaluate"] = {"seconds": length_s / looks, **subset}
+    evaluations = min(EVALUATIONS, len(rows)) if subset else EVALUATIONS
+    changed["evaluate"] = {"seconds": length_s / evaluations, **subset}
     changed["record"] = {"trace": False, "nodes": bool(metrics.parse_name(goal.metric)[2])}
     return changed
 
 
 def _remove_pauses(folder: Path, pauses: Absences, workers: int) -> list[list[float]]:
-    """Return the seconds of a gradient in each worker's jobs, without the time that it was away."""
-    trace, steps = read_trace(folder / "trace.jsonl"), local_steps(folder)
+    """Return each worker's seconds per gradient, job by job, without the time of its outages."""
+    trace = read_trace(folder / "trace.jsonl")
+    steps = local_steps(folder)
     columns = (column(trace, name).tolist() for name in ("start_s", "end_s", "worker"))
     times: list[list[float]] = [[] for _ in range(workers)]
     for start_s, end_s, worker in sorted(zip(*columns, strict=True)):
@@ -239,18 +270,18 @@ def _remove_pauses(folder: Path, pauses: Absences, workers: int) -> list[list[fl
     return times
 
 
-def _law(times: Sequence[Sequence[float]], size: int, seed: int) -> Law:
-    """The recorded times, each worker's from a place of its own."""
-    begun = []
+def _replay_times(times: Sequence[Sequence[float]], size: int, seed: int) -> Law:
+    """Return a compute-time model that replays each worker's times from a random start."""
+    rotated = []
     for worker in range(size):
-        mine = times[worker % len(times)]
-        start = int(rng(seed, "what if", worker).integers(len(mine)))
-        begun.append([*mine[start:], *mine[:start]])
-    return Law(1.0, lambda means, seed: Recorded(begun))
+        own_times = times[worker % len(times)]
+        start = int(rng(seed, "what if", worker).integers(len(own_times)))
+        rotated.append([*own_times[start:], *own_times[:start]])
+    return Law(1.0, lambda means, seed: Recorded(rotated))
 
 
-def _latency(folder: Path, table: dict[str, Any]) -> float:
-    """Seconds of a message: the fleet's under a virtual clock, measured under a real one."""
+def _find_latency(folder: Path, table: Settings) -> float:
+    """Return the one-way latency: as configured, or under a real clock as measured."""
     trace = read_trace(folder / "trace.jsonl")
     engine = make_part(ENGINES, table["engine"])
     real = table.get("clock", engine.clocks[0]) == "real"
@@ -261,8 +292,8 @@ def _latency(folder: Path, table: dict[str, Any]) -> float:
     return max(0.0, float(np.median(up) + np.median(down[down >= 0])) / 2)
 
 
-def _seconds(experiment: Experiment, goal: Target) -> float:
-    """Virtual seconds until ``experiment`` is at its target."""
+def _simulate(experiment: Experiment, goal: Target) -> float:
+    """Simulate an experiment, and return its seconds to the target."""
     try:
         return api.execute(experiment).time_to(goal.metric, goal.level)
     except Diverged:
@@ -275,17 +306,23 @@ def tabulate_predictions(
     predictions: Sequence[Prediction],
     splits: Mapping[str, str] | None = None,
 ) -> Table:
-    """The predictions beside what was recorded; ``splits`` as for ``metrics.describe``."""
+    """Return a table of the predictions beside the recorded time; ``splits`` label the metric."""
     seconds = f"seconds to {metrics.describe(goal.metric, splits).column} {goal.level:.4g}"
     rows = [["recorded", "", f"{recorded_s:,.4g}", "", "", "100%" if recorded_s else ""]]
-    for one in predictions:
-        row = [f"{one.name} (as recorded)" if one.recorded else one.name, str(one.workers)]
-        if one.middle == math.inf:
+    for prediction in predictions:
+        row = [
+            f"{prediction.name} (as recorded)" if prediction.recorded else prediction.name,
+            str(prediction.workers),
+        ]
+        if prediction.middle == math.inf:
             rows.append([*row, "not reached"])
             continue
-        ends = (f"{end:,.4g}" for end in (one.middle, min(one.seconds), max(one.seconds)))
-        rows.append([*row, *ends, f"{one.middle / recorded_s:.0%}" if recorded_s else ""])
+        ends = (
+            f"{end:,.4g}"
+            for end in (prediction.middle, min(prediction.seconds), max(prediction.seconds))
+        )
+        rows.append([*row, *ends, f"{prediction.middle / recorded_s:.0%}" if recorded_s else ""])
     title = (
         None if recorded_s else "The target is met at the start. Set a harder one with --target."
     )
-    return build_table(["", "workers", seconds, "least", "most", "of recorded"], rows, title=title)
+    return build_table(["", "workers", seconds, "min", "max", "of recorded"], rows, title=title)

@@ -1,1 +1,1 @@
-"""Studies: grids of experiments, and their tables."""
+"""Studies: grids of runs with tuning and seeds, and capacity planning on top of them."""

@@ -9,10 +9,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from offbeat.core.registry import OWN_ALONE, parse_call
+from offbeat.runtime.studies.lines import Table
 
 CODE_PARTS_KEY = "code_parts"  # in study.toml: a part as given -> with all options, both as JSON
 
-Table = dict[str, Any]
 Call = tuple[str, list[Any], Table]  # name, positional arguments, keyword arguments
 
 

@@ -1,30 +1,73 @@
-"""Marks with fitted lines: what a table says along an axis of numbers."""
+"""Log-log figures of a study's results against a numeric setting, with fitted slopes."""
 
 import math
-from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Any
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, NotRequired, TypedDict
 
 import numpy as np
 
 from offbeat.core.registry import Positive, settings
-from offbeat.runtime.api.plots import MARKS, choose_line_styles
-from offbeat.runtime.studies import table as tables
+from offbeat.runtime.api.figure_style import MARKS, LineStyle, choose_line_styles
+from offbeat.runtime.studies.layout import MAX_LINES, Layout
+from offbeat.runtime.studies.table import Row, median
 
-MAX_LINES = 12  # shown together at first
-FIT = 3  # marks from which a line is fitted
-COST, SENT = "bytes_to_target", "bytes to the target"
-APART = 3  # places among the marks between lines of one colour
+MIN_FIT_POINTS = 3
+BYTES_COLUMN = "bytes_to_target"
+MARKER_STRIDE = 3  # series of one colour use markers this far apart in MARKS
+
+
+class Fit(TypedDict):
+    """A line through (x, y). A fitted one also has its slope and that slope's standard error."""
+
+    x: list[float]
+    y: list[float]
+    slope: NotRequired[float]
+    error: NotRequired[float]
+
+
+class Series(TypedDict):
+    """The points of settings that differ only along the x axis: medians, minima and maxima."""
+
+    name: str
+    x: list[float]
+    y: list[float]
+    lo: list[float]
+    hi: list[float]
+    labels: list[str]
+    fit: Fit | None
+    colour: int
+    mark: int
+    line: LineStyle
+
+
+class FitFigure(TypedDict):
+    """One figure, with the labels of its axes."""
+
+    id: str
+    title: str
+    x: str
+    y: str
+    series: list[Series]
+
+
+class _Point(NamedTuple):
+    x: float
+    y: float
+    lowest: float
+    highest: float
+    label: str
 
 
 @settings
 class Bound:
-    """What a theorem says of the marks along an axis of numbers.
+    """A theoretical line to draw beside a study's results.
 
     Args:
-        name: of its line.
-        axis: a key that is varied, as "fleet.workers".
-        x, y: where the line goes, y in the units of the table.
+        name: Its label in the legend.
+        axis: The varied key on the x axis, such as "fleet.workers".
+        x: The x values of its points.
+        y: Their y values, in the units of the study's table.
     """
 
     name: str
@@ -32,121 +75,151 @@ class Bound:
     x: list[Positive]
     y: list[Positive]
 
-    def series(self) -> dict[str, Any]:
-        """As one of a figure's."""
-        ends = {"x": self.x, "y": self.y}
-        look = choose_line_styles([(0, 2)])[0] | {"color": "#777777"}
-        drawn = {**ends, "lo": self.y, "hi": self.y, "labels": [self.name] * len(self.x)}
-        return {**drawn, "fit": ends, "name": self.name, "mark": 0, "line": look}
+    def series(self) -> Series:
+        """Return the line as a series of a figure."""
+        style = choose_line_styles([(0, 2)])[0]
+        style["color"] = "#777777"
+        return Series(
+            name=self.name,
+            x=self.x,
+            y=self.y,
+            lo=self.y,
+            hi=self.y,
+            labels=[self.name] * len(self.x),
+            fit=Fit(x=self.x, y=self.y),
+            colour=-1,
+            mark=0,
+            line=style,
+        )
 
 
 def build_fit_figures(
-    rows: dict[int, list[dict[str, Any]]],
-    axes: Sequence[dict[str, Any]],
-    settings: Sequence[dict[str, Any]],
-    colour: int,
-    metric: str | None,
-    bounds: Sequence[Bound] = (),
-) -> list[dict[str, Any]]:
-    """Marks with lines: rounds to the target against the gap, bytes or floor against numbers.
+    rows: Sequence[Sequence[Row]], layout: Layout, metric: str | None, bounds: Sequence[Bound] = ()
+) -> list[FitFigure]:
+    """Return the figures that have enough points for a fit.
+
+    One has the rounds to the target against the spectral gap. Each numeric axis gets another, with
+    the bytes to the target if they are known, and otherwise the metric's final level.
 
     Args:
-        rows: of the table, by setting.
-        axes, settings, colour: see ``data``.
-        metric: the label of what the floor is of, if it is one that falls.
-        bounds: lines to compare with.
+        rows: The rows of each setting's seeds.
+        layout: The settings and their axes.
+        metric: The label of the judged metric, or None if higher is better, which has no such fit.
+        bounds: Theoretical lines to add.
     """
-
-    def gap(setting: int) -> float | None:
-        gaps = [row["gap"] for row in rows[setting] if row.get("gap")]
-        return float(np.median(gaps)) if gaps else None
-
-    keys = [axis["key"] for axis in axes]
-    graphs = {at for at, key in enumerate(keys) if key.split(".")[0] == "topology"}
-    graphs |= {at for at, key in enumerate(keys) if key == "fleet.workers"}
-    title, y = "Rounds to the target against the spectral gap", "rounds to the target"
-    wanted: list[tuple[Any, ...]] = [
-        ("gap", title, "spectral gap", y, graphs, gap, "steps_to_target")
+    graph_axes = {
+        index
+        for index, axis in enumerate(layout.axes)
+        if axis["key"].partition(".")[0] == "topology" or axis["key"] == "fleet.workers"
+    }
+    gaps = [[row["gap"] for row in seeds if row.get("gap")] for seeds in rows]
+    median_gaps = [float(np.median(values)) if values else None for values in gaps]
+    figures = [
+        FitFigure(
+            id="gap",
+            title="Rounds to the target against the spectral gap",
+            x="spectral gap",
+            y="rounds to the target",
+            series=_build_series(rows, layout, graph_axes, median_gaps, "steps_to_target"),
+        )
     ]
-    for at, axis in enumerate(axes):
-        if metric is None or at == colour or len(axis["values"]) < 2:
+    for index, axis in enumerate(layout.axes):
+        if metric is None or index == layout.colour_axis or len(axis["values"]) < 2:
             continue
         try:
             numbers = [float(value) for value in axis["values"]]
         except ValueError:
             continue
-        x_of = partial(lambda at, numbers, s: numbers[settings[s]["at"][at]], at, numbers)
+        xs = [numbers[setting["at"][index]] for setting in layout.settings]
         label = axis["label"]
-        sent = f"What is sent until the target against {label}", label, SENT, {at}, x_of, COST
-        y = f"{metric}, mean of the last fifth"
-        left = f"What is left against {label}", label, y, {at}, x_of, "floor"
-        reached = _series(rows, axes, settings, colour, {at}, x_of, COST)
-        wanted.append((f"bytes-{at}", *sent) if reached else (f"floor-{at}", *left))
-    keys_of = {axis["label"]: axis["key"] for axis in axes}
-    theory = {x: [b.series() for b in bounds if b.axis == key] for x, key in keys_of.items()}
-    return [
-        {"id": name, "title": title, "x": x, "y": y, "series": [*series, *theory.get(x, [])]}
-        for name, title, x, y, *of in wanted
-        if (series := _series(rows, axes, settings, colour, *of))
-    ]
+        series = _build_series(rows, layout, {index}, xs, BYTES_COLUMN)
+        if series:
+            name = f"bytes-{index}"
+            title = f"Traffic to the target against {label}"
+            y_label = "bytes to the target"
+        else:
+            series = _build_series(rows, layout, {index}, xs, "floor")
+            name = f"floor-{index}"
+            title = f"Final {metric} against {label}"
+            y_label = f"{metric}, mean of the last fifth"
+        if series:
+            series += [bound.series() for bound in bounds if bound.axis == axis["key"]]
+        figures.append(FitFigure(id=name, title=title, x=label, y=y_label, series=series))
+    return [figure for figure in figures if figure["series"]]
 
 
-def _series(
-    rows: dict[int, list[dict[str, Any]]],
-    axes: Sequence[dict[str, Any]],
-    settings: Sequence[dict[str, Any]],
-    colour: int,
-    along: set[int],
-    x_of: Callable[[int], float | None],
-    key: str,
-) -> list[dict[str, Any]]:
-    """Lines of settings that differ in nothing but the axes ``along``; none if none has a fit."""
-    others = [at for at in range(len(axes)) if at not in along]
-    free = [at for at in others if len(axes[at]["values"]) > 1]
-    marks: dict[tuple[int, ...], list[tuple[Any, ...]]] = {}
-    for at, setting in enumerate(settings):
-        there = [row[key] for row in rows[at] if row.get(key) is not None]
-        middle, along_x = tables.median([row.get(key) for row in rows[at]]), x_of(at)
-        if middle and along_x:
-            mine = marks.setdefault(tuple(setting["at"][i] for i in others), [])
-            mine.append((along_x, middle, min(there), max(there), setting["name"]))
-    series: list[dict[str, Any]] = []
-    dashes: dict[tuple[int, ...], int] = {}
-    for place, line in sorted(marks.items()):
-        value = dict(zip(others, place, strict=True))
-        name = " · ".join(filter(None, (axes[i]["short"][value[i]] for i in free))) or "run"
-        rest = tuple(value[i] for i in free if i != colour)
-        x, y, lo, hi, labels = map(list, zip(*line, strict=True))
-        fit = {"x": x, "y": y} if key == COST else fit_slope(x, y)  # costs may have a least
-        drawn = {"x": x, "y": y, "lo": lo, "hi": hi, "labels": labels, "fit": fit}
-        if fit and key != COST:
-            name += f": slope {fit['slope']:.2f} ± {fit['error']:.2f}"
-        c, dash = value.get(colour, 0), dashes.setdefault(rest, len(dashes))
-        mark = (c + APART * dash) % len(MARKS)
-        series.append({**drawn, "name": name, "colour": c, "dash": dash, "mark": mark})
-    for one, look in zip(
-        series, choose_line_styles([(s["colour"], s["dash"] + 1) for s in series]), strict=True
+def _build_series(
+    rows: Sequence[Sequence[Row]],
+    layout: Layout,
+    x_axes: set[int],
+    xs: Sequence[float | None],
+    column: str,
+) -> list[Series]:
+    """Return a series per group of settings that differ only in ``x_axes``.
+
+    ``xs`` has each setting's x value. The result is empty if no series has enough points for a fit,
+    or if there are too many series to read.
+    """
+    other_axes = [index for index in range(len(layout.axes)) if index not in x_axes]
+    groups: dict[tuple[int, ...], list[_Point]] = defaultdict(list)
+    for setting, seeds, x in zip(layout.settings, rows, xs, strict=True):
+        values = [row[column] for row in seeds if row.get(column) is not None]
+        middle = median([row.get(column) for row in seeds])
+        if middle and x:
+            group = tuple(setting["at"][index] for index in other_axes)
+            groups[group].append(_Point(x, middle, min(values), max(values), setting["name"]))
+    has_fit = any(len({p.x for p in points}) >= MIN_FIT_POINTS for points in groups.values())
+    if not has_fit or len(groups) > MAX_LINES:
+        return []
+    ordered = sorted(groups)
+    positions: list[Mapping[int, int]] = [dict(zip(other_axes, g, strict=True)) for g in ordered]
+    pairs = layout.choose_colours_and_dashes(positions)
+    styles = choose_line_styles([(colour, dash + 1) for colour, dash in pairs])
+    series = []
+    for group, position, (colour, dash), style in zip(
+        ordered, positions, pairs, styles, strict=True
     ):
-        one["line"] = look
-    enough = any(len(set(drawn["x"])) >= FIT for drawn in series)
-    return series if enough and len(series) <= MAX_LINES else []
+        points = groups[group]
+        x_values = [point.x for point in points]
+        y_values = [point.y for point in points]
+        name = layout.label(position) or "run"
+        # Traffic may have a minimum along the axis, so its points are joined instead of fitted.
+        is_joined = column == BYTES_COLUMN
+        fit = Fit(x=x_values, y=y_values) if is_joined else fit_slope(x_values, y_values)
+        if fit is not None and not is_joined:
+            name += f": slope {fit['slope']:.2f} ± {fit['error']:.2f}"
+        series.append(
+            Series(
+                name=name,
+                x=x_values,
+                y=y_values,
+                lo=[point.lowest for point in points],
+                hi=[point.highest for point in points],
+                labels=[point.label for point in points],
+                fit=fit,
+                colour=colour,
+                mark=(colour + MARKER_STRIDE * dash) % len(MARKS),
+                line=style,
+            )
+        )
+    return series
 
 
-def fit_slope(x: Sequence[float], y: Sequence[float]) -> dict[str, Any] | None:
-    """Least squares of log y on log x: slope, its standard error, and the ends of the line.
+def fit_slope(x: Sequence[float], y: Sequence[float]) -> Fit | None:
+    """Fit log y to log x by least squares. Return None if there are fewer than three distinct x.
 
-    >>> found = fit_slope([0.1, 0.01, 0.001], [30.0, 300.0, 3000.0])
-    >>> round(found["slope"], 6), round(found["error"], 6)
+    >>> fit = fit_slope([0.1, 0.01, 0.001], [30.0, 300.0, 3000.0])
+    >>> round(fit["slope"], 6), round(fit["error"], 6)
     (-1.0, 0.0)
     >>> fit_slope([1, 2, 4], [3, 3, 3])["error"]
     0.0
     """
-    if len(set(x)) < FIT:
+    if len(set(x)) < MIN_FIT_POINTS:
         return None
     from scipy.stats import linregress  # takes half a second to load
 
     fit = linregress(np.log(x), np.log(y))
     ends = [min(x), max(x)]
     line = [math.exp(fit.intercept + fit.slope * math.log(end)) for end in ends]
-    error = float(np.nan_to_num(fit.stderr))  # nan, of a flat line
-    return {"slope": float(fit.slope), "error": error, "x": ends, "y": line}
+    error = float(np.nan_to_num(fit.stderr))  # it is nan for a flat line
+    return Fit(slope=float(fit.slope), error=error, x=ends, y=line)

@@ -1,8 +1,7 @@
-"""What the runs of a study are judged by: a target, and what tuning chooses by."""
+"""The criteria of a study: its target, and the column that tuning optimises."""
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError, OffbeatError, nearest
@@ -10,103 +9,117 @@ from offbeat.core.registry import Finite, settings
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.studies import cell
-from offbeat.runtime.studies.table import REACHED, build_row
+from offbeat.runtime.studies.lines import Line, Table
+from offbeat.runtime.studies.table import TO_TARGET, Row, build_row
+
+Score = tuple[float, float]  # lower is better; the second value breaks ties
 
 
 @settings
 class Target:
-    """How long a run takes until ``metric`` is at ``level`` or better."""
+    """A level of a metric. A study measures how long each run takes to reach or beat it."""
 
     metric: str
     level: Finite
 
 
-def parse_target(table: Any) -> Target:
-    """From the section of a study's file, ``accuracy = 0.9``."""
+def parse_target(table: object) -> Target:
+    """Return the target of a section such as ``{"accuracy": 0.9}``."""
     if isinstance(table, Mapping) and "level" in table:
         table = load_wrapper("target level")(table)
     if not isinstance(table, Mapping) or len(table) != 1:
-        raise ConfigError("target: write a metric and its level, as [target] accuracy = 0.9")
+        raise ConfigError("target must have one metric and its level, as [target] accuracy = 0.9")
     ((metric, level),) = table.items()
     return Target(metric=metric, level=level)
 
 
 class Judge:
-    """Tells good runs from bad ones.
+    """Ranks runs.
 
     Args:
-        target: of the study, if it has one.
-        by: a column of the table that shall be good; where None: the steps to the target, then
-            where its metric (else the loss) stays, the column ``floor``.
+        target: The study's target, if it has one.
+        by: The column of the table to optimise. By default it is the steps to the target, with
+            ties broken by ``floor``: the mean of the target's metric, or of the loss, over the last
+            fifth of the evaluations.
     """
 
     def __init__(self, target: Target | None, by: str | None = None) -> None:
-        self.target, self.by = target, by
+        self.target = target
+        self.by = by
         self.metric = "loss" if target is None else target.metric
 
-    def better(self, column: str, own: Mapping[str, str]) -> str:
-        """Which way a column of the table is better; ``own``: see ``metrics.better``."""
+    @property
+    def columns(self) -> list[str]:
+        """The columns that decide, in order of precedence."""
+        if self.by is not None:
+            return [self.by]
+        return ["floor"] if self.target is None else ["steps_to_target", "floor"]
+
+    def better(self, column: str, directions: Mapping[str, str]) -> str:
+        """Return "lower" or "higher" for a column; ``directions`` are of a task's own metrics."""
         if column.endswith("_to_target") or column in (*metrics.COSTS, "wall_s"):
             return metrics.LOWER
-        others = ("floor", "wall_s", *(f"{name}_to_target" for name in REACHED))
-        return metrics.better(self.metric if column == "floor" else column, own, others)
+        metric = self.metric if column == "floor" else column
+        return metrics.better(metric, directions, ("floor", "wall_s", *TO_TARGET))
 
-    def _read(self, experiment: Experiment) -> list[tuple[str, str]]:
-        """(where it is said, column) of all that is read of its run."""
-        read = [(f"stop.{metric}", metric) for metric in experiment.stop.targets]
-        read += [("target", self.metric)] if self.target is not None else []
-        return read + ([("tune.by", self.by)] if self.by and self.by != "floor" else [])
+    def _list_needed(self, experiment: Experiment) -> list[tuple[str, str]]:
+        """Return each column that the study needs from a run, with the setting that names it."""
+        needed = [(f"stop.{metric}", metric) for metric in experiment.stop.targets]
+        if self.target is not None:
+            needed.append(("target", self.metric))
+        if self.by and self.by != "floor":
+            needed.append(("tune.by", self.by))
+        return needed
 
     def check(self, experiment: Experiment) -> None:
-        """Refuse a metric of which nobody says which way is better."""
-        for key, column in self._read(experiment):
+        """Raise ConfigError if a needed metric has no declared direction."""
+        for key, column in self._list_needed(experiment):
             try:
                 self.better(column, metrics.own(experiment.task))
             except ConfigError as error:
                 raise ConfigError(f"{key}: {error}") from None
 
-    def look(self, tables: Sequence[dict[str, Any]]) -> None:
-        """Refuse a metric that the runs of ``tables`` do not have.
+    def check_recorded(self, tables: Sequence[Table]) -> None:
+        """Raise ConfigError if these experiments will not record a needed metric.
 
-        One of every kind of task is evaluated once, where its run would begin.
+        One experiment of each kind of task is evaluated at its initial model.
         """
-        seen = set()
+        checked = set()
         for table in tables:
             task = table["task"]
-            kind = task.get("name"), task.get("file"), "topology" in table
-            if kind in seen:
+            kind = (task.get("name"), task.get("file"), "topology" in table)
+            if kind in checked:
                 continue
             try:
                 experiment = cell.build_experiment(table)
                 known = {*cell.list_metrics(experiment), *metrics.COSTS, "wall_s"}
             except OffbeatError:
-                continue  # it is said of the cell
-            seen.add(kind)
+                continue  # the cell will report this error when it runs
+            checked.add(kind)
             if self.target is not None:
-                known |= {f"{name}_to_target" for name in REACHED}
-            for key, column in self._read(experiment):
+                known.update(TO_TARGET)
+            for key, column in self._list_needed(experiment):
                 if column not in known:
-                    meant = nearest(column, metrics.directed(known, metrics.own(experiment.task)))
-                    raise ConfigError(f'{key}: runs have no metric "{column}"{meant}')
+                    hint = nearest(column, metrics.directed(known, metrics.own(experiment.task)))
+                    raise ConfigError(f'{key}: runs have no metric "{column}"{hint}')
 
-    def score(self, lines: Sequence[dict[str, Any]]) -> tuple[float, float]:
-        """What tuning makes small; infinite where a run failed."""
-        return self.mark(
-            [build_row(line, self.target) for line in lines], lines[0].get("better", {})
-        )
+    def score(self, lines: Sequence[Line]) -> Score:
+        """Return the score of a candidate from the lines of its seeds."""
+        rows = [build_row(line, self.target) for line in lines]
+        return self.score_rows(rows, lines[0].get("better", {}))
 
-    def mark(self, rows: Sequence[dict[str, Any]], own: Mapping[str, str]) -> tuple[float, float]:
-        """The same of ``rows`` of the table."""
-        if any(one["error"] for one in rows):
+    def score_rows(self, rows: Sequence[Row], directions: Mapping[str, str]) -> Score:
+        """Return the mean over the rows, which is infinite if a run failed or lacks the value."""
+        if any(row["error"] for row in rows):
             return math.inf, math.inf
         by = self.by or "floor"
         if by not in rows[0]:
             raise ConfigError(f'tune.by: the table has no column "{by}"{nearest(by, rows[0])}')
-        sign = -1 if self.better(by, own) == metrics.HIGHER else 1
-        value = _mean([None if one[by] is None else sign * one[by] for one in rows])
+        sign = -1 if self.better(by, directions) == metrics.HIGHER else 1
+        value = _mean([None if row[by] is None else sign * row[by] for row in rows])
         if self.by is not None or self.target is None:
             return value, 0.0
-        return _mean([one.get("steps_to_target") for one in rows]), value
+        return _mean([row.get("steps_to_target") for row in rows]), value
 
 
 def _mean(values: Sequence[float | None]) -> float:

@@ -1,45 +1,107 @@
-"""The file of a study's finished cells: a line each, with its digest."""
+"""``cells.jsonl``, the file of a study's finished cells: one JSON line each, with a checksum.
+
+A line has the cell's key (``cell``), the ``version`` and ``revision`` of offbeat that ran it, its
+``settings`` and ``wall_s``. A failed cell adds ``error``. Any other adds ``reason``, ``final``,
+``curve``, ``histogram``, ``topology``, ``better``, ``splits`` and ``gradients_per_epoch``.
+"""
 
 import fcntl
+import hashlib
 import os
+from importlib.metadata import version
 from pathlib import Path
 from time import monotonic
 from typing import Any, BinaryIO
 
+import msgspec
+
 from offbeat.core.errors import ConfigError, StorageError
-from offbeat.runtime.studies import cell
+from offbeat.runtime.formats.corrections import FIRST_REVISION, LAST_UNRECORDED_REVISION, REVISION
 
 CELLS = "cells.jsonl"
-SYNC_S = 2.0  # between two times that results are forced to the disk
+SYNC_S = 2.0  # between two calls of fsync
+VERSION = version("offbeat")
+# The first release wrote no checksum. Only lines with no other keys are accepted without one.
+FIRST_RELEASE_KEYS = {
+    "cell",
+    "version",
+    "settings",
+    "reason",
+    "final",
+    "curve",
+    "histogram",
+    "topology",
+    "wall_s",
+    "error",
+}
 
-Line = dict[str, Any]  # see ``cell.run``
-Done = dict[str, Line]  # by cell
+Table = dict[str, Any]  # the contents of a TOML file, or of one of its sections
+Line = dict[str, Any]  # a decoded line
+Done = dict[str, Line]  # the lines of finished cells, by key
+
+
+def start_line(cell: str, table: Table) -> Line:
+    """Return the fields of a line that are known before its cell runs."""
+    return {"cell": cell, "version": VERSION, "revision": REVISION, "settings": table}
+
+
+def encode_line(line: Line) -> bytes:
+    """Return a line as JSON with a checksum. Numbers that are not finite become null."""
+    text = msgspec.json.encode(line)
+    return text[:-1] + _make_ending(text)
+
+
+def decode_line(text: bytes) -> Line:
+    """Return the line that ``encode_line`` encoded; raise ValueError if the checksum is wrong."""
+    body = text[: -len(_make_ending(b""))] + b"}"
+    if text == body[:-1] + _make_ending(body):
+        return {"revision": LAST_UNRECORDED_REVISION, **msgspec.json.decode(body)}
+    line = msgspec.json.decode(text)
+    if not isinstance(line, dict) or line.keys() - FIRST_RELEASE_KEYS or "settings" not in line:
+        raise ValueError("the checksum is wrong")
+    return line | {"revision": FIRST_REVISION}
+
+
+def _make_ending(text: bytes) -> bytes:
+    """Return the checksum field and line ending that replace the closing brace of ``text``."""
+    return b',"digest":"%b"}\n' % hashlib.blake2b(text, digest_size=8).hexdigest().encode()
 
 
 def read_cells(folder: Path) -> Done:
-    """What is done, by cell; a last line that was torn by a power cut does not count."""
+    """Return the finished cells of a study's folder. An incomplete last line is ignored.
+
+    Raises:
+        StorageError: The file cannot be read, or a line is damaged.
+    """
+    path = folder / CELLS
     done: Done = {}
     try:
-        with (folder / CELLS).open("rb") as file:
+        with path.open("rb") as file:
             for number, text in enumerate(file, start=1):
-                if text.endswith(b"\n"):
-                    try:
-                        line = cell.decode_line(text)
-                        done[line["cell"]] = line
-                    except (ValueError, KeyError, TypeError):
-                        raise StorageError(
-                            f"{folder / CELLS} line {number}: is damaged. Restore the file from a "
-                            "backup, or remove that line to run its cell again."
-                        ) from None
+                if not text.endswith(b"\n"):
+                    break
+                try:
+                    line = decode_line(text)
+                    done[line["cell"]] = line
+                except (ValueError, KeyError, TypeError):
+                    raise StorageError(
+                        f"{path} line {number}: is damaged. Restore the file from a backup, or "
+                        "remove that line to run its cell again."
+                    ) from None
     except FileNotFoundError:
         return {}
     except OSError as error:
-        raise StorageError(f"{folder / CELLS}: cannot be read ({error.strerror})") from None
+        raise StorageError(f"{path}: cannot be read ({error.strerror})") from None
     return done
 
 
 class CellsFile:
-    """The file of finished cells: a line each, forced to the disk every two seconds."""
+    """A study's ``cells.jsonl``, locked and open for appending.
+
+    Raises:
+        ConfigError: Another process is running a study in the folder.
+        StorageError: The file cannot be written.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / CELLS
@@ -47,23 +109,22 @@ class CellsFile:
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._file: BinaryIO = self.path.open("a+b")
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # gone with its process
-            self._cut()
+            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # released if this process dies
+            self._drop_incomplete_line()
         except BlockingIOError:
             self._file.close()
             raise ConfigError(
-                f"{folder}: a study is running in it; wait, or give another"
+                f"{folder}: a study is running in it. Wait for it to end, or use another folder."
             ) from None
         except OSError as error:
             raise StorageError(f"{self.path}: cannot be written ({error.strerror})") from None
 
-    def _cut(self) -> None:
-        """Remove a torn last line."""
+    def _drop_incomplete_line(self) -> None:
         self._file.seek(0)
         self._file.truncate(sum(len(line) for line in self._file if line.endswith(b"\n")))
 
     def add(self, line: bytes) -> None:
-        """Append a finished cell."""
+        """Append an encoded line, and sync the file if that was last done ``SYNC_S`` ago."""
         try:
             self._file.write(line)
             self._file.flush()
@@ -71,16 +132,16 @@ class CellsFile:
                 self.sync()
         except OSError as error:
             raise StorageError(
-                f"{self.path}: cannot be written ({error.strerror}); what is in it stays: make "
-                "room, then run the study again"
+                f"{self.path}: cannot be written ({error.strerror}). Finished cells are kept. "
+                "Free some space, and run the study again."
             ) from None
 
     def sync(self) -> None:
-        """Force it to the disk."""
+        """Force the appended lines to the disk."""
         os.fsync(self._file.fileno())
         self._synced_s = monotonic()
 
     def close(self) -> None:
-        """The end."""
+        """Sync the file and release its lock."""
         self.sync()
         self._file.close()

@@ -1,7 +1,7 @@
-"""Plans: how busy a fleet would be, and what it would send, by method, local steps and compressor.
+"""Capacity planning: a fleet's utilisation, traffic and training time under each setting.
 
-A study of jobs that cost nothing (``costless``), run by the virtual engine: what is
-planned is what runs.  A small model stands for the real one, on links that are slower by as much.
+A plan is a study of jobs that compute nothing, run by the real simulator. A small model stands in
+for the real one, on links that are slower by the same factor.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,25 +17,35 @@ import tomli_w
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.runtime.api.plots import COLOURS, MARKS, new_figure, save_figure
+from offbeat.runtime.api.figure_style import COLOURS, MARKS, new_figure, save_figure
 from offbeat.runtime.experiment.components import fleet_table, make_part
 from offbeat.runtime.run.checkpoint import write_whole
-from offbeat.runtime.studies import study as studies
+from offbeat.runtime.studies.lines import Line, Table
+from offbeat.runtime.studies.runner import run_study
 from offbeat.runtime.studies.sampling import OutageTimeline, estimate_rate
+from offbeat.runtime.studies.study import Study
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.tasks import TASKS, Task
 
-SMALL = 64  # parameters of the model that travels
-WEIGHED = 2**20, 2**22  # numbers that are compressed to know what more would weigh
+STAND_IN_PARAMETERS = 64  # parameters of the stand-in model
+MEASURED_SIZES = 2**20, 2**22  # vector sizes from which larger messages' sizes are extrapolated
 DAY_S = 86400.0
-RATES = {"bandwidth", "down", "shared"}  # in the tables of a fleet and its links
+RATES = {
+    "bandwidth",
+    "down",
+    "shared",
+}  # the keys of a fleet and its links that are in bytes per second
 METHODS = ("diloco", "async-local-sgd", "decoupled-diloco")
 STEPS = (1, 10, 100)
-MESSAGES = ("identity", "topk(0.01)")
-SEEDS, MIN_SEEDS = 8, 3  # fewer for a fleet so large that the first simulations use up the jobs
+COMPRESSOR_SPECS = ("identity", "topk(0.01)")
+# fewer for a fleet so large that the first simulations use up the jobs
+SEEDS = 8
+MIN_SEEDS = 3
 TOLERANCE = 0.05  # relative uncertainty of the time at which a setting is settled
 MAX_JOBS = 1_000_000  # in the last simulations of one setting, over all seeds
-MIN_GROWTH, MAX_GROWTH = 2.0, 8.0  # of the simulations' length from one stage to the next
+# of the simulations' length from one stage to the next
+MIN_GROWTH = 2.0
+MAX_GROWTH = 8.0
 
 
 class Setting(NamedTuple):
@@ -47,14 +57,16 @@ class Setting(NamedTuple):
 
 
 class Planned(NamedTuple):
-    """What would come of a setting.
+    """The prediction for one setting.
 
     Args:
-        algorithm, steps, compressor: of the setting.
-        busy: share of all workers' time that goes into results.
-        day: bytes that all send and receive in a day.
-        seconds: until all have made the steps that are wanted, on average.
-        error: the relative uncertainty of ``seconds``, at 95% confidence.
+        algorithm: The method.
+        steps: The local steps per job.
+        compressor: The compressor of the updates.
+        busy: The share of all workers' time that is spent computing.
+        day: The bytes that all workers send and receive per day.
+        seconds: The time until the workers have made the planned steps, on average.
+        error: The relative uncertainty of ``seconds``, at 95% confidence.
     """
 
     algorithm: str
@@ -67,30 +79,34 @@ class Planned(NamedTuple):
 
 
 def measure_task(text: str) -> tuple[int, float]:
-    """Parameters of a task, and the mean seconds of a gradient on this machine."""
+    """Return a task's number of parameters, and its mean seconds per gradient on this machine."""
     task: Task = make_part(TASKS, text)
     job = task.initial(0)[None], np.array([0]), np.array([0])
-    task.gradient(*job)  # the first one loads what it needs
+    task.gradient(*job)  # warm up
     count, seconds = Timer(lambda: task.gradient(*job)).autorange()
     return task.dim, seconds / count
 
 
 def estimate_message_bytes(compressor: str, parameters: int) -> float:
-    """Bytes of a message of so many normal numbers; of very many, by the power law of fewer.
+    """Return the compressed size of a vector of normal values; very large ones are extrapolated.
 
-    Sizes that grow in steps, as those of ``natural``, are then off by up to an eighth.
+    Extrapolation follows a power law, so sizes that grow in steps, as those of ``natural`` do,
+    can be
+    off by up to an eighth.
     """
-    made = COMPRESSORS.parse(compressor)
+    operator = COMPRESSORS.parse(compressor)
 
     def nbytes(count: int) -> int:
         x = rng(0, "plan").standard_normal((1, count), np.float32)
-        return made.compress(x, rng(0, "plan", 1)).nbytes
+        return operator.compress(x, rng(0, "plan", 1)).nbytes
 
-    if parameters <= WEIGHED[1]:
+    if parameters <= MEASURED_SIZES[1]:
         return nbytes(parameters)
-    few, many = map(nbytes, WEIGHED)
+    smaller_bytes, larger_bytes = map(nbytes, MEASURED_SIZES)
     return float(
-        many * (parameters / WEIGHED[1]) ** (log(many / few) / log(WEIGHED[1] / WEIGHED[0]))
+        larger_bytes
+        * (parameters / MEASURED_SIZES[1])
+        ** (log(larger_bytes / smaller_bytes) / log(MEASURED_SIZES[1] / MEASURED_SIZES[0]))
     )
 
 
@@ -100,51 +116,60 @@ def plan(
     folder: Path,
     algorithms: Sequence[str] = METHODS,
     steps: Sequence[int] = STEPS,
-    compressors: Sequence[str] = MESSAGES,
+    compressors: Sequence[str] = COMPRESSOR_SPECS,
     *,
     wanted: int = 100_000,
     rounds: int = 50,
     jobs: int = 2,
 ) -> list[Planned]:
-    """What would come of every setting.
+    """Return a prediction for every combination of method, local steps and compressor.
 
     Each is simulated with several seeds, for longer and longer, until its time is known to within
     ``TOLERANCE``, the whole planned run is simulated, or ``MAX_JOBS`` are spent.
 
     Args:
-        fleet: whose speeds are seconds a local step.
-        parameters: of the model, in single precision.
-        folder: of the study.
-        algorithms, steps, compressors: what is combined.
-        wanted: local steps of each worker, on average.
-        rounds: jobs of each worker in the first, shortest simulations.
-        jobs: cells at a time.
+        fleet: The fleet, with speeds in seconds per local step.
+        parameters: The number of float32 parameters of the model.
+        folder: The folder for the simulations.
+        algorithms: The methods to compare.
+        steps: The local steps per job to compare.
+        compressors: The compressors to compare.
+        wanted: The length of the planned run, in local steps per worker.
+        rounds: The jobs per worker in the first, shortest simulations.
+        jobs: The number of simulations at a time.
 
     Raises:
-        ConfigError: a setting cannot be run.
+        ConfigError: A setting cannot be run.
     """
-    shrunk = 4 * parameters / 8 / SMALL  # of the bytes of a model in single precision
-    weights = {c: estimate_message_bytes(c, parameters) / shrunk for c in compressors}
+    scale = (
+        4 * parameters / 8 / STAND_IN_PARAMETERS
+    )  # the real float32 model's bytes over the float64 stand-in's
+    message_bytes = {c: estimate_message_bytes(c, parameters) / scale for c in compressors}
     seeds = min(SEEDS, max(MIN_SEEDS, MAX_JOBS // (rounds * fleet.workers)))
     timelines = [OutageTimeline(fleet, seed) for seed in range(seeds)] if fleet.unsteady else []
-    experiment = {"task": f"quadratic({SMALL})", "fleet": _slower(fleet_table(fleet), shrunk)}
+    experiment = {
+        "task": f"quadratic({STAND_IN_PARAMETERS})",
+        "fleet": _scale_bandwidths(fleet_table(fleet), scale),
+    }
     settings = [Setting(*setting) for setting in product(algorithms, steps, compressors)]
     pending = dict.fromkeys(settings, rounds)
-    found: dict[Setting, Planned] = {}
+    predictions: dict[Setting, Planned] = {}
     stage = 0
     while pending:
         columns = {
             "algorithm": [one.algorithm for one in pending],
-            "work": [f"costless({weights[c]!r}, steps={h}, value=1e-15)" for _, h, c in pending],
+            "work": [
+                f"costless({message_bytes[c]!r}, steps={h}, value=1e-15)" for _, h, c in pending
+            ],
             "stop.gradients": [n * one.steps * fleet.workers for one, n in pending.items()],
         }
         table = {"name": "plan", "experiment": experiment, "zip": [columns], "seeds": seeds}
-        place = folder / f"longer-{stage}" if stage else folder
-        lines = [line for _, line in studies.run(studies.Study(table), place, jobs=jobs)]
-        for at, (setting, length) in enumerate(list(pending.items())):
-            own = lines[at * seeds : (at + 1) * seeds]
-            found[setting], error = _estimate(
-                setting, own, fleet.workers, shrunk, wanted, timelines
+        stage_folder = folder / f"longer-{stage}" if stage else folder
+        lines = [line for _, line in run_study(Study(table), stage_folder, jobs=jobs)]
+        for index, (setting, length) in enumerate(list(pending.items())):
+            seed_lines = lines[index * seeds : (index + 1) * seeds]
+            predictions[setting], error = _estimate(
+                setting, seed_lines, fleet.workers, scale, wanted, timelines
             )
             longest = min(ceil(wanted / setting.steps), MAX_JOBS // (seeds * fleet.workers))
             excess = error / TOLERANCE
@@ -154,121 +179,136 @@ def plan(
                 growth = min(MAX_GROWTH, max(MIN_GROWTH, 1.2 * excess**2))
                 pending[setting] = min(longest, ceil(length * growth))
         stage += 1
-    return [found[setting] for setting in settings]
+    return [predictions[setting] for setting in settings]
 
 
 def _estimate(
     setting: Setting,
-    lines: Sequence[Mapping[str, Any]],
+    lines: Sequence[Line],
     workers: int,
-    shrunk: float,
+    scale: float,
     wanted: int,
     timelines: Sequence[OutageTimeline],
 ) -> tuple[Planned, float]:
-    """Return what the seeds of one setting predict, and the error that longer runs would reduce."""
+    """Return one setting's prediction, and the part of its error that longer runs would reduce."""
     for line in lines:
         if "error" in line:
-            algorithm, h, compressor = setting
-            raise ConfigError(f"{algorithm}, {h} steps, {compressor}: {line['error']}")
+            algorithm, local_steps, compressor = setting
+            raise ConfigError(f"{algorithm}, {local_steps} steps, {compressor}: {line['error']}")
     finals = [line["final"] for line in lines]
     times_s = np.array([final["time_s"] for final in finals])
     if any(line["reason"] == "idle" for line in lines):  # it waits for a worker that never returns
         return Planned(*setting, busy=0.0, day=0.0, seconds=inf), 0.0
-    made = np.array([final["gradients"] for final in finals]) / workers
-    rate, error, chance = estimate_rate(made, times_s, wanted, timelines)
-    duration_s = made.sum() / rate  # of the same jobs, with the outages of the whole run
+    steps_made = np.array([final["gradients"] for final in finals]) / workers
+    rate, error, chance = estimate_rate(steps_made, times_s, wanted, timelines)
+    duration_s = steps_made.sum() / rate  # of the same jobs, with the outages of the whole run
     busy_s = np.array([final["busy"] for final in finals]) @ times_s
-    sent = sum(f["bytes"] + f["bytes_down"] - 8 * SMALL * f["outstanding"] for f in finals)
-    day = float(sent * shrunk / duration_s * DAY_S)
+    sent = sum(
+        f["bytes"] + f["bytes_down"] - 8 * STAND_IN_PARAMETERS * f["outstanding"] for f in finals
+    )
+    day = float(sent * scale / duration_s * DAY_S)
     busy = min(1.0, float(busy_s / duration_s))
     return Planned(*setting, busy, day, wanted / rate, hypot(error, chance)), error
 
 
-def _slower(table: Mapping[str, Any], factor: float) -> dict[str, Any]:
-    """The table of a fleet, or of its links, whose lines carry ``factor`` times less."""
+def _scale_bandwidths(table: Table, factor: float) -> Table:
+    """Return the table of a fleet, or of its links, with every bandwidth divided by ``factor``."""
     if (name := table.get("name", "direct")) != "direct":
-        raise ConfigError(f"links: a plan cannot slow {name} down; take direct(bandwidth=...)")
+        raise ConfigError(f"links: a plan does not support {name}. Use direct(bandwidth=...).")
 
-    def less(rate: Any) -> Any:
+    def divide(rate: Any) -> Any:
         if isinstance(rate, Mapping):
-            return {region: less(one) for region, one in rate.items()}
-        return [*map(less, rate)] if isinstance(rate, list) else rate / factor
+            return {region: divide(one) for region, one in rate.items()}
+        return [*map(divide, rate)] if isinstance(rate, list) else rate / factor
 
-    slower = {key: less(table[key]) for key in RATES & table.keys()}
+    slower = {key: divide(table[key]) for key in RATES & table.keys()}
     if "links" in table:
-        slower["links"] = _slower(table["links"], factor)
+        slower["links"] = _scale_bandwidths(table["links"], factor)
     return {**table, **slower}
 
 
-def choose_setting(found: Sequence[Planned], within: float) -> Planned:
-    """Of those at most ``within`` less busy than the busiest, the one that departs least.
+def choose_setting(predictions: Sequence[Planned], within: float) -> Planned:
+    """Recommend a setting among those that are at most ``within`` less busy than the busiest.
 
-    What local steps and compression cost in learning is not planned: so the fewest steps, then the
-    compressor that was named first, then the fewest bytes.
+    A plan does not know how local steps and compression affect learning. So it prefers the fewest
+    local steps, then the compressor that was listed first, and then the least traffic.
     """
-    found = [one for one in found if one.seconds < inf]
-    if not found:
+    predictions = [one for one in predictions if one.seconds < inf]
+    if not predictions:
         raise ConfigError(
             "plan: every setting waits forever for a worker that never returns. Give its outage a "
             'to_s, or set on_outage="lose".'
         )
-    most, order = max(one.busy for one in found), [one.compressor for one in found]
+    busiest = max(one.busy for one in predictions)
+    order = [one.compressor for one in predictions]
     return min(
-        (one for one in found if one.busy >= most - within),
+        (one for one in predictions if one.busy >= busiest - within),
         key=lambda one: (one.steps, order.index(one.compressor), one.day),
     )
 
 
 def format_gigabytes(count: float) -> str:
-    """Bytes, as people read them.
+    """Format a number of bytes in gigabytes.
 
-    >>> format_gigabytes(1.0754e15), gigabytes(2.5e9)
+    >>> format_gigabytes(1.0754e15), format_gigabytes(2.5e9)
     ('1,075,400', '2.5')
     """
     return f"{count / 1e9:,.0f}" if count >= 1e11 else f"{count / 1e9:.3g}"
 
 
-def format_row(one: Planned, best: bool) -> list[str]:
-    """A line of the table."""
-    percent = ceil(round(100 * one.error, 6))
-    days = f"{one.seconds / DAY_S:,.3g} ± {percent}%" if one.seconds < inf else "never"
-    numbers = [f"{one.busy:.1%}", format_gigabytes(one.day), days]
-    return [one.algorithm + " *" * best, f"{one.steps:,}", one.compressor, *numbers]
+def format_row(prediction: Planned, best: bool) -> list[str]:
+    """Return a prediction as a row of the printed table, with a star if it is the best."""
+    percent = ceil(round(100 * prediction.error, 6))
+    days = (
+        f"{prediction.seconds / DAY_S:,.3g} ± {percent}%" if prediction.seconds < inf else "never"
+    )
+    numbers = [f"{prediction.busy:.1%}", format_gigabytes(prediction.day), days]
+    return [
+        prediction.algorithm + " *" * best,
+        f"{prediction.steps:,}",
+        prediction.compressor,
+        *numbers,
+    ]
 
 
-def write_experiment(one: Planned, fleet: Fleet, task: str | None, path: Path) -> None:
-    """An experiment of that setting; where ``task`` is None, its reader adds one."""
-    work = f"local-steps(sgd, steps={one.steps})"
-    if one.compressor != "identity":
-        work = f"compressed({one.compressor}, {work})"
-    parts = {"algorithm": one.algorithm, "work": work, "fleet": fleet_table(fleet)}
-    day = format_gigabytes(one.day)
-    head = f"# Busy {one.busy:.0%}, {day} GB a day. The step size is yours to choose.\n"
+def write_experiment(prediction: Planned, fleet: Fleet, task: str | None, path: Path) -> None:
+    """Write the experiment file of a setting. Without a ``task``, the user must add one."""
+    work = f"local-steps(sgd, steps={prediction.steps})"
+    if prediction.compressor != "identity":
+        work = f"compressed({prediction.compressor}, {work})"
+    parts = {"algorithm": prediction.algorithm, "work": work, "fleet": fleet_table(fleet)}
+    day = format_gigabytes(prediction.day)
+    head = (
+        f"# Busy {prediction.busy:.0%}, {day} GB per day. The learning rate still needs tuning.\n"
+    )
     if task is None:
         head += '# task = "..."  # add yours\n'
     text = tomli_w.dumps(parts if task is None else {"task": task, **parts})
     write_whole(path, (head + text).encode())
 
 
-def draw(found: Sequence[Planned], best: Planned, path: Path) -> Path:
-    """How busy workers are against what is sent: a mark a setting, with its local steps."""
+def draw(predictions: Sequence[Planned], best: Planned, path: Path) -> Path:
+    """Plot utilisation against traffic, with one point per setting, and return the file's path."""
     figure = new_figure((7.5, 4.5))
     axes = figure.subplots()
     methods, compressors = (
-        list(dict.fromkeys(getattr(one, key) for one in found))
+        list(dict.fromkeys(getattr(one, key) for one in predictions))
         for key in ("algorithm", "compressor")
     )
     for method, compressor in product(methods, compressors):
-        mine = [one for one in found if (one.algorithm, one.compressor) == (method, compressor)]
-        x, y = [one.day / 1e9 for one in mine], [one.busy for one in mine]
+        points = [
+            one for one in predictions if (one.algorithm, one.compressor) == (method, compressor)
+        ]
+        x = [one.day / 1e9 for one in points]
+        y = [one.busy for one in points]
         colour = COLOURS[methods.index(method) % len(COLOURS)]
         mark = MARKS[compressors.index(compressor) % len(MARKS)]
         axes.plot(x, y, f"{mark}-", color=colour, label=f"{method}, {compressor}", linewidth=0.8)
-        for at, one in zip(zip(x, y, strict=True), mine, strict=True):
-            axes.annotate(str(one.steps), at, (3, 4), textcoords="offset points", fontsize=7)
+        for position, one in zip(zip(x, y, strict=True), points, strict=True):
+            axes.annotate(str(one.steps), position, (3, 4), textcoords="offset points", fontsize=7)
     axes.plot(best.day / 1e9, best.busy, "o", markersize=16, fillstyle="none", color="black")
-    axes.set(xscale="log", ylim=(0, 1.05), xlabel="gigabytes a day, of all workers")
-    axes.set_ylabel("busy share of the workers' time (numbers: local steps)")
+    axes.set(xscale="log", ylim=(0, 1.05), xlabel="gigabytes per day, all workers together")
+    axes.set_ylabel("busy share of the workers' time (labels: local steps)")
     axes.grid(alpha=0.25)
     axes.legend(frameon=False, fontsize=8)
     return save_figure(figure, path)

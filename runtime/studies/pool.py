@@ -1,4 +1,4 @@
-"""Processes that run cells: one that fails, hangs or dies is an answer, not the end."""
+"""Run jobs in worker processes or on Ray. A job that fails, hangs or dies yields an error."""
 
 import functools
 import math
@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from multiprocessing.connection import Connection, wait
+from multiprocessing.context import ForkServerContext
 from types import ModuleType
 from typing import Any, Protocol
 
@@ -18,14 +19,19 @@ from threadpoolctl import threadpool_limits
 
 from offbeat.core.errors import ConfigError, nearest
 
-Outcome = tuple[Any, str | None]  # the answer, or what went wrong
+# Jobs and results are arbitrary picklable objects.
+Outcome = tuple[Any, str | None]  # a result and None, or None and an error message
 Function = Callable[[Any], Any]
 
-AHEAD_BYTES = 2**15  # sent to a process that still works: what a pipe surely holds
-LOOK_S = 0.5  # between two looks at the time limit
-# Loaded once and shared by all processes, if this process has needed them.
+MAX_QUEUED_BYTES = (
+    2**15
+)  # the largest job that is sent to a busy process; a pipe can buffer that much
+ENGINES = ("processes", "ray")
+POLL_S = 0.5  # between two checks of the time limit
+# The fork server imports these once for all processes, if this process has imported them.
 PRELOADED = (
     "offbeat.runtime.studies.cell",
+    "offbeat.runtime.studies.stacks",
     "offbeat.runtime.cli.commands",
     "sklearn.datasets",
     "torch",
@@ -33,41 +39,44 @@ PRELOADED = (
 
 
 class CellRunner(Protocol):
-    """Where cells run: answers (index, outcome) in any order."""
+    """A function that runs jobs in parallel."""
 
     def __call__(
-        self, function: Function, work: Sequence[Any], jobs: int, limit_s: float
+        self, function: Function, work: Sequence[object], jobs: int, limit_s: float
     ) -> Generator[tuple[int, Outcome], None, None]:
-        """``function(work[index])`` for every index, ``jobs`` at a time, each in ``limit_s``."""
+        """Yield each index with the outcome of ``function(work[index])``, in any order.
+
+        At most ``jobs`` run at a time, and each is stopped after ``limit_s`` seconds.
+        """
         ...
 
 
 class Process:
-    """One worker process and what it has been given, oldest first."""
+    """One worker process, and the indices of its unfinished jobs, oldest first."""
 
-    def __init__(self, context: Any, function: Function) -> None:
-        self.pipe, theirs = context.Pipe()
-        self.process = context.Process(target=_serve, args=(theirs, function), daemon=True)
-        # Without a main module to run again: a script need not guard itself, and is not waited for.
+    def __init__(self, context: ForkServerContext, function: Function) -> None:
+        self.pipe, child_pipe = context.Pipe()
+        self.process = context.Process(target=_serve, args=(child_pipe, function), daemon=True)
+        # Hide the main module, so that the child does not import the user's script again.
         main = sys.modules["__main__"]
         sys.modules["__main__"] = ModuleType("__main__")
         try:
             self.process.start()
         finally:
             sys.modules["__main__"] = main
-        theirs.close()
-        self.given: deque[int] = deque()
-        self.since_s = 0.0  # when the oldest was begun
+        child_pipe.close()
+        self.pending: deque[int] = deque()
+        self.started_s = 0.0  # when its current job started
 
-    def give(self, index: int, sent: bytes) -> None:
-        """Hand out the cell ``index``, pickled as ``sent``."""
-        if not self.given:
-            self.since_s = time.monotonic()
-        self.given.append(index)
-        self.pipe.send_bytes(sent)
+    def submit(self, index: int, pickled: bytes) -> None:
+        """Send the job ``index``, already pickled, to the process."""
+        if not self.pending:
+            self.started_s = time.monotonic()
+        self.pending.append(index)
+        self.pipe.send_bytes(pickled)
 
-    def end(self) -> int | None:
-        """Kill it; answers its exit code."""
+    def kill(self) -> int | None:
+        """Kill the process and return its exit code."""
         self.process.kill()
         self.process.join()
         self.pipe.close()
@@ -75,54 +84,55 @@ class Process:
 
 
 def run_in_processes(
-    function: Function, work: Sequence[Any], jobs: int, limit_s: float = math.inf
+    function: Function, work: Sequence[object], jobs: int, limit_s: float = math.inf
 ) -> Generator[tuple[int, Outcome], None, None]:
-    """See ``CellRunner``; a process that dies or takes too long costs its cell, and is replaced."""
+    """Run jobs in local processes. One that dies or times out fails its job, and is replaced."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([name for name in PRELOADED if name in sys.modules])
     todo = deque(range(len(work)))
-    team = [Process(context, function) for _ in range(min(jobs, len(work)))]
+    workers = [Process(context, function) for _ in range(min(jobs, len(work)))]
     try:
-        while todo or any(one.given for one in team):
-            for one in team:
-                while todo and len(one.given) < 2:  # one ahead, so that it need not wait
-                    sent = pickle.dumps((todo[0], work[todo[0]]))
-                    if one.given and len(sent) > AHEAD_BYTES:
+        while todo or any(worker.pending for worker in workers):
+            for worker in workers:
+                while todo and len(worker.pending) < 2:  # one job ahead, so that it is never idle
+                    pickled = pickle.dumps((todo[0], work[todo[0]]))
+                    if worker.pending and len(pickled) > MAX_QUEUED_BYTES:
                         break
-                    one.give(todo.popleft(), sent)
-            pipes = {one.pipe: at for at, one in enumerate(team)}
-            for pipe in wait(pipes, LOOK_S):
-                one = team[pipes[pipe]]
-                try:
-                    index, outcome = one.pipe.recv()
-                except (EOFError, OSError):
-                    code = one.end()
-                    if one.given:
-                        yield one.given.popleft(), (None, _died(code))
-                    todo.extendleft(reversed(one.given))
-                    team[pipes[pipe]] = Process(context, function)
+                    worker.submit(todo.popleft(), pickled)
+            ready = wait([worker.pipe for worker in workers], POLL_S)
+            for slot, worker in enumerate(workers):
+                if worker.pipe not in ready:
                     continue
-                one.given.remove(index)
-                one.since_s = time.monotonic()
+                try:
+                    index, outcome = worker.pipe.recv()
+                except (EOFError, OSError):
+                    code = worker.kill()
+                    if worker.pending:
+                        yield worker.pending.popleft(), (None, _describe_death(code))
+                    todo.extendleft(reversed(worker.pending))
+                    workers[slot] = Process(context, function)
+                    continue
+                worker.pending.remove(index)
+                worker.started_s = time.monotonic()
                 yield index, outcome
-            for at, one in enumerate(team):
-                if one.given and time.monotonic() - one.since_s > limit_s:
-                    one.end()
-                    yield one.given.popleft(), (None, f"took longer than {limit_s:g} s")
-                    todo.extendleft(reversed(one.given))
-                    team[at] = Process(context, function)
+            for slot, worker in enumerate(workers):
+                if worker.pending and time.monotonic() - worker.started_s > limit_s:
+                    worker.kill()
+                    yield worker.pending.popleft(), (None, f"took longer than {limit_s:g} s")
+                    todo.extendleft(reversed(worker.pending))
+                    workers[slot] = Process(context, function)
     finally:
-        for one in team:
-            one.end()
+        for worker in workers:
+            worker.kill()
 
 
-def _died(code: int | None) -> str:
+def _describe_death(code: int | None) -> str:
     how = f"signal {signal.Signals(-code).name}" if code and code < 0 else f"exit code {code}"
     return f"its process died ({how})"
 
 
 def _serve(pipe: Connection, function: Function) -> None:
-    """What a process does: cells from the pipe until it is closed."""
+    """Run jobs from the pipe until it is closed. This is a worker process's main function."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent
     limit_to_one_thread()
     try:
@@ -133,11 +143,11 @@ def _serve(pipe: Connection, function: Function) -> None:
         return  # the parent is gone, or has no more to do
 
 
-def attempt(function: Function, item: Any) -> Outcome:
-    """``function(item)``, or what went wrong."""
+def attempt(function: Function, item: object) -> Outcome:
+    """Return ``function(item)`` and None, or None and the error that it raised."""
     try:
         return function(item), None
-    except Exception as error:  # whatever it is, it is this cell's
+    except Exception as error:  # any error fails only this job
         return None, f"{type(error).__name__}: {error}"
 
 
@@ -150,15 +160,21 @@ def limit_to_one_thread() -> None:
 
 
 def run_on_ray(
-    function: Function, work: Sequence[Any], jobs: int, limit_s: float = math.inf, where: str = ""
+    function: Function,
+    work: Sequence[object],
+    jobs: int,
+    limit_s: float = math.inf,
+    address: str = "",
 ) -> Generator[tuple[int, Outcome], None, None]:
-    """See ``CellRunner``; ``where`` is the address of a cluster, else Ray is begun here."""
+    """Run jobs as Ray tasks, on the cluster at ``address`` or else on a new local Ray."""
     from offbeat.runtime.engines.ray.start import load, start
 
     ray = load()
-    session = start(where or "local")
+    session = start(address or "local")
     task = ray.remote(num_cpus=1, max_retries=0)(_on_one_core)
-    running: dict[Any, tuple[int, float]] = {}  # reference -> index, when it was handed out
+    running: dict[
+        object, tuple[int, float]
+    ] = {}  # Ray's reference -> the job's index and start time
     todo = iter(range(len(work)))
     try:
         while True:
@@ -166,7 +182,7 @@ def run_on_ray(
                 running[task.remote(function, work[index])] = index, time.monotonic()
             if not running:
                 return
-            ready, _ = ray.wait(list(running), timeout=LOOK_S)
+            ready, _ = ray.wait(list(running), timeout=POLL_S)
             for reference in ready:
                 index, _ = running.pop(reference)
                 try:
@@ -185,23 +201,16 @@ def run_on_ray(
         session.stop()
 
 
-def _on_one_core(function: Function, item: Any) -> Outcome:
+def _on_one_core(function: Function, item: object) -> Outcome:
     limit_to_one_thread()
     return attempt(function, item)
 
 
 def find_runner(text: str) -> CellRunner:
-    """What runs cells: "processes", "ray", or "ray:ADDRESS" of a cluster.
-
-    Raises:
-        ConfigError: unknown.
-    """
-    name, _, where = text.partition(":")
+    """Return the runner for "processes", "ray" or "ray:ADDRESS"; raise ConfigError otherwise."""
+    name, _, address = text.partition(":")
     if name == "ray":
-        return functools.partial(run_on_ray, where=where)
+        return functools.partial(run_on_ray, address=address)
     if text != "processes":
-        raise ConfigError(f'no engine of studies is called "{text}"{nearest(name, ENGINES)}')
+        raise ConfigError(f'engine: studies have no engine "{text}"{nearest(name, ENGINES)}')
     return run_in_processes
-
-
-ENGINES = ("processes", "ray")

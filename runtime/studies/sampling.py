@@ -4,10 +4,10 @@ The spread between seeds shows noise that was sampled. It cannot show a failure 
 met one. So the outages of the sample are also compared with those of the whole planned run, which
 can be drawn without simulating any job.
 
-Two shares of the time sum outages up: that in which all workers are there, on which a synchronous
-method depends, and that of a mean worker. Where enough seeds have met outages, their rates are
-regressed on these shares and read off at the whole run's (control variates), which needs far
-shorter simulations. Otherwise a difference in the shares counts as uncertainty.
+Two shares of the time summarise the outages: that in which all workers are available, on which a
+synchronous method depends, and the mean availability of a worker. If enough seeds have met outages,
+their rates are regressed on these shares and read off at the whole run's (control variates), which
+needs far shorter simulations. Otherwise a difference in the shares counts as uncertainty.
 """
 
 import math
@@ -28,7 +28,9 @@ MIN_SHARE = 0.01  # differences are relative to at least this share of the time
 MIN_SAMPLES = 4  # seeds that met an outage, and degrees of freedom, for a regression
 RANK_TOLERANCE = 1e-9
 MAX_LEVERAGE = 2.0  # beyond, the whole run's shares lie too far outside the sampled ones
-ALL, MEAN = 1, 2  # the columns of the two shares, after a column of ones
+# the columns of the two shares, after a column of ones
+ALL = 1
+MEAN = 2
 
 
 class OutageTimeline:
@@ -41,13 +43,13 @@ class OutageTimeline:
         self._next = [(absence.next_s(0.0), i) for i, absence in enumerate(self._absences)]
         heapify(self._next)
         self._times_s = [0.0]
-        self._counts = [sum(self._away)]  # of the workers that are away from each time on
+        self._counts = [sum(self._away)]  # the unavailable workers from each time on
         listed_s = [time_s for outage in fleet.outages for time_s in (outage.from_s, outage.to_s)]
         self.has_listed_outages = bool(fleet.outages)
         self._last_listed_s = max((time_s for time_s in listed_s if time_s is not None), default=0)
 
     def measure(self, until_s: float) -> NDArray:
-        """Return the seconds until then: in all, with every worker there, and of a mean worker."""
+        """Return the seconds so far: in total, with all workers up, and a worker's mean uptime."""
         self._extend(until_s)
         until_s = min(until_s, self._next[0][0])
         known = bisect_right(self._times_s, until_s)
@@ -141,9 +143,12 @@ def _regress(rates: NDArray, sampled: NDArray, planned: NDArray) -> RateEstimate
 
 
 def _fit(rates: NDArray, sampled: NDArray, planned: NDArray) -> RateEstimate | None:
-    target, inverse = planned.mean(axis=0), np.linalg.pinv(sampled, rtol=RANK_TOLERANCE)
+    target = planned.mean(axis=0)
+    inverse = np.linalg.pinv(sampled, rtol=RANK_TOLERANCE)
     freedom = len(rates) - np.linalg.matrix_rank(sampled, rtol=RANK_TOLERANCE)
-    weights, fit = target @ inverse, inverse @ rates  # the prediction weights the samples so
+    # the prediction weights the samples so
+    weights = target @ inverse
+    fit = inverse @ rates
     rate = float(target @ fit)
     if freedom < MIN_SAMPLES or rate <= 0 or not np.allclose(weights @ sampled, target):
         return None

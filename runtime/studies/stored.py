@@ -1,7 +1,6 @@
 """A study's folder, whichever release wrote it: its study.toml and its finished cells."""
 
 from pathlib import Path
-from typing import Any
 
 import tomli_w
 
@@ -10,12 +9,11 @@ from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, find_c
 from offbeat.runtime.formats.originals import keep_originals
 from offbeat.runtime.formats.versions import FORMAT_KEY, STUDY_FORMAT, read_format
 from offbeat.runtime.run.checkpoint import write_whole
-from offbeat.runtime.studies.lines import Done
+from offbeat.runtime.studies.lines import Done, Table
 
 FILE = "study.toml"
+FOLDERS = "runs"  # the subfolder with a run folder per cell, if they are kept
 REVISION_KEY = "revision"
-
-Table = dict[str, Any]
 
 
 def read_study_table(folder: Path) -> Table:

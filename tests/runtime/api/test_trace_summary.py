@@ -14,7 +14,10 @@ from offbeat.runtime.run import records
 
 def add_up_job_by_job(trace):
     """Return the seconds of computing, communicating and queueing."""
-    free, compute, communicate, queue = {}, 0.0, 0.0, 0.0
+    free = {}
+    compute = 0.0
+    communicate = 0.0
+    queue = 0.0
     for time_s, worker, _, read_step, _, start, end in sorted(trace.tolist(), key=lambda r: r[5]):
         assigned = min(start, trace[trace[:, 4] < read_step, 0].max(initial=0))
         waits = free.get(worker, 0) > assigned
@@ -31,7 +34,8 @@ def test_chunks_give_the_timeline_of_the_whole_trace(algorithm, chunks):
     fleet = "6 lognormal(1.0) stragglers=1x20 latency_s=0.2"
     trace = offbeat.run("quadratic(2)", algorithm, fleet, stop={"gradients": 300}).trace
     found = summarize_timeline(partial(np.array_split, trace, chunks), 6, gossip=False)
-    shares, end_s = found["shares"], trace[:, 0].max()
+    shares = found["shares"]
+    end_s = trace[:, 0].max()
     seconds = [6 * end_s * shares["compute"], 6 * end_s * shares["communicate"]]
     assert [*seconds, end_s * shares["queue"]] == pytest.approx(add_up_job_by_job(trace))
     assert found["spans"] == summarize_timeline(lambda: [trace], 6, gossip=False)["spans"]
@@ -59,3 +63,34 @@ def test_the_memory_of_a_report_does_not_grow_with_the_run(tmp_path, monkeypatch
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
     assert (peaks[1] - peaks[0]) / 45_000 < 8  # bytes per step: not even one column
+
+
+def summarize_run(folder, *arguments, **options):
+    result = offbeat.run("quadratic(2)", *arguments, folder=folder, **options)
+    (timeline,) = report.collect_data([folder])["timelines"]
+    return result, timeline
+
+
+def test_workers_that_are_always_busy_are_not_reported_as_waiting(tmp_path):
+    """The stragglers' jobs are unfinished at the end, so the trace lacks them."""
+    fleet = "16 lognormal(0.5) stragglers=2x10"
+    result, timeline = summarize_run(tmp_path, "pure", fleet, stop={"steps": 40})
+    assert result.final["busy"] == pytest.approx(1)
+    assert timeline["shares"]["compute"] == pytest.approx(1)
+    assert timeline["shares"]["wait"] == pytest.approx(0)
+
+
+def test_a_short_gossip_run_is_drawn_whole(tmp_path):
+    _, timeline = summarize_run(tmp_path, "dsgd", 8, "ring", stop={"steps": 100})
+    assert timeline["until_s"] == timeline["end_s"] == 100
+    assert len(timeline["spans"]) == 800
+
+
+def test_a_long_run_has_its_first_jobs_and_the_load_of_the_whole_run(tmp_path):
+    result, timeline = summarize_run(tmp_path, "dsgd", "4 1..4", "ring", stop={"steps": 500})
+    assert timeline["until_s"] >= 25 * 4  # rounds of four seconds
+    edges = np.linspace(0, timeline["end_s"], len(timeline["load"][0]) + 1)
+    for worker, load in enumerate(timeline["load"]):
+        starts, ends = result.trace[result.trace[:, 1] == worker, 5:].T
+        overlaps = np.minimum(ends[:, None], edges[1:]) - np.maximum(starts[:, None], edges[:-1])
+        assert load == pytest.approx(overlaps.clip(0).sum(axis=0) / edges[1], abs=0.0051)

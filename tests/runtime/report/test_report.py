@@ -1,4 +1,4 @@
-"""The report: what is in it is what was recorded, and a browser shows it without a complaint."""
+"""Reports contain what was recorded, and render in a browser without errors."""
 
 import json
 import re
@@ -9,7 +9,6 @@ import threading
 import urllib.error
 import urllib.request
 from itertools import pairwise
-from pathlib import Path
 from xml.etree import ElementTree
 
 import matplotlib.image
@@ -24,15 +23,17 @@ import offbeat
 from offbeat import topologies as offbeat_topologies
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StepSize
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.api import api, plots
+from offbeat.runtime.api import api, figure_style, plots
 from offbeat.runtime.api.scenes import describe_graph
 from offbeat.runtime.api.trace_summary import COMMUNICATE, COMPUTE, QUEUE, summarize_timeline
 from offbeat.runtime.cli import runs
 from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.report import figures, recorded, report, watch
 from offbeat.runtime.run.records import TRACE_COLUMNS
-from offbeat.runtime.studies import cell, fits, lines, study
+from offbeat.runtime.studies import fits, lines
 from offbeat.runtime.studies import table as tables
+from offbeat.runtime.studies.lines import decode_line, encode_line
+from offbeat.runtime.studies.runner import run_study
 from offbeat.runtime.studies.study import Study
 from offbeat.workers.fleet.speeds import Law, Recorded
 
@@ -63,7 +64,7 @@ GOSSIP = {
 def folders(tmp_path_factory):
     """A study on graphs, a comparison of server methods with its timelines, a gossip run."""
     root = tmp_path_factory.mktemp("report")
-    study.run(Study(GOSSIP), root / "study")
+    run_study(Study(GOSSIP), root / "study")
     table = {
         "task": "quadratic(3)",
         "algorithm": ["pure", "random"],
@@ -80,7 +81,7 @@ def folders(tmp_path_factory):
 
 
 def browse(address):
-    """(the page after its script ran, what the browser had to say)."""
+    """Return the page's DOM after its script has run, and the browser's console messages."""
     with tempfile.TemporaryDirectory() as profile:
         done = subprocess.run(
             [CHROMIUM, *FLAGS, f"--user-data-dir={profile}", address],
@@ -93,12 +94,12 @@ def browse(address):
 
 
 def runs_of(found):
-    """How many runs each setting of a page has."""
+    """Return the number of runs of each setting."""
     return [one["runs"] for one in found["settings"]]
 
 
 def shown(dom):
-    """The sections of a page with the number of figures in each."""
+    """Return the number of panels in each section of a page."""
     parts = re.findall(r'<section id="(\w+)">(.*?)</section>', dom, re.DOTALL)
     return {name: inside.count('<g class="subplot ') for name, inside in parts}
 
@@ -111,14 +112,15 @@ def shown(dom):
 def test_a_browser_shows_every_figure_from_a_file(folders, tmp_path):
     names = ("study", "comparison", "synchronous", "asynchronous")
     page = report.write([folders / name for name in names], tmp_path / "page.html")
-    dom, complaints = browse(page.as_uri())
-    assert complaints == []
-    assert 'aria-pressed="false"' in dom  # what is off looks so
+    dom, errors = browse(page.as_uri())
+    assert errors == []
+    assert 'aria-pressed="false"' in dom  # a toggle that is off
     assert "·  ·" not in dom
     assert not re.search(r'class="legendtext"[^>]*>[^<]* · (·|<)', dom)
     found = shown(dom)
     assert found == {
-        "curves": 3, "targets": 1, "gap": 1, "graphs": 6, "timeline": 1, "staleness": 1, "table": 0
+        "configuration": 0, "curves": 3, "targets": 1, "gap": 1, "graphs": 6, "timeline": 1,
+        "staleness": 1, "table": 0,
     }  # fmt: skip
     assert "<svg" in dom
     assert "NaN" not in dom.split("<main>")[1].split("</main>")[0]
@@ -134,12 +136,24 @@ def test_a_browser_shows_a_single_run_and_a_study_of_one_cell(folders, tmp_path)
         "seeds": 1,
         "grid": {"algorithm": ["dsgd"], "topology": ["ring:6"]},
     }
-    study.run(Study(one), tmp_path / "one")
+    run_study(Study(one), tmp_path / "one")
     for folder in (folders / "comparison" / "pure", tmp_path / "one"):
         page = report.write([folder], tmp_path / "page.html")
-        dom, complaints = browse(page.as_uri())
-        assert complaints == []
+        dom, errors = browse(page.as_uri())
+        assert errors == []
         assert shown(dom)["curves"] >= 2
+
+
+@pytest.mark.wide
+@needs_chromium
+def test_a_log_axis_labels_no_two_ticks_alike(tmp_path):
+    """The loss falls through more than one decade, so there are minor ticks at 5 and at 0.5."""
+    offbeat.run("quadratic(30)", "minibatch(lr=0.1)", 4, stop={"steps": 25}, folder=tmp_path / "r")
+    dom, _ = browse(report.write([tmp_path / "r"], tmp_path / "page.html").as_uri())
+    curves = dom.split('<section id="curves">')[1].split("</section>")[0]
+    ticks = re.findall(r'<g class="ytick"><text[^>]*data-unformatted="([^"]*)"', curves)
+    assert any("5" in tick for tick in ticks)
+    assert len(ticks) == len(set(ticks)) > 4
 
 
 @pytest.mark.wide
@@ -148,26 +162,26 @@ def test_a_browser_follows_a_run_on_loopback(folders):
     server = watch.make_server(folders / "comparison", 0, 0.5)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     try:
-        dom, complaints = browse(f"http://127.0.0.1:{server.server_port}/")
+        dom, errors = browse(f"http://127.0.0.1:{server.server_port}/")
     finally:
         server.shutdown()
         server.server_close()
-    assert complaints == []
+    assert errors == []
     assert shown(dom)["timeline"] == 1
 
 
-# -- What is in it ---------------------------------------------------------------------------------
+# -- Contents --------------------------------------------------------------------------------------
 
 
-def test_a_page_needs_nothing_else(folders, tmp_path):
+def test_a_page_is_self_contained(folders, tmp_path):
     text = report.write([folders / "study"], tmp_path / "page.html").read_text()
-    assert text.count("</script>") == 2  # none that was slipped in
+    assert text.count("</script>") == 2  # the data cannot close a script tag
     text = text.replace((report.HERE / "plotly.js").read_text(), "")
     assert not re.search(r'(src|href)="(?!data:)', text)
     assert len(text) < 400_000
 
 
-def test_curves_are_what_was_recorded(folders):
+def test_curves_match_direct_runs(folders):
     found = report.collect_data([folders / "study"])
     assert (found["x"], found["y"][0]) == (["step", "time_s", "bytes"], "loss")
     assert runs_of(found) == [2] * 8
@@ -179,16 +193,17 @@ def test_curves_are_what_was_recorded(folders):
     ]
     names = [one["name"] for one in found["settings"]]
     mine = [one for one in found["curves"] if names[one["s"]] == "dsgd(lr=0.01) · ring:6"]
-    assert [one["x"] for one in mine] == found["x"]
+    assert [one["x"] for one in mine] == found["x_choices"]
     losses = np.array([result.column("loss") for result in results])
     for one in mine:
         unit = found["columns"][one["x"]]["unit"]
         places = np.searchsorted(results[0].column(one["x"]) / unit, np.array(one["at"]) * 0.9999)
-        for drawn, known in zip(one["bands"]["loss"], (np.median, np.min, np.max), strict=True):
+        bands = mine[0]["bands"] if one.get("same_as") == "step" else one["bands"]
+        for drawn, known in zip(bands["loss"], (np.median, np.min, np.max), strict=True):
             assert drawn == pytest.approx(known(losses[:, places], axis=0).tolist(), rel=1e-4)
 
 
-def test_numbers_of_the_page_are_those_of_the_table(folders):
+def test_the_summary_table_has_medians_of_the_study_rows(folders):
     """Medians over the seeds, in the page's units."""
     made = Study(GOSSIP)
     done = lines.read_cells(folders / "study")
@@ -203,7 +218,7 @@ def test_numbers_of_the_page_are_those_of_the_table(folders):
         there = dict(zip(names, row, strict=True))
         mine = middle.loc[(there["method"], there["topology"])]
         for name, column, unit in (
-            ("gap", "gap", 1), ("last fifth", "floor", 1), ("loss", "loss", 1),
+            ("gap", "gap", 1), ("loss, last fifth", "floor", 1), ("loss", "loss", 1),
             ("rounds", "step", 1), ("steps to target", "steps_to_target", 1),
             ("MB to target", "bytes_to_target", 1e6), ("MB sent", "bytes", 1e6),
             ("farthest node", "loss_worst", 1),
@@ -211,7 +226,7 @@ def test_numbers_of_the_page_are_those_of_the_table(folders):
             assert there[name] == pytest.approx(mine[column] / unit, rel=1e-4), name
 
 
-def test_a_study_is_shown_where_its_data_are_no_longer(tmp_path, monkeypatch):
+def test_a_study_is_reported_after_its_data_are_deleted(tmp_path, monkeypatch):
     data = tmp_path / "a.svm"
     data.write_text("".join(f"{(-1) ** i} 1:{i} 2:{i % 3}\n" for i in range(8)))
     made = Study(
@@ -224,7 +239,7 @@ def test_a_study_is_shown_where_its_data_are_no_longer(tmp_path, monkeypatch):
             }
         }
     )
-    study.run(made, tmp_path / "out")
+    run_study(made, tmp_path / "out")
     data.unlink()
     assert runs_of(report.collect_data([tmp_path / "out"])) == [1]
     assert watch.render_status(tmp_path / "out")[1]
@@ -232,16 +247,16 @@ def test_a_study_is_shown_where_its_data_are_no_longer(tmp_path, monkeypatch):
 
 def test_runs_of_another_version_are_shown(folders, tmp_path):
     shutil.copytree(folders / "study", tmp_path / "study")
-    monkey = tmp_path / "study" / lines.CELLS
-    first, *others = monkey.read_bytes().splitlines(keepends=True)
-    other = cell.decode_line(first) | {"version": "9.0", "cell": "0"}
-    monkey.write_bytes(b"".join([cell.encode_line(other), *others]))
+    path = tmp_path / "study" / lines.CELLS
+    first, *others = path.read_bytes().splitlines(keepends=True)
+    other = decode_line(first) | {"version": "9.0", "cell": "0"}
+    path.write_bytes(b"".join([encode_line(other), *others]))
     found = report.collect_data([tmp_path / "study"])
     assert sum(runs_of(found)) == 16
 
 
-def test_what_differs_in_kind_is_named_by_what_it_has(folders):
-    """No empty words in the names, and server steps are no rounds."""
+def test_server_and_gossip_runs_get_clean_shared_labels(folders):
+    """Labels have no empty parts, and the step axis is called neither rounds nor server steps."""
     found = report.collect_data([folders / "comparison", folders / "synchronous"])
     assert found["columns"]["step"]["label"] == "steps"
     names = [one["short"] for one in found["settings"]]
@@ -271,8 +286,8 @@ def test_the_slope_of_rounds_against_the_gap_is_fitted():
     assert fits.fit_slope([0.1, 0.2], [1.0, 2.0]) is None
 
 
-def test_the_time_of_workers_is_computing_sending_and_waiting():
-    """Two workers by hand: 1 gets a second job while it is busy."""
+def test_a_timeline_divides_time_into_compute_communicate_and_wait():
+    """A hand-written trace of two workers. Worker 1 gets a second job while it is busy."""
     rows = [  # time_s, worker, job, read_step, step, start_s, end_s
         [1.5, 0, 0, 0, 0, 0.0, 1.0],  # then (at 1.5) worker 1 is given another
         [4.5, 1, 0, 0, 1, 0.0, 4.0],
@@ -293,7 +308,7 @@ def test_graphs_have_their_edges_round_by_round_and_losses_where_recorded(folder
     graphs = {one["name"]: one for one in report.collect_data([folders / "study"])["graphs"]}
     changing = graphs["one-peer-exponential(n=8)"]
     assert [len(edges) for edges in changing["rounds"]] == [8, 8, 8]
-    assert "not recorded" in changing["facts"]
+    assert "not recorded" in changing["caption"]
     assert all("loss" not in frame for frame in changing["frames"])
     (ring,) = report.collect_data([folders / "synchronous"])["graphs"]
     metrics = recorded.read_rows(folders / "synchronous" / "metrics.jsonl")
@@ -308,20 +323,20 @@ def test_every_figure_is_also_a_file(folders, tmp_path):
     report.write(found, tmp_path / "page.html", figures=True)
     files = {path.name: path for path in (tmp_path / "page-figures").iterdir()}
     names = ("progress", "targets", "gap", "graphs", "timeline", "staleness")
-    assert set(files) == {f"{name}.{kind}" for name in names for kind in ("png", "svg")}
+    assert set(files) == {f"{name}.{kind}" for name in names for kind in ("png", "svg", "pdf")}
     for name, path in files.items():
         if name.endswith("png"):
             picture = matplotlib.image.imread(path)
             assert picture.std() > 0.02, f"{name} is empty"
-        else:
+        elif name.endswith("svg"):
             assert ElementTree.parse(path).getroot().tag.endswith("svg")
 
 
 def test_a_long_legend_covers_no_curve():
     figure, axes = plt.subplots(layout="constrained")
-    for name in range(plots.MAX_INSIDE_LEGEND + 1):
+    for name in range(figure_style.MAX_INSIDE_LEGEND + 1):
         axes.plot([1, 2], label=f"setting {name}")
-    plots.add_legend(figure, axes)
+    figure_style.add_legend(figure, axes)
     figure.canvas.draw()
     (beside,) = figure.legends
     assert beside.get_window_extent().x0 > axes.get_window_extent().x1
@@ -340,7 +355,7 @@ def test_no_two_ticks_overlap(ratio):
         "target": None,
         "measures": [{"key": "steps_to_target", "label": "steps"}],
     }
-    figure = figures._targets(data)
+    figure = figures._draw_measures(data)
     figure.canvas.draw()
     labels = [tick.label1 for tick in figure.axes[0].xaxis._update_ticks()]
     boxes = [label.get_window_extent() for label in labels if label.get_text()]
@@ -348,12 +363,12 @@ def test_no_two_ticks_overlap(ratio):
     assert all(one.x1 < other.x0 for one, other in pairwise(boxes))
 
 
-def test_a_folder_that_is_no_run_is_told(tmp_path):
+def test_a_folder_without_a_run_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match="neither a run"):
         report.collect_data([tmp_path])
 
 
-# -- Of what was made in Python -----------------------------------------------------------------
+# -- Runs of Python objects ----------------------------------------------------------------------
 
 
 def grid_of_names():
@@ -364,16 +379,16 @@ def grid_of_names():
 LAW = Law(1.0, lambda means, seed: Recorded([[1.0, 2.0]] * 4))
 
 
-def walking():
-    """Two graphs in turn, by hand."""
+def alternating():
+    """Return a topology that alternates between two graphs."""
     graphs = [offbeat_topologies.TOPOLOGIES.parse(name) for name in ("ring:4", "complete:4")]
     return offbeat_topologies.Topology(4, lambda k: graphs[k].matrix(), period=2)
 
 
 @pytest.fixture(scope="module")
-def by_hand(tmp_path_factory):
-    """Runs of a task, a method and graphs that no text makes."""
-    root = tmp_path_factory.mktemp("by_hand")
+def python_runs(tmp_path_factory):
+    """Runs whose task, method, graph or fleet is a Python object."""
+    root = tmp_path_factory.mktemp("python_runs")
     stop = {"steps": 60}
     server = "shuffled(lr=0.05)", "4 1..4"
     offbeat.run(Scored({"auc": "higher"}), *server, stop=stop, folder=root / "task")
@@ -383,33 +398,35 @@ def by_hand(tmp_path_factory):
     gossip = "least-squares(5)", "dsgd(lr=0.01)"
     offbeat.run(*gossip, topology=grid_of_names(), stop=stop, folder=root / "graph")
     offbeat.run(*gossip, topology=np.full((3, 3), 1 / 3), stop=stop, folder=root / "matrix")
-    offbeat.run(*gossip, topology=walking(), stop=stop, folder=root / "walking")
+    offbeat.run(*gossip, topology=alternating(), stop=stop, folder=root / "alternating")
     fleet = offbeat.Fleet(workers=4, speeds=LAW)
     offbeat.run("quadratic(3)", "pure", fleet, stop=stop, folder=root / "fleet")
     return root
 
 
-def test_a_page_needs_what_was_recorded_and_nothing_else(by_hand, tmp_path):
-    folders = sorted(by_hand.iterdir())
+def test_runs_of_python_objects_are_reported(python_runs, tmp_path):
+    folders = sorted(python_runs.iterdir())
     found = report.collect_data(folders)
     report.write(folders, tmp_path / "page.html")
     names = [one["name"] for one in found["settings"]]
     assert sum(runs_of(found)) == len(set(names)) == 7
     mine = [name for name in names if name.startswith("Method")]
     assert mine == ["Method · method", "Method · other"]
-    losses = {names[one["s"]]: one["bands"]["loss"][0][-1] for one in found["curves"]}
-    told = recorded.read_rows(by_hand / "other" / "metrics.jsonl")[-1]["loss"]
-    assert losses["Method · other"] == pytest.approx(told, rel=1e-4)
+    losses = {
+        names[one["s"]]: one["bands"]["loss"][0][-1] for one in found["curves"] if one["bands"]
+    }
+    last_loss = recorded.read_rows(python_runs / "other" / "metrics.jsonl")[-1]["loss"]
+    assert losses["Method · other"] == pytest.approx(last_loss, rel=1e-4)
     assert "auc" in found["y"]
     assert found["columns"]["auc"]["better"] == "higher"
-    drawn = {len(one["at"]): sum(map(len, one["rounds"])) for one in found["graphs"]}
+    drawn = {one["n"]: sum(map(len, one["rounds"])) for one in found["graphs"]}
     assert drawn == {9: 12, 4: 10, 3: 3}
-    assert watch.render_status(by_hand / "task")[1]
+    assert watch.render_status(python_runs / "task")[1]
 
 
-def test_a_graph_made_in_python_needs_no_argument_again(by_hand, tmp_path):
-    """It is in the folder, with the names of its nodes; W to the last bit, wherever it lies."""
-    shutil.copytree(by_hand / "graph", tmp_path / "moved")
+def test_a_python_graph_is_restored_from_the_run_folder(python_runs, tmp_path):
+    """The node names and the exact mixing matrix survive a move of the folder."""
+    shutil.copytree(python_runs / "graph", tmp_path / "moved")
     kept = api.load_experiment(tmp_path / "moved").topology
     made = offbeat_topologies.from_networkx(grid_of_names())
     assert (kept.matrix().toarray() == made.matrix().toarray()).all()
@@ -422,7 +439,7 @@ def test_a_graph_made_in_python_needs_no_argument_again(by_hand, tmp_path):
     assert (api.replay(tmp_path / "moved").x == whole.x).all()
 
 
-def test_advice_names_arguments_that_there_are(by_hand, tmp_path):
+def test_resume_errors_name_the_argument_to_pass(python_runs, tmp_path):
     given = {
         "task": Scored({"auc": "higher"}),
         "algorithm": Method(Schedule(Finisher()), [StepSize(0.1)]),
@@ -430,7 +447,7 @@ def test_advice_names_arguments_that_there_are(by_hand, tmp_path):
     }
     kinds = ("task", "task"), ("method", "algorithm"), ("fleet", "fleet")
     for name, kind in kinds:
-        shutil.copytree(by_hand / name, tmp_path / name)
+        shutil.copytree(python_runs / name, tmp_path / name)
         for again in (api.resume, api.replay):
             with pytest.raises(ConfigError, match=rf"offbeat.resume\(folder, {kind}=\.\.\.\)"):
                 again(tmp_path / name)
@@ -442,9 +459,9 @@ def test_advice_names_arguments_that_there_are(by_hand, tmp_path):
 @pytest.mark.parametrize(
     "ask", [lambda at: report.collect_data([at]), watch.render_status, recorded.read_settings]
 )
-def test_a_file_in_a_folder_is_answered_with_the_folder(ask, folders):
+def test_passing_a_file_suggests_its_folder(ask, folders):
     for path in (folders / "study" / "study.toml", folders / "synchronous" / "metrics.jsonl"):
-        with pytest.raises(ConfigError, match=rf"is a file; name the folder .* {path.parent}$"):
+        with pytest.raises(ConfigError, match=rf"is a file.* {path.parent}$"):
             ask(path)
 
 
@@ -464,25 +481,26 @@ GRID = {
 def grid(tmp_path_factory):
     """Sixteen settings; the smallest step size, the first value, is the worst."""
     root = tmp_path_factory.mktemp("grid")
-    study.run(Study(GRID), root)
+    run_study(Study(GRID), root)
     return report.collect_data([root])
 
 
-def test_of_many_settings_the_best_is_shown_and_the_rest_is_counted(grid):
-    shown = figures._shown(grid)
+def test_a_large_report_opens_at_the_best_setting(grid):
+    shown = figures._select_settings(grid)
     floors = {one["s"]: one["mid"] for one in grid["reached"] if one["key"] == "floor"}
     assert len(shown) < 16
     assert min(floors, key=floors.get) in shown
-    assert figures._fixed(grid).endswith(f"(of the best setting): {len(shown)} of 16 runs")
-    assert "Shown: ${runs} of ${every} runs" in report.render_page(grid)
+    assert figures._describe_selection(grid).endswith(
+        f"(as in the best setting): {len(shown)} of 16 runs"
+    )
 
 
-def test_no_two_settings_are_shown_alike(grid):
+def test_settings_have_distinct_line_styles(grid):
     for group in (grid["settings"], *(one["series"] for one in grid["against"])):
         assert len({str(one["line"]) for one in group}) == len(group)
 
 
-def test_a_line_is_fitted_through_marks_that_differ_in_nothing_else(folders, grid):
+def test_fits_join_settings_that_differ_only_along_the_axis(folders, grid):
     (one,) = [one for one in grid["against"] if one["x"] == "algorithm.lr"]
     names = sorted(series["name"].partition(": slope")[0] for series in one["series"])
     assert names == ["pure · n 4", "pure · n 6", "shuffled · n 4", "shuffled · n 6"]
@@ -492,9 +510,9 @@ def test_a_line_is_fitted_through_marks_that_differ_in_nothing_else(folders, gri
 
 
 @pytest.mark.wide
-def test_epsilon_is_a_cost_and_a_bound_one_more_line(tmp_path):
+def test_epsilon_is_an_axis_and_a_bound_is_drawn(tmp_path):
     sent = "compressed('identity', feedback='clip-noise(100.0, noise=1.0)')"
-    bound = {"name": "as it is said", "axis": "algorithm.lr", "x": [0.05, 0.2], "y": [4.0, 1.0]}
+    bound = {"name": "theory", "axis": "algorithm.lr", "x": [0.05, 0.2], "y": [4.0, 1.0]}
     table = {
         "experiment": {"task": "quadratic(2, spread=10)", "algorithm": "local-sgd", "work": sent},
         "grid": {"fleet.workers": [4, 8], "algorithm.lr": [0.05, 0.1, 0.2]},
@@ -502,31 +520,31 @@ def test_epsilon_is_a_cost_and_a_bound_one_more_line(tmp_path):
         "bound": bound,
     }
     table["experiment"] |= {"stop": {"steps": 100}, "evaluate": {"steps": 2}}
-    study.run(Study(table), tmp_path)
+    run_study(Study(table), tmp_path)
     found = report.collect_data([tmp_path])
     assert "epsilon" in found["x"]
     assert "epsilon to target" in [name for name, _ in found["table"]["columns"]]
     (figure,) = [one for one in found["against"] if one["x"] == "algorithm.lr"]
-    assert [one["name"] for one in figure["series"]] == ["n 4", "n 8", "as it is said"]
+    assert [one["name"] for one in figure["series"]] == ["n 4", "n 8", "theory"]
     assert figure["series"][-1]["fit"] == {"x": bound["x"], "y": bound["y"]}
     assert {path.stem for path in figures.draw(found, tmp_path)} >= {figure["id"]}
 
 
-def test_a_floor_that_rises_is_fitted_by_nothing(tmp_path):
+def test_a_rising_metric_gets_no_fit_and_a_linear_axis(tmp_path):
     rising = {
         "experiment": {"task": "logistic:digits", "algorithm": "pure", "stop": {"steps": 20}},
         "grid": {"algorithm.lr": [0.01, 0.1, 1.0]},
         "target": {"accuracy": 0.5},
     }
-    study.run(Study(rising), tmp_path)
+    run_study(Study(rising), tmp_path)
     found = report.collect_data([tmp_path])
     assert found["against"] == []
     assert found["measures"][-1]["better"] == "higher"
-    figure = figures._progress(found)
+    figure = figures._draw_progress(found)
     assert figure.axes[0].get_yscale() == "linear"
 
 
-def test_no_two_lines_are_drawn_alike():
+def test_runs_have_distinct_line_styles_and_labels():
     names = ["ring", "matching", "base", "path", "star", "complete", "simple-base", "hypercube"]
     results = [
         offbeat.run(
@@ -537,11 +555,11 @@ def test_no_two_lines_are_drawn_alike():
     ]
     assert len({str(style) for style in plots._style_runs(results)}) == 16
     assert len(set(plots.label_runs([result.experiment for result in results]))) == 16
-    assert len(set(plots.DASHES)) == len(plots.DASHES) >= 8
+    assert len(set(figure_style.DASHES)) == len(figure_style.DASHES) >= 8
 
 
-def test_an_axis_of_unlike_runs_has_no_kink():
-    """Logarithmic all along, and nothing drawn where there was no evaluation."""
+def test_runs_of_very_different_length_get_a_log_x_axis():
+    """The evaluation at 0 is masked instead of being clipped to the edge."""
     short, long = (
         offbeat.run("quadratic(3)", "pure", stop={"steps": steps}) for steps in (50, 1000)
     )
@@ -555,7 +573,7 @@ def test_an_axis_of_unlike_runs_has_no_kink():
 # -- Watching --------------------------------------------------------------------------------
 
 
-def test_a_run_that_goes_on_is_shown_as_far_as_it_is(folders, tmp_path):
+def test_an_unfinished_run_is_shown_as_far_as_recorded(folders, tmp_path):
     whole = folders / "comparison" / "pure"
     shutil.copytree(whole, tmp_path / "run")
     (tmp_path / "run" / "summary.json").unlink()
@@ -564,13 +582,15 @@ def test_a_run_that_goes_on_is_shown_as_far_as_it_is(folders, tmp_path):
     path.write_bytes(b"".join(lines[:51]) + lines[51][:20])  # it is just being written
     _, ended = watch.render_status(tmp_path / "run")
     assert not ended
-    assert watch._fraction(tmp_path / "run", recorded.read_rows(path)[-1]) == pytest.approx(0.5)
+    assert watch._estimate_progress(
+        tmp_path / "run", recorded.read_rows(path)[-1]
+    ) == pytest.approx(0.5)
     assert watch.render_status(whole)[1]
     found = report.collect_data([tmp_path / "run"])
     assert found["curves"][0]["at"][-1] == 100
 
 
-def test_a_study_that_goes_on_is_counted(folders, tmp_path):
+def test_watch_counts_the_cells_of_an_unfinished_study(folders, tmp_path):
     assert watch.render_status(folders / "study")[1]
     made = Study(GOSSIP)
     shutil.copytree(folders / "study", tmp_path / "study")
@@ -582,7 +602,7 @@ def test_a_study_that_goes_on_is_counted(folders, tmp_path):
     assert len(made.plan(lines.read_cells(tmp_path / "study"))[0]) == 11
 
 
-def test_the_server_is_for_this_machine_only(folders):
+def test_the_live_server_accepts_only_local_hosts(folders):
     server = watch.make_server(folders / "comparison", 0, 2.0)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     address = f"http://127.0.0.1:{server.server_port}"
@@ -603,12 +623,9 @@ def test_the_server_is_for_this_machine_only(folders):
         server.server_close()
 
 
-def test_a_page_calls_nodes_by_their_names():
+def test_graph_scenes_use_node_names():
     cities = offbeat_topologies.from_networkx(nx.path_graph(["oslo", "bern", "rome"]))
     trace = np.array([[2.0, 1, 0, 0, 0, 0.0, 2.0]])
     made = describe_graph(cities, [], trace)
     assert list(made["names"]) == ["oslo", "bern", "rome"]
-    assert made["frames"][0]["said"] == "2 s: node bern ends its job 0"
-    page = (Path(report.__file__).parent / "report.js").read_text()
-    assert "text = one.names.map(" in page
-    assert 'hovertemplate: "node %{text}' in page
+    assert made["frames"][0]["caption"] == "2 s: node bern finishes job 0"

@@ -112,7 +112,7 @@ def test_pictures_and_reports_draw_the_test_curves(tmp_path, bowl):
     assert {"progress.png", "progress-test_accuracy.png"} <= written
 
 
-def test_a_metric_of_the_last_row_alone_is_a_number_and_no_curve(tmp_path):
+def test_a_final_only_metric_is_tabulated_but_not_plotted(tmp_path):
     offbeat.run("logistic(iris)", **RUN, folder=tmp_path / "run")
     path = tmp_path / "run" / "metrics.jsonl"
     text = path.read_text()

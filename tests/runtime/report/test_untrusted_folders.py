@@ -76,7 +76,7 @@ def test_a_graph_function_is_not_called_by_a_report():
     offbeat.run("quadratic(3)", "dsgd", 4, graph, **options)
     (drawn,) = read_in_every_way(Path("r"))["graphs"]
     assert drawn["rounds"][0] == [list(edge) for edge in graph(0).edges]
-    assert "stored for the first 32 rounds" in drawn["facts"]
+    assert "stored for the first 32 rounds" in drawn["caption"]
 
 
 def test_a_directed_function_is_not_called_by_a_report():

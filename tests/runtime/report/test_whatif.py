@@ -1,4 +1,4 @@
-"""Traces in, answers out."""
+"""What-if predictions from recorded traces agree with real runs."""
 
 import json
 import math
@@ -27,8 +27,8 @@ def record(folder, method, seed, fleet=FLEET, **more):
 
 @pytest.mark.wide
 @pytest.mark.parametrize("method", ["pure(lr=0.05)", "ringmaster(lr=0.05)"])
-def test_a_trace_predicts_a_run_that_it_was_not_made_of(tmp_path, method):
-    """Another seed, so other durations of the same law; also with another method than recorded."""
+def test_a_trace_predicts_a_run_with_another_seed(tmp_path, method):
+    """The other run draws its job times from the same distribution, and may use another method."""
     record(tmp_path / "recorded", "pure(lr=0.05)", 1)
     record(tmp_path / "other", method, 7)
     _, _, found = predict(tmp_path / "recorded", [method], target={"loss": LEVEL})
@@ -46,7 +46,7 @@ def test_more_workers_are_predicted(tmp_path):
     assert found[1].middle < 0.75 * recorded < 1.25 * recorded < found[2].middle
 
 
-def test_graphs_are_predicted_with_their_messages(tmp_path):
+def test_predictions_for_other_graphs_include_latency(tmp_path):
     options = {"stop": {"steps": 400}, "folder": tmp_path / "a", "topology": "ring"}
     fleet = "8 lognormal(0.5) latency_s=1.0"
     offbeat.run("least-squares(5)", "dsgt(lr=0.01)", fleet, **options)
@@ -57,8 +57,8 @@ def test_graphs_are_predicted_with_their_messages(tmp_path):
 
 
 @pytest.mark.parametrize("on_outage", ["pause", "lose"])
-def test_workers_that_come_and_go_are_predicted_to_do_so(tmp_path, on_outage):
-    """They are there for half of the time."""
+def test_predictions_include_random_failures(tmp_path, on_outage):
+    """The workers are available half of the time."""
     fleet = f"6 0.1..0.3 availability=failures(3, 3) on_outage={on_outage}"
     options = {"stop": {"steps": 2500}, "evaluate": {"steps": 10}, "folder": tmp_path / "a"}
     offbeat.run("logistic:iris", "pure(lr=0.01)", fleet, **options)
@@ -67,7 +67,7 @@ def test_workers_that_come_and_go_are_predicted_to_do_so(tmp_path, on_outage):
 
 
 @pytest.mark.wide
-def test_a_fleet_comes_from_a_run_or_a_table(tmp_path):
+def test_a_fleet_can_be_read_from_a_run_or_a_csv_file(tmp_path):
     result = record(tmp_path / "recorded", "pure(lr=0.05)", 1)
     fleet = Fleet.parse(f"trace:{tmp_path / 'recorded'}")
     assert fleet.workers == 8
@@ -83,7 +83,8 @@ def test_a_fleet_comes_from_a_run_or_a_table(tmp_path):
     # What was under way at the end was not recorded.
     ends = [column(trace, "end_s")[:2400] for trace in (again.trace, result.trace)]
     assert ends[0] == pytest.approx(ends[1])
-    path, times = tmp_path / "recorded" / "trace.jsonl", recorded_times(tmp_path / "recorded", 8)
+    path = tmp_path / "recorded" / "trace.jsonl"
+    times = recorded_times(tmp_path / "recorded", 8)
     path.write_text("\n".join(map(json.dumps, result.trace.tolist())))  # as peers write: 1.0
     assert recorded_times(path, 8) == times
     path = tmp_path / "times.csv"
@@ -96,7 +97,7 @@ def test_a_fleet_comes_from_a_run_or_a_table(tmp_path):
 
 
 @pytest.mark.parametrize("work", ["{}", "compressed(topk(0.5), {})"])
-def test_times_of_local_steps_are_of_one_step(work, tmp_path):
+def test_recorded_times_are_per_local_step(work, tmp_path):
     work = work.format("local-steps(sgd(0.1), steps=5)")
     options = {"work": work, "stop": {"steps": 30}, "folder": tmp_path / "a"}
     offbeat.run("quadratic(3)", "async-local-sgd", "3 1..3", **options)
@@ -104,7 +105,7 @@ def test_times_of_local_steps_are_of_one_step(work, tmp_path):
 
 
 @pytest.mark.parametrize("text", ['algorithm = "pure"', 'work = "gradient"', "[[algorithm]]"])
-def test_only_a_runs_own_file_says_how_many_steps_its_jobs_have(text, tmp_path):
+def test_a_foreign_experiment_file_is_rejected(text, tmp_path):
     offbeat.run("quadratic(3)", "pure", "3 1..3", stop={"steps": 30}, folder=tmp_path / "a")
     (tmp_path / "a" / "experiment.toml").write_text(text)
     with pytest.raises(ConfigError, match=r"experiment\.toml: .* written by the run"):
@@ -112,7 +113,7 @@ def test_only_a_runs_own_file_says_how_many_steps_its_jobs_have(text, tmp_path):
 
 
 @pytest.mark.wide
-def test_a_target_that_rises_is_predicted(tmp_path):
+def test_a_rising_target_is_predicted(tmp_path):
     record(tmp_path / "a", "pure(lr=0.05)", 1)
     goal, recorded, found = predict(tmp_path / "a", ["shuffled(lr=0.5)"], target={"accuracy": 0.8})
     assert (goal.metric, goal.level) == ("accuracy", 0.8)
@@ -126,7 +127,7 @@ def test_a_target_that_rises_is_predicted(tmp_path):
         predict(tmp_path / "a", target={"distance2": 1.5})
 
 
-def test_what_was_made_in_python_is_predicted_where_it_can_be_made(tmp_path):
+def test_python_parts_must_be_passed_again(tmp_path):
     task = Scored({"auc": "higher"})
     made = Method(Schedule(Finisher()), [StepSize(0.05)])
     for name, (of, by) in {
@@ -141,14 +142,14 @@ def test_what_was_made_in_python_is_predicted_where_it_can_be_made(tmp_path):
     _, recorded, found = predict(tmp_path / "task", ["shuffled(lr=0.05)"], task=task)
     assert [one.recorded for one in found] == [True, False]
     assert found[0].middle == pytest.approx(recorded, rel=0.3)
-    with pytest.raises(ConfigError, match="its method was made in Python; name others"):
+    with pytest.raises(ConfigError, match=r"its method was made in Python.*--algorithm"):
         predict(tmp_path / "method")
     _, _, found = predict(tmp_path / "method", ["pure(lr=0.05)", made], target={"loss": 0.05})
     assert [one.name for one in found] == ["pure(lr=0.05)", "Method"]
-    assert found[0].seconds == found[1].seconds  # the same method, said otherwise
+    assert found[0].seconds == found[1].seconds  # the same method, written differently
 
 
-def test_a_file_that_was_edited_is_not_taken_for_the_run(tmp_path):
+def test_an_edited_experiment_file_is_rejected(tmp_path):
     record(tmp_path / "a", "pure(lr=0.05)", 1)
     file = tmp_path / "a" / "experiment.toml"
     file.write_text(file.read_text().replace("lr = 0.05", "lr = 0.5"))
@@ -160,27 +161,28 @@ def test_a_file_that_was_edited_is_not_taken_for_the_run(tmp_path):
         predict(tmp_path / "a", task="logistic:iris", seeds=1)
 
 
-def test_mistakes_are_told(tmp_path):
+def test_invalid_requests_are_rejected(tmp_path):
     record(tmp_path / "a", "pure(lr=0.05)", 1, record={"trace": False})
     with pytest.raises(ConfigError, match="has no trace"):
         predict(tmp_path / "a")
     offbeat.run("quadratic(3)", "pure", stop={"steps": 50}, folder=tmp_path / "b")
     with pytest.raises(ConfigError, match="did not reach loss -1"):
         predict(tmp_path / "b", target={"loss": -1.0})
-    with pytest.raises(ConfigError, match=r"write 16, \+2 or -1"):
+    with pytest.raises(ConfigError, match=r"\+2 or -1"):
         predict(tmp_path / "b", workers=["two"])
     with pytest.raises(ConfigError, match="leaves none"):
         predict(tmp_path / "b", workers=["-10"])
 
 
-def test_workers_that_pause_together_are_predicted_to_do_so(tmp_path):
-    """All are away for half of the time, so a synchronous round takes 2 s on average."""
+def test_predictions_include_listed_outages(tmp_path):
+    """All are unavailable for half of the time, so a synchronous round takes 2 s on average."""
     outages = [
         {"worker": worker, "from_s": from_s, "to_s": from_s + 10}
         for worker in range(4)
         for from_s in np.arange(10.5, 2000, 20).tolist()
     ]
-    fleet, target = {"workers": 4, "outages": outages}, {"loss": 0.5}
+    fleet = {"workers": 4, "outages": outages}
+    target = {"loss": 0.5}
     options = {"evaluate": {"steps": 1}, "progress": False}
     offbeat.run(IRIS, "pure(lr=0.01)", fleet, stop={"steps": 600}, folder=tmp_path, **options)
     _, _, found = predict(tmp_path, ["minibatch(lr=0.01)"], target=target, seeds=1)

@@ -1,4 +1,4 @@
-"""What the benchmark of the studies calls a claim that holds: each can fail, and does."""
+"""Each verdict of benchmarks/studies.py holds on supporting data and fails on contrary data."""
 
 import sys
 from pathlib import Path
@@ -13,7 +13,7 @@ GRAPHS = ("ring", "path")
 
 
 def topology(slopes, lost=()):
-    """Rows of rounds = gap ** slope; below the gaps ``lost`` nobody gets there."""
+    """Return rows with rounds = 10 gap ** slope. The gaps in ``lost`` miss the target."""
     gaps = [0.5, 0.2, 0.08, 0.04, 0.02, 0.01, 0.005]
     return [
         {
@@ -31,7 +31,7 @@ def verdicts(claims):
     return {claim.said.split(":")[0]: claim.holds for claim in claims}
 
 
-def test_exponents_of_the_gap():
+def test_spectral_gap_claims_can_hold_and_fail():
     as_claimed = {"dsgd": -1.0, "dsgt": -0.9, "choco": -1.6, "beer": -1.0, "motef": -0.2}
     otherwise = {"dsgd": -0.5, "dsgt": -1.4, "choco": -0.8, "beer": -1.5, "motef": -1.0}
     assert set(verdicts(studies.topology(topology(as_claimed))).values()) == {True}
@@ -40,7 +40,7 @@ def test_exponents_of_the_gap():
     assert set(verdicts(studies.topology(few)).values()) == {False}
 
 
-def test_what_got_there_among_what_did_not_is_in_no_fit():
+def test_a_fit_excludes_gaps_below_an_unreached_one():
     """0.005 is reached by luck, quickly; 0.01 is not."""
     rows = topology({"dsgd": -1.0}, lost=(0.01,))
     rows[-1]["steps_to_target"] = 11.0
@@ -49,7 +49,7 @@ def test_what_got_there_among_what_did_not_is_in_no_fit():
     assert "1 of 7 not reached, the largest gap of them 0.01" in claim.found
 
 
-def test_a_line_through_a_cloud_shows_nothing():
+def test_a_noisy_fit_confirms_no_claim():
     rows = topology({"dsgd": -1.0, "motef": 0.0})
     for at, row in enumerate(rows):
         row["steps_to_target"] *= 30 ** (at % 2)
@@ -66,7 +66,7 @@ def test_a_line_through_a_cloud_shows_nothing():
         (None, None, "neither", False),
     ],
 )
-def test_who_waits_for_a_straggler(sync, asyn, word, holds):
+def test_straggler_claim_for_each_outcome(sync, asyn, word, holds):
     rows = [
         {"algorithm": "dsgt", "topology": graph, "mode": mode, "seconds_to_target": seconds}
         for graph in GRAPHS
@@ -77,7 +77,7 @@ def test_who_waits_for_a_straggler(sync, asyn, word, holds):
     assert f"ring {word}" in claim.found
 
 
-def test_the_order_of_assignments():
+def test_asgrad_claims_can_hold_and_fail():
     def rows(pure, random, shuffled, minibatch):
         floors = dict(pure=pure, random=random, shuffled=shuffled, minibatch=minibatch)
         return [
@@ -91,7 +91,7 @@ def test_the_order_of_assignments():
     assert not studies.asgrad(rows(None, 0.2, 0.1, 0.1))[1].holds
 
 
-def test_local_steps():
+def test_local_sgd_claims_can_hold_and_fail():
     def rows(vanilla, delayed, dylu, spans):
         floors = {"diloco": 1.0, "async": vanilla, "delayed": delayed, "dylu": dylu}
         seconds = {"diloco": spans[0], "async": 1.0, "delayed": 1.0, "dylu": spans[1]}
@@ -107,7 +107,7 @@ def test_local_steps():
     assert [claim.holds for claim in broken] == [False] * 4
 
 
-def test_bytes_of_changing_graphs():
+def test_time_varying_graph_claims_can_hold_and_fail():
     def rows(ring, peers, base):
         bytes_of = {"ring": ring, "one-peer-exponential": peers, "base(peers=1)": base}
         return [
@@ -119,7 +119,7 @@ def test_bytes_of_changing_graphs():
     assert [claim.holds for claim in studies.time_varying(rows(None, None, None))] == [False] * 3
 
 
-def test_the_best_chance_of_a_talk():
+def test_communication_probability_claims_can_hold_and_fail():
     def rows(best_of):
         return [
             {"topology": graph, "gap": gap, "algorithm.p": p, "bytes_to_target": 1 + abs(p - best)}
@@ -133,7 +133,7 @@ def test_the_best_chance_of_a_talk():
         assert [claim.holds for claim in studies.how_seldom(rows(best_of))] == holds
 
 
-def test_powers_of_the_step_size():
+def test_step_size_claims_can_hold_and_fail():
     powers = {
         "pure": 0, "random": 1, "sgd": 1, "shuffled": 2, "random-reshuffling": 2,
         "shuffle-once-sgd": 2, "minibatch": 2,
@@ -150,7 +150,7 @@ def test_powers_of_the_step_size():
     assert not any(claim.holds for claim in studies.step_size(rows(0.5)))
 
 
-def test_what_feedback_makes_up_for():
+def test_error_feedback_claims_can_hold_and_fail():
     def rows(power, grown):
         rules = ("none", "ef14", "ef21", "econtrol(eta=0.05)", "ef21-sgdm(eta=0.1)")
         return [
@@ -164,7 +164,7 @@ def test_what_feedback_makes_up_for():
     assert [claim.holds for claim in studies.error_feedback(rows(1, 1))].count(False) == 5
 
 
-def test_laws_of_noise():
+def test_noise_claims_can_hold_and_fail():
     def rows(powers):
         return [
             {"work.compressor": name, "task.noise": noise, "floor": noise**power}
@@ -176,7 +176,7 @@ def test_laws_of_noise():
     assert [claim.holds for claim in studies.noise_laws(rows((1, 1, 2)))] == [False] * 3
 
 
-def test_what_compression_saves_in_total():
+def test_total_traffic_claims_can_hold_and_fail():
     def rows(apart, alike):
         ways = {("identity", False): (1, 1, 1), ("randk", False): apart, ("randk", True): alike}
         return [
@@ -189,7 +189,7 @@ def test_what_compression_saves_in_total():
     assert [c.holds for c in studies.total_cost(rows((0.9, 0.8, 1), (1, 2, 3)))] == [False] * 3
 
 
-def test_what_is_nearer_at_equal_privacy():
+def test_privacy_claims_can_hold_and_fail():
     def rows(*floors):
         names = [f"{rule}({noise})" for rule in ("clip", "clip21", "sgd2m") for noise in (1, 3, 10)]
         return [
@@ -201,7 +201,7 @@ def test_what_is_nearer_at_equal_privacy():
     assert [claim.holds for claim in studies.private(rows(1, 2, 3))] == [False, False]
 
 
-def test_what_suffers_less_from_a_short_clip():
+def test_clipping_level_claim_can_hold_and_fail():
     def rows(*floors):
         return [{"work.feedback": str(at), "floor": floor} for at, floor in enumerate(floors)]
 
@@ -209,7 +209,7 @@ def test_what_suffers_less_from_a_short_clip():
     assert not studies.private_clip(rows(9, 1, 10, 1, 4, 2, 3, 2, 2))[0].holds
 
 
-def test_what_acceleration_is_worth():
+def test_acceleration_claims_can_hold_and_fail():
     def rows(powers, mean):
         methods = ("adom(boost=5.0)", "adom", "dsgt(lr=1.0)")
         return [
@@ -226,7 +226,7 @@ def test_what_acceleration_is_worth():
     assert [claim.holds for claim in broken] == [False] * 4 + [True]
 
 
-def test_what_a_clip_is_worth_among_liars():
+def test_byzantine_claims_can_hold_and_fail():
     def rows(bare, clipped):
         return [
             {"algorithm": name, "algorithm.cohort": cohort, "floor": floor}
@@ -234,12 +234,13 @@ def test_what_a_clip_is_worth_among_liars():
             for cohort, floor in zip((3, 4, 12), floors, strict=True)
         ]
 
-    held, broken = (50.0, 4.0, 0.01), (0.02, 0.02, 0.01)
+    held = (50.0, 4.0, 0.01)
+    broken = (0.02, 0.02, 0.01)
     assert [c.holds for c in studies.attackers(rows(held, (0.01, 0.012, 0.01)))] == [True, True]
     assert [c.holds for c in studies.attackers(rows(broken, (0.01, 0.03, 0.01)))] == [False, False]
 
 
-def test_who_leaves_a_saddle_first():
+def test_saddle_escape_claim_can_hold_and_fail():
     def rows(*rounds):
         graphs = {"ring": 0.05, "hypercube": 0.4, "complete": 1.0}
         return [
@@ -253,7 +254,7 @@ def test_who_leaves_a_saddle_first():
     ]
 
 
-def test_where_servers_of_regions_are_sooner():
+def test_regional_server_claim_can_hold_and_fail():
     def rows(*seconds):
         ways = (4, 8), (1, 8), (1, 32)
         return [
@@ -265,7 +266,7 @@ def test_where_servers_of_regions_are_sooner():
     assert held == [True, False]
 
 
-def test_who_is_in_one_basin():
+def test_loss_basin_claim_can_hold_and_fail():
     def rows(common, apart):
         rises = {0: common, 1000: apart}
         return [
@@ -276,7 +277,7 @@ def test_who_is_in_one_basin():
     assert found == [True, False]
 
 
-def test_whose_model_can_be_certified():
+def test_certification_claims_can_hold_and_fail():
     def rows(*shares):
         return [
             {"topology": graph, "fleet.speeds": "1", "evaluate.probe": probe, "certified": share}
@@ -289,7 +290,7 @@ def test_whose_model_can_be_certified():
     assert [claim.holds for claim in studies.certified(rows(*[(0.3, 0.3)] * 4))] == [False] * 4
 
 
-def test_what_failures_cost():
+def test_goodput_claims_can_hold_and_fail():
     fleets = [(n, law) for law in ("a year", "half") for n in (1, 8, 16)]
 
     def rows(*shares):
@@ -306,7 +307,7 @@ def test_what_failures_cost():
     ] * 7
 
 
-def test_how_busy_slow_links_leave_who_waits():
+def test_shaped_link_claims_can_hold_and_fail():
     def rows(factor):
         return [
             {"work.steps": steps, "fleet.bandwidth": line, "busy": factor * busy}
@@ -318,7 +319,7 @@ def test_how_busy_slow_links_leave_who_waits():
     assert found == {1.1: [True, True], 1.2: [True, False], 1.5: [False, False]}
 
 
-def test_what_a_restart_costs():
+def test_restart_claims_can_hold_and_fail():
     def rows(*times):
         ways = ("diloco", 50), ("diloco", 10), ("diloco", 1), ("async", 10)
         return [

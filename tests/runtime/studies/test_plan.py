@@ -1,4 +1,4 @@
-"""Plans: the virtual engine says of a fleet what a line of arithmetic does, where one can."""
+"""Capacity plans agree with closed forms and with full simulations."""
 
 import tomllib
 
@@ -21,13 +21,14 @@ from offbeat.runtime.studies.plan import choose_setting, estimate_message_bytes,
         "links=direct(latency_s=0.1, regions={'name': [0, 1, 2]}, shared={'name': 3e9})",
     ],
 )
-def test_a_synchronous_round_takes_its_steps_and_two_messages(network, tmp_path):
+def test_a_synchronous_plan_matches_the_closed_form(network, tmp_path):
     """Busy: H t / (H t + 2 latency + (4 P + m) / bandwidth)."""
     fleet = Fleet.parse(f"3 0.5 {network}")
     found = plan(fleet, 10**9, tmp_path, ["diloco"], [1, 20], ["identity", "topk(0.01)"], rounds=20)
     for one in found:
         message = estimate_message_bytes(one.compressor, 10**9)
-        work_s, round_s = one.steps * 0.5, 0.2 + (4e9 + message) / 1e9
+        work_s = one.steps * 0.5
+        round_s = 0.2 + (4e9 + message) / 1e9
         assert one.busy == pytest.approx(work_s / (work_s + round_s), rel=1e-6)
         assert one.day == pytest.approx(86400 * 3 * (4e9 + message) / (work_s + round_s), rel=1e-6)
         assert one.seconds == pytest.approx(100_000 / one.steps * (work_s + round_s), rel=1e-6)
@@ -46,11 +47,11 @@ def test_a_synchronous_round_takes_its_steps_and_two_messages(network, tmp_path)
         ("natural", 1 / 8),
     ],
 )
-def test_large_messages_are_weighed_by_smaller_ones(compressor, error, monkeypatch):
-    monkeypatch.setattr("offbeat.runtime.studies.plan.WEIGHED", (2**16, 2**18))
+def test_sizes_of_large_messages_are_extrapolated(compressor, error, monkeypatch):
+    monkeypatch.setattr("offbeat.runtime.studies.plan.MEASURED_SIZES", (2**16, 2**18))
     x = np.random.default_rng(1).standard_normal((1, 2**20)).astype(np.float32)
-    there = COMPRESSORS.parse(compressor).compress(x, np.random.default_rng(2)).nbytes
-    assert estimate_message_bytes(compressor, 2**20) == pytest.approx(there, rel=error)
+    measured = COMPRESSORS.parse(compressor).compress(x, np.random.default_rng(2)).nbytes
+    assert estimate_message_bytes(compressor, 2**20) == pytest.approx(measured, rel=error)
 
 
 def test_the_command_writes_an_experiment_and_a_picture(tmp_path):
@@ -63,7 +64,7 @@ def test_the_command_writes_an_experiment_and_a_picture(tmp_path):
     assert (tmp_path / "plan.png").exists()
     (experiment,) = from_table(tomllib.loads((tmp_path / "chosen.toml").read_text()))
     assert experiment.work.steps == 5
-    with pytest.raises(ConfigError, match="give --parameters, or --measure"):
+    with pytest.raises(ConfigError, match="either --parameters or --measure"):
         CliRunner().invoke(app, words[:2], catch_exceptions=False)
 
 
@@ -75,7 +76,7 @@ def plan_rounds(fleet, folder, wanted=100_000, algorithm="diloco"):
 @pytest.mark.each(3)
 @pytest.mark.parametrize(("mtbf_s", "repair_s"), [(300, 40), (2000, 200), (20_000, 1000)])
 def test_rare_failures_count_as_they_do_in_the_long_run(mtbf_s, repair_s, tmp_path):
-    """A round of 1 s is short beside a repair, so rounds are made while all four are there."""
+    """A round of 1 s is short beside a repair, so rounds are made while all four are available."""
     found = plan_rounds(Fleet.parse(f"4 1.0 availability=failures({mtbf_s}, {repair_s})"), tmp_path)
     share = (mtbf_s / (mtbf_s + repair_s)) ** 4
     assert 0 < found.error < 0.06

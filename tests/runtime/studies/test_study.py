@@ -1,4 +1,4 @@
-"""Studies: every cell once, whatever happens in between; the table says what came of each."""
+"""Studies run every cell exactly once, despite interruptions, and tabulate the results."""
 
 import json
 import signal
@@ -17,7 +17,9 @@ from offbeat.core.errors import ConfigError, StorageError
 from offbeat.runtime.api import api
 from offbeat.runtime.cli import commands as cli
 from offbeat.runtime.report import report
-from offbeat.runtime.studies import cell, judge, lines, pool, study, table
+from offbeat.runtime.studies import cell, judge, lines, pool, runner, stored, table
+from offbeat.runtime.studies.lines import decode_line, encode_line
+from offbeat.runtime.studies.runner import run_study
 from offbeat.runtime.studies.study import Study
 
 SMALL = {
@@ -35,20 +37,20 @@ def small(**more):
     return Study(json.loads(json.dumps({**SMALL, **more})))
 
 
-# -- What is run ------------------------------------------------------------------------------
+# -- Planning ---------------------------------------------------------------------------------
 
 
-def test_a_grid_is_every_combination_and_zipped_keys_go_together():
-    made = small(zip=[{"fleet.speeds": ["1..4", "1..9"], "stop.steps": [60, 30]}])
-    cells, wanted = made.plan({})
+def test_a_grid_has_every_combination_and_zipped_keys_are_paired():
+    sweep = small(zip=[{"fleet.speeds": ["1..4", "1..9"], "stop.steps": [60, 30]}])
+    cells, wanted = sweep.plan({})
     assert len(cells) == len(wanted) == 2 * 2 * 2 * 2
     assert len({one.key for one in cells}) == 16
     together = {(one.table["fleet"]["speeds"], one.table["stop"]["steps"]) for one in cells}
     assert together == {("1..4", 60), ("1..9", 30)}
 
 
-def test_a_cell_is_named_by_its_complete_settings():
-    """However they are written; a default that is spelled out is the same, another value is not."""
+def test_a_cell_key_depends_on_the_complete_settings():
+    """Spelling out a default keeps the key, and changing a value changes it."""
     keys = {}
     for text in ("pure", "pure(lr=0.1)", "pure(lr=0.1, wait=1)", "pure(lr=0.2)"):
         (one,), _ = Study({**SMALL, "seeds": 1, "grid": {"algorithm": [text]}}).plan({})
@@ -57,8 +59,8 @@ def test_a_cell_is_named_by_its_complete_settings():
     assert keys["pure"] == keys["pure(lr=0.1)"] == keys["pure(lr=0.1, wait=1)"]
 
 
-def test_a_cell_is_the_run_that_its_settings_describe(tmp_path):
-    ((one, line), *_) = study.run(small(), tmp_path, jobs=1)
+def test_a_cell_equals_a_direct_run_of_its_settings(tmp_path):
+    ((one, line), *_) = run_study(small(), tmp_path, jobs=1)
     alone = api.execute(cell.build_experiment(one.table))
     assert line["final"] == alone.final
     assert line["curve"]["loss"][-1] == float(f"{alone.final['loss']:.6g}")
@@ -68,14 +70,14 @@ BOUND = {"name": "theory", "axis": "fleet.workers", "x": [1.0], "y": [1.0]}
 
 
 @pytest.mark.parametrize(
-    ("more", "said"),
+    ("more", "message"),
     [
         ({"grids": {}}, 'unknown key "grids"; did you mean "grid"?'),
         ({"grid": {"algorythm": ["pure"]}}, 'unknown key "algorythm"; did you mean "algorithm"?'),
         ({"grid": {"algorithm": ["pure", "shufled"]}}, 'did you mean "shuffled"?'),
         ({"grid": {"algorithm": "pure"}}, "must be a list"),
         ({"grid": {"seed": [1]}}, "seeds = "),
-        ({"zip": [{"stop.steps": [1, 2], "fleet.speeds": ["1..4"]}]}, "of one length"),
+        ({"zip": [{"stop.steps": [1, 2], "fleet.speeds": ["1..4"]}]}, "the same length"),
         ({"zip": [{"fleet.workers": [4, 6]}]}, "varied twice"),
         ({"tune": {"grid": {"fleet.workers": [4, 6]}}}, "varied twice"),
         ({"zip": 3}, "zip must be tables"),
@@ -96,10 +98,10 @@ BOUND = {"name": "theory", "axis": "fleet.workers", "x": [1.0], "y": [1.0]}
         ({"bound": BOUND | {"y": [1.0, 2.0]}}, "1 x and 2 y"),
     ],
 )
-def test_mistakes_are_told_before_anything_runs(more, said):
+def test_an_invalid_study_is_rejected_before_it_runs(more, message):
     with pytest.raises(ConfigError) as error:
         small(**more)
-    assert said in str(error.value)
+    assert message in str(error.value)
 
 
 def test_quick_makes_a_study_small(tmp_path):
@@ -128,36 +130,36 @@ experiment.stop.steps = 10
     assert other.table["fleet"]["workers"] == 3
 
 
-# -- Once ---------------------------------------------------------------------------------------
+# -- Resuming --------------------------------------------------------------------------------------
 
 
-def test_what_is_done_is_never_run_again_and_a_grid_may_grow(tmp_path):
-    study.run(small(), tmp_path)
+def test_finished_cells_are_not_repeated_when_the_grid_grows(tmp_path):
+    run_study(small(), tmp_path)
     before = (tmp_path / lines.CELLS).read_bytes()
-    study.run(small(), tmp_path)
+    run_study(small(), tmp_path)
     assert (tmp_path / lines.CELLS).read_bytes() == before
-    study.run(small(seeds=3), tmp_path)
+    run_study(small(seeds=3), tmp_path)
     after = (tmp_path / lines.CELLS).read_bytes()
     assert after.startswith(before)
     assert (before.count(b"\n"), after.count(b"\n")) == (8, 12)
 
 
-def test_a_torn_line_is_run_again_and_a_damaged_one_is_told(tmp_path):
-    study.run(small(), tmp_path)
+def test_an_incomplete_line_is_run_again_and_a_damaged_one_is_an_error(tmp_path):
+    run_study(small(), tmp_path)
     path = tmp_path / lines.CELLS
     whole = path.read_bytes()
     path.write_bytes(whole[:-10])
     assert len(lines.read_cells(tmp_path)) == 7
-    study.run(small(), tmp_path)
+    run_study(small(), tmp_path)
     assert len(lines.read_cells(tmp_path)) == path.read_bytes().count(b"\n") == 8
     path.write_bytes(whole.replace(b'{"cell"', b'{"call"', 1))
     with pytest.raises(StorageError, match="line 1: is damaged"):
         lines.read_cells(tmp_path)
 
 
-def test_a_flipped_bit_in_a_row_is_told_wherever_it_is(tmp_path):
-    whole = cell.encode_line({"cell": "a", "final": {"loss": 0.25}, "reason": "steps"})
-    assert cell.decode_line(whole)["final"] == {"loss": 0.25}
+def test_any_flipped_bit_in_a_line_is_detected(tmp_path):
+    whole = encode_line({"cell": "a", "final": {"loss": 0.25}, "reason": "steps"})
+    assert decode_line(whole)["final"] == {"loss": 0.25}
     for at in range(8 * (len(whole) - 1)):
         data = bytearray(whole)
         data[at // 8] ^= 1 << at % 8
@@ -176,60 +178,60 @@ def losses(found):
     return [line["final"]["loss"] for _, line in found]
 
 
-def test_cells_are_of_what_is_in_the_files_not_of_where_it_is(tmp_path, monkeypatch):
+def test_cell_keys_depend_on_file_contents_not_paths(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     table = on_data("a.npz", 1.0)
     table["experiment"]["algorithm"] = "pure"
-    first = losses(study.run(Study(table), tmp_path / "s"))
+    first = losses(run_study(Study(table), tmp_path / "s"))
     on_data("a.npz", 4.0)
-    other = losses(study.run(Study(table), tmp_path / "s"))
+    other = losses(run_study(Study(table), tmp_path / "s"))
     assert other != first
-    assert other == losses(study.run(Study(table), tmp_path / "new"))
+    assert other == losses(run_study(Study(table), tmp_path / "new"))
     assert len(lines.read_cells(tmp_path / "s")) == 8
     (tmp_path / "a.npz").rename(tmp_path / "b.npz")
     table["experiment"]["task"] = "logistic(b.npz, batch=2)"
-    assert losses(study.run(Study(table), tmp_path / "s")) == other
+    assert losses(run_study(Study(table), tmp_path / "s")) == other
     assert len(lines.read_cells(tmp_path / "s")) == 8
-    (tmp_path / "b.npz").unlink()  # a page needs what was recorded, nothing else
+    (tmp_path / "b.npz").unlink()  # opening a study needs only what was recorded
     monkeypatch.chdir("/")
-    shown = Study.read(tmp_path / "s" / study.FILE, build=False)
+    shown = Study.read(tmp_path / "s" / stored.FILE, build=False)
     missing, wanted = shown.plan(done := lines.read_cells(tmp_path / "s"))
     assert not missing
     assert losses((one, done[one.key]) for one in wanted) == other
 
 
-def test_no_cell_is_of_files_that_were_replaced_in_the_midst(tmp_path, monkeypatch):
+def test_cells_fail_if_a_file_changes_during_the_study(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     table = on_data("a.npz", 1.0)
     table["experiment"]["algorithm"] = "pure"
-    made = Study(table)
+    sweep = Study(table)
     on_data("a.npz", 2.0)
-    done = study.run(made, tmp_path / "s", jobs=1)
+    done = run_study(sweep, tmp_path / "s", jobs=1)
     assert all('a.npz" has other contents' in line["error"] for _, line in done)
 
 
-def test_a_folder_has_one_study_at_a_time(tmp_path):
+def test_a_folder_is_locked_while_a_study_runs(tmp_path):
     first = lines.CellsFile(tmp_path)
     with pytest.raises(ConfigError, match="a study is running in it"):
-        study.run(small(), tmp_path)
+        run_study(small(), tmp_path)
     first.close()
-    assert len(study.run(small(), tmp_path)) == 8
+    assert len(run_study(small(), tmp_path)) == 8
 
 
 def test_a_failed_cell_is_a_row_and_is_run_again_only_when_asked(tmp_path):
-    made = small(grid={"algorithm": ["pure(lr=0.1)", "pure(lr=1e200)"]})
-    cells = study.run(made, tmp_path)
-    rows = table.build_rows(made, cells)
+    sweep = small(grid={"algorithm": ["pure(lr=0.1)", "pure(lr=1e200)"]})
+    cells = run_study(sweep, tmp_path)
+    rows = table.build_rows(sweep, cells)
     assert [row["error"] is None for row in rows] == [True, True, False, False]
     assert "Diverged" in rows[2]["error"]
     before = (tmp_path / lines.CELLS).read_bytes()
-    study.run(made, tmp_path)
+    run_study(sweep, tmp_path)
     assert (tmp_path / lines.CELLS).read_bytes() == before
-    study.run(made, tmp_path, retry=True)
+    run_study(sweep, tmp_path, retry=True)
     assert (tmp_path / lines.CELLS).read_bytes().count(b"\n") == 6
 
 
-def test_a_process_that_raises_dies_or_hangs_costs_its_cell_only():
+def test_a_process_that_raises_dies_or_hangs_fails_only_its_job():
     kinds = ["fine", "raise", "fine", "die", "fine", "fine", "hang", "fine", "fine", "fine"]
     items = list(zip(kinds, range(len(kinds)), strict=True))
     found = dict(pool.run_in_processes(work, items, 2, limit_s=3.0))
@@ -245,7 +247,8 @@ def test_a_process_that_raises_dies_or_hangs_costs_its_cell_only():
 @pytest.mark.wide
 def test_interrupted_and_resumed_without_running_a_finished_cell_again(tmp_path):
     """With the real signal, in a real process."""
-    path, out = tmp_path / "s.toml", tmp_path / "out"
+    path = tmp_path / "s.toml"
+    out = tmp_path / "out"
     path.write_text("""
 seeds = 60
 experiment.task = "quadratic(3)"
@@ -269,11 +272,11 @@ grid.algorithm = ["pure", "shuffled"]
         assert first.poll() is None
         time.sleep(0.02)
     first.send_signal(signal.SIGINT)
-    said, _ = first.communicate(timeout=60)
-    assert first.returncode == 130, said
+    output, _ = first.communicate(timeout=60)
+    assert first.returncode == 130, output
     before = cells.read_bytes()
     assert 10 <= before.count(b"\n") < 120
-    assert f"interrupted; {before.count(chr(10).encode())} runs are done" in said
+    assert f"interrupted; {before.count(chr(10).encode())} runs are done" in output
     again = subprocess.run(words, capture_output=True, text=True, timeout=120)
     assert again.returncode == 0, again.stderr
     after = cells.read_bytes()
@@ -285,7 +288,7 @@ grid.algorithm = ["pure", "shuffled"]
 
 
 @pytest.mark.parametrize(
-    ("more", "said"),
+    ("more", "message"),
     [
         ({"target": {"accuracy": 0.1}}, 'target: runs have no metric "accuracy"'),
         ({"experiment": {**SMALL["experiment"], "stop": {"steps": 9, "perplexity": 2.0}}},
@@ -294,16 +297,16 @@ grid.algorithm = ["pure", "shuffled"]
          'tune.by: runs have no metric "accuracy"'),
     ],
 )  # fmt: skip
-def test_a_metric_that_runs_do_not_have_is_told_before_the_first_cell(more, said, tmp_path):
+def test_an_unrecorded_metric_is_rejected_before_the_first_cell(more, message, tmp_path):
     with pytest.raises(ConfigError) as error:
-        study.run(small(**more), tmp_path, jobs=1)
-    assert said in str(error.value)
+        run_study(small(**more), tmp_path, jobs=1)
+    assert message in str(error.value)
     assert lines.read_cells(tmp_path) == {}
 
 
-def test_a_target_that_rises_is_reached_when_it_is_there(tmp_path):
-    """By hand: the first evaluation with an accuracy of 0.9, and the way there is linear."""
-    made = Study(
+def test_a_rising_target_is_interpolated_linearly(tmp_path):
+    """Compare with a linear interpolation up to the first evaluation with an accuracy of 0.9."""
+    sweep = Study(
         {
             "experiment": {
                 "task": "logistic:digits",
@@ -315,9 +318,10 @@ def test_a_target_that_rises_is_reached_when_it_is_there(tmp_path):
             "target": {"accuracy": 0.9},
         }
     )
-    ((one, line),) = study.run(made, tmp_path, jobs=1)
-    (found,) = table.build_rows(made, [(one, line)])
-    values, steps = line["curve"]["accuracy"], line["curve"]["step"]
+    ((one, line),) = run_study(sweep, tmp_path, jobs=1)
+    (found,) = table.build_rows(sweep, [(one, line)])
+    values = line["curve"]["accuracy"]
+    steps = line["curve"]["step"]
     at = next(at for at, value in enumerate(values) if value >= 0.9)
     part = (0.9 - values[at - 1]) / (values[at] - values[at - 1])
     assert at > 0
@@ -326,46 +330,47 @@ def test_a_target_that_rises_is_reached_when_it_is_there(tmp_path):
 
 
 @pytest.mark.parametrize("tune", [{}, {"by": "floor"}, {"by": "accuracy"}])
-def test_tuning_takes_the_highest_of_what_rises(tune, tmp_path):
-    """A small step is the best after a few of them; nobody reaches the target."""
-    made = Study(
+def test_tuning_maximises_a_metric_where_higher_is_better(tune, tmp_path):
+    """After a few steps the tiny learning rate is best, and no run reaches the target."""
+    sweep = Study(
         {
             "experiment": {"task": "logistic:digits", "algorithm": "pure", "stop": {"steps": 60}},
             "tune": {"grid": {"algorithm.lr": [0.2, 1e-9]}, **tune},
             "target": {"accuracy": 1.0},
         }
     )
-    ((one, _),) = study.run(made, tmp_path, jobs=1)
+    ((one, _),) = run_study(sweep, tmp_path, jobs=1)
     floors = {}
     for line in lines.read_cells(tmp_path).values():
-        floors[line["settings"]["algorithm"]["lr"]] = table.build_row(line, made.target)["floor"]
+        floors[line["settings"]["algorithm"]["lr"]] = table.build_row(line, sweep.target)["floor"]
     assert floors[1e-9] > floors[0.2] + 0.1
     assert one.axes["algorithm.lr"] == 1e-9
 
 
-def test_what_another_process_finished_meanwhile_is_not_run_again(tmp_path, monkeypatch):
-    """It ends between this one's beginning and its turn."""
-    opened = study.CellsFile
+def test_cells_finished_by_another_process_before_the_lock_are_not_repeated(tmp_path, monkeypatch):
+    """The other study finishes just before this one takes the lock."""
+    opened = runner.CellsFile
 
     def wait(folder):
-        monkeypatch.setattr(study, "CellsFile", opened)
-        study.run(small(), folder)
+        monkeypatch.setattr(runner, "CellsFile", opened)
+        run_study(small(), folder)
         return opened(folder)
 
-    monkeypatch.setattr(study, "CellsFile", wait)
-    study.run(small(), tmp_path)
+    monkeypatch.setattr(runner, "CellsFile", wait)
+    run_study(small(), tmp_path)
     assert (tmp_path / lines.CELLS).read_bytes().count(b"\n") == 8
 
 
 @pytest.mark.wide
-def test_a_script_need_not_guard_itself(tmp_path):
-    """Processes do not run it again."""
+def test_a_script_needs_no_main_guard(tmp_path):
+    """Worker processes do not import the script again."""
     path = tmp_path / "script.py"
     path.write_text(f"""
 from pathlib import Path
-from offbeat.runtime.studies import study
+from offbeat.runtime.studies.runner import run_study
+from offbeat.runtime.studies.study import Study
 print("begun")
-cells = study.run(study.Study({SMALL!r}), Path({str(tmp_path)!r}), jobs=2)
+cells = run_study(Study({SMALL!r}), Path({str(tmp_path)!r}), jobs=2)
 print([line.get("error") for _, line in cells])
 """)
     done = subprocess.run(
@@ -374,11 +379,14 @@ print([line.get("error") for _, line in cells])
     assert done.stdout.splitlines() == ["begun", str([None] * 8)], done.stderr
 
 
-def test_run_folders_where_asked(tmp_path):
-    shared = {**SMALL["experiment"], "fleet": "2 1..2"}  # as text: a page asks the run's own file
-    made = small(seeds=1, grid={"algorithm": ["pure"]}, experiment=shared)
-    ((one, line),) = study.run(made, tmp_path, folders=True)
-    folder = tmp_path / study.FOLDERS / one.key
+def test_cells_keep_run_folders_on_request(tmp_path):
+    shared = {
+        **SMALL["experiment"],
+        "fleet": "2 1..2",
+    }  # a string, so the report must read the run's own file
+    sweep = small(seeds=1, grid={"algorithm": ["pure"]}, experiment=shared)
+    ((one, line),) = run_study(sweep, tmp_path, folders=True)
+    folder = tmp_path / stored.FOLDERS / one.key
     assert api.replay(folder).final["loss"] == line["final"]["loss"]
     (drawn,) = report.collect_data([tmp_path])["timelines"]
     assert drawn["workers"] == 2
@@ -387,47 +395,50 @@ def test_run_folders_where_asked(tmp_path):
 # -- Tuning ---------------------------------------------------------------------------------------
 
 
-def test_a_second_run_says_whether_both_are_in_one_basin(tmp_path):
-    """A run and itself are; two networks that began apart are not."""
+def test_between_measures_the_loss_barrier_to_a_second_run(tmp_path):
+    """A run has no barrier to itself, but has one to a run from another initialisation."""
     base = {"task": "mlp(iris, hidden=[8], seed=0)", "algorithm": "pure"}
     base |= {"fleet": {"workers": 4}, "stop": {"steps": 200}}
     table = {"seeds": 1, "experiment": base, "between": {"algorithm": "pure"}}
-    made = Study({**table, "grid": {"between.seed": [0, 7]}})
-    same, apart = (line["final"]["barrier"] for _, line in study.run(made, tmp_path, jobs=1))
+    sweep = Study({**table, "grid": {"between.seed": [0, 7]}})
+    same, apart = (line["final"]["barrier"] for _, line in run_study(sweep, tmp_path, jobs=1))
     assert abs(same) < 1e-6 < 0.01 < apart
     assert report.collect_data([tmp_path])["measures"][0]["key"] == "barrier"  # no curve has it
-    for wrong, said in (({"algorithm": "pur"}, 'called "pur"'), ({"task": "mlp"}, "task")):
-        with pytest.raises(ConfigError, match=said):
+    for wrong, message in (
+        ({"algorithm": "pur"}, 'unknown algorithm "pur"'),
+        ({"task": "mlp"}, "task"),
+    ):
+        with pytest.raises(ConfigError, match=message):
             Study({**table, "between": {**table["between"], **wrong}})
     with pytest.raises(ConfigError, match="sed"):
         Study({**table, "grid": {"between.sed": [7]}})
 
 
-def test_what_a_probe_measures_can_be_the_target(tmp_path):
+def test_a_probe_metric_can_be_the_target(tmp_path):
     probe = {"steps": 20, "probe": ["certify(0.3, draws=20, risk=0.1)"]}
     base = {"task": "logistic(iris)", "algorithm": "pure(lr=0.1)", "evaluate": probe}
     base |= {"fleet": {"workers": 4}, "stop": {"steps": 200}}
-    made = Study({"seeds": 1, "experiment": base, "grid": {}, "target": {"certified": 0.6}})
-    (row,) = table.build_rows(made, study.run(made, tmp_path, jobs=1))
+    sweep = Study({"seeds": 1, "experiment": base, "grid": {}, "target": {"certified": 0.6}})
+    (row,) = table.build_rows(sweep, run_study(sweep, tmp_path, jobs=1))
     assert 0 < row["steps_to_target"] < 200
     assert 0.6 < row["floor"] <= 1
 
 
 def test_each_setting_takes_its_best_candidate(tmp_path):
     values = [0.5, 0.1, 0.02, 1e200]
-    made = small(seeds=[0, 1], tune={"grid": {"algorithm.lr": values}, "by": "floor"})
-    cells = study.run(made, tmp_path)
-    rows = table.build_rows(made, cells)
+    sweep = small(seeds=[0, 1], tune={"grid": {"algorithm.lr": values}, "by": "floor"})
+    cells = run_study(sweep, tmp_path)
+    rows = table.build_rows(sweep, cells)
     done = lines.read_cells(tmp_path)
-    for axes in made.settings():
+    for axes in sweep.settings():
         floors = {}
         for lr in values:
-            line = done[made._cell(axes | {"algorithm.lr": lr}, 0).key]
+            line = done[sweep._cell(axes | {"algorithm.lr": lr}, 0).key]
             floors[lr] = table.build_row(line, None).get("floor", float("inf"))
         best = min(floors, key=floors.get)
         mine = [row for row in rows if all(row[key] == axes[key] for key in axes)]
         assert {row["algorithm.lr"] for row in mine} == {best}
-        assert {row["tuned_at_edge"] for row in mine} == {best == 0.5}
+        assert {row["tuned_at_edge"] for row in mine} == {best == 0.02}
         assert [row["seed"] for row in mine] == [0, 1]
     assert len(cells) == 8
     assert len(done) == 4 * (4 + 1)  # candidates on the first seed, the best on the other
@@ -436,9 +447,9 @@ def test_each_setting_takes_its_best_candidate(tmp_path):
 def test_halving_spends_the_same_on_every_method(tmp_path):
     values = [0.4, 0.2, 0.1, 0.05]
     tune = {"grid": {"algorithm.lr": values}, "by": "floor", "halving": 2.0}
-    made = small(grid={"algorithm": ["pure", "shuffled"]}, tune=tune, seeds=1)
-    assert made._shares() == [0.25, 0.5, 1.0]
-    study.run(made, tmp_path)
+    sweep = small(grid={"algorithm": ["pure", "shuffled"]}, tune=tune, seeds=1)
+    assert sweep._shares() == [0.25, 0.5, 1.0]
+    run_study(sweep, tmp_path)
     spent = {"pure": [], "shuffled": []}
     for line in lines.read_cells(tmp_path).values():
         spent[line["settings"]["algorithm"]["name"]].append(line["final"]["step"])
@@ -448,7 +459,7 @@ def test_halving_spends_the_same_on_every_method(tmp_path):
 # -- The table -----------------------------------------------------------------------------------
 
 
-def test_what_was_not_finite_is_no_number_of_the_table():
+def test_values_that_are_not_finite_become_none_in_a_row():
     """A metric that overflowed, or was not known at first, is null in the file."""
     line = {
         "cell": "a", "reason": "steps", "wall_s": 1.0, "topology": None, "final": {"step": 30},
@@ -460,14 +471,14 @@ def test_what_was_not_finite_is_no_number_of_the_table():
 
 def test_numbers_are_kept_to_six_digits():
     settings = {"task": "quadratic(3)", "algorithm": "pure", "stop": {"steps": 60}}
-    kept = cell.decode_line(cell.run_cell(cell.CellJob("a", settings, None)))["curve"]["loss"]
+    kept = decode_line(cell.run_cell(cell.CellJob("a", settings, None)))["curve"]["loss"]
     whole = offbeat.run("quadratic(3)", "pure", stop={"steps": 60}).column("loss")
     assert kept == [float(f"{value:.6g}") for value in whole]
     assert kept != whole.tolist()
 
 
-def test_a_table_is_tidy_and_read_in_one_line(tmp_path):
-    made = Study(
+def test_the_table_round_trips_through_csv_and_parquet(tmp_path):
+    sweep = Study(
         {
             "seeds": 2,
             "experiment": {"task": "least-squares(5)", "stop": {"steps": 200}},
@@ -475,7 +486,7 @@ def test_a_table_is_tidy_and_read_in_one_line(tmp_path):
             "target": {"loss": 0.05},
         }
     )
-    rows = table.build_rows(made, study.run(made, tmp_path))
+    rows = table.build_rows(sweep, run_study(sweep, tmp_path))
     for read, ending in ((pandas.read_csv, "csv"), (pandas.read_parquet, "parquet")):
         frame = read(table.write(rows, tmp_path / f"t.{ending}"))
         assert len(frame) == 8
@@ -492,7 +503,7 @@ def test_a_table_is_tidy_and_read_in_one_line(tmp_path):
         table.write(rows, tmp_path / "t.xlsx")
 
 
-def test_a_value_that_is_no_word_is_told_in_words():
+def test_axis_values_are_formatted_for_tables():
     assert table.format_axis_value("fleet.stragglers", "") == "no stragglers"
     assert table.format_axis_value("fleet.stragglers", "2x10") == "2x10"
     assert table.format_axis_value("fleet.workers", 8) == 8
@@ -503,14 +514,14 @@ STUDIES = sorted((Path(__file__).parents[3] / "examples" / "studies").glob("*.to
 
 
 @pytest.mark.parametrize("path", STUDIES, ids=lambda path: path.stem)
-def test_studies_that_come_along_can_be_run(path):
+def test_example_studies_build(path):
     """Every value of every axis builds, in full and in short."""
     assert len(Study.read(path).plan({})[0]) >= 12
     assert len(Study.read(path, quick=True).plan({})[0]) >= 2
 
 
 @pytest.mark.parametrize("name", ["", "..", "../up"])
-def test_a_study_stays_in_its_own_folder(name, monkeypatch, capsys):
+def test_a_study_name_cannot_leave_the_runs_folder(name, monkeypatch, capsys):
     words = ["offbeat", "study", str(STUDIES[0]), "--quick", "--set", f'name="{name}"']
     monkeypatch.setattr(sys, "argv", words)
     with pytest.raises(SystemExit) as end:
@@ -519,15 +530,15 @@ def test_a_study_stays_in_its_own_folder(name, monkeypatch, capsys):
     assert f'no folder can be called "{name}"' in capsys.readouterr().err
 
 
-def test_one_command_ends_with_table_and_report(tmp_path, monkeypatch, capsys):
+def test_the_study_command_writes_a_table_and_a_report(tmp_path, monkeypatch, capsys):
     path = next(path for path in STUDIES if path.stem == "topology")
     words = ["offbeat", "study", str(path), "--quick", "--out", str(tmp_path / "out")]
     monkeypatch.setattr(sys, "argv", words)
     with pytest.raises(SystemExit) as end:
         cli.main()
     assert end.value.code == 0
-    said = capsys.readouterr().out
-    assert "8 rows" in said
+    output = capsys.readouterr().out
+    assert "8 rows" in output
     frame = pandas.read_csv(tmp_path / "out" / "results.csv")
     assert set(zip(frame["algorithm"], frame["topology"], strict=True)) == {
         (a, t) for a in ("dsgd", "dsgt") for t in ("ring", "complete")

@@ -1,0 +1,210 @@
+"""The runs of several run folders and studies, gathered for a report, a figure or a table."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from offbeat.core.errors import ConfigError, forbid_code, nearest
+from offbeat.runtime.api.seed_groups import Comparison, SeedGroup, name_steps
+from offbeat.runtime.experiment.divergence import DIVERGING
+from offbeat.runtime.report import recorded
+from offbeat.runtime.report.recorded import RecordedRun
+from offbeat.runtime.studies import table as tables
+from offbeat.runtime.studies.judge import Judge
+from offbeat.runtime.studies.layout import Layout
+from offbeat.runtime.studies.lines import Done
+from offbeat.runtime.studies.stored import FILE, FOLDERS, describe_corrected_cells
+from offbeat.runtime.studies.study import Study, open_study
+from offbeat.runtime.studies.tuning import describe_tuning, warn_of_edges
+
+MAX_NAMED_RUNS = 8  # in one warning
+
+
+@dataclass
+class RunCollection:
+    """Runs, the studies that they belong to, and what their reader should know.
+
+    Args:
+        runs: The runs that have results.
+        failed: The cells of studies that ended with an error.
+        studies: The studies.
+        notes: How each study was tuned.
+        warnings: Missing, failed and diverging runs, and tuning grids that were too narrow.
+    """
+
+    runs: list[RecordedRun] = field(default_factory=list)
+    failed: list[RecordedRun] = field(default_factory=list)
+    studies: list[Study] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+    def add_study(self, study: Study, done: Done, folder: Path, named: bool = False) -> None:
+        """Add the finished cells of a study's table. With ``named``, its name becomes an axis."""
+        missing, wanted = study.plan(done)
+        runs: list[RecordedRun] = []
+        failed: list[RecordedRun] = []
+        for cell in wanted:
+            if cell.key not in done:
+                continue
+            line = done[cell.key]
+            axes: dict[str, object] = {"study": study.name} if named else {}
+            axes |= {key: tables.format_axis_value(key, v) for key, v in cell.axes.items()}
+            row = tables.build_row(line, study.target)
+            for key in study.tune.grid if study.tune else ():
+                row[key] = axes.pop(key)  # a tuned value is a result, not a setting
+            run_folder = folder / FOLDERS / Path(line["cell"]).name
+            run = RecordedRun(
+                axes, cell.seed, line, row, run_folder if run_folder.exists() else None
+            )
+            (failed if row["error"] else runs).append(run)
+        self.runs += runs
+        self.failed += failed
+        self.studies.append(study)
+        if runs and (tuning := describe_tuning(study, self.splits, self.directions)):
+            self.notes.append(f"{study.name}: {tuning}" if named else tuning)
+        self.warnings += warn_of_edges(study, (run.row | run.axes for run in runs))
+        if missing:
+            self.warnings.append(f"{len(missing):,} runs of {study.name} have not finished yet.")
+        self.warnings += describe_corrected_cells(done)
+        if failed:
+            first = f"{tables.label_setting(failed[0].axes)}, seed {failed[0].seed}"
+            error = failed[0].row["error"]
+            self.warnings.append(f"{len(failed)} cells failed. The first is {first}: {error}")
+
+    @property
+    def splits(self) -> dict[str, str]:
+        """The data that each metric is measured on."""
+        return tables.collect_splits(run.line for run in self.runs)
+
+    @property
+    def directions(self) -> dict[str, str]:
+        """Whether each of the tasks' custom metrics is better "lower" or "higher"."""
+        return {key: way for run in self.runs for key, way in run.line.get("better", {}).items()}
+
+    @property
+    def judge(self) -> Judge:
+        """The first target, and the first tuning criterion, that any of the studies has."""
+        targets = [study.target for study in self.studies if study.target is not None]
+        criteria = [study.judge.by for study in self.studies if study.judge.by is not None]
+        return Judge(targets[0] if targets else None, criteria[0] if criteria else None)
+
+    @property
+    def main_metric(self) -> str:
+        """The metric to plot first: the one tuned by if it has a curve, or else the judged one."""
+        judge = self.judge
+        is_curve = self.runs and all(judge.by in run.line["curve"] for run in self.runs)
+        is_cost = judge.by in tables.REACHED.values()
+        return judge.by if judge.by and is_curve and not is_cost else judge.metric
+
+    @property
+    def tuned_keys(self) -> list[str]:
+        """The keys that some study tuned."""
+        grids = [study.tune.grid for study in self.studies if study.tune]
+        return list(dict.fromkeys(key for grid in grids for key in grid))
+
+    @property
+    def step_label(self) -> str:
+        """What a step of these runs is called."""
+        return name_steps(run.is_gossip for run in self.runs)
+
+    def compare(self, where: Mapping[str, object] | None = None) -> Comparison:
+        """Group the runs by setting.
+
+        Args:
+            where: Keeps only the settings with these values, as ``{"topology": "ring"}``. A list
+                allows several values, and a name also matches a spec string with arguments.
+
+        Raises:
+            ConfigError: ``where`` names a key that is not varied, or matches no run.
+        """
+        runs = self.runs + self.failed
+        for key, wanted in (where or {}).items():
+            runs = _select(runs, key, wanted)
+        layout = Layout([run.axes for run in runs])
+        groups = []
+        for setting, members in zip(layout.settings, layout.members, strict=True):
+            first = runs[members[0]]
+            columns = {axis["label"]: first.axes.get(axis["key"], "") for axis in layout.axes}
+            columns |= {key: first.row.get(key, "") for key in self.tuned_keys}
+            group = SeedGroup(setting["short"], columns, style=(setting["colour"], setting["dash"]))
+            for run in (runs[index] for index in members):
+                if run.row["error"]:
+                    group.failed += 1
+                else:
+                    group.curves.append(run.line["curve"])
+                    group.rows.append(run.line["final"] | run.row)
+            groups.append(group)
+        judge = self.judge
+        reached = ("steps_to_target", "seconds_to_target", "bytes_to_target")
+        return Comparison(
+            groups=groups,
+            splits=self.splits,
+            better=self.directions,
+            step_label=self.step_label,
+            metric=self.main_metric,
+            labels=tables.label_derived_columns(judge.metric, self.splits),
+            columns=[*(judge.columns if self.tuned_keys else ()), *reached, judge.metric],
+        )
+
+
+def _select(runs: Sequence[RecordedRun], key: str, wanted: object) -> list[RecordedRun]:
+    """Return the runs whose axis ``key`` has the wanted value, or one of a list of them."""
+    keys = dict.fromkeys(name for run in runs for name in run.axes)
+    if key not in keys:
+        raise ConfigError(f'where: "{key}" is not a varied setting{nearest(key, keys)}')
+    present = list(dict.fromkeys(run.axes.get(key, "") for run in runs))
+    kept = []
+    for one in wanted if isinstance(wanted, list | tuple) else [wanted]:
+        matches = [value for value in present if _matches(value, one)]
+        if not matches:
+            values = ", ".join(map(str, present))
+            raise ConfigError(f"where: no run has {key} = {one}. The values are {values}.")
+        kept += matches
+    return [run for run in runs if run.axes.get(key, "") in kept]
+
+
+def _matches(value: object, wanted: object) -> bool:
+    try:
+        return float(str(value)) == float(str(wanted))
+    except ValueError:
+        text = str(value).lower()
+        return str(wanted).lower() in (text, text.partition("(")[0].partition(" ")[0])
+
+
+@forbid_code()
+def collect_runs(folders: Sequence[Path]) -> RunCollection:
+    """Read runs, comparisons and studies, without executing any of their code.
+
+    Raises:
+        ConfigError: A folder is none of these, or nothing has been recorded yet.
+        StorageError: A file is damaged.
+    """
+    collection = RunCollection()
+    single_runs: list[RecordedRun] = []
+    for folder in folders:
+        if not folder.is_file() and (folder / FILE).exists():
+            study, done = open_study(folder)
+            collection.add_study(study, done, folder, named=len(folders) > 1)
+        else:
+            single_runs += recorded.read_runs(folder)
+    recorded.label_recorded_runs(single_runs)
+    collection.runs += single_runs
+    diverging = [run for run in collection.runs if run.row[DIVERGING]]
+    if diverging:
+        names = _list_names(diverging)
+        collection.warnings.append(
+            f"Marked as {DIVERGING}, with a loss far above its start: {names}."
+        )
+    endings = (recorded.UNFINISHED, "interrupted")
+    unfinished = [run for run in single_runs if run.row["reason"] in endings]
+    if unfinished:
+        names = _list_names(unfinished)
+        collection.warnings.append(f"Not finished, and shown as far as recorded: {names}.")
+    if not collection.runs and not collection.warnings:
+        raise ConfigError(f"{folders[0]}: nothing has been recorded yet")
+    return collection
+
+
+def _list_names(runs: Sequence[RecordedRun]) -> str:
+    names = list(dict.fromkeys(tables.label_setting(run.axes) for run in runs))
+    return ", ".join(names[:MAX_NAMED_RUNS]) + (", ..." if len(names) > MAX_NAMED_RUNS else "")

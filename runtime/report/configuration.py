@@ -1,0 +1,85 @@
+"""The task, data and settings of a report's runs, as rows of text."""
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+
+from offbeat.core.registry import MADE_BY_HAND
+from offbeat.runtime.report.recorded import RecordedRun, read_task_summary
+from offbeat.runtime.studies.lines import Table
+
+FIRST_SECTIONS = (
+    "task",
+    "data",
+    "algorithm",
+    "work",
+    "optimizer",
+    "scheduler",
+    "topology",
+    "fleet",
+)
+HIDDEN_SECTIONS = ("format", "splits", "input_rules", "record")
+# The options of a task that are listed under "data".
+DATA_OPTIONS = (
+    "data",
+    "text",
+    "target",
+    "train_samples",
+    "test_samples",
+    "partition",
+    "holdout",
+    "batch",
+    "sampling",
+)
+MAX_VALUES = 8  # of one option
+MAX_VALUE_LENGTH = 120  # characters
+
+
+def describe_configuration(runs: Sequence[RecordedRun]) -> list[tuple[str, str]]:
+    """Return (section, text) rows. Values that differ between runs are separated by " | "."""
+    sections: dict[str, list[object]] = {key: [] for key in FIRST_SECTIONS}
+    for run in runs:
+        for key, value in _split_off_data(run).items():
+            if key not in HIDDEN_SECTIONS:
+                sections.setdefault(key, []).append(value)
+    rows = []
+    for key, values in sections.items():
+        tables_by_name: dict[str, list[Mapping[str, object]]] = {}
+        for value in values:
+            if isinstance(value, Mapping):
+                tables_by_name.setdefault(str(value.get("name", "")), []).append(value)
+        rows += [(key, _describe_tables(name, tables)) for name, tables in tables_by_name.items()]
+        rows.append((key, _join_values(v for v in values if not isinstance(v, Mapping))))
+    return [(key, text) for key, text in rows if text]
+
+
+def _split_off_data(run: RecordedRun) -> Table:
+    """Return a run's settings, with the task's data options in a section of their own."""
+    settings = run.line["settings"]
+    if not isinstance(settings["task"], Mapping):
+        return dict(settings)
+    task = dict(settings["task"])
+    if run.folder is not None:
+        task = read_task_summary(run.folder) | task
+        task.pop("gradients_per_epoch", None)
+    data = {key: task.pop(key) for key in DATA_OPTIONS if key in task}
+    return {**settings, "task": task, "data": data}
+
+
+def _describe_tables(name: str, tables: Sequence[Mapping[str, object]]) -> str:
+    """Return the name and all options of some runs' tables for the same part."""
+    keys = dict.fromkeys(key for table in tables for key in table if key not in ("name", "seed"))
+    options = [f"{key} = {_join_values(t[key] for t in tables if key in t)}" for key in keys]
+    if name.startswith(MADE_BY_HAND):
+        name = f"{name.removeprefix(MADE_BY_HAND)} (made in Python)"
+    return ": ".join(filter(None, [name, ", ".join(options)]))
+
+
+def _join_values(values: Iterable[object]) -> str:
+    texts = list(dict.fromkeys(map(_format_value, values)))
+    more = f" | and {len(texts) - MAX_VALUES} more" if len(texts) > MAX_VALUES else ""
+    return " | ".join(texts[:MAX_VALUES]) + more
+
+
+def _format_value(value: object) -> str:
+    text = value if value and isinstance(value, str) else json.dumps(value, default=str)
+    return text if len(text) <= MAX_VALUE_LENGTH else text[:MAX_VALUE_LENGTH] + "…"

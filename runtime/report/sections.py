@@ -1,0 +1,372 @@
+"""Compute the numbers for each section of a report. The types here are the JSON that it embeds.
+
+A *group* is the runs of one setting, one per seed. The key "s" is always a setting's index.
+"""
+
+import inspect
+import math
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import NotRequired, TypedDict
+
+import numpy as np
+
+from offbeat.core.registry import Spec
+from offbeat.runtime.api.scenes import MAX_ARRIVALS, GraphScene, describe_graph
+from offbeat.runtime.api.seed_groups import LOCAL_STEPS_LABEL
+from offbeat.runtime.api.trace_summary import Timeline, find_first_arrivals, summarize_timeline
+from offbeat.runtime.experiment import metrics
+from offbeat.runtime.experiment.divergence import mark_diverging
+from offbeat.runtime.report import recorded
+from offbeat.runtime.report.collection import RunCollection
+from offbeat.runtime.report.recorded import RecordedRun
+from offbeat.runtime.run.records import read_trace_chunks
+from offbeat.runtime.studies import table as tables
+from offbeat.runtime.studies.fits import FitFigure
+from offbeat.runtime.studies.layout import Axis, Layout, Setting
+from offbeat.runtime.studies.table import Row
+from offbeat.topologies import TOPOLOGIES, Topology
+from offbeat.topologies.saved import SAVED
+
+MAX_CURVE_VALUES = 400_000  # in all curves together; with more runs, each has fewer points
+MIN_CURVE_POINTS = 20
+MAX_CURVE_POINTS = 120
+MAX_STALENESS_BINS = 400
+MAX_TIMELINES = 12
+MAX_GRAPHS = 12
+PREFERRED_NODES = 16  # of a drawn graph, if there are several sizes
+
+Group = Sequence[RecordedRun]
+Values = list[float | None]  # None stands for a value that is missing or not finite
+
+
+class Column(TypedDict):
+    """How a metric is shown."""
+
+    label: str
+    unit: float  # values are divided by it
+    better: str | None
+
+
+class Measure(Column):
+    """A column of the runs' rows by which settings are compared."""
+
+    key: str
+
+
+class Curves(TypedDict):
+    """A setting's metrics against one x axis."""
+
+    s: int
+    x: str
+    at: Values
+    bands: dict[str, list[Values]]  # metric -> the median; with several seeds, also min and max
+    same_as: NotRequired[str]  # another x axis whose bands apply, in which case these are empty
+
+
+class Reached(TypedDict):
+    """A setting's median, minimum and maximum of a measure; None if most seeds have no value."""
+
+    s: int
+    key: str
+    mid: float | None
+    lo: float | None
+    hi: float | None
+
+
+class Histogram(TypedDict):
+    """A setting's share of updates by staleness."""
+
+    s: int
+    x: list[int]  # the edges of the bins
+    y: Values
+    mean: float
+    most: int
+
+
+class SummaryTable(TypedDict):
+    """Medians over seeds, with one row per setting."""
+
+    columns: list[tuple[str, int]]  # the heading, and 1 if the column is numeric
+    rows: list[list[object]]
+    note: str
+
+
+class TargetLevel(TypedDict):
+    """A study's target."""
+
+    metric: str
+    level: float
+
+
+class ReportData(TypedDict):
+    """Everything that a report shows."""
+
+    title: str
+    about: str
+    made: str
+    live_s: float
+    notes: list[str]
+    warnings: list[str]
+    configuration: list[tuple[str, str]]
+    axes: list[Axis]
+    settings: list[Setting]
+    colour: int  # the index of the axis that colours stand for
+    columns: dict[str, Column]
+    x: list[str]  # the x axes that are shown at first
+    x_choices: list[str]
+    y: list[str]  # the metrics with a curve; the first is shown at first
+    test_y: list[str]
+    curves: list[Curves]
+    target: TargetLevel | None
+    measures: list[Measure]
+    reached: list[Reached]
+    staleness: list[Histogram]
+    against: list[FitFigure]
+    timelines: list[Timeline]
+    timelines_of: int  # the number of runs with a trace
+    graphs: list[GraphScene]
+    table: SummaryTable
+
+
+def describe_columns(collection: RunCollection, names: Sequence[str]) -> dict[str, Column]:
+    """Return the label, unit and direction of the built-in metrics and of ``names``."""
+    directions = collection.directions
+    splits = collection.splits
+    columns = {}
+    for key in dict.fromkeys((*metrics.METRICS, *directions, *names)):
+        metric = metrics.describe(key, splits)
+        better = metrics.better(key, directions) if metrics.directed([key], directions) else None
+        columns[key] = Column(label=metric.label, unit=metric.unit, better=better)
+    columns["step"]["label"] = collection.step_label
+    columns["gradients"]["label"] = LOCAL_STEPS_LABEL
+    return columns
+
+
+def list_measures(
+    collection: RunCollection, columns: Mapping[str, Column], with_curves: Sequence[str]
+) -> list[Measure]:
+    """Return what settings can be compared by, with a study's tuning criterion first."""
+    judge = collection.judge
+    # A metric that exists only at the end, such as a barrier, is what its study was made for.
+    keys = [key for key in metrics.QUALITIES if key not in with_curves]
+    if judge.by is not None and judge.by in columns:
+        keys.append(judge.by)
+    measures = [
+        Measure(key=key, **columns[key])
+        for key in dict.fromkeys(keys)
+        if any(key in run.row for run in collection.runs)
+    ]
+    for key, cost in tables.TO_TARGET.items() if judge.target is not None else ():
+        label = f"{columns[cost]['label']} to the target"
+        unit = columns[cost]["unit"]
+        measures.append(Measure(key=key, label=label, unit=unit, better=metrics.LOWER))
+    judged = columns[judge.metric]
+    label = f"{judged['label']}, mean of the last fifth"
+    measures.append(Measure(key="floor", label=label, unit=1, better=judged["better"]))
+    return sorted(measures, key=lambda measure: measure["key"] != judge.by)
+
+
+def summarize_measures(rows: Sequence[Sequence[Row]], measures: Sequence[Measure]) -> list[Reached]:
+    """Return each measure's range over the rows of each setting."""
+    summaries = []
+    for index, seeds in enumerate(rows):
+        for measure in measures:
+            key = measure["key"]
+            summary = Reached(s=index, key=key, mid=None, lo=None, hi=None)
+            middle = tables.median([row.get(key) for row in seeds])
+            if middle is not None:
+                known = [row[key] for row in seeds if row.get(key) is not None]
+                summary["mid"] = middle / measure["unit"]
+                summary["lo"] = min(known) / measure["unit"]
+                summary["hi"] = max(known) / measure["unit"]
+            summaries.append(summary)
+    return summaries
+
+
+def round_values(values: Iterable[float | None]) -> Values:
+    """Round to five significant digits, and replace values that are not finite by None."""
+    return [float(f"{v:.5g}") if v is not None and math.isfinite(v) else None for v in values]
+
+
+def summarize_curves(
+    groups: Sequence[Group],
+    x_keys: Sequence[str],
+    y_keys: Sequence[str],
+    columns: Mapping[str, Column],
+) -> list[Curves]:
+    """Return each setting's curves against each x axis, over the range that all its seeds cover."""
+    lines = sum(3 if len(group) > 1 else 1 for group in groups) * len(x_keys) * len(y_keys)
+    points = min(MAX_CURVE_POINTS, max(MIN_CURVE_POINTS, MAX_CURVE_VALUES // max(lines, 1)))
+    summaries = []
+    for index, group in enumerate(groups):
+        step_bands = None
+        for x in x_keys:
+            curves = [run.line["curve"] for run in group if x in run.line["curve"]]
+            if not curves:
+                continue
+            start = max(curve[x][0] for curve in curves)
+            end = min(curve[x][-1] for curve in curves)
+            grid = np.array(curves[0][x], float)
+            grid = grid[(start <= grid) & (grid <= end)]
+            grid = grid[_thin_out(len(grid), points)]
+            bands = {}
+            for y in y_keys:
+                seeds = [np.interp(grid, c[x], np.array(c[y], float)) for c in curves if y in c]
+                if seeds:
+                    reductions = (np.median, np.min, np.max) if len(seeds) > 1 else (np.median,)
+                    bands[y] = [round_values(reduce(seeds, axis=0)) for reduce in reductions]
+            at = round_values(grid / columns[x]["unit"])
+            if x == "step":
+                step_bands = bands
+            if x in ("gradients", "epoch") and bands == step_bands:  # usually so; it saves space
+                summaries.append(Curves(s=index, x=x, at=at, bands={}, same_as="step"))
+            else:
+                summaries.append(Curves(s=index, x=x, at=at, bands=bands))
+    return summaries
+
+
+def _thin_out(length: int, points: int) -> list[int]:
+    """Return about ``points`` indices: half evenly spaced, and half denser near the start."""
+    if length <= points:
+        return list(range(length))
+    even = np.linspace(0, length - 1, points // 2)
+    early = np.geomspace(1, length, points // 2) - 1
+    return sorted({int(index) for index in np.round(np.concatenate([even, early]))})
+
+
+def summarize_staleness(groups: Sequence[Group]) -> list[Histogram]:
+    """Return a histogram over all seeds, for each setting that has stale updates."""
+    histograms = []
+    for index, group in enumerate(groups):
+        seeds = [run.line["histogram"] for run in group if len(run.line["histogram"]) > 1]
+        if not seeds:
+            continue
+        length = max(map(len, seeds))
+        width = math.ceil(length / MAX_STALENESS_BINS)
+        counts = np.zeros(math.ceil(length / width) * width)
+        for seed_counts in seeds:
+            counts[: len(seed_counts)] += seed_counts
+        shares = counts.reshape(-1, width).mean(axis=1) / counts.sum()
+        histogram = Histogram(
+            s=index,
+            x=[*range(0, length, width), length],
+            y=round_values([*shares, 0.0]),
+            mean=float(counts @ np.arange(len(counts)) / counts.sum()),
+            most=length - 1,
+        )
+        histograms.append(histogram)
+    return histograms
+
+
+def summarize_timelines(runs: Sequence[RecordedRun]) -> list[Timeline]:
+    """Return the timelines of the first runs that have a trace."""
+    timelines: list[Timeline] = []
+    seeds_by_name = Counter(tables.label_setting(run.axes) for run in runs)
+    for run in runs:
+        if len(timelines) == MAX_TIMELINES or run.folder is None or run.trace_path is None:
+            continue
+        # A study's own settings may leave the number of workers open.
+        workers = recorded.read_settings(run.folder)["fleet"]["workers"]
+        chunks = partial(read_trace_chunks, run.trace_path)
+        timeline = summarize_timeline(chunks, workers, run.is_gossip, run.row.get("busy"))
+        if timeline is not None:
+            name = tables.label_setting(run.axes)
+            timeline["name"] = f"{name}, seed {run.seed}" if seeds_by_name[name] > 1 else name
+            timelines.append(timeline)
+    return timelines
+
+
+def describe_graphs(runs: Sequence[RecordedRun]) -> list[GraphScene]:
+    """Return a scene per topology, or per run if its nodes' losses were recorded.
+
+    If there are too many, different families of graphs come before further sizes of one family.
+    """
+    gossip_runs = [run for run in runs if run.is_gossip]
+    gossip_runs.sort(key=lambda run: abs(run.line["topology"]["n"] - PREFERRED_NODES))
+    candidates: dict[str, tuple[Topology, RecordedRun]] = {}
+    rank_in_family: dict[str, int] = {}
+    family_sizes: Counter[str] = Counter()
+    for run in gossip_runs:
+        given = run.line["settings"]["topology"]
+        topology = recorded.build_topology(given, run.line["topology"]["n"], run.seed, run.folder)
+        if topology is None:
+            continue
+        spec = topology.spec
+        name = "graph" if spec is None or spec.name == SAVED else _drop_defaults(spec)
+        if name == "graph" or _records_nodes(run):
+            name = f"{tables.label_setting(run.axes)}: {name}"
+        if name not in candidates:
+            family = "" if spec is None else spec.name
+            family_sizes[family] += 1
+            rank_in_family[name] = family_sizes[family]
+            candidates[name] = (topology, run)
+    scenes: list[GraphScene] = []
+    for name in sorted(candidates, key=rank_in_family.__getitem__):
+        scene = _describe_run_graph(name, *candidates[name])
+        if scene is not None:
+            scenes.append(scene)
+        if len(scenes) == MAX_GRAPHS:
+            break
+    return scenes
+
+
+def _records_nodes(run: RecordedRun) -> bool:
+    return run.folder is not None and bool(run.line["settings"].get("record", {}).get("nodes"))
+
+
+def _describe_run_graph(name: str, topology: Topology, run: RecordedRun) -> GraphScene | None:
+    evaluations = []
+    if run.folder is not None and _records_nodes(run):
+        rows = recorded.read_rows(run.folder / "metrics.jsonl")
+        evaluations = [row for row in rows if "node_loss" in row]
+    trace = None
+    if run.line.get("asynchronous") and run.trace_path is not None:
+        trace = find_first_arrivals(read_trace_chunks(run.trace_path), MAX_ARRIVALS)
+    return describe_graph(topology, evaluations, trace, name)
+
+
+def _drop_defaults(spec: Spec) -> str:
+    """Return a topology's spec string without the options that have their default value."""
+    parameters = inspect.signature(TOPOLOGIES[spec.name]).parameters
+    options = {
+        key: value
+        for key, value in spec.options.items()
+        if key not in parameters or value != parameters[key].default
+    }
+    return str(Spec(spec.name, options))
+
+
+def build_summary_table(
+    collection: RunCollection, layout: Layout, groups: Sequence[Group]
+) -> SummaryTable:
+    """Return the final results, as medians over the seeds of each setting."""
+    runs = collection.runs
+    judge = collection.judge
+    splits = collection.splits
+    tuned = collection.tuned_keys
+    finals = tables.final_columns(run.line for run in runs)
+    candidates = dict.fromkeys((judge.by or "gap", "gap", *tables.TO_TARGET, "floor", *finals))
+    keys = [key for key in candidates if any(key in run.row for run in runs)]
+    labels = tables.label_derived_columns(judge.metric, splits) | {"step": collection.step_label}
+    columns = [(axis["label"], 0) for axis in layout.axes]
+    columns += [(key, 1) for key in (*tuned, "seeds")]
+    columns += [(labels.get(key) or metrics.describe(key, splits).column, 1) for key in keys]
+    marks = [mark_diverging(run.row for run in group) for group in groups]
+    if any(marks):
+        columns.append(("status", 0))
+    rows = []
+    for group, mark in zip(groups, marks, strict=True):
+        row = [group[0].axes.get(axis["key"], "") for axis in layout.axes]
+        row += [group[0].row.get(key) for key in tuned]
+        row.append(len(group))
+        for key in keys:
+            median = tables.median([run.row.get(key) for run in group])
+            unit = 1e6 if key.startswith("bytes") else 1
+            row += round_values([None if median is None else median / unit])
+        if any(marks):
+            row.append(mark)
+        rows.append(row)
+    note = "Medians over the seeds, at the end of the runs." if len(runs) > len(groups) else ""
+    return SummaryTable(columns=columns, rows=rows, note=note)

@@ -1,0 +1,126 @@
+"""Run the cells of a study that its folder does not have yet."""
+
+from collections.abc import Callable, Generator
+from contextlib import closing
+from pathlib import Path
+
+from offbeat.core.errors import ConfigError
+from offbeat.core.logs import log
+from offbeat.runtime.experiment import files
+from offbeat.runtime.studies import pool
+from offbeat.runtime.studies.cell import CellJob, run_cell
+from offbeat.runtime.studies.code_parts import CODE_PARTS_KEY
+from offbeat.runtime.studies.lines import CellsFile, Line, decode_line, encode_line, start_line
+from offbeat.runtime.studies.stacks import group_into_stacks, run_stack
+from offbeat.runtime.studies.stored import (
+    FOLDERS,
+    REVISION_KEY,
+    describe_corrected_cells,
+    write_study_table,
+)
+from offbeat.runtime.studies.study import Cell, Study
+
+Progress = Callable[[int, int, int], None]  # receives the cells done, to do in all, and failed
+
+
+def run_study(
+    study: Study,
+    folder: Path,
+    *,
+    jobs: int = 2,
+    engine: str = "processes",
+    retry: bool = False,
+    folders: bool = False,
+    progress: Progress = lambda done, total, failed: None,
+) -> list[tuple[Cell, Line]]:
+    """Run the missing cells of a study, including tuning trials, and store them in ``folder``.
+
+    Args:
+        study: The study to run.
+        folder: Its folder, which may already have some results.
+        jobs: The number of cells to run at a time.
+        engine: Where cells run: "processes", "ray" or "ray:ADDRESS".
+        retry: Whether to run failed cells again.
+        folders: Whether each cell keeps a run folder, with its trace and checkpoints.
+        progress: Called after every cell.
+
+    Returns:
+        Each cell of the study's table with its line. Rejected tuning trials are not included.
+
+    Raises:
+        ConfigError: The engine is unknown, or the runs lack a metric that the study needs.
+        StorageError: The folder cannot be read or written.
+    """
+    runner = pool.find_runner(engine)
+    if folders and runner is not pool.run_in_processes:
+        raise ConfigError(
+            f'Run folders cannot be kept with engine "{engine}", only on this machine. '
+            'Use the engine "processes", or turn folders off.'
+        )
+    study = study.for_folder(folder)
+    # Lock the file before reading it, so that no other process adds cells in between.
+    with closing(CellsFile(folder)) as file:
+        done = study.read_done(folder)
+        for note in describe_corrected_cells(done):
+            log.warning("%s", note)
+        if retry:
+            done = {key: line for key, line in done.items() if "error" not in line}
+        missing, wanted = study.plan(done)
+        _save_study(study, folder)
+        study.judge.check_recorded([cell.table for cell in missing])
+        while missing:
+            work = [_make_job(study, cell, folder if folders else None) for cell in missing]
+            failed = sum("error" in line for line in done.values())
+            progress(0, len(work), failed)
+            with closing(_run_jobs(study, work, runner, jobs)) as lines:
+                for count, text in enumerate(lines, start=1):
+                    file.add(text)
+                    line = decode_line(text)
+                    done[line["cell"]] = line
+                    failed += "error" in line
+                    progress(count, len(work), failed)
+            missing, wanted = study.plan(done)  # finished trials decide which cells come next
+            _save_study(study, folder)
+    return [(cell, done[cell.key]) for cell in wanted]
+
+
+def _save_study(study: Study, folder: Path) -> None:
+    """Write study.toml, with the digests and defaults that planning has found so far."""
+    table = {**study.source, REVISION_KEY: study.revision, "files": study.files}
+    if study.code_parts:
+        table[CODE_PARTS_KEY] = study.code_parts
+    write_study_table(folder, table)
+
+
+def _run_jobs(
+    study: Study, work: list[CellJob], runner: pool.CellRunner, jobs: int
+) -> Generator[bytes, None, None]:
+    """Yield each cell's encoded line: first those that run in stacks, and then the rest."""
+    remaining = {job.cell: job for job in work}
+    limit_s = study.limits.cell_s
+    is_timed = study.tune is not None and "wall_s" in (study.tune.by or "")
+    stacks = [] if is_timed else group_into_stacks(work, jobs)  # a stack has no time per cell
+    if stacks:
+        with closing(runner(run_stack, stacks, jobs, limit_s * min(map(len, stacks)))) as outcomes:
+            for _, (lines, _) in outcomes:  # after an error, the cells run alone and report it
+                for key, text in (lines or {}).items():
+                    del remaining[key]
+                    yield text
+    work = list(remaining.values())
+    if work:
+        with closing(runner(run_cell, work, jobs, limit_s)) as outcomes:
+            for index, (encoded, error) in outcomes:
+                job = work[index]
+                yield encoded or encode_line(start_line(job.cell, job.table) | {"error": error})
+
+
+def _make_job(study: Study, cell: Cell, folder: Path | None) -> CellJob:
+    """Return the job of a cell, which keeps a run folder within ``folder`` if that is given."""
+    table = dict(cell.table)
+    digests = {name: study.files[name] for name in files.named(table)} if study.files else {}
+    if digests:  # the cell fails if a file changes while the study runs
+        table["files"] = digests
+    if folder is None:
+        return CellJob(cell.key, table, None, study.judge.metric)
+    table["record"] = table["record"] | {"trace": True}
+    return CellJob(cell.key, table, str(folder / FOLDERS / cell.key), study.judge.metric)
