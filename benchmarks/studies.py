@@ -19,7 +19,8 @@ from common import arguments, finish, where
 from scipy.stats import hypergeom
 
 from offbeat.runtime.report import report
-from offbeat.runtime.studies import fits, lines, study, table
+from offbeat.runtime.studies import fits, lines, table
+from offbeat.runtime.studies.runner import run_study
 from offbeat.runtime.studies.study import Study
 
 FILES = Path(__file__).parents[1] / "examples" / "studies"
@@ -473,7 +474,7 @@ def main() -> None:
         made = Study.read(FILES / f"{name}.toml", [*overrides, *options.set], options.quick)
         folder = Path(options.out) / place
         began_s = time.perf_counter()
-        cells = study.run(made, folder, jobs=options.jobs)
+        cells = run_study(made, folder, jobs=options.jobs)
         rows = table.build_rows(made, cells)
         table.write(rows, folder / "results.csv")
         wall_s = time.perf_counter() - began_s

@@ -11,6 +11,7 @@ from pathlib import Path
 from common import arguments, finish, where
 
 from offbeat.runtime.studies import study
+from offbeat.runtime.studies.runner import run_study
 
 TABLE = {
     "experiment": {
@@ -25,7 +26,7 @@ TABLE = {
 def rate(seeds: int) -> float:
     with tempfile.TemporaryDirectory() as folder:
         began_s = time.perf_counter()
-        study.run(study.Study({**TABLE, "seeds": seeds}), Path(folder), jobs=2)
+        run_study(study.Study({**TABLE, "seeds": seeds}), Path(folder), jobs=2)
         return 5 * seeds / (time.perf_counter() - began_s)
 
 

@@ -20,6 +20,7 @@ NAMES = {
     "deploy.manifests:listening": "runtime.compat.deploy:listening",
     "deploy.plan:Plan": "deploy.plan:Deployment",
     "runtime.crew:Answer": "runtime.compat.engines:Answer",
+    "runtime.report.studied:Studied": "runtime.report.studied:StudyResult",
     "topologies.graphs:file": "topologies.files:file",
     "topologies.graphs:table": "runtime.compat.topologies:table",
     "workers.fleet.speeds:Paused": "runtime.compat.workers:Paused",

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from offbeat.runtime.experiment.experiment import Experiment
     from offbeat.runtime.experiment.settings import Evaluate, Stop
     from offbeat.runtime.join.run import join
-    from offbeat.runtime.report.studied import study
+    from offbeat.runtime.report.studied import StudyResult, study
     from offbeat.runtime.run.callbacks import Callback
     from offbeat.runtime.run.weights import weights
     from offbeat.workers.fleet.fleet import Fleet, Outage
@@ -51,7 +51,7 @@ _EXPORTS = {
     ),
     "offbeat.runtime.experiment.experiment": ("Experiment",),
     "offbeat.runtime.join.run": ("join",),
-    "offbeat.runtime.report.studied": ("study",),
+    "offbeat.runtime.report.studied": ("StudyResult", "study"),
     "offbeat.runtime.run.callbacks": ("Callback",),
     "offbeat.runtime.run.weights": ("weights",),
     "offbeat.runtime.experiment.settings": ("Evaluate", "Stop"),
@@ -77,6 +77,7 @@ __all__ = [
     "Result",
     "Stop",
     "StorageError",
+    "StudyResult",
     "TorchTask",
     "join",
     "replay",

@@ -11,7 +11,7 @@ from drawing import COLOURS, GROUND, INK, SOFT, Panels, panel
 
 import offbeat
 from offbeat.algorithms.compression import COMPRESSORS
-from offbeat.runtime.api.plots import draw_class_counts
+from offbeat.runtime.api.graph_plots import draw_class_counts
 from offbeat.runtime.run.records import column
 from offbeat.workers.tasks import logistic
 

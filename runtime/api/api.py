@@ -69,6 +69,7 @@ WRITTEN = {
     "server.json",
     "server.lock",
     "shapes.json",
+    "task.json",
     CONSTANTS,
     EVENTS,
     ORIGINALS,

@@ -278,7 +278,7 @@ def topology(
         table.add_row(key.replace("_", " "), _format_property(value))
     console.print(str(graph.spec), style="bold", highlight=False, markup=False)
     console.print(table)
-    from offbeat.runtime.api.plots import draw_topology
+    from offbeat.runtime.api.graph_plots import draw_topology
 
     path = out or RUNS / f"topology-{graph.spec.called}-{graph.n}.png"
     drawn = draw_topology(graph, path, rounds)
@@ -304,7 +304,7 @@ def partition(
     for key, values in {"samples": sizes, "classes": (held > 0).sum(axis=1)}.items():
         say(f"{key} per worker: {values.min():,} to {values.max():,}, mean {values.mean():,.1f}")
     say(f"distance of a worker's class distribution from the whole: {skew.mean():.2f} of at most 1")
-    from offbeat.runtime.api.plots import draw_partition
+    from offbeat.runtime.api.graph_plots import draw_partition
 
     say(f"picture: {draw_partition(held, out, str(made.spec.options.get('partition', '')))}")
 

@@ -21,15 +21,17 @@ from offbeat.core.model_state import Digests, encode_constants
 from offbeat.core.shapes import Shapes
 from offbeat.runtime.run import checkpoint
 from offbeat.workers.tasks import Task, TorchTask
+from offbeat.workers.tasks.isolation import guarded
 
 if TYPE_CHECKING:
     from torch import nn
 
 CONSTANTS = "constants.safetensors"
+TASK_SUMMARY = "task.json"  # facts about the model and the data, for reports
 
 
 def write_task_files(folder: Path, task: Task) -> None:
-    """Write the model files of a ``TorchTask``; other tasks have no module to describe.
+    """Write the summary of a task, and the model files of a ``TorchTask``.
 
     Raises:
         StorageError: A file cannot be written.
@@ -37,6 +39,20 @@ def write_task_files(folder: Path, task: Task) -> None:
     if isinstance(task, TorchTask):
         changing = task.buffer_layout.names if task.buffer_layout else []
         write_model_files(folder, task.module, task.shapes, changing)
+    _write_task_summary(folder, task)
+
+
+def _write_task_summary(folder: Path, task: Task) -> None:
+    """Write what a report needs to know of a task with a data set, since it builds no task."""
+    gradients_per_epoch = guarded(task).gradients_per_epoch
+    if gradients_per_epoch is None:
+        return
+    summary = task.summarize() if isinstance(task, TorchTask) else {}
+    text = json.dumps({**summary, "gradients_per_epoch": float(gradients_per_epoch)})
+    try:
+        checkpoint.write_whole(folder / TASK_SUMMARY, text.encode())
+    except OSError as error:
+        raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
 
 
 def write_model_files(

@@ -5,7 +5,8 @@ import pytest
 from cells import work
 from ray.cloudpickle import register_pickle_by_value
 
-from offbeat.runtime.studies import pool, study
+from offbeat.runtime.studies import pool
+from offbeat.runtime.studies.runner import run_study
 from offbeat.runtime.studies.study import Study
 
 register_pickle_by_value(cells)  # tasks cannot import from here
@@ -21,7 +22,7 @@ SMALL = {
 def test_tasks_give_what_processes_give(tmp_path):
     made = Study(SMALL)
     runs = {
-        engine: study.run(made, tmp_path / engine, engine=engine) for engine in ("processes", "ray")
+        engine: run_study(made, tmp_path / engine, engine=engine) for engine in ("processes", "ray")
     }
     finals = [[line["final"] for _, line in cells] for cells in runs.values()]
     assert finals[0] == finals[1]

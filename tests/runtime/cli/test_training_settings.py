@@ -16,6 +16,7 @@ from offbeat.runtime.cli import commands as cli
 from offbeat.runtime.cli.threads import THREAD_VARIABLES
 from offbeat.runtime.report import report, whatif
 from offbeat.runtime.studies import cell
+from offbeat.runtime.studies.stacks import group_into_stacks
 from offbeat.runtime.studies.study import Study
 from offbeat.workers.data import hub
 
@@ -112,9 +113,7 @@ def test_cells_with_training_settings_are_not_stacked(setting):
     def count_stacks(more):
         base = {"task": "logistic(iris)", "algorithm": "pure", "stop": {"steps": 9}} | more
         cells, _ = Study({"experiment": base, "grid": {"algorithm.lr": [0.1, 0.2]}}).plan({})
-        return len(
-            cell.group_into_stacks([cell.CellJob(one.key, one.table, None) for one in cells], 1)
-        )
+        return len(group_into_stacks([cell.CellJob(one.key, one.table, None) for one in cells], 1))
 
     assert (count_stacks({}), count_stacks(setting)) == (1, 0)
 

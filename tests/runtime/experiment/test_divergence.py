@@ -51,7 +51,7 @@ def test_result_table_and_report_mark_the_diverging_run_only(tmp_path, capsys):
     assert table.count("(diverging)") == 1
     page = report.collect_data([tmp_path / label for label in METHODS])
     assert [row[-1] for row in page["table"]["rows"]] == ["diverging", ""]
-    assert "lr=2.1" in page["notes"][0]
+    assert "lr=2.1" in page["warnings"][0]
 
 
 def test_a_study_marks_its_diverging_settings(tmp_path):

@@ -837,6 +837,18 @@ class TorchTask(Task):
         return tensors
 
     @synchronized
+    def summarize(self) -> dict[str, str | int]:
+        """Return a short description of the model and the data, as a report shows it."""
+        partition = self._partition
+        return {
+            "model": type(self.module).__name__,
+            "trainable_parameters": int(self.dim),
+            "train_samples": int(self.sizes.sum()),
+            "test_samples": 0 if self._test is None else len(self._test),
+            "partition": partition if isinstance(partition, str) else "custom",
+            "batch": self.batch if isinstance(self.batch, str) else int(self.batch),
+        }
+
     def copy_trained(self, x: NDArray, buffers: NDArray | None, part: str = "") -> "nn.Module":
         """Return a copy of the module, or of the loss ("<loss>."), with the trained tensors."""
         return self._torch_model.copy_with(self.name_tensors(x, buffers), part)
