@@ -45,6 +45,7 @@ from offbeat.runtime.gossip.replayed import (
 )
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.callbacks import Callback, Callbacks
+from offbeat.runtime.run.changed_options import apply_method_options, read_method_options
 from offbeat.runtime.run.folders import begun, check_same, check_trace, check_whole, keep_old_files
 from offbeat.runtime.run.loop import Loop, uninterrupted
 from offbeat.runtime.run.model_files import CONSTANTS, write_task_files
@@ -276,7 +277,8 @@ def resume(
         folder: The run folder.
         engine: Where gradients are computed from now on. The run keeps its clock.
         overrides: New stop rules, such as ``["stop.steps=20000"]``.
-        changed: Continue although the settings, or files that they name, have changed.
+        changed: Continue although the settings, or files that they name, have changed. An
+            edited option of the method, such as its learning rate, applies from now on.
         callbacks: Objects with hooks for the start, evaluations and the end.
         progress: Whether to show a progress bar, or a function of the fraction done.
         **objects: The ``task``, ``algorithm``, ``topology``, ``work``, ``fleet``, ``optimizer`` or
@@ -302,7 +304,9 @@ def resume(
     if checkpoint.exist(folder / "checkpoint"):
         state, notes = checkpoint.read(folder / "checkpoint")
         check_same(folder, state, experiment, changed=changed)
+        stored_options = read_method_options(state, experiment) if changed else {}
         upgrade_checkpoint(folder, state, experiment)
+        experiment.notes.extend(apply_method_options(state, stored_options, experiment))
         corrections = find_corrections(experiment.table(), state["revision"])
         experiment.notes.extend(describe_resume(corrections))
         if overrides and experiment.stop.steps and experiment.stop.steps < state["step"]:
