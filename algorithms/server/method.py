@@ -7,6 +7,7 @@ returns a transformed update, or None to skip the server step.
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any, Protocol
 
@@ -261,20 +262,21 @@ class StepSize(Rule):
     """Multiplies the update by the learning rate ``lr``."""
 
     lr: float
-    # lr as a 0-d array of the update's dtype, which multiplies faster than a Python float.
+    # Unused. Earlier checkpoints have it, and loading accepts only declared attributes.
     scale: NDArray | None = field(default=None, init=False)
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
-        return self._scale(g) * g
+        return _to_array(self.lr, g.dtype) * g
 
     def rows(self, server: Server, g: NDArray, tau: NDArray) -> None:
         """Transform the updates ``g [k, d]``, of staleness ``tau [k]``, in place."""
-        g *= self._scale(g)
+        g *= _to_array(self.lr, g.dtype)
 
-    def _scale(self, g: NDArray) -> NDArray:
-        if self.scale is None or self.scale.dtype != g.dtype:
-            self.scale = np.array(self.lr, g.dtype)
-        return self.scale
+
+@lru_cache(maxsize=64)
+def _to_array(lr: float, dtype: np.dtype) -> NDArray:
+    """Return ``lr`` as a 0-d array, which multiplies faster than a Python float."""
+    return np.array(lr, dtype)
 
 
 @dataclass
