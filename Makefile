@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS ?= 1
 export OPENBLAS_NUM_THREADS ?= 1
 
-.PHONY: demo test all soak hard storm lint types generate pictures docs clean
+.PHONY: demo test all smoke soak hard storm lint types generate pictures docs clean
 .DELETE_ON_ERROR:
 
 $(VENV)/.installed: pyproject.toml constraints.txt deploy/packaging.py
@@ -35,8 +35,11 @@ $(VENV)/.soaked: $(VENV)/.installed
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[soak]'
 	touch $@
 
+smoke: $(VENV)/.soaked  ## one quick case of each file of soak tests, so that none goes stale
+	$(SUITE) -m smoke
+
 soak: $(VENV)/.soaked  ## long fault tests, trackers, trainers and S3; then `make hard`
-	$(BIN)/python -m pytest -q -m soak
+	$(BIN)/python -m pytest -q -n 2 -m soak
 	$(MAKE) hard
 
 hard: $(VENV)/.installed  ## the fast suite in random order, with SIGINT ignored and two busy processes

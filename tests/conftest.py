@@ -1,4 +1,4 @@
-"""What processes of the suite inherit: one BLAS thread, from before numpy is there, and SIGINT."""
+"""The environment that the tests and their child processes share, and the choice of each suite."""
 
 import gc
 import os
@@ -10,6 +10,7 @@ from itertools import groupby
 import pytest
 from hypothesis import HealthCheck, settings
 
+# One BLAS thread per process. This must happen before NumPy is imported.
 for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ.setdefault(name, "1")
 
@@ -19,48 +20,63 @@ os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 # Ray runs actors at niceness 15: beside busy processes they would take a minute to start.
 os.environ.setdefault("RAY_worker_niceness", "0")
 
-# Hundreds of processes begin here, and each would compile the whole package anew.
+# The tests start hundreds of processes, and each would otherwise compile the whole package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 for name in ("offbeat.testing", "offbeat.core"):
-    if find_spec(name) is None:  # `make test` does it by itself
+    if find_spec(name) is None:  # an editable installation from before these existed
         raise pytest.UsageError(f"this installation has no {name}: run make .venv/.installed")
 
-# A shell ignores it for what it starts in the background, and so would every process that a test
-# starts and interrupts; a handler is not inherited, its absence is.
+# A shell makes background jobs ignore SIGINT. The processes that tests start and interrupt would
+# inherit that, but they do not inherit a handler.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# How long an example takes says more of the machine than of the code.
+# How long an example takes depends on the machine's load, so it is not checked.
 settings.register_profile("suite", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("suite")
 
+SLOW_FILES = ("test_docs.py", "test_architecture.py", "test_stored_runs.py")
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)  # before ``-m`` chooses, in the order of the files
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)  # before ``-m`` selects, and in the files' order
 def pytest_collection_modifyitems(items):
-    """Of a test marked ``each(n)`` every n-th case is for `make test`; the others are ``wide``.
+    mark_wide_cases(items)
+    mark_smoke_cases(items)
+    order_files(items)
+    return (yield)
 
-    Files of real processes, which mostly wait, are spread among the first of those that compute.
-    """
+
+def mark_wide_cases(items):
+    """Of a test marked ``each(n)``, keep every n-th case for `make test`; the others are wide."""
     for _, cases in groupby(items, lambda item: item.nodeid.partition("[")[0]):
-        for at, case in enumerate(cases):
-            if (mark := case.get_closest_marker("each")) and at % mark.args[0]:
+        for index, case in enumerate(cases):
+            mark = case.get_closest_marker("each")
+            if mark and index % mark.args[0]:
                 case.add_marker("wide")
+
+
+def mark_smoke_cases(items):
+    """Choose each file's case for `make smoke`: its first ``quick`` soak case, else its first."""
+    soak = [item for item in items if item.get_closest_marker("soak")]
+    for _, cases in groupby(soak, lambda item: item.path):
+        min(cases, key=lambda case: not case.get_closest_marker("quick")).add_marker("smoke")
+
+
+def order_files(items):
+    """Start the slow files first, and spread those that mostly wait among those that compute."""
     files = list(dict.fromkeys(item.path for item in items))
     waiting = [file for file in files if file.parent.name == "system"]
-    place = {file: at / len(files) for at, file in enumerate(files)}
-    place |= {file: 0.7 * at / len(waiting) for at, file in enumerate(waiting)}
-    place |= {
-        file: 0.0 for file in files if file.name in ("test_docs.py", "test_architecture.py")
-    }  # long
-    items.sort(key=lambda item: place[item.path])
-    return (yield)
+    position = {file: index / len(files) for index, file in enumerate(files)}
+    position |= {file: 0.7 * index / len(waiting) for index, file in enumerate(waiting)}
+    position |= {file: 0.0 for file in files if file.name in SLOW_FILES}
+    items.sort(key=lambda item: position[item.path])
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """What is loaded now stays: nobody is to look for garbage in it, again and again."""
+    """Keep the garbage collector from scanning the collected tests again and again."""
     gc.disable()
     try:
         return (yield)
