@@ -178,8 +178,7 @@ def draw_curves(
     x_key = find_x_metric(x or "time")
     groups = [group for group in comparison.groups if group.curves]
     _check_recorded(groups, metric, x_key)
-    size = FIGURE_SIZE if size is None else size
-    if len(size) != 2 or not all(0 < inches <= 100 for inches in size):
+    if size is not None and (len(size) != 2 or not all(0 < inches <= 100 for inches in size)):
         raise ConfigError(f"size must be a width and a height of up to 100 inches, not {size!r}.")
     averages = [average_curves(group.curves, x_key, metric) for group in groups]
     means = np.concatenate([mean for _, mean, _ in averages])
@@ -193,7 +192,7 @@ def draw_curves(
         falls = has_direction and metrics.better(metric, comparison.better) == metrics.LOWER
         log = bool(falls and np.nanmin(means) > 0)
 
-    figure = new_figure(size)
+    figure = new_figure(size or FIGURE_SIZE)
     axes = figure.subplots()
     styles = choose_line_styles([group.style or (at, 0) for at, group in enumerate(groups)])
     y_unit = metrics.describe(metric).unit
@@ -212,7 +211,10 @@ def draw_curves(
         axes.set_yscale("log")
     axes.set(xlabel=comparison.label_axis(x_key), ylabel=comparison.label_axis(metric))
     axes.grid(alpha=0.25)
-    add_legend(figure, axes)
+    if size is None:
+        add_legend(figure, axes)
+    else:  # a legend beside the axes would widen the figure
+        axes.legend(frameon=False, fontsize="small")
     return figure
 
 

@@ -221,8 +221,9 @@ function shareLegendClicks(plot) {
 }
 
 function makeAxis(text, isLog) {
-  // By default, Plotly labels the ticks at 5, 50 and 500 of a log axis all as "5".
-  return { title: { text }, type: isLog ? "log" : "linear", minorloglabels: "complete" };
+  if (!isLog) return { title: { text }, type: "linear" };
+  // Without a format, Plotly labels the ticks at 5, 50 and 500 all as "5". More ticks would overlap.
+  return { title: { text }, type: "log", tickformat: "~g", nticks: 4 };
 }
 
 // Converts the matplotlib line style of a setting or series.
