@@ -30,7 +30,8 @@ EXAMPLES = sorted([*ROOT.glob("examples/**/*.py"), *ROOT.glob("examples/**/*.tom
 
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INLINE_CODE = re.compile(r"`([^`]+)`")
-LINK = re.compile(r"\]\(([^)\s]+)\)")
+# The target of [text](target), or of a definition "[name]: target".
+LINK = re.compile(r"(?:\]\(|^\[[^]]+\]: )([^)\s]+)", re.MULTILINE)
 EXAMPLE_COMMAND = re.compile(r"^(?:#\s+|    )((?:offbeat|python) .*)$", re.MULTILINE)
 REPOSITORY_PATH = re.compile(
     r"(?:algorithms|benchmarks|core|deploy|docs|examples|runtime|tests|topologies|workers)/[\w./-]*"
