@@ -16,16 +16,17 @@ GROUPS = {  # heading -> command -> the first line of its help, which a test kee
         "run": "Run an experiment from a file or from options, and plot its results.",
         "resume": "Continue a stopped run from its last checkpoint.",
         "replay": "Recompute a run from its trace, and check that the model is bitwise identical.",
-        "watch": "Follow a job that is running, until it ends or Ctrl-C.",
-        "report": "Write one self-contained HTML page about runs or studies.",
-        "export": "Write who worked when as a timeline for ui.perfetto.dev.",
+        "watch": "Show the progress of a run or study, until it ends or you press Ctrl-C.",
+        "report": "Write a self-contained HTML report of runs or studies.",
+        "plot": "Plot one metric for a paper, as the mean and standard deviation over seeds.",
+        "table": "Tabulate the mean and standard deviation over seeds, as CSV, Markdown or LaTeX.",
+        "export": "Export the workers' timelines for ui.perfetto.dev.",
     },
     "Sweeps and planning": {
-        "study": "Run the cells of a study that are not done yet; write its table and its report.",
+        "study": "Run a parameter sweep, or continue one, and write its table and report.",
         "whatif": "Predict the time to a target with other methods, graphs or workers from a "
         "recorded trace.",
-        "plan": "Say how busy a fleet would be, what it would send, and until when; choose a "
-        "setting.",
+        "plan": "Predict a cluster's utilisation, traffic and training time, and recommend a setting.",
         "scale": "Rescale a learning rate, or Adam's options, to keep the gradient noise the same.",
     },
     "Components": {

@@ -46,7 +46,7 @@ def test_flags_give_the_same_run_as_python(tmp_path, task, monkeypatch, capsys):
 
 COUNT_THREADS = """
 import sys
-from offbeat.runtime.cli import cli
+from offbeat.runtime.cli import commands as cli
 
 def report(*arguments, **options):
     import threadpoolctl, torch
