@@ -1,4 +1,4 @@
-"""Probes: what an evaluation measures beside the task's own facts."""
+"""Probes: extra measurements of the model that are recorded at each evaluation."""
 
 from offbeat.workers.probes.certified import certify
 from offbeat.workers.probes.contract import PROBES, Probe

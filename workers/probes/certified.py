@@ -1,13 +1,12 @@
-"""Certified accuracy: how far an input may be moved before a smoothed classifier can err.
+"""Certified accuracy by randomised smoothing: how far an input can move without an error.
 
-The smoothed classifier answers what the model says most often of an input with N(0, sigma^2) noise.
-Where that is right with probability p, it is right for all inputs within sigma Phi^-1(p) (Cohen,
-Rosenfeld, Kolter, ICML 2019, arXiv:1902.02918); p is bounded from below by Clopper and Pearson.
-Alfarra, Perez, Shulgin, Richtarik, Ghanem, Certified Robustness in Federated Learning, 2022
-(arXiv:2206.02535) ask it of models that are trained together, alone, and of mixtures of the two.
+The smoothed classifier returns the model's most frequent prediction under N(0, sigma^2) input
+noise. If that is correct with probability p, it stays correct within the radius sigma Phi^-1(p)
+(Cohen, Rosenfeld, Kolter, ICML 2019, arXiv:1902.02918). We use the Clopper-Pearson lower bound on
+p. Alfarra, Perez, Shulgin, Richtarik, Ghanem, Certified Robustness in Federated Learning, 2022
+(arXiv:2206.02535) apply this to global models, local models and mixtures of the two.
 
-Answers that are right for sure are all that counts here, so no samples are spent on guessing the
-class first, as is done where it is not known.
+Only certified *correct* predictions count, so no samples are spent on guessing the class first.
 """
 
 from typing import Annotated, Any
@@ -26,9 +25,10 @@ __all__ = ["Certify", "certify", "radius"]
 
 
 class Certify(Probe):
-    """``certified``, the share of samples whose radius is above ``radius``; and the mean radius.
+    """Measures ``certified``, the share of samples certified beyond ``radius``, and the mean
+    radius.
 
-    The radius of samples that are not certified is 0.
+    Uncertified samples count with radius 0. ``certify`` describes the arguments.
     """
 
     def __init__(
@@ -42,36 +42,37 @@ class Certify(Probe):
         self.own = own
 
     def measure(self, task: Task, x: NDArray, models: NDArray) -> dict[str, float]:
-        """See ``Probe``."""
         if len(models) == 1:
             radii = self.radii(task, models[0], None)
         else:
             mixed = (self.mix * x + (1 - self.mix) * own for own in models)
-            jobs = ((one, at if self.own else None) for at, one in enumerate(mixed))
+            jobs = ((model, worker if self.own else None) for worker, model in enumerate(mixed))
             radii = np.concatenate([self.radii(task, *job) for job in jobs])
         share = (radii > self.radius).mean()
         mean = radii.mean()
         return {"certified": float(share), "certified_radius": float(mean)}
 
     def radii(self, task: Task, x: NDArray, worker: int | None) -> NDArray:
-        """``[N]``: within which answers stay right, with probability 1 - risk; 0 of no such."""
-        answers: Any = [
+        """Return each sample's certified radius ``[N]``, valid with probability 1 - risk."""
+        correct: Any = [
             task.correct_predictions(x, worker, self.sigma, draw) for draw in range(self.draws)
         ]
-        if answers[0] is None:
-            raise ConfigError("certify: the task classifies nothing; take logistic or mlp")
-        return radius(np.sum(answers, axis=0), self.draws, self.sigma, self.risk)
+        if correct[0] is None:
+            raise ConfigError("certify: the task is not a classifier. Use logistic or mlp.")
+        return radius(np.sum(correct, axis=0), self.draws, self.sigma, self.risk)
 
 
 def radius(right: NDArray, draws: int, sigma: float, risk: float) -> NDArray:
-    """Of so many right answers ``[N]`` among ``draws``.
+    """Return the certified radii ``[N]`` for ``right`` correct predictions out of ``draws``.
+
+    ``sigma`` is the noise level, and ``risk`` the probability that a radius is too large.
 
     >>> radius(np.array([400, 600, 1000]), 1000, 0.5, 1e-3).round(3).tolist()
     [0.0, 0.064, 1.232]
     """
-    least = np.where(right, betaincinv(np.maximum(right, 1), draws - right + 1, risk), 0)
-    found: NDArray = np.maximum(sigma * ndtri(least), 0)
-    return found
+    lower_bound = np.where(right, betaincinv(np.maximum(right, 1), draws - right + 1, risk), 0)
+    radii: NDArray = np.maximum(sigma * ndtri(lower_bound), 0)
+    return radii
 
 
 @PROBES.register("certify")
@@ -84,15 +85,16 @@ def certify(
     mix: Annotated[float, Field(ge=0, le=1)] = 0.0,
     own: bool = True,
 ) -> Certify:
-    """The share of samples that no small change of their input can have classified wrongly.
+    """The share of samples whose correct prediction is provably robust to small input changes.
 
     Args:
-        sigma: standard deviation of the noise.
-        draws: of it, for each sample; they bound the radius that can be certified.
-        risk: probability with which a sample's radius is too large.
-        radius: the change that is to be borne.
-        mix: where workers or nodes have models of their own, the weight of the common one.
-        own: whether such a model is looked at on its worker's samples; else on those that
-            ``accuracy`` is of.
+        sigma: Standard deviation of the smoothing noise.
+        draws: Number of noise samples per input. More draws can certify larger radii.
+        risk: Probability that a sample's certified radius is too large.
+        radius: The L2 perturbation that a sample must withstand to count as certified.
+        mix: If workers or nodes have their own models, the weight of the shared model mixed into
+            each.
+        own: Evaluate each such model on its worker's samples. If False, use the samples behind
+            ``accuracy``.
     """
     return Certify(sigma, draws, risk, radius, mix, own)

@@ -1,8 +1,8 @@
-"""The contract of a probe.
+"""The interface of a probe.
 
     measure(task, x[d], models[k, d]) -> {name: number}
 
-Named in ``[evaluate] probe = [...]``, it looks at every evaluation, and changes nothing.
+A probe named in ``[evaluate] probe = [...]`` runs at every evaluation and must not change anything.
 """
 
 from abc import ABC, abstractmethod
@@ -18,17 +18,17 @@ PROBES = Registry("probe", group="offbeat.probes")
 
 
 class Probe(ABC):
-    """One measurement; it keeps nothing between two, so that a resumed run measures the same."""
+    """Base class of probes. A probe keeps no state, so that a resumed run measures the same."""
 
     spec: Spec | None = None
 
     @abstractmethod
     def measure(self, task: Task, x: NDArray, models: NDArray) -> dict[str, float]:
-        """Facts for a row of the metrics, by names that no other probe has.
+        """Return metrics to record, under names that no other probe uses.
 
         Args:
-            task: of the run.
-            x: the model ``[d]``; in gossip the nodes' mean.
-            models: ``[k, d]``, those of all nodes, or of all workers that have some of their own;
-                else x alone.
+            task: The run's task.
+            x: The model ``[d]``. In gossip it is the nodes' mean.
+            models: The models ``[k, d]`` of all nodes, or of all workers with personal
+                parameters. Otherwise it holds only x.
         """

@@ -1,12 +1,11 @@
-"""Networks that bear the loss of half their neurons, and the ways between them.
+"""Dropout stability: how much a network loses with half its neurons, and paths between networks.
 
 Shevchenko, Mondelli, Landscape Connectivity and Dropout Stability of SGD Solutions for
-Over-parameterized Neural Networks, ICML 2020 (arXiv:1912.10095): the wider a network, the less it
-loses, and two that lose little are connected.  Neurons are exchangeable: the first are kept.
+Over-parameterized Neural Networks, ICML 2020 (arXiv:1912.10095). Wider networks lose less, and two
+stable networks are connected by a low-loss path. Neurons are exchangeable, so we keep the first.
 """
 
 from itertools import pairwise
-from typing import Any
 
 from numpy.typing import NDArray
 
@@ -22,27 +21,27 @@ __all__ = ["Dropout", "dropout_stability", "layers", "thinned", "way"]
 
 
 def layers(task: Task, x: NDArray) -> list[tuple[NDArray, NDArray]]:
-    """Views of the weights ``[in, out]`` and biases ``[out]`` of an ``mlp``'s ``x [d]``."""
+    """Return views of each layer's weights ``[in, out]`` and bias ``[out]`` in an MLP's ``x``."""
     model = getattr(task, "model", None)
     if not isinstance(model, MLP):
         raise ConfigError(
             "the neurons of this task are not known. dropout-stability takes mlp or a torch task, "
-            "and the way through halves takes mlp."
+            "and the connecting path takes mlp."
         )
     views = model.layers(x[None])
     return [(weights[0], bias[0, 0]) for weights, bias in views]
 
 
 def thinned(task: Task, x: NDArray, keep: float) -> NDArray:
-    """``x`` with a share of each hidden layer's neurons, whose outgoing weights grow in turn."""
-    own = task.task if isinstance(task, Guarded) else task
-    if isinstance(own, TorchTask):
-        return _thin_module(own, x, keep)
+    """Return ``x`` with a share ``keep`` of each hidden layer, and rescaled outgoing weights."""
+    unwrapped = task.task if isinstance(task, Guarded) else task
+    if isinstance(unwrapped, TorchTask):
+        return _thin_module(unwrapped, x, keep)
     y = x.copy()
     for weights, _ in layers(task, y)[1:]:
-        first = max(1, int(keep * len(weights)))
-        weights[:first] *= len(weights) / first
-        weights[first:] = 0
+        num_kept = max(1, int(keep * len(weights)))
+        weights[:num_kept] *= len(weights) / num_kept
+        weights[num_kept:] = 0
     return y
 
 
@@ -62,67 +61,72 @@ def _thin_module(task: TorchTask, x: NDArray, keep: float) -> NDArray:
                 f'{width} neurons of "{before}". Grouped convolutions and gates are not supported.'
             )
         weights = y[task.parts[f"{name}.weight"]].reshape(shape[0], width, -1)
-        first = max(1, int(keep * width))
-        weights[:, :first] *= width / first
-        weights[:, first:] = 0
+        num_kept = max(1, int(keep * width))
+        weights[:, :num_kept] *= width / num_kept
+        weights[:, num_kept:] = 0
     return y
 
 
 class Dropout(Probe):
-    """See ``dropout_stability``."""
+    """Measures the loss increase when only a share ``keep`` of the hidden neurons remains."""
 
     def __init__(self, keep: float) -> None:
         self.keep = keep
 
     def measure(self, task: Task, x: NDArray, models: NDArray) -> dict[str, float]:
-        """``dropout``: what the loss gains."""
+        """Return the loss increase as ``dropout``."""
         y = thinned(task, x, self.keep)
         return {"dropout": task.evaluate(y)["loss"] - task.evaluate(x)["loss"]}
 
 
 @PROBES.register("dropout-stability")
 def dropout_stability(keep: Share = 0.5) -> Dropout:
-    """What the loss gains where only some neurons of each hidden layer are kept.
+    """The increase in loss when only some neurons of each hidden layer are kept.
 
-    It takes ``mlp``, or a torch model whose Linear and Conv layers form one chain.
+    It supports ``mlp``, and torch models whose Linear and Conv layers form one chain.
 
     Args:
-        keep: their share.
+        keep: Fraction of the neurons to keep.
     """
     return Dropout(keep)
 
 
 def way(task: Task, a: NDArray, b: NDArray) -> list[NDArray]:
-    """Corners of a way from a to b, networks of one hidden layer, through halves of both.
+    """Return the corners of a low-loss polygonal path between two one-hidden-layer networks.
 
-    From each corner to the next only outgoing weights change, in which the loss is convex, or
-    neurons without any: nowhere is it above the corners', which are a, b, and halves of them.
+    Each segment changes only outgoing weights, in which the loss is convex, or neurons whose
+    outgoing weights are zero. The loss on the path therefore never exceeds that of ``a``, ``b`` and
+    their halved versions.
+
+    Raises:
+        ConfigError: The task is not an MLP with one hidden layer.
     """
     if len(layers(task, a)) != 2:
-        raise ConfigError("the way through halves is known for one hidden layer")
+        raise ConfigError("The connecting path is known only for one hidden layer.")
     half = len(layers(task, a)[1][0]) // 2
-    start = thinned(task, a, 0.5)
     end = thinned(task, b, 0.5)
-    (into_b, bias_b), (out_b, last_b) = layers(task, end)
+    (b_in, b_bias), (b_out, b_out_bias) = layers(task, end)
+    corners = [a, thinned(task, a, 0.5)]
 
-    corners = [a, start]
-
-    def then(change: Any) -> None:
+    def add_corner() -> list[tuple[NDArray, NDArray]]:
         corners.append(corners[-1].copy())
-        change(*layers(task, corners[-1]))
+        return layers(task, corners[-1])
 
-    def learn(first: Any, last: Any) -> None:  # idle neurons what those of b's half know
-        first[0][:, -half:], first[1][-half:] = into_b[:, :half], bias_b[:half]
-
-    def hand_over(first: Any, last: Any) -> None:
-        last[0][:], last[0][-half:], last[1][:] = 0, out_b[:half], last_b
-
-    def copy(first: Any, last: Any) -> None:
-        first[0][:, :half], first[1][:half] = into_b[:, :half], bias_b[:half]
-
-    def hand_back(first: Any, last: Any) -> None:
-        last[0][:], last[0][:half] = 0, out_b[:half]
-
-    for change in (learn, hand_over, copy, hand_back):
-        then(change)
+    # Copy b's active neurons into the idle half.
+    (weights, bias), _ = add_corner()
+    weights[:, -half:] = b_in[:, :half]
+    bias[-half:] = b_bias[:half]
+    # Switch the output over to them.
+    _, (weights, bias) = add_corner()
+    weights[:] = 0
+    weights[-half:] = b_out[:half]
+    bias[:] = b_out_bias
+    # Copy them into the first half, which is now idle.
+    (weights, bias), _ = add_corner()
+    weights[:, :half] = b_in[:, :half]
+    bias[:half] = b_bias[:half]
+    # Switch the output back to the first half.
+    _, (weights, _) = add_corner()
+    weights[:] = 0
+    weights[:half] = b_out[:half]
     return [*corners, end, b]

@@ -1,4 +1,4 @@
-"""Tasks: what is minimised, batched by construction."""
+"""Tasks: the objectives that runs minimise. Each computes the gradients of many jobs at once."""
 
 from offbeat.workers.tasks.bilinear import Bilinear, bilinear
 from offbeat.workers.tasks.contract import TASKS, Task

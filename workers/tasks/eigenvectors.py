@@ -1,4 +1,4 @@
-"""Leading eigenvectors: a problem whose solutions have length 1."""
+"""Leading eigenvectors: an optimisation problem over matrices with orthonormal columns."""
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,13 +13,14 @@ __all__ = ["Eigenvectors", "leading_eigenvectors"]
 
 
 class Eigenvectors(Task):
-    """f_i(X) = -1/2 mean_j |X'a_ij|^2 over X'X = I: the leading eigenvectors of mean a a'.
+    """f_i(X) = -1/2 mean_j |X'a_ij|^2 subject to X'X = I; solved by the top eigenvectors of mean a
+    a'.
 
     Args:
-        a: ``[n, m, d]``, m samples a worker.
-        columns: of X ``[d, columns]``, which is flat as x.
-        batch: samples a job, drawn with replacement; or "full".
-        seed: of the draws.
+        a: The samples ``[n, m, d]``, m per worker.
+        columns: Number of columns of X ``[d, columns]``. The model is X, flattened.
+        batch: Number of samples per job, drawn with replacement, or "full".
+        seed: Seeds the sampling.
     """
 
     def __init__(self, a: NDArray, columns: int, batch: BatchSize, seed: int = 0) -> None:
@@ -33,40 +34,39 @@ class Eigenvectors(Task):
         self._best = -np.linalg.eigvalsh(self._mean)[-columns:].sum() / 2
 
     def initial(self, seed: int) -> NDArray:
-        """Random orthonormal columns."""
+        """Return random orthonormal columns."""
         drawn = rng(seed, "initial").standard_normal((self.a.shape[2], self.columns))
         return np.linalg.qr(drawn)[0].ravel()
 
     def gradient(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray]:
-        """Losses ``[k]`` and gradients ``[k, d]``, as if X were free."""
+        """Return the losses ``[k]`` and the Euclidean gradients ``[k, d]``."""
         if self.batch == "full":
             return self.full(x, worker)
-        most = np.full((len(worker), 1), self.samples, np.uint64)
-        drawn = self._streams.integers(worker, draw, self.batch, most)
-        return self._on(x, self.a[worker[:, None], drawn])
+        bounds = np.full((len(worker), 1), self.samples, np.uint64)
+        rows = self._streams.integers(worker, draw, self.batch, bounds)
+        return self._compute_gradients(x, self.a[worker[:, None], rows])
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:
-        """See ``Task``."""
-        return self._on(x, self.a[worker])
+        return self._compute_gradients(x, self.a[worker])
 
-    def _on(self, x: NDArray, a: NDArray) -> tuple[NDArray, NDArray]:
-        along = np.matmul(a, x.reshape(len(x), -1, self.columns))
-        flat = along.reshape(len(x), -1)
+    def _compute_gradients(self, x: NDArray, a: NDArray) -> tuple[NDArray, NDArray]:
+        projected = np.matmul(a, x.reshape(len(x), -1, self.columns))
+        flat = projected.reshape(len(x), -1)
         count = a.shape[1]
-        gradient = np.matmul(a.transpose(0, 2, 1), along).reshape(x.shape) / -count
+        gradient = np.matmul(a.transpose(0, 2, 1), projected).reshape(x.shape) / -count
         return np.vecdot(flat, flat) / (-2 * count), gradient
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
-        """``loss`` is f(X) - f*; ``grad_norm`` that of the part along which X can move.
+        """Return ``loss``, which is f(X) - f*, and the norm of the Riemannian gradient.
 
         Raises:
-            ConfigError: X'X is not I, where f has no least value.
+            ConfigError: The columns of X are not orthonormal. f is unbounded below there.
         """
         columns = x.reshape(-1, self.columns)
         if not np.allclose(columns.T @ columns, np.eye(self.columns), atol=1e-3):
             raise ConfigError(
-                "leading-eigenvectors: the model's columns are no longer orthonormal; take a "
-                f'method that keeps them, as page(manifold="stiefel({self.columns})")'
+                "leading-eigenvectors: the model's columns are no longer orthonormal. Use a "
+                f'method that keeps them so, such as page(manifold="stiefel({self.columns})").'
             )
         image = self._mean @ columns
         inside = columns.T @ image
@@ -87,16 +87,16 @@ def leading_eigenvectors(
     batch: BatchSize = 1,
     seed: Seed = 0,
 ) -> Eigenvectors:
-    """Leading eigenvectors of data that the workers share, for methods with a ``manifold``.
+    """Leading eigenvectors of the workers' pooled data, for methods with a ``manifold`` option.
 
     Args:
-        dim: of a sample; x has ``columns`` times as many numbers.
-        columns: how many eigenvectors.
-        workers: n.
-        samples: of each worker.
-        decay: of one direction's variance to the next.
-        batch: samples a gradient, or "full".
-        seed: of all that is drawn.
+        dim: Dimension of a sample. The model has ``columns`` times as many parameters.
+        columns: Number of eigenvectors.
+        workers: Number of workers.
+        samples: Number of samples per worker.
+        decay: Ratio between the variances of consecutive directions.
+        batch: Number of samples per gradient, or "full".
+        seed: Seeds the data and the sampling.
     """
     scale = decay ** (np.arange(dim) / 2)
     a = rng(seed, "eigenvectors").standard_normal((workers, samples, dim)) * scale

@@ -1,4 +1,4 @@
-"""A task that only training loops of their own can compute; see ``offbeat.runtime.join``."""
+"""The server-side stand-in for a task that users' training loops compute via ``offbeat.join``."""
 
 import hashlib
 import math
@@ -19,25 +19,25 @@ from offbeat.workers.tasks.shards import DType
 __all__ = ["External", "external"]
 
 ELSEWHERE = (
-    "only training loops that join can compute it (offbeat.join); give "
-    'work = "own-loop(steps=50)" and begin it with: offbeat serve EXPERIMENT.toml; gossip needs no '
-    "server, and on Ray the work needs its loop"
+    "only training loops that join can compute it (offbeat.join). Set "
+    'work = "own-loop(steps=50)" and start the run with: offbeat serve EXPERIMENT.toml. Gossip '
+    "needs no server, and on Ray the work needs its loop option."
 )
 Shapes = Sequence[tuple[str, tuple[int, ...]]]
 _FORMATS = {"F32": np.float32, "F64": np.float64}
 
 
 class External(Task):
-    """f is the mean of the losses that the loops report; nobody here could say more.
+    """A task that holds only the model's layout. Its loss is the mean that the loops report.
 
-    The model is the loops' parameters one after the other, in alphabetical order of their names.
+    The model is the concatenation of the loops' parameters, in alphabetical order of their names.
 
     Args:
-        shapes: of the parameters by name, where they are known; ``arrange`` says them else.
-        dim: d.
-        dtype: of the model.
-        workers: n.
-        start: ``[d]``, where it is known; ``begin`` says it else.
+        shapes: (name, shape) of each parameter. If empty, ``arrange`` sets them later.
+        dim: Number of parameters.
+        dtype: The model's dtype.
+        workers: Number of workers.
+        start: The initial model ``[d]``. If None, ``begin`` sets it later.
     """
 
     def __init__(
@@ -60,35 +60,35 @@ class External(Task):
         self._losses: deque[float] = deque(maxlen=workers)  # of the last results
 
     def arrange(self, shapes: Shapes) -> None:
-        """The model is made of ``shapes``, in this order."""
+        """Set the names and shapes of the model's tensors, in order, unless ``shapes`` is empty."""
         if shapes:
             self.shapes = shapes
             self.tensors = [math.prod(shape) for _, shape in shapes]
             self.tensor_names = [name for name, _ in shapes]
 
     def begin(self, x: NDArray) -> None:
-        """The run begins at ``x [d]``."""
+        """Set the initial model to ``x [d]``."""
         self.start = x
 
     def initial(self, seed: int) -> NDArray:
-        """The starting point ``[d]``, for every seed; zero where it is not known yet."""
+        """Return the initial model ``[d]`` regardless of the seed; zeros while it is unknown."""
         return (self._zeros if self.start is None else self.start).copy()
 
     def gradient(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray]:
-        """Refuses."""
+        """Raise ConfigError, since only the training loops can compute gradients."""
         raise ConfigError(f"external: {ELSEWHERE}")
 
     def report(self, loss: float) -> None:
-        """A loop's mean loss in a job."""
+        """Record a loop's mean loss over one job."""
         self._losses.append(loss)
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
-        """``loss`` is the mean of the last n results'; nothing before the first."""
+        """Return the mean of the last n reported losses as ``loss``; nothing before the first."""
         losses = self._losses.copy()  # another thread may report
         return {"loss": float(np.mean(losses))} if losses else {}
 
     def digest(self) -> str:
-        """What tells models apart that have other parameters, or begin otherwise."""
+        """Return a hash of the parameters' names, shapes and initial values."""
         hashed = hashlib.blake2b(repr([*self.shapes]).encode(), digest_size=8)
         hashed.update(self.initial(0).data)
         return hashed.hexdigest()
@@ -98,43 +98,46 @@ class External(Task):
 def external(
     dim: Count | None = None, *, file: File = "", workers: Count = 10, dtype: DType = "float32"
 ) -> External:
-    """What training loops of their own compute, which join with ``offbeat.join``.
+    """A task that your own training loops compute after they connect with ``offbeat.join``.
+
+    Pass either ``dim`` or ``file``.
 
     Args:
-        dim: trainable parameters of their model, which the first loop that joins brings (among
-            peers every one brings its own, all alike); or
-        file: the model to begin with, as
-            ``safetensors.torch.save_file(dict(model.named_parameters()), file)`` writes it.
-        workers: n.
-        dtype: of the parameters, where no file says it.
+        dim: Number of trainable parameters. The first loop that joins provides the initial
+            model. In gossip, every loop provides its own, and all must be equal.
+        file: The initial model, as written by
+            ``safetensors.torch.save_file(dict(model.named_parameters()), file)``.
+        workers: Number of workers.
+        dtype: The parameters' dtype, unless ``file`` determines it.
     """
     if (dim is None) == (not file):
         raise ConfigError(
-            "external: give either dim, the model's sum(p.numel() for p in model.parameters()), or "
-            "a file with the model to begin with"
+            "external: pass either dim, the model's sum(p.numel() for p in model.parameters()), or "
+            "a file with the initial model."
         )
     if dim is not None:
         return External((), dim, dtype, workers)
-    shapes, start = _read(Path(file).expanduser())
+    shapes, start = _read_model(Path(file).expanduser())
     return External(shapes, len(start), start.dtype.str, workers, start)
 
 
-def _read(path: Path) -> tuple[Shapes, NDArray]:
-    """Names and shapes in a safetensors file, and its entries ``[d]``, in order of names."""
+def _read_model(path: Path) -> tuple[Shapes, NDArray]:
+    """Return a safetensors file's names and shapes, and its values ``[d]``, sorted by name."""
     try:
         with safe_open(path, framework="numpy") as source:
-            called = stripped(source.keys())
-            names = sorted(called, key=called.__getitem__)
+            plain_names = stripped(source.keys())
+            names = sorted(plain_names, key=plain_names.__getitem__)
             formats = {name: source.get_slice(name).get_dtype() for name in names}
-            if odd := [name for name in names if formats[name] not in _FORMATS]:
+            unsupported = [name for name in names if formats[name] not in _FORMATS]
+            if unsupported:
                 raise ConfigError(
-                    f"{path}: {odd[0]} is of type {formats[odd[0]]}; a model is of float32 or "
-                    "float64, and holds trainable parameters alone"
+                    f"{path}: {unsupported[0]} is of type {formats[unsupported[0]]}. Save only "
+                    "trainable parameters, in float32 or float64."
                 )
             tensors = [(name, source.get_tensor(name)) for name in names]
     except (OSError, SafetensorError) as error:
         raise ConfigError(f"{path}: cannot be read ({error})") from None
     if len(set(formats.values())) != 1:
         raise ConfigError(f"{path}: needs parameters of one type, not {len(set(formats.values()))}")
-    shapes = [(called[name], tensor.shape) for name, tensor in tensors]
+    shapes = [(plain_names[name], tensor.shape) for name, tensor in tensors]
     return shapes, np.concatenate([tensor.reshape(-1) for _, tensor in tensors])

@@ -1,4 +1,4 @@
-"""Least squares: quadratics whose curvature, too, differs between the workers."""
+"""Least squares: quadratics in which both the minimiser and the curvature differ by worker."""
 
 from functools import cached_property
 
@@ -13,20 +13,20 @@ from offbeat.workers.tasks.contract import TASKS, Task
 
 __all__ = ["LeastSquares", "least_squares"]
 
-FLAT = 1e-12  # smallest curvature over the largest, from which on it is none
+FLAT = 1e-12  # a curvature this small, relative to the largest, counts as zero
 
 
 class LeastSquares(Task):
-    """f_i(x) = 1/2 ||A_i x - b_i||^2, gradients with N(0, noise^2) on every coordinate.
+    """f_i(x) = 1/2 ||A_i x - b_i||^2, with Gaussian noise on the gradients.
 
     Args:
-        a: ``[n, m, d]``.
-        b: ``[n, m]``.
-        noise: standard deviation of each coordinate of a gradient's noise.
-        seed: of the noise.
+        a: The matrices A_i, ``[n, m, d]``.
+        b: The targets b_i, ``[n, m]``.
+        noise: Standard deviation of the gradient noise in each coordinate.
+        seed: Seeds the noise.
 
     Raises:
-        ConfigError: the minimum is not unique.
+        ConfigError: The minimum is not unique.
     """
 
     def __init__(self, a: NDArray, b: NDArray, noise: float = 0.0, seed: int = 0) -> None:
@@ -37,7 +37,7 @@ class LeastSquares(Task):
         self._streams = Streams(seed, "noise", self.workers)
         self.curvature = np.einsum("nmi,nmj->ij", a, a) / self.workers
         if np.linalg.matrix_rank(self.curvature) < self.dim:
-            raise ConfigError("least-squares: the minimum is not unique; give more rows a worker")
+            raise ConfigError("least-squares: the minimum is not unique. Use more rows per worker.")
         self.optimum = np.linalg.solve(self.curvature, np.einsum("nmi,nm->i", a, b) / self.workers)
 
     @property
@@ -62,46 +62,43 @@ class LeastSquares(Task):
         return np.maximum(values, 0), vectors
 
     def initial(self, seed: int) -> NDArray:
-        """Zero, for every seed."""
+        """Return zeros, regardless of the seed."""
         return np.zeros(self.dim)
 
     def gradient(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray]:
-        """Losses ``[k]`` (without noise) and gradients ``[k, d]``."""
+        """Return the exact losses ``[k]`` and the noisy gradients ``[k, d]``."""
         losses, gradient = self.full(x, worker)
         if self.noise:
             gradient += self.noise * ndtri(self._streams.uniform(worker, draw, self.dim))
         return losses, gradient
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:
-        """See ``Task``."""
         a = self.a[worker]
-        left = np.matvec(a, x) - self.b[worker]
-        return 0.5 * np.vecdot(left, left), np.vecmat(left, a)
+        residual = np.matvec(a, x) - self.b[worker]
+        return 0.5 * np.vecdot(residual, residual), np.vecmat(residual, a)
 
     def hessian(self, x: NDArray, v: NDArray, worker: NDArray, draw: NDArray) -> NDArray:
-        """See ``Task``."""
         a = self.a[worker]
         return np.vecmat(np.matvec(a, v), a)
 
     def prox(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> NDArray:
-        """See ``Task``: one step of Newton's; with rho = 0 every f_i has to be strongly convex."""
+        """Solve exactly with one Newton step. With rho = 0, each f_i must be strongly convex."""
         values, axes = (part[worker] for part in self._spectra)
         if (values[:, 0] + rho <= FLAT * values[:, -1]).any():
             raise ConfigError(
-                "least-squares: an f_i has no unique minimiser; give at least as many rows a "
-                "worker as dim"
+                "least-squares: an f_i has no unique minimiser. Set rows to at least dim."
             )
-        left = z - self.full(y, worker)[1]
-        return y + np.matvec(axes, np.vecmat(left, axes) / (values + rho))
+        residual = z - self.full(y, worker)[1]
+        return y + np.matvec(axes, np.vecmat(residual, axes) / (values + rho))
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
-        """``loss`` is f(x) - f*; ``distance2`` is ||x - x*||^2."""
-        apart = x - self.optimum
-        gradient = self.curvature @ apart
+        """Return ``loss`` = f(x) - f*, ``grad_norm``, and ``distance2`` = ||x - x*||^2."""
+        offset = x - self.optimum
+        gradient = self.curvature @ offset
         return {
-            "loss": 0.5 * float(gradient @ apart),  # exact where f(x) - f* would cancel
+            "loss": 0.5 * float(gradient @ offset),  # exact where f(x) - f* would cancel
             "grad_norm": float(np.linalg.norm(gradient)),
-            "distance2": float(apart @ apart),
+            "distance2": float(offset @ offset),
         }
 
 
@@ -118,26 +115,27 @@ def least_squares(
     outliers: Fraction = 0.0,
     shift: Finite = 3.0,
 ) -> LeastSquares:
-    """Random least squares: every worker has its own minimiser and its own curvature.
+    """Random least squares in which every worker has its own minimiser and its own curvature.
 
     Args:
-        dim: d.
-        workers: n.
-        rows: equations a worker.
-        spread: standard deviation of the workers' minimisers around a common one.
-        condition: of every worker's curvature, spaced evenly in log from 1 down, each in axes of
-            its own, so that their mean's is better; None: as random equations have it.
-        noise: standard deviation of each gradient coordinate's noise.
-        seed: of all that is drawn.
-        outliers: The share of the workers whose minimisers are moved by ``shift``.
-        shift: By how much, in every coordinate.
+        dim: Number of parameters.
+        workers: Number of workers.
+        rows: Number of equations per worker.
+        spread: Standard deviation of the workers' minimisers around a common one.
+        condition: Condition number of each worker's curvature, with log-spaced eigenvalues up to
+            1. Workers have different eigenvectors, so the mean is better conditioned. None keeps
+            the spectrum of random equations.
+        noise: Standard deviation of the gradient noise in each coordinate.
+        seed: Seeds the problem and the noise.
+        outliers: Fraction of the workers whose minimisers are moved by ``shift``.
+        shift: The outliers' offset in every coordinate.
     """
     generator = rng(seed, "least squares")
     a = generator.standard_normal((workers, rows, dim)) / np.sqrt(rows)
     if condition is not None:
         left, values, right = np.linalg.svd(a, full_matrices=False)
         a = left * np.geomspace(1, 1 / condition, values.shape[1]) ** 0.5 @ right
-    own = generator.standard_normal(dim) + spread * generator.standard_normal((workers, dim))
-    own[: round(outliers * workers)] += shift
-    b = np.matvec(a, own) + 0.1 * generator.standard_normal((workers, rows))
+    minimisers = generator.standard_normal(dim) + spread * generator.standard_normal((workers, dim))
+    minimisers[: round(outliers * workers)] += shift
+    b = np.matvec(a, minimisers) + 0.1 * generator.standard_normal((workers, rows))
     return LeastSquares(a, b, noise, seed)

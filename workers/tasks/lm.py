@@ -20,20 +20,20 @@ from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__ = ["LanguageModel", "Shape", "lm", "read_characters", "read_text"]
 
-BYTES = 256
 if TYPE_CHECKING:
     from torch import Tensor
 
     from offbeat.workers.tasks.torch.evaluation import DataSplit
 
+BYTES = 256
 BUNDLED = "topics"  # the texts of Python's help(), 0.7 MB of English and code
-EVALUATED = 32  # windows at a time
-MOST_BYTES = 2**30  # of text
-MOST_CHARACTERS = 2**15  # that are distinct, which int16 numbers
+EVALUATED = 32  # windows per evaluation batch
+MAX_BYTES = 2**30  # of text
+MAX_CHARACTERS = 2**15  # distinct characters; token ids are int16
 
 
 class Shape(NamedTuple):
-    """Layers, width, attention heads, size of a head."""
+    """A transformer's number of layers, width, number of attention heads and size of a head."""
 
     layers: int
     width: int
@@ -41,8 +41,8 @@ class Shape(NamedTuple):
     head: int
 
 
-# The three largest are those of arXiv:2401.09135, named as there: with its vocabulary of 32,000.
-# On bytes they have 5, 32 and 127 million parameters.
+# The three largest come from arXiv:2401.09135, whose names assume a vocabulary of 32,000.
+# With byte tokens they have 5, 32 and 127 million parameters.
 SHAPES = {
     "0.1M": Shape(2, 64, 4, 16),
     "1M": Shape(5, 128, 4, 32),
@@ -53,7 +53,11 @@ SHAPES = {
 
 
 def read_text(source: str) -> bytes:
-    """The bytes of "topics", of a file, or of the files of a glob by name, all unpacked."""
+    """Return the text of "topics", a file or a glob's files in name order, all decompressed.
+
+    Raises:
+        ConfigError: No file matches, or the text exceeds 1 GiB.
+    """
     if source == BUNDLED:
         from pydoc_data.topics import topics
 
@@ -63,51 +67,59 @@ def read_text(source: str) -> bytes:
     paths = [path for path in paths if path.is_file()]
     if not paths:
         raise ConfigError(
-            f'lm: no text file "{pattern}"; give a path, a glob such as text:books/*.txt, or '
-            f'"{BUNDLED}" for the texts that come with Python'
+            f'lm: no text file "{pattern}". Pass a path, a glob such as text:books/*.txt, or '
+            f'"{BUNDLED}" for the texts that come with Python.'
         )
-    if (size := sum(path.stat().st_size for path in paths)) <= MOST_BYTES:
+    size = sum(path.stat().st_size for path in paths)
+    if size <= MAX_BYTES:
         text = b"\n".join(map(read_bytes, paths))
-        if (size := len(text)) <= MOST_BYTES:
+        size = len(text)  # after decompression
+        if size <= MAX_BYTES:
             return text
-    raise ConfigError(f"lm: {pattern} is {size:,} bytes; at most {MOST_BYTES:,} are read")
+    raise ConfigError(f"lm: {pattern} is {size:,} bytes; at most {MAX_BYTES:,} are read.")
 
 
 def read_characters(source: str) -> tuple[NDArray[np.int16], str]:
-    """The characters of ``source`` as numbers ``[T]``, and its distinct ones, sorted, by number."""
+    """Return the token ids ``[T]`` of a text's characters, and the alphabet in id order.
+
+    Raises:
+        ConfigError: The text is not UTF-8, or has too many distinct characters.
+    """
     try:
         text = read_text(source).decode()
     except UnicodeDecodeError as error:
         raise ConfigError(
             f"lm: {source} is not UTF-8 ({error.reason} at byte {error.start:,}), so it has no "
-            'characters; take tokens="bytes"'
+            'characters. Use tokens="bytes".'
         ) from None
     codes = np.frombuffer(text.encode("utf-32-le"), "<u4")
-    there = np.zeros(sys.maxunicode + 1, bool)
-    there[codes] = True
-    if (count := np.count_nonzero(there)) > MOST_CHARACTERS:
+    occurs = np.zeros(sys.maxunicode + 1, bool)
+    occurs[codes] = True
+    count = np.count_nonzero(occurs)
+    if count > MAX_CHARACTERS:
         raise ConfigError(
-            f"lm: {source} has {count:,} distinct characters; at most {MOST_CHARACTERS:,} are "
-            'numbered: take tokens="bytes"'
+            f"lm: {source} has {count:,} distinct characters; at most {MAX_CHARACTERS:,} are "
+            'supported. Use tokens="bytes".'
         )
-    numbers = (there.cumsum() - 1).astype(np.int16)
-    return numbers[codes], "".join(map(chr, np.flatnonzero(there)))
+    ids = (occurs.cumsum() - 1).astype(np.int16)
+    return ids[codes], "".join(map(chr, np.flatnonzero(occurs)))
 
 
 class LanguageModel(TorchTask):
-    """f_i(x) = mean cross-entropy (nats a token) over worker i's windows of the text.
+    """Next-token prediction: f_i is the mean cross-entropy, in nats, over worker i's windows.
 
-    The text's end is held out, by position; ``evaluate`` looks at it alone.
+    The end of the text is held out, and ``evaluate`` uses only that part.
 
     Args:
-        text: tokens ``[T]``, 0..vocabulary-1.
-        vocabulary: how many there are.
-        shape: of the transformer.
-        length: tokens a window.
-        holdout: fraction of the text held out.
-        evaluated: most windows that an evaluation looks at, spread over what is held out.
-        options: workers, partition, batch, sampling and seed, see ``TorchTask``; the classes of
-            partitions by class are the tenths of the text.
+        text: The token ids ``[T]``, from 0 to vocabulary - 1.
+        vocabulary: Number of distinct tokens.
+        shape: The transformer's size.
+        length: Number of tokens per window.
+        holdout: Fraction of the text that is held out.
+        evaluated: Maximum number of windows per evaluation, spread over the held-out text.
+        seed: Seeds the parameters, the partition and the sampling.
+        **options: Passed to ``TorchTask``; ``workers`` is required. For partitions by class,
+            each tenth of the text is a class.
     """
 
     evaluates_subsets = False
@@ -128,38 +140,38 @@ class LanguageModel(TorchTask):
 
         from offbeat.workers.tasks.transformer import Transformer, next_token_loss
 
-        kept = len(text) - round(holdout * len(text))
-        self._train = torch.from_numpy(text[:kept])
-        held = torch.from_numpy(text[kept:])
+        train_length = len(text) - round(holdout * len(text))
+        self._train = torch.from_numpy(text[:train_length])
+        held_out = torch.from_numpy(text[train_length:])
         self.length = length
-        windows = (kept - 1) // length
-        if windows < options["workers"] or len(held) <= length:
+        windows = (train_length - 1) // length
+        if windows < options["workers"] or len(held_out) <= length:
             raise ConfigError(
                 f"lm: {len(text)} tokens of text are too few for {options['workers']} workers and "
-                f"windows of {length} tokens with holdout={holdout}; give more text"
+                f"windows of {length} tokens with holdout={holdout}. Use more text."
             )
         self.splits = {"loss": HELD_OUT, "perplexity": HELD_OUT}
         self._span = torch.arange(length + 1)
-        starts = torch.arange(0, len(held) - length, length)
-        few = torch.linspace(0, len(starts) - 1, min(evaluated, len(starts))).long()
-        self._held = held[starts[few][:, None] + self._span].long()
+        starts = torch.arange(0, len(held_out) - length, length)
+        selected = torch.linspace(0, len(starts) - 1, min(evaluated, len(starts))).long()
+        self._held = held_out[starts[selected][:, None] + self._span].long()
         module = Transformer(vocabulary, length, *shape, seed=seed)
         super().__init__(module, next_token_loss, range(windows), seed=seed, **options)
-        if not self.apart:  # nobody trains the module's own parameters: they are the start itself
+        if not self.apart:  # the module's parameters are never trained, so they can share memory
             start = torch.from_numpy(self._initial)
             torch.nn.utils.vector_to_parameters(start, module.parameters())
 
     def to(self, device: str) -> "LanguageModel":
-        """See ``TorchTask``; the text goes along."""
+        """Move the model and the text to ``device``, and return this task."""
         super().to(device)
         text = self._train, self._held, self._span
         self._train, self._held, self._span = (part.to(self.device) for part in text)
         return self
 
-    def _classes(self, given: Any) -> NDArray:
+    def _classes(self, given: object) -> NDArray:
         return np.arange(len(self._data)) * 10 // len(self._data)
 
-    def _samples(self, rows: NDArray) -> tuple[Any, Any]:
+    def _samples(self, rows: NDArray) -> tuple["Tensor", "Tensor"]:
         first = self.load(rows) * self.length
         tokens = self._train[first[..., None] + self._span].long()
         return tokens[..., :-1], tokens[..., 1:]
@@ -177,7 +189,7 @@ class LanguageModel(TorchTask):
 
     @synchronized
     def evaluate(self, x: NDArray) -> dict[str, float]:
-        """Mean loss and perplexity on the text held out."""
+        """Return the mean loss and the perplexity on the held-out text."""
         import torch
 
         total = 0.0
@@ -209,21 +221,21 @@ def lm(
     """A decoder-only transformer that predicts the next token of a text.
 
     Args:
-        data: "topics" (comes with Python), a file, or a glob, as text:books/*.txt.
-        tokens: "bytes", all 256, or "characters" of UTF-8 text, as many as are in it.
-        workers: n.
-        size: of the model, by its usual name.
-        length: tokens a window.
-        batch: windows a gradient.
-        partition: how the windows are divided; classes are tenths of the text.
-        sampling: "replacement" or "passes".
-        holdout: fraction at the end of the text that is for evaluation.
-        evaluated: windows looked at in an evaluation.
-        seed: of parameters, division and sampling.
-        device: where gradients are computed.
+        data: "topics" (Python's help texts), a file, or a glob such as text:books/*.txt.
+        tokens: "bytes" uses all 256 bytes. "characters" uses the characters of a UTF-8 text.
+        workers: Number of workers.
+        size: The model's nominal number of parameters.
+        length: Number of tokens per window.
+        batch: Number of windows per gradient.
+        partition: How the windows are divided among workers. Each tenth of the text is a class.
+        sampling: Sample with "replacement", or in reshuffled "passes".
+        holdout: Fraction at the end of the text that is used for evaluation.
+        evaluated: Number of windows per evaluation.
+        seed: Seeds the parameters, the partition and the sampling.
+        device: The torch device that computes the gradients.
     """
     if holdout >= 1:
-        raise ConfigError(f"lm: holdout={holdout} leaves nothing to learn from; give less than 1")
+        raise ConfigError(f"lm: holdout={holdout} leaves nothing to learn from. Use less than 1.")
     text: NDArray[np.uint8 | np.int16]
     if tokens == "bytes":
         text = np.frombuffer(read_text(data), np.uint8).copy()

@@ -12,13 +12,17 @@ from offbeat.workers.tasks.shards import BatchSize, DType, Features, Inputs, Mea
 
 __all__ = ["Binary", "Multinomial", "logistic"]
 
-LARGE = 1e30  # margins whose squares sum to less have finite losses
+LARGE = 1e30  # if the squared margins sum to less, all losses are finite
 
 
 class Binary:
-    """log(1 + exp(-y <a, x>)), labels 0/1 read as y = -1/+1; d = features.
+    """Binary logistic regression: log(1 + exp(-y <a, x>)), with labels 0/1 read as y = -1/+1.
 
-    Its inputs are -y a, which is all that loss and gradient ask for.
+    It works on the preprocessed inputs -y a, so it needs no labels.
+
+    Args:
+        features: Number of features, which is also the number of parameters.
+        start: The initial value of every parameter.
     """
 
     labelled = False
@@ -30,11 +34,10 @@ class Binary:
         self.start = start
 
     def initial(self, seed: int) -> NDArray:
-        """``start`` in every coordinate."""
         return np.full(self.dim, self.start)
 
     def inputs(self, features: Features, labels: NDArray) -> Features:
-        """-y a."""
+        """Return -y a, computed in place."""
         self._zero = np.zeros((), features.dtype)
         sign = (1 - 2 * labels).astype(features.dtype)
         if isinstance(features, np.ndarray):
@@ -51,39 +54,39 @@ class Binary:
     def judged(
         self, x: NDArray, a: Inputs, y: NDArray | None, c: NDArray
     ) -> tuple[NDArray, NDArray, NDArray]:
-        """What ``gradient`` answers, and ``hits [k, B]``, which cost no look at the data more."""
+        """Return the losses, the gradients and the correct predictions ``[k, B]`` in one pass."""
         u = np.matvec(a, x)  # minus the margin
         losses = np.vecdot(np.logaddexp(self._zero, u), c)
         hits = u < 0
-        return losses, self._slopes(u, a, c), hits
+        return losses, self._compute_gradients(u, a, c), hits
 
     def slopes(self, x: NDArray, a: Inputs, c: NDArray) -> NDArray | None:
-        """Gradients alone, in half the time; None where a loss may not be finite."""
+        """Return only the gradients, in half the time; None if a loss might not be finite."""
         u = np.matvec(a, x)
-        return self._slopes(u, a, c) if np.vdot(u, u) < LARGE else None
+        return self._compute_gradients(u, a, c) if np.vdot(u, u) < LARGE else None
 
-    def _slopes(self, u: NDArray, a: Inputs, c: NDArray) -> NDArray:
+    def _compute_gradients(self, u: NDArray, a: Inputs, c: NDArray) -> NDArray:
         p = expit(u, out=u)
         p *= c
         gradients: NDArray = np.vecmat(p, a)
         return gradients
 
     def hessian(self, x: NDArray, v: NDArray, a: Inputs, c: NDArray) -> NDArray:
-        """``[k, d]``: sum_b c_b p_b (1 - p_b) a_b <a_b, v>."""
+        """Return the Hessian-vector products ``[k, d]``: sum_b c_b p_b (1 - p_b) a_b <a_b, v>."""
         p = expit(np.matvec(a, x))
         return np.vecmat(c * p * (1 - p) * np.matvec(a, v), a)
 
     def slope(self, x: NDArray, a: NDArray, y: NDArray | None) -> NDArray:
-        """See ``wasserstein``."""
+        """Return each sample's gradient with respect to its input, ``[k, B, f]``."""
         return expit(np.matvec(a, x))[:, :, None] * x[:, None]
 
     def hits(self, x: NDArray, a: Features, y: NDArray) -> NDArray:
-        """See ``Model``; a sample on the boundary is missed."""
+        """Return which samples are classified correctly. One on the boundary counts as wrong."""
         return a @ x < 0
 
 
 class Multinomial:
-    """Softmax regression; parameters ``[features, classes]``, flat."""
+    """Softmax regression. The parameters are a flattened matrix ``[features, classes]``."""
 
     labelled = True
     bend = 0.5
@@ -95,40 +98,38 @@ class Multinomial:
         self.start = start
 
     def initial(self, seed: int) -> NDArray:
-        """``start`` in every coordinate."""
         return np.full(self.dim, self.start)
 
     def inputs(self, features: Features, labels: NDArray) -> Features:
-        """The features."""
         return features
 
     def gradient(
         self, x: NDArray, a: Inputs, y: NDArray | None, c: NDArray
     ) -> tuple[NDArray, NDArray]:
-        return self._back(np.matmul(a, x.reshape(-1, *self.shape)), a, y, c)
+        return self._backpropagate(np.matmul(a, x.reshape(-1, *self.shape)), a, y, c)
 
     def judged(
         self, x: NDArray, a: Inputs, y: NDArray | None, c: NDArray
     ) -> tuple[NDArray, NDArray, NDArray]:
         logits = np.matmul(a, x.reshape(-1, *self.shape))
         hits = np.empty(logits.shape[:2], bool)
-        return *self._back(logits, a, y, c, hits), hits
+        return *self._backpropagate(logits, a, y, c, hits), hits
 
-    def _back(
+    def _backpropagate(
         self, logits: NDArray, a: Inputs, y: NDArray | None, c: NDArray, hits: NDArray | None = None
     ) -> tuple[NDArray, NDArray]:
         losses, residual = cross_entropy(logits, y, c, hits)
         return losses, np.matmul(a.transpose(0, 2, 1), residual).reshape(len(logits), -1)
 
     def hessian(self, x: NDArray, v: NDArray, a: Inputs, c: NDArray) -> NDArray:
-        """``[k, d]``: sum_b c_b a_b ((diag p_b - p_b p_b') V' a_b)'."""
+        """Return the Hessian-vector products: sum_b c_b a_b ((diag p_b - p_b p_b') V' a_b)'."""
         p = softmax(np.matmul(a, x.reshape(-1, *self.shape)), axis=2)
-        moved = np.matmul(a, v.reshape(-1, *self.shape))
-        moved = c[:, None] * p * (moved - (p * moved).sum(axis=2, keepdims=True))
-        return np.matmul(a.transpose(0, 2, 1), moved).reshape(x.shape)
+        direction = np.matmul(a, v.reshape(-1, *self.shape))
+        direction = c[:, None] * p * (direction - (p * direction).sum(axis=2, keepdims=True))
+        return np.matmul(a.transpose(0, 2, 1), direction).reshape(x.shape)
 
     def slope(self, x: NDArray, a: NDArray, y: NDArray | None) -> NDArray:
-        """See ``wasserstein``."""
+        """Return each sample's gradient with respect to its input, ``[k, B, f]``."""
         w = x.reshape(-1, *self.shape)
         residual = cross_entropy(np.matmul(a, w), y, np.ones(a.shape[1], x.dtype))[1]
         return np.matmul(residual, w.transpose(0, 2, 1))
@@ -158,21 +159,22 @@ def logistic(
     """Logistic regression: binary for two classes, multinomial for more.
 
     Args:
-        data: a bundled data set, one of the Hugging Face hub, or a file; see ``offbeat list
-            data``.  Large sparse files stay sparse.
-        target: the column of a table that holds the labels.
-        workers: n.
+        data: A bundled data set, a Hugging Face data set or a file; see ``offbeat list data``.
+            Large sparse files stay sparse.
+        target: The table column that holds the labels.
+        workers: Number of workers.
         partition: iid, contiguous, sorted, classes(c), dirichlet(alpha), quantity(alpha),
             clusters or column(name); see ``offbeat list partitions``.
-        mean: f is the mean over "workers", whatever they have, or over all "samples".
-        batch: samples a gradient, or "full".
-        sampling: "replacement", or "passes" (each worker's share reshuffled at each pass).
-        l2, nonconvex: r(x) = l2 sum x_j^2 + nonconvex sum x_j^2 / (1 + x_j^2).
-        intercept: append a constant feature 1.
-        start: the value of every coordinate of x_0.
-        holdout: fraction held out, on which accuracy is measured.
-        dtype: precision of model and data.
-        seed: of division and sampling.
+        mean: Weight all "workers" equally in the objective, or all "samples".
+        batch: Number of samples per gradient, or "full".
+        sampling: Sample with "replacement", or in "passes" over each worker's reshuffled data.
+        l2: Weight of the regulariser sum x_j^2.
+        nonconvex: Weight of the regulariser sum x_j^2 / (1 + x_j^2).
+        intercept: Append a constant feature of 1.
+        start: The initial value of every parameter.
+        holdout: Fraction of the data that is held out to measure accuracy.
+        dtype: Precision of the model and the data.
+        seed: Seeds the partition and the sampling.
     """
     shards = Shards.read(
         data,

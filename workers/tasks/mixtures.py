@@ -1,8 +1,8 @@
-"""Mixtures of Gaussians as classes: the toy problem of asynchronous Local-SGD.
+"""Classification of Gaussian mixtures: the toy problem of asynchronous Local-SGD.
 
-google-deepmind/asyncdiloco, the code released with arXiv:2401.09135: every class is a mixture of
-clusters whose centres lie on the unit sphere; a perceptron with one hidden layer tells the classes
-apart; the loss is measured on part of the training data.
+It follows google-deepmind/asyncdiloco, the code released with arXiv:2401.09135. Each class is a
+mixture of clusters whose centres lie on the unit sphere. The model is a perceptron with one hidden
+layer, and the loss is measured on part of the training data.
 """
 
 from typing import Literal
@@ -25,37 +25,39 @@ EVALUATED = 2048  # samples at a time
 
 
 class Perceptron(MLP):
-    """An ``MLP`` that begins as torch's layers do."""
+    """An ``MLP`` that is initialised like ``torch.nn.Linear``."""
 
     def initial(self, seed: int) -> NDArray:
-        """Weights and biases from U(-1, 1) / sqrt(in)."""
+        """Return weights and biases drawn from U(-1, 1) / sqrt(fan_in)."""
         draws = rng(seed, "initial")
         sizes = [(i, i * o + o) for i, o in self.shapes]
         return np.concatenate([draws.uniform(-1, 1, size) / np.sqrt(i) for i, size in sizes])
 
 
 class Mixtures(EmpiricalRisk):
-    """Cross-entropy over the shards; evaluated on every so-many-th of all samples."""
+    """An MLP classification task that is evaluated on ``evaluated`` evenly spaced samples."""
 
     def __init__(self, shards: Shards, model: MLP, evaluated: int) -> None:
         super().__init__(shards, model)
         count = len(shards.labels)
-        self._seen = np.linspace(0, count - 1, min(evaluated, count)).astype(int)
+        self._evaluated_rows = np.linspace(0, count - 1, min(evaluated, count)).astype(int)
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
-        """loss and accuracy on the samples looked at."""
+        """Return the loss and the accuracy on the evaluation samples."""
         model = self.model
         total = 0.0
-        right = 0
+        correct = 0
         assert isinstance(model, MLP)
-        for rows in np.array_split(self._seen, -(-len(self._seen) // EVALUATED)):
+        for rows in np.array_split(
+            self._evaluated_rows, -(-len(self._evaluated_rows) // EVALUATED)
+        ):
             a = self.shards.features[rows]
             y = self.shards.labels[rows]
             logits = model.logits(x, a)
-            right += int((logits.argmax(axis=1) == y).sum())
-            weights = np.full(len(rows), 1.0 / len(self._seen))
+            correct += int((logits.argmax(axis=1) == y).sum())
+            weights = np.full(len(rows), 1.0 / len(self._evaluated_rows))
             total += float(cross_entropy(logits[None].astype(float), y[None], weights)[0][0])
-        return {"loss": total, "accuracy": right / len(self._seen)}
+        return {"loss": total, "accuracy": correct / len(self._evaluated_rows)}
 
 
 @TASKS.register("mixtures")
@@ -75,22 +77,25 @@ def mixtures(
     dtype: Literal["float32", "float64"] = "float32",
     seed: Seed = 0,
 ) -> Mixtures:
-    """Classes that are mixtures of Gaussians, and a perceptron: asyncdiloco's toy.
+    """A perceptron that classifies Gaussian mixtures: the toy problem of asyncdiloco.
 
-    The defaults are its small problem; ``samples=128000, clusters=8`` its large one (with
-    ``hidden=65000``).
+    The defaults give its small problem. ``samples=128000, clusters=8, hidden=65000`` give its
+    large one.
 
     Args:
-        hidden: width of the hidden layer.
-        workers: n.
-        samples: N, in equal clusters.
-        features: dimension of the data.
-        classes, clusters: classes, and clusters a class.
-        noise: standard deviation of each coordinate around its centre.
-        batch, partition, sampling: see ``logistic``.
-        evaluated: samples on which the loss is measured, of the training data.
-        dtype: of data and parameters.
-        seed: of data, division and sampling.
+        hidden: Width of the hidden layer.
+        workers: Number of workers.
+        samples: Total number of samples, divided equally among the clusters.
+        features: Dimension of the data.
+        classes: Number of classes.
+        clusters: Number of clusters per class.
+        noise: Standard deviation of each coordinate around its cluster's centre.
+        batch: Number of samples per gradient.
+        partition: How the data is divided among workers; see ``offbeat list partitions``.
+        sampling: Sample with "replacement", or in reshuffled "passes".
+        evaluated: Number of training samples on which the loss is measured.
+        dtype: Precision of the model and the data.
+        seed: Seeds the data, the partition and the sampling.
     """
     count = classes * clusters
     if classes < 2:

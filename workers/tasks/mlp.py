@@ -1,8 +1,8 @@
-"""A multilayer perceptron in closed form, k copies at once."""
+"""A multilayer perceptron in NumPy, which computes the gradients of k models at once."""
 
 from collections.abc import Iterator
 from itertools import accumulate, pairwise
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,12 +20,12 @@ Layers = list[tuple[NDArray, NDArray]]  # weights [k, in, out], biases [k, 1, ou
 
 
 class MLP:
-    """Fully connected layers with bias, ReLU or tanh between them, cross-entropy on top.
+    """Fully connected layers with biases, ReLU or tanh activations and a cross-entropy loss.
 
-    Parameters are, layer by layer, the weights ``[in, out]`` and the bias ``[out]``.
+    The flat parameters hold each layer's weights ``[in, out]`` followed by its bias ``[out]``.
 
     Args:
-        sizes: features, hidden widths, classes.
+        sizes: The number of features, the hidden widths and the number of classes.
         activation: "relu" or "tanh".
     """
 
@@ -36,15 +36,15 @@ class MLP:
         self.relu = activation == "relu"
         self.tensors = [size for i, o in self.shapes for size in (i * o, o)]
         layers = range(len(self.shapes))
-        self.tensor_names = [f"{at}.{what}" for at in layers for what in ("weight", "bias")]
+        self.tensor_names = [f"{index}.{kind}" for index in layers for kind in ("weight", "bias")]
         self.dim = sum(self.tensors)
         firsts = accumulate(self.tensors[:-1], initial=0)
         self.matrices = [
-            (at, *shape) for at, shape in zip([*firsts][::2], self.shapes, strict=True)
+            (index, *shape) for index, shape in zip([*firsts][::2], self.shapes, strict=True)
         ]
 
     def initial(self, seed: int) -> NDArray:
-        """Weights from N(0, 2/in) (ReLU; He et al. 2015) or N(0, 1/in) (tanh), biases zero."""
+        """Return weights from N(0, 2/in) for ReLU (He et al. 2015) or N(0, 1/in); zero biases."""
         gain = 2.0 if self.relu else 1.0
         draws = rng(seed, "initial")
         pieces = []
@@ -53,26 +53,26 @@ class MLP:
         return np.concatenate(pieces)
 
     def layers(self, x: NDArray) -> Layers:
-        """Views ``(weights [k, in, out], bias [k, 1, out])`` into rows ``x [k, d]``."""
+        """Return each layer's weights ``[k, in, out]`` and bias ``[k, 1, out]`` as views of x."""
         layers = []
-        at = 0
+        offset = 0
         for i, o in self.shapes:
-            weights = x[:, at : at + i * o].reshape(-1, i, o)
-            at += i * o
-            layers.append((weights, x[:, at : at + o].reshape(-1, 1, o)))
-            at += o
+            weights = x[:, offset : offset + i * o].reshape(-1, i, o)
+            offset += i * o
+            layers.append((weights, x[:, offset : offset + o].reshape(-1, 1, o)))
+            offset += o
         return layers
 
     def active(self, z: NDArray, out: NDArray | None = None) -> NDArray:
-        """The activation."""
+        """Apply the activation function to ``z``."""
         return np.maximum(z, 0, out=out) if self.relu else np.tanh(z, out=out)
 
     def rising(self, h: NDArray) -> NDArray:
-        """The activation's slope, where it answered ``h``."""
+        """Return the activation's derivative, given its output ``h``."""
         return (h > 0) if self.relu else (1 - h * h)
 
     def forward(self, layers: Layers, a: NDArray) -> list[NDArray]:
-        """The input of each layer, and the logits last."""
+        """Return the input of each layer, followed by the logits."""
         values = [a]
         for depth, (weights, bias) in enumerate(layers):
             z = np.matmul(values[-1], weights)
@@ -83,7 +83,6 @@ class MLP:
         return values
 
     def inputs(self, features: NDArray, labels: NDArray) -> NDArray:
-        """The features."""
         return features
 
     def gradient(
@@ -95,21 +94,36 @@ class MLP:
         return losses, self.backward(x, layers, values, delta)
 
     def backward(
-        self, x: NDArray, layers: Layers, values: list[NDArray], delta: NDArray, more: Any = None
+        self,
+        x: NDArray,
+        layers: Layers,
+        values: list[NDArray],
+        delta: NDArray,
+        more: NDArray | None = None,
     ) -> NDArray:
-        """Gradients ``[k, d]``, of one in the logits, and one more in the last layer's input."""
+        """Backpropagate, and return the parameter gradients ``[k, d]``.
+
+        Args:
+            x: The models ``[k, d]``.
+            layers: Their views, from ``layers``.
+            values: The input of each layer, from ``forward``.
+            delta: The gradient with respect to the logits.
+            more: An extra gradient with respect to the last layer's input.
+        """
         gradient = np.empty(x.shape, x.dtype)
-        into = self.layers(gradient)
-        deltas = self._back(layers, values, delta, more)
-        for h, (weights, bias), mine in zip(values[::-1], into[::-1], deltas, strict=False):
-            np.matmul(h.transpose(0, 2, 1), mine, out=weights)
-            mine.sum(axis=1, keepdims=True, out=bias)
+        gradient_layers = self.layers(gradient)
+        deltas = self._iter_deltas(layers, values, delta, more)
+        for h, (weights, bias), layer_delta in zip(
+            values[::-1], gradient_layers[::-1], deltas, strict=False
+        ):
+            np.matmul(h.transpose(0, 2, 1), layer_delta, out=weights)
+            layer_delta.sum(axis=1, keepdims=True, out=bias)
         return gradient
 
-    def _back(
-        self, layers: Layers, values: list[NDArray], delta: NDArray, more: Any = None
+    def _iter_deltas(
+        self, layers: Layers, values: list[NDArray], delta: NDArray, more: NDArray | None = None
     ) -> Iterator[NDArray]:
-        """Gradients in what each layer answers, from the last on, and behind them in the inputs."""
+        """Yield the gradients of each layer's output, last layer first, and then of the inputs."""
         for h, (weights, _) in zip(values[::-1], layers[::-1], strict=True):
             yield delta
             delta = np.matmul(delta, weights.transpose(0, 2, 1))
@@ -121,14 +135,14 @@ class MLP:
         yield delta
 
     def slope(self, x: NDArray, a: NDArray, y: NDArray | None) -> NDArray:
-        """See ``wasserstein``."""
+        """Return each sample's gradient with respect to its input, ``[k, B, f]``."""
         layers = self.layers(x)
         *values, logits = self.forward(layers, a)
         delta = cross_entropy(logits, y, np.ones(a.shape[1], x.dtype))[1]
-        return [*self._back(layers, values, delta)][-1]
+        return [*self._iter_deltas(layers, values, delta)][-1]
 
     def logits(self, x: NDArray, a: NDArray) -> NDArray:
-        """``[N, C]`` of inputs ``a [N, f]`` with parameters ``x [d]``."""
+        """Return the logits ``[N, C]`` of the model ``x [d]`` on the inputs ``a [N, f]``."""
         return self.forward(self.layers(x[None]), a[None])[-1][0]
 
     def hits(self, x: NDArray, a: NDArray, y: NDArray) -> NDArray:
@@ -156,10 +170,20 @@ def mlp(
     """A multilayer perceptron with cross-entropy loss.
 
     Args:
-        hidden: widths of the hidden layers.
-        activation: between layers.
-
-    The other arguments are those of ``logistic``.
+        data: A bundled data set, a Hugging Face data set or a file; see ``offbeat list data``.
+        target: The table column that holds the labels.
+        workers: Number of workers.
+        hidden: Widths of the hidden layers.
+        activation: The activation function between layers.
+        partition: How the data is divided among workers; see ``offbeat list partitions``.
+        mean: Weight all "workers" equally in the objective, or all "samples".
+        batch: Number of samples per gradient, or "full".
+        sampling: Sample with "replacement", or in "passes" over each worker's reshuffled data.
+        l2: Weight of the regulariser sum x_j^2.
+        nonconvex: Weight of the regulariser sum x_j^2 / (1 + x_j^2).
+        holdout: Fraction of the data that is held out to measure accuracy.
+        dtype: Precision of the model and the data.
+        seed: Seeds the partition and the sampling.
     """
     shards = Shards.read(
         data,

@@ -1,7 +1,7 @@
-"""Training on inputs with noise, for classifiers that are to be certified (the probe ``certify``).
+"""Training with Gaussian input noise, for classifiers that the probe ``certify`` will check.
 
-Every gradient is of fresh noise, N(0, sigma^2) on each input, as Cohen, Rosenfeld, Kolter (ICML
-2019, arXiv:1902.02918) train what they smooth.
+Each gradient uses fresh N(0, sigma^2) noise on every input, as in Cohen, Rosenfeld, Kolter (ICML
+2019, arXiv:1902.02918).
 """
 
 import copy
@@ -16,15 +16,16 @@ from offbeat.core.randomness import Streams
 from offbeat.core.registry import Count, Holds, Positive, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk
+from offbeat.workers.tasks.shards import Shards
 from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__ = ["NoisySamples", "noisy"]
 
 
 class NoisySamples:
-    """Shards whose samples come with noise; all else is theirs."""
+    """Wraps ``Shards`` and adds noise to the sampled inputs. Other attributes are forwarded."""
 
-    def __init__(self, shards: Any, sigma: float, seed: int) -> None:
+    def __init__(self, shards: Shards, sigma: float, seed: int) -> None:
         self.shards = shards
         self.sigma = sigma
         self.streams = Streams(seed, "inputs", shards.workers)
@@ -35,7 +36,7 @@ class NoisySamples:
         return getattr(self.shards, name)
 
     def samples(self, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray | None]:
-        """See ``Shards``."""
+        """Return each job's noisy inputs ``[k, B, f]`` and its labels ``[k, B]``."""
         a, y = self.shards.samples(worker, draw)
         noise = ndtri(self.streams.uniform(worker, draw, a[0].size)).reshape(a.shape)
         return a + self.sigma * noise.astype(a.dtype), y
@@ -49,16 +50,16 @@ def noisy(
     workers: Count = 10,
     seed: Seed = 0,
 ) -> EmpiricalRisk | TorchTask:
-    """Another task, whose gradients are of inputs with noise; it is evaluated on the given ones.
+    """Train another task on inputs with Gaussian noise, and evaluate it on the clean inputs.
 
-    So are the exact gradients and minimisers that some methods ask for, as ``page`` and ``adom``:
-    these train without the noise.
+    Exact gradients and minimisers also use the clean inputs, so ``page`` and ``adom`` train
+    without noise.
 
     Args:
         task: ``logistic`` or ``mlp`` on dense data, or a torch task with one floating-point input.
-        sigma: standard deviation of the noise.
-        workers: of a task that is given as text.
-        seed: of the noise, and of such a task; a torch task draws noise from its own seed.
+        sigma: Standard deviation of the noise.
+        workers: Number of workers, if ``task`` is a spec string.
+        seed: Seeds the noise, and ``task`` if it is a string. A torch task uses its own seed.
     """
     if isinstance(task, str):
         task = TASKS.parse(task, workers=workers, seed=seed)
@@ -72,7 +73,7 @@ def noisy(
             f"noisy takes logistic or mlp on dense data, or a torch task, not {inner.spec}"
         )
     if inner.spec is not None and inner.spec.options.get("intercept"):
-        raise ConfigError("noisy would move the intercept's constant, too; leave it out")
+        raise ConfigError("noisy would also perturb the intercept's constant. Remove intercept.")
     samples: Any = NoisySamples(inner.shards, sigma, seed)
     inner.shards = samples
     return inner

@@ -1,6 +1,6 @@
-"""A model of modules: each shard of the data has a path through them, of one module a level.
+"""A modular model for DiPaCo: each data shard trains one path, with one module per level.
 
-f(x) = mean_p f_p(x_p),  x_p the modules of path p, f_p another task's loss on shard p
+f(x) = mean_p f_p(x_p), where x_p are the modules of path p and f_p is the loss on shard p.
 
 New inputs are routed to a path as ``routing`` describes. ``accuracy`` and the ``test_`` metrics are
 those of routed samples.
@@ -25,11 +25,16 @@ __all__ = ["Paths", "grouped", "paths"]
 
 
 class Paths(Task):
-    """See the module.
+    """Splits another task's model into levels, and keeps several copies (modules) of each level.
 
     Args:
-        task: of one path, as many workers as there are paths.
-        grid: modules of each level.  The layers of ``task`` are cut in as many runs as levels.
+        task: The task of a single path, with one worker per path.
+        grid: The number of modules at each level. The task's layers are split evenly into the
+            levels.
+
+    Raises:
+        ConfigError: The model has buffers or too few layers, or the grid does not match the
+            workers.
     """
 
     def __init__(self, task: Task, grid: Sequence[int]) -> None:
@@ -53,27 +58,27 @@ class Paths(Task):
         if task.workers != np.prod(grid):
             raise ConfigError(f"paths: a grid of {np.prod(grid)} paths for {task.workers} shards")
         cuts = np.array_split(np.arange(len(layers)), len(grid))
-        levels = [[name for at in cut for name in layers[at]] for cut in cuts]
+        levels = [[name for index in cut for name in layers[index]] for cut in cuts]
         self.levels = [
             slice(task.parts[names[0]].start, task.parts[names[-1]].stop) for names in levels
         ]
-        held = [
+        tensors = [
             (f"{level}.{module}.{name}", task.parts[name].stop - task.parts[name].start)
             for level, names in enumerate(levels)
             for module in range(grid[level])
             for name in names
         ]
-        self.tensor_names = [name for name, _ in held]
-        self.tensors = [size for _, size in held]
+        self.tensor_names = [name for name, _ in tensors]
+        self.tensors = [size for _, size in tensors]
         self.dim = sum(self.tensors)
         lengths = [level.stop - level.start for level in self.levels]
-        modules = [at for at, many in enumerate(grid) for _ in range(many)]
-        ends = [*pairwise(accumulate((lengths[at] for at in modules), initial=0))]
+        modules = [index for index, count in enumerate(grid) for _ in range(count)]
+        ends = [*pairwise(accumulate((lengths[index] for index in modules), initial=0))]
         firsts = [0, *accumulate(grid)]
-        picks = np.array(np.unravel_index(np.arange(task.workers), grid)).T.tolist()
+        choices = np.array(np.unravel_index(np.arange(task.workers), grid)).T.tolist()
         self.paths = [
-            [slice(*ends[firsts[level] + module]) for level, module in enumerate(pick)]
-            for pick in picks
+            [slice(*ends[firsts[level] + module]) for level, module in enumerate(choice)]
+            for choice in choices
         ]
 
     @cached_property
@@ -82,9 +87,9 @@ class Paths(Task):
 
     @cached_property
     def splits(self) -> Mapping[str, str]:  # type: ignore[override]
-        """See ``Task``. The loss is of the shards, whatever the inner task evaluates on."""
-        own = {"loss": TRAIN, "grad_norm": TRAIN} if self.task.splits else {}
-        return own if self._router is None else {**own, **self._router.splits}
+        """The data behind each metric. The loss is always measured on the training shards."""
+        splits = {"loss": TRAIN, "grad_norm": TRAIN} if self.task.splits else {}
+        return splits if self._router is None else {**splits, **self._router.splits}
 
     def route(self, inputs: object) -> NDArray:
         """Return the path of each sample in a batch; ``along(x, path)`` is that path's model.
@@ -99,36 +104,36 @@ class Paths(Task):
         return self._router.route(inputs)
 
     def along(self, x: NDArray, path: int) -> NDArray:
-        """The path's own model, of ``x [d]``."""
+        """Return the parameters of one path of the modular model ``x [d]``."""
         return np.concatenate([x[module] for module in self.paths[path]])
 
-    def _placed(self, gradients: NDArray, worker: NDArray) -> NDArray:
+    def _scatter_gradients(self, gradients: NDArray, worker: NDArray) -> NDArray:
+        """Scatter each job's path gradient into a vector of the whole model's size."""
         placed = np.zeros((len(gradients), self.dim), gradients.dtype)
         for row, g, path in zip(placed, gradients, worker.tolist(), strict=True):
             for module, level in zip(self.paths[path], self.levels, strict=True):
                 row[module] = g[level]
         return placed
 
-    def _each(self, x: NDArray, worker: NDArray) -> NDArray:
-        return np.array([self.along(*one) for one in zip(x, worker.tolist(), strict=True)])
+    def _gather_paths(self, x: NDArray, worker: NDArray) -> NDArray:
+        return np.array([self.along(*job) for job in zip(x, worker.tolist(), strict=True)])
 
     def initial(self, seed: int) -> NDArray:
-        """All modules of a level begin alike."""
-        x = np.empty(self.dim, self.task.initial(seed).dtype)
-        begun = self.task.initial(seed)
+        """Return a model in which all modules of a level are equal."""
+        path_model = self.task.initial(seed)
+        x = np.empty(self.dim, path_model.dtype)
         for path in self.paths:
             for module, level in zip(path, self.levels, strict=True):
-                x[module] = begun[level]
+                x[module] = path_model[level]
         return x
 
     def gradient(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray]:
-        losses, gradients = self.task.gradient(self._each(x, worker), worker, draw)
-        return losses, self._placed(gradients, worker)
+        losses, gradients = self.task.gradient(self._gather_paths(x, worker), worker, draw)
+        return losses, self._scatter_gradients(gradients, worker)
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:
-        """See ``Task``."""
-        losses, gradients = self.task.full(self._each(x, worker), worker)
-        return losses, self._placed(gradients, worker)
+        losses, gradients = self.task.full(self._gather_paths(x, worker), worker)
+        return losses, self._scatter_gradients(gradients, worker)
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
         """Return loss and grad_norm of f, and the metrics of routed samples."""
@@ -145,7 +150,7 @@ class Paths(Task):
 
 
 def grouped(task: Task) -> dict[str, list[str]]:
-    """The names of the tensors of each layer, in order."""
+    """Return the names of each layer's tensors, by layer and in order."""
     layers: dict[str, list[str]] = {}
     for name in task.parts:
         layers.setdefault(name.rpartition(".")[0] or name, []).append(name)
@@ -159,12 +164,12 @@ def paths(
     *,
     seed: Seed = 0,
 ) -> Paths:
-    """A model made of modules, for ``dipaco``: a shard of the data has a path through them.
+    """A modular model for ``dipaco``, in which each data shard trains its own path of modules.
 
     Args:
-        task: of one path: ``mlp``, a torch task, or one whose parts have names.
-        grid: modules of each level; there are as many paths as their product, and as shards.
-        seed: of a task that is given as text.
+        task: The task of one path: ``mlp``, a torch task, or any task with named tensors.
+        grid: Number of modules at each level. Their product is the number of paths and of shards.
+        seed: Seeds ``task`` if it is a spec string.
     """
     if isinstance(task, str):
         task = TASKS.parse(task, workers=int(np.prod(grid)), seed=seed)

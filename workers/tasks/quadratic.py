@@ -1,4 +1,4 @@
-"""Quadratics with a known optimum: the instrument on which theory is checked."""
+"""Quadratics with a known optimum, for checking methods against theory."""
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,16 +12,16 @@ __all__ = ["Quadratic", "quadratic"]
 
 
 class Quadratic(Task):
-    """f_i(x) = 1/2 (x - c_i)' H (x - c_i), H = diag(h), gradients with N(0, noise^2) on top.
+    """f_i(x) = 1/2 (x - c_i)' H (x - c_i) with H = diag(h), and Gaussian noise on the gradients.
 
-    The optimum of the mean is mean(c_i), whatever H is.
+    The mean objective has its optimum at mean(c_i), for any H.
 
     Args:
-        centers: ``[n, d]``, one minimiser a worker; float32 ones make a float32 task.
-        curvature: ``[d]``, the diagonal h.
-        noise: standard deviation of each coordinate of a gradient's noise.
-        seed: of the noise.
-        axes: ``[d, d]``, orthonormal columns q_j; then H = sum_j h_j q_j q_j'.
+        centers: Each worker's minimiser, ``[n, d]``. If they are float32, so is the task.
+        curvature: The eigenvalues h, ``[d]``. None uses ones.
+        noise: Standard deviation of the gradient noise in each coordinate.
+        seed: Seeds the noise.
+        axes: Orthonormal eigenvectors q_j as columns ``[d, d]``, so that H = sum_j h_j q_j q_j'.
     """
 
     def __init__(
@@ -39,9 +39,8 @@ class Quadratic(Task):
         h = np.ones(self.dim) if curvature is None else curvature
         self.curvature = np.asarray(h, self.centers.dtype)
         self.noise = noise
-        # H, where it is no diagonal.
         self._axes = axes
-        self._matrix = None if axes is None else (axes * self.curvature) @ axes.T
+        self._matrix = None if axes is None else (axes * self.curvature) @ axes.T  # a dense H
         self._streams = Streams(seed, "noise", self.workers)
         self.optimum = self.centers.mean(axis=0)
 
@@ -52,7 +51,7 @@ class Quadratic(Task):
 
     @property
     def smoothness_of(self) -> NDArray:
-        """``[n]``: L of each f_i, which are alike."""
+        """The smoothness L of each f_i, ``[n]``; they are all equal."""
         return np.full(self.workers, self.smoothness)
 
     @property
@@ -60,47 +59,45 @@ class Quadratic(Task):
         """mu: the smallest curvature."""
         return float(self.curvature.min())
 
-    def _slope(self, apart: NDArray) -> NDArray:
-        return self.curvature * apart if self._matrix is None else np.matvec(self._matrix, apart)
+    def _multiply_hessian(self, offset: NDArray) -> NDArray:
+        return self.curvature * offset if self._matrix is None else np.matvec(self._matrix, offset)
 
     def initial(self, seed: int) -> NDArray:
-        """Zero, for every seed."""
+        """Return zeros, regardless of the seed."""
         return np.zeros(self.dim, self.centers.dtype)
 
     def gradient(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray]:
-        """Losses ``[k]`` (without noise) and gradients ``[k, d]``."""
+        """Return the exact losses ``[k]`` and the noisy gradients ``[k, d]``."""
         losses, gradient = self.full(x, worker)
         if self.noise:
             gradient += self.noise * ndtri(self._streams.uniform(worker, draw, self.dim))
         return losses, gradient
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:
-        """See ``Task``."""
-        apart = self.centers.take(worker, axis=0)
-        np.subtract(x, apart, out=apart)
-        gradient = self._slope(apart)
-        return 0.5 * np.vecdot(gradient, apart), gradient
+        offset = self.centers.take(worker, axis=0)
+        np.subtract(x, offset, out=offset)
+        gradient = self._multiply_hessian(offset)
+        return 0.5 * np.vecdot(gradient, offset), gradient
 
     def hessian(self, x: NDArray, v: NDArray, worker: NDArray, draw: NDArray) -> NDArray:
-        """See ``Task``."""
-        return self._slope(v)
+        return self._multiply_hessian(v)
 
     def prox(self, z: NDArray, y: NDArray, rho: float, worker: NDArray) -> NDArray:
-        """See ``Task``: one step of Newton's."""
-        left = z - self.full(y, worker)[1]
+        """Solve exactly with one Newton step."""
+        residual = z - self.full(y, worker)[1]
         h = self.curvature + rho
         if self._axes is None:
-            return y + left / h
-        return y + np.matvec(self._axes, np.vecmat(left, self._axes) / h)
+            return y + residual / h
+        return y + np.matvec(self._axes, np.vecmat(residual, self._axes) / h)
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
-        """``loss`` is f(x) - f*; ``distance2`` is ||x - x*||^2."""
-        apart = x - self.optimum
-        gradient = self._slope(apart)
+        """Return ``loss`` = f(x) - f*, ``grad_norm``, and ``distance2`` = ||x - x*||^2."""
+        offset = x - self.optimum
+        gradient = self._multiply_hessian(offset)
         return {
-            "loss": 0.5 * float(gradient @ apart),  # the centres' spread drops out
+            "loss": 0.5 * float(gradient @ offset),  # the centres' spread drops out
             "grad_norm": float(np.linalg.norm(gradient)),
-            "distance2": float(apart @ apart),
+            "distance2": float(offset @ offset),
         }
 
 
@@ -118,17 +115,17 @@ def quadratic(
     """Quadratics around centres drawn from N(0, spread^2): known optimum, heterogeneous workers.
 
     Args:
-        dim: d.
-        workers: n.
-        spread: standard deviation of the workers' centres; 0 makes the workers alike.
-        condition: ratio of the largest to the smallest curvature (spaced evenly in log).
-        noise: standard deviation of each gradient coordinate's noise.
-        seed: of centres and noise.
-        axes: of random axes of the curvatures; None: the coordinates', which compressors that pick
-            coordinates, and masks, meet as eigenvectors.
+        dim: Number of parameters.
+        workers: Number of workers.
+        spread: Standard deviation of the workers' centres. With 0, all workers are identical.
+        condition: Ratio of the largest to the smallest curvature, which are log-spaced.
+        noise: Standard deviation of the gradient noise in each coordinate.
+        seed: Seeds the centres and the noise.
+        axes: Seed of random eigenvectors. None aligns them with the coordinates, which is a special
+            case for sparsifiers and masks.
     """
     centers = np.random.default_rng(seed).standard_normal((workers, dim)) * spread
-    turned = None
+    eigenvectors = None
     if axes is not None:
-        turned = np.linalg.qr(rng(axes, "axes").standard_normal((dim, dim)))[0]
-    return Quadratic(centers, np.geomspace(1.0 / condition, 1.0, dim), noise, seed, turned)
+        eigenvectors = np.linalg.qr(rng(axes, "axes").standard_normal((dim, dim)))[0]
+    return Quadratic(centers, np.geomspace(1.0 / condition, 1.0, dim), noise, seed, eigenvectors)

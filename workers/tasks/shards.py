@@ -1,4 +1,4 @@
-"""A data set divided among workers, and the samples behind each of their jobs."""
+"""A data set partitioned among workers, and the sampling of each job's minibatch."""
 
 from collections.abc import Callable
 from typing import Any, Literal
@@ -7,6 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import csr_array, hstack
 
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import Streams, rng
 from offbeat.core.registry import Count
@@ -22,22 +23,22 @@ DType = Literal["float32", "float64"]
 Features = Any  # [N, f], an array or csr_array
 Inputs = Any  # [k, B, f], an array or SparseRows
 
-GATHER_BYTES = 2**21  # rows gathered at a time; larger gains nothing and leaves the cache
-FEW = 16  # up to so many jobs, a worker's next draws are taken from a block made ahead
-BLOCK = 128  # draws a block
-NOTHING = 0, np.empty((0, 0), np.int64)  # a block of no draws
-AHEAD = 256  # workers up to which it pays: more make larger batches, and fewer draws each
+GATHER_BYTES = 2**21  # bytes of rows gathered at a time; more would overflow the cache
+FEW = 16  # requests of up to this many jobs are served from precomputed blocks
+BLOCK = 128  # minibatches per precomputed block
+NOTHING = 0, np.empty((0, 0), np.int64)  # an empty block
+AHEAD = 256  # precomputing pays up to this many workers; more means fewer jobs for each
 
 
 class Draws:
-    """Which of its samples a worker looks at in each job; samples are counted worker by worker.
+    """Selects the samples of each minibatch. Samples are numbered consecutively, worker by worker.
 
     Args:
-        parts: indices of each worker's samples.
-        batch: samples a job, or "full" for the worker's whole share.
-        sampling: "replacement" draws each sample independently; "passes" goes through the
-            worker's share in an order reshuffled at each pass.
-        seed: of the draws.
+        parts: The sample indices of each worker; only their lengths are used.
+        batch: Number of samples per minibatch, or "full" for the worker's whole shard.
+        sampling: "replacement" draws each sample independently. "passes" iterates over the shard
+            and reshuffles it for each pass.
+        seed: Seeds the sampling.
     """
 
     def __init__(self, parts: Parts, *, batch: BatchSize, sampling: Sampling, seed: int) -> None:
@@ -47,77 +48,81 @@ class Draws:
         self.sampling = sampling
         self.seed = seed
         self._streams = Streams(seed, "sample", len(parts))
-        self._below = self.sizes.astype(np.uint64)[:, None]
+        self._bounds = self.sizes.astype(np.uint64)[:, None]
         self._first = self.starts[:, None]
         self._orders: dict[tuple[int, int], NDArray] = {}  # (worker, pass) -> permutation
         self._ahead: dict[int, tuple[int, NDArray]] = {}  # worker -> first draw, [BLOCK, B] rows
-        self._expected = (np.empty(0, int),) * 3  # workers and draws, and the rows of the first
+        self._expected = (np.empty(0, int),) * 3  # announced workers and draws; precomputed rows
 
     @property
     def per_epoch(self) -> float:
-        """The number of draws that see as many samples as all workers have."""
+        """The number of minibatches in one pass over all workers' data."""
         return len(self.sizes) if self.batch == "full" else float(self.sizes.sum()) / self.batch
 
     def share(self, worker: int) -> slice:
-        """All samples of a worker."""
+        """Return the slice of all of a worker's samples."""
         return slice(self.starts[worker], self.starts[worker] + self.sizes[worker])
 
     def expect(self, worker: NDArray, draw: NDArray) -> None:
-        """See ``Task``."""
+        """Announce the next minibatches, so that ``rows`` can compute them in bulk."""
         if self.sampling != "passes" and self.batch != "full":
             self._expected = worker, draw, worker[:0]
 
     def rows(self, worker: NDArray, draw: NDArray) -> NDArray[np.int64]:
-        """``[k, B]``: the samples of each job."""
+        """Return the sample indices ``[k, B]`` for each job's shard and minibatch index."""
         k = len(worker)
-        (workers, draws, rows) = self._expected
+        workers, draws, rows = self._expected
         job = worker.tobytes(), draw.tobytes()
         if job == (workers[:k].tobytes(), draws[:k].tobytes()):
             if k > len(rows):
-                some = slice(max(k, BLOCK))
-                rows = self._drawn(workers[some], draws[some])
+                upcoming = slice(max(k, BLOCK))
+                rows = self._sample_rows(workers[upcoming], draws[upcoming])
             self._expected = workers[k:], draws[k:], rows[k:]
             return rows[:k]
         if self.sampling == "passes":
-            return np.stack([self._in_pass(*job) for job in zip(worker, draw, strict=True)])
+            return np.stack(
+                [self._take_from_passes(*job) for job in zip(worker, draw, strict=True)]
+            )
         if len(worker) > FEW or len(self.sizes) > AHEAD:
-            return self._drawn(worker, draw)
+            return self._sample_rows(worker, draw)
         pieces = []
         for w, t in zip(worker.tolist(), draw.tolist(), strict=True):
             first, block = self._ahead.get(w, NOTHING)
             if not first <= t < first + len(block):
                 first = t - t % BLOCK
-                block = self._drawn(np.full(BLOCK, w), np.arange(first, first + BLOCK))
+                block = self._sample_rows(np.full(BLOCK, w), np.arange(first, first + BLOCK))
                 self._ahead[w] = first, block
             pieces.append(block[t - first])
         return np.array(pieces) if len(pieces) > 1 else pieces[0][None]
 
-    def _drawn(self, worker: NDArray, draw: NDArray) -> NDArray[np.int64]:
-        picked = self._streams.integers(worker, draw, int(self.batch), self._below[worker])
+    def _sample_rows(self, worker: NDArray, draw: NDArray) -> NDArray[np.int64]:
+        picked = self._streams.integers(worker, draw, int(self.batch), self._bounds[worker])
         picked += self._first[worker]
         return picked
 
-    def _in_pass(self, worker: int, draw: int) -> NDArray[np.int64]:
+    def _take_from_passes(self, worker: int, draw: int) -> NDArray[np.int64]:
+        """Return one minibatch of the worker's reshuffled passes. It may span several passes."""
         size = int(self.sizes[worker])
         batch = int(self.batch)
-        at, within = np.divmod(np.arange(draw * batch, (draw + 1) * batch), size)
+        passes, positions = np.divmod(np.arange(draw * batch, (draw + 1) * batch), size)
         samples = np.empty(batch, np.int64)
-        for number in np.unique(at).tolist():
+        for number in np.unique(passes).tolist():
             key = (int(worker), number)
             if key not in self._orders:
                 order = rng(self.seed, "pass", *key).permutation(size)
                 self._orders[key] = order + self.starts[worker]
                 for old in [k for k in self._orders if k[0] == key[0] and k[1] < number - 1]:
                     del self._orders[old]
-            here = at == number
-            samples[here] = self._orders[key][within[here]]
+            in_pass = passes == number
+            samples[in_pass] = self._orders[key][positions[in_pass]]
         return samples
 
 
 class SparseRows:
-    """Sparse inputs ``[k, B, f]`` of k jobs: one matrix with a block a job on its diagonal.
+    """The sparse inputs ``[k, B, f]`` of k jobs, stored as one block-diagonal matrix.
 
-    What ``matvec``, ``vecmat`` and ``matmul`` sum of a row does not depend on the other jobs.
+    It supports ``np.matvec``, ``np.vecmat`` and ``np.matmul``. A job's result is independent of
+    the other jobs.
     """
 
     def __init__(self, blocks: csr_array, shape: tuple[int, int, int]) -> None:
@@ -126,7 +131,7 @@ class SparseRows:
 
     @classmethod
     def of(cls, rows: csr_array, k: int) -> "SparseRows":
-        """``rows [k B, f]`` of k jobs, one after the other."""
+        """Build it from ``rows [k B, f]``, the concatenated batches of k jobs."""
         count, width = rows.shape
         if k > 1:
             per_job = np.diff(rows.indptr[:: count // k])
@@ -135,13 +140,13 @@ class SparseRows:
         return cls(rows, (k, count // k, width))
 
     def transpose(self, *axes: int) -> "SparseRows":
-        """``[k, f, B]``."""
+        """Return the transpose ``[k, f, B]``. Only the axes (0, 2, 1) are supported."""
         assert axes == (0, 2, 1)
         k, rows, columns = self.shape
         return SparseRows(self.blocks.T, (k, columns, rows))
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, a: Any, b: Any) -> Any:
-        """Products with as many arrays ``[k, ...]``, as those of dense rows."""
+        """Compute the product with a dense array ``[k, ...]``, as for dense inputs."""
         if ufunc is np.vecmat:
             a, b = b.transpose(0, 2, 1), a
         k, rows, columns = a.shape
@@ -150,16 +155,18 @@ class SparseRows:
 
 
 class Shards:
-    """Features and labels, a worker's rows side by side.
+    """Features and labels, reordered so that each worker's rows are contiguous.
 
     Args:
-        features: ``[N, f]``, an array or CSR.
-        labels: ``[N]``, classes 0..C-1.
-        parts: row indices of each worker.
-        batch, sampling, seed: see ``Draws``.
-        test: features and labels held out, for accuracy only.
-        classes: C; as many as ``labels`` show if absent.
-        mean: see ``factors``.
+        features: ``[N, f]``, as an array or a CSR matrix.
+        labels: The classes ``[N]``, from 0 to C - 1.
+        parts: The row indices of each worker.
+        batch: Number of samples per minibatch, or "full".
+        sampling: Sample with "replacement", or in reshuffled "passes".
+        seed: Seeds the sampling.
+        test: Held-out features and labels, used only for accuracy.
+        classes: The number of classes C. None infers it from ``labels``.
+        mean: Weight all "workers" equally in the objective, or all "samples".
 
     Attributes:
         site_names: The values of the column that divides the rows, in the order of the workers.
@@ -190,7 +197,7 @@ class Shards:
         self.draws = Draws(parts, batch=batch, sampling=sampling, seed=seed)
         self.factors = factors(self.draws.sizes, mean)
         self.test = test
-        self.most = 1  # jobs whose samples are gathered at a time
+        self.most = 1  # the maximum number of jobs whose samples are gathered at a time
         if batch != "full":
             self.most = max(1, GATHER_BYTES * len(order) // (batch * nbytes(self.features)))
 
@@ -211,10 +218,16 @@ class Shards:
         sparse: bool = False,
         mean: Mean = "workers",
     ) -> "Shards":
-        """Load ``data``, hold out a random fraction of it for testing, divide the rest."""
-        division = PARTITIONS.parse(partition)
-        features, labels, by = read(
-            data, dtype, target=target, column=division.column, sparse=sparse
+        """Load ``data``, hold out a random fraction for testing, and partition the rest.
+
+        The arguments are those of the task ``logistic``. With ``sparse``, sparse files stay sparse.
+
+        Raises:
+            ConfigError: The data cannot be read or partitioned, or only one class is left.
+        """
+        partitioner = PARTITIONS.parse(partition)
+        features, labels, column_values = read(
+            data, dtype, target=target, column=partitioner.column, sparse=sparse
         )
         classes = int(labels.max()) + 1
         if intercept:
@@ -223,14 +236,16 @@ class Shards:
             features = np.hstack([features, ones]) if dense else hstack([features, ones], "csr")
         test = None
         if holdout:
-            kept, away = held_out(len(labels), holdout, seed)
-            test = features[away], labels[away]
-            features = features[kept]
-            labels = labels[kept]
-            by = None if by is None else by[kept]
+            train_rows, test_rows = held_out(len(labels), holdout, seed)
+            test = features[test_rows], labels[test_rows]
+            features = features[train_rows]
+            labels = labels[train_rows]
+            column_values = None if column_values is None else column_values[train_rows]
             if len(np.unique(labels)) < 2:
                 raise ConfigError(f"holdout={holdout} leaves one class only; hold out less")
-        parts = division(labels, workers, seed, features if division.inputs else by)
+        parts = partitioner(
+            labels, workers, seed, features if partitioner.inputs else column_values
+        )
         shards = cls(
             features,
             labels,
@@ -242,22 +257,23 @@ class Shards:
             classes=classes,
             mean=mean,
         )
-        if division.column is not None and by is not None:
-            shards.site_names = [str(name) for name in np.unique(by).tolist()]
+        if partitioner.column is not None and column_values is not None:
+            shards.site_names = [str(name) for name in np.unique(column_values).tolist()]
         return shards
 
     @property
     def weights(self) -> NDArray:
-        """``[N]`` weights with which f, of the workers' means, is one sum over samples."""
+        """The weights ``[N]`` that express the objective f as one weighted sum over all samples."""
         each = (1.0 if self.factors is None else self.factors) / (self.workers * self.draws.sizes)
         return np.repeat(each, self.draws.sizes).astype(self.features.dtype)
 
     def prepare(self, inputs: Callable[[Features, NDArray], Features], labelled: bool) -> None:
-        """Keep what a model wants in place of the features, once and for all.
+        """Replace the features by a model's preprocessed inputs. It may be called only once.
 
         Args:
-            inputs: ``(features [N, f], labels [N]) -> [N, f]``; it may change the features.
-            labelled: whether ``samples`` shall answer labels.
+            inputs: Maps features ``[N, f]`` and labels ``[N]`` to inputs ``[N, f]``, possibly in
+                place.
+            labelled: Whether ``samples`` should return labels.
         """
         assert not hasattr(self, "_labelled"), "shards belong to one task"
         self._labelled = labelled
@@ -266,7 +282,7 @@ class Shards:
             self.test = inputs(self.test[0].copy(), self.test[1]), self.test[1]
 
     def samples(self, worker: NDArray, draw: NDArray) -> tuple[Inputs, NDArray | None]:
-        """Inputs ``[k, B, f]`` and labels ``[k, B]``, if wanted, of at most ``most`` jobs."""
+        """Return inputs ``[k, B, f]`` and labels ``[k, B]`` (or None) of up to ``most`` jobs."""
         if self.draws.batch == "full":
             return self.all(self.draws.share(int(worker[0])))
         rows = self.draws.rows(worker, draw)
@@ -276,7 +292,7 @@ class Shards:
         return SparseRows.of(self.features[rows.ravel()], len(rows)), labels
 
     def all(self, mine: slice = slice(None)) -> tuple[Inputs, NDArray]:
-        """Inputs ``[1, N, f]`` and labels ``[1, N]`` of the samples ``mine``."""
+        """Return the inputs ``[1, N, f]`` and labels ``[1, N]`` of the row slice ``mine``."""
         labels = self.labels[None, mine]
         if isinstance(self.features, np.ndarray):
             return self.features[None, mine], labels
@@ -284,30 +300,31 @@ class Shards:
 
 
 def factors(sizes: NDArray, mean: Mean) -> NDArray | None:
-    """c ``[n]``, with which f = (1/n) sum_i c_i (mean over worker i's samples); None: all 1.
+    """Return the weights c ``[n]`` in f = (1/n) sum_i c_i (worker i's mean loss); None if all 1.
 
-    "workers" all count alike, or "samples" do: c_i = n N_i / N.  All that a task answers of f_i has
-    the factor, so no method needs to know (the scaled objectives of arXiv:1907.02189).
+    With ``mean="samples"``, c_i = n N_i / N, so all samples count equally. A task includes the
+    weight in everything it returns, so methods need not know it (the scaled objectives of
+    arXiv:1907.02189).
     """
     return sizes / sizes.mean() if mean == "samples" else None
 
 
-def scaled(c: Any, *parts: Any) -> tuple[Any, ...]:
-    """Arrays, or tensors, ``[k, ...]``, times ``c [k]``."""
+def scaled(c: Array, *parts: Array) -> tuple[Array, ...]:
+    """Return each array or tensor ``[k, ...]`` with its rows multiplied by ``c [k]``."""
     return tuple(part * c.reshape(-1, *[1] * (part.ndim - 1)) for part in parts)
 
 
 def nbytes(features: Features) -> int:
-    """How large they are in memory."""
+    """Return the memory size of dense or sparse features, in bytes."""
     if isinstance(features, np.ndarray):
         return features.nbytes
     return int(features.data.nbytes + features.indices.nbytes + features.indptr.nbytes)
 
 
 def stretch(a: Inputs) -> float:
-    """The largest singular value of the inputs ``a [1, B, f]`` of one job."""
+    """Return the largest singular value of one job's inputs ``a [1, B, f]``."""
     if isinstance(a, np.ndarray):
         return float(np.linalg.norm(a[0], 2))
-    from scipy.sparse.linalg import svds  # which takes long to load
+    from scipy.sparse.linalg import svds  # slow to import
 
     return float(svds(a.blocks, k=1, return_singular_vectors=False)[0])

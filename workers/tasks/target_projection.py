@@ -1,10 +1,11 @@
-"""Target projection: each hidden layer learns from a target of its own, and nothing goes back.
+"""Target projection: each hidden layer learns from its own target, without backpropagation.
 
-Layer l is to answer t = act(P_l y), P_l random and fixed, y the sample's class; its weights go by
+Layer l has the target t = act(P_l y), where P_l is random and fixed and y is the sample's class.
+With h the layer's input, its weights follow
 
-    h' [(out - t) act'(out)]        or the sign of (out - t)
+    h' [(out - t) act'(out)]        or the same with the sign of (out - t)
 
-h its input, the last layer's by the loss.  One layer's activations are alive at a time.
+The last layer follows the loss. Only one layer's activations are kept at a time.
 
 Lomnitz, Daniels, Zhang, Piacentino, Learning with Local Gradients at the Edge, 2022
 (arXiv:2208.08503).
@@ -28,7 +29,7 @@ __all__ = ["OwnTargets", "target_projection"]
 
 
 class OwnTargets:
-    """A multilayer perceptron whose "gradients" are those of its layers' own targets."""
+    """An MLP whose "gradients" come from each layer's own target instead of backpropagation."""
 
     def __init__(self, model: MLP, sign: bool, seed: int) -> None:
         self.model = model
@@ -40,23 +41,21 @@ class OwnTargets:
         ]
 
     def gradient(self, x: NDArray, a: NDArray, y: NDArray, c: NDArray) -> tuple[NDArray, NDArray]:
-        """See ``Model``."""
         model = self.model
         h = a
         gradient = np.empty(x.shape, x.dtype)
         losses = np.zeros(len(x), x.dtype)
-        for depth, (own, into) in enumerate(
-            zip(model.layers(x), model.layers(gradient), strict=True)
-        ):
-            out = np.matmul(h, own[0]) + own[1]
+        layers = zip(model.layers(x), model.layers(gradient), strict=True)
+        for depth, ((weights, bias), (weight_gradient, bias_gradient)) in enumerate(layers):
+            out = np.matmul(h, weights) + bias
             if depth == len(self.targets):
                 losses, delta = cross_entropy(out, y, c)
             else:
                 out = model.active(out)
-                off = out - self.targets[depth].astype(x.dtype)[y]
-                delta = (np.sign(off) if self.sign else off) * model.rising(out) * c[:, None]
-            np.matmul(h.transpose(0, 2, 1), delta, out=into[0])
-            delta.sum(axis=1, keepdims=True, out=into[1])
+                error = out - self.targets[depth].astype(x.dtype)[y]
+                delta = (np.sign(error) if self.sign else error) * model.rising(out) * c[:, None]
+            np.matmul(h.transpose(0, 2, 1), delta, out=weight_gradient)
+            delta.sum(axis=1, keepdims=True, out=bias_gradient)
             h = out
         return losses, gradient
 
@@ -69,25 +68,26 @@ def target_projection(
     workers: Count = 10,
     seed: Seed = 0,
 ) -> EmpiricalRisk | TorchTask:
-    """A classifier trained without back-propagation: each layer by itself, at its own targets.
+    """Train a classifier without backpropagation, each layer towards its own random target.
 
     Args:
-        task: ``mlp``, or a torch classifier whose Linear and Conv layers form one chain. What is
-            evaluated is its own loss. A torch model keeps all activations, so it saves no memory.
-        norm: of a layer's distance to its target.
-        workers: of a task that is given as text.
-        seed: of the targets, and of such a task.
+        task: ``mlp``, or a torch classifier whose Linear and Conv layers form one chain.
+            Evaluation uses its usual loss. A torch model keeps all activations, so it saves no
+            memory.
+        norm: The norm of a layer's distance to its target.
+        workers: Number of workers, if ``task`` is a spec string.
+        seed: Seeds the targets, and ``task`` if it is a string.
     """
-    made: Any = TASKS.parse(task, workers=workers, seed=seed) if isinstance(task, str) else task
-    if isinstance(made, TorchTask):
+    base: Any = TASKS.parse(task, workers=workers, seed=seed) if isinstance(task, str) else task
+    if isinstance(base, TorchTask):
         from offbeat.workers.tasks.torch.objectives import LayerTargetsLoss
 
-        return made.with_objective(LayerTargetsLoss(made, norm == "l1", seed))
-    if type(made) is not EmpiricalRisk or not isinstance(made.model, MLP):
-        raise ConfigError(f"target-projection takes mlp or a torch task, not {made.spec}")
-    inner: Any = copy.copy(made)
-    taught: Any = copy.copy(made)
-    taught.model = OwnTargets(made.model, norm == "l1", seed)
-    inner.gradient = taught.gradient
-    inner.full = taught.full
-    return inner
+        return base.with_objective(LayerTargetsLoss(base, norm == "l1", seed))
+    if type(base) is not EmpiricalRisk or not isinstance(base.model, MLP):
+        raise ConfigError(f"target-projection takes mlp or a torch task, not {base.spec}")
+    result: Any = copy.copy(base)
+    trainer: Any = copy.copy(base)
+    trainer.model = OwnTargets(base.model, norm == "l1", seed)
+    result.gradient = trainer.gradient
+    result.full = trainer.full
+    return result

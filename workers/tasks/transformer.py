@@ -1,4 +1,4 @@
-"""A decoder-only transformer; imports torch, so it is imported by what needs it."""
+"""A decoder-only transformer. Importing this module imports torch."""
 
 import torch
 from torch import Tensor, nn
@@ -8,7 +8,7 @@ __all__ = ["Block", "Transformer", "next_token_loss"]
 
 
 class Block(nn.Module):
-    """Causal attention and a perceptron, each behind a layer norm and beside a skip."""
+    """A pre-norm transformer block: causal self-attention and an MLP, each with a residual."""
 
     def __init__(self, width: int, heads: int, head: int) -> None:
         super().__init__()
@@ -21,7 +21,7 @@ class Block(nn.Module):
         self.down = nn.Linear(4 * width, width)
 
     def forward(self, h: Tensor) -> Tensor:
-        """``[b, L, width]`` to the same."""
+        """Map activations ``[batch, length, width]`` to the same shape."""
         b, length, _ = h.shape
         q, k, v = self.qkv(self.before(h)).view(b, length, 3, self.heads, -1).unbind(2)
         mixed = functional.scaled_dot_product_attention(
@@ -33,12 +33,16 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    """Tokens in, logits of the next one out; the embedding is used at both ends.
+    """A causal language model whose input and output embeddings are tied.
 
     Args:
-        vocabulary, length: of tokens, and most of them in a row.
-        layers, width, heads, head: blocks, their width, attention heads and the size of one.
-        seed: of the parameters: N(0, 0.02), narrower where layers add up.
+        vocabulary: Number of distinct tokens.
+        length: Maximum sequence length.
+        layers: Number of blocks.
+        width: Size of the residual stream.
+        heads: Number of attention heads.
+        head: Size of each head.
+        seed: Seeds the N(0, 0.02^2) weights. Residual projections are scaled by (2 layers)^-1/2.
     """
 
     def __init__(
@@ -58,15 +62,15 @@ class Transformer(nn.Module):
         self.last = nn.LayerNorm(width)
         generator = torch.Generator().manual_seed(seed)
         for name, parameter in self.named_parameters():
-            adds_up = name.endswith(("out.weight", "down.weight"))
-            deep = (2 * layers) ** -0.5 if adds_up else 1.0
+            is_residual = name.endswith(("out.weight", "down.weight"))
+            scale = (2 * layers) ** -0.5 if is_residual else 1.0
             if parameter.ndim == 2:
-                nn.init.normal_(parameter, std=0.02 * deep, generator=generator)
+                nn.init.normal_(parameter, std=0.02 * scale, generator=generator)
             elif name.endswith("bias"):
                 nn.init.zeros_(parameter)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """``[b, L]`` to logits ``[b, L, vocabulary]``."""
+        """Return the next-token logits ``[b, L, vocabulary]`` for ``tokens [b, L]``."""
         h = self.tokens(tokens) + self.places[: tokens.shape[1]]
         for block in self.blocks:
             h = block(h)
@@ -74,5 +78,5 @@ class Transformer(nn.Module):
 
 
 def next_token_loss(logits: Tensor, targets: Tensor) -> Tensor:
-    """Mean cross-entropy, in nats a token."""
+    """Return the mean cross-entropy in nats per token."""
     return functional.cross_entropy(logits.flatten(0, -2), targets.flatten())

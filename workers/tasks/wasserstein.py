@@ -1,11 +1,11 @@
-"""Training on the worst samples near the given ones: Wasserstein-robust federated learning.
+"""Wasserstein-robust federated learning: trains on the worst sample near each given one.
 
     f_i(w) = mean over its samples a of  max_z  loss(w; z) - (gamma / 2) |z - a|^2
 
 T.-A. Nguyen, T.D. Nguyen, Le, Dinh, Tran, On the Generalization of Wasserstein Robust Federated
-Learning, 2022 (arXiv:2206.01432), with the ascent of the authors' code, but always of all steps:
-theirs leaves off where its gradient is below 1e-4.  The maximum is finite where gamma is above the
-loss's curvature in a; below it the ascent runs away.
+Learning, 2022 (arXiv:2206.01432). The inner ascent follows the authors' code, but always runs all
+its steps, whereas theirs stops once its gradient is below 1e-4. The maximum is finite if gamma
+exceeds the loss's curvature in the input. Otherwise the ascent diverges.
 """
 
 import copy
@@ -24,10 +24,11 @@ __all__ = ["WorstCase", "wasserstein"]
 
 
 class WorstCase:
-    """A model that is given, for each sample, the worst one near it.
+    """Wraps a model so that it trains on an adversarial version z of each input a.
 
-    z <- z + rate (slope(z) - gamma (z - a)), ``ascent`` times from a.  ``model.slope(x, a, y)``
-    answers the gradients of the samples' losses in their inputs, ``[k, B, f]``.
+    Starting from a, it repeats z <- z + rate (slope(z) - gamma (z - a)) ``ascent`` times.
+    ``model.slope(x, a, y)`` must return each sample's gradient with respect to its input, ``[k,
+    B, f]``.
     """
 
     def __init__(self, model: Any, gamma: float, ascent: int, rate: float) -> None:
@@ -44,13 +45,13 @@ class WorstCase:
     def gradient(
         self, x: NDArray, a: NDArray, y: NDArray | None, c: NDArray
     ) -> tuple[NDArray, NDArray]:
-        """See ``Model``; by Danskin's theorem z counts as fixed."""
+        """Return the robust losses and gradients. By Danskin's theorem, z counts as a constant."""
         z = a
         for _ in range(self.ascent):
             z = z + self.rate * (self.model.slope(x, z, y) - self.gamma * (z - a))
         losses, gradients = self.model.gradient(x, z, y, c)
-        moved = z - a
-        return losses - self.gamma / 2 * np.vecdot(np.vecdot(moved, moved), c), gradients
+        shift = z - a
+        return losses - self.gamma / 2 * np.vecdot(np.vecdot(shift, shift), c), gradients
 
 
 @TASKS.register("wasserstein")
@@ -63,16 +64,17 @@ def wasserstein(
     workers: Count = 10,
     seed: Seed = 0,
 ) -> EmpiricalRisk | TorchTask:
-    """Another task, robust to shifts of its samples; ``accuracy`` is that of the given ones.
+    """Make another task robust to input shifts. ``accuracy`` is measured on the clean inputs.
 
     Args:
-        task: ``logistic`` or ``mlp`` on dense data, or a torch task with one floating-point input.
-            Of a torch task, the evaluated ``loss`` is that of the given samples too, and the ascent
-            is made in eval mode.
-        gamma: price of a squared distance; the larger, the nearer to the task itself.
-        ascent: steps to the worst sample.
-        rate: of these steps; None: 1 / gamma, which is exact where the loss is linear.
-        workers, seed: of a task that is given as text.
+        task: ``logistic`` or ``mlp`` on dense data, or a torch task with one floating-point
+            input. A torch task also evaluates ``loss`` on the clean inputs, and runs the ascent
+            in eval mode.
+        gamma: Penalty on the squared shift. Larger values stay closer to the original task.
+        ascent: Number of ascent steps towards the worst sample.
+        rate: Step size of the ascent. None uses 1 / gamma, which is exact for a linear loss.
+        workers: Number of workers, if ``task`` is a spec string.
+        seed: Seeds ``task`` if it is a string.
     """
     if isinstance(task, str):
         task = TASKS.parse(task, workers=workers, seed=seed)
@@ -84,8 +86,10 @@ def wasserstein(
     if type(inner) is not EmpiricalRisk or not hasattr(inner.model, "slope"):
         raise ConfigError(f"wasserstein takes logistic, mlp or a torch task, not {inner.spec}")
     if not isinstance(inner.shards.features, np.ndarray):
-        raise ConfigError("wasserstein: samples of sparse data would not stay sparse")
+        raise ConfigError("wasserstein needs dense data: shifted samples would not stay sparse.")
     if inner.spec is not None and inner.spec.options.get("intercept"):
-        raise ConfigError("wasserstein would move the intercept's constant, too; leave it out")
+        raise ConfigError(
+            "wasserstein would also shift the intercept's constant. Remove intercept."
+        )
     inner.model = WorstCase(inner.model, gamma, ascent, rate or 1 / gamma)
     return inner

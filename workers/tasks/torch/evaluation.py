@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TypeVar, cast
 
 import numpy as np
 import torch
@@ -15,14 +15,17 @@ from offbeat.workers.tasks.torch import metrics as torch_metrics
 from offbeat.workers.tasks.torch.jobs import Seeded, map_jobs
 from offbeat.workers.tasks.torch.metrics import Chunk, MetricFunction
 from offbeat.workers.tasks.torch.model import Objective, TorchModel
+from offbeat.workers.tasks.torch.samples import Batch
 
 __all__: list[str] = []
 
-JOINED_BYTES = 2**26  # of outputs that are kept to compute the loss on all of them at once
-METRIC_BYTES = 2**29  # the same for a custom metric, which has no other way
-PIECES = 16  # into which a forward pass is divided for threads
-GRADIENT_PIECES = 4  # the same for a gradient; each piece needs a vector of its own
-STATISTICS_SAMPLES = 2048  # on which BatchNorm statistics are recomputed
+Item = TypeVar("Item")
+
+JOINED_BYTES = 2**26  # the most outputs that are kept to compute the loss on all of them at once
+METRIC_BYTES = 2**29  # the same limit for a custom metric, which has no fallback
+PIECES = 16  # number of pieces into which forward passes are divided for threads
+GRADIENT_PIECES = 4  # the same for a gradient; each piece needs its own model-sized vector
+STATISTICS_SAMPLES = 2048  # number of samples on which BatchNorm statistics are recomputed
 PERPLEXITY = "perplexity"
 
 
@@ -33,11 +36,11 @@ class DataSplit:
     Args:
         load_batch: Returns the inputs and targets of the given rows of the data set.
         shards: The rows of each worker, or all rows as one shard.
-        weights: What each shard's loss counts; they sum to 1.
-        seed: Of the subsets.
+        weights: The weight of each shard's loss; they sum to 1.
+        seed: Seeds the evaluation subsets.
     """
 
-    load_batch: Callable[[NDArray], tuple[Any, Any]]
+    load_batch: Callable[[NDArray], Batch]
     shards: Sequence[NDArray]
     weights: Sequence[float]
     seed: int
@@ -47,8 +50,9 @@ class DataSplit:
         return sum(len(shard) for shard in self.shards)
 
     def subset(self, samples: int | None) -> Sequence[NDArray]:
-        """Return a fixed random subset of about so many samples, from each shard in proportion."""
-        if samples is None or samples >= (total := len(self)):
+        """Return a fixed random subset of about ``samples`` rows, proportional to the shards."""
+        total = len(self)
+        if samples is None or samples >= total:
             return self.shards
         if samples not in self._subsets:
             self._subsets[samples] = []
@@ -125,12 +129,12 @@ class Evaluator:
             first = 0
             with seeded(0), self.loaded(model, x, buffers), torch.no_grad():
                 for weight, shard in zip(split.weights, per_shard, strict=True):
-                    own = chunks[first : first + len(shard)]
+                    shard_chunks = chunks[first : first + len(shard)]
                     first += len(shard)
                     if joins:
-                        loss += weight * torch_metrics.compute_joined_loss(model, own)
+                        loss += weight * torch_metrics.compute_joined_loss(model, shard_chunks)
                     else:
-                        loss += weight * torch_metrics.average_losses(own)
+                        loss += weight * torch_metrics.average_losses(shard_chunks)
                 metrics = torch_metrics.summarise_metrics(chunks, self.whole_set, keep)
             if self.perplexity:
                 metrics[PERPLEXITY] = torch_metrics.compute_perplexity(loss)
@@ -143,7 +147,9 @@ class Evaluator:
     ) -> Tensor:
         """Return the gradient ``[d]`` of the loss that ``measure`` reports."""
 
-        def add_shards(model: TorchModel, seeded: Seeded, piece: list[Any]) -> Tensor:
+        def add_shards(
+            model: TorchModel, seeded: Seeded, piece: list[tuple[float, NDArray]]
+        ) -> Tensor:
             total = torch.zeros_like(x)
             for weight, shard in piece:
                 with self.loaded(model, x, buffers):
@@ -151,7 +157,7 @@ class Evaluator:
             return total
 
         shards = list(zip(split.weights, split.subset(samples), strict=True))
-        return sum(map_jobs(self.model, add_shards, divide(shards, GRADIENT_PIECES)))
+        return cast(Tensor, sum(map_jobs(self.model, add_shards, divide(shards, GRADIENT_PIECES))))
 
     def differentiate(
         self,
@@ -162,7 +168,8 @@ class Evaluator:
         objective: Objective | None = None,
     ) -> tuple[float, Tensor]:
         """Return the loaded model's loss or ``objective`` on a shard, and its gradient ``[d]``."""
-        total = total_weight = 0.0
+        total = 0.0
+        total_weight = 0.0
         for rows in split_rows(shard, self.gradient_chunk):
             with seeded(int(rows[0])):
                 inputs, targets = split.load_batch(rows)
@@ -206,7 +213,10 @@ def averaging_statistics(model: TorchModel) -> Iterator[None]:
         and layer.training
         and layer.track_running_stats
     ]
-    before = [(layer.momentum, layer.num_batches_tracked.clone()) for layer in layers]
+    counters = [cast(Tensor, layer.num_batches_tracked) for layer in layers]
+    before = [
+        (layer.momentum, counter.clone()) for layer, counter in zip(layers, counters, strict=True)
+    ]
     for layer in layers:
         layer.reset_running_stats()
         layer.momentum = None
@@ -215,7 +225,7 @@ def averaging_statistics(model: TorchModel) -> Iterator[None]:
     finally:
         for layer, (momentum, count) in zip(layers, before, strict=True):
             layer.momentum = momentum
-            layer.num_batches_tracked.copy_(count)
+            cast(Tensor, layer.num_batches_tracked).copy_(count)
 
 
 def split_rows(rows: NDArray, size: int) -> list[NDArray]:
@@ -229,7 +239,7 @@ def split_rows(rows: NDArray, size: int) -> list[NDArray]:
     return np.array_split(rows, max(1, count))
 
 
-def divide(items: list[Any], count: int) -> list[list[Any]]:
+def divide(items: list[Item], count: int) -> list[list[Item]]:
     """Return at most ``count`` consecutive, non-empty pieces of ``items``."""
     size = -(-len(items) // count)
     return [items[first : first + size] for first in range(0, len(items), size)]

@@ -7,11 +7,14 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from threadpoolctl import threadpool_limits
 
 from offbeat.core.registry import Count, settings
+
+if TYPE_CHECKING:
+    from offbeat.workers.tasks.torch.model import TorchModel
 
 __all__: list[str] = []
 
@@ -51,7 +54,7 @@ class JobPool:
         threads: Torch's intra-op threads for each.
     """
 
-    def __init__(self, model: Any, size: int, threads: int) -> None:
+    def __init__(self, model: "TorchModel", size: int, threads: int) -> None:
         self.model = model
         self.size = size
         self.conflicts = 0  # calls in which the model used a global random generator
@@ -60,15 +63,19 @@ class JobPool:
             size - 1, "offbeat-job", initializer=_set_threads, initargs=(threads,)
         )
 
-    def map(self, compute: Callable[[Any, Item], Value], items: Sequence[Item]) -> list[Value]:
+    def map(
+        self, compute: Callable[["TorchModel", Item], Value], items: Sequence[Item]
+    ) -> list[Value]:
         """Return ``compute(model, item)`` for each item, in order."""
         results: list[Any] = [None] * len(items)
         indices = itertools.count()
         stop = threading.Event()
 
-        def drain(model: Any) -> None:
+        def drain(model: "TorchModel") -> None:
             try:
-                while (index := next(indices)) < len(items) and not stop.is_set():
+                for index in indices:  # shared between the threads
+                    if index >= len(items) or stop.is_set():
+                        break
                     results[index] = compute(model, items[index])
             except BaseException:
                 stop.set()
@@ -92,7 +99,7 @@ class JobPool:
 POOL: ContextVar[JobPool | None] = ContextVar("job pool", default=None)
 
 
-def computes_in_threads(task: Any) -> bool:
+def computes_in_threads(task: object) -> bool:
     """Return whether ``task`` is a torch task that computes one job per core."""
     execution = getattr(task, "execution", None)
     return isinstance(execution, Execution) and execution.path == "threads"
@@ -110,7 +117,7 @@ def _set_threads(threads: int) -> None:
 
 
 @contextmanager
-def use_cores(model: Any, execution: Execution, workers: int) -> Iterator[None]:
+def use_cores(model: "TorchModel", execution: Execution, workers: int) -> Iterator[None]:
     """Within the block, this thread computes the jobs of ``model`` as ``execution`` specifies."""
     cores = count_cores()
     threads = execution.threads or cores

@@ -83,18 +83,19 @@ def find_chain(task: TorchTask, user: str) -> list[str]:
     """Return the names of the weight layers, if each is fed by the one before it alone.
 
     Raises:
-        ConfigError: The model is no such chain; ``user`` is what needs one.
+        ConfigError: The model is not such a chain. The message names ``user``, the caller.
     """
     module = task.torch_model.module
     with trial_batch(task) as batch:
         calls, loss = trace_layers(task, batch, cut=True)
         names = [call.name for call in calls]
         problem = ""
+        frozen = [name for name in names if f"{name}.weight" not in task.tensor_names]
         if len(names) < 2:
             problem = f"it calls {len(names)} such layer(s), so it has no hidden neurons"
         elif len(set(names)) < len(names):
             problem = f'it calls "{max(names, key=names.count)}" more than once'
-        elif frozen := [name for name in names if f"{name}.weight" not in task.tensor_names]:
+        elif frozen:
             problem = f'the weight of "{frozen[0]}" is frozen, tied or computed'
         else:
             weights = {name: module.get_parameter(f"{name}.weight") for name in names}

@@ -18,7 +18,7 @@ from torch.overrides import TorchFunctionMode
 
 from offbeat.core.errors import ConfigError
 from offbeat.workers.tasks.torch.model import TorchModel
-from offbeat.workers.tasks.torch.samples import WholeBatch
+from offbeat.workers.tasks.torch.samples import Batch, WholeBatch
 
 __all__: list[str] = []
 
@@ -68,7 +68,7 @@ class Chunk(NamedTuple):
         weight: The weight of that loss.
         sums: The sum and the count of each metric that has one value per sample; None where
             it is not defined for this chunk.
-        outputs, targets: What is kept of them; see ``strip_tree``.
+        outputs, targets: Their scalar tensors, or all their tensors if they are kept.
     """
 
     loss: float
@@ -80,12 +80,12 @@ class Chunk(NamedTuple):
 
 def measure_chunk(
     model: TorchModel,
-    batch: tuple[Any, Any],
+    batch: Batch,
     samples: int,
     per_sample: Mapping[str, MetricFunction],
     keep: bool,
 ) -> Chunk:
-    """Evaluate one chunk; ``keep`` says whether its outputs are kept."""
+    """Evaluate one chunk, and keep its outputs and targets in the result if ``keep`` is set."""
     inputs, targets = batch
     outputs, loss, weight = compute_chunk_loss(model, inputs, targets, samples)
     sums: dict[str, tuple[float, int] | None] = {}
@@ -122,7 +122,7 @@ def summarise_metrics(
     values = {}
     for name in chunks[0].sums:
         sums = [chunk.sums[name] for chunk in chunks]
-        known = [one for one in sums if one is not None]
+        known = [entry for entry in sums if entry is not None]
         count = sum(count for _, count in known)
         if count and len(known) == len(sums):
             values[name] = sum(total for total, _ in known) / count
@@ -164,7 +164,7 @@ def strip_tree(tree: Any, keep: bool) -> Any:
     return _combine([tree], strip)
 
 
-def join_chunks(chunks: Sequence[Chunk], strict: bool) -> tuple[Any, Any]:
+def join_chunks(chunks: Sequence[Chunk], strict: bool) -> Batch:
     """Return outputs and targets as if the chunks had been one batch; scalars are averaged.
 
     Raises:

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import copy, deepcopy
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -21,6 +21,7 @@ from torch.nn.utils.weight_norm import WeightNorm
 
 from offbeat.core.errors import ConfigError, nearest
 from offbeat.workers.tasks.torch.buffers import BufferLayout
+from offbeat.workers.tasks.torch.samples import Batch
 
 __all__: list[str] = []
 
@@ -73,7 +74,7 @@ class TorchModel:
         self._locate_tensors()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Pickling a parameter drops its gradient hooks, so they travel beside it."""
+        """Pickle the parameters' gradient hooks separately, since torch drops them."""
         hooks = [
             (
                 list((p._backward_hooks or {}).values()),
@@ -87,12 +88,14 @@ class TorchModel:
         hooks = state.pop("_hooks")
         vars(self).update(state)
         for parameter, (before, after) in zip(self.parameters(), hooks, strict=True):
-            for hook in () if parameter._backward_hooks else before:
-                parameter.register_hook(hook)
-            for hook in () if parameter._post_accumulate_grad_hooks else after:
-                parameter.register_post_accumulate_grad_hook(hook)
+            if not parameter._backward_hooks:
+                for hook in before:
+                    parameter.register_hook(hook)
+            if not parameter._post_accumulate_grad_hooks:
+                for hook in after:
+                    parameter.register_post_accumulate_grad_hook(hook)
 
-    # -- What it consists of -------------------------------------------------------------------
+    # -- Parameters and buffers ----------------------------------------------------------------
 
     def roots(self) -> dict[str, nn.Module]:
         """Return the module, and the loss if it is one, by the prefix of their tensors' names."""
@@ -121,7 +124,9 @@ class TorchModel:
         """Return the parameters that require gradients."""
         return {name: p for name, p in self.named_parameters().items() if p.requires_grad}
 
-    def _named(self, tensors_of: Callable[[nn.Module], Any]) -> dict[str, Tensor]:
+    def _named(
+        self, tensors_of: Callable[[nn.Module], Iterator[tuple[str, Tensor]]]
+    ) -> dict[str, Tensor]:
         found: dict[int, tuple[str, Tensor]] = {}
         for prefix, root in self.roots().items():
             for name, tensor in tensors_of(root):
@@ -129,7 +134,7 @@ class TorchModel:
         return dict(found.values())
 
     def _locate_tensors(self) -> None:
-        """Note who holds each tensor: users may replace the tensors themselves at any time."""
+        """Record which submodule holds each tensor, since users may replace the tensors."""
         submodules = self.submodules()
 
         def locate(name: str) -> Place:
@@ -180,7 +185,8 @@ class TorchModel:
 
     def parameters(self) -> list[Tensor]:
         """Return the trainable parameters, in the order of the model vector."""
-        return [owner._parameters[key] for owner, key in self._parameter_places]
+        parameters = [owner._parameters[key] for owner, key in self._parameter_places]
+        return cast(list[Tensor], parameters)
 
     def split(self, x: Tensor) -> list[Tensor]:
         """Return views of the vector ``x [d]`` in the shapes of the parameters."""
@@ -210,13 +216,13 @@ class TorchModel:
         """Return a copy of the module, or of the loss, whose tensors have the given values."""
         if prefix not in self.roots():
             raise ConfigError("the task's loss is not a torch module, so nothing of it is trained")
-        own = self.named_parameters() | self.named_buffers()
+        originals = self.named_parameters() | self.named_buffers()
         memo: dict[int, Any] = {}
         module = copy_module(self.roots()[prefix], memo)
         with torch.no_grad():
             for name, value in tensors.items():
-                if id(own[name]) in memo:
-                    memo[id(own[name])].copy_(torch.tensor(value))
+                if id(originals[name]) in memo:
+                    memo[id(originals[name])].copy_(torch.tensor(value))
             for part in module.modules():  # a pruned or normalised weight follows from these
                 for hook in part._forward_pre_hooks.values():
                     if isinstance(hook, BasePruningMethod | WeightNorm):
@@ -245,7 +251,7 @@ class TorchModel:
             ConfigError: A buffer that was taken to be constant has changed.
         """
         parameters = self.parameters()
-        stateful = [owner._buffers[key] for owner, key in self._buffer_places]
+        stateful = self._list_stateful_buffers()
         own_parameters = [(p.data, p.grad) for p in parameters]
         own_buffers = [buffer.data for buffer in stateful]
         constants = self._constant_versions()
@@ -277,10 +283,13 @@ class TorchModel:
                     f'steps, so it is not kept per worker. Pass stateful_buffers=["{name}"].'
                 )
 
+    def _list_stateful_buffers(self) -> list[Tensor]:
+        return cast(list[Tensor], [owner._buffers[key] for owner, key in self._buffer_places])
+
     def _constant_versions(self) -> dict[str, tuple[int, int]]:
-        buffers = {
-            name: owner._buffers[key] for name, (owner, key) in self._constant_places.items()
-        }
+        """Return the identity and the modification count of each buffer that should not change."""
+        places = self._constant_places.items()
+        buffers = {name: cast(Tensor, owner._buffers[key]) for name, (owner, key) in places}
         return {name: (id(buffer), buffer._version) for name, buffer in buffers.items()}
 
     def _load_buffers(self, buffers: list[Tensor], row: NDArray) -> None:
@@ -297,7 +306,7 @@ class TorchModel:
         """Return the loaded module's stateful buffers as one vector; None if it has none."""
         if self.layout is None:
             return None
-        buffers = [owner._buffers[key] for owner, key in self._buffer_places]
+        buffers = self._list_stateful_buffers()
         for name, buffer, size in zip(self.layout.names, buffers, self.layout.sizes, strict=True):
             if buffer.numel() != size:
                 raise ConfigError(describe_resized_buffer(name))
@@ -327,19 +336,19 @@ class TorchModel:
             pieces.append(grad.detach().reshape(-1))
         return torch.cat(pieces, out=out)
 
-    def precision(self) -> AbstractContextManager[Any]:
+    def precision(self) -> AbstractContextManager[object]:
         """Return the context in which the forward pass and the loss are computed."""
         if self.autocast is None:
             return nullcontext()
         return torch.autocast(self.device.type, getattr(torch, self.autocast))
 
-    def forward(self, inputs: Any, targets: Any) -> Any:
+    def forward(self, inputs: object, targets: object) -> Any:
         """Return the module's outputs for a batch."""
         args, kwargs = self.arguments(inputs, targets)
         with self.precision():
             return self.module(*args, **kwargs)
 
-    def compute_loss(self, outputs: Any, targets: Any) -> Any:
+    def compute_loss(self, outputs: object, targets: object) -> Tensor:
         """Return the loss for the module's outputs."""
         if self.loss is None:
             return extract_loss(outputs)
@@ -357,7 +366,7 @@ class TorchModel:
             return self.plain_loss(inputs, targets)
         return self.objective.compute(self, inputs, targets)
 
-    def backward(self, batches: Sequence[tuple[Any, Any]]) -> Tensor:
+    def backward(self, batches: Sequence[Batch]) -> Tensor:
         """Add the mean gradient of the batches to ``.grad``, and return their mean loss."""
         total = None
         for inputs, targets in batches:
@@ -371,12 +380,13 @@ class TorchModel:
                 # PyTorch trains on. A model that has diverged has no finite gradient.
                 loss = torch.zeros_like(loss)
             total = loss if total is None else total + loss
+        assert total is not None
         return total
 
     def _has_finite_gradient(self) -> bool:
         return bool(self.read_gradient().isfinite().all())
 
-    def multiply_hessian(self, batches: Sequence[tuple[Any, Any]], v: Tensor) -> Tensor:
+    def multiply_hessian(self, batches: Sequence[Batch], v: Tensor) -> Tensor:
         """Return the Hessian of the batches' mean loss times ``v [d]``."""
         for inputs, targets in batches:
             loss = self.training_loss(inputs, targets) / len(batches)
@@ -384,16 +394,21 @@ class TorchModel:
                 loss, self.parameters(), create_graph=True, allow_unused=True
             )
             pairs = zip(gradients, self.split(v), strict=True)
-            along = sum((gradient * u).sum() for gradient, u in pairs if gradient is not None)
-            if along.requires_grad:  # else the loss is linear
-                along.backward()
+            directional = sum((gradient * u).sum() for gradient, u in pairs if gradient is not None)
+            if (
+                isinstance(directional, Tensor) and directional.requires_grad
+            ):  # else the loss is linear
+                directional.backward()
         return self.read_gradient()
 
-    def functional_loss(self, x: Tensor, inputs: Any, targets: Any) -> Tensor:
+    def functional_loss(self, x: Tensor, inputs: object, targets: object) -> Tensor:
         """Return the loss as a pure function of ``x [d]``, for ``vmap``.
 
         This is not the reference: it ignores gradient hooks, and anything that reads the module's
         parameters after the forward pass sees the wrong ones.
+
+        ``functional_call`` swaps the module's parameters while it runs, so it is not thread-safe.
+        Callers hold the task lock, and threads use replicas instead.
         """
         args, kwargs = self.arguments(inputs, targets)
         parameters = dict(zip(self.names, self.split(x), strict=True))
@@ -440,7 +455,7 @@ def copy_module(module: nn.Module, memo: dict[int, Any] | None = None) -> nn.Mod
     return deepcopy(module, memo)
 
 
-def extract_loss(outputs: Any) -> Any:
+def extract_loss(outputs: object) -> Tensor:
     """Return the loss that a model computed itself, as Hugging Face models do."""
     if isinstance(outputs, Mapping):
         loss = outputs.get("loss")

@@ -107,7 +107,7 @@ class LayerTargetsLoss(Objective):
 
     A hidden layer is a Linear or Conv layer with everything up to the next one. Its targets are
     what that makes of fixed random outputs, one for each class. A convolution's distance is
-    averaged over its positions, so that it bears the learning rate of a linear layer.
+    averaged over its positions, so that it tolerates the same learning rate as a linear layer.
     """
 
     name = "target-projection"
@@ -147,10 +147,10 @@ class LayerTargetsLoss(Objective):
         def cut(name: str, hidden: Tensor) -> Tensor:
             wanted = self.targets[name].to(hidden)
             classes, is_counted = _read_classes(targets, len(wanted))
-            off = (hidden - wanted[classes]).flatten(1)
-            each = off.abs().sum(dim=1) if self.sign else off.square().sum(dim=1) / 2
-            each = each / self.positions[name]
-            distances.append((each * is_counted).sum() / is_counted.sum().clamp(min=1))
+            error = (hidden - wanted[classes]).flatten(1)
+            per_sample = error.abs().sum(dim=1) if self.sign else error.square().sum(dim=1) / 2
+            per_sample = per_sample / self.positions[name]
+            distances.append((per_sample * is_counted).sum() / is_counted.sum().clamp(min=1))
             return hidden.detach()
 
         with intercept(model.module, self.layers[1:], before=cut):

@@ -1,10 +1,12 @@
-"""A torch data set of the user's: its rows as batches, and their classes."""
+"""Loads batches and labels from a user's torch data set, and seeds the global generators."""
+
+from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,8 +15,13 @@ from offbeat.core.errors import ConfigError, nearest
 from offbeat.core.tensors import load
 from offbeat.workers.tasks.torch.scores import one_hot
 
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
+
 __all__ = ["Samples", "classes", "drawn", "generators", "leaves", "mapped", "stacked"]
 
+Batch = tuple[Any, Any]  # inputs and targets, each a tensor or any nest of tensors
 Part = int | str | None  # which part of a sample is its target
 LABEL_KEYS = ("labels", "label")  # the target of a dict sample that the model gets whole
 CHECKED_LABELS = 64  # samples with which a data set's list of targets is compared
@@ -25,72 +32,75 @@ class WholeBatch(dict[str, Any]):
 
 
 class Samples:
-    """Rows of a map-style data set as batches on a device.
+    """Loads rows of a map-style data set as batches on a device.
 
-    A sample is an (input, target) pair, or ``target`` says which of its parts is the target; then
-    the module is given the others, by name where samples are dicts, else in their order. Without
-    ``target``, a dict is passed whole as keyword arguments, as Hugging Face models expect; its
+    A sample is an (input, target) pair, unless ``target`` selects one of its parts. The module
+    then receives the other parts, by name for dict samples and otherwise in order. Without
+    ``target``, a dict is passed whole as keyword arguments, as Hugging Face models expect. Its
     target is then the entry "labels", or else the dict itself.
 
-    Rows are indexed at once where the data set is a ``TensorDataset``, or a ``Subset`` of one, and
-    nothing derived from them; of others each sample is asked for, as torch's own loader does.
+    A plain ``TensorDataset``, or a plain ``Subset`` of one, is indexed a whole batch at a time.
+    Any other data set is read sample by sample, as ``DataLoader`` does.
 
     Args:
-        dataset: with ``__getitem__`` and ``__len__``.
-        target: key or position; None: samples are pairs.
-        collate: makes a batch of a list of samples; None: torch's ``default_collate``.
-        own_loss: whether the module computes its own loss, and so is passed the target too.
+        dataset: An object with ``__getitem__`` and ``__len__``.
+        target: The key or position of the target. None means that samples are pairs.
+        collate: Turns a list of samples into a batch. None uses torch's ``default_collate``.
+        own_loss: Whether the module computes its own loss, and so also receives the target.
 
     Raises:
-        ConfigError: it is no such data set, or empty.
+        ConfigError: The data set is empty or not map-style.
     """
 
     def __init__(
         self, dataset: Any, target: Part, collate: Callable[..., Any] | None, own_loss: bool = False
     ) -> None:
-        _check(dataset)
+        _check_dataset(dataset)
         self._dataset = dataset
         self._target = target
         self._own_loss = own_loss
         self._collate = collate
-        tensors = None if collate else _tensors(dataset)
+        tensors = None if collate else _find_tensors(dataset)
         self.direct = tensors is not None and target is None and len(tensors[0]) == 2
-        self._tensors: tuple[Any, ...] = ()
-        self._chosen: Any = None  # which rows of them; None: all
+        self._tensors: tuple[Tensor, ...] = ()
+        self._chosen: Tensor | None = None  # a Subset's row indices; None for all rows
         if tensors is not None and self.direct:
             self._tensors, self._chosen = tensors
-        self.stacks = collate is None  # batches of equally many samples are of one shape
-        self.device: Any = None
+        self.stacks = collate is None  # whether equally long batches have the same shape
+        self.device: torch.device | None = None
 
     def __len__(self) -> int:
         return len(self._dataset)
 
-    def to(self, device: Any) -> None:
-        """Answer batches on ``device``, and keep there what is indexed at once."""
+    def to(self, device: torch.device) -> None:
+        """Return future batches on ``device``, and move directly indexed tensors there."""
         self.device = device
         self._tensors = tuple(tensor.to(device) for tensor in self._tensors)
         self._chosen = None if self._chosen is None else self._chosen.to(device)
 
-    def batch(self, rows: NDArray) -> tuple[Any, Any]:
-        """Inputs and targets of ``rows [B]``; ``[k, B]``, too, where ``direct``.  New memory."""
+    def batch(self, rows: NDArray) -> Batch:
+        """Return new copies of the inputs and targets of ``rows [B]``.
+
+        If the data set is indexed directly, ``rows`` may also be ``[k, B]``.
+        """
         if self.direct:
-            at = load(rows, self.device)
-            at = at if self._chosen is None else self._chosen[at]
+            index = load(rows, self.device)
+            index = index if self._chosen is None else self._chosen[index]
             inputs, targets = (  # several times as fast as indexing
-                tensor.index_select(0, at.reshape(-1)).unflatten(0, at.shape)
+                tensor.index_select(0, index.reshape(-1)).unflatten(0, index.shape)
                 for tensor in self._tensors
             )
             return inputs, targets
         from torch.utils.data import default_collate
 
-        samples = self._fetched(rows)
+        samples = self._fetch_samples(rows)
         if self._collate is not None:
             batch = self._collate(samples)
         elif isinstance(samples[0], Mapping) and (self._target is None or self._own_loss):
             batch = default_collate([_convert_lists(sample) for sample in samples])
         else:
             batch = default_collate(samples)
-        inputs, targets = self._parted(mapped(self._placed, batch))
+        inputs, targets = self._split_target(mapped(self._move_to_device, batch))
         return inputs, targets
 
     def arguments(self, inputs: Any, targets: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -104,26 +114,27 @@ class Samples:
             return args, kwargs | {self._target: targets}
         if self._target is None and isinstance(inputs, dict):
             return (), inputs | {LABEL_KEYS[0]: targets}
-        at = len(args) if self._target is None else self._target % (len(args) + 1)
-        return (*args[:at], targets, *args[at:]), kwargs
+        position = len(args) if self._target is None else self._target % (len(args) + 1)
+        return (*args[:position], targets, *args[position:]), kwargs
 
     def called(self, inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Arguments, and named ones, with which the module is called."""
+        """Return the module's positional and keyword arguments for ``inputs``, without targets."""
         if self._target is None:
             return (inputs,), {}
         return ((), inputs) if isinstance(inputs, dict) else (tuple(inputs), {})
 
     def labels(self) -> NDArray | None:
-        """``[N]`` classes; None where targets are neither whole numbers nor one-hot."""
+        """Return each sample's class ``[N]``, or None unless targets are integers or one-hot."""
         rows = np.arange(len(self))
         try:
             if self.direct:  # the inputs may be larger than memory
                 targets = self._tensors[1]
                 targets = targets if self._chosen is None else targets[self._chosen]
                 return classes(targets.cpu().numpy())
-            if (listed := self._listed_targets()) is not None:
+            listed = self._listed_targets()
+            if listed is not None:
                 return classes(listed)
-            return classes(np.array([self._class(int(row)) for row in rows]))
+            return classes(np.array([self._read_target(int(row)) for row in rows]))
         except (TypeError, ValueError, RuntimeError):
             return None
 
@@ -137,7 +148,8 @@ class Samples:
         dataset = self._dataset
         indices = np.arange(len(self))
         while type(dataset) is Subset:
-            dataset, indices = dataset.dataset, np.asarray(dataset.indices)[indices]
+            indices = np.asarray(dataset.indices)[indices]
+            dataset = dataset.dataset
         listed: Any = getattr(dataset, "targets", getattr(dataset, "labels", None))
         if len(self) <= CHECKED_LABELS or not hasattr(listed, "__len__"):
             return None
@@ -145,52 +157,60 @@ class Samples:
             return None
         targets: NDArray = np.asarray(listed)[indices]
         checked = np.random.default_rng(0).choice(len(self), CHECKED_LABELS, replace=False)
-        agree = all(np.array_equal(self._class(row), targets[row]) for row in checked.tolist())
+        agree = all(
+            np.array_equal(self._read_target(row), targets[row]) for row in checked.tolist()
+        )
         return targets if agree else None
 
-    def _class(self, row: int) -> NDArray:
-        return np.asarray(self._parted(self._fetched(np.array([row]))[0])[1])
+    def _read_target(self, row: int) -> NDArray:
+        return np.asarray(self._split_target(self._fetch_samples(np.array([row]))[0])[1])
 
-    def _fetched(self, rows: NDArray) -> list[Any]:
+    def _fetch_samples(self, rows: NDArray) -> list[Any]:
         chosen = rows.tolist()
-        if many := getattr(self._dataset, "__getitems__", None):
-            items: list[Any] = many(chosen)
+        get_items = getattr(self._dataset, "__getitems__", None)
+        if get_items:
+            items: list[Any] = get_items(chosen)
             return items
         return [self._dataset[row] for row in chosen]
 
-    def _parted(self, whole: Any) -> tuple[Any, Any]:
-        """Inputs and target of a sample, or of a batch."""
+    def _split_target(self, sample: Any) -> Batch:
+        """Split a sample or a batch into its inputs and its target."""
         target = self._target
-        named = isinstance(whole, Mapping)
-        if not named and not (isinstance(whole, Sequence) and not isinstance(whole, str)):
+        is_dict = isinstance(sample, Mapping)
+        if not is_dict and not (isinstance(sample, Sequence) and not isinstance(sample, str)):
             raise ConfigError(
-                f"TorchTask: a sample is {type(whole).__name__}, and (input, target) pairs are "
-                "wanted; give a data set of pairs, or collate="
+                f"TorchTask: a sample is {type(sample).__name__}, not an (input, target) pair. "
+                "Pass a data set of pairs, or collate=."
             )
-        if target is None and not named and len(whole) == 2:
-            return whole[0], whole[1]
-        if target is None and named:
-            key = next((key for key in LABEL_KEYS if key in whole), None)
-            return WholeBatch(whole), dict(whole) if key is None else whole[key]
+        if target is None and not is_dict and len(sample) == 2:
+            return sample[0], sample[1]
+        if target is None and is_dict:
+            key = next((key for key in LABEL_KEYS if key in sample), None)
+            return WholeBatch(sample), dict(sample) if key is None else sample[key]
         if target is None:
             raise ConfigError(
-                f"TorchTask: samples are of {len(whole)} parts, not (input, target) pairs; say "
-                f"which is the target, for example target={len(whole) - 1}; the module is given "
-                "the others"
+                f"TorchTask: samples have {len(sample)} parts, and are not (input, target) pairs. "
+                f"Specify the target, for example target={len(sample) - 1}; the module receives the "
+                "other parts."
             )
-        if named and target in whole:
-            return {key: part for key, part in whole.items() if key != target}, whole[target]
-        if not named and isinstance(target, int) and -len(whole) <= target < len(whole):
-            at = target % len(whole)
-            return [part for place, part in enumerate(whole) if place != at], whole[at]
-        has = f"the parts {', '.join(map(str, whole))}" if named else f"{len(whole)} parts"
+        if is_dict and target in sample:
+            return {key: part for key, part in sample.items() if key != target}, sample[target]
+        if not is_dict and isinstance(target, int) and -len(sample) <= target < len(sample):
+            position = target % len(sample)
+            return [part for place, part in enumerate(sample) if place != position], sample[
+                position
+            ]
+        description = (
+            f"the parts {', '.join(map(str, sample))}" if is_dict else f"{len(sample)} parts"
+        )
         raise ConfigError(
-            f"TorchTask: target={target!r} is no part of a sample, which has {has}"
-            + (nearest(str(target), map(str, whole)) if named else "")
+            f"TorchTask: target={target!r} is not a part of a sample, which has {description}"
+            + (nearest(str(target), map(str, sample)) if is_dict else "")
         )
 
-    def _placed(self, tensor: Any) -> Any:
-        return tensor.to(self.device, copy=self._collate is not None)  # it may answer its own
+    def _move_to_device(self, tensor: Tensor) -> Tensor:
+        # A custom collate function may return tensors that it still owns.
+        return tensor.to(self.device, copy=self._collate is not None)
 
 
 def _convert_lists(sample: Mapping[str, Any]) -> dict[str, Any]:
@@ -205,41 +225,45 @@ def _convert_lists(sample: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _check(dataset: Any) -> None:
+def _check_dataset(dataset: Any) -> None:
     from torch.utils.data import DataLoader, IterableDataset
 
     if isinstance(dataset, DataLoader):
         raise ConfigError(
-            "TorchTask: a DataLoader is given; give its .dataset (and collate=its.collate_fn): "
-            "which samples make a batch is what batch, sampling and seed say"
+            "TorchTask: the data set is a DataLoader. Pass its .dataset, and its collate_fn as "
+            "collate=. Batches are controlled by batch, sampling and seed."
         )
-    has = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
-    if isinstance(dataset, IterableDataset) or not has:
+    is_map_style = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
+    if isinstance(dataset, IterableDataset) or not is_map_style:
         raise ConfigError(
-            f"TorchTask: {type(dataset).__name__} has no samples by number, and a job's are drawn "
-            "by number; give a map-style data set, for example list(dataset)"
+            f"TorchTask: {type(dataset).__name__} cannot be indexed, but jobs draw samples by "
+            "index. Pass a map-style data set, for example list(dataset)."
         )
     if not len(dataset):
         raise ConfigError("TorchTask: the dataset is empty")
 
 
-def _tensors(dataset: Any) -> tuple[tuple[Any, ...], Any] | None:
-    """The tensors that a data set indexes and does nothing else with, and which rows of them."""
+def _find_tensors(dataset: object) -> tuple[tuple[Tensor, ...], Tensor | None] | None:
+    """Return a plain TensorDataset's tensors and a Subset's rows; None for other data sets."""
     import torch
     from torch.utils.data import Subset, TensorDataset
 
     if type(dataset) is TensorDataset:
         return dataset.tensors, None
-    if type(dataset) is Subset and (inner := _tensors(dataset.dataset)):
-        mine = torch.as_tensor(np.asarray(dataset.indices))
-        if mine.dtype != torch.int64:  # a mask is none
-            return None
-        return inner[0], mine if inner[1] is None else inner[1][mine]
-    return None
+    if type(dataset) is not Subset:
+        return None
+    inner = _find_tensors(dataset.dataset)
+    if inner is None:
+        return None
+    tensors, inner_rows = inner
+    rows = torch.as_tensor(np.asarray(dataset.indices))
+    if rows.dtype != torch.int64:  # for example a boolean mask
+        return None
+    return tensors, rows if inner_rows is None else inner_rows[rows]
 
 
-def mapped(change: Callable[[Any], Any], tree: Any) -> Any:
-    """``tree`` of dicts and sequences, its tensors changed and all else as it is."""
+def mapped(change: Callable[[Tensor], object], tree: Any) -> Any:
+    """Return a copy of nested dicts and sequences with ``change`` applied to each tensor."""
     if isinstance(tree, Mapping):
         changed = {key: mapped(change, part) for key, part in tree.items()}
         return WholeBatch(changed) if isinstance(tree, WholeBatch) else changed
@@ -250,24 +274,24 @@ def mapped(change: Callable[[Any], Any], tree: Any) -> Any:
     return change(tree) if hasattr(tree, "requires_grad") else tree
 
 
-def leaves(tree: Any) -> list[Any]:
-    """The tensors in ``tree``."""
-    tensors: list[Any] = []
+def leaves(tree: object) -> list[Tensor]:
+    """Return the tensors in nested dicts and sequences, in order."""
+    tensors: list[Tensor] = []
     mapped(tensors.append, tree)
     return tensors
 
 
 def stacked(trees: Sequence[Any]) -> Any:
-    """One tree, whose tensors are those of ``trees``, all alike, one above the other."""
+    """Return one tree whose tensors are the stacked tensors of equally structured ``trees``."""
     import torch
 
     columns = zip(*map(leaves, trees), strict=True)
-    above = iter([torch.stack(column) for column in columns])
-    return mapped(lambda _: next(above), trees[0])
+    tensors = iter([torch.stack(column) for column in columns])
+    return mapped(lambda _: next(tensors), trees[0])
 
 
 def classes(targets: NDArray) -> NDArray | None:
-    """``[N]`` classes of ``targets [N, ...]``: whole numbers, or one-hot rows; None: they are none.
+    """Return the classes ``[N]`` of integer or one-hot ``targets [N, ...]``; otherwise None.
 
     >>> classes(np.array([[0.0, 1.0], [1.0, 0.0]])).tolist(), classes(np.array([2, 0])).tolist()
     ([1, 0], [2, 0])
@@ -278,56 +302,56 @@ def classes(targets: NDArray) -> NDArray | None:
         return None
     flat = targets.reshape(len(targets), -1)
     if flat.shape[1] == 1:
-        whole = targets.dtype.kind != "f" or bool((flat == np.floor(flat)).all())
-        return flat[:, 0] if whole else None
+        is_integer = targets.dtype.kind != "f" or bool((flat == np.floor(flat)).all())
+        return flat[:, 0] if is_integer else None
     return flat.argmax(axis=1) if targets.ndim == 2 and one_hot(targets) else None
 
 
 @cache
-def _spare() -> np.random.MT19937:
-    """What the user's code draws from through numpy, in a job."""
+def _get_job_generator() -> np.random.MT19937:
+    """Return the bit generator that temporarily replaces NumPy's global one during a job."""
     return np.random.MT19937(0)
 
 
 @contextmanager
-def generators(device: Any) -> Iterator[Callable[[int], None]]:
-    """Seed the global generators of torch, numpy and Python at will; then they are as before.
+def generators(device: torch.device) -> Iterator[Callable[[int], None]]:
+    """Yield a function that seeds the global generators of torch, NumPy and Python.
 
-    As ``fork_rng`` and ``manual_seed``, which look for all devices that torch knows of.  numpy's is
-    exchanged for another so long, which is thirty times faster than to copy its state; only the
-    second of a pair of normal numbers, which numpy had kept for later, is drawn anew.
+    Their states are restored afterwards. This is like ``fork_rng`` with ``manual_seed``, but
+    touches only ``device``. NumPy's generator is swapped instead of copied, which is thirty times
+    faster. The only effect is that NumPy forgets a cached second normal number.
     """
     import torch
 
-    ours = [torch.default_generator]
+    torch_generators = [torch.default_generator]
     if device.type == "cuda":
-        at = torch.cuda.current_device() if device.index is None else device.index
-        ours.append(torch.cuda.default_generators[at])
+        index = torch.cuda.current_device() if device.index is None else device.index
+        torch_generators.append(torch.cuda.default_generators[index])
 
     def seed(number: int) -> None:
-        for generator in ours:
+        for generator in torch_generators:
             generator.manual_seed(number)
         np.random.seed(number % 2**32)
         random.seed(number)
 
-    states = [generator.get_state() for generator in ours]
-    numpys: Any = np.random  # whose types do not know the two
-    before = numpys.get_bit_generator()
-    pythons = random.getstate()
-    numpys.set_bit_generator(_spare())
+    states = [generator.get_state() for generator in torch_generators]
+    numpy_random: Any = np.random  # its stubs lack get_bit_generator and set_bit_generator
+    numpy_generator = numpy_random.get_bit_generator()
+    python_state = random.getstate()
+    numpy_random.set_bit_generator(_get_job_generator())
     try:
         yield seed
     finally:
-        for generator, state in zip(ours, states, strict=True):
+        for generator, state in zip(torch_generators, states, strict=True):
             generator.set_state(state)
-        numpys.set_bit_generator(before)
-        random.setstate(pythons)
+        numpy_random.set_bit_generator(numpy_generator)
+        random.setstate(python_state)
 
 
-def drawn() -> tuple[Any, ...]:
-    """What the global generators on the CPU have come to."""
+def drawn() -> tuple[object, ...]:
+    """Return a comparable snapshot of the states of the global CPU generators."""
     import torch
 
-    mine = torch.default_generator.get_state().numpy().tobytes()
-    theirs: Any = np.random.get_state()  # with an array of words
-    return mine, theirs[1].tobytes(), theirs[2:], random.getstate()
+    torch_state = torch.default_generator.get_state().numpy().tobytes()
+    numpy_state: Any = np.random.get_state()  # (name, array of words, position, ...)
+    return torch_state, numpy_state[1].tobytes(), numpy_state[2:], random.getstate()

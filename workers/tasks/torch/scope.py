@@ -1,7 +1,7 @@
 """What a run wants from an evaluation of a torch task, beyond the model vector.
 
 It is passed as a context and not as arguments, so that subclasses that override
-``evaluate(x)``, and probes that call ``right`` and ``full``, see the same buffers.
+``evaluate(x)``, and probes that call ``correct_predictions`` and ``full``, see the same buffers.
 """
 
 from collections.abc import Iterator

@@ -1,27 +1,34 @@
-"""What counts as right: a classification is one by its loss, or by what its user says."""
+"""Determines which predictions are correct, from the loss or from the user's accuracy function."""
+
+from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["known", "one_hot", "said"]
 
 Hits = Callable[[Any, Any], Any]
-"""Of outputs and targets: ``[...]`` whether each is right; None where nobody could say."""
+"""Maps outputs and targets to a mask of the correct predictions, or to None if undefined."""
 
 
-def known(loss: Any, outputs: Any, targets: Any) -> Hits | None:
-    """What is right under ``loss``, None where that is not known.
+def known(loss: Any, outputs: object, targets: object) -> Hits | None:
+    """Infer the accuracy function from ``loss``; None if it is not a known classification loss.
 
-    The loss is one of torch's, or computes the same numbers as one of them on outputs like
-    ``outputs``: cross-entropy and its like (the largest output is the class) or binary
-    cross-entropy of one output (above 0 for logits, above 1/2 for probabilities).
+    The loss is recognised if it is one of torch's, or returns the same values as one of them. For
+    cross-entropy and similar losses, the largest output is the prediction. For binary cross-entropy
+    the threshold is 0 for logits and 1/2 for probabilities.
 
     Args:
-        loss: of outputs and targets.
-        outputs, targets: of a batch.
+        loss: A function of outputs and targets.
+        outputs: The model's outputs for a sample batch.
+        targets: That batch's targets.
     """
     import torch
 
@@ -29,7 +36,7 @@ def known(loss: Any, outputs: Any, targets: Any) -> Hits | None:
         return None
     nn = torch.nn
     functional = torch.nn.functional
-    largest = partial(_largest, _ignored(loss))
+    largest = partial(_compare_argmax, _get_ignore_index(loss))
     rules: dict[Any, Hits] = dict.fromkeys(
         [
             functional.cross_entropy,
@@ -41,26 +48,26 @@ def known(loss: Any, outputs: Any, targets: Any) -> Hits | None:
         ],
         largest,
     )
-    logits = partial(_above, 0.0)
-    chances = partial(_above, 0.5)
+    logits = partial(_compare_threshold, 0.0)
+    probabilities = partial(_compare_threshold, 0.5)
     rules |= {functional.binary_cross_entropy_with_logits: logits, nn.BCEWithLogitsLoss: logits}
-    rules |= {functional.binary_cross_entropy: chances, nn.BCELoss: chances}
-    bare = loss.func if isinstance(loss, partial) else loss
-    for named in (bare, type(bare)):
+    rules |= {functional.binary_cross_entropy: probabilities, nn.BCELoss: probabilities}
+    function = loss.func if isinstance(loss, partial) else loss
+    for named in (function, type(function)):
         if getattr(named, "__hash__", None) and named in rules:
             return rules[named]
     real = outputs.detach()
     draws = torch.Generator(real.device).manual_seed(0)
-    for like, hits in (
+    for reference, hits in (
         (functional.cross_entropy, largest),
         (functional.nll_loss, largest),
-        (_binary(functional.binary_cross_entropy_with_logits), logits),
-        (_binary(functional.binary_cross_entropy), chances),
+        (_with_reshape(functional.binary_cross_entropy_with_logits), logits),
+        (_with_reshape(functional.binary_cross_entropy), probabilities),
     ):
         z = torch.rand(real.shape, generator=draws, dtype=real.dtype, device=real.device)
-        if hits is not chances:
+        if hits is not probabilities:
             z = 8 * z - 4
-        if _same(loss, like, z, targets):
+        if _losses_agree(loss, reference, z, targets):
             return hits
     return None
 
@@ -72,33 +79,34 @@ def known_of_logits(outputs: Any, targets: Any) -> Hits | None:
         return None
     if getattr(targets, "ndim", 0) != 1 or targets.is_floating_point():
         return None
-    return _largest_logit
+    return _compare_logits
 
 
-def _largest_logit(outputs: Any, targets: Any) -> Any:
-    return _largest(-100, outputs["logits"], targets)
+def _compare_logits(outputs: Mapping[str, Tensor], targets: Tensor) -> Tensor | None:
+    return _compare_argmax(-100, outputs["logits"], targets)
 
 
-def _same(loss: Hits, like: Hits, z: Any, targets: Any) -> bool:
+def _losses_agree(loss: Hits, like: Hits, z: Tensor, targets: Tensor) -> bool:
+    """Return whether two losses agree on the outputs ``z``."""
     try:
         one, other = (float(f(z.clone(), targets.clone())) for f in (loss, like))
-    except Exception:  # it is another loss
+    except Exception:  # one of them rejects these inputs, so they differ
         return False
     return abs(one - other) <= 1e-4 * abs(other)
 
 
-def _binary(loss: Hits) -> Hits:
-    """``loss`` of as many outputs as targets, in whatever shapes."""
+def _with_reshape(loss: Hits) -> Hits:
+    """Return ``loss`` with the outputs reshaped to the targets' shape."""
     return lambda z, targets: loss(z.reshape(targets.shape), targets.to(z.dtype))
 
 
-def _ignored(loss: Any) -> int:
+def _get_ignore_index(loss: object) -> int:
     if isinstance(loss, partial):
         return int(loss.keywords.get("ignore_index", -100))
     return int(getattr(loss, "ignore_index", -100))
 
 
-def _largest(ignored: int, outputs: Any, targets: Any) -> Any:
+def _compare_argmax(ignored: int, outputs: Tensor, targets: Tensor) -> Tensor | None:
     if outputs.ndim < 2:
         return None
     classes = outputs.argmax(1)
@@ -110,25 +118,25 @@ def _largest(ignored: int, outputs: Any, targets: Any) -> Any:
     return classes == targets.argmax(1)
 
 
-def _above(threshold: float, outputs: Any, targets: Any) -> Any:
+def _compare_threshold(threshold: float, outputs: Tensor, targets: Tensor) -> Tensor | None:
     if outputs.numel() != targets.numel() or outputs.numel() != len(targets):
-        return None  # of several labels a sample, which is right?
+        return None  # accuracy is ambiguous with several labels per sample
     wanted = targets.reshape(-1)
     if not bool(((wanted == 0) | (wanted == 1)).all()):
         return None
     return (outputs.reshape(-1) > threshold) == (wanted == 1)
 
 
-def one_hot(targets: Any) -> bool:
-    """Whether each of ``targets [B, C, ...]`` is all of one class."""
+def one_hot(targets: Array) -> bool:
+    """Return whether ``targets [B, C, ...]`` are one-hot along the class dimension."""
     return bool((((targets == 0) | (targets == 1)).all()) and (targets.sum(1) == 1).all())
 
 
-def said(accuracy: Hits, outputs: Any, targets: Any, count: int) -> Hits:
-    """``accuracy`` of the user's, once it has answered for ``count`` samples.
+def said(accuracy: Hits, outputs: object, targets: object, count: int) -> Hits:
+    """Validate the user's ``accuracy`` function on a batch of ``count`` samples, and return it.
 
     Raises:
-        ConfigError: its answer is not one number a sample, from 0 to 1.
+        ConfigError: It does not return one value from 0 to 1 per sample.
     """
     import torch
 
@@ -136,9 +144,9 @@ def said(accuracy: Hits, outputs: Any, targets: Any, count: int) -> Hits:
     if not torch.is_tensor(score) or score.numel() != count:
         shape = list(score.shape) if torch.is_tensor(score) else type(score).__name__
         raise ConfigError(
-            f"TorchTask: accuracy answered {shape} for {count} samples; it is to answer whether "
-            "each of them is right, as (outputs.argmax(1) == targets) does"
+            f"TorchTask: accuracy returned {shape} for {count} samples. It must return whether "
+            "each sample is correct, as (outputs.argmax(1) == targets) does."
         )
     if not bool(((score >= 0) & (score <= 1)).all()):
-        raise ConfigError("TorchTask: accuracy answered numbers that are not from 0 to 1")
+        raise ConfigError("TorchTask: accuracy returned numbers that are not from 0 to 1.")
     return accuracy

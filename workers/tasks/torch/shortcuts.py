@@ -18,7 +18,7 @@ from torch.overrides import TorchFunctionMode
 from offbeat.core.errors import ConfigError
 from offbeat.workers.tasks.torch.execution import Execution
 from offbeat.workers.tasks.torch.model import TorchModel
-from offbeat.workers.tasks.torch.samples import drawn, leaves, stacked
+from offbeat.workers.tasks.torch.samples import Batch, drawn, leaves, stacked
 from offbeat.workers.tasks.torch.validation import CLOSE, Trial, walk_graph
 
 __all__: list[str] = []
@@ -80,12 +80,12 @@ class Shortcuts:
         self._foreign = foreign
         self._vmap_loops = False  # whether vmap has no batched form of some operation
 
-    def _batches(self) -> list[tuple[Any, Any]]:
+    def _batches(self) -> list[Batch]:
         trial = self._trial
         return [trial.load_batch(rows) for rows in (trial.rows, trial.rows[::-1].copy())]
 
     def _compute_gradient(
-        self, model: TorchModel, x: Tensor, batch: tuple[Any, Any], channels_last: bool = False
+        self, model: TorchModel, x: Tensor, batch: Batch, channels_last: bool = False
     ) -> Tensor:
         with model.loaded(x.clone(), None, channels_last):
             model.backward([batch])
@@ -93,7 +93,7 @@ class Shortcuts:
 
     def _passes(self, name: str, trial: Callable[[Callable[[int], None]], bool]) -> bool:
         """Return whether a trial succeeds. The reference works, so an exception means no."""
-        # its rounding hides mistakes
+        # The rounding errors of autocast would hide a wrong gradient.
         autocast = self._model.autocast
         self._model.autocast = None
         try:
@@ -174,7 +174,7 @@ class Shortcuts:
             with warnings.catch_warnings(record=True) as caught:
                 warnings.simplefilter("always")
                 gradients, _ = differentiate(points.clone(), inputs, targets)
-            self._vmap_loops = any("performance drop" in str(one.message) for one in caught)
+            self._vmap_loops = any("performance drop" in str(warning.message) for warning in caught)
             if drawn() != before:
                 return False
             seed(0)
@@ -182,7 +182,9 @@ class Shortcuts:
                 expected = self._compute_gradient(model, x, batch)
                 margin = ROUNDING * float(expected.norm())
                 pairs = zip(model.split(gradient), model.split(expected), strict=True)
-                if not all(_is_close(found, own, CLOSE, margin) for found, own in pairs):
+                if not all(
+                    _is_close(found, reference, CLOSE, margin) for found, reference in pairs
+                ):
                     return False
             # A penalty on the module's own parameters is missed, however small it is now.
             with model.loaded(points[0].clone()):

@@ -1,4 +1,4 @@
-"""A torch task that a Python file of the user's makes."""
+"""The task ``torch``: a ``TorchTask`` built by a function in a user's Python file."""
 
 import inspect
 import runpy
@@ -21,7 +21,7 @@ __all__ = ["imported", "torch_file"]
 
 OWN_FILE = "torch"  # the task that runs a file of the user's
 # Arguments of TorchTask that the file's function may return in a dict.
-MADE = {
+RETURNED_OPTIONS = {
     "test",
     "metrics",
     "augment",
@@ -51,9 +51,9 @@ class _ImportScanner(ModuleFinder):
 
 
 def imported(path: Path) -> list[Path]:
-    """A Python file, and what it imports from beside it; what they open besides is not known."""
+    """Return a Python file and the modules that it imports from its own directory."""
     finder = _ImportScanner([str(path.parent)])
-    with suppress(SyntaxError):  # told when it is run
+    with suppress(SyntaxError):  # reported when the file is run
         finder.run_script(str(path))
     places = (getattr(part, "__file__", None) for part in finder.modules.values())
     folders = {Path(place) for place in places if place is not None}
@@ -77,17 +77,29 @@ def torch_file(
     seed: Seed = 0,
     device: str = "cpu",
 ) -> TorchTask:
-    """Any torch module on any dataset, made by a Python file of yours; see ``TorchTask``.
+    """Any torch module on any data set, built by a function in your Python file.
 
     Args:
-        file: of Python, which is run; its imports are looked for beside it, too. They are part of
-            what a run is known by, and deployed with it; data that it opens by itself is not.
-        make: a function there, called without arguments when torch, numpy and Python's random
-            are seeded with ``seed``; it returns (module, loss, dataset), optionally followed by a
-            dict with any of test, metrics, augment, labels, accuracy, target, collate, buffers,
-            stateful_buffers and compile.
-        workers, partition, mean, batch, accumulate, sampling, holdout, autocast,
-            recompute_buffers, seed, device: see ``TorchTask``.
+        file: The Python file to run. It may import modules beside it. Those files are part of
+            the run's identity and are deployed with it; data that they open is not.
+        make: The name of a function in the file. It is called without arguments, with torch,
+            NumPy and Python's random seeded by ``seed``. It returns (module, loss, dataset),
+            optionally followed by a dict with any of the ``TorchTask`` arguments test, metrics,
+            augment, labels, accuracy, target, collate, buffers, stateful_buffers and compile.
+        workers: Number of workers.
+        partition: How the samples are divided among workers, such as "iid" or "dirichlet(0.1)".
+        mean: Weight all "workers" equally in the objective, or all "samples".
+        batch: Number of samples per forward pass, or "full".
+        accumulate: Number of batches whose mean is one gradient.
+        sampling: Sample with "replacement", or in reshuffled "passes".
+        holdout: Fraction of the data that is held out to measure accuracy.
+        autocast: "bfloat16" runs the forward pass and the loss under ``torch.autocast``.
+        recompute_buffers: Recompute BatchNorm statistics for the evaluated and the saved model.
+        seed: Seeds ``make``, the partition, the batches and the model's random draws.
+        device: The torch device that computes the gradients.
+
+    Raises:
+        ConfigError: The function is missing, or returns something else.
     """
     path = Path(file).expanduser()
     check_code(path)
@@ -106,19 +118,21 @@ def torch_file(
     options = parts[3] if isinstance(parts, tuple) and len(parts) == 4 else {}
     if not isinstance(parts, tuple) or len(parts) not in (3, 4) or not isinstance(options, dict):
         raise ConfigError(
-            f'task "{OWN_FILE}": {make}() in {path} answered {type(parts).__name__}, not '
+            f'task "{OWN_FILE}": {make}() in {path} returned {type(parts).__name__}, not '
             "(module, loss, dataset)"
         )
-    if misplaced := (options.keys() - MADE) & inspect.signature(torch_file).parameters.keys():
+    unknown = options.keys() - RETURNED_OPTIONS
+    misplaced = unknown & inspect.signature(torch_file).parameters.keys()
+    if misplaced:
         name = min(misplaced)
         raise ConfigError(
             f'task "{OWN_FILE}": {make}() in {path} returned "{name}", which is an option of the '
             f'task. Set it there instead: {OWN_FILE}("{file}", {name}={options[name]!r}).'
         )
-    if unknown := options.keys() - MADE:
+    if unknown:
         raise ConfigError(
-            f'task "{OWN_FILE}": {make}() in {path} answered the unknown "{min(unknown)}"'
-            f"{nearest(min(unknown), MADE)}; known: {', '.join(sorted(MADE))}"
+            f'task "{OWN_FILE}": {make}() in {path} returned the unknown "{min(unknown)}"'
+            f"{nearest(min(unknown), RETURNED_OPTIONS)}; known: {', '.join(sorted(RETURNED_OPTIONS))}"
         )
     return TorchTask(
         *parts[:3],

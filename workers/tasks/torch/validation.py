@@ -1,17 +1,19 @@
-"""Checks of a user's module, loss and data set on a few samples, before the run.
+"""Validates a user's module, loss and data set on a few samples before the run.
 
-They look at the shapes of one batch, its outputs and its loss; at which buffers change; and at
-whether a job gives the same result again after another job and after evaluations. They cannot see
-state that shows only later (a counter that first matters in the tenth epoch), files that change
-on disk, or another machine's environment.
+The checks cover one batch's shapes, outputs and loss, which buffers change, and whether a job gives
+the same result after other jobs and evaluations. They cannot detect state that matters only later
+(such as a counter that takes effect in the tenth epoch), files that change on disk, or differences
+in another machine's environment.
 """
+
+from __future__ import annotations
 
 import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from logging import getLogger
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,55 +21,71 @@ from numpy.typing import NDArray
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.tensors import load
-from offbeat.workers.tasks.torch.samples import WholeBatch, drawn, generators, leaves, mapped
+from offbeat.workers.tasks.torch.samples import Batch, WholeBatch, drawn, generators, leaves, mapped
 from offbeat.workers.tasks.torch.scores import Hits, known, known_of_logits, said
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+    from torch.autograd.graph import Node
+
+    from offbeat.workers.tasks.torch.model import TorchModel
+    from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__ = ["Calls", "trainable", "tried"]
 
+Result = TypeVar("Result")
+
 log = getLogger("offbeat")
-FEW = 8  # the most samples in a trial batch
+FEW = 8  # the maximum number of samples in a trial batch
 DTYPES = ("torch.float32", "torch.float64")
-CLOSE = 1e-3  # relative difference of what is equal but for rounding
-STATE = (
-    "a job's result must follow from seed, worker and job alone; draw from the global generators "
-    "of torch, numpy or Python, which are seeded for each job, and keep counters and caches that "
-    "matter in buffers (register_buffer)"
+CLOSE = 1e-3  # relative difference up to which two results count as equal apart from rounding
+DETERMINISM_ADVICE = (
+    "A job's result must depend only on the seed, the worker and the job. Draw from the global "
+    "generators of torch, NumPy or Python, which are seeded for each job, and keep counters and "
+    "caches that matter in buffers (register_buffer)."
 )
 
 
 class Calls(NamedTuple):
-    """A trial job: its batch, its results, and the generators' states after each."""
+    """The record of one trial job, for comparison with its repetition.
 
-    batch: list[Any]
-    fetched: tuple[Any, ...]
-    numbers: Any
-    drawn: tuple[Any, ...]
+    Attributes:
+        batch: The tensors of its batch.
+        fetched: The global generators' states after the batch was loaded.
+        numbers: Its loss, followed by its gradient.
+        drawn: The generators' states after the backward pass.
+    """
+
+    batch: list[Tensor]
+    fetched: tuple[object, ...]
+    numbers: Tensor
+    drawn: tuple[object, ...]
 
 
 class Trial(NamedTuple):
-    """What a trial needs.
+    """A model and a few samples on which to run checks.
 
     Args:
-        model: The ``TorchModel``.
+        model: The module with its loss.
         initial: The initial parameters ``[d]``.
         load_batch: Returns the inputs and targets of the given rows of the data set.
         rows: A few rows, spread over the data set.
         job_rows: The rows of two jobs, each a training batch of at most ``FEW`` other samples.
     """
 
-    model: Any
+    model: TorchModel
     initial: NDArray
-    load_batch: Callable[[NDArray], tuple[Any, Any]]
+    load_batch: Callable[[NDArray], Batch]
     rows: NDArray
     job_rows: tuple[NDArray, NDArray]
 
     @property
-    def x(self) -> Any:
-        """The initial parameters on the model's device; not to be changed."""
+    def x(self) -> Tensor:
+        """The initial parameters on the model's device. They must not be modified."""
         return load(self.initial, self.model.device)
 
-    def perturb(self, index: int = 0) -> Any:
-        """Return other parameters than the module's own, at which a shortcut's mistakes show."""
+    def perturb(self, index: int = 0) -> Tensor:
+        """Return perturbed parameters, which expose code that reads the module's original ones."""
         import torch
 
         noise = rng(0, "trial", index).standard_normal(len(self.x), np.float32)
@@ -78,16 +96,16 @@ class Trial(NamedTuple):
     def seeding(self) -> Iterator[Callable[[int], None]]:
         """Within the block the global generators can be seeded, and warnings are not shown."""
         with warnings.catch_warnings(), generators(self.model.device) as seed:
-            warnings.simplefilter("ignore")  # of shapes, which are checked here
+            warnings.simplefilter("ignore")  # torch warns of shapes, which we check ourselves
             seed(0)
             yield seed
 
 
 class Findings(NamedTuple):
-    """What one batch shows.
+    """What the check of one batch found out.
 
     Args:
-        hits: Tells which samples are classified correctly; None if that is unknown.
+        hits: Computes which samples are classified correctly; None if that is unknown.
         per_sample: The names of the custom metrics that return one value per sample.
         sample_bytes: The size of one sample's outputs and targets.
         whole_batch: Whether the module is passed dict batches whole.
@@ -108,7 +126,7 @@ def choose_trial_rows(samples: int, batch: int | str) -> tuple[NDArray, tuple[ND
     return spread[0::3].copy(), (spread[1::3][:few].copy(), spread[2::3][:few].copy())
 
 
-def trainable(module: Any) -> dict[str, Any]:
+def trainable(module: nn.Module) -> dict[str, nn.Parameter]:
     """Return the module's trainable parameters by name.
 
     Raises:
@@ -120,7 +138,7 @@ def trainable(module: Any) -> dict[str, Any]:
     return named
 
 
-def check_module(module: Any) -> None:
+def check_module(module: object) -> None:
     """Raise ConfigError unless ``module`` is an initialised module on one device."""
     import torch
 
@@ -131,18 +149,18 @@ def check_module(module: Any) -> None:
         )
     if any(isinstance(p, torch.nn.parameter.UninitializedParameter) for p in module.parameters()):
         raise ConfigError(
-            "TorchTask: the module is lazy, its parameters are not made yet; give it a batch "
-            "first, module(inputs)"
+            "TorchTask: the module is lazy, and its parameters are not initialised yet. Run one "
+            "batch through it first: module(inputs)."
         )
     parallel = torch.nn.DataParallel, torch.nn.parallel.DistributedDataParallel
     if isinstance(module, parallel):
         raise ConfigError(
-            f"TorchTask: a {type(module).__name__} is given; give its .module: a job is computed "
-            "on one device"
+            f"TorchTask: the model is a {type(module).__name__}, but each job runs on one device. "
+            "Pass its .module instead."
         )
 
 
-def check_parameters(named: Mapping[str, Any]) -> None:
+def check_parameters(named: Mapping[str, Tensor]) -> None:
     """Raise ConfigError unless there are trainable parameters, all float32 or all float64."""
     if not named:
         raise ConfigError(
@@ -164,11 +182,11 @@ def check_parameters(named: Mapping[str, Any]) -> None:
         )
 
 
-def tried(task: Any, accuracy: Hits | None) -> tuple[Hits | None, bool]:
+def tried(task: TorchTask, accuracy: Hits | None) -> tuple[Hits | None, bool]:
     """Check a ``TorchTask``; return its rule for accuracy, and whether it can be vmapped.
 
     Raises:
-        ConfigError: Something is not understood, or keeps state outside its buffers.
+        ConfigError: A check fails, or the model keeps state outside its buffers.
     """
     trial = task.trial
     findings = check_batch(trial, accuracy, {})
@@ -195,7 +213,7 @@ def find_stateful_buffers(trial: Trial) -> list[str]:
     before = {name: buffers[name].detach().clone() for name in names}
     try:
         with trial.seeding(), model.loaded(trial.perturb(), guard_constants=False):
-            inputs, targets = _load(trial)
+            inputs, targets = _load_trial_batch(trial)
             _compute_loss(model, inputs, targets)[1].backward()
         after = {name: buffer.detach().clone() for name, buffer in model.named_buffers().items()}
     finally:
@@ -204,8 +222,8 @@ def find_stateful_buffers(trial: Trial) -> list[str]:
                 buffers[name].data.copy_(before[name])
             else:
                 buffers[name].data = before[name]
-        for part, held in originals:
-            for key, buffer in held.items():
+        for part, original_buffers in originals:
+            for key, buffer in original_buffers.items():
                 if part._buffers[key] is not buffer:
                     part._buffers[key] = buffer
     persistent = {
@@ -231,14 +249,14 @@ def check_batch(trial: Trial, accuracy: Hits | None, metrics: Mapping[str, Hits]
     model = trial.model
     count = len(trial.rows)
     with trial.seeding(), model.loaded(trial.x.clone()):
-        inputs, targets = _load(trial)
+        inputs, targets = _load_trial_batch(trial)
         outputs, loss = _compute_loss(model, inputs, targets)
         foreign = _warn_of_foreign_tensors(model, loss)
         attempt("the backward pass fails", loss.backward)
         with torch.no_grad():
             tensors = torch.is_tensor(outputs) and torch.is_tensor(targets)
             if tensors and model.loss is not None:
-                _mean(model.compute_loss, outputs.detach(), targets, float(loss))
+                _check_mean_reduction(model.compute_loss, outputs.detach(), targets, float(loss))
             if accuracy is not None:
                 hits = attempt(
                     "accuracy cannot be computed", said, accuracy, outputs, targets, count
@@ -262,47 +280,50 @@ def check_test_set(trial: Trial) -> None:
 
     model = trial.model
     with trial.seeding(), model.loaded(trial.x.clone()), model.evaluation_mode(), torch.no_grad():
-        inputs, targets = attempt("the test samples make no batch", trial.load_batch, trial.rows)
+        subject = "the test samples cannot be collated into a batch"
+        inputs, targets = attempt(subject, trial.load_batch, trial.rows)
         outputs = attempt("the model fails on the test set", model.forward, inputs, targets)
         attempt("the loss fails on the test set", model.compute_loss, outputs, targets)
 
 
-def check_augmentation(trial: Trial, augment: Callable[[tuple[Any, Any]], Any]) -> None:
+def check_augmentation(trial: Trial, augment: Callable[[Batch], Batch]) -> None:
     """Check that augmentation gives the same batch twice, and one that the model accepts."""
     model = trial.model
     batches = []
     with trial.seeding() as seed, model.loaded(trial.x.clone()):
         for _ in range(2):
             seed(0)
-            batches.append(attempt("augment(inputs, generator) fails", augment, _load(trial)))
+            batches.append(
+                attempt("augment(inputs, generator) fails", augment, _load_trial_batch(trial))
+            )
         if not all(map(_equal, leaves(batches[0]), leaves(batches[1]))):
-            raise ConfigError(f"TorchTask: augment gives another batch each time; {STATE}")
+            raise ConfigError(
+                f"TorchTask: augment gives another batch each time. {DETERMINISM_ADVICE}"
+            )
         attempt("the model fails on what augment returns", model.forward, *batches[0])
 
 
-def _load(trial: Trial) -> tuple[Any, Any]:
-    batch: tuple[Any, Any] = attempt(
-        f"{len(trial.rows)} samples make no batch", trial.load_batch, trial.rows
-    )
-    return batch
+def _load_trial_batch(trial: Trial) -> Batch:
+    subject = f"{len(trial.rows)} samples cannot be collated into a batch"
+    return attempt(subject, trial.load_batch, trial.rows)
 
 
-def _compute_loss(model: Any, inputs: Any, targets: Any) -> tuple[Any, Any]:
-    """Return outputs and loss; a failure becomes an error that says which shapes were involved."""
+def _compute_loss(model: TorchModel, inputs: Any, targets: Any) -> tuple[Any, Tensor]:
+    """Return the outputs and the loss. A failure becomes a ConfigError that names the shapes."""
     import torch
 
     hint = ""
     if isinstance(inputs, WholeBatch):
         hint = (
             f"samples are dicts of {', '.join(map(str, inputs))}, which are all passed to the "
-            "module; if it does not take the labels, say which key is the target, for example "
+            "module; if it does not take the labels, specify the target's key, for example "
             f"target={str([*inputs][-1])!r}; "
         )
-    sizes = ", ".join(_size(leaf) for leaf in leaves(inputs))
+    sizes = ", ".join(_describe_tensor(leaf) for leaf in leaves(inputs))
     subject = f"{hint}the module cannot compute a batch of inputs {sizes}"
     outputs = attempt(subject, model.forward, inputs, targets)
-    about = ", ".join(_size(leaf) for leaf in [*leaves(outputs), *leaves(targets)])
-    subject = f"the loss cannot be computed of outputs and targets {about}"
+    about = ", ".join(_describe_tensor(leaf) for leaf in [*leaves(outputs), *leaves(targets)])
+    subject = f"the loss cannot be computed from outputs and targets {about}"
     if isinstance(outputs, Mapping):
         subject = f"for a model that returns its own loss, pass loss=None; {subject}"
     loss = attempt(subject, model.compute_loss, outputs, mapped(torch.clone, targets))
@@ -315,8 +336,8 @@ def _compute_loss(model: Any, inputs: Any, targets: Any) -> tuple[Any, Any]:
         shape = list(loss.shape) if torch.is_tensor(loss) else type(loss).__name__
         count = len(leaves(inputs)[0]) if leaves(inputs) else len(inputs)
         raise ConfigError(
-            f"TorchTask: the loss of a batch of {count} is {shape}, not one number; give its "
-            "mean over the batch"
+            f"TorchTask: the loss of a batch of {count} is {shape}, not one number. Return its "
+            "mean over the batch."
         )
     if not loss.requires_grad:
         raise ConfigError(
@@ -326,7 +347,7 @@ def _compute_loss(model: Any, inputs: Any, targets: Any) -> tuple[Any, Any]:
     return outputs, loss
 
 
-def walk_graph(loss: Any) -> Iterator[Any]:
+def walk_graph(loss: Tensor) -> Iterator[Node]:
     """Yield every node of the autograd graph that leads to ``loss``."""
     seen = set()
     pending = [loss.grad_fn]
@@ -338,16 +359,16 @@ def walk_graph(loss: Any) -> Iterator[Any]:
             yield node
 
 
-def _warn_of_foreign_tensors(model: Any, loss: Any) -> bool:
+def _warn_of_foreign_tensors(model: TorchModel, loss: Tensor) -> bool:
     """Warn if the loss depends on learnable tensors that are not trained; return whether so."""
     import torch
 
-    own = {id(parameter) for parameter in model.parameters()}
+    trained = {id(parameter) for parameter in model.parameters()}
     foreign = []
     for node in walk_graph(loss):
         leaf = getattr(node, "variable", None)
-        if isinstance(leaf, torch.nn.Parameter) and id(leaf) not in own:
-            foreign.append(_size(leaf))
+        if isinstance(leaf, torch.nn.Parameter) and id(leaf) not in trained:
+            foreign.append(_describe_tensor(leaf))
     if foreign:
         log.warning(
             "TorchTask: the loss depends on %d parameters (%s, ...) that belong neither to the "
@@ -359,7 +380,7 @@ def _warn_of_foreign_tensors(model: Any, loss: Any) -> bool:
     return bool(foreign)
 
 
-def _returns_each_sample(name: str, metric: Hits, outputs: Any, targets: Any) -> bool:
+def _returns_each_sample(name: str, metric: Hits, outputs: object, targets: object) -> bool:
     import torch
 
     subject = f'the metric "{name}" must return a number, or a tensor of one value per sample'
@@ -367,31 +388,32 @@ def _returns_each_sample(name: str, metric: Hits, outputs: Any, targets: Any) ->
     return bool(value.ndim > 0 and value.numel() != 1)
 
 
-def _mean(loss: Hits, outputs: Any, targets: Any, value: float) -> None:
-    """Refuse sums over the batch, and outputs that meet all targets instead of their own."""
+def _check_mean_reduction(loss: Hits, outputs: Tensor, targets: Tensor, value: float) -> None:
+    """Reject a loss that sums over the batch, or that broadcasts outputs against all targets."""
     import torch
 
-    def of(outputs: Any, targets: Any) -> float:
+    def try_loss(outputs: Tensor, targets: Tensor) -> float:
         try:
             return float(loss(outputs.clone(), targets.clone()))
-        except Exception:  # it takes no such batch
+        except Exception:  # the loss does not accept such a batch, so the test is inconclusive
             return math.nan
 
-    twice = of(torch.cat([outputs, outputs]), torch.cat([targets, targets]))
-    if value and math.isclose(twice, 2 * value, rel_tol=1e-5):
+    doubled = try_loss(torch.cat([outputs, outputs]), torch.cat([targets, targets]))
+    if value and math.isclose(doubled, 2 * value, rel_tol=1e-5):
         raise ConfigError(
-            "TorchTask: the loss of a batch taken twice is twice as large: it is a sum over the "
-            'batch; give its mean, reduction="mean"'
+            "TorchTask: the loss doubles when the batch is repeated, so it is a sum over the "
+            'batch. Return the mean instead, with reduction="mean".'
         )
-    shapes = outputs.shape, targets.shape
-    if shapes[0] == shapes[1] or outputs.numel() != targets.numel():
+    if outputs.shape == targets.shape or outputs.numel() != targets.numel():
         return
-    singly = np.array([[of(z[None], y[None]) for y in targets] for z in outputs])
-    crossed, beside, together = singly.mean(), singly.diagonal().mean(), of(outputs, targets)
-    if abs(together - crossed) <= CLOSE * abs(crossed) < abs(together - beside):
+    pairwise = np.array([[try_loss(z[None], y[None]) for y in targets] for z in outputs])
+    all_pairs = pairwise.mean()
+    matched_pairs = pairwise.diagonal().mean()
+    actual = try_loss(outputs, targets)
+    if abs(actual - all_pairs) <= CLOSE * abs(all_pairs) < abs(actual - matched_pairs):
         raise ConfigError(
-            f"TorchTask: outputs {list(shapes[0])} and targets {list(shapes[1])} differ in shape, "
-            "and the loss compares each output to every target; give them one shape"
+            f"TorchTask: outputs {list(outputs.shape)} and targets {list(targets.shape)} differ in "
+            "shape, and the loss compares each output to every target. Give them the same shape."
         )
 
 
@@ -402,7 +424,7 @@ def check_repeatability(trial: Trial) -> None:
     model = trial.model
     rows = trial.job_rows
     few = len(rows[0])
-    points = [trial.x, trial.perturb()]  # state that follows the model shows where it moves
+    points = [trial.x, trial.perturb()]  # two models expose state that depends on the parameters
     frozen = {name: p for name, p in model.named_parameters().items() if not p.requires_grad}
     checksums = _checksums(frozen)
     with trial.seeding() as seed:
@@ -418,23 +440,26 @@ def check_repeatability(trial: Trial) -> None:
                 numbers = torch.cat([loss.reshape(1).to(trial.x), model.read_gradient()])
             return Calls(tensors, fetched, numbers, drawn())
 
-        def evaluate() -> Any:
-            # A number of samples that shares no divisor with a job's, so that no counter comes
-            # round to where it was.
+        def evaluate() -> Tensor:
+            # Use a sample count coprime to a job's, so that a cyclic counter cannot line up again.
             count = next(c for c in range(2, few + 4) if math.gcd(c, few) == 1)
             seed(0)
             inputs, targets = trial.load_batch(np.resize(trial.rows, count))
             with model.loaded(trial.x.clone()), model.evaluation_mode(), torch.no_grad():
                 return model.compute_loss(model.forward(inputs, targets), targets).reshape(1)
 
-        first, again, other = job(0), job(0), job(1)
+        first = job(0)
+        again = job(0)
+        other = job(1)
         before = attempt("the model cannot be evaluated in eval mode", evaluate)
         pairs = [(first, again), (other, job(1)), (first, job(0))]
         after = evaluate()
     for one, two in pairs:
-        _compare(one, two)
+        _check_same_results(one, two)
     if not _equal(before, after):
-        raise ConfigError(f"TorchTask: an evaluation done again gives another loss; {STATE}")
+        raise ConfigError(
+            f"TorchTask: repeating an evaluation gives another loss. {DETERMINISM_ADVICE}"
+        )
     for name, now, was in zip(frozen, _checksums(frozen), checksums, strict=True):
         if not _equal(now, was):
             raise ConfigError(
@@ -444,7 +469,7 @@ def check_repeatability(trial: Trial) -> None:
             )
 
 
-def _checksums(tensors: Mapping[str, Any]) -> Sequence[Any]:
+def _checksums(tensors: Mapping[str, Tensor]) -> Sequence[Tensor]:
     """Return two sums of each tensor: a copy of a large frozen model would double its memory."""
     import torch
 
@@ -452,33 +477,36 @@ def _checksums(tensors: Mapping[str, Any]) -> Sequence[Any]:
     return [torch.stack([value.sum(), value.norm()]) for value in values]
 
 
-def _compare(one: Calls, two: Calls) -> None:
-    samples = len(one.batch) == len(two.batch) and all(
+def _check_same_results(one: Calls, two: Calls) -> None:
+    """Raise ConfigError if a job and its repetition differ."""
+    same_batch = len(one.batch) == len(two.batch) and all(
         a.shape == b.shape and _equal(a, b) for a, b in zip(one.batch, two.batch, strict=True)
     )
-    if not samples:
-        raise ConfigError(f"TorchTask: the same samples, asked for again, are others; {STATE}")
+    if not same_batch:
+        raise ConfigError(
+            f"TorchTask: loading the same samples again gives other values. {DETERMINISM_ADVICE}"
+        )
     if one.fetched != two.fetched:
         raise ConfigError(
-            "TorchTask: the data set draws for a sample only when it is first asked for, and "
-            f"remembers; {STATE}"
+            "TorchTask: the data set draws random numbers only when a sample is first loaded, and "
+            f"caches the result. {DETERMINISM_ADVICE}"
         )
     if not _equal(one.numbers, two.numbers) or one.drawn != two.drawn:
         raise ConfigError(
-            f"TorchTask: module and loss, given the same again, answer otherwise; {STATE}"
+            f"TorchTask: the module and the loss give other results for the same inputs. {DETERMINISM_ADVICE}"
         )
 
 
-def _equal(one: Any, two: Any) -> bool:
-    """Return whether they are bitwise equal on a CPU, or equal to rounding elsewhere."""
+def _equal(one: Tensor, two: Tensor) -> bool:
+    """Return whether they are bitwise equal on a CPU, or equal up to rounding elsewhere."""
     if not one.is_floating_point() or one.device.type == "cpu":
-        both = one == two
-        return bool((both | (one != one) & (two != two)).all())
+        both_nan = (one != one) & (two != two)
+        return bool(((one == two) | both_nan).all())
     return bool((one - two).norm() <= CLOSE * one.norm()) or bool(one.isnan().any())
 
 
-def attempt(subject: str, call: Any, *args: Any) -> Any:
-    """Return ``call(*args)``; an exception of the user's code becomes a ConfigError."""
+def attempt(subject: str, call: Callable[..., Result], *args: object) -> Result:
+    """Return ``call(*args)``. An exception becomes a ConfigError that begins with ``subject``."""
     try:
         return call(*args)
     except ConfigError:
@@ -488,5 +516,5 @@ def attempt(subject: str, call: Any, *args: Any) -> Any:
         raise ConfigError(f"TorchTask: {subject} ({type(error).__name__}: {reason})") from error
 
 
-def _size(tensor: Any) -> str:
+def _describe_tensor(tensor: Tensor) -> str:
     return f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}"
