@@ -81,7 +81,8 @@ class Cohorts(Algorithm):
             self.got = {}
             self.close(server, updates)
             self.round += 1
-            if self.combine is not None and self.combine.round < self.round:
+            # The built-in aggregators count their calls, which shows whether close() used mean().
+            if getattr(self.combine, "round", self.round) < self.round:
                 raise ConfigError(
                     f"robust and ranked replace a round's mean, but {type(self).__name__} does "
                     "not compute one. Use local-sgd, diloco or scaffold."

@@ -14,6 +14,8 @@ The default outer learning rate is below DiLoCo's. The others' updates are a rou
 momentum 0.9 a rate above 0.25 diverges on any task whose local steps reach their own minimum.
 """
 
+from typing import cast
+
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update, of_local_steps
@@ -85,7 +87,7 @@ class Eager(Algorithm):
             step = self.lr * (mean + self.beta * self.m[i])
             self.x[i] = self.x[i] - step
             steps.append(step)
-        server.apply(sum(steps) / n)
+        server.apply(cast(NDArray, sum(steps)) / n)
         for i, _, _ in ready:
             server.assign(i, at=self.x[i])
         oldest_needed = min(self.rounds) - 1

@@ -47,6 +47,7 @@ class Scaffold(Cohorts):
             self.give(server, worker, note={"common": self.common})
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        assert self.common is not None
         delta, control_change = self.mean(server, got).reshape(2, -1)
         self.common = self.common + len(got) / server.n * control_change
         server.apply(self.outer * delta)

@@ -71,7 +71,9 @@ def is_builtin(part: object) -> bool:
 
 def copied(part: Value) -> Value:
     """Return a deep copy. For a small array this is ten times faster than ``deepcopy``."""
-    return cast(Value, part.copy("K")) if type(part) is np.ndarray else deepcopy(part)
+    if type(part) is np.ndarray:
+        return cast(Value, np.array(part, order="K"))
+    return deepcopy(part)
 
 
 @renamed_members(PROX, CORRECT_PREDICTIONS, PREFETCH, wraps="task")

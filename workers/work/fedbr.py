@@ -118,9 +118,10 @@ class TwoPartTask(TorchTask):
         tensors = {
             key.removeprefix(f"{name}."): p for key, p in named if key.startswith(f"{name}.")
         }
+        submodule = self.module.get_submodule(name)
         # Pseudo inputs are not data: they must not move the running statistics.
-        tensors |= {key: buffer.clone() for key, buffer in self.module[name].named_buffers()}
-        return torch.func.functional_call(self.module[name], tensors, (inputs,))
+        tensors |= {key: buffer.clone() for key, buffer in submodule.named_buffers()}
+        return torch.func.functional_call(submodule, tensors, (inputs,))
 
     def terms(
         self, pieces: list["Tensor"], start: list["Tensor"], inputs: "Tensor", t: float

@@ -190,8 +190,8 @@ class Samples:
         if target is None:
             raise ConfigError(
                 f"TorchTask: samples have {len(sample)} parts, and are not (input, target) pairs. "
-                f"Specify the target, for example target={len(sample) - 1}; the module receives the "
-                "other parts."
+                f"Specify the target, for example target={len(sample) - 1}; the module receives "
+                "the other parts."
             )
         if is_dict and target in sample:
             return {key: part for key, part in sample.items() if key != target}, sample[target]

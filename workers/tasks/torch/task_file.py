@@ -132,7 +132,8 @@ def torch_file(
     if unknown:
         raise ConfigError(
             f'task "{OWN_FILE}": {make}() in {path} returned the unknown "{min(unknown)}"'
-            f"{nearest(min(unknown), RETURNED_OPTIONS)}; known: {', '.join(sorted(RETURNED_OPTIONS))}"
+            f"{nearest(min(unknown), RETURNED_OPTIONS)}; "
+            f"known: {', '.join(sorted(RETURNED_OPTIONS))}"
         )
     return TorchTask(
         *parts[:3],

@@ -257,6 +257,7 @@ def check_batch(trial: Trial, accuracy: Hits | None, metrics: Mapping[str, Hits]
             tensors = torch.is_tensor(outputs) and torch.is_tensor(targets)
             if tensors and model.loss is not None:
                 _check_mean_reduction(model.compute_loss, outputs.detach(), targets, float(loss))
+            hits: Hits | None
             if accuracy is not None:
                 hits = attempt(
                     "accuracy cannot be computed", said, accuracy, outputs, targets, count
@@ -493,7 +494,8 @@ def _check_same_results(one: Calls, two: Calls) -> None:
         )
     if not _equal(one.numbers, two.numbers) or one.drawn != two.drawn:
         raise ConfigError(
-            f"TorchTask: the module and the loss give other results for the same inputs. {DETERMINISM_ADVICE}"
+            "TorchTask: the module and the loss give other results for the same inputs. "
+            f"{DETERMINISM_ADVICE}"
         )
 
 
