@@ -1,4 +1,4 @@
-"""The AsGrad family against the reference machine, and the identities it must satisfy."""
+"""The AsGrad family against a reference simulator, and the identities that it must satisfy."""
 
 import numpy as np
 import pytest
@@ -9,7 +9,13 @@ from offbeat.algorithms.server import ALGORITHMS, minibatch, pure, random, shuff
 from offbeat.runtime.run.records import column
 from offbeat.workers.tasks import Quadratic, quadratic
 
-LAWS = ["1..10", "poisson(1..10)", "normal(1..10)", "uniform(1..10)", "lognormal(1.0)"]
+SPEED_DISTRIBUTIONS = [
+    "1..10",
+    "poisson(1..10)",
+    "normal(1..10)",
+    "uniform(1..10)",
+    "lognormal(1.0)",
+]
 N = 10
 
 
@@ -18,14 +24,14 @@ def task():
     return quadratic(5, workers=N, seed=123)
 
 
-def machine(task, speeds, lr, seed=0):
+def make_reference(task, speeds, lr, seed=0):
     fleet = offbeat.Fleet(workers=N, speeds=speeds)
     clock = fleet.law().clock(N, seed, fleet.factors())
     times = lambda i, number: clock.finish(i, number, 0.0)  # noqa: E731
     return reference.Machine(reference.one_by_one(task), task.initial(0), times, N, lr)
 
 
-@pytest.mark.parametrize("speeds", LAWS)
+@pytest.mark.parametrize("speeds", SPEED_DISTRIBUTIONS)
 @pytest.mark.parametrize(
     ("name", "schedule"),
     [
@@ -36,12 +42,13 @@ def machine(task, speeds, lr, seed=0):
     ],
 )
 @pytest.mark.parametrize("wait", [1, 3, 10])
-def test_equals_the_reference_machine(task, speeds, name, schedule, wait):
+def test_trace_and_model_equal_the_reference_simulator(task, speeds, name, schedule, wait):
     if name == "random":
-        schedule = reference.random(N, 0)  # a stream is used up
+        # A new one, because a schedule consumes its random stream.
+        schedule = reference.random(N, 0)
     elif name != "pure":
         schedule = reference.shuffled(N, 0, once=name == "shuffle-once")
-    oracle = machine(task, speeds, 0.05)
+    oracle = make_reference(task, speeds, 0.05)
     x = oracle.run(schedule, wait, 300)
     result = offbeat.run(
         task,
@@ -50,11 +57,11 @@ def test_equals_the_reference_machine(task, speeds, name, schedule, wait):
         stop={"steps": 300},
     )
     np.testing.assert_array_equal(result.trace[:, :5], np.array(oracle.trace))
-    np.testing.assert_array_equal(result.x, x)  # bit for bit
+    np.testing.assert_array_equal(result.x, x)  # exactly
 
 
 @pytest.mark.parametrize("name", ["pure", "random", "shuffled", "shuffle-once"])
-def test_one_worker_is_plain_sgd_bit_for_bit(name):
+def test_one_worker_is_exactly_plain_sgd(name):
     task = quadratic(4, workers=1, noise=0.5, seed=3)
     result = offbeat.run(task, ALGORITHMS[name](lr=0.1), "1 exponential", stop={"steps": 50})
     x = task.initial(0)
@@ -64,7 +71,7 @@ def test_one_worker_is_plain_sgd_bit_for_bit(name):
     assert result.final["staleness_max"] == 0
 
 
-@pytest.mark.parametrize("speeds", LAWS)
+@pytest.mark.parametrize("speeds", SPEED_DISTRIBUTIONS)
 @pytest.mark.parametrize("name", ["pure", "random", "shuffled"])
 def test_delays_obey_the_conservation_law(task, speeds, name):
     """sum tau_t = (n-1) T - sum over outstanding jobs of (T - a), as integers."""
@@ -105,7 +112,7 @@ def test_pure_with_equal_speeds_is_cyclic_with_delay_n_minus_1(task):
 
 
 @pytest.mark.parametrize("speeds", ["1..10", "lognormal(1.0)"])
-def test_waiting_for_all_is_minibatch_bit_for_bit(task, speeds):
+def test_waiting_for_all_is_exactly_minibatch_sgd(task, speeds):
     fleet = offbeat.Fleet(workers=N, speeds=speeds)
     runs = [
         offbeat.run(task, method, fleet, stop={"steps": 40 * N})
@@ -120,7 +127,8 @@ def test_waiting_for_all_is_minibatch_bit_for_bit(task, speeds):
 
 def test_minibatch_of_all_is_gradient_descent(task):
     result = offbeat.run(task, minibatch(lr=0.02), "10 1..10", stop={"steps": 30 * N})
-    x, all_workers = task.initial(0), np.arange(N)
+    x = task.initial(0)
+    all_workers = np.arange(N)
     for _ in range(30):
         x = x - 0.02 * task.gradient(np.tile(x, (N, 1)), all_workers, all_workers)[1].sum(axis=0)
     np.testing.assert_allclose(result.x, x, rtol=1e-12)
@@ -143,17 +151,17 @@ def test_reshuffling_covers_every_worker_in_every_pass(task, name):
 
 
 def test_shuffled_assigns_each_worker_once_per_n_assignments(task):
-    """The job handed out after step t is read at step t + 1: n of them in a row are distinct."""
+    """The job assigned after step t reads step t + 1; each block of n has distinct workers."""
     result = offbeat.run(task, shuffled(lr=0.02), "10 1..10", stop={"steps": 1000})
-    handed = {int(row[3]) - 1: int(row[1]) for row in result.trace if row[3] >= 1}
+    assigned = {int(row[3]) - 1: int(row[1]) for row in result.trace if row[3] >= 1}
     whole = [range(first, first + N) for first in range(0, 900, N)]
-    assert all(sorted(handed[t] for t in one) == list(range(N)) for one in whole)
+    assert all(sorted(assigned[t] for t in one) == list(range(N)) for one in whole)
 
 
 @pytest.mark.parametrize(
     ("method", "sequential"), [(random, "sgd"), (shuffled, "random-reshuffling")]
 )
-def test_jobs_are_handed_out_in_the_order_of_the_sequential_method(task, method, sequential):
+def test_jobs_are_assigned_in_the_order_of_the_sequential_method(task, method, sequential):
     """Without delay random is with-replacement SGD and shuffled is random reshuffling.
 
     The job handed out after step t is read at step t + 1; its worker is the one that the
@@ -167,27 +175,30 @@ def test_jobs_are_handed_out_in_the_order_of_the_sequential_method(task, method,
     np.testing.assert_array_equal(column(later, "worker"), column(one_by_one, "worker")[steps])
 
 
-def test_a_busy_worker_queues_the_model_of_assignment(task):
-    """Two picks of one worker: the second job starts as the first ends, on its own snapshot."""
+def test_a_queued_job_uses_the_model_from_its_assignment(task):
+    """A worker's second job starts when its first ends, with its own snapshot of the model."""
     result = offbeat.run(task, random(lr=0.02), "10 1..10", stop={"steps": 500})
-    trace, queued = result.trace, 0
+    trace = result.trace
+    queued = 0
     for worker in range(N):
         mine = trace[column(trace, "worker") == worker]
-        start, end = column(mine, "start_s"), column(mine, "end_s")
+        start = column(mine, "start_s")
+        end = column(mine, "end_s")
         times = dict(zip(column(trace, "step"), column(trace, "time_s"), strict=True))
         for k in range(1, len(mine)):
             assigned_s = times.get(column(mine, "read_step")[k] - 1, 0.0)
             assert start[k] == max(end[k - 1], assigned_s)
             queued += assigned_s < end[k - 1]
-    assert queued > 50  # it did happen
+    assert queued > 50  # the case did occur
 
 
 @pytest.mark.parametrize("name", ["random", "shuffled"])
-def test_running_workers_never_fall_without_cause(task, name):
-    """Busy workers do not decay (in the released simulator they fall from 10 to 1)."""
+def test_the_number_of_busy_workers_does_not_decay(task, name):
+    """In the authors' released simulator it falls from 10 to 1."""
     result = offbeat.run(task, ALGORITHMS[name](lr=0.02), "10 1..10", stop={"steps": 3000})
     trace = result.trace
-    start, end = column(trace, "start_s"), column(trace, "end_s")
+    start = column(trace, "start_s")
+    end = column(trace, "end_s")
     times = column(trace, "time_s")
     running = [int(((start <= t) & (end > t)).sum()) for t in times[500:2500]]
     assert np.mean(running[:500]) == pytest.approx(np.mean(running[-500:]), rel=0.3)
@@ -195,7 +206,7 @@ def test_running_workers_never_fall_without_cause(task, name):
     assert result.final["busy"] * N > 4  # measured 5.3 and 5.5 with speeds 1..10
 
 
-def test_gradients_do_not_disturb_the_clock(task):
+def test_the_learning_rate_does_not_affect_timing(task):
     a, b = (
         offbeat.run(task, pure(lr=lr), "10 lognormal(1.0)", stop={"steps": 300}).trace
         for lr in (1e-9, 0.1)
@@ -270,6 +281,6 @@ def test_throughput_is_bounded_by_the_slowest_worker(task):
     assert rates["random"] == pytest.approx(0.90, rel=0.05)
 
 
-def test_a_quadratic_knows_its_optimum():
+def test_a_quadratic_has_zero_loss_at_its_optimum():
     task = Quadratic(np.array([[1.0, 2.0], [3.0, 6.0]]))
     assert task.evaluate(np.array([2.0, 4.0]))["loss"] == 0

@@ -1,4 +1,4 @@
-"""Whatever plan and rules are put together: what ``check`` accepts runs, and is replayed."""
+"""Any combination of a plan and rules that passes ``check`` can be run and replayed."""
 
 import math
 import tempfile
@@ -83,8 +83,9 @@ LOST = offbeat.Fleet(
 @given(PLANS, RULES, FLEETS, st.sampled_from(["gradient", "local-steps(sgd(0.1), steps=2)"]))
 @example(Windows(BARRIER), [BarrierMean(), StalenessWeight()], LOST, "gradient")
 @example(Windows(BARRIER), [BarrierMean(), Compensate(0.1)], LOST, "gradient")
-def test_no_composition_raises(plan, rules, fleet, work):
-    method, task = Method(plan, [*rules, StepSize(0.05)]), quadratic(5, workers=N)
+def test_any_accepted_composition_runs_and_replays(plan, rules, fleet, work):
+    method = Method(plan, [*rules, StepSize(0.05)])
+    task = quadratic(5, workers=N)
     with tempfile.TemporaryDirectory() as folder:
         run = Path(folder, "run")
         result = offbeat.run(
@@ -95,8 +96,8 @@ def test_no_composition_raises(plan, rules, fleet, work):
     assert np.isfinite(result.x).all()
 
 
-def test_a_round_whose_last_job_is_lost_weighs_its_last_update():
-    """Three of four came, at tau = 0: the weight is 1, and the step their mean's."""
+def test_a_round_that_loses_its_last_job_gets_staleness_weight_one():
+    """Three of four results arrive with tau = 0, so the step is their plain mean."""
     task = quadratic(5, workers=N)
     ends = [
         offbeat.run(

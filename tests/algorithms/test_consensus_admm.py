@@ -1,4 +1,4 @@
-"""Consensus ADMM: its rate in closed form, and the optimum where data differ."""
+"""Consensus ADMM: its closed-form rate, and its limit on heterogeneous data."""
 
 import numpy as np
 import pytest
@@ -8,9 +8,10 @@ from offbeat.algorithms.server import consensus_admm
 from offbeat.workers.tasks import lm, logistic, quadratic
 
 
-def test_a_round_leaves_the_share_of_the_error_that_theory_says():
-    """Curvature 1 everywhere: rho / (1 + rho), however unlike the optima are."""
-    task, rho = quadratic(6, workers=5, spread=3.0), 0.5
+def test_each_round_contracts_the_error_at_the_theoretical_rate():
+    """With curvature 1 the factor is rho / (1 + rho), however far apart the optima are."""
+    task = quadratic(6, workers=5, spread=3.0)
+    rho = 0.5
     for rounds in (1, 2, 7):
         x = offbeat.run(task, consensus_admm(rho), 5, stop={"steps": rounds}).x
         left = (rho / (1 + rho)) ** rounds
@@ -18,7 +19,7 @@ def test_a_round_leaves_the_share_of_the_error_that_theory_says():
 
 
 @pytest.mark.wide
-def test_unlike_data_end_at_the_common_optimum():
+def test_heterogeneous_workers_reach_the_global_optimum():
     task = logistic("iris", workers=3, l2=0.1, partition="sorted", dtype="float64")
     result = offbeat.run(task, consensus_admm(0.3), 3, stop={"steps": 100})
     assert result.final["grad_norm"] < 1e-9
@@ -29,7 +30,7 @@ def test_a_task_without_minimisers_is_refused():
         offbeat.run(lm(workers=2), consensus_admm(), 2, stop={"steps": 1})
 
 
-def test_its_work_is_for_no_other_method():
-    """Which would take a minimiser for a gradient."""
+def test_its_update_rule_is_refused_with_other_methods():
+    """They would mistake a minimiser for a gradient."""
     with pytest.raises(offbeat.ConfigError, match=r"consensus.* half of another method than pure"):
         offbeat.run("quadratic", "pure", 4, work="consensus", stop={"steps": 1})

@@ -1,4 +1,4 @@
-"""Methods with a half at the worker: their identities, their rounds, what breaks them."""
+"""Drift-corrected methods, which have their own update rule: references, rates and errors."""
 
 import numpy as np
 import pytest
@@ -13,7 +13,7 @@ from offbeat.core.randomness import rng
 from offbeat.workers.tasks import quadratic
 
 
-def qa(n=10, d=40, condition=100, seed=0):
+def make_quadratic(n=10, d=40, condition=100, seed=0):
     return quadratic(d, workers=n, condition=condition, spread=5, axes=3, seed=seed)
 
 
@@ -21,9 +21,9 @@ def run(task, method, steps=None, **more):
     return offbeat.run(task, method, task.workers, **{"stop": {"steps": steps}} | more)
 
 
-def rounds(task, method, most, target=1e-8, every=1):
-    """Until the squared distance is so small a part of that at the start."""
-    stop = {"steps": most, "distance2": target * float(task.optimum @ task.optimum)}
+def rounds(task, method, max_rounds, target=1e-8, every=1):
+    """Return the rounds until the squared error is ``target`` times its initial value."""
+    stop = {"steps": max_rounds, "distance2": target * float(task.optimum @ task.optimum)}
     result = run(task, method, stop=stop, evaluate={"steps": every})
     assert result.reason != "steps"
     return result.final["step"]
@@ -33,16 +33,20 @@ def rounds(task, method, most, target=1e-8, every=1):
 
 
 @pytest.mark.parametrize("condition", [100, 1000, pytest.param(10_000, marks=pytest.mark.soak)])
-def test_rounds_of_scaffnew_fall_with_the_root_of_kappa(condition):
-    task, root = qa(condition=condition), condition**0.5
+def test_scaffnew_needs_fewer_rounds_by_the_square_root_of_kappa(condition):
+    task = make_quadratic(condition=condition)
+    root = condition**0.5
     descent = np.log(1e-8) / (2 * np.log(1 - 1 / condition))  # rounds of gradient descent
     assert rounds(task, scaffnew(lr=1.0, p=1 / root), int(10 * root)) < 1.2 * descent / root
 
 
-def by_hand(task, lr, p, count):
-    """``count`` rounds: the model, h, and how many steps they were."""
-    n, d = task.workers, task.dim
-    x, h, drawn = np.zeros(d), np.zeros((n, d)), 0
+def run_scaffnew_in_numpy(task, lr, p, count):
+    """Run ``count`` rounds, and return the model, h and the number of local steps."""
+    n = task.workers
+    d = task.dim
+    x = np.zeros(d)
+    h = np.zeros((n, d))
+    drawn = 0
     for k in range(count):
         y = np.tile(x, (n, 1))
         for _ in range(rng(0, "coin", 0, k).geometric(p)):
@@ -53,37 +57,42 @@ def by_hand(task, lr, p, count):
     return x, h, drawn
 
 
-def test_scaffnew_by_hand():
+def test_scaffnew_matches_a_numpy_loop():
     task = quadratic(5, workers=4, noise=0.3, condition=5)
     ours = run(task, scaffnew(0.3, 0.4), 20)
-    np.testing.assert_allclose(ours.x, by_hand(task, 0.3, 0.4, 20)[0], rtol=1e-10)
+    np.testing.assert_allclose(ours.x, run_scaffnew_in_numpy(task, 0.3, 0.4, 20)[0], rtol=1e-10)
 
 
 def test_scaffnew_contracts_as_proven():
-    """n |x - x*|^2 + (lr / p)^2 sum |h_i - grad f_i(x*)|^2, by 1 - min(lr mu, p^2) a step."""
-    task, lr, p = qa(n=8, d=10, condition=50), 1.0, 0.15
-    everyone = np.tile(task.optimum, (8, 1)), np.arange(8), np.zeros(8, int)
-    ends, left = task.gradient(*everyone)[1], []
+    """n |x - x*|^2 + (lr / p)^2 sum |h_i - grad f_i(x*)|^2 contracts by 1 - min(lr mu, p^2)."""
+    task = make_quadratic(n=8, d=10, condition=50)
+    lr = 1.0
+    p = 0.15
+    at_optimum = np.tile(task.optimum, (8, 1)), np.arange(8), np.zeros(8, int)
+    ends = task.gradient(*at_optimum)[1]
+    left = []
     for count in (0, 60):
-        x, h, steps = by_hand(task, lr, p, count)
+        x, h, steps = run_scaffnew_in_numpy(task, lr, p, count)
         apart = 8 * np.sum((x - task.optimum) ** 2)
         left.append(apart + (lr / p) ** 2 * np.sum((h - ends) ** 2))
     assert left[1] / left[0] < (1 - min(lr / 50, p**2)) ** steps < 1e-2
 
 
 def test_at_p_1_scaffnew_is_gradient_descent():
-    task = qa()
-    ours, plain = run(task, scaffnew(lr=1.0, p=1.0), 30), run(task, "local-sgd(lr=1.0)", 30)
+    task = make_quadratic()
+    ours = run(task, scaffnew(lr=1.0, p=1.0), 30)
+    plain = run(task, "local-sgd(lr=1.0)", 30)
     np.testing.assert_allclose(ours.x, plain.x, rtol=1e-12, atol=1e-12)
 
 
-class Watched:
-    """What the workers of a run keep, at each of its jobs."""
+class StateRecorder:
+    """Records the workers' state whenever a job is committed."""
 
     def __init__(self, monkeypatch):
         from offbeat.runtime.server.scheduler import JobScheduler
 
-        self.sums, arrived = [], JobScheduler._commit
+        self.sums = []
+        arrived = JobScheduler._commit
 
         def seen(ledger, job):
             arrived(ledger, job)
@@ -101,21 +110,23 @@ class Watched:
 def test_control_variates_sum_to_zero_and_find_the_gradients_at_the_optimum(
     method, outage, monkeypatch
 ):
-    task, watched = qa(n=8, d=10, condition=20), Watched(monkeypatch)
+    task = make_quadratic(n=8, d=10, condition=20)
+    recorder = StateRecorder(monkeypatch)
     spans = [offbeat.Outage(worker=2, from_s=30.0, to_s=60.0)] if outage else []
     fleet = offbeat.Fleet(workers=8, speeds="1..3", outages=spans, on_outage="lose")
     result = offbeat.run(task, method, fleet, stop={"steps": 600})
     assert result.final["distance2"] < 1e-16
     if type(method).__name__ == "Scaffnew":
-        assert max(watched.sums) < 1e-10
-        everyone = np.tile(task.optimum, (8, 1)), np.arange(8), np.zeros(8, int)
-        np.testing.assert_allclose(watched.kept["h"], task.gradient(*everyone)[1], atol=1e-6)
+        assert max(recorder.sums) < 1e-10
+        at_optimum = np.tile(task.optimum, (8, 1)), np.arange(8), np.zeros(8, int)
+        np.testing.assert_allclose(recorder.kept["h"], task.gradient(*at_optimum)[1], atol=1e-6)
 
 
 @pytest.mark.wide
-def test_local_steps_without_correction_stop_short():
-    """Where curvatures differ: with one for all, the mean of local steps would be exact."""
-    task, lr = canonical(), 0.5 / L
+def test_uncorrected_local_steps_miss_the_optimum():
+    """The workers' curvatures differ. If they were equal, plain averaging would be exact."""
+    task = canonical()
+    lr = 0.5 / L
     work = f"local-steps(sgd(lr={lr}), steps=10)"
     assert (
         offbeat.run(task, "local-sgd", 8, work=work, stop={"steps": 600}).final["distance2"] > 0.1
@@ -127,21 +138,29 @@ def test_local_steps_without_correction_stop_short():
 
 
 @pytest.mark.parametrize(("cohort", "owners", "d"), [(8, 3, 20), (6, 6, 10), (5, 2, 3)])
-def test_each_coordinate_has_its_owners(cohort, owners, d):
+def test_each_coordinate_has_the_requested_number_of_owners(cohort, owners, d):
     held = [owned(row, cohort, owners, d) for row in range(cohort)]
     assert (np.bincount(np.concatenate(held), minlength=d) == owners).all()
     assert max(map(len, held)) <= -(-owners * d // cohort)
 
 
-def test_tamuna_by_hand():
+def test_tamuna_matches_a_numpy_loop():
     """With the paper's template: column j has ones in the rows s j, ..., s j + s - 1 modulo c."""
-    n, c, s, d, lr, p, eta = 6, 4, 3, 5, 0.3, 0.4, 0.2
+    n = 6
+    c = 4
+    s = 3
+    d = 5
+    lr = 0.3
+    p = 0.4
+    eta = 0.2
     task = quadratic(d, workers=n, noise=0.3, condition=5)
     ours = run(task, tamuna(lr, p, eta=eta, cohort=c, owners=s), 20)
     template = np.zeros((c, d))
     for j in range(d):
         template[(s * j + np.arange(s)) % c, j] = 1
-    x, h, drawn = np.zeros(d), np.zeros((n, d)), np.zeros(n, int)
+    x = np.zeros(d)
+    h = np.zeros((n, d))
+    drawn = np.zeros(n, int)
     for k in range(20):
         q = template[rng(0, "owners", 0, k).permutation(c)]
         there = np.sort(rng(0, "cohort", 0, k).choice(n, c, replace=False))
@@ -155,29 +174,31 @@ def test_tamuna_by_hand():
 
 
 @pytest.mark.soak
-def test_what_tamuna_sends_is_u_shaped_in_the_owners():
-    task, sent = qa(n=50, d=60), []
+def test_tamuna_traffic_is_u_shaped_in_the_number_of_owners():
+    task = make_quadratic(n=50, d=60)
+    sent = []
     for owners in (50, 10, 2):
         method = tamuna(1.0, min(1, (50 / (owners * 100)) ** 0.5), cohort=50, owners=owners)
         sent.append(rounds(task, method, 3000, every=10) * -(-owners * 60 // 50))
     assert sent[1] < 0.8 * sent[0] < sent[0] < 0.8 * sent[2]
 
 
-def test_where_all_own_everything_tamuna_is_scaffnew():
-    task, options = qa(n=6), {"seed": 3}
+def test_tamuna_without_sparsity_is_scaffnew():
+    task = make_quadratic(n=6)
+    options = {"seed": 3}
     ours = run(task, tamuna(1.0, 0.3, eta=0.3, cohort=6, owners=6), 40, **options)
     np.testing.assert_allclose(ours.x, run(task, scaffnew(1.0, 0.3), 40, **options).x, rtol=1e-10)
 
 
 @pytest.mark.wide
-def test_tamuna_takes_the_rounds_that_are_known():
-    task = qa(n=20, d=20, condition=1000)
+def test_tamuna_needs_the_reference_number_of_rounds():
+    task = make_quadratic(n=20, d=20, condition=1000)
     found = rounds(task, tamuna(1.0, 0.1, cohort=8, owners=3), 4000, 1e-10, every=20)
     assert 1896 / 1.5 < found < 1896 * 1.5
 
 
 class Late(Tamuna):
-    """Says the model of the round in which a worker's next job is, not of its last one's."""
+    """A wrong TAMUNA: corrects with the current model instead of the worker's last one."""
 
     def give(self, server, worker, **job):
         if self.round:
@@ -187,7 +208,8 @@ class Late(Tamuna):
 
 @pytest.mark.wide
 def test_a_correction_with_a_later_mean_diverges():
-    task, method = qa(n=20, d=20, condition=1000), Late(1.0, 0.1, cohort=8, owners=3)
+    task = make_quadratic(n=20, d=20, condition=1000)
+    method = Late(1.0, 0.1, cohort=8, owners=3)
     try:
         final = run(task, method, 400).final
     except offbeat.Diverged:
@@ -198,10 +220,15 @@ def test_a_correction_with_a_later_mean_diverges():
 # -- SCAFFOLD, FedProx -----------------------------------------------------------------------------
 
 
-def test_scaffold_by_hand():
-    task, lr, steps = quadratic(5, workers=4, noise=0.3, condition=5), 0.1, 6
+def test_scaffold_matches_a_numpy_loop():
+    task = quadratic(5, workers=4, noise=0.3, condition=5)
+    lr = 0.1
+    steps = 6
     ours = run(task, scaffold(lr=lr, steps=steps, outer=0.8), 20)
-    x, c, own, drawn = np.zeros(5), np.zeros(5), np.zeros((4, 5)), 0
+    x = np.zeros(5)
+    c = np.zeros(5)
+    own = np.zeros((4, 5))
+    drawn = 0
     for _ in range(20):
         y = np.tile(x, (4, 1))
         for step in range(steps):
@@ -209,19 +236,23 @@ def test_scaffold_by_hand():
             y = y - lr * (g - own + c)
         drawn += steps
         gained = (x - y) / (steps * lr) - c
-        own, c, x = own + gained, c + gained.mean(axis=0), x - 0.8 * (x - y).mean(axis=0)
+        own = own + gained
+        c = c + gained.mean(axis=0)
+        x = x - 0.8 * (x - y).mean(axis=0)
     np.testing.assert_allclose(ours.x, x, rtol=1e-10, atol=1e-12)
 
 
 @pytest.mark.wide
 def test_scaffold_reaches_the_optimum_with_a_cohort():
     assert (
-        run(qa(n=10, d=10, condition=10), scaffold(0.3, steps=5, cohort=4), 1500).final["distance2"]
+        run(make_quadratic(n=10, d=10, condition=10), scaffold(0.3, steps=5, cohort=4), 1500).final[
+            "distance2"
+        ]
         < 1e-12
     )
 
 
-def test_fedprox_without_its_spring_is_local_sgd():
+def test_fedprox_with_zero_mu_is_local_sgd():
     task = quadratic(5, workers=4, noise=0.3, condition=5)
     ours, plain, pulled = (
         offbeat.run(task, "local-sgd", 4, work=work, stop={"steps": 20}).x
@@ -235,15 +266,16 @@ def test_fedprox_without_its_spring_is_local_sgd():
     assert np.abs(pulled - plain).max() > 1e-3
 
 
-# -- Notes -----------------------------------------------------------------------------------------
+# -- Server inputs ---------------------------------------------------------------------------------
 
 
-class Telling(Cohorts):
-    """Tells what tamuna's work does not hear, or in another shape."""
+class SendsInputs(Cohorts):
+    """Sends server inputs that tamuna's update rule does not accept."""
 
     def __init__(self, note):
         super().__init__()
-        self.note, self.needs = note, ("tamuna",)
+        self.note = note
+        self.needs = ("tamuna",)
 
     def open(self, server):
         for worker in range(server.n):
@@ -254,33 +286,34 @@ class Telling(Cohorts):
 
 
 @pytest.mark.parametrize(
-    ("note", "said"),
+    ("note", "expected_error"),
     [
-        ({"shift": 1.0}, 'tells "shift", which tamuna.* does not hear'),
-        ({"mean": np.zeros(3)}, r'tells "mean" of shape \[3\]; tamuna.* hears \[10\]'),
+        ({"shift": 1.0}, 'sends the input "shift", which tamuna.* does not accept'),
+        ({"mean": np.zeros(3)}, r'input "mean" with shape \[3\], but tamuna.* expects \[10\]'),
     ],
 )
-def test_a_note_that_is_not_heard_is_refused(note, said):
-    with pytest.raises(ConfigError, match=said):
-        offbeat.run("quadratic(10)", Telling(note), 4, work="tamuna", stop={"steps": 3})
+def test_an_undeclared_or_misshapen_server_input_is_refused(note, expected_error):
+    with pytest.raises(ConfigError, match=expected_error):
+        offbeat.run("quadratic(10)", SendsInputs(note), 4, work="tamuna", stop={"steps": 3})
 
 
 @pytest.mark.parametrize(
     ("method", "more"), [("pure", {}), ("dsgd", {"topology": "ring"}), ("diloco", {})]
 )
-def test_half_a_method_is_refused_where_the_other_half_is_another(method, more):
+def test_an_update_rule_of_another_method_is_refused(method, more):
     with pytest.raises(ConfigError, match=r"half of another method|its workers must do"):
         offbeat.run("quadratic(10)", method, 4, work="scaffnew", stop={"steps": 3}, **more)
 
 
-def test_another_work_is_refused():
+def test_a_method_refuses_an_incompatible_update_rule():
     with pytest.raises(ConfigError, match=r'are to do "scaffnew\(lr=0.1, p=0.1\)", not "gradient'):
         offbeat.run("quadratic(10)", "scaffnew", 4, work="gradient")
 
 
-def test_notes_count_and_take_time():
-    """A round's notes: d numbers to each worker, beside the model."""
-    task, plain = quadratic(50, workers=4), {}
+def test_server_inputs_count_as_bytes_and_take_time():
+    """In each round, every worker receives d numbers in addition to the model."""
+    task = quadratic(50, workers=4)
+    plain = {}
     for bandwidth in (None, 400.0):
         fleet = offbeat.Fleet(workers=4, bandwidth=bandwidth)
         plain[bandwidth] = offbeat.run(task, scaffold(0.1, steps=1), fleet, stop={"steps": 10})
@@ -291,9 +324,10 @@ def test_notes_count_and_take_time():
 
 
 @pytest.mark.wide
-def test_subnetworks_solve_the_problem_that_their_parts_see():
-    """Fixed parts the block-diagonal system; random ones, on the average, one of dampened A - D."""
-    d, n = 12, 4
+def test_ist_solves_the_system_that_its_partition_induces():
+    """Fixed parts give the block-diagonal system; random ones damp the off-diagonal on average."""
+    d = 12
+    n = 4
     task = quadratic(d, workers=1, condition=5, spread=2, axes=1)
     one = np.zeros(1, int)
     b = -task.gradient(np.zeros((1, d)), one, one)[1][0]
@@ -307,7 +341,7 @@ def test_subnetworks_solve_the_problem_that_their_parts_see():
         blocks[np.ix_(mine, mine)] = a[np.ix_(mine, mine)]
     np.testing.assert_allclose(ended.x, np.linalg.solve(blocks, b), rtol=1e-9)
     assert np.linalg.norm(ended.x - task.optimum) > 0.1
-    assert ended.final["bytes"] == 400 * d * 8  # d / n numbers from each
+    assert ended.final["bytes"] == 400 * d * 8  # d / n numbers per worker
     met = np.zeros((d, d))
     for mine in (dealt(key, slot, n, d) for key in range(4000) for slot in range(n)):
         met[np.ix_(mine, mine)] += 1 / 4000

@@ -1,4 +1,4 @@
-"""Curricula: how many samples and workers, and which."""
+"""Curricula: which samples and workers are selected, and how many."""
 
 import numpy as np
 import pytest
@@ -20,8 +20,9 @@ def test_at_full_pace_it_is_federated_averaging():
 
 
 @pytest.mark.parametrize("order", ["easy", "hard", "random"])
-def test_the_first_samples_by_their_losses(order):
-    losses, rng = np.array([3.0, 1.0, 4.0, 1.5, 9.0]), np.random.default_rng(0)
+def test_samples_are_selected_by_their_losses(order):
+    losses = np.array([3.0, 1.0, 4.0, 1.5, 9.0])
+    rng = np.random.default_rng(0)
     picked = first(losses, 0.5, order, rng).tolist()
     assert len(picked) == 3
     assert picked == {"easy": [0, 1, 3], "hard": [0, 2, 4]}.get(order, picked)
@@ -29,10 +30,12 @@ def test_the_first_samples_by_their_losses(order):
     assert len(first(losses, float(np.float32(0.2)), order, rng)) == 1
 
 
-def test_by_hand():
-    """Half of a pass through the easy samples, by hand, and the mean loss of all behind it."""
-    work, x = curriculum_steps(0.1, steps=6), np.full((1, TASK.dim), 0.1)
-    kept, one = {"pace": np.array([0.5])}, np.array([2])
+def test_curriculum_steps_match_a_numpy_loop():
+    """Train on the easier half of the samples, and append the mean loss of all to the update."""
+    work = curriculum_steps(0.1, steps=6)
+    x = np.full((1, TASK.dim), 0.1)
+    kept = {"pace": np.array([0.5])}
+    one = np.array([2])
     _, update = work.update(TASK, x, one, np.array([6]), np.array([6]), kept)
     losses = [float(TASK.gradient(x, one, np.array([6 + s]))[0][0]) for s in range(6)]
     y = x.copy()
@@ -43,8 +46,9 @@ def test_by_hand():
 
 
 def test_workers_join_by_their_mean_losses():
-    """A third of six at first, then one more every second round."""
-    method, seen = curriculum(0.1, steps=4, b=1 / 3, ramp=8.0), []
+    """Two of the six workers start, and one more joins every second round."""
+    method = curriculum(0.1, steps=4, b=1 / 3, ramp=8.0)
+    seen = []
 
     class Watched(type(method)):
         def close(self, server, got):

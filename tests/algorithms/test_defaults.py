@@ -15,7 +15,7 @@ GRADIENTS = 2400
 MAX_LEFT = 0.5  # of the initial loss, at the end
 MAX_PEAK = 1.25  # of the initial loss, on the way
 
-# Methods for convex tasks, and a word of the reason with which they refuse a network.
+# Methods for convex tasks, and part of the error with which they refuse a network.
 CONVEX_ONLY = {
     "5gcs": "convex tasks of known curvature",
     "adom": "curvatures",

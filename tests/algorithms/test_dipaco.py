@@ -1,4 +1,4 @@
-"""DiPaCo: modules go on with their paths, and no worker's end is a module's."""
+"""DiPaCo: each module is updated by its own paths, and survives the loss of any worker."""
 
 import numpy as np
 import psutil
@@ -13,8 +13,8 @@ STEPS = "local-steps(sgd(lr=0.2), steps=3{})"
 WORK = f"path-steps('{STEPS.format(', fresh=true')}')"
 
 
-def grid(seed=0):
-    """Two levels of two modules of 3 numbers: paths 00, 01, 10, 11."""
+def make_grid(seed=0):
+    """Return two levels of two modules with 3 parameters each: paths 00, 01, 10 and 11."""
     task = Quadratic(np.random.default_rng(seed).standard_normal((4, 6)))
     task.tensors = [3, 3]
     return Paths(task, [2, 2])
@@ -24,76 +24,82 @@ def run(task, method, fleet, **more):
     return offbeat.run(task, method, fleet, **{"work": WORK, "stop": {"steps": 400}} | more)
 
 
-def best(task):
-    """Each module at the mean of the paths through it."""
+def compute_optimum(task):
+    """Return the optimum, where each module is the mean of the paths through it."""
     c = task.task.centers
-    first, second = c[:, :3].reshape(2, 2, 3), c[:, 3:].reshape(2, 2, 3)
+    first = c[:, :3].reshape(2, 2, 3)
+    second = c[:, 3:].reshape(2, 2, 3)
     return np.concatenate([first.mean(axis=1).ravel(), second.mean(axis=0).ravel()])
 
 
 @pytest.mark.parametrize("quorum", [1.0, 0.5])
 def test_modules_end_at_the_mean_of_their_paths(quorum):
-    """With half of its paths a module never waits, and favours who is fast."""
-    task = grid()
+    """With a quorum of half its paths, a module never waits and is biased to fast workers."""
+    task = make_grid()
     result = run(task, f"dipaco(lr=0.5, momentum=0.3, quorum={quorum})", "3 1..3")
-    apart = np.abs(result.x - best(task)).max()
+    apart = np.abs(result.x - compute_optimum(task)).max()
     assert apart < 1e-12 if quorum == 1 else 0.01 < apart < 1
-    assert set(column(result.trace, "worker")) == {0, 1, 2}  # who have four paths
-    jobs, sent = len(result.trace), 6 * 8
+    assert set(column(result.trace, "worker")) == {0, 1, 2}  # three workers share four paths
+    jobs = len(result.trace)
+    sent = 6 * 8
     assert result.final["bytes"] == jobs * (sent + 8 + 4 + 2 * 8 + 8)
-    in_hand = result.final["outstanding"]
-    assert result.final["bytes_down"] == (jobs + in_hand) * sent  # of a model of 12
+    outstanding = result.final["outstanding"]
+    assert (
+        result.final["bytes_down"] == (jobs + outstanding) * sent
+    )  # 6 of the model's 12 parameters
 
 
-def test_where_all_share_one_module_it_is_diloco():
+def test_dipaco_with_one_shared_module_is_diloco():
     task = quadratic(5, workers=4, noise=0.2)
     ours = run(task, "dipaco(lr=0.7)", "4 1..2", stop={"steps": 20})
     theirs = run(task, "diloco(lr=0.7)", "4 1..2", stop={"steps": 20}, work=STEPS.format(""))
     np.testing.assert_allclose(ours.x, theirs.x, rtol=1e-12)
 
 
-def test_a_module_does_not_see_paths_elsewhere():
-    one, other = grid(), grid()
+def test_a_module_is_unaffected_by_paths_that_bypass_it():
+    one = make_grid()
+    other = make_grid()
     other.task.centers[3] += 1  # path 11
     runs = [run(task, "dipaco", 4, stop={"steps": 5}).x for task in (one, other)]
     same = [np.array_equal(*(x[module] for x in runs)) for path in one.paths for module in path]
     assert same == [True, True, True, False, False, True, False, False]
 
 
-def test_a_worker_that_is_gone_for_good_takes_no_path_along():
-    """Nor does one that leaves with nothing to do, or comes back."""
+def test_a_worker_that_leaves_permanently_loses_no_path():
+    """The same holds for a worker that leaves while idle, or that returns."""
     away = [{"worker": 0, "from_s": 20.5}, {"worker": 1, "from_s": 31.0, "to_s": 70.0}]
     fleet = {"workers": 4, "speeds": "1..4", "on_outage": "lose", "outages": away}
-    task = grid()
+    task = make_grid()
     result = run(task, "dipaco(lr=0.5, momentum=0.3)", fleet)
     assert result.facts["lost"] >= 1
-    assert np.abs(result.x - best(task)).max() < 1e-12
+    assert np.abs(result.x - compute_optimum(task)).max() < 1e-12
     late = column(result.trace[column(result.trace, "time_s") > 100], "worker")
     assert set(late) == {1, 2, 3}
 
 
-def test_paths_survive_whoever_comes_and_goes():
-    """Also who is away from the start, and whose result is on its way when it leaves."""
-    law, task = "failures(60, 20)", grid()
+def test_paths_survive_random_outages():
+    """Includes workers that are absent at the start, or leave with a result in flight."""
+    law = "failures(60, 20)"
+    task = make_grid()
     fleet = {"workers": 4, "speeds": "1..4", "on_outage": "lose", "latency_s": 2.0}
     for seed in range(3):
         method = "dipaco(lr=0.5, momentum=0.3)"
         result = run(task, method, fleet | {"availability": law}, stop={"steps": 200}, seed=seed)
         assert result.facts["lost"] > 10
-        assert np.abs(result.x - best(task)).max() < 1e-12
+        assert np.abs(result.x - compute_optimum(task)).max() < 1e-12
 
 
 @pytest.mark.wide
 def test_a_worker_killed_in_mid_path_loses_no_module():
-    """A real one, by kill -9: its path is another's at once, without which none could go on."""
+    """A real process gets SIGKILL. Its path must be reassigned, or the run would stall."""
     killed = []
 
     class Killer:
         def on_evaluation(self, row):
             if row["step"] == 20:
-                # The youngest: a study of an earlier test leaves its fork server.
-                nursery = max(psutil.Process().children(), key=psutil.Process.create_time)
-                killed.extend(nursery.children()[:1])
+                # Take the newest child, because an earlier test's study may have left one.
+                fork_server = max(psutil.Process().children(), key=psutil.Process.create_time)
+                killed.extend(fork_server.children()[:1])
                 killed[0].kill()
 
     result = run(
@@ -112,13 +118,13 @@ def test_a_worker_killed_in_mid_path_loses_no_module():
     assert result.final["loss"] < 0.5 * result.metrics[2]["loss"]
 
 
-def test_grids_fit_their_model():
+def test_a_grid_that_does_not_fit_the_task_is_refused():
     with pytest.raises(ConfigError, match="3 levels, but the model has 2 layers"):
         Paths(mlp("iris", workers=8), [2, 2, 2])
     with pytest.raises(ConfigError, match="a grid of 4 paths for 8 shards"):
         Paths(mlp("iris", workers=8), [2, 2])
     with pytest.raises(ConfigError, match='its workers must do "path-steps"'):
-        run(grid(), "dipaco", 4, work="gradient")
+        run(make_grid(), "dipaco", 4, work="gradient")
 
 
 @pytest.mark.parametrize(
@@ -126,7 +132,7 @@ def test_grids_fit_their_model():
 )
 def test_outer_gradients_are_rescaled_by_the_root_of_their_paths(rescale, shared, own):
     """Four paths share the first module, and each has its own second one."""
-    task = Paths(grid().task, [1, 4])
+    task = Paths(make_grid().task, [1, 4])
     method = f"dipaco(lr=1.0, momentum=0.0, rescale={rescale})"
     x = run(task, method, 4, stop={"gradients": 12}).x
     moved = (1 - 0.8**3) * task.task.centers

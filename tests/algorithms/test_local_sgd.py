@@ -1,4 +1,4 @@
-"""Asynchronous Local-SGD: windows and DyLU against published traces, outer rules by identities."""
+"""Asynchronous Local-SGD: windows and DyLU against published traces, and the outer optimisers."""
 
 import copy
 import math
@@ -34,29 +34,32 @@ from offbeat.workers.fleet.speeds import Changing, Law
 from offbeat.workers.tasks import Quadratic, logistic, mlp, quadratic
 from offbeat.workers.work.contract import WORK
 
-PROFILE = [0.58, 0.75, 1.51, 3.33]  # seconds a local step: the authors' four devices
+PROFILE = [0.58, 0.75, 1.51, 3.33]  # seconds per local step on the authors' four devices
 FLEET = offbeat.Fleet(workers=4, speeds=PROFILE)
-H20 = "local-steps(sgd(lr=0.1), steps=20)"
+TWENTY_STEPS = "local-steps(sgd(lr=0.1), steps=20)"
 
 
-class Server:
-    """As much of the facade as rules look at."""
+class FakeServer:
+    """The part of the server interface that rules read."""
 
     def __init__(self, x, step=0, n=4):
-        self.x, self.step, self.n = x, step, n
+        self.x = x
+        self.step = step
+        self.n = n
 
 
-class Update:
+class FakeUpdate:
     def __init__(self, x=None, step=0):
-        self.x, self.step = x, step
+        self.x = x
+        self.step = step
 
 
 def moved(rules, gs, x=None):
-    """Where updates ``gs`` take x, all of them fresh."""
-    server = Server(np.zeros_like(gs[0]) if x is None else x)
+    """Return the model after applying the updates ``gs``, each with zero staleness."""
+    server = FakeServer(np.zeros_like(gs[0]) if x is None else x)
     for g in gs:
         for rule in rules:
-            g = rule(server, Update(server.x, server.step), g)
+            g = rule(server, FakeUpdate(server.x, server.step), g)
             if g is None:
                 break
         else:
@@ -65,7 +68,7 @@ def moved(rules, gs, x=None):
     return server.x
 
 
-def draws(count, d=6, seed=0):
+def make_updates(count, d=6, seed=0):
     return list(np.random.default_rng(seed).standard_normal((count, d)))
 
 
@@ -89,7 +92,7 @@ def draws(count, d=6, seed=0):
         ]),
     ],
 )  # fmt: skip
-def test_published_traces_of_the_scheduler(steps, dylu, first):
+def test_schedule_matches_the_published_traces(steps, dylu, first):
     """(time, worker, staleness) of the released scheduler, grace 0.5 s."""
     method = async_local_sgd(
         grace_s=0.5, charged=False, dylu=dylu, seconds=PROFILE if dylu else None
@@ -109,15 +112,17 @@ def test_published_traces_of_the_scheduler(steps, dylu, first):
     [(False, 2.75, 14, [0.43, 0.33, 0.165, 0.075]), (True, 2.82, 4, [0.23, 0.24, 0.26, 0.27])],
 )
 def test_staleness_and_throughput_of_the_published_profile(dylu, mean, most, shares):
-    """DyLU leaves the mean staleness and cuts its maximum from 14 to 4."""
+    """DyLU keeps the mean staleness, and cuts its maximum from 14 to 4."""
     paced = {"charged": False, "dylu": dylu, "seconds": PROFILE if dylu else None}
     method = async_local_sgd(lr=0.1, outer="sgd", grace_s=0.5, **paced)
-    result = offbeat.run(quadratic(3, workers=4), method, FLEET, work=H20, stop={"steps": 4000})
+    result = offbeat.run(
+        quadratic(3, workers=4), method, FLEET, work=TWENTY_STEPS, stop={"steps": 4000}
+    )
     assert result.final["staleness_mean"] == pytest.approx(mean, abs=0.006)
     assert result.final["staleness_max"] == most
     counts = np.bincount(column(result.trace, "worker").astype(int), minlength=4)
     np.testing.assert_allclose(counts / 4000, shares, atol=0.005)
-    if dylu:  # but for rounding down to whole steps, all take as long
+    if dylu:  # all jobs take equally long, up to rounding to whole steps
         spans = column(result.trace, "end_s") - column(result.trace, "start_s")
         assert spans.max() - spans.min() <= PROFILE[3]
     else:
@@ -126,8 +131,8 @@ def test_staleness_and_throughput_of_the_published_profile(dylu, mean, most, sha
         assert rate == pytest.approx(4.01, abs=0.01)
 
 
-def profiled(steps, grace_s, dylu=True, updates=4000):
-    """A run of the published devices, with workers that restart at a window's last result."""
+def run_published_profile(steps, grace_s, dylu=True, updates=4000):
+    """Run on the published devices; workers restart at the last result of a window."""
     paced = {"charged": False, "dylu": dylu, "seconds": PROFILE if dylu else None}
     method = async_local_sgd(lr=0.1, outer="sgd", grace_s=grace_s, **paced)
     work = f"local-steps(sgd(lr=0.01), steps={steps})"
@@ -135,29 +140,31 @@ def profiled(steps, grace_s, dylu=True, updates=4000):
 
 
 @pytest.mark.wide
-def test_staleness_of_each_published_device_and_of_more_steps():
-    """The slower, the staler; with DyLU and 50 steps a mean of 2.33 and at most 4."""
-    trace = profiled(20, 0.5, dylu=False).trace
-    tau, worker = column(trace, "step") - column(trace, "read_step"), column(trace, "worker")
+def test_staleness_per_device_and_with_fifty_steps_matches_the_reference():
+    """Slower devices are staler. With DyLU and 50 steps the mean is 2.33 and the maximum 4."""
+    trace = run_published_profile(20, 0.5, dylu=False).trace
+    tau = column(trace, "step") - column(trace, "read_step")
+    worker = column(trace, "worker")
     means = [tau[worker == w].mean() for w in range(4)]
     np.testing.assert_allclose(means, [1.2, 1.5, 5.0, 12.3], atol=0.06)
-    final = profiled(50, 0.5).final
+    final = run_published_profile(50, 0.5).final
     assert final["staleness_mean"] == pytest.approx(2.33, abs=0.006)
     assert final["staleness_max"] == 4
 
 
 @pytest.mark.parametrize(("steps", "spread"), [(20, 1.61), (50, 2.36)])
-def test_a_window_as_long_as_the_spread_of_dylus_rounds_has_everybody_in_it(steps, spread):
-    """Four updates of one model, in turn: a mean of 1.5 and at most 3; not so in a shorter one."""
-    final = profiled(steps, spread + 0.005, updates=400).final
+def test_a_window_that_covers_the_spread_of_dylu_jobs_includes_all_workers(steps, spread):
+    """Four updates from one model have a mean staleness of 1.5; a shorter window gives more."""
+    final = run_published_profile(steps, spread + 0.005, updates=400).final
     assert (final["staleness_mean"], final["staleness_max"]) == (1.5, 3)
-    assert profiled(steps, spread - 0.005, updates=400).final["staleness_mean"] > 2
+    assert run_published_profile(steps, spread - 0.005, updates=400).final["staleness_mean"] > 2
 
 
 @pytest.mark.parametrize("c", [0.0, 0.25])
-def test_an_endless_window_with_a_buffer_of_all_is_diloco(c):
+def test_an_infinite_window_with_a_full_buffer_is_diloco(c):
     """The same models at the same times, with a stateful inner optimiser."""
-    task, work = logistic("digits", workers=4), "local-steps(adamw(lr=0.01), steps=5)"
+    task = logistic("digits", workers=4)
+    work = "local-steps(adamw(lr=0.01), steps=5)"
     options = {"work": work, "stop": {"seconds": 500.0}}
     sync = offbeat.run(task, diloco(lr=0.5), FLEET, **options)
     buffered = async_local_sgd(lr=0.5, buffer=4, grace_s=math.inf)
@@ -173,9 +180,10 @@ def test_an_endless_window_with_a_buffer_of_all_is_diloco(c):
 
 
 def test_one_worker_alone_is_synchronous():
-    task, fleet = logistic("digits", workers=1), "1 lognormal(0.5)"
+    task = logistic("digits", workers=1)
+    fleet = "1 lognormal(0.5)"
     runs = [
-        offbeat.run(task, method, fleet, work=H20, stop={"steps": 20})
+        offbeat.run(task, method, fleet, work=TWENTY_STEPS, stop={"steps": 20})
         for method in (diloco(), async_local_sgd(lr=0.7), async_local_sgd(lr=0.7, grace_s=3.0))
     ]
     for run in runs[1:]:
@@ -188,18 +196,21 @@ def test_one_worker_one_step_and_outer_sgd_is_sgd():
     result = offbeat.run(
         task, local_sgd(), "1 1.0", work="local-steps(sgd(lr=0.2), steps=1)", stop={"steps": 50}
     )
-    x, gradient = task.initial(0), reference.one_by_one(task)
+    x = task.initial(0)
+    gradient = reference.one_by_one(task)
     for t in range(50):
         x = x - 0.2 * gradient(x, 0, t)
     np.testing.assert_allclose(result.x, x, rtol=1e-12)
 
 
 def test_local_sgd_averages_the_workers_models():
-    task, gradient = quadratic(5, workers=3, noise=0.5), None
+    task = quadratic(5, workers=3, noise=0.5)
+    gradient = None
     result = offbeat.run(
         task, local_sgd(), "3 1..3", work="local-steps(sgd(lr=0.2), steps=7)", stop={"steps": 9}
     )
-    x, gradient = task.initial(0), reference.one_by_one(task)
+    x = task.initial(0)
+    gradient = reference.one_by_one(task)
     for turn in range(9):
         models = []
         for worker in range(3):
@@ -212,20 +223,22 @@ def test_local_sgd_averages_the_workers_models():
 
 
 @pytest.mark.parametrize("charged", [False, True])
-def test_those_of_a_window_start_again_together(charged):
-    """Finishing at 2.0, 2.3 and 9: the first two wait for the window's end, or as if they did."""
+def test_workers_in_one_window_restart_together(charged):
+    """Jobs end at 2.0, 2.3 and 9 s. The first two restart at 2.5 s if waiting is charged."""
     fleet = offbeat.Fleet(workers=3, speeds=[1.0, 1.15, 4.5])
     method = async_local_sgd(grace_s=0.5, charged=charged)
     work = "local-steps(sgd, steps=2)"
     result = offbeat.run(quadratic(3, workers=3), method, fleet, work=work, stop={"steps": 4})
-    start, read = column(result.trace, "start_s"), column(result.trace, "read_step")
-    assert read[2:4].tolist() == [2, 2]  # one model, with both their updates
+    start = column(result.trace, "start_s")
+    read = column(result.trace, "read_step")
+    assert read[2:4].tolist() == [2, 2]  # both read the model that has both updates
     np.testing.assert_allclose(start[2:4], 2.5 if charged else 2.3)
     assert result.trace[:, 1].tolist() == [0, 1, 0, 1]
 
 
 def test_without_grace_every_window_has_one_result():
-    task, options = quadratic(3, workers=4), {"work": H20, "stop": {"steps": 200}}
+    task = quadratic(3, workers=4)
+    options = {"work": TWENTY_STEPS, "stop": {"steps": 200}}
     method = async_local_sgd(lr=0.1, grace_s=0.0)
     result = offbeat.run(task, method, "4 lognormal(1.0)", **options)
     pure = offbeat.run(task, "pure(lr=0.1)", "4 lognormal(1.0)", **options)
@@ -235,7 +248,7 @@ def test_without_grace_every_window_has_one_result():
 # -- DyLU and shards --------------------------------------------------------------------------
 
 
-class Fixed:
+class FixedSteps:
     def __init__(self, steps):
         self.steps = steps
 
@@ -251,12 +264,14 @@ class Fixed:
 )
 def test_dylu_gives_slow_workers_fewer_steps(known, steps, expected):
     rule = LocalUpdates(known)
-    assert [rule.steps(Fixed(steps), w) for w in range(len(known))] == expected
+    assert [rule.steps(FixedSteps(steps), w) for w in range(len(known))] == expected
 
 
-def test_estimated_speeds_become_the_known_ones():
+def test_dylu_estimates_converge_to_the_true_speeds():
     method = async_local_sgd(lr=0.1, outer="sgd", dylu=True)
-    result = offbeat.run(quadratic(3, workers=4), method, FLEET, work=H20, stop={"steps": 100})
+    result = offbeat.run(
+        quadratic(3, workers=4), method, FLEET, work=TWENTY_STEPS, stop={"steps": 100}
+    )
     spans = column(result.trace, "end_s") - column(result.trace, "start_s")
     worker = column(result.trace, "worker").astype(int)
     steps = np.round(spans / np.array(PROFILE)[worker]).astype(int)
@@ -275,17 +290,19 @@ def test_a_worker_that_slows_down_gets_fewer_steps_within_two_rounds():
     law = Law(1.0, lambda means, seed: Changing(means, segments))
     fleet = offbeat.Fleet(workers=3, speeds=law)
     method = async_local_sgd(lr=0.1, outer="sgd", dylu=True)
-    result = offbeat.run(quadratic(3, workers=3), method, fleet, work=H20, stop={"seconds": 500.0})
+    result = offbeat.run(
+        quadratic(3, workers=3), method, fleet, work=TWENTY_STEPS, stop={"seconds": 500.0}
+    )
     mine = result.trace[column(result.trace, "worker") == 2]
     slow = mine[column(mine, "start_s") >= 101.0]
     steps = np.round((column(slow, "end_s") - column(slow, "start_s")) / 4).astype(int)
-    assert steps[0] == 20  # it was told so before it slowed down
+    assert steps[0] == 20  # assigned before it slowed down
     assert steps[1] == 8  # estimate 1 -> 2.5
     assert steps[2] == 6  # -> 3.25
     assert set(steps[4:].tolist()) == {5}
 
 
-def test_shards_that_lag_are_drawn():
+def test_shard_sampling_prefers_shards_that_lag():
     rule = ShardSampling([10, 10, 10])
     np.testing.assert_array_equal(rule.weights([5, 5, 5]), [5, 5, 5])  # balanced: by size
     np.testing.assert_array_equal(rule.weights([1, 2, 3]) > 0, [False, False, True])
@@ -294,36 +311,40 @@ def test_shards_that_lag_are_drawn():
 
 
 @pytest.mark.wide
-def test_sampled_shards_are_learned_evenly_however_fast_their_workers_are():
+def test_sampled_shards_are_used_evenly_at_any_worker_speeds():
     task = logistic("digits", workers=4)
     task.sizes = np.array([100, 200, 300, 400])
-    used, once = np.zeros(4, int), task.gradient
+    used = np.zeros(4, int)
+    once = task.gradient
     task.gradient = lambda x, w, d: np.add.at(used, w, 1) or once(x, w, d)
     even = async_local_sgd(lr=0.1, outer="sgd", sample_shards=True)
-    offbeat.run(task, even, FLEET, work=H20, stop={"steps": 1000}, evaluate={"steps": 1000})
+    offbeat.run(
+        task, even, FLEET, work=TWENTY_STEPS, stop={"steps": 1000}, evaluate={"steps": 1000}
+    )
     share = used / task.sizes
-    assert (share.max() - share.min()) * 100 <= 2 * 20 * 4  # a round or so
+    assert (share.max() - share.min()) * 100 <= 2 * 20 * 4  # about one round
     used[:] = 0
     own = async_local_sgd(lr=0.1, outer="sgd")
-    offbeat.run(task, own, FLEET, work=H20, stop={"steps": 1000}, evaluate={"steps": 1000})
+    offbeat.run(task, own, FLEET, work=TWENTY_STEPS, stop={"steps": 1000}, evaluate={"steps": 1000})
     assert used[0] > 5 * used[3]
 
 
 def test_there_can_be_more_shards_than_workers():
-    """Ten shards on four workers of the published profile: all are learned alike."""
+    """Ten shards on the four published devices are all used equally."""
     task = logistic("digits", workers=10, partition="classes(1)")
-    used, once = np.zeros(10, int), task.gradient
+    used = np.zeros(10, int)
+    once = task.gradient
     task.gradient = lambda x, w, d: np.add.at(used, w, 1) or once(x, w, d)
     method = "async-local-sgd(lr=0.5, outer=sgd, sample_shards=true)"
     options = {"work": "local-steps(sgd(lr=0.1), steps=10)", "evaluate": {"gradients": 4000}}
     run = offbeat.run(task, method, FLEET, stop={"gradients": 4000}, **options)
     share = used / task.sizes
-    assert (share.max() - share.min()) * task.sizes.mean() <= 2 * 10 * 4  # a round or so
-    assert run.final["accuracy"] > 0.85  # of ten classes, of which a worker alone has one at a time
+    assert (share.max() - share.min()) * task.sizes.mean() <= 2 * 10 * 4  # about one round
+    assert run.final["accuracy"] > 0.85  # although a worker sees only one of ten classes at a time
 
 
 @pytest.mark.parametrize("steps", [40, 41])
-def test_more_shards_than_workers_in_a_folder(steps, tmp_path):
+def test_a_run_with_more_shards_than_workers_resumes_and_replays(steps, tmp_path):
     experiment = {
         "task": {"name": "quadratic", "workers": 7, "noise": 0.3},
         "algorithm": "delayed-nesterov(lr=0.1, sample_shards=true)",
@@ -350,11 +371,11 @@ def test_more_shards_than_workers_in_a_folder(steps, tmp_path):
 )
 def test_shards_without_workers_are_refused(method, workers, message):
     with pytest.raises(offbeat.ConfigError, match=message):
-        offbeat.run(quadratic(3, workers=10), method, f"{workers} 1.0", work=H20)
+        offbeat.run(quadratic(3, workers=10), method, f"{workers} 1.0", work=TWENTY_STEPS)
 
 
-def test_what_a_worker_keeps_stays_with_it_whatever_shard_it_is_given():
-    """AdamW's number of steps is that of the worker, its moments those of all its gradients."""
+def test_worker_state_follows_the_worker_and_not_the_shard():
+    """AdamW's step count is that of the worker, over all shards that it trained on."""
     steps = {w: 0 for w in range(4)}
     shards = {w: set() for w in range(4)}
 
@@ -365,9 +386,11 @@ def test_what_a_worker_keeps_stays_with_it_whatever_shard_it_is_given():
             super().arrive(server, update)
 
     plan = Windows(local=LocalUpdates(PROFILE), shards=ShardSampling())
-    work, fleet = WORK.parse("local-steps(adamw(lr=0.01), steps=20)"), FLEET
+    work = WORK.parse("local-steps(adamw(lr=0.01), steps=20)")
+    fleet = FLEET
     task = logistic("digits", workers=4)
-    method, options = Watched(plan, [StepSize(0.1)]), {"evaluate": Evaluate(steps=60), "work": work}
+    method = Watched(plan, [StepSize(0.1)])
+    options = {"evaluate": Evaluate(steps=60), "work": work}
     e = Experiment(task=task, algorithm=method, fleet=fleet, stop=Stop(steps=60), **options)
     workers = VirtualScheduler(e)
     ServerLoop(e, workers, Records(fleet, None)).run()
@@ -375,20 +398,22 @@ def test_what_a_worker_keeps_stays_with_it_whatever_shard_it_is_given():
     assert min(len(seen) for seen in shards.values()) > 1
 
 
-def test_what_a_barrier_has_heard_counts_where_the_last_job_is_lost():
-    """The slow worker is gone for good at 30 s: the round's two others make its step then."""
+def test_a_round_completes_when_its_last_job_is_lost():
+    """The slow worker leaves at 30 s, and the other two updates are applied at that moment."""
     fleet = offbeat.Fleet(
         workers=3,
         speeds=[1.0, 1.0, 4.0],
         on_outage="lose",
         outages=[offbeat.Outage(worker=2, from_s=30.0)],
     )
-    task, work = quadratic(5, workers=3), "local-steps(sgd(lr=0.2), steps=5)"
+    task = quadratic(5, workers=3)
+    work = "local-steps(sgd(lr=0.2), steps=5)"
     result = offbeat.run(
         task, local_sgd(), fleet, work=work, stop={"steps": 3}, evaluate={"steps": 1}
     )
     assert result.column("time_s").tolist() == [0.0, 20.0, 30.0, 35.0]
-    gradient, x = reference.one_by_one(task), task.initial(0)
+    gradient = reference.one_by_one(task)
+    x = task.initial(0)
     for there in ((0, 1, 2), (0, 1), (0, 1)):
         models = []
         for worker in there:
@@ -401,8 +426,9 @@ def test_what_a_barrier_has_heard_counts_where_the_last_job_is_lost():
 
 
 def test_schedules_follow_the_shard_whoever_works_on_it():
-    """Positions of a shard's draws are 0, 1, 2, ... without gaps, over all its workers."""
-    task, seen = logistic("digits", workers=4), {w: [] for w in range(4)}
+    """A shard's batch positions are 0, 1, 2, ... without gaps, across all workers."""
+    task = logistic("digits", workers=4)
+    seen = {w: [] for w in range(4)}
     once = task.gradient
 
     def watched(x, w, d):
@@ -412,10 +438,12 @@ def test_schedules_follow_the_shard_whoever_works_on_it():
 
     task.gradient = watched
     method = async_local_sgd(lr=0.1, sample_shards=True)
-    offbeat.run(task, method, FLEET, work=H20, stop={"steps": 200}, evaluate={"steps": 200})
+    offbeat.run(
+        task, method, FLEET, work=TWENTY_STEPS, stop={"steps": 200}, evaluate={"steps": 200}
+    )
     for drawn in seen.values():
         assert len(set(drawn)) == len(drawn)
-        assert max(drawn) - len(drawn) < 4 * 20 + 1  # but for what is in flight
+        assert max(drawn) - len(drawn) < 4 * 20 + 1  # gaps are jobs in flight
 
 
 # -- Outer rules ------------------------------------------------------------------------------
@@ -423,8 +451,9 @@ def test_schedules_follow_the_shard_whoever_works_on_it():
 
 @pytest.mark.parametrize(("k", "times"), [(1, 1.9), (2, 1.21 * 3.8), (4, 12.1441)])
 def test_momentum_at_every_update_overshoots(k, times):
-    """Displacement by k like updates in turn: k (1 + b) + b^2 sum_{j<k} sum_{i<j} b^i."""
-    g, beta = np.ones(3), 0.9
+    """k equal updates move the model by k (1 + b) + b^2 sum_{j<k} sum_{i<j} b^i."""
+    g = np.ones(3)
+    beta = 0.9
     exact = k * (1 + beta) + beta**2 * sum(beta**i for j in range(k) for i in range(j))
     found = -moved([Momentum(beta, nesterov=True)], [g] * k)
     np.testing.assert_allclose(found, exact, rtol=1e-12)
@@ -432,10 +461,11 @@ def test_momentum_at_every_update_overshoots(k, times):
 
 
 @pytest.mark.wide
-def test_outer_rules_are_torchs():
+def test_outer_optimisers_match_torch():
     import torch
 
-    gs, x = draws(12), np.ones(6)
+    gs = make_updates(12)
+    x = np.ones(6)
     makers = [
         ([StepSize(0.3)], lambda p: torch.optim.SGD(p, 0.3)),
         ([Momentum(0.8), StepSize(0.3)], lambda p: torch.optim.SGD(p, 0.3, momentum=0.8)),
@@ -455,8 +485,8 @@ def test_outer_rules_are_torchs():
 
 
 @pytest.mark.parametrize("c", [0.0, 0.3, 1.0])
-def test_delayed_nesterov_of_one_is_nesterov(c):
-    gs = draws(30)
+def test_delayed_nesterov_with_a_buffer_of_one_is_nesterov(c):
+    gs = make_updates(30)
     np.testing.assert_array_equal(
         moved([DelayedNesterov(0.9, 1, c)], gs), moved([Momentum(0.9, nesterov=True)], gs)
     )
@@ -464,17 +494,20 @@ def test_delayed_nesterov_of_one_is_nesterov(c):
 
 @pytest.mark.parametrize("n", [2, 4, 8])
 def test_a_block_of_delayed_nesterov_is_a_nesterov_step_on_its_mean(n):
-    gs = draws(10 * n)
+    gs = make_updates(10 * n)
     one = moved([DelayedNesterov(0.9, n, 0.0)], gs)
     other = moved([Buffer(n), Momentum(0.9, nesterov=True)], gs)
     np.testing.assert_allclose(one, other, rtol=1e-12, atol=1e-13)
 
 
 @pytest.mark.parametrize("c", [0.05, 0.25])
-def test_the_displacement_of_a_block_with_activated_momentum(c):
-    """-(mean g + beta ((1 - c (N - 1)) m_new + c (N - 1) m_old)), which is no Nesterov step."""
-    n, beta, gs = 4, 0.9, draws(12)
-    rule, before = DelayedNesterov(beta, n, c), np.zeros(6)
+def test_a_block_with_positive_c_moves_by_the_closed_form(c):
+    """It is -(mean g + beta ((1 - c (N - 1)) m_new + c (N - 1) m_old)), not a Nesterov step."""
+    n = 4
+    beta = 0.9
+    gs = make_updates(12)
+    rule = DelayedNesterov(beta, n, c)
+    before = np.zeros(6)
     for first in range(0, 12, n):
         old = np.array(rule.m)
         now = before + moved([rule], gs[first : first + n])
@@ -487,15 +520,20 @@ def test_the_displacement_of_a_block_with_activated_momentum(c):
 
 
 def test_between_flushes_delayed_nesterov_is_sgd_and_keeps_its_momentum():
-    gs, rule = draws(7), DelayedNesterov(0.9, 4, 0.0)
+    gs = make_updates(7)
+    rule = DelayedNesterov(0.9, 4, 0.0)
     moved([rule], gs[:4])
     held = np.array(rule.m)
     np.testing.assert_allclose(moved([rule], gs[4:]), -sum(gs[4:]) / 4, rtol=1e-12)
     np.testing.assert_array_equal(rule.m, held)
 
 
-def test_a_buffer_of_one_is_none_and_a_block_has_no_order():
-    gs, rules = draws(12), lambda n: [Buffer(n), Momentum(0.9, nesterov=True), StepSize(0.5)]
+def test_a_buffer_of_one_has_no_effect_and_order_within_a_buffer_is_irrelevant():
+    gs = make_updates(12)
+
+    def rules(n):
+        return [Buffer(n), Momentum(0.9, nesterov=True), StepSize(0.5)]
+
     np.testing.assert_array_equal(moved(rules(1), gs), moved(rules(1)[1:], gs))
     mixed = [gs[i] for i in (2, 0, 1, 3, 7, 6, 5, 4, 9, 11, 10, 8)]
     np.testing.assert_allclose(moved(rules(4), gs), moved(rules(4), mixed), rtol=1e-12)
@@ -503,34 +541,35 @@ def test_a_buffer_of_one_is_none_and_a_block_has_no_order():
 
 
 def test_no_momentum_is_sgd():
-    gs = draws(9)
+    gs = make_updates(9)
     np.testing.assert_array_equal(moved([Momentum(0.0, nesterov=True)], gs), moved([], gs))
 
 
-def test_polynomial_and_thresholded_staleness():
+def test_stale_updates_are_downweighted_or_discarded():
     g = np.ones(3)
     for tau, factor in ((0, 1.0), (3, 0.5)):
-        found = StalenessWeight(0.5)(Server(g, step=tau), Update(step=0), g)
+        found = StalenessWeight(0.5)(FakeServer(g, step=tau), FakeUpdate(step=0), g)
         np.testing.assert_allclose(found, factor * g)
-    assert DiscardStale(11)(Server(g, step=11), Update(step=0), g) is None
-    assert DiscardStale(11)(Server(g, step=10), Update(step=0), g) is g
+    assert DiscardStale(11)(FakeServer(g, step=11), FakeUpdate(step=0), g) is None
+    assert DiscardStale(11)(FakeServer(g, step=10), FakeUpdate(step=0), g) is g
     method = async_local_sgd(discard=11, power=0.5)
-    before, server = method.rules[-2], Server(g, step=11)
-    assert method.rules[0](server, Update(step=0), g) is None
-    assert before.m is None  # nothing behind it has heard of the update
+    before = method.rules[-2]
+    server = FakeServer(g, step=11)
+    assert method.rules[0](server, FakeUpdate(step=0), g) is None
+    assert before.m is None  # the later rules never saw the update
 
 
-def test_delay_compensation():
-    g, now, given = draws(3)
+def test_delay_compensation_matches_its_formula():
+    g, now, given = make_updates(3)
     rule = Compensate(0.7)
     expected = g + 0.7 * g * g * (now - given)
-    np.testing.assert_allclose(rule(Server(now), Update(given), g), expected)
-    np.testing.assert_array_equal(rule(Server(now), Update(now), g), g)
-    np.testing.assert_array_equal(Compensate(0.0)(Server(now), Update(given), g), g)
+    np.testing.assert_allclose(rule(FakeServer(now), FakeUpdate(given), g), expected)
+    np.testing.assert_array_equal(rule(FakeServer(now), FakeUpdate(now), g), g)
+    np.testing.assert_array_equal(Compensate(0.0)(FakeServer(now), FakeUpdate(given), g), g)
 
 
-def test_asynchronous_nesterov_is_told_from_delayed_by_the_size_of_its_steps():
-    """At one outer learning rate: delayed settles where plain Nesterov overshoots."""
+def test_delayed_nesterov_is_stable_where_plain_nesterov_overshoots():
+    """Both use the same outer learning rate."""
     task = Quadratic(np.tile(np.arange(5.0), (4, 1)))
     losses = {
         name: offbeat.run(
@@ -545,15 +584,17 @@ def test_asynchronous_nesterov_is_told_from_delayed_by_the_size_of_its_steps():
     assert losses["plain"].max() > 2 * losses["plain"][0]
 
 
-# -- What came after --------------------------------------------------------------------------
+# -- Later variants of DiLoCo -----------------------------------------------------------------
 
 
 def test_look_ahead_starts_where_momentum_would_be_next():
-    task, gradient = quadratic(5, workers=4, noise=0.5), None
+    task = quadratic(5, workers=4, noise=0.5)
+    gradient = None
     options = {"work": "local-steps(sgd(lr=1.0), steps=1)", "stop": {"steps": 60}}
     result = offbeat.run(task, look_ahead(lr=0.1, momentum=0.8), "4 1..3", **options)
     gradient = reference.one_by_one(task)
-    x, m = task.initial(0), np.zeros(5)
+    x = task.initial(0)
+    m = np.zeros(5)
     starts = [x]
     for row in result.trace:
         _, worker, number, read, _ = row[:5].tolist()
@@ -571,9 +612,10 @@ def test_look_ahead_starts_where_momentum_would_be_next():
 
 
 @pytest.mark.wide
-def test_decoupled_diloco_between_its_corners():
-    """A quorum of all is DiLoCo, and so is Streaming DiLoCo with one fragment and no overlap."""
-    task, options = logistic("digits", workers=4), {"work": H20, "stop": {"seconds": 700.0}}
+def test_decoupled_and_streaming_diloco_reduce_to_diloco():
+    """The former with a full quorum, the latter with one fragment and no overlap."""
+    task = logistic("digits", workers=4)
+    options = {"work": TWENTY_STEPS, "stop": {"seconds": 700.0}}
     for decoupled, other in (
         (decoupled_diloco(quorum=4, merge="mean"), diloco()),
         (streaming_diloco(lr=0.7, fragments=1, overlap=0, alpha=0.0), diloco()),
@@ -593,13 +635,14 @@ def test_decoupled_diloco_between_its_corners():
         streaming_diloco(momentum=0.0, fragments=3, overlap=2),
     ],
 )
-def test_learners_give_what_they_moved_whoever_does_their_jobs(method):
-    """Not what the model moved since a learner was last there, nor by how much two are apart."""
+def test_reassigned_jobs_report_only_their_own_progress(method):
+    """An update must not include the model's movement, or the distance between two learners."""
     task = Quadratic(np.tile(np.arange(1.0, 6.0), (4, 1)))
     away = [offbeat.Outage(worker=w, from_s=5.5 + w, to_s=200.5 + 3 * w) for w in (0, 1)]
     speeds = [1.0, 1.1, 1.2, 1.3]
     fleet = offbeat.Fleet(workers=4, speeds=speeds, outages=away, on_outage="reassign")
-    work, ends = "local-steps(sgd(0.1), steps=2)", {"seconds": 400}
+    work = "local-steps(sgd(0.1), steps=2)"
+    ends = {"seconds": 400}
     result = offbeat.run(task, method, fleet, work=work, stop=ends, evaluate={"seconds": 1})
     assert result.facts["reassigned"] >= 2
     loss = result.column("loss")
@@ -628,7 +671,7 @@ class Unassigning:
 
 @pytest.mark.parametrize("merge", ["mean", "radial-directional"])
 def test_a_merge_weighs_by_local_steps(merge):
-    """Results of 20 and 5 steps in one window: four fifths and one fifth."""
+    """Results of 20 and 5 steps in one window get the weights 0.8 and 0.2."""
     task = quadratic(5, workers=3)
     gradient = reference.one_by_one(task)
     method = Uneven(1.0, 0.0, 2, None, 1, 0, 0.0, merge)
@@ -649,15 +692,23 @@ def test_a_merge_weighs_by_local_steps(merge):
     np.testing.assert_allclose(result.x, task.initial(0) - step, rtol=1e-12)
 
 
-def test_streaming_diloco_by_hand():
-    """Equal speeds, P = 2, one job of overlap: each merge is taken one job after it was given."""
-    task, h, lr, beta, alpha = quadratic(6, workers=3, noise=0.3), 4, 0.7, 0.5, 0.25
+def test_streaming_diloco_matches_a_numpy_loop():
+    """Equal speeds, two fragments, and each merge is applied one job after it was sent."""
+    task = quadratic(6, workers=3, noise=0.3)
+    h = 4
+    lr = 0.7
+    beta = 0.5
+    alpha = 0.25
     method = streaming_diloco(lr=lr, momentum=beta, fragments=2, overlap=1, alpha=alpha)
     work = f"local-steps(sgd(lr=0.1), steps={h})"
     result = offbeat.run(task, method, "3 1.0", work=work, stop={"steps": 11})
-    gradient, parts = reference.one_by_one(task), [slice(0, 3), slice(3, 6)]
-    x, m = task.initial(0), np.zeros(6)
-    theta, base, due = [x.copy() for _ in range(3)], [x.copy() for _ in range(3)], None
+    gradient = reference.one_by_one(task)
+    parts = [slice(0, 3), slice(3, 6)]
+    x = task.initial(0)
+    m = np.zeros(6)
+    theta = [x.copy() for _ in range(3)]
+    base = [x.copy() for _ in range(3)]
+    due = None
     for job in range(11):
         for i in range(3):
             for t in range(h * job, h * job + h):
@@ -665,7 +716,7 @@ def test_streaming_diloco_by_hand():
         part = parts[job % 2]
         g = np.mean([base[i][part] - theta[i][part] for i in range(3)], axis=0)
         for i in range(3):
-            if due is not None:  # the last round's
+            if due is not None:  # the previous round's fragment
                 theta[i][due] = alpha * theta[i][due] + (1 - alpha) * x[due]
                 base[i][due] = x[due]
         m[part] = beta * m[part] + g
@@ -676,16 +727,17 @@ def test_streaming_diloco_by_hand():
     assert len(result.trace) == 33
 
 
-def test_the_window_is_as_long_as_nobody_need_stand_still():
-    """A quorum at 3 s of jobs of 2 and 3 s; the third comes at 3.9 s."""
-    fleet, work = offbeat.Fleet(workers=3, speeds=[1.0, 1.5, 1.95]), "local-steps(sgd, steps=2)"
+def test_the_adaptive_window_never_makes_a_worker_idle():
+    """Jobs of 2 and 3 s form a quorum at 3 s, and the third ends at 3.9 s."""
+    fleet = offbeat.Fleet(workers=3, speeds=[1.0, 1.5, 1.95])
+    work = "local-steps(sgd, steps=2)"
     merged = {}
     for grace_s in (None, 0.0, 10.0):
         method = decoupled_diloco(quorum=2, grace_s=grace_s, fragments=2, overlap=1, alpha=0.5)
         once = {"stop": {"steps": 1}, "evaluate": {"steps": 1}}
         run = offbeat.run(quadratic(6, workers=3), method, fleet, work=work, **once)
         merged[grace_s] = run.final["time_s"]
-    # xi_step is 1.5 of those heard of: 1 x 2 x 1.5 - 3 leaves nothing; the third is not waited for.
+    # xi_step is 1.5, so the window is 1 x 2 x 1.5 - 3 = 0 s and the third worker is not awaited.
     assert merged == pytest.approx({None: 3.0, 0.0: 3.0, 10.0: 3.9})
     slow = offbeat.Fleet(workers=4, speeds=[1.0, 1.0, 3.0, 3.4])
     method = decoupled_diloco(quorum=2, fragments=2, overlap=2, alpha=0.5)
@@ -694,9 +746,11 @@ def test_the_window_is_as_long_as_nobody_need_stand_still():
     assert column(first, "time_s").max() == pytest.approx(4.0)  # 2 s, and 2 x 2 x 1 - 2 more
 
 
-def test_tensors_are_dealt_out_to_fragments():
-    task, server = mlp(workers=2, hidden=[8]), Server(np.zeros(1), n=2)
-    server.x, server.assign = task.initial(0), lambda *a, **k: None
+def test_tensors_are_assigned_to_fragments_round_robin():
+    task = mlp(workers=2, hidden=[8])
+    server = FakeServer(np.zeros(1), n=2)
+    server.x = task.initial(0)
+    server.assign = lambda *a, **k: None
     ends = np.cumsum([0, *task.tensors]).tolist()
     server.tensors = [slice(a, b) for a, b in pairwise(ends)]
     method = streaming_diloco(fragments=3)
@@ -709,15 +763,20 @@ def test_tensors_are_dealt_out_to_fragments():
     assert method.parts == [[(0, 3)], [(3, 6)], [(6, 10)]]
 
 
-def test_eager_updates_by_hand():
-    """Own new update, the others' last ones; of one worker alone: DiLoCo."""
-    task, h, lr, beta = quadratic(5, workers=3, noise=0.3), 4, 0.7, 0.5
+def test_eager_diloco_matches_a_numpy_loop():
+    """A worker combines its new update with the others' previous ones. One worker gives DiLoCo."""
+    task = quadratic(5, workers=3, noise=0.3)
+    h = 4
+    lr = 0.7
+    beta = 0.5
     work = f"local-steps(sgd(lr=0.1), steps={h})"
     result = offbeat.run(
         task, eager_diloco(lr=lr, momentum=beta), "3 1.0", work=work, stop={"steps": 27}
     )
-    gradient, rounds = reference.one_by_one(task), 9
-    x, m = [task.initial(0)] * 3, [np.zeros(5)] * 3
+    gradient = reference.one_by_one(task)
+    rounds = 9
+    x = [task.initial(0)] * 3
+    m = [np.zeros(5)] * 3
     before = [np.zeros(5)] * 3
     for job in range(rounds):
         moved = []
@@ -734,17 +793,17 @@ def test_eager_updates_by_hand():
     np.testing.assert_allclose(result.x, np.mean(x, axis=0), rtol=1e-12)
     uneven = offbeat.run(task, eager_diloco(), "3 1..3", work=work, stop={"seconds": 108.0})
     counts = np.bincount(column(uneven.trace, "worker").astype(int)).tolist()
-    assert counts == [10, 10, 8]  # with round 8 of the slowest due, and those ahead in their tenth
+    assert counts == [10, 10, 8]  # the slowest is in round 8, and the others in their tenth
     one = logistic("digits", workers=1)
-    options = {"work": H20, "stop": {"steps": 12}}
+    options = {"work": TWENTY_STEPS, "stop": {"steps": 12}}
     methods = eager_diloco(lr=0.7), diloco(lr=0.7)
     alone = [offbeat.run(one, method, "1 1.0", **options) for method in methods]
     np.testing.assert_allclose(alone[0].x, alone[1].x, rtol=1e-3, atol=1e-4)
     np.testing.assert_array_equal(alone[0].trace, alone[1].trace)
 
 
-def test_updates_are_turned_towards_momentum():
-    """Lengths and cosines of HeLoCo's three cases."""
+def test_heloco_aligns_updates_with_the_momentum():
+    """Check the lengths and cosines in each of its three cases."""
     m = np.array([2.0, 0.0, 0.0])
 
     def at(cosine, length=1.0):
@@ -753,13 +812,14 @@ def test_updates_are_turned_towards_momentum():
     for cosine in (0.2, 0.7, 1.0):
         np.testing.assert_array_equal(aligned(at(cosine), m), at(cosine))
     sure = 1 / (1 + 3 * 2)
-    for cosine in (-0.3, -1.0):  # a share of what points backwards is taken off
+    for cosine in (-0.3, -1.0):  # part of the opposing component is removed
         share = min(0.5 * -cosine * sure, 0.5)
         expected = at(cosine) - np.array([share * cosine, 0, 0])
         np.testing.assert_allclose(aligned(at(cosine), m), expected, rtol=1e-12)
         assert aligned(at(-1.0, 1e9), m)[0] == pytest.approx(-0.5e9)  # no more than half
-    for cosine in (0.0, 0.1):  # turned, and as long as before
-        found, turn = aligned(at(cosine, 3.0), m), (1 - cosine) * 3 / (3 + 6)
+    for cosine in (0.0, 0.1):  # rotated, with the same length
+        found = aligned(at(cosine, 3.0), m)
+        turn = (1 - cosine) * 3 / (3 + 6)
         assert np.linalg.norm(found) == pytest.approx(3.0)
         mixed = (1 - turn) * at(cosine) + turn * m / 2
         np.testing.assert_allclose(found / 3, mixed / np.linalg.norm(mixed), rtol=1e-12)
@@ -767,17 +827,18 @@ def test_updates_are_turned_towards_momentum():
     np.testing.assert_array_equal(aligned(0 * m, m), 0 * m)
 
 
-def test_heloco_is_look_ahead_where_updates_agree_and_turns_each_tensor_by_itself():
+def test_heloco_is_look_ahead_for_aligned_updates_and_aligns_each_tensor_separately():
     same = Quadratic(np.tile(np.arange(5.0), (4, 1)))
     options = {"work": "local-steps(sgd(lr=0.01), steps=2)", "stop": {"steps": 60}}
     runs = [
         offbeat.run(same, f"{name}(lr=0.05)", FLEET, **options) for name in ("heloco", "look-ahead")
     ]
     np.testing.assert_array_equal(runs[0].x, runs[1].x)
-    rule, server = Align(Momentum(0.9, m=np.ones(6))), Server(np.zeros(6))
+    rule = Align(Momentum(0.9, m=np.ones(6)))
+    server = FakeServer(np.zeros(6))
     server.tensors = [slice(0, 2), slice(2, 6)]
     g = np.array([1.0, 1.0, -1.0, -1.0, 0.0, 0.0])
-    found = rule(server, Update(), g)
+    found = rule(server, FakeUpdate(), g)
     np.testing.assert_array_equal(found[:2], g[:2])
     np.testing.assert_allclose(found[2:], aligned(g[2:], np.ones(4)))
     assert not np.allclose(found[2:], g[2:])
@@ -786,8 +847,8 @@ def test_heloco_is_look_ahead_where_updates_agree_and_turns_each_tensor_by_itsel
 @pytest.mark.wide
 def test_muloco_is_near_diloco_at_two_bits_and_is_diloco_uncompressed():
     task = logistic("digits", workers=4)
-    works = {"diloco": H20} | {
-        compressor: f"compressed('{compressor}', '{H20}', feedback='ef14')"
+    works = {"diloco": TWENTY_STEPS} | {
+        compressor: f"compressed('{compressor}', '{TWENTY_STEPS}', feedback='ef14')"
         for compressor in ("identity", "quantile(2)")
     }
     whole, same, few = (
@@ -797,17 +858,17 @@ def test_muloco_is_near_diloco_at_two_bits_and_is_diloco_uncompressed():
     np.testing.assert_array_equal(whole.x, same.x)
     assert not np.array_equal(whole.x, few.x)
     assert few.final["loss"] == pytest.approx(whole.final["loss"], rel=0.05)
-    assert few.final["bytes"] < same.final["bytes"] / 10  # what workers send is what is billed
+    assert few.final["bytes"] < same.final["bytes"] / 10  # the compressed size is counted
     with pytest.raises(offbeat.ConfigError, match='or "compressed", not "fedprox'):
         offbeat.run(task, "muloco", "4 1.0", work="fedprox")
 
 
-def test_halos_with_one_region_is_its_server():
-    """Pushed at once, taken over in full, merged in full: Delayed Nesterov."""
+def test_halos_with_one_region_is_delayed_nesterov():
+    """This holds if every update is pushed at once, and applied and merged in full."""
     task = logistic("digits", workers=4)
     region = {"region_lr": 0.4, "region_momentum": 0.9, "region_buffer": 4}
     one = halos(regions=1, push=1, alpha=1.0, lr=1.0, momentum=0.0, buffer=1, **region)
-    options = {"work": H20, "stop": {"steps": 80}}
+    options = {"work": TWENTY_STEPS, "stop": {"steps": 80}}
     runs = [
         offbeat.run(task, method, FLEET, **options)
         for method in (one, delayed_nesterov(lr=0.4, buffer=4))
@@ -816,13 +877,14 @@ def test_halos_with_one_region_is_its_server():
     np.testing.assert_array_equal(runs[0].trace, runs[1].trace)
 
 
-def test_regions_of_halos_are_apart_between_pushes():
-    """A region's workers start from its own model; the global one moves at pushes only."""
+def test_the_global_model_of_halos_moves_only_at_pushes():
+    """Between pushes, workers start from their region's model."""
     task = quadratic(4, workers=4)
     method = halos(regions=2, push=3, region_buffer=1, region_momentum=0.0, region_lr=0.1, lr=1.0)
     options = {"work": "local-steps(sgd(lr=1.0), steps=1)", "stop": {"gradients": 60}}
     result = offbeat.run(task, method, "4 1..4", evaluate={"gradients": 1}, **options)
-    counts, pushes = [0, 0], 0
+    counts = [0, 0]
+    pushes = 0
     for worker in column(result.trace, "worker").astype(int):
         counts[worker // 2] += 1
         pushes += counts[worker // 2] % 3 == 0
@@ -845,19 +907,20 @@ def test_regions_of_halos_are_apart_between_pushes():
         ("diloco(grace_s=1.0)", 'unknown key "grace_s"'),
     ],
 )
-def test_mistakes_are_told(method, message):
+def test_invalid_options_are_refused(method, message):
     with pytest.raises(offbeat.ConfigError) as caught:
-        offbeat.run("quadratic", method, "10 1..10", work=H20, stop={"steps": 5})
+        offbeat.run("quadratic", method, "10 1..10", work=TWENTY_STEPS, stop={"steps": 5})
     assert message in str(caught.value)
 
 
 @pytest.mark.parametrize(
     "rule", [Momentum(0.9), Momentum(0.9, True), Adam(), DelayedNesterov(0.9, 3, 0.1)], ids=repr
 )
-def test_outer_steps_in_pieces_have_the_same_bits_and_change_only_their_state(rule, monkeypatch):
+def test_chunked_outer_steps_are_identical_and_do_not_modify_their_input(rule, monkeypatch):
     gs = np.random.default_rng(0).standard_normal((7, 11), np.float32)
     gs.flags.writeable = False
-    whole, pieces = copy.deepcopy(rule), copy.deepcopy(rule)
+    whole = copy.deepcopy(rule)
+    pieces = copy.deepcopy(rule)
     expected = [whole(None, None, g) for g in gs]
     monkeypatch.setattr("offbeat.core.tensors.PIECE", 4)
     np.testing.assert_array_equal([pieces(None, None, g) for g in gs], expected, strict=True)

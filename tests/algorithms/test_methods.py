@@ -1,4 +1,4 @@
-"""One table of all server methods: what each must do, whatever it is; then each one's own facts."""
+"""Properties that every server method must have, followed by checks of individual methods."""
 
 import numpy as np
 import pytest
@@ -26,51 +26,65 @@ from offbeat.workers.tasks import quadratic
 
 COHORTS = {name for name in METHODS if make(name).own_data}
 ONE_IN_ONE_OUT = {*METHODS} - {
-    *("shuffle-once", "minibatch", "random-reshuffling", "shuffle-once-sgd", "sgd"),
-    *("local-sgd", "diloco", "delayed-nesterov", "look-ahead", "decoupled-diloco"),
+    "shuffle-once",
+    "minibatch",
+    "random-reshuffling",
+    "shuffle-once-sgd",
+    "sgd",
+    "local-sgd",
+    "diloco",
+    "delayed-nesterov",
+    "look-ahead",
+    "decoupled-diloco",
     *("streaming-diloco", "eager-diloco", "heloco", "muloco", "demo", *COHORTS),
-    *("fedavg", "fedavgm", "fedadam", "dylu"),
+    "fedavg",
+    "fedavgm",
+    "fedadam",
+    "dylu",
 }
-EVERY = pytest.mark.parametrize("name", METHODS)
+EACH_METHOD = pytest.mark.parametrize("name", METHODS)
 
 
 def run(task, name, fleet, **options):
     return offbeat.run(task, make(name), fleet, work=WORKS.get(name), **options)
 
 
-def applied(trace):
-    """Rows of a trace whose arrival made a step."""
+def select_applied(trace):
+    """Return the rows of a trace whose arrival led to a server step."""
     step = column(trace, "step")
     return trace[:-1][np.diff(step) > 0]
 
 
-def test_the_table_is_complete():
+def test_every_server_method_is_in_the_table():
     servers = {name for name in ALGORITHMS if not isinstance(ALGORITHMS[name](), Gossip)}
     assert set(METHODS) == servers
 
 
 class Conforming(ServerMethod):
-    """The tests that a user's own method gets, of ours."""
+    """Runs the conformance suite for custom methods on a built-in one."""
 
     def __init__(self, name):
-        self.method, self.work = make(name), WORKS.get(name)
-        if name == "demo":  # steps of signs do not get smaller
+        self.method = make(name)
+        self.work = WORKS.get(name)
+        if name == "demo":  # sign steps do not shrink near the optimum
             self.left = 5 * 0.05**2
 
 
-ANYWHERE = [test for test in dir(ServerMethod) if test.startswith("test_") and "surv" not in test]
+CONFORMANCE_TESTS = [
+    test for test in dir(ServerMethod) if test.startswith("test_") and "surv" not in test
+]
 
 
 @pytest.mark.each(5)
-@EVERY
-@pytest.mark.parametrize("test", ANYWHERE)
-def test_conforms(name, test, tmp_path):
+@EACH_METHOD
+@pytest.mark.parametrize("test", CONFORMANCE_TESTS)
+def test_method_passes_the_conformance_suite(name, test, tmp_path):
     folder = [tmp_path] if "resumes" in test else []
     assert getattr(Conforming(name), test)(*folder) is None  # it has assertions of its own
 
 
 @pytest.mark.each(7)
-@EVERY
+@EACH_METHOD
 @pytest.mark.parametrize("on_outage", ["pause", "lose", "reassign"])
 def test_survives_outages(name, on_outage, tmp_path):
     if make(name).own_data and on_outage == "reassign":
@@ -80,18 +94,20 @@ def test_survives_outages(name, on_outage, tmp_path):
     if name in ONE_IN_ONE_OUT:
         assert result.final["outstanding"] == N
     lost = sum(result.facts[key] for key in ("lost", "reassigned"))
-    if name not in {"sgd", "shuffle-once-sgd", "random-reshuffling", *COHORTS}:  # few at a time
+    # These keep few jobs in flight.
+    if name not in {"sgd", "shuffle-once-sgd", "random-reshuffling", *COHORTS}:
         assert (lost > 0) == (on_outage != "pause")
 
 
-def test_delay_adaptive_is_pure_where_delays_are_small_and_scales_where_not():
+def test_delay_adaptive_scales_only_stale_updates():
     task = quadratic(5, workers=N)
     runs = [
         offbeat.run(task, method, f"{N} exponential", stop={"steps": 300})
         for method in (pure(lr=0.05), delay_adaptive(lr=0.05, concurrency=10**6))
     ]
     np.testing.assert_array_equal(runs[0].x, runs[1].x)
-    x, models = task.initial(0), [task.initial(0)]
+    x = task.initial(0)
+    models = [task.initial(0)]
     adaptive = offbeat.run(task, delay_adaptive(lr=0.05), f"{N} 1..20", stop={"steps": 100})
     for row in adaptive.trace:
         _, worker, number, read, step = row[:5].tolist()
@@ -103,10 +119,11 @@ def test_delay_adaptive_is_pure_where_delays_are_small_and_scales_where_not():
 
 
 def test_rennala_steps_with_the_mean_of_fresh_gradients():
-    task, batch = quadratic(5, workers=N, noise=0.5), 5
+    task = quadratic(5, workers=N, noise=0.5)
+    batch = 5
     result = offbeat.run(task, rennala(lr=0.1, batch=batch), f"{N} exponential", stop={"steps": 40})
     fresh = result.trace[column(result.trace, "read_step") == column(result.trace, "step")]
-    assert len(fresh) < len(result.trace)  # some came late, and were ignored
+    assert len(fresh) < len(result.trace)  # late ones were ignored
     assert len(fresh) == 40 * batch
     x = task.initial(0)
     for rows in fresh.reshape(40, batch, -1):
@@ -118,10 +135,10 @@ def test_rennala_steps_with_the_mean_of_fresh_gradients():
 def test_ringmaster_applies_nothing_staler_than_its_threshold():
     task = quadratic(5, workers=N)
     late = offbeat.run(task, ringmaster(threshold=3), f"{N} 1..8", stop={"steps": 300})
-    rows = applied(late.trace)
+    rows = select_applied(late.trace)
     taus = column(rows, "step") - column(rows, "read_step")
     assert taus.max() == 2
-    assert late.final["staleness_max"] >= 3  # such gradients came, and were discarded
+    assert late.final["staleness_max"] >= 3  # staler gradients arrived, and were discarded
     never = offbeat.run(task, ringmaster(threshold=10**6), f"{N} 1..8", stop={"steps": 300})
     everything = offbeat.run(task, pure(), f"{N} 1..8", stop={"steps": 300})
     np.testing.assert_array_equal(never.x, everything.x)
@@ -137,8 +154,8 @@ def test_ringmaster_can_stop_stale_work():
 
 
 @pytest.mark.wide
-def test_ringmaster_raises_the_floor_where_workers_differ():
-    """R = 5 on the benchmark quadratic: 0.58 where pure asynchronous SGD leaves 0.153."""
+def test_ringmaster_is_more_biased_on_heterogeneous_data():
+    """With R = 5 its error on the benchmark quadratic is 0.58, against 0.153 for pure."""
     task = quadratic(5, workers=10, seed=123)
     often = {"stop": {"steps": 20000}, "evaluate": {"steps": 7}}
     result = offbeat.run(task, ringmaster(lr=2**-7, threshold=5), "10 1..10", **often)
@@ -147,8 +164,8 @@ def test_ringmaster_raises_the_floor_where_workers_differ():
 
 
 @pytest.mark.wide
-def test_rescaled_has_the_right_objective_at_the_pace_of_pure():
-    """0.153 -> 0.00036 on the benchmark quadratic at gamma 2^-7, at 2.93 gradients a second."""
+def test_rescaled_removes_the_bias_of_pure_at_the_same_throughput():
+    """At gamma = 2^-7 the error falls from 0.153 to 0.00036, at 2.93 gradients per second."""
     task = quadratic(5, workers=10, seed=123)
     result = offbeat.run(
         task, rescaled(lr=2**-7), "10 1..10", stop={"steps": 20000}, evaluate={"steps": 7}
@@ -161,9 +178,9 @@ def test_rescaled_has_the_right_objective_at_the_pace_of_pure():
 def test_ringleader_gives_every_worker_one_step_a_round():
     task = quadratic(5, workers=N)
     result = offbeat.run(task, ringleader(lr=0.05), f"{N} 1..8", stop={"steps": 20 * N + 1})
-    rounds = column(applied(result.trace), "worker")[: 20 * N].reshape(20, N)
+    rounds = column(select_applied(result.trace), "worker")[: 20 * N].reshape(20, N)
     assert all(sorted(one) == list(range(N)) for one in rounds.tolist())
-    assert result.final["gradients"] > 20 * N + 1  # surplus gradients came, and were kept
+    assert result.final["gradients"] > 20 * N + 1  # surplus gradients were kept
     taus = column(result.trace, "step") - column(result.trace, "read_step")
     assert taus.max() <= 2 * N - 2
 
@@ -182,7 +199,8 @@ def test_fedbuff_is_random_with_a_buffer_of_one_and_averages_otherwise():
     )
     np.testing.assert_array_equal(one.x, other.x)
     result = offbeat.run(task, fedbuff(lr=0.05, buffer=4), f"{N} 1..8", stop={"steps": 30})
-    models, held = [task.initial(0)], []
+    models = [task.initial(0)]
+    held = []
     for row in result.trace:
         _, worker, number, read, step = row[:5].tolist()
         g = reference.one_by_one(task)(models[int(read)], int(worker), int(number))
@@ -201,7 +219,7 @@ def test_fedbuff_is_random_with_a_buffer_of_one_and_averages_otherwise():
         ({"weight": "hinge", "a": 2.0, "b": 3}, lambda tau: 1 / (2 * max(tau - 3, 0) + 1)),
     ],
 )
-def test_fedasync_weights(options, weight):
+def test_fedasync_weights_updates_by_staleness(options, weight):
     task = quadratic(5, workers=N)
     result = offbeat.run(task, fedasync(lr=0.05, **options), f"{N} 1..8", stop={"steps": 60})
     models = [task.initial(0)]
@@ -223,13 +241,13 @@ def test_a_method_cannot_change_the_model_in_place():
         def arrive(self, server, update):
             server.x -= 0.1 * update.payload
 
-    with pytest.raises(offbeat.ConfigError, match=r"sets server.x, .* server.apply\(delta\) takes"):
+    with pytest.raises(offbeat.ConfigError, match=r"sets server.x, .* Call server.apply\(delta\)"):
         offbeat.run(quadratic(5, workers=2), Careless(), "2 1.0", stop={"steps": 3})
 
 
 @pytest.mark.parametrize("on_outage", ["lose", "reassign"])
 def test_outages_neither_leak_jobs_nor_lose_concurrency(on_outage):
-    """Absent workers are not restarted again and again; a returning one restores all it lost."""
+    """Absent workers are not restarted repeatedly, and a returning one regains all its jobs."""
     task = quadratic(5, workers=6)
     for to_s in (60.0, None):
         fleet = offbeat.Fleet(
@@ -245,7 +263,7 @@ def test_outages_neither_leak_jobs_nor_lose_concurrency(on_outage):
             assert (result.facts["lost"] > 0) <= (on_outage == "lose")
 
 
-def test_every_lost_job_of_a_queue_is_made_up_for():
+def test_every_lost_job_in_a_queue_is_replaced():
     fleet = offbeat.Fleet(
         workers=3,
         speeds=[1.0, 1.0, 200.0],
@@ -257,17 +275,19 @@ def test_every_lost_job_of_a_queue_is_made_up_for():
     assert result.final["outstanding"] == 3
 
 
-def test_waiting_for_more_than_there_are_is_refused():
+def test_waiting_for_more_results_than_workers_is_refused():
     for text in ("pure(wait=9)", "minibatch(batch=9)", "random-reshuffling(batch=9)"):
         with pytest.raises(offbeat.ConfigError, match="waits for 9 results, but there are 8"):
             offbeat.run("quadratic(5)", text, "8 1.0")
 
 
 class Momentum(offbeat.algorithms.server.Algorithm):
-    """A user's method: state made at the start, numpy integers as workers."""
+    """A custom method that creates state in ``start`` and assigns NumPy integers as workers."""
 
     def start(self, server):
-        self.m, self.count, self.pair = np.zeros_like(server.x), np.float32(0), {(1, 2): "x"}
+        self.m = np.zeros_like(server.x)
+        self.count = np.float32(0)
+        self.pair = {(1, 2): "x"}
         super().start(server)
 
     def arrive(self, server, update):
@@ -277,7 +297,7 @@ class Momentum(offbeat.algorithms.server.Algorithm):
         server.assign(server.rng("mine", server.step).integers(server.n))
 
 
-def test_a_users_method_resumes_to_the_same_bits(tmp_path):
+def test_a_custom_method_resumes_exactly(tmp_path):
     task = quadratic(5, workers=4)
     whole = offbeat.run(task, Momentum(), "4 exponential", stop={"steps": 90})
     offbeat.run(task, Momentum(), "4 exponential", stop={"steps": 50}, folder=tmp_path / "r")
@@ -287,7 +307,7 @@ def test_a_users_method_resumes_to_the_same_bits(tmp_path):
     np.testing.assert_array_equal(whole.x, cut.x)
 
 
-def test_state_that_cannot_be_read_back_is_refused_at_the_first_checkpoint(tmp_path):
+def test_unrestorable_state_is_refused_at_the_first_checkpoint(tmp_path):
     class Growing(Momentum):
         def start(self, server):
             super().start(server)
@@ -301,10 +321,10 @@ def test_state_that_cannot_be_read_back_is_refused_at_the_first_checkpoint(tmp_p
         )
 
 
-def test_a_worker_that_is_none_is_refused():
+def test_assigning_an_unknown_worker_is_refused():
     class Lost(offbeat.algorithms.server.Algorithm):
         def arrive(self, server, update):
             server.assign(-1)
 
-    with pytest.raises(offbeat.ConfigError, match=r"worker -1; they are 0\.\.3"):
+    with pytest.raises(offbeat.ConfigError, match=r"worker -1, but the workers are 0\.\.3"):
         offbeat.run(quadratic(5, workers=4), Lost(), "4 1.0", stop={"steps": 9})

@@ -9,27 +9,38 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.workers.tasks import quadratic
 
 LOCAL_METHODS = [
-    *("async-local-sgd", "decoupled-diloco", "delayed-nesterov", "diloco", "eager-diloco"),
-    *("halos", "heloco", "look-ahead", "qsr", "streaming-diloco", "fedavg", "fedavgm", "fedadam"),
+    "async-local-sgd",
+    "decoupled-diloco",
+    "delayed-nesterov",
+    "diloco",
+    "eager-diloco",
+    "halos",
+    "heloco",
+    "look-ahead",
+    "qsr",
+    "streaming-diloco",
+    "fedavg",
+    "fedavgm",
+    "fedadam",
     "dylu",
 ]
 
 
 @pytest.mark.parametrize("name", LOCAL_METHODS)
-def test_a_method_of_local_steps_brings_them(name):
+def test_a_local_step_method_defaults_to_local_steps(name):
     alone = offbeat.run("quadratic(5)", name, 4, stop={"gradients": 400})
     spelled_out = offbeat.run("quadratic(5)", name, 4, work="local-steps", stop={"gradients": 400})
     assert alone.experiment.work.spec.name == "local-steps"
     np.testing.assert_array_equal(alone.x, spelled_out.x)
 
 
-def test_dipaco_brings_steps_along_paths():
+def test_dipaco_defaults_to_path_steps():
     result = offbeat.run("quadratic(5)", "dipaco", 4, stop={"steps": 1})
     assert result.experiment.work.spec.name == "path-steps"
 
 
 @pytest.mark.parametrize("task", ["mlp", "quadratic(50)"])
-def test_muloco_brings_compressed_muon_steps(task):
+def test_muloco_defaults_to_compressed_muon_steps(task):
     result = offbeat.run(task, "muloco", 2, stop={"steps": 2})
     work = result.experiment.work
     assert (work.work.inner.spec.name, work.steps, work.feedback.decay) == ("muon", 30, 0.9)

@@ -1,4 +1,4 @@
-"""Methods, tasks and work of a user's own, with no more than what the contracts say."""
+"""Duck-typed methods, tasks and update rules that have only the required members."""
 
 from dataclasses import dataclass
 
@@ -28,7 +28,7 @@ FLEETS = [
 
 
 class Own:
-    """As the README says: ``start`` and ``arrive``."""
+    """A server method with only ``start`` and ``arrive``, as in the README."""
 
     def __init__(self, lr):
         self.lr = np.float32(lr)
@@ -66,7 +66,8 @@ class DerivedGossip(OwnGossip, Gossip):
 
 
 class OwnTask:
-    workers, dim = 10, 3
+    workers = 10
+    dim = 3
 
     def initial(self, seed):
         return np.ones(3)
@@ -91,7 +92,7 @@ class OwnWork:
 
 
 @pytest.mark.parametrize("fleet", FLEETS)
-def test_a_method_with_start_and_arrive(fleet, tmp_path):
+def test_a_duck_typed_server_method_runs_and_resumes(fleet, tmp_path):
     method = Own(0.0625)
     found = offbeat.run(
         "quadratic(5, noise=0.1)", method, fleet, stop=STOP, folder=tmp_path / "run"
@@ -107,7 +108,7 @@ def test_a_method_with_start_and_arrive(fleet, tmp_path):
 @pytest.mark.each(3)
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
 @pytest.mark.parametrize("compressor", ["identity", "topk(0.2)"])
-def test_a_gossip_method_with_init_ask_and_tell(mode, compressor):
+def test_a_duck_typed_gossip_method_equals_a_derived_one(mode, compressor):
     runs = [
         offbeat.run(
             "quadratic(5, noise=0.1)", kind(compressor), "6 1..6", "ring:6", stop=STOP, mode=mode
@@ -118,7 +119,7 @@ def test_a_gossip_method_with_init_ask_and_tell(mode, compressor):
     assert runs[0].final["loss"] < 1.0
 
 
-def test_what_is_completed_can_be_sent():
+def test_an_adapted_gossip_method_can_be_pickled():
     made = own_gossip(OwnGossip("topk(0.2)"))
     again = cloudpickle.loads(cloudpickle.dumps(made))
     assert again.channels == made.channels
@@ -126,7 +127,7 @@ def test_what_is_completed_can_be_sent():
     assert again.varying
 
 
-def test_a_task_and_work_of_ones_own(tmp_path):
+def test_a_duck_typed_task_and_update_rule_run_and_resume(tmp_path):
     own = {"task": OwnTask(), "work": OwnWork()}
     run = offbeat.run(
         own["task"], "shuffled(lr=0.1)", "10 1..10", work=own["work"], stop=STOP, folder=tmp_path
@@ -146,7 +147,7 @@ class OwnPlan:
 
 
 @pytest.mark.parametrize("fleet", FLEETS)
-def test_a_plan_with_start_and_arrived(fleet):
+def test_a_duck_typed_plan_equals_the_built_in_one(fleet):
     runs = [
         offbeat.run("quadratic(5, noise=0.1)", Method(plan, [StepSize(0.0625)]), fleet, stop=STOP)
         for plan in (OwnPlan(), Schedule(Finisher()))
@@ -165,56 +166,62 @@ def without(kind, name):
     return type("Less", (), {k: v for k, v in vars(kind).items() if k not in (name, "__dict__")})()
 
 
-def but(kind, **other):
+def with_overrides(kind, **other):
     return type("Other", (kind,), other)()
 
 
 @pytest.mark.parametrize(
-    ("parts", "said"),
+    ("parts", "expected_error"),
     [
         (
             {"algorithm": without(OwnGossip, "tell")},
             "Less has no tell.*abstract methods of .*Gossip",
         ),
         ({"algorithm": without(OwnGossip, "channels")}, "Less has no channels"),
-        ({"algorithm": but(OwnGossip, channels=["x"])}, "Other has no channels"),
+        ({"algorithm": with_overrides(OwnGossip, channels=["x"])}, "Other has no channels"),
         (
-            {"algorithm": but(OwnGossip, channels={"y": Channel()}), "topology": "ring"},
+            {"algorithm": with_overrides(OwnGossip, channels={"y": Channel()}), "topology": "ring"},
             'no channel "x"; known: y',
         ),
-        ({"task": but(OwnTask, initial=lambda self, seed: [1.0])}, r"point is list\[1\]; .* \[3\]"),
-        ({"task": but(OwnTask, initial=lambda self, seed: np.ones(3, int))}, r"is int64\[3\]; an"),
         (
-            {"task": but(OwnTask, gradient=lambda self, x, *job: ((x * x).sum(), x))},
-            r"the loss of one job is float64\[\]; an array of floats \[1\]",
+            {"task": with_overrides(OwnTask, initial=lambda self, seed: [1.0])},
+            r"point is list\[1\]; .* \[3\]",
         ),
         (
-            {"task": but(OwnTask, gradient=lambda self, x, *job: (x[:, 0], x[0]))},
-            r"the gradient of one job is float64\[3\]; an array of floats \[1, 3\]",
+            {"task": with_overrides(OwnTask, initial=lambda self, seed: np.ones(3, int))},
+            r"is int64\[3\]\. Return an",
         ),
         (
-            {"task": but(OwnTask, evaluate=lambda self, x: 0.5)},
+            {"task": with_overrides(OwnTask, gradient=lambda self, x, *job: ((x * x).sum(), x))},
+            r"the loss of one job is float64\[\]\. Return an array of floats \[1\]",
+        ),
+        (
+            {"task": with_overrides(OwnTask, gradient=lambda self, x, *job: (x[:, 0], x[0]))},
+            r"the gradient of one job is float64\[3\]\. Return an array of floats \[1, 3\]",
+        ),
+        (
+            {"task": with_overrides(OwnTask, evaluate=lambda self, x: 0.5)},
             r"returned 0\.5\. Return a dict of numbers",
         ),
         (
             {"algorithm": Slotted(0.1)},
             "Slotted cannot be given default methods .*Derive it from .*Algorithm",
         ),
-        ({"task": without(OwnTask, "evaluate")}, "Less is no task: it has no evaluate"),
-        ({"task": without(OwnTask, "dim")}, "Less is no task: it has no dim"),
-        ({"work": without(OwnWork, "keep")}, "Less is no work: it has no init_state"),
-        ({"work": without(OwnWork, "steps")}, "Less is no work: it has no steps"),
+        ({"task": without(OwnTask, "evaluate")}, "Less is not a.*: it has no evaluate"),
+        ({"task": without(OwnTask, "dim")}, "Less is not a.*: it has no dim"),
+        ({"work": without(OwnWork, "keep")}, "Less is not a.*: it has no init_state"),
+        ({"work": without(OwnWork, "steps")}, "Less is not a.*: it has no steps"),
     ],
 )
-def test_what_is_missing_is_one_sentence(parts, said):
+def test_a_missing_or_invalid_member_is_named_in_the_error(parts, expected_error):
     whole = {"task": "quadratic(5, noise=0.1)", "algorithm": "pure", "fleet": "10 1..10"} | parts
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=expected_error):
         offbeat.run(**whole, stop=STOP)
     if "work" in parts:
-        with pytest.raises(ConfigError, match=said):
+        with pytest.raises(ConfigError, match=expected_error):
             compressed("topk(0.1)", parts["work"])
 
 
-def test_what_is_derived_is_left_as_it_is():
+def test_a_derived_method_is_not_adapted():
     made = Method(Schedule(Finisher()), [])
     assert completed(made, Algorithm) is made

@@ -9,7 +9,7 @@ from offbeat.algorithms.privacy import noise_for, spent
 
 @pytest.mark.parametrize(("messages", "noise", "delta"), [(100, 10.0, 1e-5), (4, 30.0, 1e-3)])
 def test_epsilon_meets_the_definition_of_differential_privacy(messages, noise, delta):
-    """Integrate by how much one density exceeds exp(epsilon) times its neighbour's."""
+    """Integrate the excess of one density over exp(epsilon) times its neighbour's."""
     epsilon = spent(messages, 1.0, noise, delta)
     shift = 2 * np.sqrt(messages) / noise
     outputs = np.linspace(-12, 16, 400_001)
@@ -18,9 +18,9 @@ def test_epsilon_meets_the_definition_of_differential_privacy(messages, noise, d
 
 
 @pytest.mark.parametrize("epsilon", [0.01, 1.0, 300.0, 1e5])
-def test_the_noise_for_an_epsilon_spends_it(epsilon):
+def test_noise_for_inverts_the_accountant(epsilon):
     assert spent(50, 2.0, noise_for(epsilon, 50, 2.0, 1e-5), 1e-5) == pytest.approx(epsilon)
 
 
-def test_no_message_spends_nothing_and_no_noise_everything():
+def test_epsilon_is_zero_without_messages_and_infinite_without_noise():
     assert (spent(0, 1.0, 1.0, 1e-5), spent(1, 1.0, 0.0, 1e-5)) == (0.0, np.inf)

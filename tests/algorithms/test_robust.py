@@ -1,4 +1,4 @@
-"""Aggregators, attackers, and methods between the two."""
+"""Robust aggregators, attacks, and the methods that use them."""
 
 from types import SimpleNamespace
 
@@ -17,17 +17,22 @@ from offbeat.workers.tasks import LeastSquares, Quadratic, quadratic
 
 N = 9
 ROBUST = [
-    *("coordinate-median", "trimmed-mean(2)", "geometric-median", "krum(2)"),
-    *("centred-clip(1.0, 20)", "bucketing(2, trimmed-mean(2))", "bucketing(2, geometric-median)"),
+    "coordinate-median",
+    "trimmed-mean(2)",
+    "geometric-median",
+    "krum(2)",
+    "centred-clip(1.0, 20)",
+    "bucketing(2, trimmed-mean(2))",
+    "bucketing(2, geometric-median)",
 ]
-EVERY = pytest.mark.parametrize("text", [*ROBUST, "mean"])
+EACH_AGGREGATOR = pytest.mark.parametrize("text", [*ROBUST, "mean"])
 
 
 def rows(m=N, d=6, seed=0):
     return np.random.default_rng(seed).standard_normal((m, d))
 
 
-def taken(text, v, seed=0):
+def apply_aggregator(text, v, seed=0):
     aggregate = AGGREGATORS.parse(text)
     aggregate.check(len(v))
     return aggregate(v, np.random.default_rng(seed))
@@ -37,40 +42,46 @@ def test_every_aggregator_is_tested():
     assert {text.split("(")[0] for text in [*ROBUST, "mean"]} == set(AGGREGATORS)
 
 
-@EVERY
-def test_an_aggregate_moves_with_all_updates_and_is_within_their_reach(text):
-    v, shift = rows(), 3 * rows(1)[0]
-    np.testing.assert_allclose(taken(text, v + shift), taken(text, v) + shift, atol=1e-9)
-    assert np.linalg.norm(taken(text, v)) <= np.linalg.norm(v, axis=1).max()
-    np.testing.assert_allclose(taken(text, np.tile(v[0], (N, 1))), v[0], rtol=1e-12)
-    assert taken(text, v.astype(np.float32)).dtype == np.float32
+@EACH_AGGREGATOR
+def test_aggregators_are_translation_equivariant_and_bounded(text):
+    v = rows()
+    shift = 3 * rows(1)[0]
+    np.testing.assert_allclose(
+        apply_aggregator(text, v + shift), apply_aggregator(text, v) + shift, atol=1e-9
+    )
+    assert np.linalg.norm(apply_aggregator(text, v)) <= np.linalg.norm(v, axis=1).max()
+    np.testing.assert_allclose(apply_aggregator(text, np.tile(v[0], (N, 1))), v[0], rtol=1e-12)
+    assert apply_aggregator(text, v.astype(np.float32)).dtype == np.float32
 
 
-@EVERY
+@EACH_AGGREGATOR
 @pytest.mark.parametrize("size", [1e9, np.finfo(float).max])
-def test_two_of_nine_cannot_move_an_aggregate_far(text, size):
-    """Nor by numbers whose squares and sums overflow, in one bucket or in two."""
-    honest, lies = rows(N - 2), np.full((2, 6), size)
+def test_two_outliers_of_nine_cannot_move_a_robust_aggregate_far(text, size):
+    """This includes values whose squares and sums overflow, in one bucket or in two."""
+    honest = rows(N - 2)
+    malicious = np.full((2, 6), size)
     with np.errstate(over="ignore"):
         for seed in range(20 if "bucketing" in text else 1):
-            found = taken(text, np.concatenate([honest, lies]), seed) - honest.mean(axis=0)
+            found = apply_aggregator(text, np.concatenate([honest, malicious]), seed) - honest.mean(
+                axis=0
+            )
             away = np.linalg.norm(found)
             assert (away > 1e8) if text == "mean" else (away < np.linalg.norm(honest, axis=1).max())
 
 
 @pytest.mark.parametrize("v", [rows(), [[5, 3], [6, 3.2], [5.2, 4]]])
 def test_the_geometric_median_is_where_unit_vectors_cancel(v):
-    """Of the three points the first is the median of each coordinate, where the search begins."""
-    apart = v - taken("geometric-median(200)", np.array(v))
+    """In the second case the search starts at a data point, the coordinate-wise median."""
+    apart = v - apply_aggregator("geometric-median(200)", np.array(v))
     directions = apart / np.linalg.norm(apart, axis=1)[:, None]
     assert np.abs(directions.sum(axis=0)).max() < 1e-6
 
 
 def test_medians_need_buckets_where_workers_differ():
-    """Four ones and eight zeros: their median says nothing of their mean (Karimireddy et al.)."""
+    """The median of four ones and eight zeros is far from their mean (Karimireddy et al.)."""
     v = np.repeat([1.0, 0.0], [4, 8])[:, None]
-    assert taken("coordinate-median", v) == 0
-    buckets = [taken("bucketing(3, coordinate-median)", v, seed) for seed in range(200)]
+    assert apply_aggregator("coordinate-median", v) == 0
+    buckets = [apply_aggregator("bucketing(3, coordinate-median)", v, seed) for seed in range(200)]
     assert np.mean(buckets) == pytest.approx(1 / 3, rel=0.1)
 
 
@@ -86,24 +97,29 @@ def test_too_few_updates_are_refused(text, needed):
 # -- Attackers -------------------------------------------------------------------------------------
 
 
-def test_lies():
-    honest, x, start, u = rows(), np.ones(6), np.zeros(6), np.full(6, 7.0)
+def test_attacks_match_their_formulas():
+    honest = rows()
+    x = np.ones(6)
+    start = np.zeros(6)
+    u = np.full(6, 7.0)
     draws = np.random.default_rng(0)
-    for text, said in {
+    for text, expected in {
         "sign-flip": -u,
         "alie(2.0)": honest.mean(axis=0) - 2 * honest.std(axis=0),
         "ipm(0.3)": -0.3 * honest.mean(axis=0),
         "shift-back": start - x,
     }.items():
-        lie = ATTACKS.parse(text)(u, Overheard(honest, True, x, start), draws)
-        np.testing.assert_allclose(lie, said, rtol=1e-12)
+        attacked = ATTACKS.parse(text)(u, Overheard(honest, True, x, start), draws)
+        np.testing.assert_allclose(attacked, expected, rtol=1e-12)
     assert ATTACKS.parse("shift-back")(u, Overheard(honest, False, x, start), draws) is u
     assert 0.2 < np.std(ATTACKS.parse("noise(0.5)")(np.zeros(100), None, draws)) < 0.8
 
 
-def test_a_fleets_liars_say_what_lying_workers_do():
-    task, method = quadratic(5, workers=6, noise=0.2), "qsr(2, alpha=0)"
-    steps, stop = "local-steps(sgd(0.1), steps=2)", {"steps": 30}
+def test_fleet_attackers_equal_the_attacking_update_rule():
+    task = quadratic(5, workers=6, noise=0.2)
+    method = "qsr(2, alpha=0)"
+    steps = "local-steps(sgd(0.1), steps=2)"
+    stop = {"steps": 30}
     fleet = offbeat.Fleet(workers=6, attackers=[1, 4], attack="sign-flip")
     work = f"attacking([1, 4], 'sign-flip', '{steps}')"
     seen = offbeat.run(task, method, fleet, work=steps, stop=stop)
@@ -116,10 +132,11 @@ def test_a_fleets_liars_say_what_lying_workers_do():
 
 @pytest.mark.each(2)
 @pytest.mark.parametrize("method", ["local-sgd", "scaffold(0.1, steps=3)"])
-def test_alike_workers_with_two_liars_reach_the_optimum_with_a_median(method):
+def test_a_median_withstands_two_attackers_on_homogeneous_data(method):
     task = Quadratic(np.tile(np.arange(5.0), (N, 1)))
     steps = "scaffold(0.1, steps=3)" if "scaffold" in method else "local-steps(sgd(0.1), steps=3)"
-    work, stop = f"attacking([2, 5], noise, '{steps}')", {"steps": 80}
+    work = f"attacking([2, 5], noise, '{steps}')"
+    stop = {"steps": 80}
     clip = "" if "scaffold" in method else ", clip=2.0"
     for text, exact in {
         method: False,
@@ -133,10 +150,11 @@ def test_alike_workers_with_two_liars_reach_the_optimum_with_a_median(method):
 
 @pytest.mark.wide
 def test_rounds_with_too_few_workers_move_nothing():
-    """One of five is away for a while, and four are too few for Krum."""
+    """While one of five workers is absent, four updates are too few for Krum."""
     away = [{"worker": 1, "from_s": 4.5, "to_s": 20.0}]
     fleet = {"workers": 5, "on_outage": "lose", "outages": away}
-    task, method = quadratic(5, workers=5, spread=1.0), "robust('local-sgd(lr=0.1)', krum(1))"
+    task = quadratic(5, workers=5, spread=1.0)
+    method = "robust('local-sgd(lr=0.1)', krum(1))"
     result = offbeat.run(task, method, fleet, stop={"steps": 30}, evaluate={"steps": 1})
     moved = np.diff(result.column("loss")) != 0
     assert moved[:4].all()
@@ -145,7 +163,7 @@ def test_rounds_with_too_few_workers_move_nothing():
 
 
 @pytest.mark.parametrize("pace", [0.3, 1.0])
-def test_ranked_bears_a_majority_of_liars_where_a_median_does_not(pace):
+def test_ranked_withstands_a_majority_of_attackers_unlike_a_median(pace):
     task = Quadratic(np.tile(np.arange(5.0), (N, 1)))
     work = "attacking([1, 2, 3, 5, 7, 8], noise, 'local-steps(sgd(0.1), steps=3)')"
     ours, median = (
@@ -155,23 +173,24 @@ def test_ranked_bears_a_majority_of_liars_where_a_median_does_not(pace):
     assert ours < 1e-12 < 1e-3 < median
 
 
-def test_ratings_outlast_a_round():
-    """Scores 3, 2, 1 and then 1, 2, 3: places 1, .5, 0 become .7, .5, .3 at pace 0.3."""
+def test_ratings_are_a_moving_average_over_rounds():
+    """At pace 0.3, scores 3, 2, 1 and then 1, 2, 3 turn the ratings 1, .5, 0 into .7, .5, .3."""
     server = SimpleNamespace(x=np.zeros(1), n=4, shards=4, loss=lambda x, shard: float(x[0]))
-    combine, rows = Ranking(1, 0, 1.0, 0.3), np.array([[3.0], [2.0], [1.0]])
+    combine = Ranking(1, 0, 1.0, 0.3)
+    rows = np.array([[3.0], [2.0], [1.0]])
     assert combine(server, rows, [4, 5, 6]) == 3
-    assert combine(server, rows[::-1], [4, 5, 6]) == 1  # of worker 4, still the best
+    assert combine(server, rows[::-1], [4, 5, 6]) == 1  # worker 4 is still rated best
     assert combine.rating == pytest.approx({4: 0.7, 5: 0.5, 6: 0.3})
 
 
-def test_who_makes_the_loss_overflow_is_the_last():
+def test_an_update_with_non_finite_loss_ranks_last():
     server = SimpleNamespace(x=np.zeros(1), n=4, shards=4)
     server.loss = lambda x, shard: float(abs(x[0])) if abs(x[0]) < 9 else np.nan
     assert Ranking(1, 0, 1.0, 0.3)(server, np.array([[3.0], [50.0], [2.0]]), [0, 1, 2]) == 2
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
         ({"algorithm": "pure"}, r"for pure take work = \"attacking\(\[3\], sign-flip\)\""),
         ({"algorithm": "dsgd", "topology": "ring"}, "for dsgd take work"),
@@ -194,38 +213,41 @@ def test_who_makes_the_loss_overflow_is_the_last():
         ({"work": "attacking([3], sign-flip, compressed)"}, "cannot wrap compressed work"),
     ],
 )
-def test_what_cannot_be_combined_is_refused(options, said):
+def test_invalid_combinations_are_refused(options, expected):
     fleet = {"workers": 4, "attackers": [3], "attack": "shift-back"}
     if "work" in options or "(" in options.get("algorithm", ""):
         fleet = 4
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=expected):
         offbeat.run(**{"task": "quadratic", "algorithm": "qsr", "fleet": fleet} | options)
 
 
 # -- Byz-VR-MARINA-PP ------------------------------------------------------------------------------
 
 
-def alike(dtype=np.float64):
-    """Twenty workers with one quadratic, L = 1."""
+def make_homogeneous(dtype=np.float64):
+    """Return twenty workers that share one quadratic with L = 1."""
     return Quadratic(np.tile(np.arange(1, 11, dtype=dtype), (20, 1)), np.geomspace(0.1, 1, 10))
 
 
-LIARS = {"workers": 20, "attackers": [0, 1, 2, 3, 4], "attack": "shift-back"}
+ATTACKED_FLEET = {"workers": 20, "attackers": [0, 1, 2, 3, 4], "attack": "shift-back"}
 
 
 @pytest.mark.wide
-def test_marina_bears_rounds_in_which_most_lie_if_it_clips():
-    """Of 4 sampled among 20, 3 or 4 are of the 5 liars in 3.2% of the rounds."""
-    text, stop = "byz-marina(lr=0.5, p=0.02, cohort=4, clip={})", {"steps": 500}
-    final = offbeat.run(alike(), text.format(1.0), LIARS, stop=stop).final
+def test_clipped_marina_withstands_rounds_with_an_attacking_majority():
+    """With 5 attackers among 20, a cohort of 4 has at least 3 of them in 3.2% of the rounds."""
+    text = "byz-marina(lr=0.5, p=0.02, cohort=4, clip={})"
+    stop = {"steps": 500}
+    final = offbeat.run(make_homogeneous(), text.format(1.0), ATTACKED_FLEET, stop=stop).final
     assert final["distance2"] < 1e-20
     assert 0.02 < final["bad_majorities"] < 0.05
     with pytest.raises(offbeat.Diverged):
-        offbeat.run(alike(np.float32), text.format(None), LIARS, stop={"steps": 2000})
+        offbeat.run(
+            make_homogeneous(np.float32), text.format(None), ATTACKED_FLEET, stop={"steps": 2000}
+        )
 
 
-def unlike(apart):
-    """Twenty workers with data of their own, and optima so far apart."""
+def make_heterogeneous(apart):
+    """Return twenty workers with their own data, whose optima have the spread ``apart``."""
     g = np.random.default_rng(0)
     a = g.standard_normal((20, 30, 10)) / 30**0.5
     exact = g.standard_normal(10) + apart * g.standard_normal((20, 10))
@@ -234,39 +256,43 @@ def unlike(apart):
 
 @pytest.mark.wide
 @pytest.mark.parametrize(
-    ("method", "much"),
+    ("method", "min_error"),
     [("byz-marina(0.3, p=0.05, cohort=4{})", 1e-2), ("robust('sampled-sgd(3, batch=4)'{})", 1e-3)],
 )
-def test_liars_in_the_majority_of_some_rounds_do_no_harm_if_differences_are_clipped(method, much):
-    """Exact though data differ, if the optimum does not; else near it.  Without a clip, never."""
+def test_clipping_limits_the_harm_of_occasional_attacking_majorities(method, min_error):
+    """The limit is exact if the workers share an optimum, and near it otherwise."""
     found = {
         (apart, clip): offbeat.run(
-            unlike(apart), method.format(clip), LIARS, stop={"steps": 700}, evaluate={"steps": 10}
+            make_heterogeneous(apart), method.format(clip), ATTACKED_FLEET,
+            stop={"steps": 700}, evaluate={"steps": 10}
         ).column("distance2")[-20:].max()
         for apart in (0.0, 0.3) for clip in ("", ", clip=3.0")
     }  # fmt: skip
     assert found[0.0, ", clip=3.0"] < 1e-20
-    assert found[0.0, ""] > much
+    assert found[0.0, ""] > min_error
     assert 1e-4 < found[0.3, ", clip=3.0"] < 0.2
 
 
 @pytest.mark.wide
-def test_liars_who_wait_for_a_majority_leave_a_clipped_mean_exact_though_optima_differ():
-    """While they are few they tell the truth, and a mean has no bias that a median has."""
+def test_a_clipped_mean_is_exact_under_shift_back_with_different_optima():
+    """The attackers are honest while in the minority, and a mean lacks the bias of a median."""
     text = "byz-marina(0.3, p=0.05, cohort=4, clip=3.0, aggregator={})"
     mean, median = (
-        offbeat.run(unlike(0.3), text.format(aggregator), LIARS, stop={"steps": 700}).final
+        offbeat.run(
+            make_heterogeneous(0.3), text.format(aggregator), ATTACKED_FLEET, stop={"steps": 700}
+        ).final
         for aggregator in ("mean", "bucketing")
     )
     assert mean["bad_majorities"] > 0.02
     assert mean["distance2"] < 1e-20 < 1e-4 < median["distance2"]
 
 
-def test_liars_go_on_where_a_run_was_left(tmp_path):
-    """They remember where it began, and how often they were the majority."""
-    task, text = "least-squares(4, spread=0.0)", "byz-marina(0.2, p=0.1, cohort=3, clip=3.0)"
+def test_attacker_state_is_resumed_and_replayed(tmp_path):
+    """It holds the initial model and the count of rounds with an attacking majority."""
+    task = "least-squares(4, spread=0.0)"
+    text = "byz-marina(0.2, p=0.1, cohort=3, clip=3.0)"
     whole, left = (
-        offbeat.run(task, text, LIARS, stop={"steps": steps}, folder=tmp_path / f"{steps}")
+        offbeat.run(task, text, ATTACKED_FLEET, stop={"steps": steps}, folder=tmp_path / f"{steps}")
         for steps in (80, 40)
     )
     assert 0 < left.final["bad_majorities"] != whole.final["bad_majorities"]
@@ -277,54 +303,67 @@ def test_liars_go_on_where_a_run_was_left(tmp_path):
 
 
 def test_marina_is_gradient_descent_where_every_round_is_full():
-    task, x = quadratic(6, workers=5, condition=5), np.zeros(6)
+    task = quadratic(6, workers=5, condition=5)
+    x = np.zeros(6)
     ours = offbeat.run(task, "byz-marina(0.4, p=1.0, aggregator=mean)", 5, stop={"steps": 30})
     for _ in range(30):
         x = x - 0.4 * task.full(np.tile(x, (5, 1)), np.arange(5))[1].mean(axis=0)
     np.testing.assert_array_equal(ours.x, x)
 
 
-def test_marina_by_hand():
-    """Half of the rounds full; samples of the others are those of the workers' own jobs."""
-    task, n, steps = quadratic(6, workers=5, noise=0.5), 5, 30
+def test_marina_matches_a_numpy_loop():
+    """Half of the rounds use full gradients, and the others the batches of the workers' jobs."""
+    task = quadratic(6, workers=5, noise=0.5)
+    n = 5
+    steps = 30
     ours = offbeat.run(task, "byz-marina(0.2, p=0.5, aggregator=mean)", n, stop={"steps": steps})
-    who, x, before, g = np.arange(n), np.zeros(6), None, None
+    who = np.arange(n)
+    x = np.zeros(6)
+    before = None
+    g = None
     for k in range(steps + 1):
         if g is not None:
-            before, x = x, x - 0.2 * g
+            before = x
+            x = x - 0.2 * g
         full = g is None or rng(0, "coin", 0, k).random() < 0.5
         here = np.tile(x, (n, 1))
         if full:
             g = task.full(here, who)[1].mean(axis=0)
         else:
-            there, draw = np.tile(before, (n, 1)), np.full(n, k)
+            there = np.tile(before, (n, 1))
+            draw = np.full(n, k)
             v = task.gradient(here, who, draw)[1] - task.gradient(there, who, draw)[1]
             g = g + v.mean(axis=0)
     np.testing.assert_allclose(ours.x, x, rtol=1e-12)
 
 
 class Bounded(ByzMarina):
-    """Looks at every round."""
+    """Asserts the bound on the change of g in every round."""
 
     def close(self, server, got):
-        before, moved = self.known, server.x - self.anchor if self.round else 0
+        before = self.known
+        moved = server.x - self.anchor if self.round else 0
         super().close(server, got)
-        if not self.full:  # F of the coordinates' median is the root of d
+        if not self.full:  # the coordinate-wise median has F = sqrt(d)
             most = 10**0.5 * self.clip * np.linalg.norm(moved)
             assert np.linalg.norm(self.known - before) <= most
 
 
-def test_no_round_moves_g_by_more_than_x_moved_though_all_lie():
+def test_clipping_bounds_the_change_of_g_even_if_all_workers_attack():
     method = Bounded(0.1, p=0.1, clip=2.0, cohort=4)
     fleet = {"workers": 20, "attackers": list(range(20)), "attack": "noise(1000.0)"}
-    assert offbeat.run(alike(), method, fleet, stop={"steps": 50}).final["bad_majorities"] == 1
+    assert (
+        offbeat.run(make_homogeneous(), method, fleet, stop={"steps": 50}).final["bad_majorities"]
+        == 1
+    )
 
 
-def test_marina_counts_what_is_sent():
+def test_marina_counts_the_bytes_that_it_sends():
     method = "byz-marina(0.1, p=0.3, cohort=4, compressor='randk(2, unbiased=true)')"
-    result = offbeat.run(alike(), method, 20, stop={"steps": 40})
+    result = offbeat.run(make_homogeneous(), method, 20, stop={"steps": 40})
     full = [k == 0 or rng(0, "coin", 0, k).random() < 0.3 for k in range(40)]
-    row, draws = np.ones((1, 10)), [np.random.default_rng(0)]
+    row = np.ones((1, 10))
+    draws = [np.random.default_rng(0)]
     whole, short = (
         COMPRESSORS.parse(text).compress(row, draws).nbytes
         for text in ("identity", "randk(2, unbiased=true)")

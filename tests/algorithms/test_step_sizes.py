@@ -1,4 +1,4 @@
-"""Methods whose local steps choose, or are told, their step sizes."""
+"""Methods that adapt the step size or the number of local steps."""
 
 import numpy as np
 import pytest
@@ -21,17 +21,20 @@ def ends(task, method, work=None, steps=30, **more):
 
 
 @pytest.mark.parametrize("h", [0.01, 1.0, 30.0])
-def test_a_second_step_has_the_inverse_of_the_curvature(h):
+def test_the_second_delta_step_is_the_inverse_curvature(h):
     task = Quadratic(np.zeros((1, 1)), np.array([h]))
-    work, x, one = delta_steps(steps=2), np.ones((1, 1)), np.ones(1, int)
+    work = delta_steps(steps=2)
+    x = np.ones((1, 1))
+    one = np.ones(1, int)
     moved = work.update(task, x, 0 * one, 0 * one, 2 * one, {})[1]
-    first, second = 0.2, min(1 / h, 1.1**0.5 * 0.2)
+    first = 0.2
+    second = min(1 / h, 1.1**0.5 * 0.2)
     y = 1 - first * h
     assert x - moved == pytest.approx(y - second * h * y, abs=1e-12)
 
 
 @pytest.mark.wide
-def test_untuned_it_converges_where_a_constant_step_blows_up():
+def test_untuned_delta_sgd_converges_where_a_constant_step_diverges():
     task = Quadratic(np.random.default_rng(0).standard_normal((20, 8)), np.geomspace(0.1, 1e3, 8))
     with pytest.raises(offbeat.Diverged):
         ends(task, "local-sgd", "local-steps(sgd(lr=0.01), steps=50)", 20)
@@ -42,7 +45,7 @@ def test_untuned_it_converges_where_a_constant_step_blows_up():
 # -- SAVIC -----------------------------------------------------------------------------------------
 
 
-def test_unscaled_it_is_local_sgd_to_the_bit():
+def test_the_first_round_of_savic_is_exactly_local_sgd():
     task = quadratic(6, workers=4, noise=0.2)
     one = ends(task, "savic(lr=0.1, steps=5)", steps=1)
     other = ends(task, "local-sgd", "local-steps(sgd(lr=0.1), steps=5)", 1)
@@ -50,15 +53,17 @@ def test_unscaled_it_is_local_sgd_to_the_bit():
 
 
 @pytest.mark.wide
-def test_the_hessians_diagonal_makes_up_for_the_condition():
+def test_hessian_scaling_compensates_for_ill_conditioning():
     task = quadratic(20, workers=8, condition=1000, spread=3)
     scaled = ends(task, 'savic(lr=0.9, steps=10, statistic="oasis", a=1e-6)', steps=300)
     plain = ends(task, "local-sgd", "local-steps(sgd(lr=1.0), steps=10)", 300)
     assert scaled.final["distance2"] < 1e-12 < 1e-4 < plain.final["distance2"]
 
 
-def test_savic_by_hand():
-    task, x, d2 = quadratic(5, workers=3, noise=0.3, condition=9), np.zeros(5), None
+def test_savic_matches_a_numpy_loop():
+    task = quadratic(5, workers=3, noise=0.3, condition=9)
+    x = np.zeros(5)
+    d2 = None
     ours = ends(task, "savic(lr=0.05, steps=4, b=0.9)", steps=6)
     for k in range(6):
         at = np.arange(3), np.full(3, 4 * k)
@@ -67,7 +72,8 @@ def test_savic_by_hand():
         y = np.tile(x, (3, 1))
         for step in range(4):
             y -= 0.05 * task.gradient(y, at[0], at[1] + step)[1] / scale
-        x, d2 = y.mean(axis=0), met if d2 is None else 0.9 * d2 + 0.1 * met
+        x = y.mean(axis=0)
+        d2 = met if d2 is None else 0.9 * d2 + 0.1 * met
     np.testing.assert_allclose(ours.x, x, rtol=1e-10)
 
 
@@ -77,7 +83,9 @@ def test_savic_by_hand():
 class Quartic:
     """|x - c_i|^4 / 4 + |x - c_i|^2 / 2: curvature grows with the gradient."""
 
-    workers, dim, spec = 8, 4, None
+    workers = 8
+    dim = 4
+    spec = None
 
     def __init__(self):
         self.c = np.random.default_rng(0).standard_normal((8, 4))
@@ -101,25 +109,25 @@ class Quartic:
 TUNED = "c0=30.0, c1=2.0, steps=5"  # the smoothness constants of this quartic
 
 
-def best(method):
+def find_lowest_loss(method):
     result = ends(Quartic(), method, steps=300, evaluate={"steps": 1})
     return min(row["loss"] for row in result.metrics)
 
 
 @pytest.mark.wide
-def test_cohorts_of_a_permutation_end_nearer_than_random_ones():
-    """2.6e-6 and 6.8e-3 were known of another quartic."""
-    assert best(f"clipped-rr-cli({TUNED}, cohort=2)") < 1e-5
-    assert 1e-3 < best(f"clip-local-gdj({TUNED}, cohort=2)") < 2e-2
+def test_reshuffled_cohorts_beat_random_cohorts():
+    """The reference values on a different quartic are 2.6e-6 and 6.8e-3."""
+    assert find_lowest_loss(f"clipped-rr-cli({TUNED}, cohort=2)") < 1e-5
+    assert 1e-3 < find_lowest_loss(f"clip-local-gdj({TUNED}, cohort=2)") < 2e-2
 
 
 @pytest.mark.wide
 @pytest.mark.parametrize(
     "method", [f"clip-local-gdj({TUNED})", f"clipped-rr-cli({TUNED}, cohort=2)"]
 )
-def test_they_come_down_from_where_unclipped_steps_blow_up(method):
+def test_clipped_methods_converge_where_unclipped_steps_diverge(method):
     assert Quartic().evaluate(np.full(4, 22.0))["loss"] > 9e5
-    assert best(method) < 1e-5
+    assert find_lowest_loss(method) < 1e-5
     with np.errstate(all="ignore"), pytest.raises(offbeat.Diverged):
         ends(Quartic(), "local-sgd", "local-steps(sgd(lr=0.033), steps=5)", 300)
 
@@ -133,7 +141,7 @@ def test_one_step_without_c1_is_gradient_descent():
 
 def test_each_client_works_once_in_an_epoch():
     result = ends(quadratic(6, workers=8), clipped_rr_cli(steps=2, cohort=3), steps=6)
-    workers = result.trace[8:, 1].astype(int)  # behind the first round, which measures
+    workers = result.trace[8:, 1].astype(int)  # skip the first round, which only measures
     assert (np.sort(workers[:48].reshape(6, 8)) == np.arange(8)).all()
     assert len({*map(tuple, workers[:48].reshape(6, 8).tolist())}) > 1
 
@@ -141,13 +149,16 @@ def test_each_client_works_once_in_an_epoch():
 # -- QSR -------------------------------------------------------------------------------------------
 
 
-class Schedule:
-    """A server of which only the schedule is asked."""
+class ScheduleOnlyServer:
+    """A fake server that provides only the learning-rate schedule."""
 
-    n, step, x = 1, 0, np.zeros(1)
+    n = 1
+    step = 0
+    x = np.zeros(1)
 
     def __init__(self, work):
-        self.work, self.syncs = WORK.parse(work), []
+        self.work = WORK.parse(work)
+        self.syncs = []
 
     def rate(self, position):
         return self.work.rate(max(position, self.work.warmup), 0)
@@ -160,7 +171,7 @@ class Schedule:
 
 
 def syncs(method, work, total):
-    server = Schedule(work)
+    server = ScheduleOnlyServer(work)
     method.open(server)
     while sum(server.syncs) < total:
         method.close(server, {0: np.zeros(1)})
@@ -176,21 +187,22 @@ def test_rounds_grow_as_published_and_end_with_the_schedule():
     assert sorted(steps[:-1]) == steps[:-1]
 
 
-def test_at_a_constant_rate_rounds_are_alike():
+def test_qsr_rounds_are_equal_at_a_constant_learning_rate():
     assert {*syncs(qsr(2, alpha=0.5, total=100), "local-steps(sgd(lr=0.1))", 100)} == {25}
     assert {*syncs(qsr(1, alpha=0.0), "local-steps(sgd(lr=0.1))", 50)} == {1}
 
 
 @pytest.mark.parametrize("last", [0.0, 1e-9])
-def test_rounds_do_not_grow_without_end(last):
+def test_qsr_rounds_stay_bounded_as_the_learning_rate_vanishes(last):
     work = f"local-steps(sgd(lr=0.1), total=100, last_lr={last})"
     assert syncs(qsr(2, alpha=0.5, total=100), work, 104)[-2:] == [2, 2]
     with pytest.raises(ConfigError, match="Set total"):
         syncs(qsr(2, alpha=0.5), work, 100)
 
 
-def test_it_is_told_with_the_metrics():
-    task, work = quadratic(4, workers=2), "local-steps(sgd(lr=0.1))"
+def test_qsr_reports_its_local_steps_and_refuses_other_update_rules():
+    task = quadratic(4, workers=2)
+    work = "local-steps(sgd(lr=0.1))"
     result = ends(task, "qsr(2, alpha=0.5)", work, 5)
     assert result.final["local_steps"] == 25
     with pytest.raises(ConfigError, match='are to do "local-steps" or "compressed", not "gradient'):

@@ -1,4 +1,4 @@
-"""Independent subnetwork training deals out the neurons of a network."""
+"""Independent subnetwork training partitions the neurons of a network among the workers."""
 
 from copy import deepcopy
 

@@ -97,15 +97,19 @@ def test_the_default_rate_of_async_local_sgd_is_shared_among_the_workers(options
 
 @pytest.mark.parametrize("overlap", [0, 1, 2, 3])
 def test_streaming_diloco_is_the_papers_loop_at_any_speeds(overlap):
-    task, rounds = quadratic(6, workers=4, noise=0.3), 14
-    gradient, parts = reference.one_by_one(task), [slice(0, 2), slice(2, 4), slice(4, 6)]
-    x, m = task.initial(0).copy(), np.zeros(6)
+    task = quadratic(6, workers=4, noise=0.3)
+    rounds = 14
+    gradient = reference.one_by_one(task)
+    parts = [slice(0, 2), slice(2, 4), slice(4, 6)]
+    x = task.initial(0).copy()
+    m = np.zeros(6)
     theta = np.tile(x, (4, 1))
     for job in range(rounds):
         for i in range(4):
             for step in range(2 * job, 2 * job + 2):
                 theta[i] -= 0.1 * gradient(theta[i], i, step)
-        sent, taken = parts[job % 3], parts[(job - overlap) % 3]
+        sent = parts[job % 3]
+        taken = parts[(job - overlap) % 3]
         if 0 < overlap <= job:
             theta[:, taken] = 0.5 * theta[:, taken] + 0.5 * x[taken]
         g = x[sent] - theta[:, sent].mean(axis=0)
@@ -137,7 +141,9 @@ def test_a_late_learner_of_decoupled_diloco_is_measured_from_the_syncers_model()
     task = quadratic(5, workers=4, noise=0.3)
     options = {"work": "local-steps(sgd(0.1), steps=1)", "stop": {"steps": 40}}
     result = offbeat.run(task, "decoupled-diloco(quorum=1, lr=0.2)", FLEET, **options)
-    gradient, models, m = reference.one_by_one(task), [task.initial(0)], 0.0
+    gradient = reference.one_by_one(task)
+    models = [task.initial(0)]
+    m = 0.0
     for _, worker, job, read, _ in result.trace[:, :5].astype(int).tolist():
         theta = models[read] - 0.1 * gradient(models[read], worker, job)
         g = models[-1] - theta

@@ -1,4 +1,4 @@
-"""Probes see what an evaluation sees, and change nothing."""
+"""Probes add metrics to evaluations without changing the run."""
 
 import numpy as np
 import pytest
@@ -10,7 +10,7 @@ from offbeat.workers.probes import PROBES, certify
 from offbeat.workers.probes.certified import radius
 from offbeat.workers.tasks import Quadratic, TorchTask, logistic
 
-OWN = """
+PROBE_FILE = """
 class Farthest:
     def __init__(self, power: int = 1):
         self.power = power
@@ -21,15 +21,15 @@ class Farthest:
 
 
 @pytest.mark.parametrize("gossip", [False, True])
-def test_a_probe_of_ones_own_joins_the_metrics(gossip, tmp_path):
-    (tmp_path / "own.py").write_text(OWN)
+def test_a_custom_probe_adds_metrics_and_resumes(gossip, tmp_path):
+    (tmp_path / "own.py").write_text(PROBE_FILE)
     method = {"algorithm": "dsgd(lr=0.1)", "topology": "ring"} if gossip else {"algorithm": "pure"}
     options = {"task": "quadratic(5)", "fleet": "6 1..3", "stop": {"steps": 200}, **method}
     plain = offbeat.run(**options)
     probe = [f"{tmp_path}/own.py:Farthest(power=2)"]
     seen = offbeat.run(**options, evaluate={"probe": probe}, folder=tmp_path / "r")
     np.testing.assert_array_equal(plain.x, seen.x)
-    assert len(seen.metrics) == len(plain.metrics) > 100  # as often as without
+    assert len(seen.metrics) == len(plain.metrics) > 100  # as many evaluations as without the probe
     assert seen.final["models"] == (6 if gossip else 1)
     assert (seen.final["farthest"] > 0) == gossip
     again = offbeat.resume(tmp_path / "r", overrides=["stop.steps=210"])
@@ -44,20 +44,20 @@ def test_an_unknown_probe_is_refused():
 # -- Certified accuracy ----------------------------------------------------------------------------
 
 
-def test_a_radius_is_below_the_distance_to_a_plane_and_near_it():
-    """Noise of 0.5 at a distance of 1.607 crosses it with the normal law's probability."""
+def test_the_certified_radius_is_just_below_the_distance_to_a_plane():
+    """The probability that Gaussian noise crosses the plane is known in closed form."""
     right = round(1e5 * ndtr(1.607 / 0.5))
     assert 1.607 * 0.95 < radius(np.array([right]), 10**5, 0.5, 1e-3)[0] < 1.607
 
 
 def linear():
-    """A classifier, its samples' distances to its boundary, negative on the wrong side."""
+    """Return a linear task, its model, and each sample's signed distance to the boundary."""
     task = logistic("breast_cancer", workers=3, batch="full", dtype="float64")
     x = offbeat.run(task, "local-sgd(lr=1.0)", 3, stop={"steps": 20}).x
     return task, x, -(task.shards.features @ x) / np.linalg.norm(x)
 
 
-def test_what_is_certified_of_a_linear_model_holds():
+def test_certified_radii_of_a_linear_model_are_valid():
     task, x, distances = linear()
     radii = certify(1.0, draws=400).radii(task, x, None)
     assert (radii <= np.maximum(distances, 0)).mean() > 0.998  # each with a risk of 0.001
@@ -67,21 +67,23 @@ def test_what_is_certified_of_a_linear_model_holds():
     np.testing.assert_array_equal(task.right(x, 1), distances[mine] > 0)
 
 
-def test_certified_accuracy_of_several_models_is_of_each_on_its_own_samples():
+def test_each_workers_model_is_certified_on_its_own_samples():
     task, x, _ = linear()
-    probe, models = certify(1.0, draws=100), np.stack([x, x, -x])
+    probe = certify(1.0, draws=100)
+    models = np.stack([x, x, -x])
     facts = probe.measure(task, x, models)
     first, last = (probe.radii(task, *job) > 0 for job in ((x, None), (-x, 2)))
     whole = np.concatenate([probe.radii(task, x, 0) > 0, probe.radii(task, x, 1) > 0, last])
     assert facts["certified"] == whole.mean() < first.mean()
-    half = certify(1.0, draws=100, mix=0.6).measure(task, x, models)  # 0.2 x: as x decides
+    # Mixing gives 0.2 x, which classifies like x.
+    half = certify(1.0, draws=100, mix=0.6).measure(task, x, models)
     assert half["certified"] > facts["certified"]
     common = certify(1.0, draws=100, mix=1.0, radius=1.5).measure(task, x, models)
     assert 0 < common["certified"] < half["certified"]
 
 
-def test_certify_refuses_what_classifies_nothing():
-    with pytest.raises(offbeat.ConfigError, match="certify: the task classifies nothing"):
+def test_certify_refuses_unsuitable_tasks():
+    with pytest.raises(offbeat.ConfigError, match="certify: the task is not a classifier"):
         offbeat.run("quadratic", "pure", evaluate={"probe": ["certify"]})
     task = logistic("breast_cancer", workers=2, intercept=True)
     with pytest.raises(offbeat.ConfigError, match="no intercept"):
@@ -89,7 +91,7 @@ def test_certify_refuses_what_classifies_nothing():
 
 
 @pytest.mark.wide
-def test_modules_are_certified_too():
+def test_torch_modules_can_be_certified():
     module = torch.nn.Linear(2, 2, bias=False)
     with torch.no_grad():
         module.weight.copy_(torch.tensor([[1.0, 0.0], [-1.0, 0.0]]))  # the plane a_0 = 0
@@ -106,7 +108,8 @@ def test_modules_are_certified_too():
 def test_sharpness_along_an_optimisers_update():
     """Without noise Adam's update is the sign of the gradient."""
     curvature = np.array([100.0, 1.0, 1.0, 1.0])
-    task, x = Quadratic(np.zeros((2, 4)), curvature), np.ones(4)
+    task = Quadratic(np.zeros((2, 4)), curvature)
+    x = np.ones(4)
     along_gradient = PROBES.parse("sharpness").measure(task, x, x[None])["sharpness"]
     along_adam = PROBES.parse("sharpness(adamw)").measure(task, x, x[None])["sharpness"]
     assert along_gradient == pytest.approx((curvature**3).sum() / (curvature**2).sum())

@@ -1,4 +1,4 @@
-"""One table of all compressors: what each must do, whatever it is; then each one's own facts."""
+"""Properties that every compressor must have, followed by checks of each one's own theory."""
 
 import math
 
@@ -70,30 +70,30 @@ TABLE = {
     ],
 }
 ALL = [text for texts in TABLE.values() for text in texts]
-EVERY = pytest.mark.parametrize("text", ALL)
-FEW = settings(max_examples=12, deadline=None)
+EACH_COMPRESSOR = pytest.mark.parametrize("text", ALL)
+FEW_EXAMPLES = settings(max_examples=12, deadline=None)
 
 
 def make(text):
     return COMPRESSORS.parse(text)
 
 
-def g(seed=0):
+def make_rng(seed=0):
     return np.random.default_rng(seed)
 
 
 def gaussian(*shape, seed=0, dtype=np.float64):
-    return g(seed).standard_normal(shape).astype(dtype)
+    return make_rng(seed).standard_normal(shape).astype(dtype)
 
 
-def same_bits(a, b):
+def assert_identical(a, b):
     assert a.dtype == b.dtype
     assert a.shape == b.shape
     assert a.tobytes() == b.tobytes()
 
 
 def vectors(dtype, least):
-    """Hard cases: ties, zeros, one entry, orders of magnitude apart; ``least`` or 0 at least."""
+    """Generate hard cases: ties, zeros, one entry, mixed magnitudes (0 or at least ``least``)."""
     size = 2.0**60 if dtype is np.float32 else 2.0**90
     numbers = st.one_of(
         st.sampled_from([0.0, -0.0, 1.0, -1.0, 0.5]),
@@ -103,29 +103,31 @@ def vectors(dtype, least):
     return hnp.arrays(dtype, st.integers(1, 40), elements=numbers)
 
 
-ANY = st.one_of(vectors(np.float32, 2.0**-100), vectors(np.float64, 2.0**-100))
+ANY_VECTOR = st.one_of(vectors(np.float32, 2.0**-100), vectors(np.float64, 2.0**-100))
 
 
 @pytest.mark.each(3)
-@EVERY
+@EACH_COMPRESSOR
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-def test_a_tensor_of_a_device_is_compressed_alike(text, name, dtype):
-    """Ties, zeros, huge and tiny numbers: the same frame; read there, the same bits as here."""
-    c, device = make(text), torch.device(name)
+def test_device_tensors_compress_to_the_same_frames_as_arrays(text, name, dtype):
+    """Includes ties, zeros, and huge and tiny numbers. Decoding on the device is exact too."""
+    c = make(text)
+    device = torch.device(name)
     x = gaussian(3, 70, dtype=dtype)
     x[0, :40] = np.repeat([1, -1], 20)
     x[1, ::3] = 0
     x[2] *= np.float32(2.0) ** np.linspace(-60, 60, 70).astype(dtype)
     for rows in (x, x[1]):
-        here, there = c.compress(rows, g(1)), c.compress(torch.from_numpy(rows).to(device), g(1))
-        if "scaled-sign" in text:  # a sum, taken in another order
+        here = c.compress(rows, make_rng(1))
+        there = c.compress(torch.from_numpy(rows).to(device), make_rng(1))
+        if "scaled-sign" in text:  # its sum is computed in a different order
             np.testing.assert_allclose(there.dense(), here.dense(), rtol=1e-6)
         else:
             assert there.encode() == here.encode()
         read = there.dense(device)
         assert (read.device.type, str(read.dtype)) == (device.type, f"torch.{there.dtype}")
-        same_bits(read.cpu().numpy(), there.dense())
+        assert_identical(read.cpu().numpy(), there.dense())
 
 
 @pytest.mark.parametrize("name", DEVICES)
@@ -136,73 +138,75 @@ def test_bf16_of_the_largest_number_is_finite_on_a_device(name):
         make("bf16").compress(x.double() * 10)
 
 
-def test_tensors_of_other_numbers_are_refused():
+def test_tensors_of_unsupported_dtypes_are_refused():
     for text in ("topk(0.1)", "natural"):
         for dtype in (torch.bfloat16, torch.int64):
             with pytest.raises(ConfigError, match="compresses float32 or float64"):
-                make(text).compress(torch.ones(3).to(dtype), g())
+                make(text).compress(torch.ones(3).to(dtype), make_rng())
 
 
-def test_the_table_is_complete():
+def test_every_registered_compressor_is_in_the_table():
     assert set(TABLE) == set(COMPRESSORS)
     for name, texts in TABLE.items():
         assert all(make(text).spec.name == name for text in texts)
 
 
 @pytest.mark.each(3)
-@EVERY
-@FEW
-@given(x=ANY, seed=st.integers(0, 9))
-def test_what_is_read_is_what_was_meant(text, x, seed):
+@EACH_COMPRESSOR
+@FEW_EXAMPLES
+@given(x=ANY_VECTOR, seed=st.integers(0, 9))
+def test_encoding_round_trips_and_sizes_are_exact(text, x, seed):
     before = x.copy()
-    message = make(text).compress(x, g(seed))
+    message = make(text).compress(x, make_rng(seed))
     frames = message.encode()
     lengths = [len(frame) for frame in frames]
     assert message.sizes.tolist() == decode(frames).sizes.tolist() == lengths
     assert message.sizes.dtype == np.int64
     assert message.nbytes == sum(lengths)
-    same_bits(decode(frames).dense(), message.dense())
-    same_bits(decode(frames, d=len(x)).dense(), message.dense())
+    assert_identical(decode(frames).dense(), message.dense())
+    assert_identical(decode(frames, d=len(x)).dense(), message.dense())
     assert decode(frames).nbytes == message.nbytes
     assert decode(frames).encode() == frames
-    same_bits(x, before)
+    assert_identical(x, before)
     assert message.dense().shape == x.shape
     assert message.dense().dtype == x.dtype
-    same_bits(make(text).compress(x, g(seed)).dense(), message.dense())  # repeatable
+    assert_identical(make(text).compress(x, make_rng(seed)).dense(), message.dense())  # repeatable
 
 
 @pytest.mark.each(6)
-@EVERY
-@FEW
-@given(x=ANY)
-def test_the_message_keeps_no_view(text, x):
-    message = make(text).compress(x, g())
+@EACH_COMPRESSOR
+@FEW_EXAMPLES
+@given(x=ANY_VECTOR)
+def test_a_message_shares_no_memory_with_its_input_or_output(text, x):
+    message = make(text).compress(x, make_rng())
     then = message.dense()
     message.dense()[:] = 7
     x[:] = 7
-    same_bits(message.dense(), then)
+    assert_identical(message.dense(), then)
 
 
 @pytest.mark.each(3)
-@EVERY
+@EACH_COMPRESSOR
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_rows_do_not_depend_on_their_batch(text, dtype):
-    c, x = make(text), gaussian(2, 3, 37, dtype=dtype)
+    c = make(text)
+    x = gaussian(2, 3, 37, dtype=dtype)
     x[0, 1] = 0
-    whole = c.compress(x, g(3))
+    whole = c.compress(x, make_rng(3))
     assert whole.dense().shape == x.shape
-    one, rows = g(3), x.reshape(6, 37)
+    one = make_rng(3)
+    rows = x.reshape(6, 37)
     alone = [c.compress(row, one) for row in rows]
     for row, message in zip(whole.dense().reshape(6, 37), alone, strict=True):
-        same_bits(row, message.dense())
+        assert_identical(row, message.dense())
     frames = whole.encode()
     assert frames == [frame for message in alone for frame in message.encode()]
     assert whole.sizes.tolist() == [len(frame) for frame in frames]
     assert whole.nbytes == sum(map(len, frames))
-    same_bits(decode(frames).dense().reshape(x.shape), whole.dense())
-    addressed = c.compress(rows, [g(i) for i in range(6)])
+    assert_identical(decode(frames).dense().reshape(x.shape), whole.dense())
+    addressed = c.compress(rows, [make_rng(i) for i in range(6)])
     for i, row in enumerate(addressed.dense()):
-        same_bits(row, c.compress(rows[i], g(i)).dense())
+        assert_identical(row, c.compress(rows[i], make_rng(i)).dense())
 
 
 @pytest.mark.wide
@@ -210,41 +214,42 @@ def test_rows_do_not_depend_on_their_batch(text, dtype):
     "text", ["qsgd", "terngrad", "natural", "natural-dithering", "scaled-sign"]
 )
 @pytest.mark.parametrize("shape", [(3 * CHUNK // 1000, 1000), (2, CHUNK + 9)])
-def test_rows_do_not_depend_on_pieces(text, shape):
+def test_rows_do_not_depend_on_internal_chunking(text, shape):
     x = gaussian(*shape, dtype=np.float32)
-    whole, one = make(text).compress(x, g(3)), g(3)
+    whole = make(text).compress(x, make_rng(3))
+    one = make_rng(3)
     for i, row in enumerate(whole.dense()):
         message = make(text).compress(x[i], one)
-        same_bits(message.dense(), row)
+        assert_identical(message.dense(), row)
         assert message.nbytes == whole.sizes[i]
 
 
-@EVERY
+@EACH_COMPRESSOR
 def test_zero_stays_zero(text):
     if text == "sign":
         return
     for d in (1, 9):
-        assert not make(text).compress(np.zeros((2, d), np.float32), g()).dense().any()
+        assert not make(text).compress(np.zeros((2, d), np.float32), make_rng()).dense().any()
 
 
-@EVERY
-def test_what_cannot_be_compressed_is_refused(text):
+@EACH_COMPRESSOR
+def test_invalid_inputs_are_refused(text):
     c = make(text)
     for bad in ([1.0, np.nan], [np.inf, 0.0], np.zeros(0), np.zeros(3, int), np.float64(1)):
         with pytest.raises(ConfigError, match="compress"):
-            c.compress(np.asarray(bad), g())
+            c.compress(np.asarray(bad), make_rng())
     with pytest.raises(ConfigError, match="rows of at most"):
-        c.compress(np.broadcast_to(np.float32(1), MAX_PARAMETERS + 1), g())
+        c.compress(np.broadcast_to(np.float32(1), MAX_PARAMETERS + 1), make_rng())
     if c.draws:
         with pytest.raises(ConfigError, match="generator"):
             c.compress(np.ones(3))
         with pytest.raises(ConfigError, match="generator"):
-            c.compress(np.ones((3, 2)), [g()])
+            c.compress(np.ones((3, 2)), [make_rng()])
 
 
-def draws(c, x, n=500):
-    """``[n, d]``: C(x) drawn n times."""
-    return c.compress(np.tile(x, (n, 1)), g(1)).dense()
+def sample_outputs(c, x, n=500):
+    """Return ``n`` independent samples of C(x), as ``[n, d]``."""
+    return c.compress(np.tile(x, (n, 1)), make_rng(1)).dense()
 
 
 CASES = {
@@ -258,15 +263,17 @@ CASES = {
 
 
 @pytest.mark.each(7)
-@EVERY
+@EACH_COMPRESSOR
 @pytest.mark.parametrize("case", CASES)
 def test_alpha_and_omega_hold(text, case):
-    """E ||C(x) - x||^2 within the bound, by five standard errors of the mean over draws."""
-    c, x = make(text), CASES[case]
-    alpha, omega = c.alpha(len(x)), c.omega(len(x))
-    names_none = text.split("(")[0] in ("sign", "clip", "statistical") or "threshold" in text
-    assert (alpha is None and omega is None) == names_none
-    y = draws(c, x) if c.draws else c.compress(x[None]).dense()
+    """E ||C(x) - x||^2 is within the bound, up to five standard errors of the sample mean."""
+    c = make(text)
+    x = CASES[case]
+    alpha = c.alpha(len(x))
+    omega = c.omega(len(x))
+    has_no_bound = text.split("(")[0] in ("sign", "clip", "statistical") or "threshold" in text
+    assert (alpha is None and omega is None) == has_no_bound
+    y = sample_outputs(c, x) if c.draws else c.compress(x[None]).dense()
     error = ((y - x) ** 2).sum(axis=1) / (x @ x)
     margin = 5 * error.std() / len(error) ** 0.5 + 1e-12
     if alpha is not None:
@@ -277,51 +284,54 @@ def test_alpha_and_omega_hold(text, case):
     if omega is not None:
         assert error.mean() <= omega + margin
         off = y.mean(axis=0) - x
-        rare = 10 * np.abs(y).max() / len(y)  # what is seldom drawn has no deviation to show
+        # Allowance for outcomes too rare to show in the deviation.
+        rare = 10 * np.abs(y).max() / len(y)
         assert (np.abs(off) <= 6 * y.std(axis=0) / len(y) ** 0.5 + rare).all()
 
 
 @pytest.mark.each(2)
-@EVERY
-@FEW
+@EACH_COMPRESSOR
+@FEW_EXAMPLES
 @given(x=vectors(np.float32, 2.0**-60))
 def test_alpha_holds_for_every_vector(text, x):
     c = make(text)
-    alpha, wide = c.alpha(len(x)), x.astype(np.float64)
+    alpha = c.alpha(len(x))
+    wide = x.astype(np.float64)
     if c.draws or alpha is None:
         return
     error = ((c.compress(x).dense() - wide) ** 2).sum()
-    rounding = 1e-12 if text.startswith("dct") else 0.0  # of a transform there and back
+    rounding = 1e-12 if text.startswith("dct") else 0.0  # of the transform and its inverse
     assert error <= ((1 - alpha) * (1 + 1e-5) + rounding) * (wide @ wide)
 
 
-def test_extremes_of_the_number_range():
-    tiny, small = np.float32(1e-45), np.float32(1e-39)
+def test_denormal_and_huge_inputs_stay_finite_or_are_refused():
+    tiny = np.float32(1e-45)
+    small = np.float32(1e-39)
     denormal = np.array([tiny, -3 * tiny, small, 0], np.float32)
     huge = np.array([3.4e38, -3e38, 1e-45, 0], np.float32)
     refused = []
     for text in ALL:
         for x in (denormal, huge):
             try:
-                message = make(text).compress(x, g())
-            except ConfigError as error:  # a norm or a next power of two that is too large
+                message = make(text).compress(x, make_rng())
+            except ConfigError as error:  # the norm or the next power of two overflows
                 refused.append((x is huge, "large" in str(error) or "power" in str(error)))
                 continue
             y = message.dense()
-            same_bits(decode(message.encode()).dense(), y)
+            assert_identical(decode(message.encode()).dense(), y)
             assert np.isfinite(y).all(), text
             assert x is denormal or y.any() or make(text).draws, text
     assert set(refused) == {(True, True)}
     for text in ("qsgd(4)", "terngrad"):
-        y = draws(make(text), denormal)
+        y = sample_outputs(make(text), denormal)
         assert np.abs(y.mean(axis=0, dtype=np.float64) - denormal).max() < 0.2 * small
 
 
 @pytest.mark.each(4)
-@EVERY
-def test_malformed_frames_are_the_peers_fault(text):
+@EACH_COMPRESSOR
+def test_malformed_frames_raise_peer_error(text):
     for d in (1, 13, 200):
-        for frame in make(text).compress(gaussian(2, d, dtype=np.float32), g()).encode():
+        for frame in make(text).compress(gaussian(2, d, dtype=np.float32), make_rng()).encode():
             for end in range(0, len(frame), 1 + len(frame) // 100):
                 with pytest.raises(PeerError):
                     decode([frame[:end]])
@@ -329,7 +339,7 @@ def test_malformed_frames_are_the_peers_fault(text):
                 decode([frame + b"\0"])
             with pytest.raises(PeerError):
                 decode([frame], d=d + 1)
-            noise = g(d)
+            noise = make_rng(d)
             for _ in range(50):
                 wrong = bytearray(frame)
                 for at in noise.integers(len(frame), size=noise.integers(1, 4)):
@@ -342,7 +352,7 @@ def test_malformed_frames_are_the_peers_fault(text):
 
 
 @given(junk=st.binary(max_size=60), number=st.integers(0, 18), kind=st.integers(0, 1))
-def test_random_bytes_are_the_peers_fault(junk, number, kind):
+def test_random_bytes_decode_or_raise_peer_error(junk, number, kind):
     for frame in (junk, bytes([0xFB, 1, number, kind, 40, 0, 0, 0]) + junk):
         try:
             message = decode([frame], d=40)
@@ -351,7 +361,7 @@ def test_random_bytes_are_the_peers_fault(junk, number, kind):
         assert message.dense().shape == (40,)
 
 
-def test_frames_that_ask_for_too_much():
+def test_oversized_or_deeply_nested_frames_are_refused():
     with pytest.raises(PeerError, match="0 frames"):
         decode([])
     one = make("topk(1)").compress(np.ones(5, np.float32)).encode()
@@ -365,7 +375,7 @@ def test_frames_that_ask_for_too_much():
         decode([deep])
     with pytest.raises(PeerError, match="at most"):
         decode([bytes([0xFB, 1, 1, 0, 255, 255, 255, 255])])
-    # A frame of coefficients that are a frame of coefficients: eight times as many in each.
+    # Nested frames of coefficients, where each level expands the size eightfold.
     empty = np.float64(1).tobytes() + bytes([1, 0, 1, 0, 0, 0, 0, 0, 1])
     inner = bytes([0xFB, 1, 4, 1]) + (2**15).to_bytes(4, "little") + empty
     framed = bytes([0xFB, 1, 14, 1]) + (2**12).to_bytes(4, "little") + bytes(8) + inner
@@ -373,8 +383,8 @@ def test_frames_that_ask_for_too_much():
         decode([bytes([0xFB, 1, 14, 1]) + (1000).to_bytes(4, "little") + bytes(8) + framed])
 
 
-def test_frames_whose_numbers_are_beyond_range():
-    scaled = make("contractive(qsgd(2))").compress(np.ones(5, np.float32), g()).encode()[0]
+def test_frames_with_out_of_range_numbers_are_refused():
+    scaled = make("contractive(qsgd(2))").compress(np.ones(5, np.float32), make_rng()).encode()[0]
     half = make("fp16").compress(np.ones(5, np.float32)).encode()[0]
     for factor in (0.0, -0.5, 1.5, 1e300, np.nan):
         with pytest.raises(PeerError, match=r"factor|finite"):
@@ -387,19 +397,19 @@ def test_frames_whose_numbers_are_beyond_range():
     ("text", "least"), [("qsgd(7, norm='max')", 1.15), ("qsgd(128)", 1.3), ("natural", 1.4)]
 )
 def test_levels_cost_little_more_than_their_entropy(text, least):
-    """Bytes over those of the codes' entropy, where packed bits were 1.5 and 2.5 times it."""
-    message = make(text).compress(gaussian(10**5, dtype=np.float32), g())
+    """Plain bit packing would cost 1.5 to 2.5 times the entropy."""
+    message = make(text).compress(gaussian(10**5, dtype=np.float32), make_rng())
     _, counts = np.unique(message.dense(), return_counts=True)
     entropy = -(counts / 10**5 * np.log2(counts / 10**5)).sum() * 10**5 / 8
     assert entropy < message.nbytes < least * entropy
 
 
-def test_what_may_be_written_can_be_read():
+def test_the_deepest_allowed_nesting_round_trips():
     c = make("contractive(induced(randk(0.9), natural))")
     for size in (20, 30, 40):
         c = COMPRESSORS["blocks"](c, size)
-    message = c.compress(gaussian(100), g())
-    same_bits(decode(message.encode()).dense(), message.dense())
+    message = c.compress(gaussian(100), make_rng())
+    assert_identical(decode(message.encode()).dense(), message.dense())
     with pytest.raises(ConfigError, match="7 deep"):
         COMPRESSORS["blocks"](c, 5)
 
@@ -413,7 +423,7 @@ def test_topk_is_a_stable_sort(d, values):
     elif values == "equal":
         x[:] = 1
     elif values == "sparse":
-        x[g(1).random(d) < 0.999] = 0
+        x[make_rng(1).random(d) < 0.999] = 0
     for k in (1, d // 100 + 1, d // 3 + 1, d):
         expected = np.zeros_like(x)
         kept = np.argsort(-np.abs(x), kind="stable")[:k]
@@ -423,7 +433,7 @@ def test_topk_is_a_stable_sort(d, values):
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_topk_of_many_rows_is_a_stable_sort(dtype):
-    """Rows of one piece with and without ties, and rows beyond it."""
+    """Covers rows with and without ties, and more rows than fit in one chunk."""
     x = gaussian(1500, 100, dtype=dtype)
     x[::3] = np.round(x[::3])
     x[::7] = 0
@@ -434,8 +444,8 @@ def test_topk_of_many_rows_is_a_stable_sort(dtype):
     np.testing.assert_array_equal(message.values.dense(), np.take_along_axis(x, kept, axis=1))
 
 
-def test_topk_where_the_sample_misleads():
-    """Large entries only between the sample's, and only at them."""
+def test_topk_is_exact_when_its_threshold_sample_is_misleading():
+    """The large entries lie either only between the sampled positions or only at them."""
     d = 2**18
     for at in (slice(1, None, d // 2**13), slice(0, None, d // 2**13)):
         x = gaussian(d, dtype=np.float32)
@@ -446,10 +456,10 @@ def test_topk_where_the_sample_misleads():
 
 
 @pytest.mark.parametrize(("k", "text"), [(10**4, "topk(0.01)"), (10**3, "topk(0.001)")])
-def test_indices_cost_what_they_must(k, text):
-    """Rice-coded indices within 1 % of log2 C(d, k)."""
+def test_rice_coded_indices_are_near_the_entropy_bound(k, text):
+    """They are within 1% of log2 C(d, k)."""
     d = 10**6
-    index = np.sort(g().choice(d, k, replace=False))
+    index = np.sort(make_rng().choice(d, k, replace=False))
     bits = 8 * (len(write_support(index, d)) - 1)
     assert bits <= 1.01 * entropy_bits(d, k)
     assert bits / k == pytest.approx({10**4: 8.11, 10**3: 11.5}[k], abs=0.02)
@@ -458,7 +468,7 @@ def test_indices_cost_what_they_must(k, text):
     assert payload == pytest.approx(4 * k + bits / 8, rel=2e-3)
 
 
-def test_a_hundredth_of_a_million():
+def test_frame_sizes_at_one_percent_of_a_million_entries():
     x = gaussian(10**6, dtype=np.float32)
     sizes = {
         "topk(0.01)": 50_150,
@@ -467,21 +477,21 @@ def test_a_hundredth_of_a_million():
         "identity": HEADER + 4_000_000,
     }
     for text, nbytes in sizes.items():
-        assert len(make(text).compress(x, g()).encode()[0]) == pytest.approx(nbytes, abs=60)
+        assert len(make(text).compress(x, make_rng()).encode()[0]) == pytest.approx(nbytes, abs=60)
 
 
 @pytest.mark.parametrize(
     ("d", "k", "bits"), [(124, 12, 5.00), (10**4, 100, 8.08), (10**6, 10**4, 8.11)]
 )
-def test_bits_an_index(d, k, bits):
-    index = np.sort(np.stack([g(i).choice(d, k, replace=False) for i in range(30)]), axis=1)
+def test_bits_per_index_match_the_reference_values(d, k, bits):
+    index = np.sort(np.stack([make_rng(i).choice(d, k, replace=False) for i in range(30)]), axis=1)
     sizes, tags = support_plan(index.ravel(), np.full(30, k), d)
     assert (tags & 3 == 0).mean() > 0.9  # Rice
     assert 8 * (sizes.mean() - 1) / k == pytest.approx(bits, abs=8.5 / k + 0.02)
     assert 8 * (sizes.mean() - 1) / k >= entropy_bits(d, k) / k
 
 
-def test_payloads_are_what_the_formulas_say():
+def test_payload_sizes_match_their_formulas():
     for d in (1, 8, 124, 1001):
         x = gaussian(d, dtype=np.float32)
         formula = {
@@ -494,16 +504,17 @@ def test_payloads_are_what_the_formulas_say():
             "natural-dithering(15)": math.ceil(d * 5 / 8) + 4 + 3,
             "blocks(scaled-sign, 1024)": math.ceil(d / 8) + 4 + 4 + HEADER,
         }
-        shorter = ("natural", "qsgd(16)", "natural-dithering(15)")  # where entropy allows
+        # Entropy coding may beat the formula.
+        shorter = ("natural", "qsgd(16)", "natural-dithering(15)")
         for text, payload in formula.items():
-            sent = make(text).compress(x, g()).nbytes - HEADER
+            sent = make(text).compress(x, make_rng()).nbytes - HEADER
             assert sent == payload or (text in shorter and sent < payload)
     two = make("blocks(scaled-sign, 8)").compress(gaussian(1001, dtype=np.float32)).nbytes
-    assert two == HEADER + 4 + 2 * HEADER + 126 + 4 * 126  # a byte and a scale a block
+    assert two == HEADER + 4 + 2 * HEADER + 126 + 4 * 126  # one byte and one scale per block
 
 
 @given(data=st.data())
-def test_supports_and_packed_numbers_survive(data):
+def test_supports_and_packed_integers_round_trip(data):
     d = data.draw(st.integers(1, 300))
     chosen = data.draw(st.sets(st.integers(0, d - 1)))
     index = np.array(sorted(chosen), np.int64)
@@ -517,26 +528,28 @@ def test_supports_and_packed_numbers_survive(data):
     np.testing.assert_array_equal(read_support(source, d, len(index)), index)
     source.end()
     bits = data.draw(st.integers(1, 31))
-    values = g(d).integers(2**bits, size=d).astype(np.uint32)
+    values = make_rng(d).integers(2**bits, size=d).astype(np.uint32)
     packed = pack(values, bits)
     assert len(packed) == packed_size(d, bits) == math.ceil(d * bits / 8)
     np.testing.assert_array_equal(unpack(BitReader(packed), d, bits), values)
 
 
-def test_subsets_are_uniform_and_fixed_for_ever():
+def test_seeded_subsets_are_uniform_and_stable_across_releases():
     seeds = np.array([1, 2**64 - 1], np.uint64)
     assert subsets(seeds, 10, 3).tolist() == [[5, 7, 9], [2, 8, 9]]
     assert subsets(seeds, 5, 5).tolist() == [[0, 1, 2, 3, 4]] * 2
-    many = subsets(np.arange(1000, dtype=np.uint64), 40, 20)  # of which some need a second draw
+    many = subsets(np.arange(1000, dtype=np.uint64), 40, 20)  # some of these need a second draw
     for seed, chosen in enumerate(many):
-        state, seen = seed, []  # SplitMix64, one number at a time
+        # SplitMix64, one number at a time
+        state = seed
+        seen = []
         while len(set(seen)) < 20:
             state = (state + 0x9E3779B97F4A7C15) % 2**64
             z = (state ^ state >> 30) * 0xBF58476D1CE4E5B9 % 2**64
             z = (z ^ z >> 27) * 0x94D049BB133111EB % 2**64
             seen.append(int(((z ^ z >> 31) >> 11) * (2.0**-53 * 40)))
         assert chosen.tolist() == sorted(set(seen))
-    for k in (2, 5):  # drawn, and drawn as what is left out
+    for k in (2, 5):  # k = 5 is drawn as its complement
         sets = subsets(np.arange(4200, dtype=np.uint64), 7, k)
         counts = np.unique(sets, axis=0, return_counts=True)[1]
         assert len(counts) == math.comb(7, k)
@@ -544,10 +557,10 @@ def test_subsets_are_uniform_and_fixed_for_ever():
         assert chi2 < 20 + 6 * 40**0.5
 
 
-def test_gaussian_topk_keeps_more_than_its_share():
-    """Error .50 where the bound is .875 (d = 128, k = 16).
+def test_topk_beats_its_worst_case_bound_on_gaussian_input():
+    """The relative error is 0.50, and the bound 0.875 (d = 128, k = 16).
 
-    It is 1 - 2 (t phi(t) + Q(t)) with Q(t) = k / 2d for large d.
+    For large d it is 1 - 2 (t phi(t) + Q(t)), where Q(t) = k / 2d.
     """
     x = gaussian(400, 128)
     y = make("topk(16)").compress(x).dense()
@@ -555,16 +568,16 @@ def test_gaussian_topk_keeps_more_than_its_share():
     assert (((y - x) ** 2).sum(1) / (x**2).sum(1)).mean() == pytest.approx(0.50, abs=0.01)
 
 
-def test_randk_attains_its_parameters():
+def test_randk_attains_its_alpha_and_omega():
     x = gaussian(50)
     for text, value in (("randk(10)", 0.8), ("randk(10, unbiased=true)", 4.0)):
-        error = ((draws(make(text), x, 4000) - x) ** 2).sum(1) / (x @ x)
+        error = ((sample_outputs(make(text), x, 4000) - x) ** 2).sum(1) / (x @ x)
         assert abs(error.mean() - value) < 5 * error.std() / 4000**0.5
     assert make("randk(10)").alpha(50) == 0.2
     assert make("randk(10, unbiased=true)").omega(50) == 4
 
 
-def test_scaled_sign_error_is_known():
+def test_scaled_sign_error_matches_its_closed_form():
     x = gaussian(10**5)
     y = make("scaled-sign").compress(x).dense()
     alpha = np.abs(x).sum() ** 2 / (len(x) * (x @ x))
@@ -578,24 +591,24 @@ def test_scaled_sign_error_is_known():
     assert ((y - x) ** 2).sum() == pytest.approx(1 - 1e-5)
 
 
-def test_qsgd_parameters():
+def test_qsgd_has_the_published_alpha_and_omega():
     """gsgd_5 at d = 124: omega <= .484, alpha = .67 when scaled."""
     assert make("qsgd(16)").omega(124) == pytest.approx(0.484, abs=5e-4)
     assert make("contractive(qsgd(16))").alpha(124) == pytest.approx(0.67, abs=0.005)
     x = gaussian(124)
-    levels = make("qsgd(16)").compress(x, g()).dense() * 16 / np.linalg.norm(x)
+    levels = make("qsgd(16)").compress(x, make_rng()).dense() * 16 / np.linalg.norm(x)
     np.testing.assert_allclose(levels, np.round(levels), atol=1e-9)
-    assert make("qsgd(4)").compress(np.array([-3.0]), g()).dense().tolist() == [-3.0]
+    assert make("qsgd(4)").compress(np.array([-3.0]), make_rng()).dense().tolist() == [-3.0]
 
 
 @pytest.mark.parametrize("text", ["qsgd(127)", "qsgd(127, norm='max')", "natural-dithering(100)"])
-def test_no_level_is_above_the_highest(text):
-    """Where |x| / ||x|| rounds to more than 1, in the range of int8 and of subnormals."""
+def test_quantisation_levels_never_exceed_the_maximum(text):
+    """Rounding can make |x| / ||x|| exceed 1. Covers the int8 limit and subnormal inputs."""
     s = 100 if "natural" in text else 127
     for scale in (1e-42, 1e-15, 1.0, 1e30):
         x = gaussian(50_000, 1, dtype=np.float32) * np.float32(scale)
         x = np.pad(x, ((0, 0), (0, 2)))
-        message = make(text).compress(x, g())
+        message = make(text).compress(x, make_rng())
         assert np.abs(message.levels).max() == s
         np.testing.assert_allclose(message.dense(), x, rtol=1 / 126)
 
@@ -604,26 +617,26 @@ def test_terngrad_attains_its_worst_case():
     d = 101
     x = np.ones(d)
     x[0] = 1 + d**0.5
-    error = ((draws(make("terngrad"), x, 4000) - x) ** 2).sum(1) / (x @ x)
+    error = ((sample_outputs(make("terngrad"), x, 4000) - x) ** 2).sum(1) / (x @ x)
     assert abs(error.mean() - make("terngrad").omega(d)) < 5 * error.std() / 4000**0.5
     x = gaussian(300, 128)
-    y = make("terngrad").compress(x, g()).dense()
+    y = make("terngrad").compress(x, make_rng()).dense()
     assert set(np.unique(np.sign(y))) == {-1, 0, 1}
 
 
-def test_natural_attains_an_eighth():
+def test_natural_compression_attains_its_variance_of_one_eighth():
     x = np.full(200_000, 4 / 3)
-    y = make("natural").compress(x, g()).dense()
+    y = make("natural").compress(x, make_rng()).dense()
     assert set(np.unique(y)) == {1.0, 2.0}
     assert ((y - x) ** 2).sum() / (x @ x) == pytest.approx(0.1250, abs=1e-3)
     powers = np.array([2.0**-126, -(2.0**127), 1, 0], np.float32)
-    same_bits(make("natural").compress(powers, g()).dense(), powers)
+    assert_identical(make("natural").compress(powers, make_rng()).dense(), powers)
 
 
 def test_natural_dithering_has_powers_of_two_of_the_norm():
     x = gaussian(300)
     for s, lowest in ((3, 0.25), (12, 2.0**-11)):
-        levels = np.abs(make(f"natural-dithering({s})").compress(x, g()).dense())
+        levels = np.abs(make(f"natural-dithering({s})").compress(x, make_rng()).dense())
         levels /= np.linalg.norm(x)
         exponents = np.log2(levels[levels > 0])
         np.testing.assert_allclose(exponents, np.round(exponents), atol=1e-9)
@@ -633,7 +646,7 @@ def test_natural_dithering_has_powers_of_two_of_the_norm():
 
 
 @pytest.mark.parametrize("n", [1, 2, 64])
-def test_hadamard(n):
+def test_hadamard_transform_is_symmetric_and_orthogonal(n):
     h = np.stack([hadamard(row) for row in np.eye(n)])
     np.testing.assert_array_equal(h, h.T)
     np.testing.assert_array_equal(h @ h, n * np.eye(n))
@@ -641,23 +654,23 @@ def test_hadamard(n):
 
 
 @pytest.mark.wide
-def test_kashin_is_free_of_dimension_and_within_its_bound():
-    """Error .25 with ternary dithering at N = 2 d, of a Gaussian and of one large entry."""
+def test_kashin_error_is_dimension_free_and_within_its_bound():
+    """Ternary dithering at N = 2 d, on a Gaussian vector and on one with a single large entry."""
     c = make("kashin")
     for d in (64, 1024, 2**14):
         one = np.eye(1, d)[0]
         one[1:] = 1e-5
         for x, expected in ((gaussian(d), 0.25), (one, 0.02)):
-            y = draws(c, x, max(20, 2**15 // d))
+            y = sample_outputs(c, x, max(20, 2**15 // d))
             error = ((y - x) ** 2).sum(1) / (x @ x)
             assert error.mean() == pytest.approx(expected, abs=0.05)
             assert error.mean() < c.omega(d)
-            m = c.compress(x, g()).inner.scale[0]
+            m = c.compress(x, make_rng()).inner.scale[0]
             assert m * (2 * d) ** 0.5 / (x @ x) ** 0.5 < 2.1  # K
 
 
-def test_quantiles_of_a_gaussian():
-    """Error 7e-4 in blocks of 4096; the bound is attained by one number among zeros."""
+def test_quantile_error_on_gaussian_input_and_in_the_worst_case():
+    """The error is 7e-4 in blocks of 4096. One non-zero entry attains the bound."""
     x = gaussian(2**16, dtype=np.float32)
     message = make("blocks(quantile, 4096)").compress(x)
     assert ((message.dense() - x) ** 2).sum() / (x @ x) == pytest.approx(6.9e-4, rel=0.1)
@@ -671,14 +684,14 @@ def test_quantiles_of_a_gaussian():
         assert c.alpha(21) == 1 / largest
         y = c.compress(one).dense()
         assert ((y - one) ** 2).sum() <= 1 - 1 / largest + 1e-12
-    y = make("quantile(1)").compress(one).dense()  # zeros are not negative: one group of all
+    y = make("quantile(1)").compress(one).dense()  # zero counts as positive, so there is one group
     assert ((y - one) ** 2).sum() == pytest.approx(1 - 1 / 21)
 
 
 def test_powersgd_projects_and_attains_its_alpha():
     same = np.eye(8).ravel()  # all singular values are equal
     c = make("powersgd(2, 8)")
-    error = ((draws(c, same, 400) - same) ** 2).sum(1) / 8
+    error = ((sample_outputs(c, same, 400) - same) ** 2).sum(1) / 8
     assert c.alpha(64) == 0.25
     np.testing.assert_allclose(error, 0.75, rtol=1e-9)
     x = gaussian(8 * 12)
@@ -686,24 +699,27 @@ def test_powersgd_projects_and_attains_its_alpha():
     best = 1 - values[:2].sum() / values.sum()
     errors = []
     for steps in (1, 2, 8, 64):
-        y = draws(make(f"powersgd(2, 12, steps={steps})"), x, 300)
+        y = sample_outputs(make(f"powersgd(2, 12, steps={steps})"), x, 300)
         np.testing.assert_allclose(((y - x) ** 2).sum(1), x @ x - (y**2).sum(1), rtol=1e-9)
         errors.append((((y - x) ** 2).sum(1) / (x @ x)).mean())
     assert best < errors[2] < errors[1] < errors[0] < 0.75
     assert errors[3] == pytest.approx(best, rel=1e-3)
     low = np.outer(gaussian(9), gaussian(7)).ravel()
-    np.testing.assert_allclose(make("powersgd(1, 7)").compress(low, g()).dense(), low)
-    assert make("powersgd(3, 100)").compress(gaussian(950), g()).nbytes == HEADER + 8 + 8 * 3 * 110
+    np.testing.assert_allclose(make("powersgd(1, 7)").compress(low, make_rng()).dense(), low)
+    assert (
+        make("powersgd(3, 100)").compress(gaussian(950), make_rng()).nbytes
+        == HEADER + 8 + 8 * 3 * 110
+    )
 
 
-def test_halves_round_to_nearest_even():
+def test_half_precision_formats_round_to_nearest_even():
     import torch
 
     x = np.concatenate([gaussian(5000, dtype=np.float32), np.float32([1e-40, 1e38, 0, -0.0])])
     expected = torch.from_numpy(x).to(torch.bfloat16).to(torch.float32).numpy()
-    same_bits(make("bf16").compress(x).dense(), expected)
+    assert_identical(make("bf16").compress(x).dense(), expected)
     assert make("bf16").compress(np.float32([3.4e38])).dense()[0] < np.inf
-    for scale in (1e-30, 1.0, 1e30):  # fp16 has few exponents; the row's own one is sent
+    for scale in (1e-30, 1.0, 1e30):  # fp16 has a small range, so the row's exponent is sent too
         y = make("fp16").compress(x[:5000] * np.float32(scale)).dense() / np.float32(scale)
         assert np.abs(y - x[:5000]).max() < 2.0**-10 * np.abs(x).max()
         np.testing.assert_allclose(y, x[:5000], rtol=2.0**-11 + 1e-6, atol=1e-6)
@@ -711,7 +727,7 @@ def test_halves_round_to_nearest_even():
         make("bf16").compress(np.array([1e60]))
 
 
-def test_parameters_of_combinations():
+def test_alpha_and_omega_of_combined_compressors():
     d = 120
     composed = make("compose(topk(0.5), qsgd(4))")
     assert composed.alpha(d) == pytest.approx(0.5 / (1 + make("qsgd(4)").omega(60)))
@@ -724,17 +740,17 @@ def test_parameters_of_combinations():
     assert make("blocks(topk(8), 32)").alpha(40) == 8 / 32
 
 
-def test_induced_has_less_variance():
+def test_induced_compressor_has_less_variance():
     x = gaussian(100)
     plain, corrected = (
-        ((draws(make(text), x) - x) ** 2).sum(1).mean()
+        ((sample_outputs(make(text), x) - x) ** 2).sum(1).mean()
         for text in ("qsgd(2)", "induced(topk(0.5), qsgd(2))")
     )
     assert corrected < 0.5 * plain
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "expected_error"),
     [
         ("topk(0)", "greater than or equal to 1"),
         ("topk(1.5)", "less than or equal to 1"),
@@ -747,23 +763,23 @@ def test_induced_has_less_variance():
         ("blocks(sign, 0)", "greater than or equal to 1"),
     ],
 )
-def test_mistakes_are_told(text, says):
-    with pytest.raises(ConfigError, match=says) as caught:
+def test_invalid_specs_give_one_line_errors(text, expected_error):
+    with pytest.raises(ConfigError, match=expected_error) as caught:
         make(text)
     assert "\n" not in str(caught.value)
 
 
-def test_a_text_form_is_enough():
+def test_a_compressor_can_be_rebuilt_from_its_spec():
     for text in ALL:
         c = make(text)
         assert c.spec.portable()
         again = COMPRESSORS.table(c.spec.table())
         x = gaussian(20)
-        assert again.compress(x, g()).encode() == c.compress(x, g()).encode()
+        assert again.compress(x, make_rng()).encode() == c.compress(x, make_rng()).encode()
 
 
 @pytest.mark.parametrize("k", [40, 500, 900])
-def test_a_subset_is_the_same_marked_or_sorted(k, monkeypatch):
+def test_both_subset_algorithms_agree(k, monkeypatch):
     seeds = np.array([1, 2**63], np.uint64)
     by_sorting = coding.subsets(seeds, 1000, k)
     monkeypatch.setattr(coding, "MANY", 16)
@@ -772,7 +788,7 @@ def test_a_subset_is_the_same_marked_or_sorted(k, monkeypatch):
 
 @pytest.mark.parametrize("b", [0, 1, 9])
 @pytest.mark.parametrize("most", [255, 256, 70_000])
-def test_rice_codes_are_read_across_pieces_and_refused_above_their_limit(most, b, monkeypatch):
+def test_rice_codes_are_read_across_chunks_and_refused_above_their_limit(most, b, monkeypatch):
     monkeypatch.setattr(coding, "CHUNK", 64)
     values = np.random.default_rng(0).geometric(0.2, 300)
     values[[0, 150, -1]] = most

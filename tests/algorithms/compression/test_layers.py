@@ -25,7 +25,7 @@ def send_once(task, work):
 
 @pytest.mark.parametrize("text", ["powersgd(2)", "layerwise(statistical)", "layerwise(qsgd(4))"])
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-def test_a_message_of_tensors_decodes_to_the_same_bits(text, dtype):
+def test_a_layerwise_message_round_trips_exactly(text, dtype):
     x = np.random.default_rng(0).standard_normal((2, sum(SIZES))).astype(dtype)
     message = COMPRESSORS.parse(text).for_shapes(SHAPES).compress(x, np.random.default_rng(1))
     frames = message.encode()
@@ -38,7 +38,8 @@ def test_a_message_of_tensors_decodes_to_the_same_bits(text, dtype):
 
 def test_powersgd_is_the_papers_loop_with_warm_start_and_accumulated_error():
     task = mlp(workers=1, hidden=[16], dtype="float64")
-    gradient, x = reference.one_by_one(task), task.initial(0)
+    gradient = reference.one_by_one(task)
+    x = task.initial(0)
     draws = rng(0, "compress update", 0, 0)
     matrices = [(slice(0, 1024), (64, 16)), (slice(1040, 1200), (16, 10))]
     factors = [draws.standard_normal((shape[1], 2)) for _, shape in matrices]

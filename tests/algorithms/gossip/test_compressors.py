@@ -1,4 +1,4 @@
-"""Which compressors gossip methods can bear: those that make differences smaller."""
+"""Gossip methods accept only compressors that contract differences."""
 
 import numpy as np
 import pytest
@@ -15,11 +15,11 @@ D = 100
 TASK = Quadratic(np.random.default_rng(0).standard_normal((8, D)))
 
 
-def largest(method, compressor):
-    """Entry of a model after 150 rounds of a run that nobody refuses."""
-    bold = method(lr=0.02, gamma=0.05, compressor=compressor)
-    bold.suits = lambda d: None
-    run = rounds(TASK, bold)
+def find_largest_entry(method, compressor):
+    """Return the largest model entry after 150 rounds with the compressor check disabled."""
+    unchecked = method(lr=0.02, gamma=0.05, compressor=compressor)
+    unchecked.suits = lambda d: None
+    run = rounds(TASK, unchecked)
     for _ in range(150):
         run._advance()
     return np.abs(run.node.x).max()
@@ -33,22 +33,22 @@ def largest(method, compressor):
     + [(motef, "natural-dithering(4)", True), (motef, "natural-dithering(2)", False),
        (motef, "randk(0.3, unbiased=true)", False)],
 )  # fmt: skip
-def test_the_error_of_a_gaussian_tells_who_diverges(method, compressor, contracts):
+def test_the_error_on_gaussian_input_predicts_divergence(method, compressor, contracts):
     one = made(compressor)
     assert one.alpha(D) is None
     assert one.omega(D) >= 1  # the bound alone would refuse them all
     assert (error_of(one, D) < 1) == contracts
-    assert (largest(method, compressor) < 10) == contracts
+    assert (find_largest_entry(method, compressor) < 10) == contracts
     if contracts:
         method(compressor=compressor).suits(D)
     else:
         with pytest.raises(ConfigError, match=r"would diverge .* Use contractive\("):
             method(compressor=compressor).suits(D)
-        assert largest(method, f"contractive({compressor})") < 10
+        assert find_largest_entry(method, f"contractive({compressor})") < 10
 
 
 @pytest.mark.parametrize("d", [1, 10, 3 * 2**20])
-def test_what_contracts_for_sure_is_not_measured(d, monkeypatch):
+def test_provably_contractive_compressors_are_not_measured(d, monkeypatch):
     measured = []
     monkeypatch.setattr("offbeat.algorithms.gossip.contract.error_of", measured.append)
     for one in ("identity", "topk(0.1)", "scaled-sign", "bf16", "natural", "contractive(qsgd)"):
@@ -57,16 +57,16 @@ def test_what_contracts_for_sure_is_not_measured(d, monkeypatch):
     assert measured == []
 
 
-def test_an_error_that_has_a_size_of_its_own():
-    """A threshold leaves out no more than there is; signs put in what is not there."""
+def test_threshold_is_accepted_and_unscaled_sign_is_refused():
+    """A threshold's error is at most the input's norm. That of unscaled signs is not."""
     choco(compressor="threshold(0.1)").suits(D)
     with pytest.raises(ConfigError, match=r"diverge with sign at .* Use scaled-sign or"):
         choco(compressor="sign").suits(D)
 
 
-def test_a_run_says_so_at_its_start():
+def test_a_diverging_compressor_is_refused_with_a_working_alternative():
     run = {"task": f"quadratic({D})", "topology": "ring:8", "stop": {"steps": 5}}
-    with pytest.raises(ConfigError, match=r"motef would diverge with qsgd.* at d = 100") as told:
+    with pytest.raises(ConfigError, match=r"motef would diverge with qsgd.* at d = 100") as caught:
         offbeat.run(algorithm="motef(compressor=qsgd(3))", **run)
-    instead = str(told.value).rpartition("take ")[2]
+    instead = str(caught.value).rpartition("Use ")[2].removesuffix(".")
     assert offbeat.run(algorithm=f"motef(compressor={instead})", **run).reason == "steps"

@@ -1,4 +1,4 @@
-"""What every gossip method promises, on every graph: one table."""
+"""Properties that every gossip method must have on every graph."""
 
 import copy
 
@@ -13,7 +13,7 @@ from offbeat.workers.fleet.fleet import Fleet, Outage
 from offbeat.workers.tasks import LeastSquares, Quadratic
 
 NOISY = canonical(noise=0.1)
-APART = np.random.default_rng(0).standard_normal((8, 20))  # where nodes start, if not at one point
+DISTINCT_STARTS = np.random.default_rng(0).standard_normal((8, 20))  # one initial model per node
 LOSSES = (0.0, 0.3)
 
 
@@ -26,17 +26,17 @@ CASES = [
 ]
 
 
-def test_the_table_is_large():
+def test_the_case_table_is_not_accidentally_small():
     assert len(CASES) > 250
 
 
 @pytest.mark.each(29)
 @pytest.mark.parametrize(
     ("name", "graph", "loss", "start"),
-    [(*case, APART) for case in CASES]
+    [(*case, DISTINCT_STARTS) for case in CASES]
     + [(*case, None) for case in CASES if case[1] in ("ring", "base")],
 )
-def test_one_node_and_all_at_once_agree(name, graph, loss, start):
+def test_separate_nodes_match_stacked_nodes(name, graph, loss, start):
     all_at_once = rounds(NOISY, METHODS[name], graph, Fleet(workers=8, loss=loss), initial=start)
     one_by_one = Peers(NOISY, METHODS[name], graph, loss, start)
     for _ in range(12):
@@ -47,20 +47,24 @@ def test_one_node_and_all_at_once_agree(name, graph, loss, start):
     assert np.abs(both[0] - both[0].mean(axis=0)).max() > 1e-6
 
 
-def still(method):
-    """The method, with steps too small to move anything."""
+def with_zero_lr(method):
+    """Return a copy of the method that only mixes."""
     made = copy.copy(method)
     made.lr = 0.0
     return made
 
 
-def duals(made):
-    """What ADOM's z and zf come to: their sum over the nodes is 0 at all times."""
-    node, m = made.node, made.method
+def combine_duals(made):
+    """Return the combination of ADOM's z and zf whose sum over the nodes is always 0."""
+    node = made.node
+    m = made.method
     if hasattr(m, "tau"):
-        step, share, zf = m.eta * m.a, m.tau, node.zf
+        step = m.eta * m.a
+        share = m.tau
+        zf = node.zf
     else:
-        step, share = m.gamma * m.delta, m.s1
+        step = m.gamma * m.delta
+        share = m.s1
         zf = (node.zg - share * node.z) / (1 - share)
     return (share * node.z + step * (1 - share) * zf) / (share + step)
 
@@ -76,16 +80,16 @@ OUTAGES = [
 @pytest.mark.parametrize(("loss", "outages"), [(0.0, []), (0.2, OUTAGES), (0.5, [])])
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.parametrize("name", METHODS)
-def test_mass_is_kept(name, graph, loss, outages):
-    """Nodes start at different constants and only mix: the mean stays, or the method refuses."""
-    method = still(METHODS[name])
+def test_mixing_preserves_the_mean_or_the_method_refuses(name, graph, loss, outages):
+    """The nodes start at different constants and take no gradient steps."""
+    method = with_zero_lr(METHODS[name])
     fleet = Fleet(workers=8, loss=loss, outages=outages, on_outage="lose")
     start = np.arange(8.0)[:, None] + np.zeros(20)
     flat = Quadratic(np.zeros((8, 20)))
     directed = TOPOLOGIES.parse(graph, n=8).directed
-    trouble = loss or outages
-    if (not method.varying and not bears(method, graph, trouble)) or (
-        trouble and directed and not method.pushes
+    has_faults = loss or outages
+    if (not method.varying and not bears(method, graph, has_faults)) or (
+        has_faults and directed and not method.pushes
     ):
         with pytest.raises(
             ConfigError, match=r"correct only while|preserve the nodes' mean|symmetric"
@@ -96,22 +100,24 @@ def test_mass_is_kept(name, graph, loss, outages):
     for _ in range(40):
         made._advance()
         if name == "consensus-innovation" and outages:
-            continue  # who was away mixes with a gain of its own
+            continue  # an absent node's gain falls behind the others'
         if not method.pushes:
             mass = made.node.x
-            if name == "noloco":  # what momentum will still move counts, too
+            if name == "noloco":  # include the movement that momentum still holds
                 mass = mass + method.momentum / (1 - method.momentum) * made.node.m
-            if name.startswith("adom"):  # the duals' sum is 0, weighed as they go on moving
-                mass = 3.5 + duals(made)
-            if name == "graph-scaffnew" and outages:  # who is away drifts on: their sum is kept
+            if name.startswith("adom"):  # the weighted duals sum to 0
+                mass = 3.5 + combine_duals(made)
+            # Absent nodes keep drifting, but the drifts sum to 0.
+            if name == "graph-scaffnew" and outages:
                 mass = 3.5 + made.node.drift
             np.testing.assert_allclose(mass.mean(axis=0), 3.5, atol=1e-11)
-    if method.pushes:  # what is under way counts, too
+    if method.pushes:  # include the mass in flight
         on_the_way = [
             (w.given - w.taken).sum(axis=0) if w.given is not None else 0
             for w in made.node._lines.values()
         ]
-        x, w = made.node.x.sum(axis=0), made.node.w.sum(axis=0)
+        x = made.node.x.sum(axis=0)
+        w = made.node.w.sum(axis=0)
         np.testing.assert_allclose(x + on_the_way[0], 28.0, atol=1e-10)
         np.testing.assert_allclose(w + on_the_way[1], 8.0, atol=1e-11)
         if not outages:
@@ -124,9 +130,9 @@ def test_mass_is_kept(name, graph, loss, outages):
 @pytest.mark.each(5)
 @pytest.mark.parametrize("loss", [0.0, 0.3])
 @pytest.mark.parametrize("name", [n for n, m in METHODS.items() if m.asynchronous])
-def test_mass_is_kept_by_nodes_at_their_own_pace(name, loss):
-    """Over all nodes, what each has and what it has got sums up to the same, event by event."""
-    method = still(METHODS[name])
+def test_asynchronous_mixing_preserves_the_mean(name, loss):
+    """The sum of models, received values and values in flight is constant after every event."""
+    method = with_zero_lr(METHODS[name])
     start = np.arange(8.0)[:, None] + np.zeros(20)
     fleet = Fleet.parse(f"8 lognormal(0.7) stragglers=2x5 loss={loss}")
     made = pairs(Quadratic(np.zeros((8, 20))), method, "ring", fleet, initial=start)
@@ -142,11 +148,11 @@ def test_mass_is_kept_by_nodes_at_their_own_pace(name, loss):
     assert made.records.arrivals > 100
 
 
-def test_every_copy_of_a_public_vector_is_the_owners():
-    """Bit for bit, kept by messages alone."""
+def test_every_replica_equals_its_owners_public_vector():
+    """The replicas are updated only by messages, and must be bitwise equal."""
     dual = [cedas(lr=0.03, damping=damping, compressor="qsgd(4)") for damping in (1.0, 0.5)]
     for made in (*dual, METHODS["choco"], METHODS["motef"]):
-        run = Peers(NOISY, made, "random-regular", initial=APART)
+        run = Peers(NOISY, made, "random-regular", initial=DISTINCT_STARTS)
         for _ in range(12):
             run.advance()
             for name in made.channels:
@@ -157,7 +163,7 @@ def test_every_copy_of_a_public_vector_is_the_owners():
                     assert np.array_equal(h, ends[j].h)
 
 
-def test_both_ends_of_a_link_know_the_same():
+def test_both_ends_of_a_link_hold_the_same_replicas():
     run = Peers(NOISY, METHODS["motef"], "matching", loss=0.3)
     for _ in range(60):
         run.advance()
@@ -170,7 +176,7 @@ def test_both_ends_of_a_link_know_the_same():
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_single_precision_stays_single(name):
+def test_float32_state_stays_float32(name):
     task = LeastSquares(NOISY.a.astype(np.float32), NOISY.b.astype(np.float32))
     task.initial = lambda seed: np.zeros(20, np.float32)
     made = rounds(task, METHODS[name], "ring")
@@ -178,19 +184,19 @@ def test_single_precision_stays_single(name):
         made._advance()
     assert {v.dtype.name for v in made.node.fields().values()} == {"float32"}
     if METHODS[name].asynchronous:
-        apace = pairs(task, METHODS[name], "ring", steps=5, every=5)
-        apace.run()
-        assert {v.dtype.name for node in apace.nodes for v in node.node.fields().values()} == {
-            "float32"
-        }
+        asynchronous_loop = pairs(task, METHODS[name], "ring", steps=5, every=5)
+        asynchronous_loop.run()
+        assert {
+            v.dtype.name for node in asynchronous_loop.nodes for v in node.node.fields().values()
+        } == {"float32"}
 
 
-def test_bytes_are_those_of_the_messages():
-    """Dense: header and numbers, a message for every neighbour, channel and round."""
+def test_counted_bytes_equal_the_message_sizes():
+    """A dense message (header and values) goes to each neighbour, per channel and round."""
     made = rounds(NOISY, dsgd(lr=0.01), "star")
     for _ in range(10):
         made._advance()
-    # The first round's messages are known to all: the nodes start at one point.
+    # The first round sends no bytes, because all nodes start from the same model.
     assert made.bytes == 9 * 14 * (8 + 20 * 8)
     assert made.messages == 10 * 14
     one = choco(compressor="topk(4)").compressor.compress(np.arange(1.0, 21.0), None)
@@ -200,10 +206,10 @@ def test_bytes_are_those_of_the_messages():
     assert 0.8 < made.bytes / (9 * 16 * one.nbytes) < 1.2
 
 
-def test_replicas_for_all_cost_what_they_must():
-    """ "global": every message goes to all who are ever neighbours, in every round."""
+def test_global_replicas_cost_the_predicted_extra_bytes():
+    """With global replicas, each round's message goes to every node that is ever a neighbour."""
     method = motef(compressor="topk(4)")
-    # Neighbours ever, and in a round on average: three of one, and all seven of a quarter.
+    # Ratio of all-time neighbours to neighbours per round: 3 to 1, and 7 to 0.25.
     for graph, more in (("one-peer-exponential", 3), ("random-edge", 7 / 0.25)):
         sent = {}
         for replicas in ("links", "global"):

@@ -16,11 +16,12 @@ from offbeat.testing import verify_capabilities
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.tasks import Quadratic
 
-N, D = 8, 5
+N = 8
+D = 5
 CENTRES = np.random.default_rng(0).standard_normal((N, D)) * np.arange(1, N + 1)[:, None]
 NOISY = f"quadratic({D}, noise=0.3, workers={N})"
-AWAY = [{"worker": 2, "from_s": 3.5, "to_s": 9.0}]
-AWAY_AT_FIRST = [{"worker": 1, "from_s": 0.0, "to_s": 4.0}, *AWAY]
+OUTAGE = [{"worker": 2, "from_s": 3.5, "to_s": 9.0}]
+OUTAGES_FROM_START = [{"worker": 1, "from_s": 0.0, "to_s": 4.0}, *OUTAGE]
 MODES = ["synchronous", "asynchronous"]
 
 
@@ -51,11 +52,11 @@ class Descent(Gossip):
         return g
 
 
-def following(rule, **members):
+def make_method_class(rule, **members):
     return type("Mine", (Descent,), {"direction": rule, **members})
 
 
-def late(self, node, g):
+def normalize_every_25th_step(self, node, g):
     self.t = getattr(self, "t", 0) + 1
     return g / np.linalg.norm(g) if self.t % 25 == 0 else g
 
@@ -66,22 +67,26 @@ ONE_NODE_RULES = {
     "max": lambda self, node, g: g / np.abs(g).max(),
     "clip": lambda self, node, g: g * min(1.0, 15.0 / np.linalg.norm(g)),
     "length": lambda self, node, g: g / len(g),
-    "late": late,
+    "late": normalize_every_25th_step,
 }
 
 
 @pytest.mark.parametrize("name", ONE_NODE_RULES)
 def test_a_method_for_one_node_matches_a_plain_loop(name):
-    rule, task = ONE_NODE_RULES[name], Quadratic(CENTRES)
+    rule = ONE_NODE_RULES[name]
+    task = Quadratic(CENTRES)
     w = TOPOLOGIES.parse("ring", n=N).matrix(0).toarray()
-    x, selves = np.tile(task.initial(0), (N, 1)), [Descent() for _ in range(N)]
+    x = np.tile(task.initial(0), (N, 1))
+    selves = [Descent() for _ in range(N)]
     for _ in range(30):
         x = x + 0.5 * (w @ x - x)
         x = np.array([x[i] - 0.1 * rule(selves[i], None, x[i] - CENTRES[i]) for i in range(N)])
-    np.testing.assert_allclose(run(following(rule)(), task, steps=30).x, x.mean(0), atol=1e-12)
+    np.testing.assert_allclose(
+        run(make_method_class(rule)(), task, steps=30).x, x.mean(0), atol=1e-12
+    )
 
 
-def keeping(where):
+def make_momentum_class(where):
     def momentum(self, node, g):
         owner, name = (self, "m") if where == "self" else (node, where)
         setattr(owner, name, 0.5 * getattr(owner, name, 0.0) + g)
@@ -91,16 +96,18 @@ def keeping(where):
         node.m = 0 * node.x
         node.publish("x", node.x)
 
-    return following(momentum, init=init)
+    return make_method_class(momentum, init=init)
 
 
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("outages", [[], AWAY])
+@pytest.mark.parametrize("outages", [[], OUTAGE])
 def test_state_on_self_belongs_to_one_node(mode, outages):
     fleet = {"workers": N, "speeds": "1..2", "outages": outages, "on_outage": "lose"}
-    method = keeping("self")()
+    method = make_momentum_class("self")()
     on_self = run(method, fleet=fleet, mode=mode)
-    np.testing.assert_array_equal(on_self.x, run(keeping("m")(), fleet=fleet, mode=mode).x)
+    np.testing.assert_array_equal(
+        on_self.x, run(make_momentum_class("m")(), fleet=fleet, mode=mode).x
+    )
     assert not hasattr(method, "m")
     assert on_self.notes == []
 
@@ -111,8 +118,11 @@ def test_state_in_a_class_attribute_belongs_to_one_node(mode):
         self.state["m"] = 0.5 * self.state["m"] + g
         return self.state["m"]
 
-    kind, options = following(momentum, state={"m": 0.0}), {"fleet": f"{N} 1..2", "mode": mode}
-    np.testing.assert_array_equal(run(kind(), **options).x, run(keeping("m")(), **options).x)
+    kind = make_method_class(momentum, state={"m": 0.0})
+    options = {"fleet": f"{N} 1..2", "mode": mode}
+    np.testing.assert_array_equal(
+        run(kind(), **options).x, run(make_momentum_class("m")(), **options).x
+    )
     assert kind.state == {"m": 0.0}
 
 
@@ -121,7 +131,7 @@ def test_a_log_on_the_class_shows_the_run_and_not_the_trial():
         self.shapes.append(g.shape)
         return g
 
-    kind = following(record, shapes=[])
+    kind = make_method_class(record, shapes=[])
     run(kind(), steps=4)
     assert kind.shapes == 4 * [(N, D)]
 
@@ -145,9 +155,9 @@ class Noisy(Descent):
 @pytest.mark.parametrize(
     ("kind", "compressor"),
     [
-        (keeping("self"), "identity"),
-        (keeping("_m"), "identity"),
-        (following(windowed), "randk(0.6)"),
+        (make_momentum_class("self"), "identity"),
+        (make_momentum_class("_m"), "identity"),
+        (make_method_class(windowed), "randk(0.6)"),
         (Noisy, "identity"),
     ],
 )
@@ -162,7 +172,8 @@ def test_state_is_resumed_and_replayed(kind, compressor, mode, tmp_path):
 @pytest.mark.wide
 @pytest.mark.parametrize("engine", ["ray", "zmq"])
 def test_other_engines_compute_the_same(engine, tmp_path):
-    kind, options = following(windowed), {"task": "quadratic(5, noise=0.3)", "fleet": 3}
+    kind = make_method_class(windowed)
+    options = {"task": "quadratic(5, noise=0.3)", "fleet": 3}
     live = {"engine": engine, "clock": "real", "pace": 0.001, "folder": tmp_path}
     (tmp_path.parent / "windowed.py").write_text(WINDOWED_FILE)
     text = f"{tmp_path.parent / 'windowed.py'}:Windowed()"
@@ -200,20 +211,20 @@ def test_state_that_cannot_be_saved_is_refused_on_resume_only(tmp_path):
         self.seen = frozenset([float(g.flat[0])])
         return g
 
-    run(following(rule)(), folder=tmp_path)
+    run(make_method_class(rule)(), folder=tmp_path)
     with pytest.raises(offbeat.ConfigError, match=r"Mine\.seen changes .* frozenset cannot"):
-        offbeat.resume(tmp_path, algorithm=following(rule)(), overrides=["stop.steps=30"])
+        offbeat.resume(tmp_path, algorithm=make_method_class(rule)(), overrides=["stop.steps=30"])
 
 
 def shapes_in_run(rule, **members):
-    """The shapes of the gradients in the run's last round."""
+    """Return the shape of the gradients in the run's last round, and the result."""
     shapes = []
 
     def spy(self, node, g):
         shapes.append(g.shape)
         return rule(self, node, g)
 
-    result = run(following(spy, **members)())
+    result = run(make_method_class(spy, **members)())
     return shapes[-1], result
 
 
@@ -226,7 +237,7 @@ RATES = np.linspace(0.5, 1, N)[:, None]
         lambda self, node, g: g / np.linalg.norm(g, axis=-1, keepdims=True),
         lambda self, node, g: g / np.linalg.norm(g, axis=1)[:, None],
         lambda self, node, g: RATES * g,
-        keeping("self").direction,
+        make_momentum_class("self").direction,
         lambda self, node, g: g + np.random.standard_normal(g.shape),
     ],
 )
@@ -239,11 +250,13 @@ def test_a_method_for_stacked_nodes_stays_stacked(rule):
     np.testing.assert_array_equal(result.x, declared.x)
 
 
-def test_a_declaration_decides_and_is_not_inherited():
+def test_declared_capabilities_apply_and_are_not_inherited():
     assert shapes_in_run(Descent.direction, capabilities=Capabilities())[0] == (D,)
-    parent = following(Descent.direction, capabilities=Capabilities(batch_invariant=True))
+    parent = make_method_class(Descent.direction, capabilities=Capabilities(batch_invariant=True))
     child = type("Child", (parent,), {"direction": ONE_NODE_RULES["norm"]})
-    np.testing.assert_array_equal(run(child()).x, run(following(ONE_NODE_RULES["norm"])()).x)
+    np.testing.assert_array_equal(
+        run(child()).x, run(make_method_class(ONE_NODE_RULES["norm"])()).x
+    )
 
 
 def test_an_ambiguous_first_axis_gets_a_note():
@@ -257,7 +270,7 @@ def test_mixing_what_was_just_published_gets_a_note():
         node.publish("x", node.x - g)
         return -node.mix("x")
 
-    assert "mixes a channel after publishing" in run(following(rule)()).notes[0]
+    assert "mixes a channel after publishing" in run(make_method_class(rule)()).notes[0]
 
 
 def test_a_node_may_skip_publishing():
@@ -266,14 +279,17 @@ def test_a_node_may_skip_publishing():
         if g[0] > 0:
             node.publish("x", node.x)
 
-    task, w = Quadratic(CENTRES), TOPOLOGIES.parse("ring", n=N).matrix(0).toarray()
+    task = Quadratic(CENTRES)
+    w = TOPOLOGIES.parse("ring", n=N).matrix(0).toarray()
     x = public = np.tile(task.initial(0), (N, 1))
     for _ in range(20):
         x = x + 0.5 * (w @ public - public)
         g = x - CENTRES
         x = x - 0.1 * g
         public = np.where(g[:, :1] > 0, x, public)
-    result = run(following(Descent.direction, tell=tell, capabilities=Capabilities())(), task)
+    result = run(
+        make_method_class(Descent.direction, tell=tell, capabilities=Capabilities())(), task
+    )
     np.testing.assert_allclose(result.x, x.mean(0), atol=1e-12)
     assert result.final["consensus"] == pytest.approx(np.sqrt(x.var(0).sum()))
 
@@ -288,7 +304,7 @@ def with_capabilities(method, capabilities):
 @pytest.mark.each(10)
 @pytest.mark.parametrize("name", [name for name in METHODS if METHODS[name].synchronous])
 @pytest.mark.parametrize(
-    "faults", [{}, {"loss": 0.2}, {"outages": AWAY_AT_FIRST, "on_outage": "lose"}]
+    "faults", [{}, {"loss": 0.2}, {"outages": OUTAGES_FROM_START, "on_outage": "lose"}]
 )
 def test_built_in_methods_give_the_same_numbers_node_by_node(name, faults):
     method = METHODS[name]
@@ -302,24 +318,27 @@ def test_built_in_methods_give_the_same_numbers_node_by_node(name, faults):
 
 @pytest.mark.parametrize("method", ["motef", "beer", "deepsqueeze"])
 @pytest.mark.parametrize("compressor", ["identity", "topk(0.4)"])
-def test_a_node_may_be_away_before_it_has_published(method, compressor):
+def test_a_node_may_be_absent_before_it_has_published(method, compressor):
     task = Quadratic(np.tile(np.arange(5.0), (N, 1)))
-    fleet = {"workers": N, "outages": AWAY_AT_FIRST, "on_outage": "lose"}
+    fleet = {"workers": N, "outages": OUTAGES_FROM_START, "on_outage": "lose"}
     result = run(f"{method}(lr=0.05, compressor='{compressor}')", task, fleet, 400, evaluate={})
     assert result.final["loss"] < 1e-3 * result.metrics[0]["loss"]
 
 
 def test_a_stacked_checkpoint_continues_node_by_node(tmp_path):
-    stacked = with_capabilities(keeping("self")("topk(0.4)"), Capabilities(batch_invariant=True))
+    stacked = with_capabilities(
+        make_momentum_class("self")("topk(0.4)"), Capabilities(batch_invariant=True)
+    )
     run(stacked, steps=7, folder=tmp_path)
-    plain = with_capabilities(keeping("self")("topk(0.4)"), Capabilities())
+    plain = with_capabilities(make_momentum_class("self")("topk(0.4)"), Capabilities())
     resumed = offbeat.resume(tmp_path, algorithm=plain, overrides=["stop.steps=20"])
     np.testing.assert_array_equal(resumed.x, run(stacked).x)
     assert "continues one node at a time" in resumed.notes[0]
 
 
 def test_a_declared_method_is_vectorised_asynchronously(monkeypatch):
-    calls, compute = [], ExchangeWaves.compute
+    calls = []
+    compute = ExchangeWaves.compute
     monkeypatch.setattr(ExchangeWaves, "compute", lambda waves: (calls.append(1), compute(waves)))
     method = DSGD(0.1, 0.5, "adapt-then-combine")
     options = {"fleet": f"{N} lognormal(0.5)", "mode": "asynchronous"}
@@ -338,12 +357,14 @@ def in_place(self, node, g):
 
 def test_declarations_are_verified():
     stacks = Capabilities(batch_invariant=True, mutates_inputs=False)
-    verify_capabilities(following(Descent.direction, capabilities=stacks)())
+    verify_capabilities(make_method_class(Descent.direction, capabilities=stacks)())
     for rule in ("norm", "clip", "late"):
         with pytest.raises(AssertionError, match="Mine declares batch_invariant=True"):
-            verify_capabilities(following(ONE_NODE_RULES[rule], capabilities=stacks)())
+            verify_capabilities(make_method_class(ONE_NODE_RULES[rule], capabilities=stacks)())
     with pytest.raises(AssertionError, match="Mine declares mutates_inputs=False"):
-        verify_capabilities(following(Descent.direction, tell=in_place, capabilities=stacks)())
+        verify_capabilities(
+            make_method_class(Descent.direction, tell=in_place, capabilities=stacks)()
+        )
 
 
 class Thresholded(Identity):

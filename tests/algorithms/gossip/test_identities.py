@@ -31,9 +31,10 @@ EXACT = canonical()
 STEPS = 200
 
 
-def asked(method, task=NOISY, steps=STEPS, **more):
-    """``[steps, n, d]``: where a run wants its gradients."""
-    spied, found = copy.copy(method), []
+def record_query_points(method, task=NOISY, steps=STEPS, **more):
+    """Return the points ``[steps, n, d]`` at which a run requests gradients."""
+    spied = copy.copy(method)
+    found = []
 
     def ask(node):
         found.append(method.ask(node))
@@ -73,23 +74,26 @@ def test_the_canonical_problem_is_the_published_one():
     ],
     ids=lambda method: str(method.spec),
 )
-def test_one_method_is_another_in_the_corner(one, other):
-    assert np.abs(asked(one) - asked(other)).max() < 1e-12
+def test_special_cases_of_methods_coincide(one, other):
+    assert np.abs(record_query_points(one) - record_query_points(other)).max() < 1e-12
 
 
-def test_tracking_with_everything_sent_is_dsgt():
-    """MoTEF with lam = gamma = 1, identity, and G_0 = V_0 sent, is DSGT, combine first."""
+def test_uncompressed_motef_is_dsgt():
+    """With lam = gamma = 1 and G_0 = V_0 published, MoTEF is combine-first DSGT."""
 
     class Warm(MoTEF):
-        capabilities = Capabilities(batch_invariant=True)  # ``asked`` records all nodes at once
+        # ``record_query_points`` needs stacked nodes.
+        capabilities = Capabilities(batch_invariant=True)
 
         def begin(self, node, gradient):
             super().begin(node, gradient)
             node.publish("v", node.v)
 
-    warm = asked(Warm(lr=0.02, gamma=1.0, lam=1.0, compressor="identity"))
-    assert np.abs(warm - asked(dsgt(lr=0.02, order="combine-then-adapt"))).max() < 1e-12
-    cold = asked(MoTEF(lr=0.02, gamma=1.0, lam=1.0, compressor="identity"))
+    warm = record_query_points(Warm(lr=0.02, gamma=1.0, lam=1.0, compressor="identity"))
+    assert (
+        np.abs(warm - record_query_points(dsgt(lr=0.02, order="combine-then-adapt"))).max() < 1e-12
+    )
+    cold = record_query_points(MoTEF(lr=0.02, gamma=1.0, lam=1.0, compressor="identity"))
     assert np.abs(warm - cold).max() > 1e-6
 
 
@@ -101,12 +105,13 @@ def test_tracking_with_everything_sent_is_dsgt():
      METHODS["beer"], METHODS["motef"], METHODS["motef-vr"]],
     ids=lambda method: str(method.spec),
 )  # fmt: skip
-def test_means_of_what_is_tracked(method, topology):
+def test_tracking_invariants_hold_in_every_round(method, topology):
     """mean(V) = mean(M) always, and mean(X) moves by -lr mean(V)."""
     made = rounds(NOISY, method, topology)
     node = made.node
     for _ in range(STEPS):
-        x, v = node.x.mean(axis=0), node.v.mean(axis=0)
+        x = node.x.mean(axis=0)
+        v = node.v.mean(axis=0)
         made._advance()
         tracked = node.u if isinstance(method, DSGT) else node.m
         np.testing.assert_allclose(node.v.mean(axis=0), tracked.mean(axis=0), atol=1e-12)
@@ -116,11 +121,12 @@ def test_means_of_what_is_tracked(method, topology):
 
 @pytest.mark.wide
 def test_motef_from_zero_momentum_never_recovers():
-    """The published code's M_0 = 0: mean(V) - mean(M) stays mean(grad F(x_0)), the end is wrong."""
+    """With the released code's M_0 = 0, mean(V) - mean(M) stays mean(grad F(x_0)) forever."""
 
     class Released(MoTEF):
         def begin(self, node, gradient):
-            node.v, node.m = gradient, 0 * gradient
+            node.v = gradient
+            node.m = 0 * gradient
 
     made = rounds(EXACT, Released(lr=0.1 / L, gamma=0.2, lam=0.2, compressor="topk(4)"))
     first = made.node.v.mean(axis=0)
@@ -132,23 +138,27 @@ def test_motef_from_zero_momentum_never_recovers():
     assert away == pytest.approx(np.linalg.norm(EXACT.optimum), abs=0.01)
 
 
-def test_momentum_tracking_is_its_papers_recursion():
+def test_momentum_tracking_matches_its_papers_recursion():
     """U <- beta U + G ; X <- X W - lr (U - c) ; c <- (c - U) W + U, from U = c = 0."""
-    lr, beta = 0.005, 0.9
+    lr = 0.005
+    beta = 0.9
     w = rounds(NOISY, METHODS["momentum-tracking"]).network.whole(0).matrix.toarray()
     x = np.zeros((8, 20))
-    u, c, found = 0 * x, 0 * x, []
+    u = 0 * x
+    c = 0 * x
+    found = []
     for k in range(STEPS + 1):
         u = beta * u + NOISY.gradient(x, np.arange(8), np.full(8, k))[1]
-        x, c = w @ x - lr * (u - c), w @ (c - u) + u
+        x = w @ x - lr * (u - c)
+        c = w @ (c - u) + u
         found.append(x)
-    ours = asked(momentum_tracking(lr=lr, beta=beta))
+    ours = record_query_points(momentum_tracking(lr=lr, beta=beta))
     assert np.abs(ours - np.array(found[:STEPS])).max() < 1e-13
 
 
 @pytest.mark.parametrize(("method", "limit"), [(dsgd, 2.0), (ctad, 2 / 3)])
-def test_steps_up_to_which_dsgd_is_stable(method, limit):
-    """lr L < 2 where adapting comes first, else lr L < 1 + lambda_n(W) = 2/3: L = 1, a ring."""
+def test_dsgd_is_stable_up_to_the_predicted_learning_rate(method, limit):
+    """The limit is lr L < 2 if adapting comes first, else 1 + lambda_n(W) = 2/3 on this ring."""
     start = np.random.default_rng(0).standard_normal((8, 20))
     for share, stays in ((0.95, True), (1.05, False)):
         made = rounds(Quadratic(np.zeros((8, 20))), method(lr=share * limit), initial=start)
@@ -200,8 +210,8 @@ REFERENCE = [  # method, topology, more, {round: distance}
     REFERENCE,
     ids=[f"{method.spec} {topology}" for method, topology, _, _ in REFERENCE],
 )
-def test_reference_convergence(method, topology, more, reference):
-    """Exact gradients; distances from another program, to the digits it gives."""
+def test_convergence_matches_an_independent_implementation(method, topology, more, reference):
+    """The gradients are exact, and the distances agree to the digits given."""
     made = rounds(EXACT, method, topology, **more)
     for _ in range(max(reference)):
         made._advance()
@@ -211,7 +221,9 @@ def test_reference_convergence(method, topology, more, reference):
 
 
 def test_sparta_averages_the_same_coordinates_at_all_nodes():
-    before, after = asked(sparta(0.03, share=0.25), EXACT, steps=2, topology="complete")
+    before, after = record_query_points(
+        sparta(0.03, share=0.25), EXACT, steps=2, topology="complete"
+    )
     alike = np.ptp(after, axis=0) < 1e-12
     assert alike.sum() == 5  # of 20
     moved = before - 0.03 * EXACT.gradient(before, np.arange(8), np.zeros(8, int))[1]

@@ -1,4 +1,4 @@
-"""Consensus and innovation: its recursion, and who leaves a saddle when."""
+"""Consensus + innovation: its recursion, and the time it takes to escape a saddle."""
 
 import numpy as np
 import pytest
@@ -11,8 +11,10 @@ from offbeat.workers.tasks import quadratic, saddle
 
 
 def test_the_mean_follows_mean_gradients():
-    task, method = canonical(noise=0.1), innovation(lr=0.1, fade=0.7, gain=0.8, gain_fade=0.1)
-    made, mean = rounds(task, method, "matching"), np.zeros(20)
+    task = canonical(noise=0.1)
+    method = innovation(lr=0.1, fade=0.7, gain=0.8, gain_fade=0.1)
+    made = rounds(task, method, "matching")
+    mean = np.zeros(20)
     for t in range(1, 50):
         at = made.node.x, np.arange(8), np.full(8, t)
         mean = mean - 0.1 * t**-0.7 * task.gradient(*at)[1].mean(axis=0)
@@ -28,26 +30,27 @@ def test_on_a_complete_graph_one_round_is_consensus():
     np.testing.assert_allclose(made.node.x, np.tile(start.mean(axis=0), (8, 1)), atol=1e-15)
 
 
-def escapes(graph, noise=0.3, most=4000):
-    """The median of rounds until 16 nodes are at one of the two minima, over 15 seeds."""
-    method, stop = innovation(lr=1.0, gain=0.3), {"steps": most, "loss": 0.02}
+def count_rounds_to_escape(graph, noise=0.3, max_rounds=4000):
+    """Return the median over 15 seeds of the rounds until 16 nodes reach one of two minima."""
+    method = innovation(lr=1.0, gain=0.3)
+    stop = {"steps": max_rounds, "loss": 0.02}
     tasks = [saddle(4, workers=16, noise=noise, seed=seed) for seed in range(15 if noise else 1)]
     every = {"topology": graph, "stop": stop, "evaluate": {"steps": 4}}
     return np.median([offbeat.run(task, method, 16, **every).final["step"] for task in tasks])
 
 
 @pytest.mark.wide
-def test_a_saddle_is_left_the_sooner_the_larger_the_gap():
-    """Nodes that hardly talk go to different minima first, and have to agree on one."""
-    complete, hypercube, ring = map(escapes, ("complete", "hypercube", "ring"))
+def test_a_larger_spectral_gap_escapes_a_saddle_sooner():
+    """Poorly connected nodes first move to different minima, and then have to agree on one."""
+    complete, hypercube, ring = map(count_rounds_to_escape, ("complete", "hypercube", "ring"))
     assert complete <= hypercube < 50
     assert ring > 3 * hypercube
 
 
-def test_without_noise_nobody_leaves():
-    assert escapes("complete", noise=0.0, most=500) == 500
+def test_without_noise_no_node_leaves_the_saddle():
+    assert count_rounds_to_escape("complete", noise=0.0, max_rounds=500) == 500
 
 
-def test_mixing_has_to_outlast_steps():
+def test_the_mixing_gain_must_decay_more_slowly_than_the_step_size():
     with pytest.raises(ConfigError, match=r"gain_fade = 0\.7 must be below fade = 0\.6"):
         innovation(gain_fade=0.7)

@@ -1,4 +1,4 @@
-"""Scaffnew on graphs: its numbers, its invariants, and what silent rounds cost."""
+"""Scaffnew on graphs: reference round counts, invariants, and rounds without communication."""
 
 import numpy as np
 import pytest
@@ -11,24 +11,26 @@ from offbeat.algorithms.gossip.motef import MoTEF
 from offbeat.workers.tasks import quadratic
 
 
-def qa(n=16, d=40, condition=100):
+def make_quadratic(n=16, d=40, condition=100):
     return quadratic(d, workers=n, condition=condition, spread=5, axes=3)
 
 
 @pytest.mark.wide
 @pytest.mark.parametrize(
-    ("graph", "known"),  # rounds in which nodes talk until 1e-8, by p
+    ("graph", "known"),  # communication rounds to reach 1e-8, for each p
     [
         ("ring", {1.0: 777, 0.5: 592, 0.2: 1483}),
         ("hypercube", {0.5: 367, 0.2: 205, 0.1: 412}),
         ("complete", {0.5: 367, 0.2: 154, 0.1: 165}),
     ],
 )
-def test_talks_are_u_shaped_in_p(graph, known):
-    task, found = qa(), {}
+def test_communication_rounds_are_u_shaped_in_p(graph, known):
+    task = make_quadratic()
+    found = {}
     near = 1e-4 * np.linalg.norm(np.tile(task.optimum, (16, 1)))
     for p in known:
-        made, found[p] = rounds(task, graph_scaffnew(1.0, p), graph), 0
+        made = rounds(task, graph_scaffnew(1.0, p), graph)
+        found[p] = 0
         while np.linalg.norm(made.node.x - task.optimum) > near:
             made._advance()
             found[p] += made.network.round(made.round - 1).messages > 0
@@ -36,17 +38,22 @@ def test_talks_are_u_shaped_in_p(graph, known):
     assert min(found, key=found.get) == min(known, key=known.get)
 
 
-def test_by_hand():
-    """Against the paper's h, whose sum is zero and which ends at the gradients at the optimum."""
-    task, lr, p = qa(8, 10, 20), 0.7, 0.4
+def test_graph_scaffnew_matches_a_numpy_loop():
+    """The paper's h sums to zero, and converges to the gradients at the optimum."""
+    task = make_quadratic(8, 10, 20)
+    lr = 0.7
+    p = 0.4
     made = rounds(task, graph_scaffnew(lr, p), "ring")
-    network, x, h = made.network, np.zeros((8, 10)), np.zeros((8, 10))
+    network = made.network
+    x = np.zeros((8, 10))
+    h = np.zeros((8, 10))
     w = network.whole(0).matrix.toarray()
     for k in range(1500):
         made._advance()
         if network.round(k).messages:
             mixed = (x + w @ x) / 2
-            h, x = h + p / lr * (mixed - x), mixed
+            h = h + p / lr * (mixed - x)
+            x = mixed
         x = x - lr * (task.gradient(x, np.arange(8), np.zeros(8, int))[1] - h)
         np.testing.assert_allclose(made.node.x, x, atol=1e-9)
         assert np.abs(made.node.drift.sum(axis=0)).max() < 1e-11
@@ -55,19 +62,19 @@ def test_by_hand():
 
 
 def test_silent_rounds_cost_nothing():
-    """Bytes and seconds of latency are of the rounds in which nodes talk."""
+    """Only rounds with communication cost bytes and latency."""
     fleet = offbeat.Fleet(workers=8, latency_s=10.0)
-    made = rounds(qa(8, 10, 20), graph_scaffnew(1.0, 0.3), "ring", fleet)
+    made = rounds(make_quadratic(8, 10, 20), graph_scaffnew(1.0, 0.3), "ring", fleet)
     for _ in range(100):
         made._advance()
-    talks = sum(made.network.round(k).messages > 0 for k in range(100))
-    assert 15 < talks < 45
-    assert made.messages == 16 * talks
-    assert made.time_s == pytest.approx(100 + 10 * talks)
+    exchanges = sum(made.network.round(k).messages > 0 for k in range(100))
+    assert 15 < exchanges < 45
+    assert made.messages == 16 * exchanges
+    assert made.time_s == pytest.approx(100 + 10 * exchanges)
 
 
 class Pausing(MoTEF):
-    """Compressed differences, in half of the rounds."""
+    """A compressed method that communicates in half of the rounds."""
 
     asynchronous = True
 
@@ -75,10 +82,11 @@ class Pausing(MoTEF):
         return bool(rng.random() < 0.5)
 
 
-def test_copies_stay_right_where_a_compressed_method_pauses():
+def test_replicas_stay_correct_when_a_compressed_method_skips_rounds():
     method = Pausing(0.02, 0.3, 0.2, "topk(4)")
     task = canonical(noise=0.1)
-    whole, alone = rounds(task, method), Peers(task, method)
+    whole = rounds(task, method)
+    alone = Peers(task, method)
     for _ in range(40):
         whole._advance()
         alone.advance()
@@ -86,7 +94,7 @@ def test_copies_stay_right_where_a_compressed_method_pauses():
     np.testing.assert_allclose(whole.node.x, alone.x, atol=1e-10)
 
 
-def test_without_common_rounds_there_is_no_common_coin():
+def test_skipping_rounds_is_refused_in_asynchronous_mode():
     for method in (METHODS["graph-scaffnew"], Pausing(0.02, 0.3, 0.2, "topk(4)")):
         with pytest.raises(ConfigError, match="equally many rounds"):
             offbeat.run(canonical(), method, 8, topology="ring", mode="asynchronous")

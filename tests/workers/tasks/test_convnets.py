@@ -43,7 +43,8 @@ def test_every_crop_occurs_and_nothing_else(flip):
 
 def test_augmentation_uses_only_its_generator_and_keeps_its_input():
     images = torch.rand(8, 3, 8, 8)
-    original, state = images.clone(), torch.get_rng_state()
+    original = images.clone()
+    state = torch.get_rng_state()
     first, again, other = (
         RandomCropFlip()(images, torch.Generator().manual_seed(seed)) for seed in (1, 1, 2)
     )

@@ -1,4 +1,4 @@
-"""The lopsided form of the least-squares task."""
+"""The least-squares task with outlier workers."""
 
 import numpy as np
 

@@ -1,4 +1,4 @@
-"""The language model and the toy of mixtures: what they are, that they learn, mistakes."""
+"""The language-model and Gaussian-mixture tasks: definitions, training and errors."""
 
 import lzma
 import math
@@ -21,9 +21,10 @@ def row(x, worker=0, draw=0):
     return x[None], np.array([worker]), np.array([draw])
 
 
-def test_the_gradient_is_that_of_the_text():
-    """Loss and gradient by hand: windows of the worker's share, the next byte of each position."""
-    task, text = lm(**SMALL), np.frombuffer(read_text("topics"), np.uint8)
+def test_loss_and_gradient_match_plain_pytorch():
+    """The reference predicts the next byte in windows of the worker's shard."""
+    task = lm(**SMALL)
+    text = np.frombuffer(read_text("topics"), np.uint8)
     x = task.initial(0)
     losses, gradients = task.gradient(*row(x, 1, 5))
     module = Transformer(BYTES, 16, *SHAPES["0.1M"])
@@ -34,12 +35,12 @@ def test_the_gradient_is_that_of_the_text():
     logits = module(windows[:, :-1])
     loss = torch.nn.functional.cross_entropy(logits.reshape(-1, BYTES), windows[:, 1:].reshape(-1))
     loss.backward()
-    by_hand = torch.cat([p.grad.reshape(-1) for p in module.parameters()]).numpy()
+    expected = torch.cat([p.grad.reshape(-1) for p in module.parameters()]).numpy()
     assert losses[0] == pytest.approx(loss.item(), rel=1e-6)
-    np.testing.assert_allclose(gradients[0], by_hand, rtol=1e-4, atol=1e-7)
+    np.testing.assert_allclose(gradients[0], expected, rtol=1e-4, atol=1e-7)
 
 
-def test_a_byte_is_told_from_those_before_it_only():
+def test_predictions_depend_only_on_earlier_tokens():
     module = Transformer(BYTES, 16, *SHAPES["0.1M"], seed=3)
     one = torch.randint(BYTES, (1, 16), generator=torch.Generator().manual_seed(0))
     other = one.clone()
@@ -50,8 +51,8 @@ def test_a_byte_is_told_from_those_before_it_only():
     assert (apart[9:] > 0).all()
 
 
-def test_sizes_are_what_they_are_called():
-    """Beside their embeddings, whose size depends on the vocabulary: 12 layers width^2."""
+def test_parameter_counts_match_the_size_names():
+    """Apart from embeddings, which depend on the vocabulary, there are 12 layers width^2."""
     for name, bytes_m, words_m in (
         ("0.1M", 0.12, None),
         ("1M", 1.03, None),
@@ -107,7 +108,7 @@ def test_characters_of_the_bundled_text_are_learnt():
     assert result.final["perplexity"] < result.metrics[0]["perplexity"] / 2
 
 
-def test_texts_without_characters_are_told(tmp_path):
+def test_invalid_character_texts_are_refused(tmp_path):
     path = tmp_path / "a.txt"
     for data, message in (
         (b"ab\xff", f"lm: {path} is not UTF-8 (invalid start byte at byte 2), so it has no"),
@@ -122,7 +123,7 @@ def test_texts_without_characters_are_told(tmp_path):
         lm(tokens="words")
 
 
-def test_a_text_may_be_packed(tmp_path):
+def test_xz_compressed_texts_are_read(tmp_path):
     (tmp_path / "a.txt").write_bytes(b"in the ")
     (tmp_path / "b.txt.xz").write_bytes(lzma.compress(b"beginning"))
     assert read_text(f"{tmp_path}/*") == b"in the \nbeginning"
@@ -132,9 +133,10 @@ def test_a_text_may_be_packed(tmp_path):
 
 
 @pytest.mark.wide
-def test_it_learns_and_is_repeatable_and_resumes(tmp_path):
-    """Local AdamW, Delayed Nesterov: a seventh of a new model's perplexity in 240 local steps."""
-    method, fleet = "delayed-nesterov(dylu=true, grace_s=1.0)", "3 1..3"
+def test_the_language_model_trains_resumes_and_replays(tmp_path):
+    """Local AdamW with Delayed Nesterov cuts perplexity to a seventh in 240 local steps."""
+    method = "delayed-nesterov(dylu=true, grace_s=1.0)"
+    fleet = "3 1..3"
     options = {"work": ADAMW, "evaluate": {"gradients": 80}}
     whole = offbeat.run(lm(**SMALL), method, fleet, stop={"gradients": 240}, **options)
     assert whole.final["perplexity"] < whole.metrics[0]["perplexity"] / 7
@@ -148,14 +150,14 @@ def test_it_learns_and_is_repeatable_and_resumes(tmp_path):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"data": "/nowhere/*.txt"}, 'no text file "/nowhere/*.txt"; give a path, a glob such as'),
+        ({"data": "/nowhere/*.txt"}, 'no text file "/nowhere/*.txt". Pass a path, a glob such as'),
         ({"workers": 100_000}, "are too few for 100000 workers and windows of 64 tokens"),
         ({"holdout": 1.5}, "holdout=1.5 leaves nothing to learn from"),
         ({"size": "2M"}, "\"size\" should be '0.1M', '1M'"),
         ({"device": "cuda:7"}, "torch sees no GPU"),
     ],
 )
-def test_mistakes_are_told(options, message):
+def test_invalid_options_are_refused(options, message):
     if "device" in options and torch.cuda.is_available():
         pytest.skip("there is a GPU")
     with pytest.raises(ConfigError) as caught:
@@ -163,9 +165,10 @@ def test_mistakes_are_told(options, message):
     assert message in str(caught.value)
 
 
-def test_mixtures_are_what_the_toy_says():
+def test_the_mixtures_task_matches_its_definition():
     task = mixtures(16, samples=6400, clusters=8, noise=0.05, evaluated=640)
-    features, labels = task.shards.features, task.shards.labels
+    features = task.shards.features
+    labels = task.shards.labels
     assert task.dim == 512 * 16 + 16 + 16 * 4 + 4
     assert np.bincount(labels).tolist() == [1600] * 4
     assert [len(features[task.shards.draws.share(w)]) for w in range(4)] == [1600] * 4
@@ -176,7 +179,7 @@ def test_mixtures_are_what_the_toy_says():
     assert np.abs(x[: 512 * 16]).std() > 0
     facts = task.evaluate(x)
     assert facts["loss"] == pytest.approx(math.log(4), abs=0.05)
-    seen = task._seen
+    seen = task._evaluated_rows
     logits = task.model.logits(x, features[seen]).astype(float)
     logp = logits - np.log(np.exp(logits).sum(axis=1, keepdims=True))
     assert facts["loss"] == pytest.approx(-logp[np.arange(len(seen)), labels[seen]].mean())
@@ -186,10 +189,11 @@ def test_mixtures_are_what_the_toy_says():
 
 @pytest.mark.wide
 def test_matched_outer_steps_make_asynchronous_sgd_synchronous():
-    """The toy, small: equal displacement by four pseudo-gradients, equal loss, a third of time."""
+    """With matched outer step sizes, the same loss is reached in a third of the time."""
     fleet = offbeat.Fleet(workers=4, speeds=[0.58, 0.75, 1.51, 3.33])
     work = "local-steps(adamw(lr=2e-4), steps=20, fresh=true)"
-    task, options = mixtures(128), {"work": work, "stop": {"gradients": 1600}}
+    task = mixtures(128)
+    options = {"work": work, "stop": {"gradients": 1600}}
     sync = offbeat.run(task, "diloco(lr=0.7, outer=sgd, sample_shards=true)", fleet, **options)
     method = "async-local-sgd(lr=0.175, outer=sgd, grace_s=0.5, charged=false, sample_shards=true)"
     other = offbeat.run(task, method, fleet, **options)

@@ -1,4 +1,4 @@
-"""Gradients against finite differences, batches against single calls, samples against theory."""
+"""Built-in tasks: gradients against finite differences, batching, sampling, and task files."""
 
 import numpy as np
 import pytest
@@ -34,10 +34,11 @@ TASKS = {
 
 
 @pytest.mark.wide
-def test_noise_in_training_widens_what_is_certified():
-    """The mean radius of a network on digits doubles; each gradient has noise of its own."""
+def test_input_noise_in_training_increases_the_certified_radius():
+    """Each job must also draw its own noise, reproducibly."""
     plain = "mlp(digits, hidden=[16])"
-    stop, probe = {"steps": 100}, ["certify(0.5, draws=50, risk=0.01)"]
+    stop = {"steps": 100}
+    probe = ["certify(0.5, draws=50, risk=0.01)"]
     options = {"work": "local-steps(sgd(0.1), steps=10)", "stop": stop}
     options |= {"evaluate": {"steps": 100, "probe": probe}}
     one, other = (
@@ -45,25 +46,28 @@ def test_noise_in_training_widens_what_is_certified():
         for task in (plain, f"noisy('{plain}', 0.5)")
     )
     assert other > 1.5 * one
-    task, job = noisy("logistic(iris)", 0.5), np.array([[1, 4], [1, 4], [1, 5]]).T
+    task = noisy("logistic(iris)", 0.5)
+    job = np.array([[1, 4], [1, 4], [1, 5]]).T
     g = task.gradient(np.ones((3, task.dim), np.float32), *job)[1]
     np.testing.assert_array_equal(g[0], g[1])
     assert not np.allclose(g[0], g[2])
 
 
-EVERY = pytest.mark.parametrize("name", TASKS)
+EACH_TASK = pytest.mark.parametrize("name", TASKS)
 
 
-@EVERY
+@EACH_TASK
 @pytest.mark.parametrize("batch", [7, "full"])
 def test_gradient_is_the_derivative_of_the_loss(name, batch):
     task = TASKS[name](dtype="float64", batch=batch)
     g = np.random.default_rng(0)
     x = task.initial(0) + 0.3 * g.standard_normal(task.dim)
-    worker, draw = np.array([1]), np.array([4])
+    worker = np.array([1])
+    draw = np.array([4])
     _, gradient = task.gradient(x[None], worker, draw)
     for _ in range(5):
-        v, h = g.standard_normal(task.dim), 1e-6
+        v = g.standard_normal(task.dim)
+        h = 1e-6
         ahead, _ = task.gradient((x + h * v)[None], worker, draw)
         behind, _ = task.gradient((x - h * v)[None], worker, draw)
         assert float((ahead - behind)[0] / (2 * h)) == pytest.approx(
@@ -71,7 +75,7 @@ def test_gradient_is_the_derivative_of_the_loss(name, batch):
         )
 
 
-@EVERY
+@EACH_TASK
 def test_objective_is_the_mean_of_the_workers_full_losses(name):
     task = TASKS[name](dtype="float64", batch="full", partition="dirichlet(1.0)")
     x = task.initial(0) + 0.1
@@ -82,16 +86,17 @@ def test_objective_is_the_mean_of_the_workers_full_losses(name):
     assert 0 <= facts["accuracy"] <= 1
 
 
-@EVERY
+@EACH_TASK
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("sampling", ["replacement", "passes"])
 def test_a_row_does_not_depend_on_its_batch(name, dtype, sampling):
-    """Bit for bit: alone, in a small batch, in one that is cut into several pieces."""
+    """A job's result is bitwise equal alone, in a small batch, and in a chunked large one."""
     task = TASKS[name](dtype=dtype, sampling=sampling, batch=16)
     g = np.random.default_rng(1)
     k = 700
     x = g.standard_normal((k, task.dim)).astype(dtype)
-    worker, draw = g.integers(3, size=k), g.integers(200, size=k)
+    worker = g.integers(3, size=k)
+    draw = g.integers(200, size=k)
     losses, gradients = task.gradient(x, worker, draw)
     assert gradients.dtype == np.dtype(dtype)
     for size in (1, 2, FEW, FEW + 1, 150):
@@ -113,18 +118,18 @@ def test_a_row_does_not_depend_on_its_batch(name, dtype, sampling):
         noisy_softmax(mlp("iris", workers=3, hidden=[5])),
     ],
 )
-def test_slopes_are_gradients_with_losses_or_without(task):
+def test_slopes_equals_gradient_but_may_omit_finite_losses(task):
     x = np.random.default_rng(1).standard_normal((700, task.dim)).astype(np.float32)
     job = np.arange(700) % 3, np.arange(700)
     for scale in np.float32([1, 1e35]):  # some losses are not finite
         with np.errstate(over="ignore", invalid="ignore"):
             losses, gradients = task.gradient(scale * x, *job)
-            told, alone = task.slopes(scale * x, *job)
+            returned_losses, alone = task.slopes(scale * x, *job)
         np.testing.assert_array_equal(alone, gradients)
-        if told is None:
+        if returned_losses is None:
             assert np.isfinite(losses).all()
         else:
-            np.testing.assert_array_equal(told, losses)
+            np.testing.assert_array_equal(returned_losses, losses)
 
 
 def test_mlp_equals_torch():
@@ -135,13 +140,15 @@ def test_mlp_equals_torch():
     with torch.no_grad():
         at = 0
         for layer in (net[0], net[2]):
-            i, o = layer.in_features, layer.out_features
+            i = layer.in_features
+            o = layer.out_features
             layer.weight.copy_(torch.from_numpy(x[at : at + i * o].reshape(i, o).T.copy()))
             layer.bias.copy_(torch.from_numpy(x[at + i * o : at + i * o + o].copy()))
             at += i * o + o
     shards = task.shards
     mine = shards.draws.share(1)
-    a, y = torch.from_numpy(shards.features[mine]), torch.from_numpy(shards.labels[mine])
+    a = torch.from_numpy(shards.features[mine])
+    y = torch.from_numpy(shards.labels[mine])
     value = torch.nn.functional.cross_entropy(net(a), y)
     value.backward()
     loss, gradient = task.gradient(x[None], np.array([1]), np.array([0]))
@@ -160,8 +167,8 @@ def test_samples_are_uniform_and_uncorrelated():
     assert 60 < chi2 < 150  # 99 degrees of freedom: mean 99, deviation 14
     centred = rows - rows.mean()
     for shifted in (
-        (centred[1:] * centred[:-1]).mean(),  # the next job, same place
-        (centred[:, 1:] * centred[:, :-1]).mean(),  # the same job, next place
+        (centred[1:] * centred[:-1]).mean(),  # next job, same position
+        (centred[:, 1:] * centred[:, :-1]).mean(),  # same job, next position
         (centred[1:, :-1] * centred[:-1, 1:]).mean(),
     ):
         assert abs(shifted) / centred.var() < 0.01
@@ -192,7 +199,8 @@ def test_noise_of_the_quadratic_has_its_variance():
 
 def torch_task(module=None, **options):
     g = torch.Generator().manual_seed(0)
-    a, y = torch.randn(60, 6, generator=g), torch.randint(3, (60,), generator=g)
+    a = torch.randn(60, 6, generator=g)
+    y = torch.randint(3, (60,), generator=g)
     torch.manual_seed(1)
     module = module or torch.nn.Sequential(
         torch.nn.Linear(6, 5), torch.nn.Tanh(), torch.nn.Linear(5, 3)
@@ -208,7 +216,8 @@ def test_torch_batched_equals_one_by_one():
     k = 40
     g = np.random.default_rng(0)
     x = task.initial(0) + 0.1 * g.standard_normal((k, task.dim))
-    worker, draw = g.integers(4, size=k), g.integers(9, size=k)
+    worker = g.integers(4, size=k)
+    draw = g.integers(9, size=k)
     losses, gradients = task.gradient(x, worker, draw)
     for j in range(k):
         part = slice(j, j + 1)
@@ -230,7 +239,7 @@ def test_torch_objective_matches_its_gradients_and_trains():
     assert result.final["loss"] < 0.8 * facts["loss"]
 
 
-def test_torch_map_style_dataset_and_dropout_are_addressed():
+def test_dropout_with_a_map_style_dataset_is_reproducible_per_job():
     class Squares(torch.utils.data.Dataset):
         def __len__(self):
             return 30
@@ -244,7 +253,8 @@ def test_torch_map_style_dataset_and_dropout_are_addressed():
     loss = torch.nn.functional.mse_loss
     task = TorchTask(module, loss, Squares(), workers=3, batch=5)
     x = np.tile(task.initial(0), (20, 1))
-    worker, draw = np.arange(20) % 3, np.arange(20)
+    worker = np.arange(20) % 3
+    draw = np.arange(20)
     _, first = task.gradient(x, worker, draw)
     torch.manual_seed(99)
     _, again = task.gradient(x[3:5], worker[3:5], draw[3:5])
@@ -269,11 +279,12 @@ def test_a_module_that_cannot_be_vmapped_is_looped_over(caplog):
     assert sum("cannot be vmapped" in r.message for r in caplog.records) == 1
 
 
-def test_frozen_parameters_stay_and_functional_dropout_is_addressed():
+def test_frozen_parameters_are_excluded_and_functional_dropout_is_reproducible():
     class Net(torch.nn.Module):
         def __init__(self):
             super().__init__()
-            self.a, self.b = torch.nn.Linear(6, 5), torch.nn.Linear(5, 3)
+            self.a = torch.nn.Linear(6, 5)
+            self.b = torch.nn.Linear(5, 3)
             self.a.requires_grad_(False)
 
         def forward(self, x):
@@ -287,7 +298,7 @@ def test_frozen_parameters_stay_and_functional_dropout_is_addressed():
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected_error"),
     [
         ({"batch": 0}, "\"batch\" should be greater than or equal to 1, or should be 'full'|batch"),
         ({"sampling": "pass"}, "sampling.*'replacement' or 'passes'"),
@@ -296,13 +307,13 @@ def test_frozen_parameters_stay_and_functional_dropout_is_addressed():
         ({"wrkers": 3}, 'did you mean "workers"'),
     ],
 )
-def test_torch_task_mistakes_are_one_sentence(options, said):
-    with pytest.raises(offbeat.ConfigError, match=said) as caught:
+def test_invalid_torch_task_options_are_refused(options, expected_error):
+    with pytest.raises(offbeat.ConfigError, match=expected_error) as caught:
         torch_task(**options)
     assert str(caught.value).startswith("TorchTask: ")
 
 
-MINE = """
+TASK_FILE = """
 import torch
 from {beside} import WIDTH
 
@@ -318,13 +329,13 @@ def wrong():
 
 @pytest.fixture
 def mine(tmp_path):
-    """A file of a user's, which imports another beside it."""
+    """Write a task file that imports a sibling module, and return its path."""
     (tmp_path / "width_of_mine.py").write_text("WIDTH = 2\n")
-    (tmp_path / "mine.py").write_text(MINE.format(beside="width_of_mine"))
+    (tmp_path / "mine.py").write_text(TASK_FILE.format(beside="width_of_mine"))
     return tmp_path / "mine.py"
 
 
-def test_a_file_of_ones_own_is_a_task_in_a_run_folder_too(mine, tmp_path):
+def test_a_task_file_trains_and_replays_from_a_run_folder(mine, tmp_path):
     options = {"stop": {"steps": 60}, "seed": 5, "folder": tmp_path / "run"}
     result = offbeat.run(f"torch:{mine}", "pure(lr=0.1)", "3 1..3", **options)
     task = result.experiment.task
@@ -332,19 +343,20 @@ def test_a_file_of_ones_own_is_a_task_in_a_run_folder_too(mine, tmp_path):
     np.testing.assert_array_equal(offbeat.replay(tmp_path / "run").x, result.x)
     other = TASK_REGISTRY.parse(f"torch:{mine}", workers=3, seed=6)
     assert task.dim == 3
-    assert not np.array_equal(task.initial(0), other.initial(0))  # the seed is of the module, too
+    # The seed also initialises the module.
+    assert not np.array_equal(task.initial(0), other.initial(0))
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected_error"),
     [
         ({"make": "mak"}, 'has no function "mak"; did you mean "make"'),
-        ({"make": "wrong"}, r"wrong\(\) in .* answered Linear, not \(module, loss, dataset\)"),
+        ({"make": "wrong"}, r"wrong\(\) in .* returned Linear, not \(module, loss, dataset\)"),
         ({"file": "nowhere.py"}, "there is no file nowhere.py"),
     ],
 )
-def test_mistakes_of_a_file_of_ones_own(mine, options, said):
-    with pytest.raises(offbeat.ConfigError, match=said):
+def test_invalid_task_files_are_refused(mine, options, expected_error):
+    with pytest.raises(offbeat.ConfigError, match=expected_error):
         TASK_REGISTRY.table({"name": "torch", "file": str(mine), **options})
 
 
@@ -355,11 +367,11 @@ def test_mistakes_of_a_file_of_ones_own(mine, options, said):
         {"name": "torch", "file": "{}"},
         "{}:Task",
         {"name": "logistic", "partition": "{}:Parts"},
-        r"logistic(digits, partition='{}\x3aParts')",  # which reads as the one above
+        r"logistic(digits, partition='{}\x3aParts')",  # escapes to the case above
     ],
 )
-def test_a_table_from_elsewhere_runs_no_file(mine, task):
-    """What a server sends to a worker is read so."""
+def test_a_table_from_a_remote_server_cannot_execute_a_file(mine, task):
+    """A worker reads the server's table with ``for_worker``."""
     mine.write_text("raise AssertionError('it ran')")
     if isinstance(task, str):
         task = task.replace("{}", str(mine))
@@ -371,16 +383,18 @@ def test_a_table_from_elsewhere_runs_no_file(mine, task):
         from_table({"task": task, "algorithm": "pure"})
 
 
-def test_a_file_of_ones_own_is_not_served(mine):
+def test_a_task_file_is_refused_by_the_zmq_engine(mine):
     with pytest.raises(offbeat.ConfigError, match='"own-loop", and let your loops join'):
         offbeat.run(f"torch:{mine}", "pure", "3", engine="zmq")
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
-def test_a_torch_task_moves_to_a_device_that_is_there():
+def test_moving_to_an_unavailable_device_is_refused():
     task = lm(workers=2)
     assert task.to("cpu") is task
-    with pytest.raises(offbeat.ConfigError, match=r'device "cuda" is not there; torch sees no GPU'):
+    with pytest.raises(
+        offbeat.ConfigError, match=r'device "cuda" is not available: torch sees no GPU'
+    ):
         task.to("cuda")
 
 
@@ -388,10 +402,8 @@ def test_a_torch_task_moves_to_a_device_that_is_there():
 @pytest.mark.parametrize("batch", [1, 5])
 def test_cross_entropy_of_a_row_does_not_depend_on_the_others(classes, batch):
     g = np.random.default_rng(0)
-    z, y = (
-        g.standard_normal((60, batch, classes), np.float32),
-        g.integers(classes, size=(60, batch)),
-    )
+    z = g.standard_normal((60, batch, classes), np.float32)
+    y = g.integers(classes, size=(60, batch))
     c = np.full(batch, 1 / batch, np.float32)
     losses, residuals = cross_entropy(z.copy(), y.astype(np.uint8), c)
     p = np.exp(z) / np.exp(z).sum(axis=2, keepdims=True)
@@ -402,7 +414,7 @@ def test_cross_entropy_of_a_row_does_not_depend_on_the_others(classes, batch):
 
 
 @pytest.mark.parametrize("scale", [0.0, 0.2, 100.0])
-def test_accuracy_is_that_of_argmax_also_where_logits_tie(scale):
+def test_accuracy_matches_argmax_even_with_tied_logits(scale):
     task = logistic("digits")
     x = np.round(scale * np.random.default_rng(0).standard_normal(task.dim, np.float32))
     x += np.float32(scale > 1) * np.linspace(0, 1, task.dim, dtype=np.float32)

@@ -1,4 +1,4 @@
-"""Networks that are trained by another gradient than their loss's."""
+"""Task wrappers that replace the gradient: target projection and noisy softmax."""
 
 import numpy as np
 import pytest
@@ -19,14 +19,15 @@ def accuracy(task, lr=0.3, steps=400):
 
 @pytest.mark.wide
 @pytest.mark.parametrize(("norm", "lr", "steps"), [("l2", 0.1, 400), ("l1", 0.03, 1200)])
-def test_layers_learn_by_themselves_nearly_as_well(norm, lr, steps):
-    """Within 5 % of back-propagation, in a shallow network."""
+def test_target_projection_nearly_matches_backpropagation(norm, lr, steps):
+    """Its accuracy is within 5 points on a shallow network."""
     plain = mlp("digits", workers=4, hidden=[64, 32], activation="tanh")
     own = target_projection(plain, norm=norm)
     assert accuracy(own, lr, steps) > accuracy(plain) - 0.05
-    x, (last, *_) = plain.initial(0), reversed(plain.parts.values())
+    x = plain.initial(0)
+    (last, *_) = reversed(plain.parts.values())
     other = x.copy()
-    other[plain.parts["2.weight"]] += 1  # behind the others, who do not notice
+    other[plain.parts["2.weight"]] += 1  # the last layer does not affect earlier layers' updates
     rows = own.gradient(np.array([x, other]), np.array([0, 0]), np.array([5, 5]))[1]
     assert np.array_equal(*rows[:, : plain.parts["2.weight"].start])
     assert not np.array_equal(*rows[:, last])
@@ -36,10 +37,12 @@ def test_layers_learn_by_themselves_nearly_as_well(norm, lr, steps):
     np.testing.assert_allclose(whole.full(*jobs)[1], whole.gradient(*jobs, jobs[1])[1], atol=1e-6)
 
 
-def test_a_softmax_with_noise_postpones_what_is_easy():
+def test_noisy_softmax_raises_the_loss_and_has_a_correct_gradient():
     plain = mlp("iris", workers=3, hidden=[6, 5], activation="tanh", dtype="float64")
-    x, jobs = plain.initial(0), (ONE, ONE + 7)
-    g, draws = np.random.default_rng(0), np.arange(3)
+    x = plain.initial(0)
+    jobs = (ONE, ONE + 7)
+    g = np.random.default_rng(0)
+    draws = np.arange(3)
     same = noisy_softmax(plain, 0.0).gradient(x[None], *jobs)
     np.testing.assert_allclose(same[1], plain.gradient(x[None], *jobs)[1], rtol=1e-12, atol=1e-15)
     task = noisy_softmax(plain, 0.7)
@@ -54,17 +57,20 @@ def test_a_softmax_with_noise_postpones_what_is_easy():
     assert accuracy(noisy_softmax(mlp("iris", workers=3), 0.3)) > 0.9
 
 
-def test_noise_on_a_score_goes_with_one_less_the_cosine():
-    """Of an input along its class's weights nothing is taken, of others xi |W| |h| (1 - cos)."""
-    model, y, one = NoisySoftmax(MLP([2, 2])), np.zeros((1, 1), int), np.ones(1)
+def test_noisy_softmax_noise_scales_with_one_minus_the_cosine():
+    """The correct class's score is reduced by xi |W| |h| (1 - cos)."""
+    model = NoisySoftmax(MLP([2, 2]))
+    y = np.zeros((1, 1), int)
+    one = np.ones(1)
     for cosine in (1.0, 0.5, -0.3):
         weights = np.array([[2 * cosine, 0], [2 * (1 - cosine**2) ** 0.5, 0]])
-        x, a = np.append(weights.ravel(), [0.0, 0])[None], np.array([[[3.0, 0, 0.7]]])
+        x = np.append(weights.ravel(), [0.0, 0])[None]
+        a = np.array([[[3.0, 0, 0.7]]])
         score = 6 * cosine - 0.7 * 6 * (1 - cosine)
         assert model.gradient(x, a, y, one)[0][0] == pytest.approx(np.log1p(np.exp(-score)))
 
 
-def test_they_are_for_networks():
+def test_both_wrappers_refuse_tasks_that_are_not_networks():
     for wrapper in (target_projection, noisy_softmax):
         with pytest.raises(ConfigError, match="takes mlp or a torch task, not logistic"):
             wrapper(logistic("iris", workers=3))

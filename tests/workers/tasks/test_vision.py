@@ -50,7 +50,8 @@ def test_the_first_layer_standardises_the_training_images(folder):
 
 
 def test_augmentation_changes_training_and_not_evaluation(folder):
-    augmented, plain = cnn(folder), cnn(folder, augment=False)
+    augmented = cnn(folder)
+    plain = cnn(folder, augment=False)
     assert augmented.evaluate(plain.initial(0)) == plain.evaluate(plain.initial(0))
     assert not np.array_equal(compute_gradient(augmented), compute_gradient(plain))
     with pytest.raises(ConfigError, match="flip=true has no effect"):

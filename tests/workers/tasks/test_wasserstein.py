@@ -1,4 +1,4 @@
-"""Tasks that are robust to shifts of their samples."""
+"""The Wasserstein task wrapper, which trains for robustness to shifted inputs."""
 
 import numpy as np
 import pytest
@@ -12,9 +12,13 @@ from offbeat.workers.tasks.wasserstein import WorstCase
 
 
 class Linear:
-    """loss = <w, a>."""
+    """A model whose loss is <w, a>."""
 
-    dim, labelled, initial, inputs, hits = 3, False, None, None, None
+    dim = 3
+    labelled = False
+    initial = None
+    inputs = None
+    hits = None
 
     def gradient(self, x, a, y, c):
         return np.vecdot(np.matvec(a, x), c), np.vecmat(np.broadcast_to(c, a.shape[:2]), a)
@@ -24,10 +28,12 @@ class Linear:
 
 
 @pytest.mark.parametrize(("rate", "ascent"), [(0.5, 1), (0.2, 60)])
-def test_of_a_linear_loss_it_adds_the_squared_length_of_w(rate, ascent):
+def test_the_robust_linear_loss_matches_its_closed_form(rate, ascent):
     """max_z <w, z> - gamma / 2 |z - a|^2 = <w, a> + |w|^2 / (2 gamma), at gamma = 2."""
     g = np.random.default_rng(0)
-    x, a, c = g.standard_normal((4, 3)), g.standard_normal((4, 5, 3)), np.full(5, 0.2)
+    x = g.standard_normal((4, 3))
+    a = g.standard_normal((4, 5, 3))
+    c = np.full(5, 0.2)
     losses, gradients = WorstCase(Linear(), 2.0, ascent, rate).gradient(x, a, None, c)
     plain = Linear().gradient(x, a, None, c)
     np.testing.assert_allclose(losses, plain[0] + np.vecdot(x, x) / 4, rtol=1e-7)
@@ -43,20 +49,24 @@ TASKS = {
 
 
 @pytest.mark.parametrize("name", TASKS)
-def test_slopes_are_gradients_in_the_samples(name):
-    task, g = TASKS[name](workers=2, batch=3), np.random.default_rng(1)
+def test_slope_is_the_gradient_with_respect_to_the_inputs(name):
+    task = TASKS[name](workers=2, batch=3)
+    g = np.random.default_rng(1)
     x = g.standard_normal((2, task.dim))
     a, y = task.shards.samples(np.arange(2), np.arange(2))
-    way, h, one = g.standard_normal(a.shape), 1e-6, np.ones(3)
-    apart = [task.model.gradient(x, a + s * h * way, y, one)[0] for s in (1, -1)]
+    direction = g.standard_normal(a.shape)
+    h = 1e-6
+    one = np.ones(3)
+    apart = [task.model.gradient(x, a + s * h * direction, y, one)[0] for s in (1, -1)]
     slopes = task.model.slope(x, a, y)
     np.testing.assert_allclose(
-        (apart[0] - apart[1]) / (2 * h), (slopes * way).sum(axis=(1, 2)), rtol=1e-5, atol=1e-7
+        (apart[0] - apart[1]) / (2 * h), (slopes * direction).sum(axis=(1, 2)), rtol=1e-5, atol=1e-7
     )
 
 
-def test_a_high_price_changes_nothing():
-    plain, robust = logistic("iris", workers=3), wasserstein("logistic:iris", 1e9, workers=3)
+def test_a_large_penalty_recovers_the_plain_task():
+    plain = logistic("iris", workers=3)
+    robust = wasserstein("logistic:iris", 1e9, workers=3)
     ours, theirs = (
         offbeat.run(t, "local-sgd(lr=0.1)", 3, stop={"steps": 50}).x for t in (robust, plain)
     )
@@ -64,12 +74,14 @@ def test_a_high_price_changes_nothing():
 
 
 @pytest.mark.wide
-def test_it_bears_shifts_that_the_plain_task_does_not():
-    """One coordinate tells two classes apart by a hair, two others roughly, but from afar."""
-    g, y = np.random.default_rng(0), np.repeat([0, 1], 200)
+def test_robust_training_withstands_shifts_that_plain_training_does_not():
+    """One feature separates the classes by a thin margin; two noisy ones by a wide margin."""
+    g = np.random.default_rng(0)
+    y = np.repeat([0, 1], 200)
     sign = 2 * y - 1
     a = g.standard_normal((400, 3)) * [0.01, 0.6, 0.6] + sign[:, None] * [0.2, 0.6, 0.6]
-    parts, right = np.array_split(g.permutation(400), 4), {}
+    parts = np.array_split(g.permutation(400), 4)
+    right = {}
     for gamma in (None, 20.0, 2.0):
         task = EmpiricalRisk(Shards(a.copy(), y, parts), Binary(3))
         made = task if gamma is None else wasserstein(task, gamma)
@@ -83,13 +95,13 @@ def test_it_bears_shifts_that_the_plain_task_does_not():
 
 
 @pytest.mark.parametrize(
-    ("task", "said"),
+    ("task", "expected_error"),
     [
         ("quadratic", "or a torch task, not quadratic"),
         ("mixtures", "or a torch task, not mixtures"),
         ("logistic(iris, intercept=true)", "intercept's constant"),
     ],
 )
-def test_what_it_cannot_move_is_refused(task, said):
-    with pytest.raises(ConfigError, match=said):
+def test_tasks_whose_inputs_cannot_be_perturbed_are_refused(task, expected_error):
+    with pytest.raises(ConfigError, match=expected_error):
         wasserstein(task)

@@ -1,4 +1,4 @@
-"""Compressed updates: EF21's claims, the bits of batches, what travels, and the time it takes."""
+"""Compressed updates: EF21's claims, batch invariance, message contents and transfer time."""
 
 import numpy as np
 import pytest
@@ -28,9 +28,10 @@ def run(name, work, fleet=f"{N} lognormal(1.0)", task=None, steps=80, **more):
 
 
 @pytest.mark.parametrize("name", [name for name in METHODS if not make(name).needs])
-def test_a_compressor_that_loses_nothing_changes_nothing(name):
+def test_the_identity_compressor_changes_nothing(name):
     plain = WORKS.get(name, "gradient")
-    ours, theirs = run(name, f"compressed(identity, {plain})"), run(name, plain)
+    ours = run(name, f"compressed(identity, {plain})")
+    theirs = run(name, plain)
     np.testing.assert_array_equal(ours.x, theirs.x)
     np.testing.assert_array_equal(ours.trace, theirs.trace)
     assert ours.final["bytes"] == len(ours.trace) * len(
@@ -41,10 +42,13 @@ def test_a_compressor_that_loses_nothing_changes_nothing(name):
 # -- The mathematics -------------------------------------------------------------------------------
 
 
-def test_ef21_is_the_papers():
-    """EF21 for several nodes in five lines, where all workers answer in every round."""
-    task, lr, top = canonical(), 0.1 / L, COMPRESSORS.parse("topk(4)")
-    x, h = task.initial(0), np.zeros((task.workers, task.dim))
+def test_ef21_matches_a_numpy_loop():
+    """All workers take part in every round."""
+    task = canonical()
+    lr = 0.1 / L
+    top = COMPRESSORS.parse("topk(4)")
+    x = task.initial(0)
+    h = np.zeros((task.workers, task.dim))
     for _ in range(50):
         everyone = np.repeat(x[None], task.workers, axis=0)
         g = task.gradient(everyone, np.arange(task.workers), np.zeros(task.workers, int))[1]
@@ -70,13 +74,15 @@ def test_ef21_converges_where_top_k_alone_stalls():
 
 
 @pytest.mark.parametrize("text", ["topk(0.2)", "randk(0.3)", "scaled-sign", "contractive(qsgd(2))"])
-def test_what_is_kept_comes_nearer_at_the_rate_of_alpha(text):
-    """E ||h' - u||^2 <= (1 - alpha) ||h - u||^2 for an update u that stays."""
-    task, x = quadratic(30, workers=1, seed=1), np.zeros(30)
+def test_the_ef21_state_approaches_a_constant_update_at_rate_alpha(text):
+    """E ||h' - u||^2 <= (1 - alpha) ||h - u||^2 for a constant update u."""
+    task = quadratic(30, workers=1, seed=1)
+    x = np.zeros(30)
     jobs = 200
     work = compressed(text)
     u = task.gradient(x[None], np.array([0]), np.array([0]))[1][0]
-    errors, kept = [u @ u], work.keep(1, x)
+    errors = [u @ u]
+    kept = work.keep(1, x)
     rates = []
     for draw in range(jobs):
         work.update(task, x[None], np.array([0]), np.array([draw]), np.array([1]), kept)
@@ -89,17 +95,21 @@ def test_what_is_kept_comes_nearer_at_the_rate_of_alpha(text):
     assert errors[-1] <= errors[0] * (1 - alpha) ** (jobs / 2)
 
 
-# -- Bits ------------------------------------------------------------------------------------------
+# -- Reproducibility -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("text", ["topk(0.2)", "randk(0.2)", "qsgd(4), feedback=false"])
 @pytest.mark.parametrize("inner", ["gradient", "local-steps(momentum(lr=0.1), steps=3)"])
-def test_jobs_in_a_batch_have_the_bits_of_single_ones(text, inner):
-    task, g = quadratic(40, workers=5, noise=0.5), np.random.default_rng(0)
+def test_batched_jobs_are_bitwise_equal_to_single_ones(text, inner):
+    task = quadratic(40, workers=5, noise=0.5)
+    g = np.random.default_rng(0)
     compressor, _, rest = text.partition(", ")
     work = WORK.parse(f"compressed({compressor}, {inner}{', ' + rest if rest else ''})", seed=7)
-    x, worker, draw = g.standard_normal((5, 40)), np.arange(5), np.array([3, 0, 9, 9, 1])
-    steps, kept = np.array([2, 3, 1, 1, 2]), work.keep(5, x[0])
+    x = g.standard_normal((5, 40))
+    worker = np.arange(5)
+    draw = np.array([3, 0, 9, 9, 1])
+    steps = np.array([2, 3, 1, 1, 2])
+    kept = work.keep(5, x[0])
     for rows in kept.values():
         rows += np.abs(g.standard_normal(rows.shape)).astype(rows.dtype)
     alone = {name: rows.copy() for name, rows in kept.items()}
@@ -119,8 +129,9 @@ def test_jobs_in_a_batch_have_the_bits_of_single_ones(text, inner):
             np.testing.assert_array_equal(rows[at], mine[name])
 
 
-def test_what_is_drawn_is_the_jobs_own():
-    task, x = quadratic(40, workers=2), np.ones((1, 40))
+def test_random_compression_depends_on_seed_worker_and_job():
+    task = quadratic(40, workers=2)
+    x = np.ones((1, 40))
 
     def support(seed, worker, draw):
         work = compressed("randk(0.2)", seed=seed)
@@ -135,10 +146,11 @@ def test_what_is_drawn_is_the_jobs_own():
 # -- What a worker sends, and what it keeps --------------------------------------------------------
 
 
-def test_only_the_frame_travels_and_what_the_work_keeps_itself():
+def test_a_result_carries_only_the_frame_and_the_inner_state():
     task = quadratic(1000, workers=2)
     work = WORK.parse("compressed(topk(0.01), local-steps(momentum, steps=2))")
-    runner, x = Runner(task, work), task.initial(0)
+    runner = Runner(task, work)
+    x = task.initial(0)
     (answer,) = runner.compute([Job(0, 1, 0, x).addressed(1, 0, 2, work.keep(1, x))])
     assert isinstance(answer.payload, bytes)
     assert len(answer.payload) < 150 < 8000
@@ -159,7 +171,7 @@ def workers(work, dim=20, bandwidth=None, n=1):
 
 @pytest.mark.parametrize("bandwidth", [None, 1e9])
 @pytest.mark.parametrize("dim", [20, LARGE_MODEL_BYTES // 8])
-def test_a_job_that_is_taken_back_has_not_changed_what_was_sent(dim, bandwidth):
+def test_a_cancelled_job_does_not_change_the_feedback_state(dim, bandwidth):
     made = workers(TOPK, dim, bandwidth)
     x = made.task.initial(0)
     made.assign(0, x, 0)
@@ -167,16 +179,17 @@ def test_a_job_that_is_taken_back_has_not_changed_what_was_sent(dim, bandwidth):
     np.testing.assert_array_equal(made.store.rows[SENT][0], first.payload)
     held = first.payload.copy()
     made.assign(0, x, 0)
-    job = made._running[0]
-    if dim == 20 or bandwidth:  # it is computed, and nobody has it yet
-        made._compute(job)
+    job = made.running_jobs()[0]
+    if dim == 20 or bandwidth:  # computed, but not yet delivered
+        made._wait_for_result(job)
         assert not np.array_equal(job.payload, held)
     assert made.cancel(0) == 1
     np.testing.assert_array_equal(made.store.rows[SENT][0], held)
     made.assign(0, x, 0)
     again = made.pop_event(np.inf)
     np.testing.assert_array_equal(made.store.rows[SENT][0], again.payload)
-    np.testing.assert_array_equal(first.payload, held)  # the method may still look at it
+    # The method may still hold a reference to it.
+    np.testing.assert_array_equal(first.payload, held)
 
 
 # -- Bytes and time --------------------------------------------------------------------------------
@@ -189,20 +202,22 @@ def test_a_job_that_is_taken_back_has_not_changed_what_was_sent(dim, bandwidth):
 )
 @pytest.mark.parametrize("work", [TOPK, "compressed(bernoulli(0.5))"])
 def test_an_update_takes_the_time_of_its_bytes(name, speeds, work, dim):
-    """Every arrival is the end of its job, the latency, and its frame over the bandwidth."""
-    latency_s, bandwidth, sizes = 0.01, 100.0 * dim, {}
+    """An update arrives at its job's end, plus the latency, plus its size over the bandwidth."""
+    latency_s = 0.01
+    bandwidth = 100.0 * dim
+    sizes = {}
     fleet = f"{N} {speeds} latency_s={latency_s} bandwidth={bandwidth}"
     task = quadratic(dim, workers=N, noise=0.3, seed=2)
     made = WORK.parse(work, seed=4)
     coded = made.coded
 
-    def listening(task, x, worker, draw, steps, kept):
+    def record_sizes(task, x, worker, draw, steps, kept):
         found = coded(task, x, worker, draw, steps, kept)
         places = zip(worker.tolist(), draw.tolist(), found[2].sizes.tolist(), strict=True)
         sizes.update({(w, t): size for w, t, size in places})
         return found
 
-    made.coded = listening
+    made.coded = record_sizes
     result = run(name, made, fleet, task, steps=40)
     time_s, end_s = (column(result.trace, key) for key in ("time_s", "end_s"))
     jobs = result.trace[:, 1:3].astype(int)
@@ -210,7 +225,7 @@ def test_an_update_takes_the_time_of_its_bytes(name, speeds, work, dim):
     assert len(set(nbytes.tolist())) > 1
     assert (np.diff(time_s) >= 0).all()
     due_s = end_s + latency_s + nbytes / bandwidth
-    late = time_s > due_s + 1e-9  # behind what its worker sent before
+    late = time_s > due_s + 1e-9  # queued behind the worker's previous update
     np.testing.assert_allclose(time_s[~late], due_s[~late], rtol=1e-12)
     assert late.any() == (name == "random" and "bernoulli" in work)
     assert late.mean() < 0.5
@@ -220,24 +235,26 @@ def test_an_update_takes_the_time_of_its_bytes(name, speeds, work, dim):
     assert result.final["bytes"] == nbytes.sum()
 
 
-def test_compression_is_worth_what_the_link_says():
-    task, fleet = quadratic(2000, workers=N), f"{N} 0.001 bandwidth=16000.0"
+def test_compression_raises_throughput_on_a_slow_link():
+    task = quadratic(2000, workers=N)
+    fleet = f"{N} 0.001 bandwidth=16000.0"
     done = {
         work: len(offbeat.run(task, "pure(lr=0.01)", fleet, work=work, stop={"seconds": 50}).trace)
         for work in ("gradient", "compressed(identity)", "compressed(topk(0.01))")
     }
-    # A model takes a second down; a gradient as long up, and one percent of it hardly anything.
+    # A model or a dense gradient takes a second to transfer, and 1% of it almost no time.
     assert done["gradient"] == 8 * 24
     assert done["compressed(identity)"] == 8 * 24
     assert 8 * 47 <= done["compressed(topk(0.01))"] <= 8 * 49
 
 
-# -- Resuming, and what is refused -----------------------------------------------------------------
+# -- Resuming and errors ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("work", [TOPK, "compressed(randk(0.2), local-steps(momentum, steps=2))"])
-def test_a_run_that_is_resumed_ends_with_the_same_bits(work, tmp_path):
-    fleet, task = f"{N} lognormal(1.0) bandwidth=3000.0", "quadratic(20, noise=0.3)"
+def test_a_compressed_run_resumes_and_replays_exactly(work, tmp_path):
+    fleet = f"{N} lognormal(1.0) bandwidth=3000.0"
+    task = "quadratic(20, noise=0.3)"
     options = {"work": work, "seed": 3}
     whole = offbeat.run(task, "random(lr=0.02)", fleet, stop={"steps": 90}, **options)
     folder = tmp_path / "run"
@@ -254,13 +271,13 @@ def test_a_run_that_is_resumed_ends_with_the_same_bits(work, tmp_path):
 
 
 @pytest.mark.parametrize("work", [TOPK, "compressed(qsgd(4), feedback=false)"])
-def test_what_is_not_finite_ends_the_run(work):
+def test_a_non_finite_update_raises_diverged(work):
     with pytest.raises(Diverged, match="not finite"):
         offbeat.run("quadratic", "pure(lr=1e150)", work=work, stop={"steps": 10**4})
 
 
 @pytest.mark.parametrize(
-    ("work", "said"),
+    ("work", "expected_error"),
     [
         ("compressed(topk(0))", "greater than"),
         ("compressed(topq)", 'unknown compressor "topq"; did you mean "topk"'),
@@ -270,18 +287,18 @@ def test_what_is_not_finite_ends_the_run(work):
         ("compressed(topk, feedbak=false)", 'unknown key "feedbak"; did you mean "feedback"'),
     ],
 )
-def test_mistakes(work, said):
-    with pytest.raises(ConfigError, match=said):
+def test_invalid_specs_are_refused(work, expected_error):
+    with pytest.raises(ConfigError, match=expected_error):
         run("pure", work)
 
 
-def test_gossip_compresses_by_itself():
+def test_gossip_refuses_a_compressed_update_rule():
     with pytest.raises(ConfigError, match=r"choco: gossip compresses .* method's own compressor"):
         offbeat.run("quadratic", "choco", "8", "ring", work="compressed(topk(0.1))")
 
 
 class Twice(Algorithm):
-    """Asks for two local steps."""
+    """Assigns a job of two local steps."""
 
     def start(self, server):
         server.assign(0, steps=2)
@@ -290,6 +307,6 @@ class Twice(Algorithm):
         raise AssertionError
 
 
-def test_a_gradient_is_of_one_step():
+def test_a_gradient_job_with_two_steps_is_refused():
     with pytest.raises(ConfigError, match="assigned 2 local steps to workers that compute one"):
         offbeat.run("quadratic", Twice(), work=TOPK)

@@ -47,7 +47,8 @@ class Normalised(Inner):
 @pytest.mark.parametrize("wrapped", [False, True])
 def test_a_normalised_step_has_the_length_of_the_rate_on_a_large_model(axis, wrapped):
     centres = np.random.default_rng(0).standard_normal((N, 40_000))
-    task, inner = Quadratic(centres), Normalised(axis)
+    task = Quadratic(centres)
+    inner = Normalised(axis)
     work = LocalSteps(CoordinateClip(inner, 0.0) if wrapped else inner, 1)
     x = np.zeros_like(centres)
     _, moved = work.update(task, x, np.arange(N), np.zeros(N, int), np.ones(N, int), {})
@@ -116,7 +117,8 @@ class Logging(Inner):
     lr = 0.1
 
     def __init__(self, reads):
-        self.log, self.reads = [], reads
+        self.log = []
+        self.reads = reads
 
     def step(self, y, g, rate, t):
         self.log.append(g.copy())

@@ -1,4 +1,4 @@
-"""FedBR: what its terms are, who lowers and who raises them."""
+"""FedBR: its loss terms, and which parameters minimise or maximise them."""
 
 import numpy as np
 import pytest
@@ -14,7 +14,8 @@ from offbeat.workers.work.fedbr import TwoPartTask, fedbr
 
 def two_parts(**options):
     torch.manual_seed(0)
-    a, y = torch.randn(60, 6, dtype=torch.double), torch.arange(60) % 3
+    a = torch.randn(60, 6, dtype=torch.double)
+    y = torch.arange(60) % 3
     features = nn.Sequential(nn.Linear(6, 5), nn.Tanh()).double()
     options = {"workers": 3, "batch": 8, "partition": "classes(1)", "pseudo": 4} | options
     head = nn.Linear(5, 3).double()
@@ -26,7 +27,7 @@ def run(task, work, steps=8):
 
 
 @pytest.mark.wide
-def test_without_its_terms_it_is_local_sgd():
+def test_fedbr_without_its_terms_is_local_sgd():
     task = two_parts()
     ours = run(task, "fedbr(0.1, mu=0.0, lam=0.0, steps=5)")
     np.testing.assert_array_equal(ours, run(task, "local-steps(sgd(0.1), steps=5)"))
@@ -35,9 +36,11 @@ def test_without_its_terms_it_is_local_sgd():
 
 @pytest.mark.parametrize(("mu", "lam"), [(1.0, 0.0), (0.0, 1.0)])
 def test_features_lower_a_term_and_the_projection_raises_the_contrast(mu, lam):
-    """Against finite differences: in P they have the other sign."""
-    task, g = two_parts(), np.random.default_rng(0)
-    start, job = task.initial(0), (np.array([1]), np.array([3]))
+    """Compare with finite differences. The projection's gradient has the opposite sign."""
+    task = two_parts()
+    g = np.random.default_rng(0)
+    start = task.initial(0)
+    job = (np.array([1]), np.array([3]))
     y = start + 0.1 * g.standard_normal(task.dim)
     inputs = task._samples(task.rows(*job)[0])[0]
 
@@ -66,14 +69,17 @@ def test_a_pseudo_input_is_the_mean_of_ten_training_samples_of_one_worker():
         assert set(np.flatnonzero(pseudo)) <= set(task._division[0][number % 3])
 
 
-def test_another_task_is_refused():
+def test_a_task_without_two_parts_is_refused():
     with pytest.raises(ConfigError, match="needs features and a classifier"):
         offbeat.run("quadratic", "local-sgd", 3, work="fedbr", stop={"steps": 2})
 
 
 def test_a_step_is_that_of_plain_pytorch():
-    """The projection climbs first, at the full rate; input j is contrasted with pseudo input j."""
-    task, job, lr, mu = two_parts(pseudo=8, hidden=2), (np.array([1]), np.array([0])), 0.3, 0.5
+    """The projection ascends first, at the full rate. Input j is contrasted with pseudo input j."""
+    task = two_parts(pseudo=8, hidden=2)
+    job = (np.array([1]), np.array([0]))
+    lr = 0.3
+    mu = 0.5
     x = task.initial(0)
     _, update = fedbr(lr, steps=1, mu=mu).update(task, x[None], *job, np.array([1]), {})
     net = task.copy_trained(x, None)

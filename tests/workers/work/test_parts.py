@@ -1,4 +1,4 @@
-"""Parts of a model by name, and models that keep some of them to themselves."""
+"""Selecting parts of a model by name."""
 
 import torch
 

@@ -1,4 +1,4 @@
-"""Models that keep parts to their workers: what they reach, and how they are looked at."""
+"""Personalised models, where each worker keeps some parameters: convergence and evaluation."""
 
 import numpy as np
 import pytest
@@ -13,11 +13,12 @@ FFGG = "personal('7:10', gradient, fit=5, lr=0.5)"
 TAU = "personal('7:10', 'local-steps(sgd(0.3), steps=10)', fit=5, lr=0.5)"
 
 
-def final(unlike, method, work, steps):
-    """Eight workers' least squares, whose last three unknowns differ, and the others by so much."""
+def final(spread, method, work, steps):
+    """Train on least squares whose last three unknowns differ, and the others by ``spread``."""
     g = np.random.default_rng(0)
-    a, exact = g.standard_normal((8, 30, 10)) / 30**0.5, g.standard_normal((8, 10))
-    exact[:, :7] = exact[0, :7] + unlike * g.standard_normal((8, 7))
+    a = g.standard_normal((8, 30, 10)) / 30**0.5
+    exact = g.standard_normal((8, 10))
+    exact[:, :7] = exact[0, :7] + spread * g.standard_normal((8, 7))
     options = {"work": work, "stop": {"steps": steps}, "evaluate": {"steps": steps}}
     return offbeat.run(LeastSquares(a, np.matvec(a, exact)), method, "8 1..10", **options).final
 
@@ -32,17 +33,18 @@ def final(unlike, method, work, steps):
         ("robust(local-sgd, coordinate-median)", f'attacking([2, 5], noise, "{TAU}")', 100),
     ],
 )
-def test_one_theta_suits_all_where_own_parts_fit_what_differs(method, work, steps):
-    """In step, in ten local steps, late, with two liars: exact.  Where they cannot, it is not."""
+def test_the_loss_vanishes_if_personal_parts_cover_all_differences(method, work, steps):
+    """This holds for synchronous, local-step, asynchronous and attacked runs."""
     assert final(0.0, method, work, steps)["loss"] < 1e-14
     apart = final(1.0, method, work, steps)
     assert apart["loss"] > 1
     assert (apart["grad_norm"] < 1e-10) == (work == FFGG and "local" in method)
 
 
-def test_after_an_exact_fit_the_answer_is_the_slope_of_what_is_left():
-    """d/dtheta min_w f(theta, w), by differences."""
-    task, mine = least_squares(20, workers=4, rows=12), slice(15, 20)
+def test_after_an_exact_fit_the_update_is_the_gradient_of_the_reduced_loss():
+    """The reference is d/dtheta min_w f(theta, w), by finite differences."""
+    task = least_squares(20, workers=4, rows=12)
+    mine = slice(15, 20)
     x = np.linspace(-1, 1, 20)
 
     def answer(**fit):
@@ -54,7 +56,8 @@ def test_after_an_exact_fit_the_answer_is_the_slope_of_what_is_left():
     np.testing.assert_allclose(answer(fit=3000, lr=0.3), g, atol=1e-9)
 
     def left(theta):
-        a, b = task.a[2], task.b[2] - task.a[2][:, :15] @ theta
+        a = task.a[2]
+        b = task.b[2] - task.a[2][:, :15] @ theta
         w = np.linalg.lstsq(a[:, mine], b, rcond=None)[0]
         return 0.5 * float(((a[:, mine] @ w - b) ** 2).sum())
 
@@ -63,18 +66,19 @@ def test_after_an_exact_fit_the_answer_is_the_slope_of_what_is_left():
     assert not g[mine].any()
 
 
-def test_own_parts_of_logistic_regression_are_fitted_exactly():
-    """The coefficients of one feature are each worker's own, and no slope is left in them."""
+def test_personal_parts_of_logistic_regression_are_fitted_exactly():
+    """One feature's coefficients are personal, and their gradient must vanish."""
     task = logistic("iris", workers=3, partition="dirichlet(1)", l2=0.01, dtype="float64")
     work = personal("0:3", fit="exact")
-    kept, jobs = work.keep(3, task.initial(0)), (np.arange(3), np.zeros(3, int), np.ones(3, int))
+    kept = work.keep(3, task.initial(0))
+    jobs = (np.arange(3), np.zeros(3, int), np.ones(3, int))
     work.update(task, np.ones((3, task.dim)), *jobs, kept)
     left = task.full(kept["own"], np.arange(3))[1][:, :3]
     assert np.abs(left).max() < 1e-11
 
 
 def test_evaluations_use_each_workers_own_parts():
-    """Centres that differ in the last coordinate alone: no common model fits, personal ones do."""
+    """The centres differ only in the last coordinate, so only personal models fit them."""
     centres = np.ones((6, 4))
     centres[:, 3] = np.arange(6)
     for parts, loss in {"3:4": 0.0, "2:3": np.var(np.arange(6)) / 2}.items():
@@ -85,10 +89,12 @@ def test_evaluations_use_each_workers_own_parts():
         assert result.final["grad_norm"] < 1e-8
 
 
-def test_facts_of_personal_models():
+def test_metrics_of_personal_models():
     task = logistic("iris", workers=3, partition="sorted", batch="full", dtype="float64")
-    mine, x = np.arange(3, 6), np.random.default_rng(0).standard_normal(task.dim)
-    facts, same = evaluated(task, np.tile(x, (3, 1)), mine), task.evaluate(x)
+    mine = np.arange(3, 6)
+    x = np.random.default_rng(0).standard_normal(task.dim)
+    facts = evaluated(task, np.tile(x, (3, 1)), mine)
+    same = task.evaluate(x)
     assert facts["loss"] == pytest.approx(same["loss"], rel=1e-12)
     assert facts["accuracy"] == pytest.approx(same["accuracy"])
     g = task.full(np.tile(x, (3, 1)), np.arange(3))[1] / 3

@@ -36,7 +36,8 @@ def test_a_chain_of_low_ranks_reaches_the_minimum_and_one_of_them_does_not():
 def test_a_link_is_a_projected_step_and_workers_in_step_have_one_b():
     """x - lr H grad f with H an orthogonal projection of rank r, of which the mean is r / m."""
     task = quadratic(9, workers=2, spread=1)
-    x, g = np.ones(9), task.gradient(np.ones((2, 9)), np.arange(2), np.zeros(2, int))[1]
+    x = np.ones(9)
+    g = task.gradient(np.ones((2, 9)), np.arange(2), np.zeros(2, int))[1]
     work = low_rank(3, "local-steps(sgd(lr=0.1), steps=1)")
     total = np.zeros((9, 9))
     for draw in range(400):
@@ -57,7 +58,8 @@ def test_only_matrices_are_trained_and_their_columns_travel():
     for name, part in task.parts.items():
         still = np.array_equal(result.x[part], task.initial(3)[part])
         assert still == name.endswith("bias")
-    a, overhead = 4 * (4 * 16 + 4 * 10), 8 + 16 + 2 * 12 + 8
+    a = 4 * (4 * 16 + 4 * 10)
+    overhead = 8 + 16 + 2 * 12 + 8
     assert result.final["bytes"] == 2 * 40 * (a + overhead)
 
 
@@ -79,9 +81,12 @@ def test_mast_is_sgd_on_the_loss_of_submodels(sketch):
 
     With independent coordinates that is A + (d / K - 1) diag A.
     """
-    d, k = 6, 3
-    task, x = quadratic(d, workers=1, condition=5, axes=2), np.linspace(-1, 1, d)
-    work, jobs = mast(0.5, sketch=sketch), np.arange(8000)
+    d = 6
+    k = 3
+    task = quadratic(d, workers=1, condition=5, axes=2)
+    x = np.linspace(-1, 1, d)
+    work = mast(0.5, sketch=sketch)
+    jobs = np.arange(8000)
     answers = work.coded(task, np.tile(x, (8000, 1)), 0 * jobs, jobs, 0 * jobs + 1, {})[1]
     a = np.array([task.gradient(row[None], [0], [0])[1][0] for row in np.eye(d)])
     slope = task.gradient(np.zeros((1, d)), [0], [0])[1][0]
@@ -94,11 +99,14 @@ def test_mast_is_sgd_on_the_loss_of_submodels(sketch):
 @pytest.mark.wide
 def test_the_more_workers_the_nearer_mast_ends():
     """How far x still moves, where no single submodel is best, goes with n^-1/2."""
-    work, spread = mast(0.5), []
+    work = mast(0.5)
+    spread = []
     for n in (1, 16):
-        task, seen = quadratic(10, workers=n, condition=5, spread=0, axes=2), []
+        task = quadratic(10, workers=n, condition=5, spread=0, axes=2)
+        seen = []
         task.centers += 1
-        jobs, x = np.arange(n), np.zeros(10)
+        jobs = np.arange(n)
+        x = np.zeros(10)
         for k in range(500):
             job = jobs, 0 * jobs + k, 0 * jobs + 1
             x = x - 0.1 * work.coded(task, np.tile(x, (n, 1)), *job, {})[1].mean(axis=0)
@@ -109,17 +117,20 @@ def test_the_more_workers_the_nearer_mast_ends():
 
 def test_dealt_coordinates_are_everybodys_once_and_any_number_may_be_drawn():
     """The mean of m answers is then the gradient itself; of 3 coordinates none may be left."""
-    task, jobs = quadratic(7, workers=4, spread=0.0), np.arange(4)
+    task = quadratic(7, workers=4, spread=0.0)
+    jobs = np.arange(4)
     x = task.initial(0)
     whole = task.gradient(x[None], jobs[:1], jobs[:1])[1][0]
     work = mast(0.25, sketch="permk")
     answers = work.coded(task, np.tile(x, (4, 1)), jobs, 0 * jobs + 5, 0 * jobs + 1, {})[1]
     np.testing.assert_allclose(answers.mean(axis=0), whole, rtol=1e-12)
-    few, small = mast(0.2, sketch="bernoulli"), Quadratic(np.ones((4, 3)))
+    few = mast(0.2, sketch="bernoulli")
+    small = Quadratic(np.ones((4, 3)))
     sizes = [len(few.drawn(3, 0, draw)[0]) for draw in range(2000)]
     assert np.mean(sizes) == pytest.approx(0.6, rel=0.1)
     assert np.mean(np.equal(sizes, 0)) == pytest.approx(0.8**3, rel=0.1)
-    x, ones = small.initial(0), np.ones(4, int)
+    x = small.initial(0)
+    ones = np.ones(4, int)
     for k in range(9):  # half of whose messages say nothing
         x = x - 0.1 * few.coded(small, np.tile(x, (4, 1)), jobs, k * ones, ones, {})[1].mean(axis=0)
     ours = run(small, "local-sgd(lr=0.1)", few, 9)
@@ -148,7 +159,8 @@ def test_mast_with_all_coordinates_is_sgd_and_stays_where_submodels_are_best():
 )
 def test_they_resume_and_replay(part, tmp_path):
     class Here(ServerMethod):
-        method, work = "local-sgd(lr=0.1)", part
+        method = "local-sgd(lr=0.1)"
+        work = part
 
     assert Here().test_resumes_and_replays_to_the_same_bits(tmp_path) is None  # it asserts
 

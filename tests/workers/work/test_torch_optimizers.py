@@ -136,7 +136,8 @@ class Counting(torch.optim.Optimizer):
 
     def __init__(self, parameters, hidden=False):
         super().__init__(parameters, {"lr": 0.1, "k": 0})
-        self.hidden, self.k = hidden, 0
+        self.hidden = hidden
+        self.k = 0
 
     @torch.no_grad()
     def step(self):

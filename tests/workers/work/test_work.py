@@ -97,7 +97,8 @@ def one_job(work, task, x, worker, draw, steps, kept):
 @pytest.mark.parametrize("inner", TORCH)
 def test_inner_optimisers_are_torchs(inner):
     """Two jobs of 4 steps, the moments kept between them: torch's 8 steps, restarted at x."""
-    task, g = quadratic(6, workers=3, noise=0.3), np.random.default_rng(0)
+    task = quadratic(6, workers=3, noise=0.3)
+    g = np.random.default_rng(0)
     work = WORK.parse(f"local-steps({inner}, steps=4)")
     kept = {name: rows[:1] for name, rows in work.keep(3, task.initial(0)).items()}
     y = torch.nn.Parameter(torch.zeros(6, dtype=torch.float64))
@@ -119,10 +120,14 @@ def test_inner_optimisers_are_torchs(inner):
 def test_rows_of_unequal_steps_have_the_bits_of_single_ones(kind, inner):
     task = kind(workers=5)
     work = WORK.parse(f"local-steps({inner}, clip=0.5, warmup=3, total=30)")
-    g, x0 = np.random.default_rng(1), task.initial(0)
+    g = np.random.default_rng(1)
+    x0 = task.initial(0)
     x = (x0 + g.standard_normal((5, task.dim))).astype(x0.dtype)
-    workers, draws, steps = np.arange(5), np.array([0, 7, 2, 5, 1]), np.array([2, 5, 1, 5, 3])
-    together, alone = work.keep(5, x0), work.keep(5, x0)
+    workers = np.arange(5)
+    draws = np.array([0, 7, 2, 5, 1])
+    steps = np.array([2, 5, 1, 5, 3])
+    together = work.keep(5, x0)
+    alone = work.keep(5, x0)
     for _ in range(2):  # the second time with moments
         losses, updates = work.update(task, x, workers, draws, steps, together)
         for j in range(5):
@@ -139,7 +144,8 @@ def test_rows_of_unequal_steps_have_the_bits_of_single_ones(kind, inner):
 def test_one_step_of_sgd_is_the_gradient_and_the_received_model_is_left_alone():
     task = quadratic(4, workers=2)
     x = np.random.default_rng(2).standard_normal((2, 4))
-    before, ones = x.copy(), np.ones(2, int)
+    before = x.copy()
+    ones = np.ones(2, int)
     found = WORK.parse("local-steps(sgd(lr=0.25), steps=1)").update(
         task, x, np.arange(2), ones, ones, {}
     )
@@ -162,7 +168,8 @@ def test_the_schedule():
 
 
 def test_clipping_bounds_what_a_step_moves():
-    task, x = quadratic(4, workers=1), np.full((1, 4), 100.0)
+    task = quadratic(4, workers=1)
+    x = np.full((1, 4), 100.0)
     ones = np.ones(1, int)
     for clip, moved in ((0.5, 0.5), (1e9, None)):
         work = WORK.parse(f"local-steps(sgd(lr=1.0), steps=1, clip={clip})")
@@ -185,11 +192,13 @@ def test_clipped_coordinates_lower_the_sharpness_of_a_step():
 
 def test_clipped_coordinates_help_where_sharp_ones_are_in_the_way_and_hurt_where_they_matter():
     """What a hundred steps leave of the loss, at the longest steps that plain SGD, and it, bear."""
-    sharp, left = np.arange(100) < 2, {}
+    sharp = np.arange(100) < 2
+    left = {}
     for away in (0.1, 10.0):
         task = Quadratic(np.where(sharp, away, 1.0)[None], np.where(sharp, 1000.0, 1.0))
         for inner in ("sgd(lr=0.0019)", "coordinate-clip(sgd(lr=0.5), share=0.02)"):
-            work, stop = f"local-steps('{inner}', steps=1)", {"steps": 100}
+            work = f"local-steps('{inner}', steps=1)"
+            stop = {"steps": 100}
             final = offbeat.run(task, "local-sgd", 1, work=work, stop=stop).final
             left[away, inner[0]] = final["loss"] / task.evaluate(np.zeros(100))["loss"]
     assert left[0.1, "c"] < 0.01 < 0.5 < left[0.1, "s"]
@@ -228,7 +237,9 @@ def test_what_is_computed_ahead_leaves_no_trace_if_it_is_dropped(on_outage, monk
         on_outage=on_outage,
         outages=[offbeat.Outage(worker=w, from_s=9.0 + w, to_s=30.0) for w in (0, 2)],
     )
-    runs, sizes, once = [], [], task.gradient
+    runs = []
+    sizes = []
+    once = task.gradient
     task.gradient = lambda x, w, d: sizes.append(len(x)) or once(x, w, d)
     for alone in (in_process.LARGE_MODEL_BYTES, 0):
         monkeypatch.setattr(in_process, "LARGE_MODEL_BYTES", alone)
@@ -244,7 +255,8 @@ def test_what_is_computed_ahead_leaves_no_trace_if_it_is_dropped(on_outage, monk
 
 
 def test_what_workers_keep_is_resumed_and_replayed(tmp_path):
-    task, fleet = quadratic(5, workers=6, noise=0.3), "6 lognormal(1.0)"
+    task = quadratic(5, workers=6, noise=0.3)
+    fleet = "6 lognormal(1.0)"
     options = {"work": ADAMW, "evaluate": {"gradients": 50}}
     whole = offbeat.run(
         task, Restless(), fleet, stop={"gradients": 900}, folder=tmp_path / "a", **options
@@ -265,7 +277,8 @@ def test_what_workers_keep_is_resumed_and_replayed(tmp_path):
 
 
 def test_a_job_of_h_steps_takes_h_draws_and_h_times_as_long():
-    task, seen = quadratic(3, workers=3), {0: [], 1: [], 2: []}
+    task = quadratic(3, workers=3)
+    seen = {0: [], 1: [], 2: []}
     once = task.gradient
 
     def watched(x, worker, draw):
@@ -289,10 +302,12 @@ def test_a_job_of_h_steps_takes_h_draws_and_h_times_as_long():
 def test_local_steps_lengthen_jobs_of_every_law(law):
     from offbeat.workers.fleet.speeds import parse
 
-    clock, factors = parse(law), np.array([1.0, 4.0])
+    clock = parse(law)
+    factors = np.array([1.0, 4.0])
     one, many = (clock.clock(2, 0, factors) for _ in range(2))
     for worker in range(2):
-        short, long = one.finish(worker, 3, 0.0), many.finish(worker, 3, 0.0, 7)
+        short = one.finish(worker, 3, 0.0)
+        long = many.finish(worker, 3, 0.0, 7)
         if "markov" in law:
             assert long > short
         else:
@@ -346,7 +361,8 @@ def test_several_steps_need_work_that_has_steps():
 class Doubled:
     """Work made by hand: twice the gradient."""
 
-    spec, steps = None, 1
+    spec = None
+    steps = 1
 
     def keep(self, n, x):
         return {}
@@ -380,7 +396,8 @@ class Roaming(Algorithm):
 
 
 def test_a_shard_gives_no_sample_twice_whoever_asks(tmp_path):
-    task, seen = quadratic(3, workers=4, noise=0.1), []
+    task = quadratic(3, workers=4, noise=0.1)
+    seen = []
     once = task.gradient
     task.gradient = lambda x, w, d: (
         seen.extend(zip(w.tolist(), d.tolist(), strict=True)) or once(x, w, d)

@@ -19,17 +19,20 @@ from offbeat.workers.tasks.target_projection import target_projection
 from offbeat.workers.tasks.wasserstein import wasserstein
 
 PIXELS, DIGITS = load_digits(return_X_y=True)
-INPUTS, LABELS = torch.tensor(PIXELS[:400] / 16), torch.tensor(DIGITS[:400])
+INPUTS = torch.tensor(PIXELS[:400] / 16)
+LABELS = torch.tensor(DIGITS[:400])
 JOB = np.array([1]), np.array([3])
 WRAPPERS = [noisy, noisy_softmax, target_projection, wasserstein]
 
 
 class Functional(nn.Module):
-    """A chain that is no Sequential."""
+    """A chain of layers that is not an ``nn.Sequential``."""
 
     def __init__(self, skips=False):
         super().__init__()
-        self.first, self.second, self.last = nn.Linear(64, 8), nn.Linear(8, 8), nn.Linear(8, 10)
+        self.first = nn.Linear(64, 8)
+        self.second = nn.Linear(8, 8)
+        self.last = nn.Linear(8, 10)
         self.skips = skips
 
     def forward(self, a):
@@ -57,7 +60,7 @@ def make_task(make=Functional, data=None, **options):
 
 
 def make_twins():
-    """The same network, data and point as a NumPy task and as a torch task."""
+    """Return the same network and data as a NumPy task and a torch task, and a model."""
     options = {"workers": 2, "batch": "full", "partition": "contiguous"}
     arrays = mlp(hidden=[8, 8], activation="tanh", dtype="float64", **options)
     data = TensorDataset(torch.tensor(arrays.shards.features), torch.tensor(arrays.shards.labels))
@@ -80,7 +83,8 @@ def to_torch(arrays, x):
 def test_gradients_are_those_of_the_closed_form_in_numpy(wrap):
     arrays, module, x = make_twins()
     loss, gradient = wrap(arrays).gradient(x[None], *JOB)
-    wrapped, y = wrap(module), to_torch(arrays, x)[None]
+    wrapped = wrap(module)
+    y = to_torch(arrays, x)[None]
     for found in (wrapped.gradient(y, *JOB), wrapped.full(y, JOB[0])):
         np.testing.assert_allclose(found[0], loss, rtol=1e-10)
         np.testing.assert_allclose(found[1][0], to_torch(arrays, gradient[0]), atol=1e-12)
@@ -92,7 +96,8 @@ def noisy_loss(net, a, y):
 
 
 def noisy_softmax_loss(net, a, y):
-    h, w = torch.tanh(net.second(torch.tanh(net.first(a)))), net.last.weight[y]
+    h = torch.tanh(net.second(torch.tanh(net.first(a))))
+    w = net.last.weight[y]
     margin = w.norm(dim=1) * h.norm(dim=1) * (1 - F.cosine_similarity(w, h))
     lost = 0.1 * torch.randn(len(y), dtype=a.dtype).abs() * margin
     return F.cross_entropy(net.last(h) - F.one_hot(y, 10) * lost[:, None], y)
@@ -202,7 +207,8 @@ def test_dropout_stability_is_that_of_the_numpy_network():
 
 def test_dropout_stability_drops_channels():
     task = make_task(convolutional)
-    net, h = task.module, INPUTS
+    net = task.module
+    h = INPUTS
     for layer in net:
         h = layer(h)
         if isinstance(layer, nn.ReLU):
@@ -213,7 +219,7 @@ def test_dropout_stability_drops_channels():
 
 
 def make_blobs(count, seed):
-    """Four distant blobs, in each of which the class follows another rule."""
+    """Return four distant blobs with a different labelling rule in each, and the blob ids."""
     generator = torch.Generator().manual_seed(seed)
     blob = torch.arange(count) % 4
     noise = torch.randn(count, 4, generator=generator, dtype=torch.double)
@@ -222,7 +228,8 @@ def make_blobs(count, seed):
 
 
 def test_clusters_divide_a_torch_task_and_new_inputs_are_routed():
-    (train, blobs), (test, new_blobs) = make_blobs(200, 0), make_blobs(80, 1)
+    (train, blobs) = make_blobs(200, 0)
+    (test, new_blobs) = make_blobs(80, 1)
     net = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2)).double()
     task = Paths(TorchTask(net, F.cross_entropy, train, test=test, partition="clusters"), [2, 2])
     owned = [set(blobs[task.task.rows(np.array([p]), np.array([0]))[0]].tolist()) for p in range(4)]
@@ -247,7 +254,8 @@ def test_clusters_divide_a_torch_task_and_new_inputs_are_routed():
 def test_held_out_rows_are_routed_in_numpy():
     inner = mlp("iris", workers=4, hidden=[5], partition="clusters", holdout=0.2, dtype="float64")
     task = Paths(inner, [2, 2])
-    x, (a, y) = np.random.default_rng(0).standard_normal(task.dim), inner.shards.test
+    x = np.random.default_rng(0).standard_normal(task.dim)
+    (a, y) = inner.shards.test
     centres = np.array(
         [inner.shards.features[inner.shards.draws.share(p)].mean(0) for p in range(4)]
     )
@@ -275,7 +283,8 @@ def test_a_language_model_is_clustered_and_routed(tmp_path):
 class Recurrent(nn.Module):
     def __init__(self):
         super().__init__()
-        self.gru, self.head = nn.GRU(8, 6, batch_first=True), nn.Linear(6, 10)
+        self.gru = nn.GRU(8, 6, batch_first=True)
+        self.head = nn.Linear(6, 10)
 
     def forward(self, a):
         return self.head(self.gru(a.view(-1, 8, 8))[0][:, -1])

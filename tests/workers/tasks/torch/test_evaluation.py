@@ -18,7 +18,7 @@ from offbeat.workers.tasks.torch import evaluation as torch_evaluation
 
 
 def recall(outputs, targets):
-    """Not a mean over samples."""
+    """A metric that is not a mean over samples."""
     return (outputs.argmax(1)[targets == 2] == 2).double().mean()
 
 
@@ -32,7 +32,8 @@ def test_final_test_metrics_are_those_of_the_returned_model_on_the_whole_test_se
     task = offbeat.TorchTask(*build("batch norm"), test=test, metrics=metrics, batch=8)
     result = offbeat.run(task, "dsgd", 4, "ring", stop={"epochs": 10})
     with torch.no_grad():
-        outputs, targets = result.model().eval()(test.tensors[0]), test.tensors[1]
+        outputs = result.model().eval()(test.tensors[0])
+        targets = test.tensors[1]
     expected = {
         "test_loss": F.cross_entropy(outputs, targets).item(),
         "test_accuracy": (outputs.argmax(1) == targets).double().mean().item(),
@@ -65,7 +66,8 @@ def test_the_loss_depends_on_neither_storage_order_nor_chunk_size(
 ):
     monkeypatch.setattr(torch_evaluation, "JOINED_BYTES", joined_bytes)
     inputs, targets = vectors().tensors
-    model, order = mlp(), targets.argsort()
+    model = mlp()
+    order = targets.argsort()
     data = TensorDataset(inputs[order], targets[order])
     task = offbeat.TorchTask(
         model, LOSSES[name], data, workers=1, partition="contiguous", batch=batch
@@ -95,7 +97,7 @@ def test_perplexity_counts_tokens_not_batches(lists):
     )
 
 
-def test_a_metric_of_all_outputs_says_when_they_do_not_fit(monkeypatch):
+def test_a_metric_over_all_outputs_is_refused_if_they_exceed_memory(monkeypatch):
     monkeypatch.setattr(torch_evaluation, "METRIC_BYTES", 0)
     monkeypatch.setattr(torch_evaluation, "JOINED_BYTES", 0)
     task = offbeat.TorchTask(*build("plain"), metrics={"recall": recall})
@@ -136,7 +138,7 @@ def test_default_evaluation_costs_about_a_tenth_of_training(options, monkeypatch
     assert f"subset of about {subset:,} of 25,000 samples" in result.notes[0]
 
 
-def test_grad_norm_is_there_for_whoever_reads_it(tmp_path):
+def test_lazy_grad_norm_is_available_to_every_reader(tmp_path):
     task = offbeat.TorchTask(*build("batch norm"), batch=8)
     options = {"algorithm": "pure", "fleet": 2, "stop": {"steps": 20}}
     heard = []
@@ -153,7 +155,7 @@ def test_grad_norm_is_there_for_whoever_reads_it(tmp_path):
 
 
 def test_gossip_reports_the_averaged_model_the_mean_over_nodes_and_the_worst_node():
-    """Without links each node is a model of its own, with statistics of its own."""
+    """Without links, each node trains a separate model with its own statistics."""
     test = vectors(200, seed=1)
     task = offbeat.TorchTask(*build("batch norm"), test=test, partition="sorted", batch="full")
     options = {"stop": {"steps": 10}, "record": {"nodes": True}}
@@ -200,7 +202,7 @@ def test_models_with_personal_parts_are_tested_each_with_its_own():
     assert result.final["test_loss"] == pytest.approx(expected)
 
 
-def test_a_graph_gives_the_number_of_workers_where_nothing_else_does():
+def test_the_graph_sets_the_number_of_workers_by_default():
     task = offbeat.TorchTask(*build("plain"))
     result = offbeat.run(task, "dsgd", topology=np.full((3, 3), 1 / 3), stop={"steps": 1})
     assert result.experiment.task.sizes.tolist() == [32, 32, 32]
@@ -270,9 +272,11 @@ def test_augmentation_is_for_training_only_and_repeats():
 @pytest.mark.parametrize("direct", [True, False])
 def test_a_memory_mapped_data_set_is_not_read_at_the_start(direct, tmp_path):
     """A sparse file of 4 GB, partitioned by class."""
-    count, width = 100_000, 10_000
+    count = 100_000
+    width = 10_000
     inputs = np.memmap(tmp_path / "inputs", np.float32, "w+", shape=(count, width))
-    labels, read = torch.arange(count) % 3, []
+    labels = torch.arange(count) % 3
+    read = []
 
     class Mapped(Dataset):
         targets = labels
@@ -306,6 +310,6 @@ def test_a_memory_mapped_data_set_is_not_read_at_the_start(direct, tmp_path):
         ({"stateful_buffers": ["mean"]}, "not a buffer of the model"),
     ],
 )
-def test_mistaken_settings_are_reported_when_the_task_is_made(options, message):
+def test_invalid_settings_are_refused_when_the_task_is_created(options, message):
     with pytest.raises(ConfigError, match=message):
         offbeat.TorchTask(*build("plain"), **options)

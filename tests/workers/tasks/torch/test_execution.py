@@ -1,4 +1,4 @@
-"""Which shortcut a model gets, that it changes no result, and more cases of buffers."""
+"""How a model's execution path is chosen, that it changes no result, and buffer edge cases."""
 
 import numpy as np
 import pytest
@@ -65,8 +65,8 @@ def test_a_shortcut_that_would_be_wrong_cannot_be_forced(kind, path):
         run(build(kind), execution={"path": path})
 
 
-def test_a_folder_from_before_that_record_continues_as_it_began(tmp_path):
-    """With the task's own seed, and evaluations of all data."""
+def test_an_old_run_folder_resumes_with_the_legacy_execution_path(tmp_path):
+    """It keeps the task's own seed, and evaluates on all data."""
 
     def make_task(**options):
         return offbeat.TorchTask(*seeded(convolutional), batch=8, **options)
@@ -74,7 +74,7 @@ def test_a_folder_from_before_that_record_continues_as_it_began(tmp_path):
     options = {"fleet": 2, "seed": 3, "execution": {"path": "legacy"}, "evaluate": {"steps": 2}}
     offbeat.run(make_task(seed=0), "pure", **options, stop={"steps": 3}, folder=tmp_path)
     path = tmp_path / "experiment.toml"
-    _, format_1 = path.read_text().split("\n", 1)  # which had no line for its version
+    _, format_1 = path.read_text().split("\n", 1)  # format 1 had no version line
     path.write_text(format_1.replace('[execution]\npath = "legacy"\nchannels_last = false', ""))
     assert "execution" not in path.read_text()
     resumed = offbeat.resume(tmp_path, task=make_task(), overrides=["stop.steps=6"])
@@ -96,7 +96,7 @@ class Jittered(Dataset):
 
 
 class DrawsLater(nn.Module):
-    """Its trial shows no random draw."""
+    """Uses random numbers only after the validation batch."""
 
     def __init__(self):
         super().__init__()
@@ -125,7 +125,7 @@ THREADED = {
 
 @pytest.mark.parametrize("optimizer", [None, "Adam"])
 @pytest.mark.parametrize("case", THREADED)
-def test_threads_give_bitwise_what_one_thread_gives(case, optimizer):
+def test_threaded_and_serial_execution_are_bitwise_equal(case, optimizer):
     options = {"fleet": 4, "stop": {"steps": 8}, "optimizer": optimizer}
     threaded = run(seeded(THREADED[case]), **options)
     serial = run(seeded(THREADED[case]), **options, execution={"path": "serial"})
@@ -135,7 +135,7 @@ def test_threads_give_bitwise_what_one_thread_gives(case, optimizer):
     torch.testing.assert_close(*states, rtol=0, atol=0)
 
 
-def test_a_loss_that_reads_what_the_forward_pass_left_is_computed_serially_and_rightly():
+def test_a_loss_that_reads_state_from_the_forward_pass_runs_serially():
     left = {}
 
     class Leaving(nn.Module):
@@ -181,7 +181,7 @@ def test_a_batch_of_ignored_labels_is_not_divergence(fleet):
 
 
 class Late(nn.Module):
-    """Changes its buffer only when an input is large, as none in the trial is."""
+    """Changes its buffer only for a large input, which the validation batch lacks."""
 
     def __init__(self):
         super().__init__()
@@ -246,7 +246,8 @@ NOT_FOR_MODULES = {"5gcs", "adom", "adom-plus", "consensus-admm", "dipaco", "hal
 @pytest.mark.each(4)
 @pytest.mark.parametrize("name", sorted(set(ALGORITHMS) - NOT_FOR_MODULES))
 def test_every_method_updates_the_running_statistics(name):
-    method, options = ALGORITHMS[name](), {}
+    method = ALGORITHMS[name]()
+    options = {}
     if isinstance(method, Gossip):
         options["topology"] = "ring"
     if method.needs and "(" not in method.needs[0] and method.needs[0] != "gradient":
@@ -259,7 +260,7 @@ def test_every_method_updates_the_running_statistics(name):
 
 
 def test_state_that_work_replaces_is_kept_for_large_models_too(monkeypatch):
-    """They are computed one by one, on views of the workers' state."""
+    """Large models are computed one at a time, on views of the workers' state."""
     options = {"task": "logistic(iris, partition=sorted)", "fleet": 3, "stop": {"steps": 4}}
     together = offbeat.run(algorithm="scaffold(steps=3)", **options)
     monkeypatch.setattr(in_process, "LARGE_MODEL_BYTES", 1)

@@ -14,7 +14,7 @@ from torch_models import HUGGING_FACE, MODELS, build
 
 import offbeat
 
-# What torch says of reentrant checkpointing in any forward pass without gradients.
+# torch warns of this for reentrant checkpointing in any forward pass without gradients.
 pytestmark = pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")
 
 N = 4
@@ -63,7 +63,7 @@ KINDS = [*MODELS, *(pytest.param(kind, marks=pytest.mark.soak) for kind in HUGGI
 
 @pytest.fixture(autouse=True)
 def two_cores():
-    """So that models which may use threads do."""
+    """Allow two threads, so that eligible models use the threaded path."""
     before = torch.get_num_threads()
     torch.set_num_threads(2)
     yield
@@ -152,7 +152,7 @@ def test_resume_and_replay_restore_buffers_and_optimiser_state(kind, case, tmp_p
     options = RESUMED[case] | {"evaluate": {"steps": 3}, "seed": 5}
     whole = run(make_task(kind), 12, **options)
     run(make_task(kind), 5, **options, folder=tmp_path)
-    torch.set_num_threads(1)  # another machine
+    torch.set_num_threads(1)  # as if resumed on another machine
     resumed = offbeat.resume(tmp_path, task=make_task(kind), overrides=["stop.steps=12"])
     replayed = offbeat.replay(tmp_path, task=make_task(kind))
     expected = whole.model().state_dict()

@@ -1,4 +1,4 @@
-"""A user's module, loss and data set: what is understood, what is refused, what they may change."""
+"""TorchTask with a user's module, loss and data set: supported forms, errors and determinism."""
 
 import random
 
@@ -17,7 +17,7 @@ from offbeat.workers.tasks.torch.samples import drawn
 
 
 class Pairs(Dataset):
-    """Samples of ``table``, as ``change`` makes them."""
+    """The samples of ``table``, transformed by ``change``."""
 
     def __init__(self, change=lambda a, y: (a, y), n=60):
         self.data, self.change = table(n), change
@@ -29,20 +29,20 @@ class Pairs(Dataset):
         return self.change(*self.data[i])
 
 
-def jobs(task, k=6):
+def make_jobs(task, k=6):
     return np.tile(task.initial(0), (k, 1)), np.arange(k) % task.workers, np.arange(k)
 
 
-def same(one, other, k=6, **room):
-    pair = one.gradient(*jobs(one, k)), other.gradient(*jobs(other, k))
+def assert_same_gradients(one, other, k=6, **tolerances):
+    pair = one.gradient(*make_jobs(one, k)), other.gradient(*make_jobs(other, k))
     for left, right in zip(*pair, strict=True):
-        np.testing.assert_allclose(left, right, **{"rtol": 1e-6, "atol": 1e-7, **room})
+        np.testing.assert_allclose(left, right, **{"rtol": 1e-6, "atol": 1e-7, **tolerances})
 
 
-# -- What is a classification ----------------------------------------------------------------------
+# -- Inferring accuracy ----------------------------------------------------------------------------
 
 
-def cancer():
+def load_cancer():
     a, y = load_breast_cancer(return_X_y=True)
     a = (a - a.mean(0)) / a.std(0)
     return torch.tensor(a, dtype=torch.float32), torch.tensor(y)
@@ -57,14 +57,14 @@ def cancer():
     ],
 )
 def test_one_logit_is_a_classifier_by_its_sign(loss, targets):
-    """Of the untrained module and of one trained for a while; 0.970 was once said to be 0.683."""
-    a, y = cancer()
+    """Covers one-logit losses, whose accuracy an argmax over classes would get wrong."""
+    a, y = load_cancer()
     task = made(linear(30, 1), loss, TensorDataset(a, targets(y)))
     result = offbeat.run(task, "pure(lr=0.1)", "3", stop={"steps": 60}, evaluate={"steps": 60})
     x = torch.from_numpy(result.x.copy())
     right = ((a @ x[:30] + x[30] > 0) == (y == 1)).float().mean()
     assert right > 0.9
-    if "accuracy" not in result.final:  # a loss that takes a sigmoid is nobody's that is known
+    if "accuracy" not in result.final:  # accuracy is not inferred through a custom sigmoid
         assert "sigmoid" in loss.__code__.co_names
     else:
         assert result.final["accuracy"] == pytest.approx(float(right))
@@ -78,11 +78,12 @@ def test_one_logit_is_a_classifier_by_its_sign(loss, targets):
         (lambda z, y: F.cross_entropy(z, y), lambda y: F.one_hot(y, 3).float(), True),
         (nn.CrossEntropyLoss(), lambda y: 0.9 * F.one_hot(y, 3) + 0.1 / 3, False),  # soft
         (lambda z, y: F.mse_loss(z, F.one_hot(y, 3).float()), None, False),
-        (lambda z, y: F.mse_loss(z[:, 0], y.float()), None, False),  # whole numbers, no classes
-        (nn.BCEWithLogitsLoss(), lambda y: F.one_hot(y, 3).float(), False),  # three labels each
+        # Integer targets, but a regression.
+        (lambda z, y: F.mse_loss(z[:, 0], y.float()), None, False),
+        (nn.BCEWithLogitsLoss(), lambda y: F.one_hot(y, 3).float(), False),  # multi-label
     ],
 )
-def test_accuracy_is_right_or_absent(loss, targets, accuracy):
+def test_inferred_accuracy_is_correct_or_absent(loss, targets, accuracy):
     task = made(loss=loss, data=table(targets=targets))
     x = task.initial(0)
     a, y = table().tensors
@@ -91,7 +92,7 @@ def test_accuracy_is_right_or_absent(loss, targets, accuracy):
     assert facts.get("accuracy") == (int(right.sum()) / 60 if accuracy else None)
 
 
-def test_accuracy_that_the_user_says():
+def test_a_custom_accuracy_function_is_used_and_validated():
     hits = lambda outputs, targets: outputs["z"].argmax(1) == targets  # noqa: E731
 
     class Named(nn.Linear):
@@ -101,14 +102,14 @@ def test_accuracy_that_the_user_says():
     torch.manual_seed(1)
     task = made(Named(6, 3), lambda out, y: F.cross_entropy(out["z"], y), accuracy=hits)
     assert task.evaluate(task.initial(0)) == made().evaluate(made().initial(0))
-    with pytest.raises(offbeat.ConfigError, match=r"accuracy answered \[\] for 8 samples"):
+    with pytest.raises(offbeat.ConfigError, match=r"accuracy returned \[\] for 8 samples"):
         made(accuracy=lambda z, y: (z.argmax(1) == y).float().mean())
 
 
 @pytest.mark.parametrize("targets", [lambda y: F.one_hot(y, 3), lambda y: F.one_hot(y, 3).float()])
 @pytest.mark.parametrize("partition", ["sorted", "classes(1)", "dirichlet(0.1)"])
 @pytest.mark.parametrize("direct", [True, False])
-def test_one_hot_targets_divide_like_their_classes(partition, targets, direct):
+def test_one_hot_targets_are_partitioned_like_class_indices(partition, targets, direct):
     mse = lambda z, y: F.mse_loss(z, y.float())  # noqa: E731
     plain = made(partition=partition)
     data = table(targets=targets)
@@ -117,37 +118,40 @@ def test_one_hot_targets_divide_like_their_classes(partition, targets, direct):
     np.testing.assert_array_equal(hot.sizes, plain.sizes)
 
 
-def test_targets_that_are_no_classes_need_labels():
+def test_partitioning_by_class_needs_labels_for_other_targets():
     def soft(y):
         return torch.linspace(0, 1, len(y))[:, None]
 
     options = {"module": linear(6, 1), "loss": F.mse_loss, "partition": "sorted"}
-    with pytest.raises(offbeat.ConfigError, match="neither whole numbers nor one-hot; give labels"):
+    with pytest.raises(offbeat.ConfigError, match=r"neither integers nor one-hot\. Pass labels"):
         made(data=table(targets=soft), **options)
     labels = table().tensors[1].numpy()
     task = made(data=table(targets=soft), labels=labels, **options)
     np.testing.assert_array_equal(task._order, np.argsort(labels, kind="stable"))
-    with pytest.raises(offbeat.ConfigError, match=r"labels are of shape \[59\]; one for each of"):
+    with pytest.raises(offbeat.ConfigError, match=r"labels .*shape \[59\].* 60"):
         made(data=table(targets=soft), labels=labels[:59], **options)
-    made(data=table(targets=soft), **options | {"partition": "contiguous"})  # looks at none
+    made(data=table(targets=soft), **options | {"partition": "contiguous"})  # needs no labels
 
 
 def test_accuracy_is_measured_on_what_is_held_out():
     task = made(holdout=0.3, partition="sorted")
-    assert (len(task._order), len(task._away)) == (42, 18)
-    assert not set(task._order) & set(task._away)
-    x, (a, y) = task.initial(0), table().tensors
+    assert (len(task._order), len(task._holdout_rows)) == (42, 18)
+    assert not set(task._order) & set(task._holdout_rows)
+    x = task.initial(0)
+    (a, y) = table().tensors
     z = a @ torch.from_numpy(x[:18]).view(3, 6).T + torch.from_numpy(x[18:])
     facts = task.evaluate(x)
-    assert facts["accuracy"] == pytest.approx(float((z.argmax(1) == y)[task._away].float().mean()))
+    assert facts["accuracy"] == pytest.approx(
+        float((z.argmax(1) == y)[task._holdout_rows].float().mean())
+    )
     shares = np.split(task._order, np.cumsum(task.sizes)[:-1])
     losses = [F.cross_entropy(z[share], y[share]).item() for share in shares]
     assert facts["loss"] == pytest.approx(np.mean(losses))
-    with pytest.raises(offbeat.ConfigError, match=r"holdout=0\.3, and what is right under"):
+    with pytest.raises(offbeat.ConfigError, match=r"holdout=0\.3 is used to measure accuracy"):
         made(linear(6, 1), F.mse_loss, table(targets=lambda y: y[:, None].float()), holdout=0.3)
 
 
-# -- Shapes, before the run ------------------------------------------------------------------------
+# -- Validation before the run ---------------------------------------------------------------------
 
 
 def regression(loss):
@@ -162,7 +166,7 @@ WRONG = {
     "broadcast": (lambda: regression(F.mse_loss), r"outputs \[8, 1\] and targets \[8\] differ in"),
     "broadcast by hand": (
         lambda: regression(lambda z, y: ((z - y) ** 2).mean()),
-        r"compares each output to every target; give them one shape",
+        r"compares each output to every target. Give them the same shape",
     ),
     "sum": (lambda: {"loss": nn.CrossEntropyLoss(reduction="sum")}, "a sum over the batch"),
     "none": (
@@ -178,25 +182,25 @@ WRONG = {
     ),
     "width": (lambda: {"module": linear(5)}, r"cannot compute a batch of inputs float32\[8, 6\]"),
     "bfloat16": (lambda: {"module": linear().bfloat16()}, "are torch.bfloat16; keep them in"),
-    "parallel": (lambda: {"module": nn.DataParallel(linear())}, "give its .module: a job is comp"),
+    "parallel": (lambda: {"module": nn.DataParallel(linear())}, "Pass its .module instead"),
     "lazy": (lambda: {"module": nn.LazyLinear(3)}, "the module is lazy"),
     "iterable": (
         lambda: {"data": type("Stream", (IterableDataset,), {"__iter__": lambda self: iter(())})()},
-        "Stream has no samples by number",
+        "Stream cannot be indexed",
     ),
-    "loader": (lambda: {"data": DataLoader(table())}, "a DataLoader is given; give its .dataset"),
+    "loader": (lambda: {"data": DataLoader(table())}, "is a DataLoader. Pass its .dataset"),
     "dicts": (
         lambda: {"data": Pairs(lambda a, y: {"x": a, "labels": y})},
         "samples are dicts of x, labels, .* for example target='labels'",
     ),
-    "triples": (lambda: {"data": Pairs(lambda a, y: (a, a, y))}, "of 3 parts, .* target=2;"),
+    "triples": (lambda: {"data": Pairs(lambda a, y: (a, a, y))}, "have 3 parts, .* target=2;"),
     "no such part": (
         lambda: {"data": Pairs(lambda a, y: {"x": a, "labels": y}), "target": "label"},
-        "target='label' is no part of a sample, .* did you mean \"labels\"",
+        "target='label' is not a part of a sample, .* did you mean \"labels\"",
     ),
     "ragged": (
         lambda: {"data": Pairs(lambda a, y: (a[: 1 + int(y)], y))},
-        "8 samples make no batch",
+        "8 samples cannot be collated",
     ),
 }
 
@@ -208,24 +212,24 @@ WRONG = {
         lambda z, y: F.mse_loss(z.squeeze(), y),
         lambda z, y: ((z - y[:, None]) ** 2).mean(),
         lambda z, y: F.mse_loss(z.reshape(-1), y.reshape(-1)),
-        lambda z, y: (z.squeeze(1) - y).pow(2).mean() + z.var(),  # no mean of samples' losses
+        lambda z, y: (z.squeeze(1) - y).pow(2).mean() + z.var(),  # not a mean of per-sample losses
     ],
 )
-def test_losses_that_bring_shapes_together_are_taken(loss):
+def test_losses_that_align_their_shapes_are_accepted(loss):
     task = made(**regression(loss))
     assert task.evaluate(task.initial(0)).keys() == {"loss", "grad_norm"}
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-def test_what_is_not_understood_is_refused_before_the_run(wrong):
-    options, sentence = WRONG[wrong]
-    with pytest.raises(offbeat.ConfigError, match=sentence) as caught:
+def test_unsupported_inputs_are_refused_before_the_run(wrong):
+    options, expected_error = WRONG[wrong]
+    with pytest.raises(offbeat.ConfigError, match=expected_error) as caught:
         made(**options())
     assert "\n" not in str(caught.value)
 
 
 class Two(nn.Module):
-    """Of two inputs, by position or by name; answers a tuple."""
+    """Takes two inputs, by position or by name, and returns a tuple."""
 
     def __init__(self):
         super().__init__()
@@ -243,18 +247,18 @@ KINDS = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_dicts_triples_and_modules_that_answer_tuples(kind):
+def test_dict_and_triple_samples_and_tuple_outputs_are_supported(kind):
     change, target = KINDS[kind]
     task = made(Two(), lambda out, y: F.cross_entropy(out[0], y), Pairs(change), target=target)
     plain = made()
-    same(task, plain)
-    same(task, plain, k=20, rtol=1e-5, atol=1e-6)  # in one call
+    assert_same_gradients(task, plain)
+    assert_same_gradients(task, plain, k=20, rtol=1e-5, atol=1e-6)  # enough jobs for vmap
     assert task.evaluate(task.initial(0))["loss"] == pytest.approx(
         plain.evaluate(plain.initial(0))["loss"]
     )
 
 
-def test_samples_of_unlike_lengths_with_a_collate_of_ones_own():
+def test_variable_length_samples_work_with_a_custom_collate():
     def pad(samples):
         rows = [a for a, _ in samples]
         return nn.utils.rnn.pad_sequence(rows, batch_first=True), torch.stack(
@@ -271,11 +275,11 @@ def test_samples_of_unlike_lengths_with_a_collate_of_ones_own():
 
     padded = made(Pooled(), data=Pairs(lambda a, y: (a[: 1 + int(y)], y)), collate=pad)
     whole = made(Pooled(), data=Pairs(lambda a, y: (a * (torch.arange(6) <= y), y)))
-    same(padded, whole, rtol=1e-4, atol=1e-6)
+    assert_same_gradients(padded, whole, rtol=1e-4, atol=1e-6)
 
 
-def test_a_collate_that_answers_what_it_keeps():
-    """The module changes its copy; a loss of few bits is one, too."""
+def test_a_batch_cached_by_collate_is_not_modified():
+    """The module modifies a copy. A bfloat16 loss is accepted too."""
 
     class Halving(nn.Linear):
         def forward(self, a):
@@ -288,7 +292,7 @@ def test_a_collate_that_answers_what_it_keeps():
     a, y = table().tensors
     coarse = lambda z, t: F.cross_entropy(z, t).bfloat16()  # noqa: E731
     kept = made(halving(), coarse, Pairs(), collate=lambda samples: (a, y), batch="full")
-    losses, gradients = kept.gradient(*jobs(kept, 2))
+    losses, gradients = kept.gradient(*make_jobs(kept, 2))
     whole = F.cross_entropy(F.linear(a / 2, *linear().parameters()), y).item()
     np.testing.assert_allclose(losses, whole, rtol=1e-2)
     np.testing.assert_array_equal(gradients[0], gradients[1])
@@ -304,7 +308,7 @@ def test_channels_last_and_sparse_gradients_are_the_plain_ones():
 
     one, other = images(torch.channels_last), images(torch.contiguous_format)
     np.testing.assert_array_equal(one.initial(0), other.initial(0))
-    same(one, other, rtol=1e-4, atol=1e-5)
+    assert_same_gradients(one, other, rtol=1e-4, atol=1e-5)
 
     def words(sparse):
         torch.manual_seed(0)
@@ -312,10 +316,10 @@ def test_channels_last_and_sparse_gradients_are_the_plain_ones():
         return made(net, data=TensorDataset(torch.randint(7, (30, 2)), torch.randint(3, (30,))))
 
     one, other = words(True), words(False)
-    same(one, other)
+    assert_same_gradients(one, other)
 
 
-# -- What the user wrote is what is computed -------------------------------------------------------
+# -- Data set subclasses are respected -------------------------------------------------------------
 
 
 class Scaled(TensorDataset):
@@ -335,28 +339,30 @@ class Halved(TensorDataset):
 
 
 @pytest.mark.parametrize("kind", [Scaled, Fetched])
-def test_a_data_sets_own_samples_are_asked_for(kind):
+def test_overridden_dataset_accessors_are_used(kind):
     a, y = table().tensors
     ten = made(data=TensorDataset(10 * a, y))
-    same(made(data=kind(a, y)), ten)
+    assert_same_gradients(made(data=kind(a, y)), ten)
     assert made(data=kind(a, y)).evaluate(ten.initial(0)) == ten.evaluate(ten.initial(0))
-    same(made(data=Subset(kind(a, y), range(60))), ten)
+    assert_same_gradients(made(data=Subset(kind(a, y), range(60))), ten)
 
 
-def test_subsets_and_lengths_are_what_they_say():
+def test_subsets_and_overridden_lengths_are_respected():
     a, y = table().tensors
     some = [5, 3, 40, *range(10, 37)]
     inner = Subset(Subset(TensorDataset(a, y), range(59, -1, -1)), some)
     task = made(data=inner, partition="sorted")
     assert task._data.direct
-    same(task, made(data=[inner[i] for i in range(len(inner))], partition="sorted"))
-    mask = torch.arange(60) < 20  # is no list of rows: each sample has an axis more
-    with pytest.raises(offbeat.ConfigError, match="samples make no batch"):
+    assert_same_gradients(
+        task, made(data=[inner[i] for i in range(len(inner))], partition="sorted")
+    )
+    mask = torch.arange(60) < 20  # not a list of indices: each sample gains an axis
+    with pytest.raises(offbeat.ConfigError, match="samples cannot be collated"):
         made(data=Subset(TensorDataset(a, y), mask))
-    same(made(data=Halved(a, y)), made(data=TensorDataset(a[:30], y[:30])))
+    assert_same_gradients(made(data=Halved(a, y)), made(data=TensorDataset(a[:30], y[:30])))
 
 
-# -- Nothing but seed, worker and job --------------------------------------------------------------
+# -- Results depend only on seed, worker and job ---------------------------------------------------
 
 DRAWS = {
     "torch": lambda: torch.randn(6),
@@ -368,8 +374,8 @@ DRAWS = {
 @pytest.mark.each(2)
 @pytest.mark.parametrize("source", DRAWS)
 @pytest.mark.parametrize("where", ["data", "module"])
-def test_draws_from_global_generators_are_addressed(source, where, tmp_path):
-    """Evaluations, other draws and a restart change nothing; who draws besides draws on."""
+def test_draws_from_global_generators_are_reproducible_per_job(source, where, tmp_path):
+    """Evaluating, reseeding and resuming change nothing. The global generators are restored."""
     draw = DRAWS[source]
 
     class Noisy(nn.Linear):
@@ -395,10 +401,11 @@ def test_draws_from_global_generators_are_addressed(source, where, tmp_path):
     assert once.final == often.final
     half = offbeat.run(task(), "pure(lr=0.1)", "3 1..3", stop={"steps": 20}, folder=tmp_path / "h")
     assert half.reason == "steps"
-    gone_on = offbeat.resume(tmp_path / "h", task=task(), overrides=["stop.steps=40"])
-    np.testing.assert_array_equal(gone_on.x, often.x)
+    resumed = offbeat.resume(tmp_path / "h", task=task(), overrides=["stop.steps=40"])
+    np.testing.assert_array_equal(resumed.x, often.x)
     single = task()
-    many, alone = single.gradient(*jobs(single, 20)), single.gradient(*jobs(single, 3))
+    many = single.gradient(*make_jobs(single, 20))
+    alone = single.gradient(*make_jobs(single, 3))
     np.testing.assert_allclose(many[1][:3], alone[1], rtol=1e-4, atol=1e-6)
 
 
@@ -435,22 +442,22 @@ class Counts(nn.Linear):
 
 
 STATEFUL = {
-    "counter": (lambda: {"data": Pairs(counted())}, "the same samples, asked for again, are other"),
-    "generator": (lambda: {"data": Pairs(drawing())}, "the same samples, asked for again, are oth"),
-    "cache": (lambda: {"data": Pairs(remembering())}, "only when it is first asked for, and remem"),
-    "module": (lambda: {"module": Counts()}, "module and loss, given the same again, answer other"),
+    "counter": (lambda: {"data": Pairs(counted())}, "the same samples again gives other values"),
+    "generator": (lambda: {"data": Pairs(drawing())}, "the same samples again gives other values"),
+    "cache": (lambda: {"data": Pairs(remembering())}, "only when a sample is first loaded"),
+    "module": (lambda: {"module": Counts()}, "the module and the loss give other results"),
 }
 
 
 @pytest.mark.parametrize("kind", STATEFUL)
 @pytest.mark.parametrize("batch", [1, 8, 12, "full"])
-def test_what_keeps_a_state_is_refused(kind, batch):
-    options, sentence = STATEFUL[kind]
-    with pytest.raises(offbeat.ConfigError, match=sentence):
+def test_stateful_datasets_and_modules_are_refused(kind, batch):
+    options, expected_error = STATEFUL[kind]
+    with pytest.raises(offbeat.ConfigError, match=expected_error):
         made(**options(), batch=batch)
 
 
-MINE = """
+TASK_FILE = """
 import random
 import numpy as np
 import torch
@@ -465,14 +472,14 @@ def make():
 """
 
 
-def test_a_file_is_made_by_its_seed_alone(tmp_path):
-    (tmp_path / "mine.py").write_text(MINE)
+def test_a_task_file_depends_only_on_its_seed(tmp_path):
+    (tmp_path / "mine.py").write_text(TASK_FILE)
     table = {"name": "torch", "file": str(tmp_path / "mine.py"), "workers": 3, "holdout": 0.2}
     tasks = [TASKS.table({**table, "seed": seed, "partition": "sorted"}) for seed in (4, 4, 5)]
     facts = [task.evaluate(np.ones(3, np.float32)) for task in tasks]
     assert facts[0] == facts[1] != facts[2]
     assert (np.diff(tasks[0]._order) > 0).all()  # by its labels
-    (tmp_path / "mine.py").write_text(MINE.replace('"labels"', '"label"'))
+    (tmp_path / "mine.py").write_text(TASK_FILE.replace('"labels"', '"label"'))
     with pytest.raises(offbeat.ConfigError, match='the unknown "label"; did you mean "labels"'):
         TASKS.table(table)
 
@@ -481,19 +488,23 @@ def test_a_file_is_made_by_its_seed_alone(tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's, of its own imports
-def test_compiled_gradients_are_the_plain_ones_in_task_after_task():
-    for bias in np.linspace(0, 1, 10):  # more than torch would compile anew
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # raised by torch's own imports
+def test_compiled_gradients_equal_eager_ones_across_many_tasks():
+    for bias in np.linspace(0, 1, 10):  # more tasks than torch's recompilation limit
         module = nn.Sequential(linear(), nn.Tanh())
-        module[0].bias.requires_grad_(False).fill_(bias)  # of this task, and no part of x
-        same(made(module, workers=16, compile=True), made(module, workers=16), 16, atol=1e-6)
+        module[0].bias.requires_grad_(False).fill_(bias)  # frozen, so not part of x
+        assert_same_gradients(
+            made(module, workers=16, compile=True), made(module, workers=16), 16, atol=1e-6
+        )
 
 
-def test_what_is_not_compiled_is_refused(monkeypatch):
+def test_compile_is_refused_where_it_cannot_work(monkeypatch):
     for module, workers in (linear(), 4), (nn.Sequential(linear(), nn.Dropout()), 16):
         with pytest.raises(offbeat.ConfigError, match="compile takes 16 workers or more"):
             made(module, workers=workers, compile=True)
     task = made(workers=16, compile=True)
-    monkeypatch.setattr("offbeat.workers.tasks.torch.task._compiled", lambda: 1 / 0)
+    monkeypatch.setattr(
+        "offbeat.workers.tasks.torch.task_gradients._compile_vmap_gradients", lambda: 1 / 0
+    )
     with pytest.raises(offbeat.ConfigError, match="leave compile out; it failed: division"):
-        task.gradient(*jobs(task, 16))
+        task.gradient(*make_jobs(task, 16))
