@@ -103,14 +103,14 @@ def test_metrics_of_personal_models():
 
 
 class TestPersonalModels(ServerMethod):
-    """Repeated, resumed, replayed, with workers that are away."""
+    """Runs the conformance suite: repeatability, resume, replay and outages."""
 
     method = "pure(lr=0.05)"
     work = "personal('3:5', gradient, fit=2, lr=0.2)"
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected_error"),
     [
         ({"work": "personal(head)"}, 'has no part "head"; known: 0'),
         ({"work": "personal('0:10')"}, 'personal: "0:10" is 10 of 10 parameters'),
@@ -120,7 +120,7 @@ class TestPersonalModels(ServerMethod):
         ({"algorithm": "dsgd", "topology": "ring"}, "need a server"),
     ],
 )
-def test_what_has_no_own_parts_is_refused(options, said):
+def test_invalid_personal_setups_are_refused(options, expected_error):
     whole = {"task": "quadratic", "algorithm": "pure", "work": "personal('0:1')"} | options
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=expected_error):
         offbeat.run(**whole, stop={"steps": 3})

@@ -1,4 +1,4 @@
-"""optimizer=, scheduler= and weight_decay=: against torch's own, and with every method."""
+"""optimizer=, scheduler= and weight_decay=: against plain PyTorch, and with every method."""
 
 import math
 from functools import partial
@@ -24,7 +24,7 @@ SGD = partial(torch.optim.SGD, lr=0.1, momentum=0.9)
 
 
 def train_alone(kind="plain", steps=3, rounds=4, **options):
-    """One worker whose model the server adopts: PyTorch's loop, interrupted after every job."""
+    """Train with one worker, which equals PyTorch's loop interrupted after every job."""
     task = offbeat.TorchTask(*build(kind), batch=8)
     options.setdefault("work", f"local-steps(steps={steps})")
     return offbeat.run(task, "local-sgd", 1, stop={"steps": rounds}, **options)
@@ -262,7 +262,7 @@ def test_mean_over_samples_weights_the_updates_as_fedavg_does(options):
 
 
 UNSCHEDULED = {"adom", "adom-plus", "adiana", "5gcs", "consensus-admm"}
-NEEDS_MORE = {"dipaco", "halos"}  # a task with paths; regions
+NEEDS_MORE = {"dipaco", "halos"}  # these need a task with paths, or regions
 
 
 def run_method(name, l2=0.01, **options):
@@ -281,7 +281,7 @@ def run_method(name, l2=0.01, **options):
 def test_every_method_takes_weight_decay_and_a_schedule(name):
     """Weight decay is the gradient of the task's own L2 penalty, which has no factor 1/2."""
     plain = run_method(name)
-    # These read the task's curvature or its losses, which weight decay leaves as they are.
+    # These read the task's curvature or losses, which weight decay does not change.
     if name not in ("5gcs", "adiana", "adom", "adom-plus", "curriculum", "ranked"):
         np.testing.assert_allclose(
             run_method(name, weight_decay=0.2).x, run_method(name, l2=0.11).x, rtol=0, atol=1e-7
@@ -329,7 +329,7 @@ def test_toml_holds_optimiser_and_schedule_so_that_resume_needs_no_objects(tmp_p
         offbeat.resume(tmp_path, optimizer=SGD)
 
 
-def test_resume_asks_for_a_factory_that_no_file_can_hold(tmp_path):
+def test_resume_asks_for_a_factory_that_cannot_be_stored(tmp_path):
     task = offbeat.TorchTask(*build("plain"), batch=8)
     train_alone(optimizer=by_dimensions, rounds=2, folder=tmp_path)
     with pytest.raises(ConfigError, match=r"offbeat\.resume\(folder, optimizer=\.\.\.\)"):
@@ -368,7 +368,7 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(("options", "message"), MISTAKES, ids=[text for _, text in MISTAKES])
-def test_mistakes_are_reported_before_the_run(options, message):
+def test_invalid_settings_are_refused_before_the_run(options, message):
     task = offbeat.TorchTask(*build("plain"), batch=8)
     defaults = {"task": task, "algorithm": "dsgd", "fleet": 4, "topology": "ring"}
     with pytest.raises(ConfigError, match=message):

@@ -1,4 +1,4 @@
-"""Local steps: against torch's optimisers, in batches, kept between jobs, under the clock."""
+"""Local steps: torch references, batch invariance, worker state between jobs, and timing."""
 
 import numpy as np
 import pytest
@@ -40,8 +40,8 @@ def test_every_inner_optimiser_is_compared_with_torch():
     assert {text.split("(")[0] for text in TORCH} | {"muon"} == set(INNERS)
 
 
-def test_muon_is_torchs():
-    """On matrices torch's Muon (which computes in 16 bits), on the rest torch's AdamW."""
+def test_muon_matches_torch():
+    """The reference is torch's Muon (in bfloat16) on matrices, and AdamW on the rest."""
     from offbeat.workers.tasks import lm
     from offbeat.workers.tasks.lm import BYTES, SHAPES
     from offbeat.workers.tasks.transformer import Transformer
@@ -95,8 +95,8 @@ def one_job(work, task, x, worker, draw, steps, kept):
 
 
 @pytest.mark.parametrize("inner", TORCH)
-def test_inner_optimisers_are_torchs(inner):
-    """Two jobs of 4 steps, the moments kept between them: torch's 8 steps, restarted at x."""
+def test_inner_optimisers_match_torch(inner):
+    """Two jobs of 4 steps keep their moments, like 8 torch steps with the model reset halfway."""
     task = quadratic(6, workers=3, noise=0.3)
     g = np.random.default_rng(0)
     work = WORK.parse(f"local-steps({inner}, steps=4)")
@@ -117,7 +117,7 @@ def test_inner_optimisers_are_torchs(inner):
 
 @pytest.mark.parametrize("inner", TORCH)
 @pytest.mark.parametrize("kind", [quadratic, logistic, mlp])
-def test_rows_of_unequal_steps_have_the_bits_of_single_ones(kind, inner):
+def test_batched_jobs_of_unequal_length_are_bitwise_equal_to_single_ones(kind, inner):
     task = kind(workers=5)
     work = WORK.parse(f"local-steps({inner}, clip=0.5, warmup=3, total=30)")
     g = np.random.default_rng(1)
@@ -155,7 +155,7 @@ def test_one_step_of_sgd_is_the_gradient_and_the_received_model_is_left_alone():
     np.testing.assert_allclose(found[1], 0.25 * exact[1], rtol=1e-14)
 
 
-def test_the_schedule():
+def test_warmup_and_cosine_decay_give_the_expected_rates():
     work = WORK.parse("local-steps(sgd(lr=0.8), warmup=10, total=50, last_lr=0.1)")
     rates = [work.rate(t, 0) for t in range(70)]
     assert rates[0] == 0
@@ -190,8 +190,8 @@ def test_clipped_coordinates_lower_the_sharpness_of_a_step():
     np.testing.assert_allclose(sharpness, [1000, 20.98], rtol=1e-3)
 
 
-def test_clipped_coordinates_help_where_sharp_ones_are_in_the_way_and_hurt_where_they_matter():
-    """What a hundred steps leave of the loss, at the longest steps that plain SGD, and it, bear."""
+def test_coordinate_clipping_helps_only_if_the_sharp_coordinates_are_near_their_optimum():
+    """Compare the loss after 100 steps, each optimiser at its largest stable learning rate."""
     sharp = np.arange(100) < 2
     left = {}
     for away in (0.1, 10.0):
@@ -206,7 +206,7 @@ def test_clipped_coordinates_help_where_sharp_ones_are_in_the_way_and_hurt_where
 
 
 class Restless(Algorithm):
-    """Two jobs a worker, of unequal steps; cancels one worker's now and then."""
+    """Gives each worker two jobs of unequal length, and periodically cancels worker 1's."""
 
     def __init__(self):
         self.count = 0
@@ -228,8 +228,8 @@ class Restless(Algorithm):
 
 
 @pytest.mark.parametrize("on_outage", ["lose", "reassign"])
-def test_what_is_computed_ahead_leaves_no_trace_if_it_is_dropped(on_outage, monkeypatch):
-    """Jobs computed ahead in batches and singly when due: the same bits, also of the moments."""
+def test_dropped_jobs_that_were_computed_ahead_leave_no_trace(on_outage, monkeypatch):
+    """Computing ahead in batches and computing on demand give the same bits."""
     task = logistic("digits", workers=6)
     fleet = offbeat.Fleet(
         workers=6,
@@ -254,7 +254,7 @@ def test_what_is_computed_ahead_leaves_no_trace_if_it_is_dropped(on_outage, monk
     assert runs[0].facts["lost"] + runs[0].facts["reassigned"] > 0
 
 
-def test_what_workers_keep_is_resumed_and_replayed(tmp_path):
+def test_worker_state_is_resumed_and_replayed(tmp_path):
     task = quadratic(5, workers=6, noise=0.3)
     fleet = "6 lognormal(1.0)"
     options = {"work": ADAMW, "evaluate": {"gradients": 50}}
@@ -299,7 +299,7 @@ def test_a_job_of_h_steps_takes_h_draws_and_h_times_as_long():
 
 
 @pytest.mark.parametrize("law", ["lognormal(1.0)", "markov(10.0, fast_s=5.0, slow_s=5.0)", "1..3"])
-def test_local_steps_lengthen_jobs_of_every_law(law):
+def test_local_steps_lengthen_jobs_under_every_speed_distribution(law):
     from offbeat.workers.fleet.speeds import parse
 
     clock = parse(law)
@@ -314,7 +314,7 @@ def test_local_steps_lengthen_jobs_of_every_law(law):
             assert long == pytest.approx(7 * short)
 
 
-def test_evaluations_are_at_their_gradients():
+def test_evaluations_occur_at_the_requested_gradient_counts():
     often = {"stop": {"gradients": 400}, "evaluate": {"gradients": 80}}
     work = "local-steps(sgd, steps=4)"
     result = offbeat.run("quadratic", "pure", "10 1..10", work=work, **often)
@@ -335,16 +335,16 @@ def test_evaluations_are_at_their_gradients():
             "local-steps(sgd(lr=0.1), total=9, last_lr=0.2)",
             "last_lr=0.2 is above the learning rate",
         ),
-        (7, "7 is no work"),
+        (7, "7 is not a valid work"),
     ],
 )
-def test_mistakes_are_told(work, message):
+def test_invalid_specs_are_refused(work, message):
     with pytest.raises(ConfigError) as caught:
         offbeat.run("quadratic", "pure", work=work, stop={"steps": 1})
     assert message in str(caught.value)
 
 
-def test_work_is_in_the_file(tmp_path):
+def test_the_update_rule_is_stored_in_the_run_folder(tmp_path):
     work = "local-steps(momentum(lr=0.01), steps=2)"
     options = {"work": work, "stop": {"steps": 30}, "folder": tmp_path / "r"}
     offbeat.run("quadratic", "pure(lr=0.5)", "10 1.0", **options)
@@ -353,13 +353,13 @@ def test_work_is_in_the_file(tmp_path):
     assert again.final["gradients"] == 120
 
 
-def test_several_steps_need_work_that_has_steps():
+def test_a_multi_step_job_is_refused_for_plain_gradients():
     with pytest.raises(ConfigError, match="assigned 2 local steps to workers that compute one gr"):
         offbeat.run("quadratic", Restless(), stop={"steps": 9})
 
 
 class Doubled:
-    """Work made by hand: twice the gradient."""
+    """A duck-typed update rule that returns twice the gradient."""
 
     spec = None
     steps = 1
@@ -372,7 +372,7 @@ class Doubled:
         return losses, 2 * gradients
 
 
-def test_work_made_by_hand_runs_and_resumes_with_its_object(tmp_path):
+def test_a_duck_typed_update_rule_runs_and_resumes_with_its_object(tmp_path):
     options = {"task": "quadratic(5)", "fleet": "10 1..10"}
     twice = offbeat.run(algorithm="pure(lr=0.25)", stop={"steps": 90}, **options)
     short = options | {"algorithm": "pure(lr=0.125)", "stop": {"steps": 40}}
@@ -385,7 +385,7 @@ def test_work_made_by_hand_runs_and_resumes_with_its_object(tmp_path):
 
 
 class Roaming(Algorithm):
-    """Plain gradients; every third job is on somebody else's data."""
+    """Asynchronous SGD in which every third job uses another worker's shard."""
 
     def arrive(self, server, update):
         server.apply(0.1 * update.payload)
@@ -395,7 +395,7 @@ class Roaming(Algorithm):
             server.assign(update.worker)
 
 
-def test_a_shard_gives_no_sample_twice_whoever_asks(tmp_path):
+def test_a_shard_never_repeats_a_draw_across_workers(tmp_path):
     task = quadratic(3, workers=4, noise=0.1)
     seen = []
     once = task.gradient
