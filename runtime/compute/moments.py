@@ -27,7 +27,8 @@ def list_moment_names(work: object) -> tuple[str, ...]:
     if not is_builtin(work):
         return ()
     if not isinstance(work, LocalSteps):
-        return () if work.work is None else list_moment_names(as_work(work.work))
+        wrapped = as_work(work).work
+        return () if wrapped is None else list_moment_names(as_work(wrapped))
     return work.optimizer_state_names
 
 

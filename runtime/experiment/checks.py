@@ -190,7 +190,7 @@ def of_work(experiment: Experiment) -> Messages:
             yield f"attacking: there is no worker {max(work.attackers)}; they are 0..{parts - 1}"
         work = as_work(work).work
     needs = experiment.algorithm.compatible_work
-    spec = getattr(experiment.work, "spec", None)
+    spec = experiment.work.spec
     name = get_method_name(experiment.algorithm)
     if needs and spec is not None and not fits(needs, experiment.work, experiment.seed):
         wanted = " or ".join(f'"{need}"' for need in needs)
@@ -202,9 +202,8 @@ def of_work(experiment: Experiment) -> Messages:
 def half(experiment: Experiment) -> bool:
     """Return whether the work belongs to one method: it has server inputs or special updates."""
     d = experiment.task.dim
-    is_half = getattr(experiment.work, "half", False)
     return (
-        is_half
+        experiment.work.half
         or bool(experiment.work.server_input_shapes(d))
         or experiment.work.update_size(d) != d
     )

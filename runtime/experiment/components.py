@@ -30,7 +30,7 @@ from offbeat.workers.fleet.fleet import Fleet, Outage
 from offbeat.workers.schedules import LRSchedule
 from offbeat.workers.tasks import TASKS
 from offbeat.workers.tasks.torch.execution import Execution
-from offbeat.workers.work.contract import WORK, Work
+from offbeat.workers.work.contract import WORK, Work, list_missing_members
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 
 T = TypeVar("T")
@@ -84,10 +84,15 @@ def make_part(registry: Registry, given: object, **extra: object) -> Any:
             "(a factory needs its brackets, as in pure())"
         )
     if registry is ALGORITHMS:
-        return completed(given, Algorithm) if hasattr(given, "arrive") else own_gossip(given)
-    if lacking := [
-        name for name in REQUIRED_ATTRIBUTES.get(registry.kind, ()) if not hasattr(given, name)
-    ]:
+        if hasattr(given, "arrive"):
+            return completed(given, Algorithm)  # type: ignore[type-abstract]
+        return own_gossip(given)
+    if registry is WORK:
+        lacking = list_missing_members(given)
+    else:
+        required = REQUIRED_ATTRIBUTES.get(registry.kind, ())
+        lacking = [name for name in required if not hasattr(given, name)]
+    if lacking:
         raise ConfigError(
             f"{type(given).__name__} is not a valid {registry.kind}: it has no "
             f"{' and no '.join(lacking)}"

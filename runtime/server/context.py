@@ -45,13 +45,13 @@ class ServerState:
         "attackers",
         "cancel",
         "carry",
-        "transfer_model",
         "n",
         "regions",
         "shards",
         "speed",
         "step",
         "steps",
+        "transfer_model",
         "x",
     )
 
