@@ -121,7 +121,7 @@ def test_slurm_directives_request_the_right_resources(shape, tmp_path):
 @pytest.mark.parametrize(("recipe", "options"), [("slurm", ["--device", "cuda"]), ("ssh", [])])
 def test_a_gpu_is_refused_for_a_numpy_task(recipe, options, tmp_path):
     text = deploying.SERVER.replace("dim = 4", "dim = 5")
-    with pytest.raises(ConfigError, match=r"run.toml: quadratic is computed by numpy, on the CPU"):
+    with pytest.raises(ConfigError, match=r"run.toml: quadratic is computed by NumPy on the CPU"):
         deploying.deploy(tmp_path, recipe, "server", *options, text=text)
     own = text.replace("[fleet]", '[work]\nname = "own-loop"\n[fleet]')
     deploying.deploy(tmp_path, recipe, "server", *options, text=own)  # which has its own device

@@ -74,8 +74,8 @@ def test_a_device_that_no_worker_can_have(tmp_path):
     processes = [server]
     try:
         for device, why in (
-            ("cpu:0", "quadratic is computed by numpy, on the CPU"),
-            ("gpu", '"gpu" is no device; give cpu, cuda or cuda:0'),
+            ("cpu:0", "quadratic is computed by NumPy on the CPU"),
+            ("gpu", '"gpu" is not a device. Use cpu, cuda or cuda:0'),
         ):
             worker = start("join", address, "--device", device)
             processes.append(worker)
@@ -111,7 +111,7 @@ def test_peers_with_a_device(tmp_path):
         ring.start(0)
         ring.processes[0].join(60)
     said = (tmp_path / "q" / "n0" / "error.txt").read_text()
-    assert said.startswith("quadratic is computed by numpy")
+    assert said.startswith("quadratic is computed by NumPy")
 
 
 @pytest.mark.soak

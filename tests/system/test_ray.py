@@ -352,7 +352,7 @@ def test_code_that_raises_is_told_with_its_traceback(tmp_path, caplog):
         ("ray(4, placement=sprad)", "'spread' or 'pack', not 'sprad'"),
         ("ray(4, num_cpus=1000)", "2 actors with 1000 CPU each do not fit, there is room for 0"),
         ('ray(4, resources={"magic": 1})', "2 actors with 1 magic each do not fit"),
-        ("ray(4, device=cuda)", 'quadratic is computed by numpy.*; on device "cuda" can .* lm'),
+        ("ray(4, device=cuda)", 'quadratic is computed by NumPy.*cannot use device "cuda".* lm'),
         ("rey", 'unknown engine "rey"; did you mean "ray"'),
     ],
 )
