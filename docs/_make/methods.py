@@ -15,6 +15,7 @@ import jinja2
 import numpy as np
 from docstrings import to_markdown
 from drawing import COLOURS, SOFT, Panels, panel, save_panels
+from tables import escape
 
 import offbeat
 from offbeat.algorithms.gossip import Gossip
@@ -216,7 +217,7 @@ def contents(kind: str) -> str:
     """Return a table of the methods with a ``server``, or of the ``gossip`` methods."""
     link = "[{0}](https://arxiv.org/abs/{0})"
     rows = [
-        f"| [`{name}`](methods/{name}.md) | {first(name)} | "
+        f"| [`{name}`](methods/{name}.md) | {escape(first(name))} | "
         f"{', '.join(map(link.format, papers(name)))} |"
         for name in json.loads(BEST_RUNS.read_text())
         if is_gossip(name) == (kind == "gossip")

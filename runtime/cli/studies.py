@@ -135,7 +135,7 @@ def plan(
         Path, typer.Option(help="The output folder. Simulations that it has are not repeated.")
     ] = Path("runs/plan"),
 ) -> None:
-    """Predict a cluster's utilisation, traffic and training time, and recommend a setting."""
+    """Predict a cluster's utilisation, traffic and run time, and recommend a setting."""
     from offbeat.runtime.studies import plan as planning
 
     cluster = Fleet.parse(fleet)
