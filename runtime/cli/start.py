@@ -26,7 +26,7 @@ GROUPS = {  # heading -> command -> the first line of its help, which a test kee
         "study": "Run a parameter sweep, or continue one, and write its table and report.",
         "whatif": "Predict the time to a target with other methods, graphs or workers from a "
         "recorded trace.",
-        "plan": "Predict a cluster's utilisation, traffic and training time, and recommend a setting.",
+        "plan": "Predict a cluster's utilisation, traffic and run time, and recommend a setting.",
         "scale": "Rescale a learning rate, or Adam's options, to keep the gradient noise the same.",
     },
     "Components": {
