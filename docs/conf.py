@@ -9,10 +9,13 @@ from typing import Any
 project, author = "offbeat", "the offbeat authors"
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton"]
 root_doc = "README"
-include_patterns = ["*.md", "docs/**.md", "docs/api/*.rst"]
-exclude_patterns = [".*", "build", "runs", "tests", "docs/_make"]
+include_patterns = ["*.md", "docs/**.md", "docs/api/*.rst", "tests/system/README.md"]
+exclude_patterns = [".*", "build", "runs", "docs/_make"]
 myst_heading_anchors = 3
 nitpicky = True
+# The annotations of attributes name types that have no page here.
+nitpick_ignore_regex = [("py:class", ".*")]
+napoleon_use_ivar = True  # lists "Attributes:" as fields, instead of describing them a second time
 
 autodoc_typehints = "none"
 autodoc_preserve_defaults = True

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, Literal, TypedDict
 
 from offbeat.core.errors import ConfigError, StorageError, extra
 from offbeat.core.names import replace_unprintable
@@ -28,6 +28,10 @@ DASHES: tuple[Dash, ...] = (
 WIDTHS = (1.6, 3.0, 0.8)  # line widths, used once all dashes are taken
 MARKS = "os^Dvx+*"
 MAX_INSIDE_LEGEND = 4  # entries; a longer legend goes beside the figure
+# A log axis has evenly spaced ticks up to the first ratio of its ends, ticks at 1, 2 and 5 up to
+# the second, and beyond that only at powers of ten.
+EVEN_TICKS_RATIO = 6.0
+POWERS_OF_TEN_RATIO = 40.0
 TRUETYPE = 42  # matplotlib's default font type, Type 3, is rejected by many publishers
 
 
@@ -107,6 +111,29 @@ def add_legend(figure: "FigureBase", axes: "Axes") -> None:
     assert root is not None
     root.set_figwidth(root.get_figwidth() + 0.4 + 0.065 * max(map(len, names)))
     figure.legend(handles, names, frameon=False, fontsize=8, loc="outside right upper")
+
+
+def use_log_scale(axes: "Axes", name: Literal["x", "y"]) -> None:
+    """Make an axis logarithmic, with labels that do not overlap. Call it after plotting.
+
+    Values that are not positive are left out, such as the evaluation at time 0.
+    """
+    from matplotlib import ticker
+
+    if name == "x":
+        axes.set_xscale("log", nonpositive="mask")
+    else:
+        axes.set_yscale("log")
+    axis = axes.xaxis if name == "x" else axes.yaxis
+    low, high = axes.get_xlim() if name == "x" else axes.get_ylim()
+    axis.set_minor_formatter(ticker.NullFormatter())
+    if high >= POWERS_OF_TEN_RATIO * low:
+        return
+    is_narrow = high < EVEN_TICKS_RATIO * low
+    axis.set_major_locator(
+        ticker.MaxNLocator(4) if is_narrow else ticker.LogLocator(subs=(1, 2, 5))
+    )
+    axis.set_major_formatter(ticker.StrMethodFormatter("{x:,g}"))
 
 
 def choose_line_styles(lines: Sequence[tuple[int, int]]) -> list[LineStyle]:

@@ -16,6 +16,7 @@ from offbeat.runtime.api.figure_style import (
     label_legend,
     new_figure,
     save_figure,
+    use_log_scale,
 )
 from offbeat.runtime.api.trace_summary import (
     COMMUNICATE,
@@ -107,10 +108,11 @@ def _draw_curves(
             axes.plot(x, y, label=label_legend(name), marker=marker, **style)
         values = np.concatenate(curves)
         lowest = values[np.isfinite(values)].min(initial=np.inf)
-        axes.set_yscale("log" if metric.better == LOWER and lowest > 0 else "linear")
+        if metric.better == LOWER and lowest > 0:
+            use_log_scale(axes, "y")
         lengths = [result.column(x_key)[-1] for result in results]
         if max(lengths) > LOG_AXIS_RATIO * min(lengths) > 0:
-            axes.set_xscale("log", nonpositive="mask")  # the first evaluation is at 0
+            use_log_scale(axes, "x")
         axes.set_xlabel(_adapt_to_clock(x_label, results[0]))
         axes.set_ylabel(metric.label if column == 0 else "")
         axes.grid(alpha=0.25)
@@ -132,8 +134,8 @@ def _draw_timelines(figure: "FigureBase", runs: Sequence[tuple[str, "Result"]], 
         draw_timeline(axes, timeline, until_s)
         axes.set_title(f"{name}: busy {result.final['busy']:.0%}", fontsize=9, loc="left")
         label = _adapt_to_clock("virtual seconds", result)
-        if until_s < timeline["end_s"]:
-            label += f" (the start of a run of {timeline['end_s']:,.4g})"
+        if until_s < 0.99 * timeline["end_s"]:
+            label += f" (the first {100 * until_s / timeline['end_s']:.2g}% of the run)"
         axes.set_xlabel(label)
         if index == 0:
             add_timeline_legend(axes)

@@ -19,6 +19,7 @@ from offbeat.runtime.api.figure_style import (
     label_legend,
     new_figure,
     save_figure,
+    use_log_scale,
 )
 from offbeat.runtime.experiment import metrics
 
@@ -208,7 +209,7 @@ def draw_curves(
             upper = (mean + deviation) / y_unit
             axes.fill_between(grid, lower, upper, color=style["color"], alpha=0.2, lw=0)
     if log:
-        axes.set_yscale("log")
+        use_log_scale(axes, "y")
     axes.set(xlabel=comparison.label_axis(x_key), ylabel=comparison.label_axis(metric))
     axes.grid(alpha=0.25)
     if size is None:

@@ -14,6 +14,7 @@ from offbeat.runtime.api.figure_style import (
     label_legend,
     new_figure,
     save_figure,
+    use_log_scale,
 )
 from offbeat.runtime.api.graph_plots import draw_network
 from offbeat.runtime.api.plots import MAX_TIMELINES, add_timeline_legend, draw_timeline
@@ -23,7 +24,6 @@ from offbeat.runtime.studies.fits import FitFigure
 from offbeat.runtime.studies.layout import Setting
 
 if TYPE_CHECKING:
-    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
 DPI = 90
@@ -32,7 +32,6 @@ MAX_LISTED_SETTINGS = 60  # along one axis
 MAX_LEGEND_ENTRIES = 14
 REDUNDANT_MEASURES = {"gradients_to_target", "epochs_to_target"}  # nearly the same as steps
 LOG_AXIS_RATIO = 5.0  # an axis is logarithmic if its values differ by more than this
-DECADE_TICKS_RATIO = 30.0  # beyond this, it has ticks only at powers of ten
 
 
 def draw(data: ReportData, folder: Path) -> list[Path]:
@@ -104,11 +103,12 @@ def _draw_progress(data: ReportData, metric: str | None = None) -> "Figure | Non
             if extremes:
                 colour = setting["line"]["color"]
                 axes.fill_between(curve["at"], *extremes, color=colour, alpha=0.15, lw=0)
-        axes.set_yscale("log" if is_log else "linear")
         if data["target"] is not None and data["target"]["metric"] == metric:
             axes.axhline(data["target"]["level"], color="0.5", ls=":", lw=1)
         axes.set_xlabel(data["columns"][x]["label"])
         axes.grid(alpha=0.25)
+    if is_log:
+        use_log_scale(panels[0], "y")  # the panels share it
     panels[0].set_ylabel(column["label"])
     if len(settings) <= MAX_LEGEND_ENTRIES:
         add_legend(figure, panels[0])  # every run has steps, but not every run has bytes
@@ -139,7 +139,7 @@ def _draw_measures(data: ReportData) -> "Figure | None":
             axes.plot([entry["lo"], entry["hi"]], [row, row], color=colour, lw=1)
             axes.plot([entry["mid"]], [row], "o", color=colour, ms=5)
         if medians and max(medians) > LOG_AXIS_RATIO * min(medians) > 0:
-            _use_log_x_axis(axes, max(medians) / min(medians))
+            use_log_scale(axes, "x")
         axes.set_xlabel(measure["label"].replace(", ", ",\n"), fontsize=8)
         axes.grid(alpha=0.25)
     names = [escape_text(setting["short"]) for setting in settings.values()]
@@ -155,15 +155,6 @@ def _draw_measures(data: ReportData) -> "Figure | None":
     return figure
 
 
-def _use_log_x_axis(axes: "Axes", ratio: float) -> None:
-    """Make the x axis logarithmic, with few enough ticks for values that span ``ratio``."""
-    from matplotlib.ticker import FuncFormatter, LogLocator
-
-    axes.set_xscale("log", subs=())
-    axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if ratio < DECADE_TICKS_RATIO else (1,)))
-    axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,g}"))
-
-
 def _draw_fit(fit_figure: FitFigure) -> "Figure":
     figure = new_figure((6, 4 + 0.2 * len(fit_figure["series"])))  # the legend is above
     axes = figure.subplots()
@@ -174,7 +165,9 @@ def _draw_fit(fit_figure: FitFigure) -> "Figure":
         label = label_legend(series["name"])
         marker = MARKS[series["mark"]]
         axes.plot(series["x"], series["y"], ls="", ms=5, label=label, marker=marker, color=colour)
-    axes.set(xscale="log", yscale="log", xlabel=fit_figure["x"], ylabel=fit_figure["y"])
+    use_log_scale(axes, "x")
+    use_log_scale(axes, "y")
+    axes.set(xlabel=fit_figure["x"], ylabel=fit_figure["y"])
     axes.grid(alpha=0.25)
     figure.legend(frameon=False, fontsize=8, loc="outside upper left")
     return figure
@@ -192,7 +185,8 @@ def _draw_staleness(data: ReportData) -> "Figure | None":
         label = label_legend(f"{setting['short']} (mean {histogram['mean']:.3g})")
         shares = np.array(histogram["y"][:-1], float)
         axes.stairs(shares, histogram["x"], label=label, **setting["line"])
-    axes.set(yscale="log", xlabel="staleness in steps", ylabel="share of updates")
+    use_log_scale(axes, "y")
+    axes.set(xlabel="staleness in steps", ylabel="share of updates")
     axes.grid(alpha=0.25)
     if len(histograms) <= MAX_LEGEND_ENTRIES:
         add_legend(figure, axes)
