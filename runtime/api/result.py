@@ -261,7 +261,7 @@ class Result:
             ConfigError: A run did not record the metric or the x axis, or the format is unknown.
             StorageError: The file cannot be written.
         """
-        results = [self, *others]
+        results = self._list_with(others)
         if metric is None and x is None and size is None and log is None:
             check_labels(results, labels)
             return write_overview(results, path, labels)
@@ -292,7 +292,18 @@ class Result:
             ConfigError: No run has one of the metrics, or the format is unknown.
             StorageError: The file cannot be written.
         """
-        return write_table(compare_results([self, *others], labels), path, metrics, format)
+        if isinstance(path, Result):
+            raise ConfigError("The first argument is the path. Write result.table(None, *others).")
+        return write_table(compare_results(self._list_with(others), labels), path, metrics, format)
+
+    def _list_with(self, others: Sequence["Result"]) -> list["Result"]:
+        for other in others:
+            if not isinstance(other, Result):
+                raise ConfigError(
+                    f"Expected a Result after the path, not a {type(other).__name__}. Unpack a "
+                    "list of results with *, and pass options by name."
+                )
+        return [self, *others]
 
     def __str__(self) -> str:
         numbers = {k: v for k, v in self.final.items() if not isinstance(v, list)}

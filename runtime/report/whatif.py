@@ -37,13 +37,12 @@ from offbeat.runtime.studies.lines import Table as Settings
 from offbeat.runtime.studies.table import Row, median
 from offbeat.topologies import Topology
 from offbeat.workers.fleet.availability import Absences
+from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.speeds import Law, Recorded
 from offbeat.workers.fleet.traces import local_steps, recorded_times
 from offbeat.workers.tasks import Task
 
-MAX_DURATION_FACTOR = (
-    10.0  # a prediction gives up after this many times the recorded run's duration
-)
+MAX_DURATION_FACTOR = 10.0  # a prediction gives up at this multiple of the recorded duration
 EVALUATIONS = 200  # within the recorded run's duration
 
 
@@ -125,38 +124,34 @@ def predict(
         raise ConfigError(
             f"{folder}: its method was made in Python and is not stored. Pass --algorithm."
         )
-    fleet = replace(
-        make_fleet({k: v for k, v in table["fleet"].items() if k != "speeds"}),
-        stragglers="",
-        latency_s=_find_latency(folder, table),
-    )
-    times = recorded_times(folder, recorded_size)
-    if fleet.on_outage == "pause" and fleet.unsteady:
-        times = _remove_pauses(folder, fleet.absences(table["seed"]), recorded_size)
+    fleet, times = _read_fleet(folder, table)
     predictions = []
     for method, topology, size in dict.fromkeys(candidates):
-        changed = _build_candidate(table, method, topology, size, goal, rows)
+        settings = _build_candidate(table, method, topology, size, goal, rows)
+        outages = [outage for outage in fleet.outages if outage.worker < size]
         seconds = []
         for seed in range(seeds):
-            outages = [outage for outage in fleet.outages if outage.worker < size]
-            candidate_fleet = replace(
-                fleet, workers=size, speeds=_replay_times(times, size, seed), outages=outages
-            )
-            settings = {
-                **changed,
-                "fleet": candidate_fleet,
-                "seed": (table["seed"] + 1 + seed) % 2**32,
-            }
+            speeds = _replay_times(times, size, seed)
+            settings["fleet"] = replace(fleet, workers=size, speeds=speeds, outages=outages)
+            settings["seed"] = (table["seed"] + 1 + seed) % 2**32
             seconds.append(_simulate(cell.build_experiment(settings), goal))
-        name = (
-            str(recorded.read_spec(table["algorithm"]))
-            if method is None
-            else _name_candidate(method)
-        )
-        name = name if topology is None else f"{name}, {_name_candidate(topology)}"
+        name = _name_candidate(method or str(recorded.read_spec(table["algorithm"])))
+        if topology is not None:
+            name += f", {_name_candidate(topology)}"
         is_recorded = (method, topology, size) == (None, None, recorded_size)
         predictions.append(Prediction(name, size, seconds, is_recorded))
     return goal, recorded_s, predictions
+
+
+def _read_fleet(folder: Path, table: Settings) -> tuple[Fleet, list[list[float]]]:
+    """Return the recorded fleet without its speeds, and each worker's seconds per gradient."""
+    workers = table["fleet"]["workers"]
+    fleet = make_fleet({key: value for key, value in table["fleet"].items() if key != "speeds"})
+    fleet = replace(fleet, stragglers="", latency_s=_find_latency(folder, table))
+    times = recorded_times(folder, workers)
+    if fleet.on_outage == "pause" and fleet.unsteady:
+        times = _remove_pauses(folder, fleet.absences(table["seed"]), workers)
+    return fleet, times
 
 
 def _check_unchanged(folder: Path, table: Settings, task: Task | str | None) -> None:
@@ -317,11 +312,10 @@ def tabulate_predictions(
         if prediction.middle == math.inf:
             rows.append([*row, "not reached"])
             continue
-        ends = (
-            f"{end:,.4g}"
-            for end in (prediction.middle, min(prediction.seconds), max(prediction.seconds))
-        )
-        rows.append([*row, *ends, f"{prediction.middle / recorded_s:.0%}" if recorded_s else ""])
+        for value in (prediction.middle, min(prediction.seconds), max(prediction.seconds)):
+            row.append(f"{value:,.4g}")
+        row.append(f"{prediction.middle / recorded_s:.0%}" if recorded_s else "")
+        rows.append(row)
     title = (
         None if recorded_s else "The target is met at the start. Set a harder one with --target."
     )

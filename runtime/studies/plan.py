@@ -17,7 +17,7 @@ import tomli_w
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.runtime.api.figure_style import COLOURS, MARKS, new_figure, save_figure
+from offbeat.runtime.api.figure_style import COLOURS, MARKS, new_figure, save_figure, use_log_scale
 from offbeat.runtime.experiment.components import fleet_table, make_part
 from offbeat.runtime.run.checkpoint import write_whole
 from offbeat.runtime.studies.lines import Line, Table
@@ -102,12 +102,10 @@ def estimate_message_bytes(compressor: str, parameters: int) -> float:
 
     if parameters <= MEASURED_SIZES[1]:
         return nbytes(parameters)
-    smaller_bytes, larger_bytes = map(nbytes, MEASURED_SIZES)
-    return float(
-        larger_bytes
-        * (parameters / MEASURED_SIZES[1])
-        ** (log(larger_bytes / smaller_bytes) / log(MEASURED_SIZES[1] / MEASURED_SIZES[0]))
-    )
+    smaller, larger = MEASURED_SIZES
+    larger_bytes = nbytes(larger)
+    exponent = log(larger_bytes / nbytes(smaller)) / log(larger / smaller)
+    return float(larger_bytes * (parameters / larger) ** exponent)
 
 
 def plan(
@@ -141,9 +139,8 @@ def plan(
     Raises:
         ConfigError: A setting cannot be run.
     """
-    scale = (
-        4 * parameters / 8 / STAND_IN_PARAMETERS
-    )  # the real float32 model's bytes over the float64 stand-in's
+    # The bytes of the real float32 model, divided by those of the float64 stand-in.
+    scale = 4 * parameters / 8 / STAND_IN_PARAMETERS
     message_bytes = {c: estimate_message_bytes(c, parameters) / scale for c in compressors}
     seeds = min(SEEDS, max(MIN_SEEDS, MAX_JOBS // (rounds * fleet.workers)))
     timelines = [OutageTimeline(fleet, seed) for seed in range(seeds)] if fleet.unsteady else []
@@ -264,7 +261,7 @@ def format_row(prediction: Planned, best: bool) -> list[str]:
     )
     numbers = [f"{prediction.busy:.1%}", format_gigabytes(prediction.day), days]
     return [
-        prediction.algorithm + " *" * best,
+        f"{prediction.algorithm} *" if best else prediction.algorithm,
         f"{prediction.steps:,}",
         prediction.compressor,
         *numbers,
@@ -291,10 +288,8 @@ def draw(predictions: Sequence[Planned], best: Planned, path: Path) -> Path:
     """Plot utilisation against traffic, with one point per setting, and return the file's path."""
     figure = new_figure((7.5, 4.5))
     axes = figure.subplots()
-    methods, compressors = (
-        list(dict.fromkeys(getattr(one, key) for one in predictions))
-        for key in ("algorithm", "compressor")
-    )
+    methods = list(dict.fromkeys(one.algorithm for one in predictions))
+    compressors = list(dict.fromkeys(one.compressor for one in predictions))
     for method, compressor in product(methods, compressors):
         points = [
             one for one in predictions if (one.algorithm, one.compressor) == (method, compressor)
@@ -307,7 +302,8 @@ def draw(predictions: Sequence[Planned], best: Planned, path: Path) -> Path:
         for position, one in zip(zip(x, y, strict=True), points, strict=True):
             axes.annotate(str(one.steps), position, (3, 4), textcoords="offset points", fontsize=7)
     axes.plot(best.day / 1e9, best.busy, "o", markersize=16, fillstyle="none", color="black")
-    axes.set(xscale="log", ylim=(0, 1.05), xlabel="gigabytes per day, all workers together")
+    use_log_scale(axes, "x")
+    axes.set(ylim=(0, 1.05), xlabel="gigabytes per day, all workers together")
     axes.set_ylabel("busy share of the workers' time (labels: local steps)")
     axes.grid(alpha=0.25)
     axes.legend(frameon=False, fontsize=8)

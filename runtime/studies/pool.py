@@ -23,9 +23,8 @@ from offbeat.core.errors import ConfigError, nearest
 Outcome = tuple[Any, str | None]  # a result and None, or None and an error message
 Function = Callable[[Any], Any]
 
-MAX_QUEUED_BYTES = (
-    2**15
-)  # the largest job that is sent to a busy process; a pipe can buffer that much
+# The largest job that is sent to a busy process. A pipe can buffer that much without blocking.
+MAX_QUEUED_BYTES = 2**15
 ENGINES = ("processes", "ray")
 POLL_S = 0.5  # between two checks of the time limit
 # The fork server imports these once for all processes, if this process has imported them.
@@ -172,9 +171,7 @@ def run_on_ray(
     ray = load()
     session = start(address or "local")
     task = ray.remote(num_cpus=1, max_retries=0)(_on_one_core)
-    running: dict[
-        object, tuple[int, float]
-    ] = {}  # Ray's reference -> the job's index and start time
+    running: dict[object, tuple[int, float]] = {}  # Ray's reference -> job index and start time
     todo = iter(range(len(work)))
     try:
         while True:

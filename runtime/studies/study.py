@@ -73,8 +73,7 @@ class Tune:
     Args:
         grid: Dotted keys and their candidates. Several keys are combined.
         by: The column to optimise. By default it is the steps to the target, and then the mean
-            of the
-            target's metric, or of the loss, over the last fifth of the run.
+            of the target's metric, or of the loss, over the last fifth of the run.
         seeds: The seeds whose mean decides. By default it is the study's first.
         halving: A factor for successive halving: all candidates run briefly, the best 1/halving of
             them run halving times as long, and so on. By default all run in full.
@@ -129,9 +128,8 @@ class Study:
         self.source = table
         self._builds = build
         self.code_parts: dict[str, str] = {} if build else dict(get_section(table, CODE_PARTS_KEY))
-        self.files: dict[str, str] = (
-            {} if build else dict(get_section(table, "files"))
-        )  # path -> digest
+        # The digest of each file that the cells read, by its path.
+        self.files: dict[str, str] = {} if build else dict(get_section(table, "files"))
         # A study keeps the defaults and the input rules that it started with.
         self.revision = table.get(REVISION_KEY, REVISION)
         if type(self.revision) is not int:
@@ -143,11 +141,8 @@ class Study:
         if self.revision <= LAST_UNRECORDED_REVISION:
             self.base.setdefault(input_rules.KEY, input_rules.LEGACY)
         self.axes = read_grid(get_section(table, "grid"), "grid")
-        for key in (
-            "algorithm",
-            "topology",
-            "mode",
-        ):  # a list here is an axis, as in an experiment file
+        # As in an experiment file, a list for one of these keys is an axis.
+        for key in ("algorithm", "topology", "mode"):
             if isinstance(self.base.get(key), list):
                 self.axes.setdefault(key, self.base.pop(key))
         for part in {*PARTS, *FACTORIES} & self.base.keys():
@@ -200,7 +195,7 @@ class Study:
         changed = deepcopy(dict(table))
         if quick:
             merge_into(changed, get_section(changed, "quick"))
-        once({}, overrides)
+        once({}, overrides)  # rejects a key that is overridden twice
         for override in overrides:
             override_study(changed, override)
         return Study(changed, build)
@@ -238,8 +233,7 @@ class Study:
     def _build(self, groups: Sequence[Grid]) -> None:
         """Build every value of every axis once, with the first value of the other axes."""
         first = _combine([_split_grid(group)[0] for group in groups])
-        if self.tune is not None:
-            first |= dict(zip(self.tune.grid, self._candidates()[0], strict=True))
+        first |= self._list_candidates()[0]
         self._try_building(first)
         for group in groups:
             for values in _split_grid(group)[1:]:
@@ -247,8 +241,8 @@ class Study:
 
     def _try_building(self, axes: Mapping[str, Any]) -> None:
         """Build the experiment of one setting, so that its mistakes are reported now."""
-        # Not ``_cell``: building may download data, which have no digest until then.
-        table = self._table(axes, self.seeds[0])
+        # Not ``_make_cell``: building may download data, which have no digest until then.
+        table = self._make_table(axes, self.seeds[0])
         self.judge.check(cell.build_experiment(table))
         cell.build_second_experiment(table)
         files.rewritten(table, self._digest_file)
@@ -262,12 +256,14 @@ class Study:
         """Return what is varied, as groups of keys whose values are paired."""
         return [{key: values} for key, values in self.axes.items()] + self.zipped
 
-    def _candidates(self) -> list[tuple[Any, ...]]:
-        return list(product(*self.tune.grid.values())) if self.tune else []
+    def _list_candidates(self) -> list[Setting]:
+        """Return every combination of the tuned values."""
+        grid = self.tune.grid if self.tune else {}
+        return [dict(zip(grid, values, strict=True)) for values in product(*grid.values())]
 
-    def _cell(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> Cell:
+    def _make_cell(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> Cell:
         """Return the cell with these values, shortened to ``share`` of the full length."""
-        table = self._table(axes, seed, share)
+        table = self._make_table(axes, seed, share)
         return Cell(_hash_settings(files.rewritten(table, self._digest_file)), axes, seed, table)
 
     def for_folder(self, folder: Path) -> "Study":
@@ -310,7 +306,7 @@ class Study:
 
         return _hash_settings(files.rewritten(table, find_digest))
 
-    def _table(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> Table:
+    def _make_table(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> Table:
         """Return the experiment with these values, shortened to ``share`` of the full length."""
         table = deepcopy(self.base)
         for key in sorted(axes, key=lambda key: key.count(".")):  # algorithm before algorithm.lr
@@ -365,19 +361,19 @@ class Study:
                 if best is None:
                     continue
                 chosen = axes | best
-            cells = [self._cell(chosen, seed) for seed in self.seeds]
+            cells = [self._make_cell(chosen, seed) for seed in self.seeds]
             wanted += cells
-            missing |= {one.key: one for one in cells if one.key not in done}
+            missing |= {run.key: run for run in cells if run.key not in done}
         return list(missing.values()), wanted
 
     def _tune_setting(self, axes: Setting, done: Done) -> tuple[list[Cell], Setting | None]:
         """Return a setting's missing trials and None, or no trials and its best tuned values."""
         assert self.tune is not None
-        candidates = [dict(zip(self.tune.grid, one, strict=True)) for one in self._candidates()]
-        shares = self._shares()
+        candidates = self._list_candidates()
+        shares = self._list_stage_lengths()
         for share in shares:
             trials = [
-                [self._cell(axes | candidate, seed, share) for seed in self.tuning_seeds]
+                [self._make_cell(axes | candidate, seed, share) for seed in self.tuning_seeds]
                 for candidate in candidates
             ]
             missing = [trial for cells in trials for trial in cells if trial.key not in done]
@@ -396,13 +392,13 @@ class Study:
         """The seeds of the tuning trials: those of ``[tune]``, or else the study's first."""
         return (self.tune.seeds if self.tune else None) or self.seeds[:1]
 
-    def _shares(self) -> list[float]:
+    def _list_stage_lengths(self) -> list[float]:
         """Return the length of the runs at each stage of halving, as a share of the full length."""
         assert self.tune is not None
         eta = self.tune.halving
         if eta is None or eta == 1:
             return [1.0]
-        last_stage = int(math.log(len(self._candidates())) / math.log(eta) + 1e-9)
+        last_stage = int(math.log(len(self._list_candidates())) / math.log(eta) + 1e-9)
         return [eta ** (stage - last_stage) for stage in range(last_stage + 1)]
 
     def edge(self, axes: Mapping[str, Any]) -> bool:

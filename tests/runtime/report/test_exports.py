@@ -190,6 +190,10 @@ def test_an_invalid_table_is_rejected(results, tmp_path):
         results[0].table(tmp_path / "table.xlsx")
     with pytest.raises(ConfigError, match=r'no run has "los".*"loss"'):
         results[0].table(metrics=["los"])
+    with pytest.raises(ConfigError, match="The first argument is the path"):
+        results[0].table(*results[1:])
+    with pytest.raises(ConfigError, match="not a list"):
+        results[0].table(None, results[1:])
 
 
 # -- Studies ---------------------------------------------------------------------------------------
@@ -212,6 +216,15 @@ def test_failed_and_unreached_seeds_are_counted(tmp_path):
     slow, failed = read_csv(result.table(metrics=["loss", "steps_to_target"], format="csv"))
     assert (slow["loss_count"], slow["steps_to_target_count"]) == ("2", "0")
     assert (failed["seeds"], failed["loss_count"], failed["loss_mean"]) == ("2", "0", "")
+
+
+def test_a_study_whose_runs_all_failed_has_a_report_but_no_figure(tmp_path):
+    experiment = {"task": "quadratic(2)", "algorithm": "pure", "stop": {"steps": 30}}
+    table = {"experiment": experiment, "tune": {"grid": {"algorithm.lr": [1e200, 1e201]}}}
+    result = offbeat.study(table, tmp_path, jobs=1)
+    assert "1 cells failed" in result.report().read_text()
+    with pytest.raises(ConfigError, match="nothing to plot"):
+        result.plot(tmp_path / "figure.pdf")
 
 
 def test_a_study_shows_the_metric_and_seeds_it_was_tuned_by(sweep):

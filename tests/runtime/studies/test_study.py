@@ -433,7 +433,7 @@ def test_each_setting_takes_its_best_candidate(tmp_path):
     for axes in sweep.settings():
         floors = {}
         for lr in values:
-            line = done[sweep._cell(axes | {"algorithm.lr": lr}, 0).key]
+            line = done[sweep._make_cell(axes | {"algorithm.lr": lr}, 0).key]
             floors[lr] = table.build_row(line, None).get("floor", float("inf"))
         best = min(floors, key=floors.get)
         mine = [row for row in rows if all(row[key] == axes[key] for key in axes)]
@@ -448,7 +448,7 @@ def test_halving_spends_the_same_on_every_method(tmp_path):
     values = [0.4, 0.2, 0.1, 0.05]
     tune = {"grid": {"algorithm.lr": values}, "by": "floor", "halving": 2.0}
     sweep = small(grid={"algorithm": ["pure", "shuffled"]}, tune=tune, seeds=1)
-    assert sweep._shares() == [0.25, 0.5, 1.0]
+    assert sweep._list_stage_lengths() == [0.25, 0.5, 1.0]
     run_study(sweep, tmp_path)
     spent = {"pure": [], "shuffled": []}
     for line in lines.read_cells(tmp_path).values():
