@@ -69,8 +69,7 @@ class DSGT(Gossip):
 
 @ALGORITHMS.register("dsgt")
 def dsgt(lr: Positive = 0.1, order: Order = "adapt-then-combine") -> DSGT:
-    """Gradient tracking: nodes also gossip an estimate of the mean gradient, which removes the
-    bias.
+    """Gradient tracking: nodes also gossip an estimate of the mean gradient, to remove bias.
 
     Args:
         lr: Learning rate.

@@ -1,8 +1,10 @@
-"""HALoS: Hierarchical Asynchronous Local SGD over Slow Networks for Geo-Distributed Large Language
-Model Training.
+"""HALoS: hierarchical asynchronous Local SGD, with a server in each region.
 
-ICML 2025. There are two levels of servers, both with Delayed Nesterov and without a barrier. A
-regional server applies each of its workers' updates at once. After ``push`` updates it sends its
+HALoS: Hierarchical Asynchronous Local SGD over Slow Networks for Geo-Distributed Large Language
+Model Training, ICML 2025.
+
+There are two levels of servers, both with Delayed Nesterov and without a barrier.
+A regional server applies each of its workers' updates at once. After ``push`` updates it sends its
 model's change to the global server, which applies it and replies with the new global model. The
 region merges that into its own. We follow the released code (utnslab/halos) and its experiment's
 settings: alpha is the global model's weight in the merge, and the next push is measured from the

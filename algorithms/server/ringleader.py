@@ -1,8 +1,10 @@
-"""Ringleader ASGD: The First Asynchronous SGD with Optimal Time Complexity under Data
-Heterogeneity.
+"""Ringleader ASGD: asynchronous SGD with optimal time complexity on heterogeneous data.
 
-Maranjyan, Richtarik, ICLR 2026 (arXiv:2509.22860). A table holds the sum and the count of each
-worker's gradients. A round has two phases. Phase 1 collects gradients until every worker has one.
+Maranjyan, Richtarik, Ringleader ASGD: The First Asynchronous SGD with Optimal Time Complexity
+under Data Heterogeneity, ICLR 2026 (arXiv:2509.22860).
+
+A table holds the sum and the count of each worker's gradients. A round has two phases.
+Phase 1 collects gradients until every worker has one.
 Phase 2 takes exactly n steps, one when each worker's next gradient arrives. Each step uses the mean
 over workers of their mean gradients, and that worker then gets the new model. Further gradients
 from it go into the next round's table. No delay exceeds 2n - 2.

@@ -25,8 +25,7 @@ __all__ = ["Certify", "certify", "radius"]
 
 
 class Certify(Probe):
-    """Measures ``certified``, the share of samples certified beyond ``radius``, and the mean
-    radius.
+    """Measures the mean certified radius, and the share of samples certified beyond ``radius``.
 
     Uncertified samples count with radius 0. ``certify`` describes the arguments.
     """

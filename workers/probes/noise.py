@@ -1,6 +1,6 @@
 """Probes of gradient noise, and of the bias that a compressor adds to gradients."""
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import numpy as np
 from numpy.typing import NDArray
@@ -74,7 +74,7 @@ class Biased(Probe):
         inner = second = exact = 0.0
         for worker in range(task.workers):
             g = task.full(x[None], np.array([worker]))[1][0]
-            sent: Any = [
+            sent = [
                 self.compressor.compress(row, rng(0, "probe", worker, draw)).dense()
                 for draw, row in enumerate(gradients(task, x, worker, self.draws))
             ]

@@ -13,8 +13,9 @@ __all__ = ["Eigenvectors", "leading_eigenvectors"]
 
 
 class Eigenvectors(Task):
-    """f_i(X) = -1/2 mean_j |X'a_ij|^2 subject to X'X = I; solved by the top eigenvectors of mean a
-    a'.
+    """The objective f_i(X) = -1/2 mean_j |X'a_ij|^2, subject to X'X = I.
+
+    Its minimisers span the leading eigenvectors of the mean of a a'.
 
     Args:
         a: The samples ``[n, m, d]``, m per worker.

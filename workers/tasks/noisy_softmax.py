@@ -84,7 +84,7 @@ def noisy_softmax(
         workers: Number of workers, if ``task`` is a spec string.
         seed: Seeds the noise, and ``task`` if it is a string. A torch task uses its own seed.
     """
-    base: Any = TASKS.parse(task, workers=workers, seed=seed) if isinstance(task, str) else task
+    base = TASKS.parse(task, workers=workers, seed=seed) if isinstance(task, str) else task
     if isinstance(base, TorchTask):
         from offbeat.workers.tasks.torch.objectives import NoisySoftmaxLoss
 

@@ -92,7 +92,7 @@ def sampled(
         workers: Number of workers, if ``task`` is a spec string.
         seed: Seeds the sampling, and ``task`` if it is a string.
     """
-    base: Any = TASKS.parse(task, workers=workers, seed=seed) if isinstance(task, str) else task
+    base = TASKS.parse(task, workers=workers, seed=seed) if isinstance(task, str) else task
     bend = getattr(getattr(base, "model", None), "bend", None)
     if type(base) is not EmpiricalRisk or bend is None:
         raise ConfigError(f"sampled takes logistic, not {base.spec}")

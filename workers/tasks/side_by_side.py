@@ -3,7 +3,6 @@
 import math
 from collections.abc import Mapping, Sequence
 from itertools import groupby
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,14 +41,16 @@ class SideBySide(Task):
         return np.concatenate([task.initial(model_seed) for task, model_seed in pairs])
 
     def gradient(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray]:
-        return self._call_each_task("gradient", x, worker, draw)
+        losses, gradients = self._call_each_task("gradient", x, worker, draw)
+        assert losses is not None  # only slopes may omit them
+        return losses, gradients
 
     def slopes(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray | None, NDArray]:
         return self._call_each_task("slopes", x, worker, draw)
 
     def _call_each_task(
         self, oracle: str, x: NDArray, worker: NDArray, draw: NDArray
-    ) -> tuple[Any, Any]:
+    ) -> tuple[NDArray | None, NDArray]:
         k = len(x)
         d = self.dim // self.count
         start = 0

@@ -78,7 +78,7 @@ def target_projection(
         workers: Number of workers, if ``task`` is a spec string.
         seed: Seeds the targets, and ``task`` if it is a string.
     """
-    base: Any = TASKS.parse(task, workers=workers, seed=seed) if isinstance(task, str) else task
+    base = TASKS.parse(task, workers=workers, seed=seed) if isinstance(task, str) else task
     if isinstance(base, TorchTask):
         from offbeat.workers.tasks.torch.objectives import LayerTargetsLoss
 

@@ -29,7 +29,7 @@ from offbeat.core.trial import (
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import Guarded, is_builtin
-from offbeat.workers.work.contract import Work, WorkerState, as_work, hears, updated
+from offbeat.workers.work.contract import Work, WorkerState, as_work, updated
 from offbeat.workers.work.optimizers.contract import InnerOptimizer
 from offbeat.workers.work.optimizers.custom import forget_verdicts
 
@@ -238,7 +238,8 @@ def _run_jobs(
     """Run each worker's job number ``job`` in the given batches, and return losses and updates."""
     k = len(x)
     inputs = {
-        name: np.zeros((k, *shape), x.dtype) for name, shape in hears(work, x.shape[1]).items()
+        name: np.zeros((k, *shape), x.dtype)
+        for name, shape in as_work(work).server_input_shapes(x.shape[1]).items()
     }
     steps = np.full(k, min(2, work.steps))
     results = _update_batches(

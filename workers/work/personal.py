@@ -30,10 +30,8 @@ from offbeat.workers.work.contract import (
     Work,
     WorkerState,
     as_work,
-    hears,
     iter_layers,
     updated,
-    width,
 )
 from offbeat.workers.work.corrected import walked
 from offbeat.workers.work.parts import positions
@@ -213,12 +211,17 @@ def personal(
         ConfigError: ``work`` cannot be personalised, or the personal parameters would never change.
     """
     inner = WORK.parse(work, seed=seed) if isinstance(work, str) else work
-    if isinstance(inner, OwnLoop | Compressed) or hears(inner, 2) or width(inner, 2) != 2:
+    adapted = as_work(inner)
+    if (
+        isinstance(inner, OwnLoop | Compressed)
+        or adapted.server_input_shapes(2)
+        or adapted.update_size(2) != 2
+    ):
         raise ConfigError(
             f"personal cannot wrap {inner.spec and inner.spec.name}. Use gradient or local-steps, "
             "and put any compression outside: compressed(C, 'personal(...)')."
         )
-    if not fit and as_work(inner).is_plain_gradient:
+    if not fit and adapted.is_plain_gradient:
         raise ConfigError(
             "personal: with fit = 0 and gradients, the personal parameters never move. "
             "Set fit to 1 or more, or use local-steps."
