@@ -275,7 +275,7 @@ class SendsInputs(Cohorts):
     def __init__(self, note):
         super().__init__()
         self.note = note
-        self.needs = ("tamuna",)
+        self.compatible_work = ("tamuna",)
 
     def open(self, server):
         for worker in range(server.n):
@@ -306,7 +306,7 @@ def test_an_update_rule_of_another_method_is_refused(method, more):
 
 
 def test_a_method_refuses_an_incompatible_update_rule():
-    with pytest.raises(ConfigError, match=r'are to do "scaffnew\(lr=0.1, p=0.1\)", not "gradient'):
+    with pytest.raises(ConfigError, match=r'must do "scaffnew\(lr=0.1, p=0.1\)", not "gradient'):
         offbeat.run("quadratic(10)", "scaffnew", 4, work="gradient")
 
 

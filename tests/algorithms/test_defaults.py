@@ -18,8 +18,8 @@ MAX_PEAK = 1.25  # of the initial loss, on the way
 # Methods for convex tasks, and part of the error with which they refuse a network.
 CONVEX_ONLY = {
     "5gcs": "convex tasks of known curvature",
-    "adom": "curvatures",
-    "adom-plus": "curvatures",
+    "adom": "curvature bounds",
+    "adom-plus": "curvature bounds",
     "consensus-admm": "minimisers",
 }
 # Methods whose first steps take more gradients than that.

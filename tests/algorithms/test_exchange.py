@@ -34,7 +34,7 @@ def test_sparseloco_matches_a_numpy_loop():
     x = task.initial(0)
     e = np.zeros((N, D))
     inner = WORK.parse(local)
-    kept = inner.keep(N, x)
+    kept = inner.init_state(N, x)
     codes = COMPRESSORS.parse("quantile(2)")
     for t in range(20):
         job = np.tile(x, (N, 1)), np.arange(N), np.full(N, 3 * t), np.full(N, 3)

@@ -185,7 +185,7 @@ def with_overrides(kind, **other):
         ),
         (
             {"task": with_overrides(OwnTask, initial=lambda self, seed: [1.0])},
-            r"point is list\[1\]; .* \[3\]",
+            r"point is list\[1\]\. Return .* \[3\]",
         ),
         (
             {"task": with_overrides(OwnTask, initial=lambda self, seed: np.ones(3, int))},

@@ -192,8 +192,8 @@ def test_an_update_with_non_finite_loss_ranks_last():
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
-        ({"algorithm": "pure"}, r"for pure take work = \"attacking\(\[3\], sign-flip\)\""),
-        ({"algorithm": "dsgd", "topology": "ring"}, "for dsgd take work"),
+        ({"algorithm": "pure"}, r"for pure use work = \"attacking\(\[3\], sign-flip\)\""),
+        ({"algorithm": "dsgd", "topology": "ring"}, "for dsgd use work"),
         ({"algorithm": "scaffold"}, "updates of scaffold are not models; use sign-flip"),
         ({"fleet": {"workers": 3, "attackers": [3], "attack": "ipm"}}, "there is no worker 3"),
         ({"fleet": {"workers": 4, "attackers": [3]}}, "attackers and attack belong together"),

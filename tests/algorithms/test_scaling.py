@@ -16,7 +16,7 @@ def measure_final_loss(noise, steps, **options):
     work = WORK.parse(f"local-steps(adamw({given}), steps={steps})")
     x = np.zeros((40, 100))
     jobs = np.arange(40)
-    moved = work.update(task, x, jobs, 0 * jobs, 0 * jobs + steps, work.keep(40, x[0]))[1]
+    moved = work.update(task, x, jobs, 0 * jobs, 0 * jobs + steps, work.init_state(40, x[0]))[1]
     return float((moved * moved).mean())
 
 

@@ -205,5 +205,5 @@ def test_qsr_reports_its_local_steps_and_refuses_other_update_rules():
     work = "local-steps(sgd(lr=0.1))"
     result = ends(task, "qsr(2, alpha=0.5)", work, 5)
     assert result.final["local_steps"] == 25
-    with pytest.raises(ConfigError, match='are to do "local-steps" or "compressed", not "gradient'):
+    with pytest.raises(ConfigError, match='must do "local-steps" or "compressed", not "gradient'):
         ends(task, "qsr", "gradient")

@@ -32,7 +32,7 @@ def iterate_rounds(task, work, lr, steps, x=None):
     """Yield the model and the workers' state after each round, without using an engine."""
     n = task.workers
     x = task.initial(0) if x is None else x
-    kept = work.keep(n, x)
+    kept = work.init_state(n, x)
     all_workers = np.arange(n)
     one = np.ones(n, int)
     for t in range(steps):
@@ -189,7 +189,7 @@ def test_feedback_uses_the_size_of_the_update_and_not_of_the_model(feedback):
     task = quadratic(6, workers=1, spread=3)
     one = np.ones(1, int)
     made = compressed(RAND if feedback == "diana" else TOP, "scaffold(steps=2)", feedback=feedback)
-    kept = made.keep(1, np.zeros(6)) | {"common": np.zeros((1, 6))}
+    kept = made.init_state(1, np.zeros(6)) | {"common": np.zeros((1, 6))}
     update = made.update(task, np.zeros((1, 6)), 0 * one, one, 2 * one, kept)[1]
     assert update.shape == (1, 12)
     if feedback == "diana":
@@ -206,7 +206,7 @@ def test_dianas_estimate_has_the_variance_that_omega_predicts():
     g = task.gradient(x, all_workers, all_workers)[1]
     apart = []
     for t in range(800):
-        kept = work.keep(8, x[0])
+        kept = work.init_state(8, x[0])
         update = work.update(task, x, all_workers, np.full(8, t), np.ones(8, int), kept)[1]
         apart.append((update - g).mean(axis=0))
     found = np.mean(np.sum(np.square(apart), axis=1))
@@ -477,7 +477,7 @@ def test_ef14_reset_counts_jobs_and_not_local_steps():
     task = quadratic(6, workers=1, spread=3)
     x = np.zeros((1, 6))
     one = np.ones(1, int)
-    kept = work.keep(1, x[0])
+    kept = work.init_state(1, x[0])
     left = []
     for t in range(4):
         work.update(task, x, 0 * one, 4 * t * one, 4 * one, kept)

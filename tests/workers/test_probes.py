@@ -64,7 +64,7 @@ def test_certified_radii_of_a_linear_model_are_valid():
     near = (distances > 0.7) & (distances < 1.5)
     assert 0.7 < (radii[near] / distances[near]).mean() < 1
     mine = task.shards.draws.share(1)
-    np.testing.assert_array_equal(task.right(x, 1), distances[mine] > 0)
+    np.testing.assert_array_equal(task.correct_predictions(x, 1), distances[mine] > 0)
 
 
 def test_each_workers_model_is_certified_on_its_own_samples():

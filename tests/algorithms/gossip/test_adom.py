@@ -45,7 +45,7 @@ def test_adom_matches_a_numpy_loop(graph):
     z = zf = m = np.zeros((8, 20))
     for k in range(60):
         zg = tau * z + (1 - tau) * zf
-        g = task.nearest(zg, 0 * zg, 0.0, ALL_NODES)
+        g = task.prox(zg, 0 * zg, 0.0, ALL_NODES)
         np.testing.assert_allclose(loop.node.x, g, atol=1e-9)
         lap = np.eye(8) - loop.network.topology.matrix(k).toarray()
         spread = lap @ (m - eta * g) / high

@@ -217,7 +217,7 @@ def simulate_live_nodes(made, rounds):
                 event = clock.finish(i, effect.number, now_s, 1), effect
             else:
                 to = effect.to
-                serial = uplinks[i].serial(effect.to)
+                serial = uplinks[i].next_serial(to)
                 event = now_s + uplinks[i].delay_s(now_s, to, effect.nbytes, serial), effect
             heapq.heappush(heap, (event[0], next(order), i, effect))
 
@@ -226,7 +226,7 @@ def simulate_live_nodes(made, rounds):
     while heap and sum(node.round for node in nodes) < rounds * made.n:
         now_s, _, i, event = heapq.heappop(heap)
         if isinstance(event, Compute):
-            do(i, nodes[i].computed(event.number, *nodes[i].answer(event)), now_s)
+            do(i, nodes[i].computed(event.number, *nodes[i].compute_job(event)), now_s)
         else:
             effects = nodes[event.to].receive(i, event.kind, event.number, event.items)
             do(event.to, effects, now_s)

@@ -196,7 +196,7 @@ class PlainSum(Broadcast):
 
 
 class Plain(SynchronousLoop):
-    def _wire(self, name, seed):
+    def _make_channel(self, name, seed):
         channel = self.method.channels[name]
         return PlainSum(self.method.compressor, channel, False, self.n, seed, name)
 

@@ -18,7 +18,7 @@ TASK = Quadratic(np.random.default_rng(0).standard_normal((8, D)))
 def find_largest_entry(method, compressor):
     """Return the largest model entry after 150 rounds with the compressor check disabled."""
     unchecked = method(lr=0.02, gamma=0.05, compressor=compressor)
-    unchecked.suits = lambda d: None
+    unchecked.validate_compressor = lambda d: None
     run = rounds(TASK, unchecked)
     for _ in range(150):
         run._advance()
@@ -40,10 +40,10 @@ def test_the_error_on_gaussian_input_predicts_divergence(method, compressor, con
     assert (error_of(one, D) < 1) == contracts
     assert (find_largest_entry(method, compressor) < 10) == contracts
     if contracts:
-        method(compressor=compressor).suits(D)
+        method(compressor=compressor).validate_compressor(D)
     else:
         with pytest.raises(ConfigError, match=r"would diverge .* Use contractive\("):
-            method(compressor=compressor).suits(D)
+            method(compressor=compressor).validate_compressor(D)
         assert find_largest_entry(method, f"contractive({compressor})") < 10
 
 
@@ -52,16 +52,16 @@ def test_provably_contractive_compressors_are_not_measured(d, monkeypatch):
     measured = []
     monkeypatch.setattr("offbeat.algorithms.gossip.contract.error_of", measured.append)
     for one in ("identity", "topk(0.1)", "scaled-sign", "bf16", "natural", "contractive(qsgd)"):
-        choco(compressor=one).suits(d)
-    cedas(compressor="qsgd(1)").suits(d)
+        choco(compressor=one).validate_compressor(d)
+    cedas(compressor="qsgd(1)").validate_compressor(d)
     assert measured == []
 
 
 def test_threshold_is_accepted_and_unscaled_sign_is_refused():
     """A threshold's error is at most the input's norm. That of unscaled signs is not."""
-    choco(compressor="threshold(0.1)").suits(D)
+    choco(compressor="threshold(0.1)").validate_compressor(D)
     with pytest.raises(ConfigError, match=r"diverge with sign at .* Use scaled-sign or"):
-        choco(compressor="sign").suits(D)
+        choco(compressor="sign").validate_compressor(D)
 
 
 def test_a_diverging_compressor_is_refused_with_a_working_alternative():

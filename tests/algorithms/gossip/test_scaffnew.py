@@ -78,7 +78,7 @@ class Pausing(MoTEF):
 
     asynchronous = True
 
-    def speaks(self, k, rng):
+    def should_communicate(self, k, rng):
         return bool(rng.random() < 0.5)
 
 

@@ -86,7 +86,7 @@ def test_hessian_vector_products_work_through_attention():
 def test_the_proximal_point_is_stationary(name, rho):
     task = TASKS[name](4)
     z, y = draw_points(task, 2)
-    v = task.nearest(z, y, rho, ALL_WORKERS)
+    v = task.prox(z, y, rho, ALL_WORKERS)
     left = task.full(v, ALL_WORKERS)[1] - z + rho * (v - y)
     assert np.abs(left).max() < 1e-11
 
@@ -126,9 +126,9 @@ def test_unsupported_task_methods_are_refused():
     x = np.zeros((3, 6))
     flat = least_squares(6, workers=3, rows=3)
     with pytest.raises(ConfigError, match=r"an f_i has no unique minimiser\. Set rows"):
-        flat.nearest(x, x, 0.0, ALL_WORKERS)
-    assert flat.nearest(x, x, 0.1, ALL_WORKERS).shape == (3, 6)
-    for task, name in ((logistic("iris", workers=3), "nearest"), (module(), "nearest")):
+        flat.prox(x, x, 0.0, ALL_WORKERS)
+    assert flat.prox(x, x, 0.1, ALL_WORKERS).shape == (3, 6)
+    for task, name in ((logistic("iris", workers=3), "prox"), (module(), "prox")):
         x = np.zeros((3, task.dim))
         with pytest.raises(
             ConfigError, match=r"minimisers .* Use quadratic, least-squares, relu-convex, or"
@@ -143,5 +143,7 @@ def test_a_custom_task_receives_copies_of_the_models():
     task = guarded(MutatingTask())
     np.testing.assert_array_equal(task.full(x, ALL_WORKERS)[1], np.ones((3, 2)))
     assert not x.any()
-    with pytest.raises(ConfigError, match=r"Own does not provide exact minimisers .* \(prox\)"):
-        task.nearest(x, x, 0.0, ALL_WORKERS)
+    with pytest.raises(
+        ConfigError, match=r"MutatingTask does not provide exact minimisers .* \(prox\)"
+    ):
+        task.prox(x, x, 0.0, ALL_WORKERS)

@@ -21,7 +21,7 @@ def task(workers):
 
 def solve(one, start=0.0):
     x = np.full((1, one.dim), start)
-    return one.nearest(0 * x, x, 0.0, np.array([0]))[0]
+    return one.prox(0 * x, x, 0.0, np.array([0]))[0]
 
 
 def test_a_solution_converts_to_a_network_with_the_same_loss():
@@ -64,7 +64,7 @@ def test_the_proximal_point_is_stationary_where_no_constraint_binds():
     one = ReLUConvex([a], [a @ [1.0, 2.0]], np.ones((1, 2)), BETA)
     z = np.zeros((1, 4))
     y = np.array([[0.5, 1.0, 0.0, 0.0]])
-    x = one.nearest(z, y, 0.7, np.array([0]))
+    x = one.prox(z, y, 0.7, np.array([0]))
     left = one.full(x, np.array([0]))[1] + 0.7 * (x - y)
     assert np.abs(left[0, :2]).max() < 1e-8
     assert np.abs(x[0, 2:]).max() < 1e-8  # the neuron with a negative output is not needed

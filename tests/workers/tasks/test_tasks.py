@@ -418,4 +418,4 @@ def test_accuracy_matches_argmax_even_with_tied_logits(scale):
     task = logistic("digits")
     x = np.round(scale * np.random.default_rng(0).standard_normal(task.dim, np.float32))
     x += np.float32(scale > 1) * np.linspace(0, 1, task.dim, dtype=np.float32)
-    assert task.evaluate(x)["accuracy"] == task.right(x).mean()
+    assert task.evaluate(x)["accuracy"] == task.correct_predictions(x).mean()

@@ -27,7 +27,7 @@ def run(name, work, fleet=f"{N} lognormal(1.0)", task=None, steps=80, **more):
     return offbeat.run(task, make(name), fleet, work=work, stop={"steps": steps}, seed=4, **more)
 
 
-@pytest.mark.parametrize("name", [name for name in METHODS if not make(name).needs])
+@pytest.mark.parametrize("name", [name for name in METHODS if not make(name).compatible_work])
 def test_the_identity_compressor_changes_nothing(name):
     plain = WORKS.get(name, "gradient")
     ours = run(name, f"compressed(identity, {plain})")
@@ -82,7 +82,7 @@ def test_the_ef21_state_approaches_a_constant_update_at_rate_alpha(text):
     work = compressed(text)
     u = task.gradient(x[None], np.array([0]), np.array([0]))[1][0]
     errors = [u @ u]
-    kept = work.keep(1, x)
+    kept = work.init_state(1, x)
     rates = []
     for draw in range(jobs):
         work.update(task, x[None], np.array([0]), np.array([draw]), np.array([1]), kept)
@@ -109,7 +109,7 @@ def test_batched_jobs_are_bitwise_equal_to_single_ones(text, inner):
     worker = np.arange(5)
     draw = np.array([3, 0, 9, 9, 1])
     steps = np.array([2, 3, 1, 1, 2])
-    kept = work.keep(5, x[0])
+    kept = work.init_state(5, x[0])
     for rows in kept.values():
         rows += np.abs(g.standard_normal(rows.shape)).astype(rows.dtype)
     alone = {name: rows.copy() for name, rows in kept.items()}
@@ -136,7 +136,7 @@ def test_random_compression_depends_on_seed_worker_and_job():
     def support(seed, worker, draw):
         work = compressed("randk(0.2)", seed=seed)
         job = np.array([worker]), np.array([draw]), np.array([1])
-        return tuple(np.flatnonzero(work.update(task, x, *job, work.keep(1, x[0]))[1]))
+        return tuple(np.flatnonzero(work.update(task, x, *job, work.init_state(1, x[0]))[1]))
 
     places = [(0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1)]
     assert len({support(*place) for place in places}) == 4
@@ -151,7 +151,7 @@ def test_a_result_carries_only_the_frame_and_the_inner_state():
     work = WORK.parse("compressed(topk(0.01), local-steps(momentum, steps=2))")
     runner = Runner(task, work)
     x = task.initial(0)
-    (answer,) = runner.compute([Job(0, 1, 0, x).addressed(1, 0, 2, work.keep(1, x))])
+    (answer,) = runner.compute([Job(0, 1, 0, x).addressed(1, 0, 2, work.init_state(1, x))])
     assert isinstance(answer.payload, bytes)
     assert len(answer.payload) < 150 < 8000
     assert set(answer.kept) == {"momentum", "steps"}

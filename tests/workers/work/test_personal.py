@@ -50,7 +50,7 @@ def test_after_an_exact_fit_the_update_is_the_gradient_of_the_reduced_loss():
     def answer(**fit):
         work = personal("15:20", **fit)
         job = np.array([2]), np.array([0]), np.array([work.steps])
-        return work.update(task, x[None], *job, work.keep(1, x))[1][0]
+        return work.update(task, x[None], *job, work.init_state(1, x))[1][0]
 
     g = answer(fit="exact")
     np.testing.assert_allclose(answer(fit=3000, lr=0.3), g, atol=1e-9)
@@ -70,7 +70,7 @@ def test_personal_parts_of_logistic_regression_are_fitted_exactly():
     """One feature's coefficients are personal, and their gradient must vanish."""
     task = logistic("iris", workers=3, partition="dirichlet(1)", l2=0.01, dtype="float64")
     work = personal("0:3", fit="exact")
-    kept = work.keep(3, task.initial(0))
+    kept = work.init_state(3, task.initial(0))
     jobs = (np.arange(3), np.zeros(3, int), np.ones(3, int))
     work.update(task, np.ones((3, task.dim)), *jobs, kept)
     left = task.full(kept["own"], np.arange(3))[1][:, :3]

@@ -269,7 +269,11 @@ def run_method(name, l2=0.01, **options):
     method = ALGORITHMS[name]()
     if isinstance(method, Gossip):
         options["topology"] = "ring"
-    if method.needs and "(" not in method.needs[0] and method.needs[0] != "gradient":
+    if (
+        method.compatible_work
+        and "(" not in method.compatible_work[0]
+        and method.compatible_work[0] != "gradient"
+    ):
         steps = "local-steps(sgd(0.05), steps=2)"
         options["work"] = f"compressed(topk(0.5), {steps})" if name == "muloco" else steps
     task = logistic("iris", workers=8, dtype="float64", l2=l2)

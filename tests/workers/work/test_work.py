@@ -49,7 +49,7 @@ def test_muon_matches_torch():
     task = lm(workers=2, length=16, batch=4)
     work = WORK.parse("local-steps(muon(lr=0.01, weight_decay=0.1), steps=3)")
     x = task.initial(0)
-    kept = work.keep(1, x)
+    kept = work.init_state(1, x)
     update = one_job(work, task, x, 0, 0, 3, kept)[1][0]
     module = Transformer(BYTES, 16, *SHAPES["0.1M"])
     parameters = list(module.parameters())
@@ -100,7 +100,7 @@ def test_inner_optimisers_match_torch(inner):
     task = quadratic(6, workers=3, noise=0.3)
     g = np.random.default_rng(0)
     work = WORK.parse(f"local-steps({inner}, steps=4)")
-    kept = {name: rows[:1] for name, rows in work.keep(3, task.initial(0)).items()}
+    kept = {name: rows[:1] for name, rows in work.init_state(3, task.initial(0)).items()}
     y = torch.nn.Parameter(torch.zeros(6, dtype=torch.float64))
     optimiser = TORCH[inner]([y])
     for job in range(2):
@@ -126,8 +126,8 @@ def test_batched_jobs_of_unequal_length_are_bitwise_equal_to_single_ones(kind, i
     workers = np.arange(5)
     draws = np.array([0, 7, 2, 5, 1])
     steps = np.array([2, 5, 1, 5, 3])
-    together = work.keep(5, x0)
-    alone = work.keep(5, x0)
+    together = work.init_state(5, x0)
+    alone = work.init_state(5, x0)
     for _ in range(2):  # the second time with moments
         losses, updates = work.update(task, x, workers, draws, steps, together)
         for j in range(5):

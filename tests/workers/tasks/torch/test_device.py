@@ -97,7 +97,7 @@ def test_local_steps_on_a_device_equal_those_on_the_cpu(name, work, exact):
     found = []
     for task in (make_lm_task(), make_lm_task(name)):
         x, worker, _ = make_jobs(task, 2)
-        kept = work.keep(2, x[0])
+        kept = work.init_state(2, x[0])
         before = x.copy()
         work.update(task, x, worker, np.array([0, 9]), np.array([3, 3]), kept)
         losses, updates = work.update(task, x, worker, np.array([4, 20]), np.array([2, 3]), kept)
@@ -142,7 +142,7 @@ def test_each_vector_is_transferred_once_each_way_per_job(monkeypatch, name, wor
     task = make_lm_task(name)
     x, worker, draw = make_jobs(task, 1)
     transferred = count_transfers(monkeypatch)
-    work.update(task, x, worker, draw, np.array([5]), work.keep(1, x[0]))
+    work.update(task, x, worker, draw, np.array([5]), work.init_state(1, x[0]))
     assert transferred["fetch"] // task.dim == vectors
     assert transferred["load"] // task.dim == vectors
     assert max(transferred.values()) % task.dim < 5 * 4 * 17  # the remainder is the sample indices
@@ -156,7 +156,7 @@ def test_only_the_message_of_a_compressed_update_leaves_the_device(monkeypatch, 
     task = make_lm_task(name)
     runner = Runner(task, work)
     x = task.initial(0)
-    runner.compute([Job(0, 1, 0, x).addressed(1, 0, 3, work.keep(1, x))])
+    runner.compute([Job(0, 1, 0, x).addressed(1, 0, 3, work.init_state(1, x))])
     assert torch.is_tensor(runner._states[1][SENT])
     before = tensors.fetch(runner._states[1][SENT]).copy()
     transferred = count_transfers(monkeypatch)
@@ -187,7 +187,7 @@ def test_compressed_updates_are_the_same_on_any_device(name, compressor, work):
         orders = [Job(i, i % 2, 0, x).addressed(i % 2, 5 * i, 3) for i in range(4)]
         results = runner.compute(orders[:2]) + runner.compute(orders[2:])
         found.append([decode([a.payload], task.dim).dense() for a in results])
-        kept = work.keep(2, x)
+        kept = work.init_state(2, x)
         three = np.array([3, 3])
         job = np.array([x, x]), np.arange(2), np.array([0, 5]), three, kept
         losses, updates = work.update(task, *job)
@@ -368,7 +368,7 @@ def test_large_models_are_batched_only_on_a_device(monkeypatch, name, most):
 # A torch task has no exact minimisers, and Muon's products round differently in torch.
 OTHERS = {"demo", "consensus-admm", "muloco"}
 METHODS_WITH_OWN_WORK = [
-    name for name in sorted({*METHODS} - OTHERS) if "(" in "".join(make(name).needs[:1])
+    name for name in sorted({*METHODS} - OTHERS) if "(" in "".join(make(name).compatible_work[:1])
 ]
 
 
@@ -381,7 +381,7 @@ def test_method_specific_update_rules_are_the_same_on_a_device(monkeypatch, name
     found = []
     for task in (make_tabular_task(workers=N), make_tabular_task(name, N)):
         found.append([offbeat.run(task, made, N, stop={"steps": 4}).x])
-        work = WORK.parse(made.needs[0])
+        work = WORK.parse(made.compatible_work[0])
         x = select_model_part(work, task, task.initial(0))
         if task.apart:  # like a GPU tensor, refuse conversion to NumPy
             monkeypatch.setattr(torch.Tensor, "__array__", None)

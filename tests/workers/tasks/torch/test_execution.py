@@ -250,7 +250,11 @@ def test_every_method_updates_the_running_statistics(name):
     options = {}
     if isinstance(method, Gossip):
         options["topology"] = "ring"
-    if method.needs and "(" not in method.needs[0] and method.needs[0] != "gradient":
+    if (
+        method.compatible_work
+        and "(" not in method.compatible_work[0]
+        and method.compatible_work[0] != "gradient"
+    ):
         steps = "local-steps(sgd(0.05), steps=2)"
         options["work"] = f"compressed(topk(0.5), {steps})" if name == "muloco" else steps
     task = offbeat.TorchTask(*build("batch norm"), batch=8)
