@@ -47,10 +47,14 @@ def train(address, **options):
         torch.from_numpy(images).float() / 16, torch.from_numpy(labels)
     )
     trainer = Trainer(
-        accelerator="cpu", max_epochs=-1, logger=False, enable_checkpointing=False,
-        enable_progress_bar=False, enable_model_summary=False,
+        accelerator="cpu",
+        max_epochs=-1,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
         callbacks=[LightningCallback(address, **options)],  # <- offbeat
-    )  # fmt: skip
+    )
     trainer.fit(Digits(), torch.utils.data.DataLoader(data, 32, shuffle=True))
     return trainer
 

@@ -26,7 +26,7 @@ def make():
     )
     net = nn.Sequential(
         nn.Conv2d(1, 8, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(128, 10)
-    )  # fmt: skip
+    )
     return net, nn.functional.cross_entropy, dataset
 
 

@@ -33,9 +33,14 @@ def train(address, **options):
     config = GPT2Config(vocab_size=256, n_positions=LENGTH, n_embd=32, n_layer=1, n_head=2)
     with tempfile.TemporaryDirectory() as folder:
         arguments = TrainingArguments(
-            folder, max_steps=100_000, logging_steps=1, save_strategy="no", report_to="none",
-            disable_tqdm=True, use_cpu=True,
-        )  # fmt: skip
+            folder,
+            max_steps=100_000,
+            logging_steps=1,
+            save_strategy="no",
+            report_to="none",
+            disable_tqdm=True,
+            use_cpu=True,
+        )
         callback = TransformersCallback(address, **options)  # <- offbeat
         trainer = Trainer(
             GPT2LMHeadModel(config), arguments, train_dataset=data, callbacks=[callback]

@@ -42,10 +42,18 @@ CHROMIUM = next(
 )
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed")
 FLAGS = (
-    "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run",
-    "--disable-background-networking", "--disable-component-update", "--disable-sync",
-    "--enable-logging=stderr", "--virtual-time-budget=4000", "--dump-dom",
-)  # fmt: skip
+    "--headless",
+    "--no-sandbox",
+    "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--enable-logging=stderr",
+    "--virtual-time-budget=4000",
+    "--dump-dom",
+)
 
 GOSSIP = {
     "name": "graphs <script>alert(1)</script>",
@@ -119,9 +127,15 @@ def test_a_browser_shows_every_figure_from_a_file(folders, tmp_path):
     assert not re.search(r'class="legendtext"[^>]*>[^<]* · (·|<)', dom)
     found = shown(dom)
     assert found == {
-        "configuration": 0, "curves": 3, "targets": 1, "gap": 1, "graphs": 6, "timeline": 1,
-        "staleness": 1, "table": 0,
-    }  # fmt: skip
+        "configuration": 0,
+        "curves": 3,
+        "targets": 1,
+        "gap": 1,
+        "graphs": 6,
+        "timeline": 1,
+        "staleness": 1,
+        "table": 0,
+    }
     assert "<svg" in dom
     assert "NaN" not in dom.split("<main>")[1].split("</main>")[0]
     assert "<script>alert" not in dom
@@ -218,11 +232,15 @@ def test_the_summary_table_has_medians_of_the_study_rows(folders):
         there = dict(zip(names, row, strict=True))
         mine = middle.loc[(there["method"], there["topology"])]
         for name, column, unit in (
-            ("gap", "gap", 1), ("loss, last fifth", "floor", 1), ("loss", "loss", 1),
-            ("rounds", "step", 1), ("steps to target", "steps_to_target", 1),
-            ("MB to target", "bytes_to_target", 1e6), ("MB sent", "bytes", 1e6),
+            ("gap", "gap", 1),
+            ("loss, last fifth", "floor", 1),
+            ("loss", "loss", 1),
+            ("rounds", "step", 1),
+            ("steps to target", "steps_to_target", 1),
+            ("MB to target", "bytes_to_target", 1e6),
+            ("MB sent", "bytes", 1e6),
             ("farthest node", "loss_worst", 1),
-        ):  # fmt: skip
+        ):
             assert there[name] == pytest.approx(mine[column] / unit, rel=1e-4), name
 
 

@@ -135,9 +135,14 @@ def test_communication_probability_claims_can_hold_and_fail():
 
 def test_step_size_claims_can_hold_and_fail():
     powers = {
-        "pure": 0, "random": 1, "sgd": 1, "shuffled": 2, "random-reshuffling": 2,
-        "shuffle-once-sgd": 2, "minibatch": 2,
-    }  # fmt: skip
+        "pure": 0,
+        "random": 1,
+        "sgd": 1,
+        "shuffled": 2,
+        "random-reshuffling": 2,
+        "shuffle-once-sgd": 2,
+        "minibatch": 2,
+    }
 
     def rows(shift):
         return [
@@ -154,11 +159,18 @@ def test_error_feedback_claims_can_hold_and_fail():
     def rows(power, grown):
         rules = ("none", "ef14", "ef21", "econtrol(eta=0.05)", "ef21-sgdm(eta=0.1)")
         return [
-            {"work.feedback": rule, "task.noise": noise, "task.spread": spread,
-             "floor": (grown if spread > 1 else 1) if rule in rules[:2]
-             else noise**power * (7 if rule == "ef21" else 1)}
-            for rule in rules for noise in (0.2, 0.02, 0.002) for spread in (1.0, 5.0)
-        ]  # fmt: skip
+            {
+                "work.feedback": rule,
+                "task.noise": noise,
+                "task.spread": spread,
+                "floor": (grown if spread > 1 else 1)
+                if rule in rules[:2]
+                else noise**power * (7 if rule == "ef21" else 1),
+            }
+            for rule in rules
+            for noise in (0.2, 0.02, 0.002)
+            for spread in (1.0, 5.0)
+        ]
 
     assert {claim.holds for claim in studies.error_feedback(rows(2, 12))} == {True}
     assert [claim.holds for claim in studies.error_feedback(rows(1, 1))].count(False) == 5
@@ -180,10 +192,15 @@ def test_total_traffic_claims_can_hold_and_fail():
     def rows(apart, alike):
         ways = {("identity", False): (1, 1, 1), ("randk", False): apart, ("randk", True): alike}
         return [
-            {"algorithm.compressor": way[0], "algorithm.shared": way[1], "fleet.workers": n,
-             "bytes_to_target": n / saved}
-            for way, savings in ways.items() for n, saved in zip((4, 16, 64), savings, strict=True)
-        ]  # fmt: skip
+            {
+                "algorithm.compressor": way[0],
+                "algorithm.shared": way[1],
+                "fleet.workers": n,
+                "bytes_to_target": n / saved,
+            }
+            for way, savings in ways.items()
+            for n, saved in zip((4, 16, 64), savings, strict=True)
+        ]
 
     assert [c.holds for c in studies.total_cost(rows((2, 4, 8), (1, 1, 1)))] == [True] * 3
     assert [c.holds for c in studies.total_cost(rows((0.9, 0.8, 1), (1, 2, 3)))] == [False] * 3
@@ -213,12 +230,16 @@ def test_acceleration_claims_can_hold_and_fail():
     def rows(powers, mean):
         methods = ("adom(boost=5.0)", "adom", "dsgt(lr=1.0)")
         return [
-            {"task.name": task, "task.condition": k, "algorithm": method,
-             "steps_to_target": scale * k ** (power if task == "quadratic" else mean)}
+            {
+                "task.name": task,
+                "task.condition": k,
+                "algorithm": method,
+                "steps_to_target": scale * k ** (power if task == "quadratic" else mean),
+            }
             for task in ("quadratic", "least-squares")
             for method, power, scale in zip(methods, powers, (10, 50, 1), strict=True)
             for k in (10.0, 100.0, 1000.0)
-        ]  # fmt: skip
+        ]
 
     held = studies.conditioned_graphs(rows((0.5, 0.5, 1.0), 0.5))
     assert [claim.holds for claim in held] == [True] * 5
@@ -260,7 +281,7 @@ def test_regional_server_claim_can_hold_and_fail():
         return [
             {"algorithm.regions": regions, "work.steps": steps, "seconds_to_target": found}
             for (regions, steps), found in zip(ways, seconds, strict=True)
-        ]  # fmt: skip
+        ]
 
     held = [studies.regions(rows(*found))[0].holds for found in ((9, None, 10), (9, 8, 10))]
     assert held == [True, False]

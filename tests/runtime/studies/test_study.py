@@ -291,12 +291,16 @@ grid.algorithm = ["pure", "shuffled"]
     ("more", "message"),
     [
         ({"target": {"accuracy": 0.1}}, 'target: runs have no metric "accuracy"'),
-        ({"experiment": {**SMALL["experiment"], "stop": {"steps": 9, "perplexity": 2.0}}},
-         'stop.perplexity: runs have no metric "perplexity"'),
-        ({"tune": {"grid": {"algorithm.lr": [0.1]}, "by": "accuracy"}},
-         'tune.by: runs have no metric "accuracy"'),
+        (
+            {"experiment": {**SMALL["experiment"], "stop": {"steps": 9, "perplexity": 2.0}}},
+            'stop.perplexity: runs have no metric "perplexity"',
+        ),
+        (
+            {"tune": {"grid": {"algorithm.lr": [0.1]}, "by": "accuracy"}},
+            'tune.by: runs have no metric "accuracy"',
+        ),
     ],
-)  # fmt: skip
+)
 def test_an_unrecorded_metric_is_rejected_before_the_first_cell(more, message, tmp_path):
     with pytest.raises(ConfigError) as error:
         run_study(small(**more), tmp_path, jobs=1)
@@ -369,14 +373,14 @@ def test_a_script_needs_no_main_guard(tmp_path):
 from pathlib import Path
 from offbeat.runtime.studies.runner import run_study
 from offbeat.runtime.studies.study import Study
-print("begun")
+print("started")
 cells = run_study(Study({SMALL!r}), Path({str(tmp_path)!r}), jobs=2)
 print([line.get("error") for _, line in cells])
 """)
     done = subprocess.run(
         [sys.executable, str(path)], capture_output=True, text=True, timeout=120, check=True
     )
-    assert done.stdout.splitlines() == ["begun", str([None] * 8)], done.stderr
+    assert done.stdout.splitlines() == ["started", str([None] * 8)], done.stderr
 
 
 def test_cells_keep_run_folders_on_request(tmp_path):
@@ -462,9 +466,13 @@ def test_halving_spends_the_same_on_every_method(tmp_path):
 def test_values_that_are_not_finite_become_none_in_a_row():
     """A metric that overflowed, or was not known at first, is null in the file."""
     line = {
-        "cell": "a", "reason": "steps", "wall_s": 1.0, "topology": None, "final": {"step": 30},
+        "cell": "a",
+        "reason": "steps",
+        "wall_s": 1.0,
+        "topology": None,
+        "final": {"step": 30},
         "curve": {"step": [0, 10, 20, 30], "loss": [None, None, 0.1, None]},
-    }  # fmt: skip
+    }
     found = table.build_row(line, judge.Target(metric="loss", level=0.5))
     assert (found["steps_to_target"], found["floor"]) == (20, None)
 
