@@ -1,1 +1,1 @@
-"""Training loops of the user's own, which join a run."""
+"""``offbeat.join``: lets a user's own PyTorch training loop take part in a run."""

@@ -1,4 +1,4 @@
-"""The connection of a training loop: a thread of its own speaks to the server."""
+"""Connects a training loop to a server, on a background thread."""
 
 import os
 import threading
@@ -23,15 +23,17 @@ from offbeat.runtime.engines.zmq.worker import FAREWELL_S, Worker
 
 
 class Courier(Worker):
-    """Fetches jobs and takes results away while the loop goes on.
+    """A job source that receives jobs and sends results while the loop keeps training.
 
     Args:
-        endpoint, name, folder: see ``Worker``.
-        x: a model like the loop's, ``[d]``.
-        shapes: of its parameters; see ``runtime.base.shapes``.
-        memory: makes buffers in which models are received.
-        forgets: see ``WorkerProtocol.ready``.
-        compressor: of the differences that local steps make.
+        endpoint: The server's address.
+        name: The worker's name, which must be that of its key if there are keys.
+        folder: The folder of keys, or None.
+        x: An array with the size and dtype of the loop's model.
+        shapes: Its parameters, encoded by ``core.shapes``.
+        memory: Allocates the buffers that models are received in.
+        forgets: Whether to receive a model with every job, which the loop may then overwrite.
+        compressor: Quantises the results, or None.
         frozen: Checksums of the model's frozen parameters.
     """
 
@@ -51,32 +53,32 @@ class Courier(Worker):
         self.spoke.memory, self._compressor = memory, compressor
         self._kinds, self._shapes, self._forgets = kinds(x, {}) | LOOP_KINDS, shapes, forgets
         self._frozen, self._slot = frozen, 0
-        self._changed = threading.Condition()  # guards the spoke
+        self._changed = threading.Condition()  # guards the protocol
         self._failure: BaseException | None = None
-        self._why = ""  # it leaves
-        self._heard_s = time.monotonic()  # when there last was a server
-        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)  # has the thread look up
-        self._thread = threading.Thread(target=self._attend, name="courier", daemon=True)
+        self._why = ""  # why it leaves
+        self._heard_s = time.monotonic()  # when a server was last reachable
+        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)  # wakes the thread
+        self._thread = threading.Thread(target=self._run_thread, name="offbeat-client", daemon=True)
 
-    # -- For the loop ----------------------------------------------------------------------------
+    # -- Called by the training loop -------------------------------------------------------------
 
     def start(self) -> None:
-        """Say hello."""
-        self._pulse.start()
+        """Start the background threads, which join the run."""
+        self._heartbeat_thread.start()
         self._thread.start()
 
     @property
     def over(self) -> bool:
-        """Whether the run is; what went wrong with the connection is raised here."""
+        """Whether the run has ended. Raises the background thread's error if it failed."""
         if self._failure is not None:
             raise self._failure
         return self.spoke.state == "over"
 
-    def next_job(self, patience_s: float | None) -> Job | None:
-        """The next job, waiting for it; None: the run is over.
+    def next_job(self, timeout_s: float | None) -> Job | None:
+        """Wait for the next job and return it, or None once the run has ended.
 
         Raises:
-            ComputeError: there was no server for ``patience_s``.
+            ComputeError: There was no server for ``timeout_s``.
         """
         began_s = time.monotonic()
         remind_s = began_s + FIRST_S
@@ -86,35 +88,39 @@ class Courier(Worker):
                     job.worker = self._slot
                     return job
                 now_s = time.monotonic()
-                alone_s = now_s - self._heard_s if self._alone else 0.0
-                if patience_s is not None and alone_s > patience_s:
+                alone_s = now_s - self._heard_s if self._has_no_server else 0.0
+                if timeout_s is not None and alone_s > timeout_s:
                     raise ComputeError(
-                        f"no server at {self.endpoint} for {alone_s:.0f} s{self._lack()}; begin "
-                        "it with offbeat serve EXPERIMENT.toml, or give join a longer patience_s"
+                        f"no server at {self.endpoint} for {alone_s:.0f} s{self._explain_absence()}. Start it "
+                        "with offbeat serve EXPERIMENT.toml, or pass a longer patience_s to join."
                     )
                 if now_s >= remind_s and (alone_s or now_s >= began_s + REMIND_S):
                     remind_s = now_s + REMIND_S
-                    awaited = "the server" if alone_s else "a job of the server"
-                    ended = "; after the end of its run there is none" if alone_s else ""
+                    awaited = "the server" if alone_s else "a job from the server"
+                    ended = "; it may already have finished its run" if alone_s else ""
                     log.warning(
-                        "waiting for %s at %s%s%s", awaited, self.endpoint, self._lack(), ended
+                        "waiting for %s at %s%s%s",
+                        awaited,
+                        self.endpoint,
+                        self._explain_absence(),
+                        ended,
                     )
                 self._changed.wait(POLL_S)
         return None
 
     def is_superseded(self, job: Job) -> bool:
-        """See ``Source``: a server that was gone is back, and has no use for this job."""
+        """Return whether a restarted server has sent a new job, so that ``job`` is useless."""
         return bool(self.spoke.jobs) and not self.spoke.wants(job)
 
     @property
     def delivered(self) -> bool:
-        """Whether the server has all that was answered."""
+        """Whether the server has acknowledged all results."""
         with self._changed:
             return not self.spoke.pending
 
     def send_result(self, job: Job) -> None:
-        """Have ``job`` taken to the server; its result is not to be changed before it is there."""
-        # The loop's first model travels as it is, and so does what is not finite.
+        """Send the result of ``job``, whose memory must not change until it is delivered."""
+        # The initial model and non-finite results are sent uncompressed.
         if self._compressor is not None and job.steps and finite(job.payload):
             job.payload = self._compressor.compress(job.payload).encode()[0]
         with self._changed:
@@ -122,12 +128,12 @@ class Courier(Worker):
         os.eventfd_write(self._wake, 1)
 
     def abandon(self, error: BaseException) -> None:
-        """See ``Source``; the courier's own thread says farewell."""
+        """Make the background thread leave the run, and raise ``error`` in the loop."""
         self._failure, self._why, self._leaving = error, str(error), True
         os.eventfd_write(self._wake, 1)
 
     def leave(self, why: str) -> None:
-        """Hand back what is not computed, and end; may be called twice."""
+        """Give up unfinished jobs and disconnect. It may be called more than once."""
         self._why = self._why or why
         self._leaving = True
         if self._thread.is_alive():
@@ -139,63 +145,64 @@ class Courier(Worker):
 
     # -- The thread ------------------------------------------------------------------------------
 
-    def _attend(self) -> None:
+    def _run_thread(self) -> None:
         why = "it cannot take part"
         try:
             self._serve()
             why = self._why
-        except BaseException as error:  # it is the loop's to hear of
+        except BaseException as error:  # raised later, in the loop
             self._failure = error
         with self._changed:
             self._changed.notify_all()
             self.spoke.leave(why, time.monotonic())
         end_s = time.monotonic() + FAREWELL_S
-        while self._turn() and self.spoke.pending and time.monotonic() < end_s:
+        while self._poll() and self.spoke.pending and time.monotonic() < end_s:
             sockets.wait(
                 self._socket, self._wake, min(self.spoke.due_s(), end_s) - time.monotonic()
             )
 
     def _serve(self) -> None:
-        spoke = self.spoke
+        protocol = self.spoke
         while not self._leaving:
             with self._changed:
                 now_s = time.monotonic()
-                self._listen(now_s)
-                self._renew(now_s)
-            due_s = self._turn()
-            if spoke.fate is not None:
-                raise spoke.fate
-            if spoke.welcome is not None:
+                self._read_monitor(now_s)
+                self._reconnect_if_dropped(now_s)
+            due_s = self._poll()
+            if protocol.fate is not None:
+                raise protocol.fate
+            if protocol.welcome is not None:
                 with self._changed:
-                    self._build(spoke.welcome)
+                    self._build(protocol.welcome)
                 continue
             sockets.wait(self._socket, self._wake, min(due_s - time.monotonic(), POLL_S))
 
-    def _turn(self) -> float:
-        """Read and send what there is; answers when there may be more to do."""
-        spoke, now_s = self.spoke, time.monotonic()
+    def _poll(self) -> float:
+        """Receive and send what is available; return when the protocol is next due."""
+        protocol, now_s = self.spoke, time.monotonic()
         with self._changed:
             self._drain(wait=False)
-            spoke.tick(now_s)
+            protocol.tick(now_s)
             self._send()
-            while spoke.notices:
-                log.warning("%s", spoke.notices.pop(0))
-            if not self._alone:
+            while protocol.notices:
+                log.warning("%s", protocol.notices.pop(0))
+            if not self._has_no_server:
                 self._heard_s = now_s
             self._changed.notify_all()
-            return spoke.due_s()
+            return protocol.due_s()
 
     def _build(self, welcome: Welcome) -> None:
-        """Compare what the server described to what the loop has."""
+        """Check the server's experiment against the loop's model, and report readiness."""
         work = tomllib.loads(welcome.experiment)["work"]["name"]
         if work != "own-loop":
             raise ConfigError(
-                f'the server at {self.endpoint} hands out jobs of another kind, work = "{work}"; '
-                'for a training loop of your own it needs work = "own-loop(steps=50)"'
+                f'the server at {self.endpoint} has work = "{work}", but a training loop needs '
+                'work = "own-loop(steps=50)"'
             )
         if (mine := manifest(self._kinds)) != welcome.manifest:
             raise ConfigError(
-                f"the model is another than the server's: {mine} here, {welcome.manifest} there"
+                f"the model differs from the server's: it has {mine}, the server has "
+                f"{welcome.manifest}"
             )
         self._forgotten, self._slot = False, welcome.slot
         self.spoke.ready(self._kinds, time.monotonic(), self._shapes, self._forgets, self._frozen)

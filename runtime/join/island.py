@@ -1,8 +1,12 @@
-"""Processes of ``torch.distributed`` that hold one model, and take part in a run as one."""
+"""Islands: ``torch.distributed`` processes that hold one model and join a run as one worker."""
+
+from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, NoReturn, TypeVar, cast
+
+from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.compute.flat import FlatParameters
@@ -11,160 +15,172 @@ from offbeat.runtime.compute.source import Source
 from offbeat.runtime.join.process_group import Bond, portable
 from offbeat.runtime.join.sharded_params import Spread
 
-GO, OVER, REPLACED, RAISED = range(4)  # what follows a step
+if TYPE_CHECKING:
+    from torch import nn
+    from torch.distributed import ProcessGroup
+
+T = TypeVar("T")
+CONTINUE, OVER, SUPERSEDED, RAISED = range(4)  # what the leader broadcasts after each step
 
 
 def seated(
-    module: Any,
-    made: Callable[[FlatParameters], Source],
+    module: nn.Module,
+    make_source: Callable[[FlatParameters], Source],
     bf16: bool,
     owns: bool,
-    group: Any,
+    group: ProcessGroup | None,
     silence_s: float,
     save_frozen: bool = True,
 ) -> tuple[FlatParameters, Source]:
-    """The parameters of a loop, and who gives it jobs.
+    """Return the parameters and the job source of a loop, alone or as part of an island.
 
     Args:
-        module: of the loop.
-        made: makes who gives jobs to a process that is alone, or speaks for others.
-        bf16, owns, save_frozen: see ``FlatParameters`` and ``Spread``.
-        group: those that hold the model together; None: all, where ``torch.distributed`` runs.
-        silence_s: after which one of them is gone.
+        module: The loop's model.
+        make_source: Creates the source of a single process, or of an island's leader.
+        bf16: Whether results are sent as bfloat16.
+        owns: Whether received models may be overwritten.
+        group: The processes that hold the model; None for all of ``torch.distributed``.
+        silence_s: Silence after which one of them is suspected.
+        save_frozen: Whether frozen parameters and large buffers are sent to the run.
     """
     import torch.distributed as dist
 
-    if not (dist.is_available() and dist.is_initialized()):
-        if group is not None:
-            raise ConfigError("group is one of torch.distributed, which is not initialised here")
-        alone = True
-    else:
+    if dist.is_available() and dist.is_initialized():
         group = dist.group.WORLD if group is None else group
         if dist.get_rank(group) < 0:
-            raise ConfigError("this process is not in the group that it gives to join")
-        alone = dist.get_world_size(group) == 1
-    if alone:
-        flat = FlatParameters(module, bf16, save_frozen)
-        return flat, made(flat)
-    bond = Bond(group, silence_s)
+            raise ConfigError("this process is not in the group that it passed to join")
+    elif group is not None:
+        raise ConfigError("a group was passed to join, but torch.distributed is not initialised")
+    if group is None or dist.get_world_size(group) == 1:
+        parameters = FlatParameters(module, bf16, save_frozen)
+        return parameters, make_source(parameters)
+    monitor = Bond(group, silence_s)
     try:
-        spread = Spread(module, bf16, owns, bond, save_frozen)
-        return spread, Island(bond, spread, made)
+        distributed = Spread(module, bf16, owns, monitor, save_frozen)
+        return distributed, Island(monitor, distributed, make_source)
     except BaseException:
-        bond.leave(failed=True)
+        monitor.leave(failed=True)
         raise
 
 
 class Island(Source):
-    """The source of one process of an island.
+    """The job source of one process of an island.
 
-    The first process speaks for all; the others do what it was told.  All call the same methods in
-    the same order, as they make the same steps.
+    The first process, the leader, talks to the run and broadcasts what it learns. The methods are
+    collective: all processes call them in the same order, because they make the same steps.
 
     Args:
-        bond: between the processes.
-        spread: their model.
-        made: makes the source of the one that speaks.
+        group: Connects the processes.
+        parameters: Their model.
+        make_source: Creates the leader's own source.
     """
 
     def __init__(
-        self, bond: Bond, spread: Spread, made: Callable[[FlatParameters], Source]
+        self, group: Bond, parameters: Spread, make_source: Callable[[FlatParameters], Source]
     ) -> None:
-        self._bond, self._spread = bond, spread
+        self._group, self._parameters = group, parameters
         self._job: Job | None = None
-        self._next = GO  # what follows the step that was made
-        self._inner = bond.agreed(lambda: made(spread) if bond.speaks else None)
-        spread.begin = None
+        self._last_code = CONTINUE
+        self._inner = group.agreed(lambda: make_source(parameters) if group.speaks else None)
+        parameters.initial = None  # free it
         if self._inner is not None:
-            bond.lost = self._inner.abandon
+            group.on_failure = self._inner.abandon
 
     def start(self) -> None:
         if self._inner is not None:
             self._inner.start()
 
-    def _told(self, say: Callable[[Source], Any]) -> Any:
-        """What the speaker's source says, or the error that it raises, everywhere."""
+    def _ask_leader(self, query: Callable[[Source], T]) -> T:
+        """Call ``query`` on the leader's source; return its result, or raise, in all processes."""
         if self._inner is None:
-            if isinstance(word := self._bond.told(), BaseException):
-                raise word
-            return word
+            outcome = self._group.told()
+            if isinstance(outcome, BaseException):
+                raise outcome
+            return cast(T, outcome)
         try:
-            word = say(self._inner)
+            result = query(self._inner)
         except BaseException as error:
-            self._bond.told(portable(error))
+            self._group.told(portable(error))
             raise
-        return self._bond.told(word)
+        self._group.told(result)
+        return result
 
     @property
     def over(self) -> bool:
-        """See ``Source``; asked once a step, by all processes."""
-        said, failure = GO, None
+        """Whether the run has ended. All processes read it once per step."""
+        code = CONTINUE
+        failure = None
         if self._inner is not None:
             try:
-                said = self._look(self._inner)
+                code = self._check_run(self._inner)
             except BaseException as error:
-                said, failure = RAISED, error
-        self._next = self._bond.number(said)
-        if self._next == RAISED:
+                code, failure = RAISED, error
+        self._last_code = self._group.number(code)
+        if self._last_code == RAISED:
 
-            def again(inner: Source) -> None:
+            def reraise(inner: Source) -> NoReturn:
                 assert failure is not None
                 raise failure
 
-            self._told(again)
-        if self._next == OVER:
+            self._ask_leader(reraise)
+        if self._last_code == OVER:
             self._end()
-        return self._next == OVER
+        return self._last_code == OVER
 
-    def _look(self, inner: Source) -> int:
+    def _check_run(self, inner: Source) -> int:
         assert self._job is not None
-        return OVER if inner.over else REPLACED if inner.is_superseded(self._job) else GO
+        if inner.over:
+            return OVER
+        return SUPERSEDED if inner.is_superseded(self._job) else CONTINUE
 
     def is_superseded(self, job: Job) -> bool:
-        return self._next == REPLACED
+        return self._last_code == SUPERSEDED
 
-    def next_job(self, patience_s: float | None) -> Job | None:
-        """See ``Source``; from now on all have the speaker's buffers, too."""
+    def next_job(self, timeout_s: float | None) -> Job | None:
+        """Wait for the leader's next job, and give all processes the leader's buffers."""
 
-        def ask(inner: Source) -> Any:
-            self._job = job = inner.next_job(patience_s)
-            return job and (job.serial, job.worker, job.step, job.shard, job.draw, job.steps)
+        def receive(inner: Source) -> tuple[int, int, int, int, int, int] | None:
+            self._job = job = inner.next_job(timeout_s)
+            if job is None:
+                return None
+            return job.serial, job.worker, job.step, job.shard, job.draw, job.steps
 
-        if (said := self._told(ask)) is None:
+        fields = self._ask_leader(receive)
+        if fields is None:
             self._end()
             return None
-        self._spread.level()
+        self._parameters.level()
         if self._inner is None:
-            serial, worker, step, *rest = said
-            nothing: Any = None  # the model is with the speaker
-            self._job = Job(serial, worker, serial, nothing, step).addressed(*rest)
+            serial, worker, step, shard, draw, steps = fields
+            no_model = cast(NDArray, None)  # only the leader has it
+            self._job = Job(serial, worker, serial, no_model, step).addressed(shard, draw, steps)
         return self._job
 
     def _end(self) -> None:
-        self._spread.level()
-        self._bond.part()
+        self._parameters.level()
+        self._group.part()
 
     @property
     def delivered(self) -> bool:
         return self._inner is not None and self._inner.delivered
 
     def send_result(self, job: Job) -> None:
-        """See ``Source``; its loss is the mean of what the processes say."""
-        losses = [loss for loss in self._bond.heard(job.loss) if loss is not None]
+        """Send the result from the leader, with the mean of all processes' losses."""
+        losses = [loss for loss in self._group.heard(job.loss) if loss is not None]
         if self._inner is not None:
             job.loss = sum(losses) / len(losses) if losses else None
             self._inner.send_result(job)
-        self._job = None  # and its model, once it is sent
+        self._job = None  # so that its model is freed once the result is sent
 
     def abandon(self, error: BaseException) -> None:
         if self._inner is not None:
             self._inner.abandon(error)
 
     def leave(self, why: str) -> None:
-        """See ``Source``; a process that fails, or leaves alone, takes the others with it."""
+        """Leave the run. A process that fails or leaves alone ends the whole island."""
         try:
-            self._bond.leave(failed=sys.exception() is not None)
+            self._group.leave(failed=sys.exception() is not None)
         finally:
             if self._inner is not None:
-                failure = self._bond.failure
+                failure = self._group.failure
                 self._inner.leave(why if failure is None else f"{why}; {failure}")

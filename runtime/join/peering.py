@@ -1,4 +1,4 @@
-"""A training loop as one node of a gossip run: its peer is in a thread of its own."""
+"""Connects a training loop to a gossip run as one node, whose peer runs on a background thread."""
 
 import json
 import math
@@ -21,38 +21,42 @@ from offbeat.runtime.run.loop_model import LoopModel
 
 
 class LoopSource(JobSource):
-    """The source of a loop that is a node.
+    """The job source of a training loop that is a gossip node.
 
     Args:
-        experiment: what all run, with the engine that peers have.
-        seats, me, folder, options: see ``PeerProcess``.
-        flat: the loop's parameters.
+        experiment: The settings that all peers share.
+        peers: The names and addresses of all nodes.
+        me: This node's index among them.
+        folder: Its run directory.
+        flat: The loop's parameters.
+        **options: Further arguments of ``PeerProcess``.
 
     Raises:
-        ConfigError: the run is not one of loops, or the model is another than the run's.
-        and what ``PeerProcess`` raises.
+        ConfigError: The run's work is not "own-loop", or its model differs from the loop's.
     """
 
     def __init__(
         self,
         experiment: Experiment,
-        seats: Sequence[PeerAddress],
+        peers: Sequence[PeerAddress],
         me: int,
         folder: Path,
         flat: FlatParameters,
         **options: Any,
     ) -> None:
-        super().__init__(self._take)
-        self.name = seats[me].name
+        super().__init__(self._forward_result)
+        self.name = peers[me].name
         if not experiment.own_loops:
             raise ConfigError(
-                'for a training loop of your own the run needs work = "own-loop(steps=50)", not '
+                'a training loop needs a run with work = "own-loop(steps=50)", not '
                 f'work = "{experiment.work.spec}"'
             )
         adopt_loop_model(experiment, flat.shapes, flat.values(), flat.local.digests)
-        self._over = _finished(experiment, folder)
-        self._peer = PeerProcess(experiment, seats, me, folder, elsewhere=self._give, **options)
-        self._thread = threading.Thread(target=self._attend, name="peer", daemon=True)
+        self._finished_message = _describe_finished(experiment, folder)
+        self._peer = PeerProcess(
+            experiment, peers, me, folder, elsewhere=self._offer_job, **options
+        )
+        self._thread = threading.Thread(target=self._run_thread, name="peer", daemon=True)
         self._model = self._peer.policy.loop_model = LoopModel(folder)
         try:
             self._model.start(flat.shapes, flat.encode_constants())
@@ -61,30 +65,30 @@ class LoopSource(JobSource):
             raise
 
     def start(self) -> None:
-        if self._over:
-            log.warning("%s", self._over)
+        if self._finished_message:
+            log.warning("%s", self._finished_message)
             self.end()
         else:
             self._thread.start()
 
-    def _give(self, i: int, wanted: Compute) -> None:
-        """From the node's thread: a job for the loop."""
-        self.put(make_loop_job(i, wanted, self._peer.experiment.work.steps))
+    def _offer_job(self, i: int, request: Compute) -> None:
+        """Called on the node's thread with a job for the loop."""
+        self.put(make_loop_job(i, request, self._peer.experiment.work.steps))
 
-    def _take(self, job: Job) -> None:
-        """The job at hand has its result."""
+    def _forward_result(self, job: Job) -> None:
+        """Pass a finished job to the node."""
         assert self._peer.hosted is not None
         losses = [] if job.loss is None else [job.loss]
         if finite(job.payload):
             self._model.update(self._peer.me, job.buffers)
         self._peer.hosted.computed(self._peer.me, job.serial, losses, job.payload)
 
-    def _attend(self) -> None:
-        """Take part until the run is over, in a thread that is not the process's first."""
+    def _run_thread(self) -> None:
+        """Run the peer until the run is over."""
         failure = None
         try:
             self._peer.attend()
-        except BaseException as error:  # it is the loop's to hear of
+        except BaseException as error:  # raised later, in the loop
             failure = error
         try:
             self._peer.close()
@@ -98,20 +102,20 @@ class LoopSource(JobSource):
         return f"the neighbours of {self.name}", now_s - max(began_s, heard_s) if silent else 0.0
 
     def abandon(self, error: BaseException) -> None:
-        """See ``Source``: it leaves as it does when its loop ends."""
+        """Make the peer leave, and raise ``error`` in the loop."""
         super().abandon(error)
         self._peer.leaving = True
 
     def leave(self, why: str) -> None:
-        """See ``Source``: with a checkpoint, from which the node goes on when it is back."""
-        self._peer.leaving = True  # after the event at hand
+        """Leave the run, saving a checkpoint that the node resumes from if it returns."""
+        self._peer.leaving = True
         if self._thread.is_alive():
             self._thread.join()
         self._peer.close()
 
 
-def _finished(experiment: Experiment, folder: Path) -> str:
-    """What a node is told that was in the run to its end; "" for others."""
+def _describe_finished(experiment: Experiment, folder: Path) -> str:
+    """Return a message if this node has already finished the run in ``folder``, else ""."""
     try:
         summary = json.loads((folder / "summary.json").read_text())
     except OSError:

@@ -1,4 +1,6 @@
-"""What the processes of an island say to each other, and whether all of them are there."""
+"""Collective calls between the processes of an island, and detection of their failures."""
+
+from __future__ import annotations
 
 import os
 import threading
@@ -6,175 +8,184 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from offbeat.core.errors import ComputeError, OffbeatError
 from offbeat.runtime.compute.source import log
 from offbeat.runtime.experiment.engines import Liveness
 
+if TYPE_CHECKING:
+    from torch import Tensor
+    from torch.distributed import ProcessGroup
+
 T = TypeVar("T")
-HERE, LEFT, FAILED = range(3)  # how a process stands
-MEET_S = 600.0  # for all processes to come to ``offbeat.join``
-PARTING_S = 30.0  # from the first that leaves the run to the last; also for a loop that is stuck
-FOREVER = timedelta(days=1000)  # a word may be waited for as long as its speaker lives
+ACTIVE, LEFT, FAILED = range(3)  # the status of a process
+MEET_S = 600.0  # for all processes to reach ``offbeat.join``
+PARTING_S = 30.0  # between the first and the last process leaving; also for a stuck loop to exit
+FOREVER = timedelta(days=1000)  # collective calls have no timeout, since heartbeats detect failure
 
 
 class Bond:
-    """One process's end.
+    """One process's end of an island's process group, with a heartbeat monitor.
 
-    Words are collective: every process says or asks the same at the same place of its loop.  That
-    all are alive, a thread finds out: again and again they make a small sum together.  Where one
-    is gone, or leaves alone, none goes on.
+    All processes must make the same collective calls in the same order. A background thread
+    repeatedly all-reduces their status. If one fails or leaves alone, all of them stop.
 
     Args:
-        group: of ``torch.distributed``; its first process speaks for all.
-        silence_s: after which a process is gone.
+        group: The processes. The first is the leader.
+        silence_s: Silence after which a process is suspected.
+
+    Attributes:
+        on_failure: Called on the background thread when the island has failed.
     """
 
-    def __init__(self, group: Any, silence_s: float) -> None:
+    def __init__(self, group: ProcessGroup, silence_s: float) -> None:
         import torch
         import torch.distributed as dist
 
         self._dist, self._group, self._tensor = dist, group, torch.tensor
         self.ranks: list[int] = dist.get_process_group_ranks(group)
-        self.me, self.size = dist.get_rank(group), len(self.ranks)
-        self.speaks = self.me == 0
+        self.rank, self.size = dist.get_rank(group), len(self.ranks)
+        self.speaks = self.rank == 0
         self.failure: ComputeError | None = None
-        self.lost: Callable[[ComputeError], None] | None = None
-        """Is told, in the thread, that the island has failed."""
-        made = partial(dist.new_group, self.ranks, backend="gloo", use_local_synchronization=True)
-        self._pulses = made(timeout=timedelta(seconds=MEET_S))
-        self._words = made(timeout=FOREVER)
+        self.on_failure: Callable[[ComputeError], None] | None = None
+        new_group = partial(
+            dist.new_group, self.ranks, backend="gloo", use_local_synchronization=True
+        )
+        self._heartbeat_group = new_group(timeout=timedelta(seconds=MEET_S))
+        self._control_group = new_group(timeout=FOREVER)
         self._liveness = Liveness(silence_s)
-        self._standing = HERE
+        self._status = ACTIVE
         self._changed, self._left = threading.Event(), threading.Event()
-        self._lock = threading.Lock()  # either it leaves, or it is told that it has to
-        self._thread = threading.Thread(target=self._attend, name="bond", daemon=True)
+        self._lock = threading.Lock()  # so that ``on_failure`` is not called while it leaves
+        self._thread = threading.Thread(target=self._monitor, name="offbeat-island", daemon=True)
         self._thread.start()
 
-    # -- Words -----------------------------------------------------------------------------------
+    # -- Collective calls ------------------------------------------------------------------------
 
-    def _together(self, operation: Callable[..., Any], *args: Any, **options: Any) -> None:
+    def _call(self, operation: Callable[..., object], *args: object, **options: object) -> None:
         if self.failure is not None:
             raise self.failure
         try:
             operation(*args, **options)
-        except RuntimeError as error:  # a connection is closed
-            raise self.failure or self._broken("a process is gone") from error
+        except RuntimeError as error:  # a connection was closed
+            raise self.failure or self._make_error("a process has died") from error
 
-    def told(self, word: Any = None) -> Any:
-        """What the speaker says, who gives ``word``."""
-        box = [word]
-        self._together(self._dist.broadcast_object_list, box, self.ranks[0], group=self._words)
+    def told(self, value: object = None) -> object:
+        """Return the leader's ``value`` in all processes."""
+        box = [value]
+        self._call(self._dist.broadcast_object_list, box, self.ranks[0], group=self._control_group)
         return box[0]
 
-    def number(self, word: int) -> int:
-        """The same for a number, in a quarter of the time."""
-        tensor = self._tensor([word])
+    def number(self, value: int) -> int:
+        """Return the leader's integer in all processes, four times as fast as an object."""
+        tensor = self._tensor([value])
         self.copy(tensor)
         return int(tensor)
 
-    def heard(self, word: Any) -> list[Any]:
-        """What every process says, in their order."""
-        words = [None] * self.size
-        self._together(self._dist.all_gather_object, words, word, group=self._words)
-        return words
+    def heard(self, value: T) -> list[T]:
+        """Return the values of all processes, by rank."""
+        values = [value] * self.size
+        self._call(self._dist.all_gather_object, values, value, group=self._control_group)
+        return values
 
-    def agreed(self, make: Callable[[], T]) -> T:
-        """What ``make`` answers here, once it has answered everywhere; or an error, everywhere."""
-        made, error = None, None
+    def agreed(self, function: Callable[[], T]) -> T:
+        """Call ``function`` in all processes and return its result; if any raises, all do."""
+        result, error = None, None
         try:
-            made = make()
+            result = function()
         except Exception as raised:
             error = portable(raised)
         if first := next(filter(None, self.heard(error)), None):
             raise error or first
-        return made  # type: ignore[return-value]
+        return cast(T, result)
 
-    def copy(self, tensor: Any) -> None:
-        """The speaker's ``tensor``, contiguous, comes into everybody's."""
-        group = self._words if tensor.device.type == "cpu" else self._group
-        self._together(self._dist.broadcast, tensor, src=self.ranks[0], group=group)
+    def copy(self, tensor: Tensor) -> None:
+        """Copy the leader's contiguous ``tensor`` into that of every process."""
+        group = self._control_group if tensor.device.type == "cpu" else self._group
+        self._call(self._dist.broadcast, tensor, src=self.ranks[0], group=group)
 
-    def carry(self, tensor: Any, frm: int, to: int) -> None:
-        """The contiguous ``tensor`` of process ``frm`` comes into that of ``to``, on the CPU."""
-        if frm == to or not tensor.numel() or self.me not in (frm, to):
+    def carry(self, tensor: Tensor, source: int, target: int) -> None:
+        """Copy the contiguous CPU ``tensor`` of process ``source`` into that of ``target``."""
+        if source == target or not tensor.numel():
             return
-        say, other = (self._dist.send, to) if self.me == frm else (self._dist.recv, frm)
-        self._together(say, tensor, self.ranks[other], group=self._words)
+        if self.rank == source:
+            self._call(self._dist.send, tensor, self.ranks[target], group=self._control_group)
+        elif self.rank == target:
+            self._call(self._dist.recv, tensor, self.ranks[source], group=self._control_group)
 
-    # -- Life ------------------------------------------------------------------------------------
+    # -- Leaving and failures --------------------------------------------------------------------
 
     def part(self) -> None:
-        """From now on nobody has to be here."""
-        self._standing = max(self._standing, LEFT)
+        """Signal that the run has ended, so that other processes may exit."""
+        self._status = max(self._status, LEFT)
         self._changed.set()
 
     def leave(self, failed: bool) -> None:
-        """Have the others know, and wait for them where all is well; may be called twice.
+        """Notify the others and, unless ``failed``, wait for them. It may be called more than once.
 
         Raises:
-            ComputeError: they go on.
+            ComputeError: The others stay in the run.
         """
-        self._standing = FAILED if failed and self._standing == HERE else max(self._standing, LEFT)
+        self._status = FAILED if failed and self._status == ACTIVE else max(self._status, LEFT)
         with self._lock:
             self._left.set()
         self._changed.set()
         self._thread.join(2 * self._liveness.down_after_s if failed else PARTING_S)
         if self._thread.is_alive() and not failed:
             raise ComputeError(
-                f"other processes are in the run {PARTING_S:g} s after this one has left it; let "
-                "all of them leave after the same step"
+                f"other processes are still in the run {PARTING_S:g} s after this one left. Make "
+                "all of them leave after the same step."
             )
         if self.failure is None and not failed:
-            for group in (self._pulses, self._words):
+            for group in (self._heartbeat_group, self._control_group):
                 self._dist.destroy_process_group(group)
 
-    def _broken(self, why: str) -> ComputeError:
-        return ComputeError(f"{why}, and with it this island of {self.size} processes")
+    def _make_error(self, why: str) -> ComputeError:
+        return ComputeError(f"{why}, which ends this island of {self.size} processes")
 
-    def _attend(self) -> None:
-        """Sum up how all stand, until all have left."""
+    def _monitor(self) -> None:
+        """All-reduce the status of the processes until all have left or one fails."""
         import torch
 
-        limit = self._dist.AllreduceOptions()
-        limit.timeout = timedelta(seconds=self._liveness.down_after_s)
-        parting_s, why = 0.0, ""
+        options = self._dist.AllreduceOptions()
+        options.timeout = timedelta(seconds=self._liveness.down_after_s)
+        first_left_s, why = 0.0, ""
         while not why:
-            standing = torch.zeros(self.size, dtype=torch.int64)
-            standing[self.me] = self._standing
+            tensor = torch.zeros(self.size, dtype=torch.int64)
+            tensor[self.rank] = self._status
             try:
-                self._pulses.allreduce([standing], limit).wait()
+                self._heartbeat_group.allreduce([tensor], options).wait()
             except RuntimeError:
-                why = "a process is gone"
+                why = "a process has died"
                 break
-            stand = standing.tolist()
-            if FAILED in stand:
-                why = f"process {stand.index(FAILED)} has failed"
-            elif min(stand) == LEFT:
+            statuses = tensor.tolist()
+            if FAILED in statuses:
+                why = f"process {statuses.index(FAILED)} has failed"
+            elif min(statuses) == LEFT:
                 return
-            elif LEFT in stand:
-                parting_s = parting_s or time.monotonic()
-                if time.monotonic() > parting_s + PARTING_S:
-                    why = f"process {stand.index(LEFT)} has left"
+            elif LEFT in statuses:
+                first_left_s = first_left_s or time.monotonic()
+                if time.monotonic() > first_left_s + PARTING_S:
+                    why = f"process {statuses.index(LEFT)} has left"
             self._changed.wait(self._liveness.heartbeat_s)
             self._changed.clear()
         self._fail(why)
 
     def _fail(self, why: str) -> None:
         with self._lock:
-            self.failure = self._broken(why)
-            if self._standing != HERE:
+            self.failure = self._make_error(why)
+            if self._status != ACTIVE:
                 return
-            if self.lost is not None:
-                self.lost(self.failure)
-        if not self._left.wait(PARTING_S):  # in an operation that waits for who is gone
-            log.critical("%s; its loop does not end, so this process does", self.failure)
+            if self.on_failure is not None:
+                self.on_failure(self.failure)
+        if not self._left.wait(PARTING_S):  # it is stuck in a collective with the dead process
+            log.critical("%s. Its loop is stuck, so this process exits.", self.failure)
             os._exit(ComputeError.exit_code)
 
 
 def portable(error: BaseException) -> OffbeatError:
-    """``error`` as it can be told to other processes."""
+    """Return ``error`` as an exception that can be sent to other processes."""
     if isinstance(error, OffbeatError):
         return error
     return ComputeError(f"{type(error).__name__}: {error}")

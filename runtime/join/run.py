@@ -1,4 +1,4 @@
-"""A run that a training loop takes part in.
+"""``offbeat.join``: lets a PyTorch training loop take part in a run.
 
     with offbeat.join("tcp://host:5555", model, optimizer) as run:
         for inputs, targets in batches:
@@ -9,9 +9,9 @@
             if not run.step(loss):
                 break
 
-A job is so many of the loop's own steps; what they moved, x_received - x, goes to the server, and
-the next model it gives is loaded into the parameters in place.  In a gossip run that difference is
-what the method takes for a gradient, and the next model is the one that it mixed.
+A job is a number of the loop's own steps. Their total change, x_received - x, goes to the server,
+and its next model is loaded into the parameters in place. In a gossip run the method treats that
+change as a gradient, and the next model is the one that it has mixed.
 """
 
 from __future__ import annotations
@@ -41,56 +41,60 @@ from offbeat.runtime.run.folders import read_input_rules
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
+    from torch.distributed import ProcessGroup
     from torch.optim import Optimizer
 
 PATIENCE_S = 600.0
-_joined: WeakSet[Any] = WeakSet()  # modules that take part in a run now
+_joined: WeakSet[nn.Module] = WeakSet()  # the models that are in a run now
 
 
 class Run:
-    """See ``join``.
+    """A training loop's participation in a run. ``offbeat.join`` returns it, for use in ``with``.
 
-    ``jobs`` are the jobs done; ``over`` says whether the run is.
+    Attributes:
+        jobs: The number of jobs that this loop has finished.
+        over: Whether the run has ended.
 
     Args:
-        source: makes who gives the jobs, of the model's parameters.
-        model, patience_s: see ``join``.
-        options: of ``island.seated``.
+        source: Creates the job source from the model's parameters.
+        model: The loop's model.
+        patience_s: How long to wait for an unreachable server or neighbour.
+        **options: Settings for sending results and for islands, as in ``join``.
     """
 
     def __init__(
         self,
         source: Callable[[FlatParameters], Source],
-        model: Any,
+        model: nn.Module,
         patience_s: float | None,
         **options: Any,
     ) -> None:
-        self._made, self._model = source, model
+        self._make_source, self._model = source, model
         self._patience_s, self._options = patience_s, options
         self._job: Job | None = None
         self._entered = False
         self.over, self.jobs = False, 0
         self._worker = 0
-        self._done = 0  # steps of the current job
-        self._losses: list[Tensor | float] = []  # read when the job ends: a GPU does not wait
+        self._steps_done = 0  # steps of the current job
+        self._losses: list[Tensor | float] = []  # read only when the job ends, to avoid GPU syncs
         self._had_finite_loss = True  # in the last job with any loss
         self._began_s = 0.0
 
     def __enter__(self) -> Run:
         if self._model in _joined:
-            raise ConfigError("this model takes part in a run already; leave that one first")
+            raise ConfigError("this model is already in a run. Leave that one first.")
         _joined.add(self._model)
         try:
-            self._flat, self._source = seated(self._model, self._made, **self._options)
+            self._flat, self._source = seated(self._model, self._make_source, **self._options)
         except BaseException:
             _joined.discard(self._model)
             raise
         try:
             self._source.start()
             self._entered = True
-            self._next()
+            self._start_next_job()
             if self.over:
-                log.warning("the run was over before this loop joined it: it has nothing to do")
+                log.warning("the run was over before this loop joined, so it has nothing to do")
         except BaseException as error:
             self._leave(f"it ended: {type(error).__name__}")
             raise
@@ -116,13 +120,13 @@ class Run:
 
     @property
     def shard(self) -> int:
-        """Whose data the job at hand is of: the worker's own number, or another's."""
+        """The data shard of the current job: usually ``worker``, but a method may assign another."""
         return 0 if self._job is None else self._job.shard
 
     @property
     def draw(self) -> int:
-        """Steps that were handed out on that data before the next one, by whichever worker."""
-        return 0 if self._job is None else self._job.draw + self._done
+        """The index of the next minibatch of that shard, counted over all workers."""
+        return 0 if self._job is None else self._job.draw + self._steps_done
 
     def step(self, loss: Tensor | float | None = None) -> bool:
         """Record one optimiser step, synchronising if it completes a job.
@@ -145,25 +149,25 @@ class Run:
             ComputeError: There was no server for ``patience_s``.
         """
         if not self._entered:
-            raise ConfigError("step() belongs into the block: with offbeat.join(...) as run")
+            raise ConfigError("call step() inside the block: with offbeat.join(...) as run")
         if self._job is None:
             raise ConfigError(
-                "the run is over: end the loop where step() answers False, or run.over is true"
+                "the run is over. End the loop when step() returns False or run.over is true."
             )
         if loss is not None:
             self._losses.append(loss.detach().clone() if hasattr(loss, "detach") else float(loss))
-        self._done += 1
+        self._steps_done += 1
         if self._source.over:
             self.over, self._job = True, None
-        elif self._done >= self._job.steps:
+        elif self._steps_done >= self._job.steps:
             self._finish(self._job)
-            self._next()
+            self._start_next_job()
         elif self._source.is_superseded(self._job):
-            self._next()
+            self._start_next_job()
         return not self.over
 
     def _finish(self, job: Job) -> None:
-        self._answer(job, self._average_losses())
+        self._send_result(job, self._average_losses())
         self.jobs += 1
 
     def _average_losses(self) -> float | None:
@@ -179,8 +183,8 @@ class Run:
             self._had_finite_loss = bool(finite)
         return sum(finite) / len(finite) if finite else None
 
-    def _answer(self, job: Job, loss: float | None) -> None:
-        moved: Any = self._flat.moved(fresh=not self._source.delivered, exact=not job.steps)
+    def _send_result(self, job: Job, loss: float | None) -> None:
+        moved = self._flat.moved(fresh=not self._source.delivered, exact=not job.steps)
         if job.steps:
             job.buffers = self._flat.collect_buffers()
         else:
@@ -188,21 +192,21 @@ class Run:
         spent_s = time.perf_counter() - self._began_s
         self._source.send_result(job.answered(loss, moved, spent_s=spent_s))
 
-    def _next(self) -> None:
-        """Begin the next job, once it is here."""
+    def _start_next_job(self) -> None:
+        """Wait for the next job and load its model."""
         self._job = None
         self._began_s = time.perf_counter()
         while (job := self._source.next_job(self._patience_s)) is not None:
             self._flat.receive(job.x)
             if job.steps:
                 break
-            self._answer(job, None)  # a job of no steps asks for the model that is here
-            job = None  # and lets go of its own, before the next comes
+            self._send_result(job, None)  # a job of zero steps requests the loop's current model
+            job = None  # free its model before the next one arrives
         if job is None:
             self.over = True
             return
         self._flat.load()
-        self._job, self._worker, self._done, self._losses = job, job.worker, 0, []
+        self._job, self._worker, self._steps_done, self._losses = job, job.worker, 0, []
         self._began_s = time.perf_counter()
 
 
@@ -220,117 +224,131 @@ def join(
     folder: str | Path | None = None,
     bind: str = "",
     suspect_after_s: float = 1.0,
-    group: Any = None,
+    group: ProcessGroup | None = None,
     save_frozen: bool = True,
 ) -> Run:
-    """Let a training loop take part in a run; use as a context.
+    """Let a training loop take part in a run. Use the result as a context manager.
 
-        offbeat.join("tcp://host:5555", model, optimizer)               a worker of a server
+        offbeat.join("tcp://host:5555", model, optimizer)       a worker of a server
         offbeat.join("gossip.toml", model, optimizer,
-                     hosts="hosts.toml", name="a")                      a node among its neighbours
-        offbeat.join("ray", model, optimizer)                           in a loop that Ray runs
+                     hosts="hosts.toml", name="a")              a node of a gossip run
+        offbeat.join("ray", model, optimizer)                   in a loop that Ray runs
 
-    The server is one that ``offbeat serve`` began.  A gossip run has none: every loop joins with
-    the same experiment and host file, as ``offbeat peer`` does, and one that is killed and started
-    again returns to the run.  All its models must begin alike: seed them, or give the experiment a
-    file.  Ray runs the function that the experiment names,
-    ``work = "own-loop(loop='module:function')"`` with ``engine = "ray"``, once for each worker and
-    with the address "ray": it begins those that die again, which no loop could do for itself.
+    Start the server with ``offbeat serve``. A gossip run has none: every loop joins with the
+    same experiment and host file, and one that is killed and restarted rejoins. All its models
+    must start equal, so seed them or give the experiment a weights file. With ``engine = "ray"``
+    and ``work = "own-loop(loop='module:function')"``, Ray calls that function once per worker
+    with the address "ray", and restarts loops that die.
 
     Each job's model is copied into the trainable parameters, which keep their own storage.
-    Optimiser state, schedules, gradient accumulation, mixed precision and data are up to the loop.
-    Call ``step`` once after each step of the optimiser.
+    Optimiser state, schedules, gradient accumulation, mixed precision and data are up to the
+    loop. Call ``step`` once after each step of the optimiser.
 
-    The run shares the parameters that are trainable when the loop joins. Frozen parameters must be
-    the same on all workers. Buffers, such as BatchNorm's running statistics, stay local in
+    The run shares the parameters that are trainable when the loop joins. Frozen parameters must
+    be the same on all workers. Buffers, such as BatchNorm's running statistics, stay local in
     training, and the run's saved model has their average. After the block, the model is as the
     loop left it; ``offbeat.weights`` reads the run's own.
 
-    A server that is gone is waited for, at the end of the job at hand; Ctrl-C and other exceptions
-    leave the run, and the server hands the job to somebody else, or the neighbours go on without
-    this node.
+    If the server becomes unreachable, the loop waits for it at the end of the current job.
+    Ctrl-C and other exceptions leave the run; the server then reassigns the job, or the
+    neighbours continue without this node.
 
-    Processes of ``torch.distributed`` that hold one model together, as under ``torchrun`` with
-    DistributedDataParallel, fully_shard or tensor parallelism, are an island: one worker, or node.
-    All of them join, step and leave alike.  The first speaks for all; the loss is their mean, the
-    buffers are the first one's after each job.  Where a process is gone, the others end too.
+    Processes of ``torch.distributed`` that hold one model together, with
+    DistributedDataParallel, fully_shard or tensor parallelism, form an island and count as one
+    worker or node. All of them must join, step and leave together. The first one talks to the
+    run. The loss is their mean, and the buffers are the first one's after each job. If one
+    process dies, the others exit too.
 
-    A gossip method is given x_received - x_after in a gradient's place: ``dsgd(lr=1.0)`` is then
-    Local SGD on a graph, and with one plain step of size eta a job every method is itself, with
-    lr * eta.  One that wants gradients at several points (``motef-vr``) is refused.
+    A gossip method receives x_received - x_after as its gradient, so ``dsgd(lr=1.0)`` is Local
+    SGD on a graph. With one plain SGD step of size eta per job, every method behaves as it would
+    with the learning rate lr * eta. Methods that need gradients at several points (``motef-vr``)
+    are rejected.
 
     Args:
-        address: of the server; or the experiment of a gossip run, a TOML file; or "ray".
-        model: a torch module, on its device.
-        optimizer: what steps its parameters; a list, where there are several.
-        name: of this worker or node, and of its key.
-        keys: a folder of keys; see ``offbeat keys``.
-        patience_s: how long to wait for a server, or any neighbour, that is not there; None: for
-            ever.
-        bf16: differences travel to the server as bfloat16, half of the bytes.
-        bits: 8 or 4, in place of ``bf16``: differences are rounded by ``absmax`` while they travel
-            to the server, without error feedback.
-        hosts: of a gossip run: its host file, or endpoints by name in the order of the nodes.
-        folder: of this node, for its records and checkpoints; None: runs/EXPERIMENT-NAME.
-        bind: where this node listens, if not at its address among the hosts.
-        suspect_after_s: silence after which a neighbour, or a process of an island, is suspected.
-        group: the processes that hold the model, a group of ``torch.distributed``; None: all of
-            them; one with this process alone: it joins for itself.
-        save_frozen: Whether the run stores the frozen parameters, which one worker then sends once.
-            With False, as for adapters on a large pretrained model, ``offbeat.weights`` lacks them
-            and buffers larger than 64 KiB.
+        address: The server's address, the TOML file of a gossip experiment, or "ray".
+        model: The torch module, already on its device.
+        optimizer: The optimiser of its parameters, or a list of several.
+        name: The name of this worker or node, and of its key.
+        keys: A folder of keys; see ``offbeat keys``.
+        patience_s: How long to wait for an unreachable server, or for any neighbour; None waits
+            forever.
+        bf16: Send results to the server as bfloat16, which halves the bytes.
+        bits: Instead of ``bf16``, quantise results to 8 or 4 bits with ``absmax``, without error
+            feedback.
+        hosts: For gossip, the host file, or a mapping from node names to addresses in node order.
+        folder: For gossip, this node's run directory; by default runs/EXPERIMENT-NAME.
+        bind: For gossip, where this node listens; by default its address in ``hosts``.
+        suspect_after_s: Silence after which a neighbour, or a process of an island, is suspected.
+        group: The ``torch.distributed`` processes that hold the model; None for all. With a
+            group of one, this process joins on its own.
+        save_frozen: Whether the run stores the frozen parameters, which one worker then sends
+            once. With False, as for adapters on a large pretrained model, ``offbeat.weights``
+            lacks them and buffers larger than 64 KiB.
+
+    Returns:
+        A ``Run``. Entering it waits for the first job and loads its model.
 
     Raises:
-        ConfigError: a model or optimiser that cannot take part, or another than the run's;
-            and what ``Run.step`` raises.
+        ConfigError: The model, the optimiser or an argument is invalid, or the model differs
+            from the run's. Entering the ``Run`` may also raise the errors of ``Run.step``.
     """
-    _check(model, optimizer if isinstance(optimizer, Sequence) else [optimizer])
-    own_keys = None if keys is None else Path(keys).expanduser()
-    server = "://" in address
-    if not server and (bf16 or bits):
+    _check_optimizers(model, optimizer if isinstance(optimizer, Sequence) else [optimizer])
+    key_folder = None if keys is None else Path(keys).expanduser()
+    has_server = "://" in address
+    if not has_server and (bf16 or bits):
         raise ConfigError(
-            "bf16 and bits are for servers; a gossip method has a compressor for that"
+            "bf16 and bits apply only to servers. For gossip, use the method's compressor."
         )
     if bits not in (None, 8, 4) or (bits and bf16):
-        raise ConfigError(f"bits = {bits!r}: give 8 or 4, and no bf16 beside it")
+        raise ConfigError(f"bits = {bits!r}: use 8 or 4, and do not combine it with bf16")
     source: Callable[[FlatParameters], Source]
-    if server:
-        source = partial(_courier, address, name, own_keys, absmax(bits) if bits else None)
+    if has_server:
+        source = partial(
+            _connect_to_server, address, name, key_folder, absmax(bits) if bits else None
+        )
     elif address == "ray":
-        source = _host
+        source = _find_actor_source
     elif hosts is None:
         raise ConfigError(
-            f'join("{address}"): give the address of a server, as tcp://host:5555; or the '
-            'experiment of a gossip run with hosts = "hosts.toml" and the name of a node; or "ray"'
+            f'join("{address}"): pass the address of a server, such as tcp://host:5555; or a '
+            'gossip experiment with hosts="hosts.toml" and the name of a node; or "ray"'
         )
     else:
-        options = {"bind": bind, "suspect_after_s": suspect_after_s, "keys_folder": own_keys}
-        source = _peering(Path(address), hosts, name, folder, options)
-    island = {"group": group, "silence_s": suspect_after_s}
-    return Run(source, model, patience_s, bf16=bf16, owns=server, save_frozen=save_frozen, **island)
+        options = {"bind": bind, "suspect_after_s": suspect_after_s, "keys_folder": key_folder}
+        source = _prepare_peer(Path(address), hosts, name, folder, options)
+    return Run(
+        source,
+        model,
+        patience_s,
+        bf16=bf16,
+        owns=has_server,
+        save_frozen=save_frozen,
+        group=group,
+        silence_s=suspect_after_s,
+    )
 
 
-def _host(flat: FlatParameters) -> Source:
-    """The desk of the loop that is run in this thread."""
+def _find_actor_source(flat: FlatParameters) -> Source:
+    """Return the source of the Ray actor that runs this thread's loop."""
     if isinstance(flat, Spread):
-        raise ConfigError('join("ray") is for single processes, not for one of a group')
+        raise ConfigError('join("ray") supports single processes, not a torch.distributed group')
     try:
         return CURRENT_ACTOR_SOURCE.get().attach(flat)
     except LookupError:
         raise ConfigError(
-            'join("ray") belongs into a function that Ray runs: name it in the experiment, '
+            'join("ray") must be called in a function that Ray runs. Name it in the experiment, '
             'work = "own-loop(loop=\'module:function\')", with engine = "ray"'
         ) from None
 
 
-def _peering(
+def _prepare_peer(
     file: Path,
     hosts: str | Path | Mapping[str, str],
     name: str,
     folder: str | Path | None,
     options: dict[str, Any],
 ) -> Callable[[FlatParameters], Source]:
-    """Makes the peer of a node."""
+    """Return a function that creates the job source of the gossip node ``name``."""
     from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
     from offbeat.runtime.engines.zmq.hosts import read_hosts
     from offbeat.runtime.engines.zmq.routes.direct import plain
@@ -343,42 +361,45 @@ def _peering(
         raise ConfigError(f'no node is called "{name}"{nearest(name, hosts)}')
     if options["keys_folder"] is not None and not options["bind"] and plain(hosts[name]):
         options |= {"bind": f"tcp://*:{hosts[name].rpartition(':')[2]}"}
-    place = Path("runs") / f"{file.stem}-{name}" if folder is None else Path(folder)
-    experiments = read(file, {"engine": "zmq", "clock": "real", **read_input_rules(place)})
+    run_folder = Path("runs") / f"{file.stem}-{name}" if folder is None else Path(folder)
+    experiments = read(file, {"engine": "zmq", "clock": "real", **read_input_rules(run_folder)})
     if len(experiments) > 1:
-        raise ConfigError(f"{file}: is a comparison of {len(experiments)} runs; take one at a time")
+        raise ConfigError(f"{file}: describes {len(experiments)} runs; join needs exactly one")
     listed = {node: PeerAddress(node, endpoint) for node, endpoint in hosts.items()}
-    seats = experiments[0].seat_hosts(listed)
-    number = seats.index(listed[name])
-    return partial(LoopSource, alone(experiments[0]), seats, number, place, **options)
+    peers = experiments[0].seat_hosts(listed)
+    number = peers.index(listed[name])
+    return partial(LoopSource, alone(experiments[0]), peers, number, run_folder, **options)
 
 
-def _courier(
+def _connect_to_server(
     address: str, name: str, keys: Path | None, compressor: Absmax | None, flat: FlatParameters
 ) -> Source:
     if len(text := shapes.write(flat.shapes)) > MOST_TEXT:
         raise ConfigError(
             f"the names and shapes of the model's {len(flat.shapes)} parameters take {len(text)} "
-            f"bytes; at most {MOST_TEXT} can be told"
+            f"bytes; at most {MOST_TEXT} can be sent"
         )
     like = np.broadcast_to(np.zeros((), flat.dtype), flat.dim)
-    forgets = isinstance(flat, Spread)  # its differences take the place of the model
+    forgets = isinstance(flat, Spread)  # it overwrites the received model with the result
     digests = flat.local.digests
     return Courier(address, name, keys, like, text, flat.memory, forgets, compressor, digests)
 
 
-def _check(model: Any, optimizers: Sequence[Any]) -> None:
-    """Raise ConfigError where the optimisers do not step the model, all of it and nothing else."""
-    stepped = {id(p) for o in optimizers for group in o.param_groups for p in group["params"]}
-    named = {name: id(p) for name, p in model.named_parameters()}
-    trained = {name: id(p) for name, p in model.named_parameters() if p.requires_grad}
-    if still := [name for name, p in trained.items() if p not in stepped]:
+def _check_optimizers(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    """Raise ConfigError unless the optimisers update all trainable parameters and nothing else."""
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    stepped = {id(p) for group in groups for p in group["params"]}
+    missing = [
+        name for name, p in model.named_parameters() if p.requires_grad and id(p) not in stepped
+    ]
+    if missing:
+        listed = ", ".join(missing[:4]) + ("..." if len(missing) > 4 else "")
         raise ConfigError(
-            f"no optimiser steps {', '.join(still[:4])}{'...' * (len(still) > 4)}; give join every "
-            "optimiser of the model, or freeze these (requires_grad = False)"
+            f"no optimiser steps {listed}. Pass all of the model's optimisers to join, or freeze "
+            "these parameters (requires_grad = False)."
         )
-    if foreign := stepped - set(named.values()):
+    if foreign := stepped - {id(p) for p in model.parameters()}:
         raise ConfigError(
-            f"the optimiser steps {len(foreign)} tensors that are not the model's; was it made for "
-            "another model, or before this one was moved?"
+            f"the optimiser steps {len(foreign)} tensors that are not the model's. Was it created "
+            "for another model, or before this one was moved?"
         )

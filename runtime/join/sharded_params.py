@@ -1,8 +1,10 @@
-"""A model that several processes hold together: each all of it, or its part of every parameter."""
+"""The parameters of a model that several processes hold together, replicated or sharded."""
+
+from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import pairwise
-from typing import Any
+from typing import TYPE_CHECKING, cast
 
 from numpy.typing import NDArray
 
@@ -14,201 +16,242 @@ from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.local_state import LocalState
 from offbeat.runtime.join.process_group import Bond
 
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+    from torch.distributed.tensor import DTensor
+
+    # Called on the leader with a range of the flat vector and its current values.
+    Visitor = Callable[[slice, Tensor], object]
+
 
 class Spread(FlatParameters):
-    """The trainable parameters of a module that processes train together.
+    """The trainable parameters of a module that several processes train together.
 
-    They stay where they are, whole or as DTensors.  One after the other is put together and given
-    out again; where rows are shared out, on CPUs, each process sends and gets its own.  The process
-    that speaks alone has them as a vector, on the CPU: the model that the run sent, in whose place
-    the difference is written that goes back.
+    The parameters stay where they are, as plain tensors or DTensors, and are gathered and
+    distributed one at a time. On CPUs, a parameter that is sharded by rows moves without being
+    assembled. Only the leader holds the flat vector, on its CPU: the received model, which is then
+    overwritten with the result. All methods except ``values`` and ``receive`` are collective.
 
     Args:
-        module, bf16, save_frozen: see ``FlatParameters``.
-        owns: whether the models received may be overwritten.
-        bond: between the processes; all call the same methods, but ``values`` and ``receive``.
+        module: The loop's model.
+        bf16: Whether results are sent as bfloat16.
+        owns: Whether received models may be overwritten.
+        group: Connects the processes.
+        save_frozen: Whether frozen parameters and large buffers are sent to the run.
+
+    Attributes:
+        initial: On the leader, the parameters ``[d]`` at joining, until the source is created.
 
     Raises:
-        ConfigError: also, they do not hold one model, or in a way that is not known here.
+        ConfigError: The processes hold different models, or shard it in an unsupported way.
     """
 
     def __init__(
-        self, module: Any, bf16: bool, owns: bool, bond: Bond, save_frozen: bool = True
+        self, module: nn.Module, bf16: bool, owns: bool, group: Bond, save_frozen: bool = True
     ) -> None:
-        self._module, self._owns, self._bond = module, owns, bond
-        bond.agreed(self._look)
-        all_of_them = bond.heard(shapes.write(self.shapes))
-        for process, text in enumerate(all_of_them):
-            if text != all_of_them[0]:
-                unlike = shapes.difference(shapes.read(text), shapes.read(all_of_them[0]))
+        self._module, self._owns, self._group = module, owns, group
+        group.agreed(self._inspect)
+        layouts = group.heard(shapes.write(self.shapes))
+        for process, layout in enumerate(layouts):
+            if layout != layouts[0]:
+                mismatch = shapes.difference(shapes.read(layout), shapes.read(layouts[0]))
                 raise ConfigError(
                     f"process {process} of this island (here) has other parameters than the first "
-                    f"(there): {unlike}; one model is held by all, not a part of its layers by each"
+                    f"(there): {mismatch}. All must hold the same model; pipeline parallelism is "
+                    "not supported."
                 )
-        torch, first, speaks = self._torch, self.parameters[0], bond.speaks
-        self._half = memory(self.dim, torch.int16, self._device) if bf16 and speaks else None
-        self.begin: Any = torch.empty(self.dim, dtype=first.dtype) if speaks else None
-        """The speaker's, for its ``values``."""
-        self._read("when they join", lambda at, part: self.begin[at].copy_(part), check=True)
+        torch = self._torch
+        self._half = memory(self.dim, torch.int16, self._device) if bf16 and group.speaks else None
+        initial = torch.empty(self.dim if group.speaks else 0, dtype=self._torch_dtype)
+        self._visit("when they join", lambda span, part: initial[span].copy_(part), check=True)
+        self.initial: Tensor | None = initial
         self.local = LocalState(module, dict(self.shapes), save_frozen, self._fetch, self._unite)
-        # A gossip node writes them when only the speaker is at work, but all have to gather them.
+        # A gossip node saves the constants on the leader alone, but gathering them is collective.
         self._constants = None if owns else self.local.encode_constants()
 
-    def _fetch(self, tensor: Any) -> Any:
-        """Gather a tensor on the speaker's CPU; the other processes get an empty one."""
-        if self._bond.speaks:
+    def _fetch(self, tensor: Tensor) -> Tensor:
+        """Gather a tensor on the leader's CPU; the other processes get an empty one."""
+        if self._group.speaks:
             return fetch_tensor(tensor)
         if hasattr(tensor, "full_tensor"):
-            tensor.detach().full_tensor()
+            cast("DTensor", tensor.detach()).full_tensor()
         return self._torch.empty(0)
 
     def _unite(self, names: set[str]) -> set[str]:
-        return set().union(*self._bond.heard(names))
+        return set().union(*self._group.heard(names))
 
     def encode_constants(self) -> bytes:
-        """See ``FlatParameters``; collective in a run with a server, and for the speaker alone in gossip."""
+        """Return the constants file. With a server this is collective; for gossip it is cached."""
         constants, self._constants = self._constants, None
         return self.local.encode_constants() if constants is None else constants
 
-    def _look(self) -> None:
+    def _inspect(self) -> None:
+        """Record how each parameter is distributed, and reject unsupported ways."""
         from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
-        from torch.distributed.tensor import DTensor, Shard
+        from torch.distributed.tensor import DTensor
 
-        parts = [*self._module.modules()]
-        if any(isinstance(part, FullyShardedDataParallel) for part in parts):
-            raise ConfigError(
-                "FullyShardedDataParallel hides its parameters; take fully_shard, which shows them"
-            )
-        self._sharding = [part for part in parts if isinstance(part, FSDPModule)]
+        modules = list(self._module.modules())
+        if any(isinstance(module, FullyShardedDataParallel) for module in modules):
+            raise ConfigError("FullyShardedDataParallel hides its parameters. Use fully_shard.")
+        self._fsdp_modules = [module for module in modules if isinstance(module, FSDPModule)]
         self._reshard()
         self._measure(self._module)
-        self._shared = [isinstance(p, DTensor) for p in self.parameters]
-        for (name, _), p, shared in zip(self.shapes, self.parameters, self._shared, strict=True):
+        self._dtensor_class = DTensor
+        for (name, _), p in zip(self.shapes, self.parameters, strict=True):
             if hasattr(p, "ds_id"):
-                raise ConfigError("DeepSpeed hides its parameters; take fully_shard")
-            if shared and not {*p.device_mesh.mesh.flatten().tolist()} <= {*self._bond.ranks}:
-                raise ConfigError(f"processes outside of this island have a part of {name}")
-            if shared and any(placement.is_partial() for placement in p.placements):
-                raise ConfigError(f"{name} is placed as {p.placements}: a sum that was not made")
-        self._in_rows = [
-            shared
-            and p.numel() > 0
-            and not self._gpu
-            and [*map(type, p.placements)] == [Shard]
-            and p.placements[0].dim == 0
-            and p.device_mesh.mesh.tolist() == self._bond.ranks
-            for p, shared in zip(self.parameters, self._shared, strict=True)
-        ]
+                raise ConfigError("DeepSpeed hides its parameters. Use fully_shard.")
+            dtensor = self._as_dtensor(p)
+            if dtensor is None:
+                continue
+            if not set(dtensor.device_mesh.mesh.flatten().tolist()) <= set(self._group.ranks):
+                raise ConfigError(f"processes outside of this island hold a part of {name}")
+            if any(placement.is_partial() for placement in dtensor.placements):
+                raise ConfigError(f"{name} is placed as {dtensor.placements}: an unreduced sum")
+        self._moves_by_rows = [self._is_sharded_by_rows(p) for p in self.parameters]
+
+    def _as_dtensor(self, p: Tensor) -> DTensor | None:
+        return p if isinstance(p, self._dtensor_class) else None
+
+    def _is_sharded_by_rows(self, p: Tensor) -> bool:
+        """Return whether each process has a contiguous block of the rows of ``p``, on its CPU."""
+        from torch.distributed.tensor import Shard
+
+        dtensor = self._as_dtensor(p)
+        if dtensor is None or not p.numel() or self._gpu or len(dtensor.placements) != 1:
+            return False
+        (placement,) = dtensor.placements
+        is_by_rows = type(placement) is Shard and placement.dim == 0
+        return is_by_rows and dtensor.device_mesh.mesh.tolist() == self._group.ranks
 
     def _reshard(self) -> None:
-        """Have the parameters be those that are stepped; after a mere forward pass they are not."""
-        for part in self._sharding:
-            part.reshard()
+        """Restore the sharded parameters, which FSDP swaps out after a forward pass."""
+        for module in self._fsdp_modules:
+            module.reshard()
 
-    def _read(self, when: str, take: Callable[[slice, Any], object], check: bool = False) -> None:
-        """The speaker is to ``take`` every parameter; they have to be the same everywhere."""
-        torch, at, total, odd = self._torch, 0, 0, ""
+    def _visit(self, when: str, visit: Visitor, check: bool = False) -> None:
+        """Pass every parameter to ``visit`` on the leader, and verify that all replicas agree.
+
+        With ``check``, also verify that each DTensor can be distributed again after gathering.
+        """
+        torch = self._torch
+        end = 0
+        checksum: Tensor | int = 0
+        problem = ""
         self._reshard()
         self._find_parameters()
+        entries = zip(self.shapes, self.parameters, self._moves_by_rows, strict=True)
         with torch.no_grad():
-            for (name, _), p, shared, in_rows in zip(
-                self.shapes, self.parameters, self._shared, self._in_rows, strict=True
-            ):
-                begin, at = at, at + p.numel()
-                if in_rows and not check:
-                    self._gather(p, begin, take)
+            for (name, _), p, by_rows in entries:
+                start = end
+                end += p.numel()
+                dtensor = self._as_dtensor(p)
+                if dtensor is not None and by_rows and not check:
+                    self._gather(dtensor, start, visit)
                     continue
-                whole = (p.full_tensor() if shared else p).contiguous()
-                if check and shared and not torch.equal(self._part(p, whole), p.to_local()):
-                    odd = odd or f"{name} is placed as {p.placements}"
+                whole = (p if dtensor is None else dtensor.full_tensor()).contiguous()
+                if check and dtensor is not None:
+                    round_trips = torch.equal(_find_local_part(dtensor, whole), dtensor.to_local())
+                    if not round_trips and not problem:
+                        problem = f"{name} is placed as {dtensor.placements}"
                 bits = whole.view(torch.int32 if p.dtype == torch.float32 else torch.int64)
-                total = total + bits.sum(dtype=bits.dtype)  # another takes 30 times as long
-                if self._bond.speaks:
-                    take(slice(begin, at), whole.view(-1).cpu())
-        said = self._bond.heard((int(total), odd))
-        if reason := next(filter(None, (odd for _, odd in said)), ""):
-            raise ConfigError(f"{reason}, which cannot be put together here")
-        if others := [process for process, (sum_, _) in enumerate(said) if sum_ != said[0][0]]:
+                checksum = checksum + bits.sum(dtype=bits.dtype)  # a wider sum is 30 times slower
+                if self._group.speaks:
+                    visit(slice(start, end), whole.view(-1).cpu())
+        checksums, problems = zip(*self._group.heard((int(checksum), problem)), strict=True)
+        if problem := next(filter(None, problems), ""):
+            raise ConfigError(f"{problem}, which cannot be gathered")
+        differing = [process for process, other in enumerate(checksums) if other != checksums[0]]
+        if differing:
             raise ConfigError(
-                f"processes 0 and {others[0]} of this island hold different models {when}; have "
-                "DistributedDataParallel or fully_shard around the model before it joins, and all "
-                "of its parameters stepped alike"
+                f"processes 0 and {differing[0]} of this island hold different models {when}. Wrap "
+                "the model in DistributedDataParallel or fully_shard before joining, and update "
+                "all of its parameters equally."
             )
 
-    def _rows(self, p: Any, at: int) -> list[slice]:
-        """Where the rows of each process are in the vector, in which ``p`` begins ``at``."""
-        count = -(-len(p) // self._bond.size) * (p.numel() // len(p))
-        ends = [at + min(k * count, p.numel()) for k in range(self._bond.size + 1)]
-        return [slice(*both) for both in pairwise(ends)]
+    def _find_row_spans(self, p: DTensor, start: int) -> list[slice]:
+        """Return each process's range in the flat vector, in which ``p`` begins at ``start``."""
+        rows_per_process = -(-len(p) // self._group.size)
+        count = rows_per_process * (p.numel() // len(p))
+        ends = [start + min(k * count, p.numel()) for k in range(self._group.size + 1)]
+        return [slice(first, last) for first, last in pairwise(ends)]
 
-    def _gather(self, p: Any, at: int, take: Callable[[slice, Any], object]) -> None:
-        """The speaker is to ``take`` the rows of each process."""
-        own = p.to_local().contiguous().view(-1)
-        for process, rows in enumerate(self._rows(p, at)):
-            part = own
-            if process and self._bond.speaks:
-                part = self._torch.empty(rows.stop - rows.start, dtype=p.dtype)
-            self._bond.carry(part, process, 0)
-            if self._bond.speaks:
-                take(rows, part)
+    def _gather(self, p: DTensor, start: int, visit: Visitor) -> None:
+        """Pass the rows of each process to ``visit`` on the leader."""
+        local = p.to_local().contiguous().view(-1)
+        for process, span in enumerate(self._find_row_spans(p, start)):
+            part = local
+            if process and self._group.speaks:
+                part = self._torch.empty(span.stop - span.start, dtype=p.dtype)
+            self._group.carry(part, process, 0)
+            if self._group.speaks:
+                visit(span, part)
 
-    def _scatter(self, p: Any, at: int) -> None:
-        """Each process gets its rows of what the speaker has."""
-        own = p.to_local()
-        for process, rows in enumerate(self._rows(p, at)):
-            part = self._base[rows] if self._bond.speaks else own.view(-1)
-            self._bond.carry(part, 0, process)
-            if self._bond.speaks and not process:
-                own.copy_(part.view(own.shape))
+    def _scatter(self, p: DTensor, start: int) -> None:
+        """Send each process its rows of the leader's received model."""
+        local = p.to_local()
+        for process, span in enumerate(self._find_row_spans(p, start)):
+            part = self._read_received(span) if self._group.speaks else local.view(-1)
+            self._group.carry(part, 0, process)
+            if self._group.speaks and not process:
+                local.copy_(part.view(local.shape))
 
-    @staticmethod
-    def _part(p: Any, whole: Any) -> Any:
-        """What this process has of ``whole``, placed as ``p`` is."""
-        from torch.distributed.tensor import distribute_tensor
-
-        return distribute_tensor(whole, p.device_mesh, p.placements, src_data_rank=None).to_local()
+    def _read_received(self, span: slice) -> Tensor:
+        assert self._base is not None
+        return self._base[span]
 
     def values(self) -> NDArray:
-        """For the speaker, and whom it makes its source of: as they joined ``[d]``."""
-        vector: NDArray = self.begin.numpy()
-        return vector
+        """Return the parameters ``[d]`` at joining. Only the leader has them."""
+        assert self.initial is not None
+        return self.initial.numpy()
 
     def receive(self, x: NDArray | None) -> None:
+        """Set the job's starting model on the leader; the other processes pass None."""
         if x is not None:
-            own = self._owns and x.flags.writeable
-            self._base = load(x if own else x.copy(), self._torch.device("cpu"))
+            may_overwrite = self._owns and x.flags.writeable
+            self._base = load(x if may_overwrite else x.copy(), self._torch.device("cpu"))
 
     def load(self) -> None:
-        torch, at = self._torch, 0
+        torch = self._torch
+        end = 0
         self._reshard()
         self._find_parameters()
         with torch.no_grad():
-            for p, shared, in_rows in zip(
-                self.parameters, self._shared, self._in_rows, strict=True
-            ):
-                begin, at = at, at + p.numel()
-                if in_rows:
-                    self._scatter(p, begin)
+            for p, by_rows in zip(self.parameters, self._moves_by_rows, strict=True):
+                start = end
+                end += p.numel()
+                dtensor = self._as_dtensor(p)
+                if dtensor is not None and by_rows:
+                    self._scatter(dtensor, start)
                     continue
-                if self._bond.speaks:
-                    whole = self._base[begin:at].view(p.shape).to(self._device)
+                if self._group.speaks:
+                    whole = self._read_received(slice(start, end)).view(p.shape).to(self._device)
                 else:
                     whole = torch.empty(p.shape, dtype=p.dtype, device=self._device)
-                self._bond.copy(whole)
-                (p.to_local() if shared else p).copy_(self._part(p, whole) if shared else whole)
+                self._group.copy(whole)
+                if dtensor is None:
+                    p.copy_(whole)
+                else:
+                    dtensor.to_local().copy_(_find_local_part(dtensor, whole))
 
     def moved(self, fresh: bool = False, exact: bool = False) -> NDArray | bytes:
-        """See ``FlatParameters``; nothing, but for the speaker."""
-        base, self._base = self._base, None
-        self._read("after a job", lambda at, part: base[at].sub_(part))
-        return self._packed(base, base, exact) if self._bond.speaks else b""
+        """Return x_received - x on the leader, and empty bytes on the other processes."""
+        self._visit("after a job", lambda span, part: self._read_received(span).sub_(part))
+        change, self._base = self._base, None
+        return b"" if change is None else self._packed(change, change, exact)
 
     def level(self) -> None:
-        """All get the speaker's buffers: the running statistics of BatchNorm, for example."""
+        """Copy the leader's buffers, such as BatchNorm's running statistics, to all processes."""
         with self._torch.no_grad():
             for buffer in self._module.buffers():
                 if buffer.is_floating_point() and not hasattr(buffer, "device_mesh"):
                     whole = buffer.contiguous()
-                    self._bond.copy(whole)
+                    self._group.copy(whole)
                     if whole is not buffer:
                         buffer.copy_(whole)
+
+
+def _find_local_part(p: DTensor, whole: Tensor) -> Tensor:
+    """Return this process's part of ``whole`` if it were distributed like ``p``."""
+    from torch.distributed.tensor import distribute_tensor
+
+    return distribute_tensor(whole, p.device_mesh, p.placements, src_data_rank=None).to_local()

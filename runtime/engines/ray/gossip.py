@@ -61,7 +61,7 @@ class GossipActor:
         self._buffers: dict[int, Arrays] = {}  # of loops, by node, that are not reported yet
         if isinstance(experiment.work, OwnLoop):
             self._loops = Loops(experiment.work, self._came, experiment.task)
-            options |= {"elsewhere": self._give}
+            options |= {"compute_elsewhere": self._give}
         self._steps = experiment.work.steps
         self._node_loop = NodeLoop(experiment, nodes, self._carry, **options)
 

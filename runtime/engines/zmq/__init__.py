@@ -1,1 +1,1 @@
-"""The ZeroMQ engine: processes that share nothing but a network."""
+"""The ZeroMQ engine, for processes that share only a network."""

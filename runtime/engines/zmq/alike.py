@@ -1,4 +1,4 @@
-"""What has to be alike at all peers of a run, and where each of them is reached."""
+"""The settings that all peers of a run must share, and the peers' addresses."""
 
 import hashlib
 from collections.abc import Sequence
@@ -13,51 +13,67 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.tasks.external import External
 
 COMMON = (
-    *("seed", "mode", "replicas", "pace", "input_rules"),
-    *("task", "algorithm", "fleet", "topology", "work", "stop"),
-    *("optimizer", "scheduler", "weight_decay", "buffers"),
+    "seed",
+    "mode",
+    "replicas",
+    "pace",
+    "input_rules",
+    "task",
+    "algorithm",
+    "fleet",
+    "topology",
+    "work",
+    "stop",
+    "optimizer",
+    "scheduler",
+    "weight_decay",
+    "buffers",
 )
 MAX_FROZEN_LINES = 256  # frozen parameters that peers compare by name; the rest share a checksum
 
 
 class PeerAddress(NamedTuple):
-    """A node of the run: its name, and where it is reached."""
+    """A node's name, and the address at which it is reached."""
 
     name: str
     endpoint: str
 
 
 def portable(experiment: Experiment, others: str) -> None:
-    """Raise ConfigError where ``others`` could not make task and work again from their text."""
+    """Raise ConfigError unless other processes can build the task and the work from their specs.
+
+    ``others`` names those processes in the message.
+    """
     for key in ("task", "work"):
         spec = getattr(experiment, key).spec
         if spec is None or not spec.portable():
             raise ConfigError(
-                f'engine = "zmq": the {key} was made by hand ({MADE_BY_HAND}...), and {others} '
-                "elsewhere could not make it again; register it, and give its name"
+                f'engine = "zmq": the {key} is a Python object ({MADE_BY_HAND}...), which remote '
+                f"{others} cannot rebuild. Register it and pass its name."
             )
 
 
-def lines(experiment: Experiment, seats: Sequence[PeerAddress]) -> str:
-    """What has to be alike at all peers, a line a setting.
+def lines(experiment: Experiment, peers: Sequence[PeerAddress]) -> str:
+    """Return the settings that all peers must share, one per line.
 
     Raises:
-        ConfigError: the task cannot be made from text, or no such run can be.
+        ConfigError: The task or the work has no spec string.
     """
     portable(experiment, "peers")
-    table = files.rewritten(experiment.table(), files.content)  # which may lie elsewhere there
-    facts = {f"offbeat {version('offbeat')}": None}
+    # Files are compared by content, since their paths may differ between machines.
+    table = files.rewritten(experiment.table(), files.content)
+    settings = [f"offbeat {version('offbeat')}"]
     for key in COMMON:
         values = files.flat(table.get(key), key)
-        facts |= {f"{where} = {value}": None for where, value in values if value is not None}
-    task, x = experiment.task, experiment.task.initial(experiment.seed)
-    begins = f", beginning as {task.digest()}" if isinstance(task, External) else ""
-    facts |= dict.fromkeys(
-        [f"model {x.dtype}[{x.size}]{begins}", "nodes " + " ".join(s.name for s in seats)]
-    )
+        settings += [f"{path} = {value}" for path, value in values if value is not None]
+    task = experiment.task
+    x = task.initial(experiment.seed)
+    start = f", beginning as {task.digest()}" if isinstance(task, External) else ""
+    settings.append(f"model {x.dtype}[{x.size}]{start}")
+    settings.append("nodes " + " ".join(peer.name for peer in peers))
     if isinstance(task, External):
-        facts |= dict.fromkeys(_describe_frozen(task.frozen))
-    return "\n".join(facts)
+        settings += _describe_frozen(task.frozen)
+    return "\n".join(dict.fromkeys(settings))
 
 
 def _describe_frozen(digests: dict[str, str]) -> list[str]:
@@ -70,7 +86,7 @@ def _describe_frozen(digests: dict[str, str]) -> list[str]:
 
 
 def alone(experiment: Experiment) -> Experiment:
-    """``experiment`` as a peer runs it."""
-    from offbeat.runtime.experiment.engines import zmq as made
+    """Return ``experiment`` with the engine and the clock of a standalone peer."""
+    from offbeat.runtime.experiment.engines import zmq
 
-    return replace(experiment, engine=made(), clock="real")
+    return replace(experiment, engine=zmq(), clock="real")

@@ -1,8 +1,8 @@
-"""Peers on this machine, watched: ``offbeat run`` of a gossip method with ``engine = "zmq"``.
+"""The ZeroMQ gossip backend: peers on this machine, controlled by ``offbeat run``.
 
-They are the processes that ``offbeat peer`` starts, and speak to one another alone.  Who began them
-asks each what it did since it was asked last, and says how far it may go; one that dies is begun
-again, and its neighbours take it back.
+They are the same processes that ``offbeat peer`` starts, and exchange messages directly. The
+driver polls each for a report and sets how far it may go. A peer that dies is restarted and
+rejoins its neighbours.
 """
 
 import json
@@ -23,7 +23,7 @@ from offbeat.core import state as trees
 from offbeat.core.errors import ComputeError, ConfigError, StorageError
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.engines.zmq.protocol.messages import WATCHING, Told, Watch
-from offbeat.runtime.engines.zmq.protocol.wire import Reader, pack, parcels
+from offbeat.runtime.engines.zmq.protocol.wire import Buffer, Reader, pack, parcels
 from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.engines.zmq.transport.launcher import Nursery
 from offbeat.runtime.experiment.engines import Liveness
@@ -35,19 +35,21 @@ if TYPE_CHECKING:
     from offbeat.runtime.experiment.engines import Zmq
     from offbeat.runtime.experiment.experiment import Experiment
 
-START_S = 120.0  # for all peers to be there
-LOOK_S = 0.1  # between two looks at who has started
-WATCH_S = 0.05  # between two questions to a peer,
-SHARE_S = 0.001  # or so long for each of them, where messages wait until shared links are free
-ASK_S = 2.0  # without an answer, a question is asked again
-MOST_REPORT = 2**34  # bytes
+START_S = 120.0  # for all peers to start
+POLL_S = 0.1  # between checks of which have started
+REPORT_INTERVAL_S = 0.05  # between two requests to a peer
+SHARED_LINK_INTERVAL_S = (
+    0.001  # the same, per peer, if messages wait for the driver to simulate shared links
+)
+RETRY_S = 2.0  # an unanswered request is repeated after this long
+MAX_REPORT_BYTES = 2**34  # bytes
 PLAN = "plan.json"
 WATCHER = "watcher"
 Event = NodeReport | ProcessLost | ProcessReady
 
 
 def planned(folder: Path) -> tuple[list[str], Callable[[str], object]]:
-    """The names of the peers that ``folder`` has a plan for, and what runs one of them."""
+    """Return the names of the peers in ``folder``'s plan, and a function that runs one."""
     from offbeat.runtime.engines.zmq.alike import PeerAddress
     from offbeat.runtime.engines.zmq.peer import PeerProcess
     from offbeat.runtime.engines.zmq.policies import Driven
@@ -55,16 +57,16 @@ def planned(folder: Path) -> tuple[list[str], Callable[[str], object]]:
 
     plan, file = json.loads((folder / PLAN).read_text()), folder / "experiment.toml"
     device = tomllib.loads(file.read_text())["task"].get("device", "cpu")
-    # Read once for all, but where it would begin CUDA: what is forked after that cannot use it.
+    # Build the experiment once before forking, unless that initialises CUDA, which forks break.
     shared = read(file) if device == "cpu" else None
-    seats = [PeerAddress(*seat) for seat in plan["seats"]]
-    names = [seat.name for seat in seats]
+    peers = [PeerAddress(*peer) for peer in plan["seats"]]
+    names = [peer.name for peer in peers]
 
     def run(name: str) -> None:
         (experiment,) = shared or read(file)
         PeerProcess(
             experiment,
-            seats,
+            peers,
             names.index(name),
             folder / name,
             suspect_after_s=plan["suspect_after_s"],
@@ -75,27 +77,27 @@ def planned(folder: Path) -> tuple[list[str], Callable[[str], object]]:
 
 
 class PeerSlot:
-    """A peer, and the socket over which it is asked."""
+    """The driver's connection to one peer."""
 
     def __init__(self, name: str, socket: zmq.Socket) -> None:
         self.name, self.socket = name, socket
-        self.commands: list[Command] = []  # to go with the next question
-        self.asked: list[Any] | None = None  # the question that has no answer yet
+        self.commands: list[Command] = []  # to send with the next request
+        self.asked: list[Buffer] | None = None  # the unanswered request
         self.question, self.asked_s = 0, -math.inf
-        self.data = bytearray()  # of the answer that is coming
-        self.incarnation = 0  # 0: it was not heard yet
+        self.data = bytearray()  # the part of the report received so far
+        self.incarnation = 0  # 0 until it first reports
         self.began = False
 
 
 class ZmqGossip(GossipBackend):
-    """The peer processes of a gossip run.
+    """Starts one local peer process per node, and polls them.
 
     Args:
-        experiment: what to run.
-        options: see ``engines.zmq``.
+        experiment: The run's settings.
+        options: The engine's options.
 
     Raises:
-        ConfigError: the experiment cannot be sent as text, or wants more than this machine.
+        ConfigError: The task has no spec string, or the options ask for other machines.
     """
 
     def __init__(self, experiment: "Experiment", options: "Zmq") -> None:
@@ -105,27 +107,34 @@ class ZmqGossip(GossipBackend):
         if options.keys or not options.bind.startswith("tcp://127.0.0.1:"):
             raise ConfigError(
                 "offbeat run starts all peers of a gossip method on this machine, where they need "
-                "no keys; on several machines, start each with offbeat peer"
+                "no keys. To use several machines, start each peer with offbeat peer."
             )
         if options.processes not in (None, n):
-            raise ConfigError(f"a gossip run has a process for each of its {n} nodes")
-        self._liveness, self._nursery = Liveness(options.suspect_after_s), None
+            raise ConfigError(
+                f"processes = {options.processes}: a gossip run needs one for each of its {n} nodes"
+            )
+        self._liveness = Liveness(options.suspect_after_s)
+        self._nursery: Nursery | None = None
         links = experiment.fleet.links
-        self._watch_s = min(WATCH_S, SHARE_S * n) if links and links.capacity else WATCH_S
+        self._report_interval_s = (
+            min(REPORT_INTERVAL_S, SHARED_LINK_INTERVAL_S * n)
+            if links and links.capacity
+            else REPORT_INTERVAL_S
+        )
         self.nodes = [[i] for i in range(n)]
         self._folder = Path(tempfile.mkdtemp(prefix="offbeat-"))
         self._context = zmq.Context()
         try:
             names = [f"node-{i}" for i in range(n)]
-            seats = [PeerAddress(name, f"ipc://{self._folder}/{name}.ipc") for name in names]
-            lines(experiment, seats)
-            plan = {"seats": seats, "suspect_after_s": options.suspect_after_s}
+            peers = [PeerAddress(name, f"ipc://{self._folder}/{name}.ipc") for name in names]
+            lines(experiment, peers)  # raises if peers could not rebuild the experiment
+            plan = {"seats": peers, "suspect_after_s": options.suspect_after_s}
             (self._folder / PLAN).write_text(json.dumps(plan))
             table, graph_files = experiment.serialize()
             for name, data in graph_files.items():
                 (self._folder / name).write_bytes(data)
             (self._folder / "experiment.toml").write_text(tomli_w.dumps(table))
-            self._slots = [PeerSlot(s.name, self._connected(s.endpoint)) for s in seats]
+            self._slots = [PeerSlot(peer.name, self._connect(peer.endpoint)) for peer in peers]
         except BaseException:
             self.close()
             raise
@@ -135,9 +144,7 @@ class ZmqGossip(GossipBackend):
             self._poller.register(slot.socket, zmq.POLLIN)
         self._check_s = 0.0
 
-    _nursery: Nursery | None
-
-    def _connected(self, endpoint: str) -> zmq.Socket:
+    def _connect(self, endpoint: str) -> zmq.Socket:
         socket = sockets.limited(self._context, zmq.DEALER, self._liveness)
         socket.linger, socket.immediate = 0, 0
         socket.reconnect_ivl_max = 500
@@ -148,17 +155,17 @@ class ZmqGossip(GossipBackend):
         for i, state in (states or {}).items():
             folder = self._folder / self._slots[i].name
             folder.mkdir()
-            standing = {"step": 0, "time_s": 0.0, "records": {"flushed": 0}}  # nobody reads these
-            checkpoint.write(folder / "checkpoint", 0, {"node": state, **standing})
+            unused = {"step": 0, "time_s": 0.0, "records": {"flushed": 0}}  # the format needs them
+            checkpoint.write(folder / "checkpoint", 0, {"node": state, **unused})
             (folder / "exact").touch()
         self._nursery = Nursery("peer", str(self._folder))
         end_s = time.monotonic() + START_S
         while absent := [slot.name for slot in self._slots if not slot.incarnation]:
             if time.monotonic() > end_s:
                 raise ComputeError(f"{', '.join(absent[:4])} did not start within {START_S:.0f} s")
-            self.poll(LOOK_S)
+            self.poll(POLL_S)
 
-    # -- Questions and answers -------------------------------------------------------------------
+    # -- Requests and reports --------------------------------------------------------------------
 
     def send(self, process: int, *commands: Command) -> None:
         self._slots[process].commands += commands
@@ -168,8 +175,10 @@ class ZmqGossip(GossipBackend):
         while True:
             now_s = time.monotonic()
             for slot in self._slots:
-                self._question(slot, now_s)
-            ready = self._poller.poll(max(1, round(1000 * min(self._watch_s, end_s - now_s))))
+                self._request_report(slot, now_s)
+            ready = self._poller.poll(
+                max(1, round(1000 * min(self._report_interval_s, end_s - now_s)))
+            )
             answered = {socket for socket, _ in ready}
             events = [
                 (process, event)
@@ -184,24 +193,24 @@ class ZmqGossip(GossipBackend):
             if events or now_s >= end_s:
                 return events
 
-    def _question(self, slot: PeerSlot, now_s: float) -> None:
+    def _request_report(self, slot: PeerSlot, now_s: float) -> None:
         if slot.asked is None:
-            if now_s < slot.asked_s + self._watch_s and not slot.commands:
+            if now_s < slot.asked_s + self._report_interval_s and not slot.commands:
                 return
             slot.question += 1
             commands = [encode_command(command) for command in slot.commands]
             slot.commands = []
             text = json.dumps([slot.incarnation, commands])
-            (parcel,) = parcels("watch", Watch(slot.question, text))
-            slot.asked = pack(parcel, run="", node=WATCHER, incarnation=0)
-        elif now_s < slot.asked_s + ASK_S:
+            (encoded,) = parcels("watch", Watch(slot.question, text))
+            slot.asked = pack(encoded, run="", node=WATCHER, incarnation=0)
+        elif now_s < slot.asked_s + RETRY_S:
             return
         slot.asked_s = now_s
         with suppress(zmq.Again):
             slot.socket.send_multipart(slot.asked, zmq.NOBLOCK)
 
     def _read(self, process: int, slot: PeerSlot) -> Iterator[Event]:
-        """What is in the answer that has come, if it is whole."""
+        """Read the available report chunks, and yield the events of a complete report."""
         with suppress(zmq.Again):
             while True:
                 frames = slot.socket.recv_multipart(zmq.NOBLOCK, copy=False)
@@ -215,16 +224,16 @@ class ZmqGossip(GossipBackend):
                 if piece.offset != len(slot.data) or part is None:
                     continue
                 slot.data += part.data
-                if len(slot.data) > MOST_REPORT:
-                    raise ComputeError(f"{slot.name} reports more than {MOST_REPORT} bytes")
+                if len(slot.data) > MAX_REPORT_BYTES:
+                    raise ComputeError(f"{slot.name} reports more than {MAX_REPORT_BYTES} bytes")
                 if piece.last and slot.asked is not None:
                     slot.asked = None
                     fields = trees.load(None, trees.loads(bytes(slot.data)))
-                    yield from self._reported(process, slot, fields)
+                    yield from self._on_report(process, slot, fields)
 
-    def _reported(self, process: int, slot: PeerSlot, fields: dict[str, Any]) -> Iterator[Event]:
+    def _on_report(self, process: int, slot: PeerSlot, fields: dict[str, Any]) -> Iterator[Event]:
         incarnation = fields.pop("incarnation")
-        if incarnation != slot.incarnation:  # another process speaks as this node
+        if incarnation != slot.incarnation:  # a new process has taken over this node
             if slot.began:
                 yield ProcessLost(process, "its process died")
             slot.incarnation, slot.commands = incarnation, []
@@ -245,5 +254,5 @@ class ZmqGossip(GossipBackend):
             shutil.rmtree(self._folder)
         except OSError as error:
             raise StorageError(
-                f"{self._folder}: cannot be removed ({error.strerror}); nothing in it is needed"
+                f"{self._folder}: cannot be removed ({error.strerror}). It is safe to delete."
             ) from None

@@ -1,4 +1,4 @@
-"""The host file: which machines take part in a run, and where each of them is heard."""
+"""The host file: which machines take part in a run, and where each is reached."""
 
 import ipaddress
 import re
@@ -20,66 +20,86 @@ from offbeat.runtime.engines.zmq.routes.direct import STREAMS
 __all__ = ["Host", "HostNode", "Hosts", "endpoint", "from_table", "matching", "name", "read_hosts"]
 
 PORT = 5555
-MOST_HOSTS = 4096
-MOST_SLOTS = 128  # of one host
-MOST_NAME = 40  # what is put behind it still makes a label of at most 63 characters
-NAME = re.compile(rf"[a-z]([a-z0-9-]{{0,{MOST_NAME - 2}}}[a-z0-9])?")
+MAX_HOSTS = 4096
+MAX_SLOTS = 128  # per host
+MAX_NAME_LENGTH = 40  # with any suffix, it still fits a DNS label of 63 characters
+NAME = re.compile(rf"[a-z]([a-z0-9-]{{0,{MAX_NAME_LENGTH - 2}}}[a-z0-9])?")
 LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9])?"
 ADDRESS = rf"{LABEL}(\.{LABEL})*"
 RELAY = "relay://"
-OWN = "relay|tcp|ipc|inproc|file|local|memory"  # what is no store of objects that all reach
+OTHER_SCHEMES = (
+    "relay|tcp|ipc|inproc|file|local|memory"  # URL schemes that are not shared object stores
+)
 THROUGH = (
     rf"{RELAY}({ADDRESS}|\[[0-9a-f:.]+\]):\d{{1,5}}"
-    rf"|(?!({OWN})://)[a-z][a-z0-9+]*://[A-Za-z0-9_.@/+-]+|(/[A-Za-z0-9_.+-]+)+"
+    rf"|(?!({OTHER_SCHEMES})://)[a-z][a-z0-9+]*://[A-Za-z0-9_.@/+-]+|(/[A-Za-z0-9_.+-]+)+"
 )
 
 
 def matching(pattern: str | re.Pattern[str], text: str, sentence: str) -> str:
-    """``text``, if it is as ``pattern`` says; else a ConfigError: "text" ``sentence``."""
+    """Validate ``text`` against a regular expression.
+
+    Args:
+        pattern: Must match the whole text.
+        text: The value to check.
+        sentence: The rest of the error message, which starts with the quoted text.
+
+    Returns:
+        ``text``.
+
+    Raises:
+        ConfigError: It does not match.
+    """
     if not re.fullmatch(pattern, text):
         raise ConfigError(f'"{text}" {sentence}')
     return text
 
 
 def name(text: str) -> str:
-    """``text``, which files, units and DNS can take as a name.
+    """Return ``text`` if it is valid as a file, service and DNS name; else raise ConfigError.
 
     >>> name("gpu-1")
     'gpu-1'
     >>> name("GPU 1")
     Traceback (most recent call last):
     ...
-    offbeat.ConfigError: "GPU 1" is no name; take lower-case letters, digits and \
-hyphens, a letter first, at most 40
+    offbeat.ConfigError: "GPU 1" is not a valid name. Use lower-case letters, digits and \
+hyphens, starting with a letter, at most 40.
     """
-    taken = f"take lower-case letters, digits and hyphens, a letter first, at most {MOST_NAME}"
-    return matching(NAME, text, f"is no name; {taken}")
+    rule = (
+        f"lower-case letters, digits and hyphens, starting with a letter, at most {MAX_NAME_LENGTH}"
+    )
+    return matching(NAME, text, f"is not a valid name. Use {rule}.")
 
 
 def _address(text: str) -> str:
     if ":" in text and "%" in text:  # Python accepts any characters as the zone
-        sentence = "is no address; an IPv6 zone names an interface, as in fe80::1%eth0"
-        matching(r"[^%]+%[A-Za-z0-9_.-]{1,15}", text, sentence)
+        problem = "is not a valid address. An IPv6 zone names an interface, as in fe80::1%eth0."
+        matching(r"[^%]+%[A-Za-z0-9_.-]{1,15}", text, problem)
     try:
         return str(ipaddress.ip_address(text))
     except ValueError:
-        no_number = rf"(?![\d.]+$){ADDRESS}"
-        return matching(no_number, text, "is no address; give a host name, IPv4 or IPv6 address")
+        host_name = rf"(?![\d.]+$){ADDRESS}"
+        problem = "is not a valid address. Use a host name, or an IPv4 or IPv6 address."
+        return matching(host_name, text, problem)
 
 
 def _device(text: str) -> str:
-    sentence = "is no device; give cpu, cuda (one a slot) or cuda:0"
-    return matching(r"cpu|cuda|cuda:\d{1,2}", text, sentence)
+    problem = "is not a valid device. Use cpu, cuda (one GPU per slot) or cuda:0."
+    return matching(r"cpu|cuda|cuda:\d{1,2}", text, problem)
 
 
 def _remote(text: str) -> str:
-    sentence = "is nothing that ssh connects to; give host or user@host"
-    return matching(rf"([a-z_][a-z0-9_-]*@)?{ADDRESS}", text, sentence)
+    problem = "is not a valid ssh destination. Use host or user@host."
+    return matching(rf"([a-z_][a-z0-9_-]*@)?{ADDRESS}", text, problem)
 
 
 def _through(text: str) -> str:
-    give = "give a folder, /shared/run, a bucket, s3://bucket/run, or relay://host:5556"
-    return matching(THROUGH, text.rstrip("/"), f"is nothing that all reach each other by; {give}")
+    problem = (
+        "is not a valid route. Use a folder (/shared/run), a bucket (s3://bucket/run) or "
+        "relay://host:5556."
+    )
+    return matching(THROUGH, text.rstrip("/"), problem)
 
 
 Name = Annotated[str, AfterValidator(name)]
@@ -88,34 +108,34 @@ Port = Annotated[int, Field(ge=1, le=65535)]
 
 @settings
 class Host:
-    """One machine.
+    """One machine in a host file.
 
     Args:
-        name: of the host; of its node, too, where it has one slot.
-        address: under which the other hosts reach it.
-        port: of its first node; those of the others follow. The server listens on it, too.
-        device: of its nodes: cpu, cuda (slot 0 on cuda:0, slot 1 on cuda:1, ...) or cuda:0.
-        slots: nodes that run there; 0: it only serves.
-        ssh: how the launcher gets there, as user@host; by its address, where nothing is said.
-        streams: TCP connections that messages to each of its nodes go over, in turn; 8 for a
-            host that is fast and far away.
+        name: The host's name, and its node's if it has one slot.
+        address: The address at which the other hosts reach it.
+        port: The port of its first node, and of the server if it has one. Other nodes follow.
+        device: "cpu", "cuda" (slot 0 on cuda:0, slot 1 on cuda:1, ...) or one GPU, such as
+            "cuda:0".
+        slots: How many nodes run on it; 0 if it only hosts the server.
+        ssh: How the launcher logs in, as user@host; by default its address.
+        streams: Parallel TCP connections to each of its nodes. Use 8 for a fast but distant host.
     """
 
     name: Name
     address: Annotated[str, AfterValidator(_address)]
     port: Port = PORT
     device: Annotated[str, AfterValidator(_device)] = "cpu"
-    slots: Annotated[int, Field(ge=0, le=MOST_SLOTS)] = 1
+    slots: Annotated[int, Field(ge=0, le=MAX_SLOTS)] = 1
     ssh: Annotated[str, AfterValidator(_remote)] | None = None
     streams: Annotated[int, Field(ge=1, le=MOST_STREAMS)] = 1
 
     @property
     def remote(self) -> str:
-        """What ssh connects to."""
+        """The ssh destination."""
         return self.ssh or self.address
 
     def nodes(self) -> "list[HostNode]":
-        """Its nodes, ``gpu1`` or ``gpu1-0``, ``gpu1-1``, ..., in order."""
+        """Return its nodes in order, named ``gpu1``, or ``gpu1-0``, ``gpu1-1`` and so on."""
         return [
             HostNode(
                 f"{self.name}-{slot}" if self.slots > 1 else self.name,
@@ -130,7 +150,7 @@ class Host:
 
 
 class HostNode(NamedTuple):
-    """A participant: a worker of a server, or a peer."""
+    """One process on a host: a worker of a server, or a peer."""
 
     name: str
     host: str
@@ -142,7 +162,7 @@ class HostNode(NamedTuple):
 
     @property
     def endpoint(self) -> str:
-        """Where it is reached.
+        """The address at which it is reached.
 
         >>> HostNode("a", "a", "::1", 5555, "cpu").endpoint
         'tcp://[::1]:5555'
@@ -157,30 +177,30 @@ class HostNode(NamedTuple):
 
 
 class Hosts(NamedTuple):
-    """The machines of a run; ``server`` is the one that serves, where a method has a server."""
+    """The machines of a run. ``server`` is the host of the server, if the method has one."""
 
     hosts: tuple[Host, ...]
     server: Host | None = None
     through: str = ""
-    """A folder, bucket or relay by which they reach each other; "": at their addresses."""
+    """The folder, bucket or relay through which they communicate; "" for direct connections."""
 
     @property
     def mailbox(self) -> bool:
-        """Whether that is a folder or bucket, which has no keys."""
+        """Whether they communicate through a folder or bucket, which uses no keys."""
         return bool(self.through) and not self.relay
 
     @property
     def relay(self) -> bool:
-        """Whether it is a relay."""
+        """Whether they communicate through a relay."""
         return self.through.startswith(RELAY)
 
     def nodes(self) -> list[HostNode]:
-        """All participants, in order; see ``Topology.seated`` for which node of a graph each is."""
+        """Return all nodes in the file's order. A topology with node names may reorder them."""
         nodes = [node for host in self.hosts for node in host.nodes()]
         return [node._replace(through=self.through) for node in nodes]
 
     def node(self, wanted: str) -> HostNode:
-        """A node, by its name."""
+        """Return the node named ``wanted``, or raise ConfigError."""
         nodes = self.nodes()
         for node in nodes:
             if node.name == wanted:
@@ -188,41 +208,47 @@ class Hosts(NamedTuple):
         raise ConfigError(f'no node is called "{wanted}"{nearest(wanted, [n.name for n in nodes])}')
 
     def toml(self) -> str:
-        """The text of a host file that says the same."""
+        """Return the text of an equivalent host file."""
         head = {"server": self.server.name} if self.server else {}
         head |= {"through": self.through} if self.through else {}
-        unsaid = COMMON if self.through else ()
+        omitted = COMMON if self.through else ()
         tables = [
-            {k: v for k, v in vars(one).items() if v is not None and k not in unsaid}
-            for one in self.hosts
+            {k: v for k, v in vars(host).items() if v is not None and k not in omitted}
+            for host in self.hosts
         ]
         return tomli_w.dumps({**head, "hosts": tables})
 
     def serving(self) -> Host:
-        """The host of the server; a ConfigError where the file names none."""
+        """Return the host of the server, or raise ConfigError if the file names none."""
         if self.server is None:
             raise ConfigError(
-                f"the method has a server: say on which host it runs, as "
+                "the method has a server. Specify the host that it runs on, as "
                 f'server = "{self.hosts[0].name}"'
             )
         return self.server
 
 
 def endpoint(address: str, port: int, streams: int = 1) -> str:
-    """``tcp://address:port``, an IPv6 address in brackets."""
+    """Return ``tcp://address:port``, with brackets for IPv6 and a suffix for several streams."""
     host = f"[{address}]" if ":" in address else address
     return f"tcp://{host}:{port}" + (f"{STREAMS}{streams}" if streams > 1 else "")
 
 
 def read_hosts(path: Path) -> Hosts:
-    """The machines that a host file lists.
+    """Read a host file.
 
-    A host file is TOML: ``[[hosts]]`` with the fields of ``Host``; ``server = "name"`` says which
-    of them serves; ``port = 6000`` and ``streams = 8`` are those of hosts that say none.  Where no
-    port is open, ``through = "/shared/run"`` says what they reach each other by instead.
+    It is TOML with a ``[[hosts]]`` table for each machine, holding the fields of ``Host``. At
+    the top, ``server = "name"`` selects the server's host, and ``port`` and ``streams`` set
+    defaults. If no port can be opened, ``through = "/shared/run"`` names a route to use instead.
+
+    Args:
+        path: The file.
+
+    Returns:
+        Its machines.
 
     Raises:
-        ConfigError: naming the file, and every mistake in it.
+        ConfigError: It is invalid. The message lists every mistake.
     """
     table = load_toml(path)
     try:
@@ -236,7 +262,7 @@ KEYS = ("server", "through", *COMMON, "hosts")
 
 
 def from_table(table: Mapping[str, Any]) -> Hosts:
-    """The machines that a table describes; all its mistakes are told at once."""
+    """Return the machines in a parsed host file, or raise a ConfigError that lists all mistakes."""
     mistakes = [f'unknown key "{key}"{nearest(key, KEYS)}' for key in table if key not in KEYS]
     tables = table.get("hosts")
     if not isinstance(tables, list) or not tables or not all(isinstance(t, dict) for t in tables):
@@ -244,13 +270,13 @@ def from_table(table: Mapping[str, Any]) -> Hosts:
         raise ConfigError(
             "\n".join([*mistakes, f"list the hosts, each as [[hosts]] with {example}"])
         )
-    if len(tables) > MOST_HOSTS:
-        raise ConfigError(f"{len(tables)} hosts; at most {MOST_HOSTS}")
+    if len(tables) > MAX_HOSTS:
+        raise ConfigError(f"{len(tables)} hosts; at most {MAX_HOSTS}")
     default = {key: table[key] for key in COMMON if key in table}
     hosts = []
-    for number, one in enumerate(tables):
+    for number, fields in enumerate(tables):
         try:
-            hosts.append(Host(**{**default, **one}))
+            hosts.append(Host(**{**default, **fields}))
         except ConfigError as error:
             mistakes.append(f"hosts[{number}]: {error}")
     server = next((host for host in hosts if host.name == table.get("server")), None)
@@ -266,44 +292,44 @@ def from_table(table: Mapping[str, Any]) -> Hosts:
         except ConfigError as error:
             mistakes.append(f"through: {error}")
         mistakes += [
-            f"{key}: nobody listens where all go through something else; leave it out"
+            f"{key}: has no effect with through, because no node listens. Remove it."
             for key in COMMON
-            if any(key in one for one in (table, *tables))
+            if any(key in fields for fields in (table, *tables))
         ]
-    mistakes += _clashes(hosts, server, through)
+    mistakes += _find_conflicts(hosts, server, through)
     if mistakes:
         raise ConfigError("\n".join(mistakes))
     return Hosts(tuple(hosts), server, through)
 
 
-def _clashes(hosts: list[Host], server: Host | None, through: str) -> list[str]:
-    """What no host can see alone."""
-    wrong = []
+def _find_conflicts(hosts: list[Host], server: Host | None, through: str) -> list[str]:
+    """Return the mistakes that involve more than one host."""
+    mistakes = []
     nodes = [node for host in hosts for node in host.nodes()]
     if server is not None and any(node.name == "server" for node in nodes):
-        wrong.append('no node can be called "server": the keys of the server are; rename its host')
+        mistakes.append('no node can be called "server", which names the server\'s key. Rename it.')
     if through.startswith(RELAY) and any(node.name == "relay" for node in nodes):
-        wrong.append('no node can be called "relay": the keys of the relay are; rename its host')
+        mistakes.append('no node can be called "relay", which names the relay\'s key. Rename it.')
     if hosts and not nodes:
-        wrong.append("no host has a slot, so nobody would compute")
+        mistakes.append("no host has a slot, so nothing would compute")
     names = [node.name for node in nodes] + [host.name for host in hosts if host.slots != 1]
-    wrong += [f'"{name}" is there {n} times' for name, n in Counter(names).items() if n > 1]
+    mistakes += [f'"{name}" appears {n} times' for name, n in Counter(names).items() if n > 1]
     if through:
-        return wrong
-    ears = [(node.address, node.port) for node in nodes]
+        return mistakes
+    listeners = [(node.address, node.port) for node in nodes]
     if server is not None and server.slots == 0:
-        ears.append((server.address, server.port))
-    wrong += [
-        f"{n} nodes would listen on {endpoint(*ear)}; give their hosts other ports"
-        for ear, n in Counter(ears).items()
+        listeners.append((server.address, server.port))
+    mistakes += [
+        f"{n} nodes would listen on {endpoint(*listener)}. Give their hosts different ports."
+        for listener, n in Counter(listeners).items()
         if n > 1
     ]
-    wrong += [
-        f'"{node.name}" would listen on port {node.port}; give its host a lower port'
+    mistakes += [
+        f'"{node.name}" would listen on port {node.port}. Give its host a lower port.'
         for node in nodes
         if node.port > 65535
     ]
-    return wrong
+    return mistakes
 
 
 __getattr__ = old_names(__name__)

@@ -1,8 +1,11 @@
-"""Workers or peers on this machine: one process loads what they need, and forks them.
+"""Runs workers or peers on this machine: one process imports what they need and forks them.
 
-``python -m offbeat.runtime.engines.zmq.local HEAVY worker ENDPOINT COUNT KEYS``, or ``... peer
-FOLDER``, is that process; it imports what is HEAVY first.  It ends, and all it began with it,
-when its standard input does: whatever happens to who asked for them, nothing is left behind.
+    python -m offbeat.runtime.engines.zmq.local MODULES worker ENDPOINT COUNT KEYS
+    python -m offbeat.runtime.engines.zmq.local MODULES peer FOLDER
+
+MODULES is a comma-separated list of slow imports to do before forking. This process and all its
+children exit when its standard input closes, so none is left behind whatever happens to the
+caller.
 """
 
 import ctypes
@@ -21,25 +24,25 @@ from offbeat.core.errors import OffbeatError
 from offbeat.runtime.engines.zmq.transport.launcher import END_S
 
 log = getLogger("offbeat.net")
-MOST_RESTARTS = 10  # of each place
-PAUSE_S = 0.2  # between a death and the next try
+MAX_RESTARTS = 10  # per child
+PAUSE_S = 0.2  # before a restart
 PR_SET_PDEATHSIG = 1
 
 
-def _follow_parent() -> None:
+def _die_with_parent() -> None:
     """Have this process killed when its parent dies."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def _begin(run: Callable[[str], object], name: str) -> int:
-    """Fork a process that is to ``run`` as ``name``; answers its pid."""
+def _fork(run: Callable[[str], object], name: str) -> int:
+    """Fork a child that calls ``run(name)``, and return its pid."""
     parent = os.getpid()
     if pid := os.fork():
         return pid
     code = 1
     try:
-        os.setpgid(0, 0)  # Ctrl-C is for the server, which says when it is over
-        _follow_parent()
+        os.setpgid(0, 0)  # Ctrl-C goes to the server only, which then ends the run
+        _die_with_parent()
         os.close(0)
         if os.getppid() != parent:
             os._exit(1)
@@ -55,13 +58,15 @@ def _begin(run: Callable[[str], object], name: str) -> int:
     except KeyboardInterrupt:
         code = 130
     except BaseException:
-        logging.exception("%s ends", name)
+        logging.exception("%s failed", name)
     finally:
         os._exit(code)
 
 
-def _workers(endpoint: str, count: str, keys: str) -> tuple[list[str], Callable[[str], object]]:
-    import offbeat.runtime.experiment.experiment  # noqa: F401 - loaded once, for all
+def _prepare_workers(
+    endpoint: str, count: str, keys: str
+) -> tuple[list[str], Callable[[str], object]]:
+    import offbeat.runtime.experiment.experiment  # noqa: F401 - imported once, before forking
     from offbeat.runtime.engines.zmq.worker import Worker
 
     def run(name: str) -> None:
@@ -70,30 +75,30 @@ def _workers(endpoint: str, count: str, keys: str) -> tuple[list[str], Callable[
     return [f"local-{i}" for i in range(int(count))], run
 
 
-def _peers(folder: str) -> tuple[list[str], Callable[[str], object]]:
+def _prepare_peers(folder: str) -> tuple[list[str], Callable[[str], object]]:
     from offbeat.runtime.engines.zmq.gossip import planned
 
     return planned(Path(folder))
 
 
 def main() -> None:
-    """Keep as many processes as were asked for, until standard input ends."""
-    heavy, role, *words = sys.argv[1:]
-    _follow_parent()
+    """Start the children and restart those that die, until standard input closes."""
+    modules, role, *arguments = sys.argv[1:]
+    _die_with_parent()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    for name in filter(None, heavy.split(",")):
+    for name in filter(None, modules.split(",")):
         __import__(name)
     if logs.in_json():
         logs.as_json()
     else:
         logging.basicConfig(level="WARNING", format="%(message)s")
-    names, run = _workers(*words) if role == "worker" else _peers(*words)
-    pids = {_begin(run, name): name for name in names}
-    again_s: dict[str, float] = {}  # when to replace
+    names, run = _prepare_workers(*arguments) if role == "worker" else _prepare_peers(*arguments)
+    pids = {_fork(run, name): name for name in names}
+    restart_at_s: dict[str, float] = {}  # when to restart each dead child
     restarts = dict.fromkeys(names, 0)
     code = 0
-    while pids or again_s:
+    while pids or restart_at_s:
         if select.select([0], [], [], PAUSE_S / 2)[0] and not os.read(0, 1):
             break
         while pids:
@@ -101,14 +106,14 @@ def main() -> None:
             if not pid:
                 break
             name, code = pids.pop(pid), os.waitstatus_to_exitcode(status)
-            if code > 0 and code != 1:  # it said why; another would say the same
-                restarts[name] = MOST_RESTARTS
-            if code != 0 and restarts[name] < MOST_RESTARTS:
-                again_s[name] = time.monotonic() + PAUSE_S
-        for name in [name for name, when_s in again_s.items() if time.monotonic() >= when_s]:
-            del again_s[name]
+            if code > 1:  # it reported an error that a restart would repeat
+                restarts[name] = MAX_RESTARTS
+            if code != 0 and restarts[name] < MAX_RESTARTS:
+                restart_at_s[name] = time.monotonic() + PAUSE_S
+        for name in [name for name, when_s in restart_at_s.items() if time.monotonic() >= when_s]:
+            del restart_at_s[name]
             restarts[name] += 1
-            pids[_begin(run, name)] = name
+            pids[_fork(run, name)] = name
     for pid in pids:
         os.kill(pid, signal.SIGTERM)
     end_s = time.monotonic() + END_S
@@ -117,7 +122,7 @@ def main() -> None:
         pids.pop(pid, None)
         if not pid:
             time.sleep(0.01)
-    sys.exit(code if not pids else 0)  # those that are left are killed as this process ends
+    sys.exit(code if not pids else 0)  # any remaining children are killed with this process
 
 
 if __name__ == "__main__":

@@ -1,13 +1,13 @@
-"""A peer process: one gossip node, and its neighbours over ZeroMQ.
+"""A peer process: one gossip node that talks to its neighbours over ZeroMQ.
 
-It listens at one ROUTER socket, and speaks to every neighbour over DEALER sockets that are
-connected to that neighbour's: so whoever is listened to has proved its key.  Beats have one of
-their own, so that on a slow line they do not wait behind a model.  The main thread moves
-bytes and beats; the node, its gradients and its emulated times are in a thread of their own.
+It listens on one ROUTER socket and sends to each neighbour over DEALER sockets, so every sender
+has authenticated with its key. Heartbeats have their own DEALER, so that they do not wait behind
+a model on a slow link. The main thread moves messages; the node and its gradients run on
+another.
 
-What all nodes share is the experiment and the list of nodes; no process is special.  A peer ends
-when it has done its rounds and no neighbour needs it any more; in a run without rounds, when it has
-told as many gradients of its own, going on to answer its neighbours until they have.
+All peers share the experiment and the list of nodes, and no process is special. A peer exits
+when it has finished its rounds and no neighbour needs it. In an asynchronous run it stops after
+that many of its own gradients, and keeps answering its neighbours until they have too.
 """
 
 import hashlib
@@ -26,6 +26,8 @@ from typing import Any
 
 import numpy as np
 import zmq
+from msgspec import Struct
+from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from offbeat.core.errors import ComputeError, ConfigError, PeerError, Refused, StorageError
@@ -33,11 +35,11 @@ from offbeat.core.logs import Reminder, identify, tell
 from offbeat.runtime.engines.zmq.alike import PeerAddress, lines
 from offbeat.runtime.engines.zmq.peer_sockets import PeerSockets
 from offbeat.runtime.engines.zmq.policies import FAREWELL_S, LEAVE_S, Driven, Keeping
-from offbeat.runtime.engines.zmq.protocol import messages as say
-from offbeat.runtime.engines.zmq.protocol import peer as mesh
+from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
-from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol
-from offbeat.runtime.engines.zmq.protocol.wire import Kind, pack, parcels
+from offbeat.runtime.engines.zmq.protocol.peer import JOIN, OVER, RESTORE, PeerProtocol
+from offbeat.runtime.engines.zmq.protocol.slot import PROCESS, Neighbour, incarnation
+from offbeat.runtime.engines.zmq.protocol.wire import Buffer, Kind, pack, parcels
 from offbeat.runtime.engines.zmq.routes.resolve import inward
 from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.engines.zmq.transport.guard import needs
@@ -56,33 +58,37 @@ from offbeat.runtime.run.lock import Claim
 from offbeat.workers.tasks.external import ELSEWHERE
 from offbeat.workers.tasks.torch import device as devices
 
+EXACT = "exact"  # this file marks a checkpoint that all peers took at the same moment
+STAGE_NAMES = ("gathering", "gathering", "running", "done", "left")
+
 
 class PeerProcess:
-    """One peer.
+    """One peer of a gossip run.
 
     Args:
-        experiment: what all run.
-        seats: all nodes.
-        me: its number among them.
-        bind: where it listens; "": at its seat's endpoint.
-        keys_folder: with its own key and all neighbours', each under its node's name; or None.
-        folder: its own, for records and checkpoints.
-        suspect_after_s: see ``Liveness``.
-        device: where a torch task computes.
-        policy: whether it keeps the records itself, or does what a driver says, which does.
-        metrics: where they are served; see ``metrics.address``; "": nowhere.
-        elsewhere: computes the node's jobs; see ``NodeLoop``.
+        experiment: The settings that all peers share.
+        peers: The names and addresses of all nodes.
+        me: This peer's index among them.
+        folder: Its run directory, for records and checkpoints.
+        bind: Where it listens; "" for its address in ``peers``.
+        keys_folder: Holds its own key and its neighbours', by node name; None without keys.
+        suspect_after_s: The silence from which all timeouts derive.
+        device: Where a torch task computes.
+        policy: Whether it keeps its own records or is controlled by a driver.
+        metrics: The address to serve Prometheus metrics at; "" for none.
+        elsewhere: Called with the node and its job, if a training loop computes the gradients.
 
     Raises:
-        ConfigError, Fenced, Refused, StorageError.
+        ConfigError: The experiment cannot run on separate peers, or the address is invalid.
+        Fenced: Another process is using the folder.
+        Refused: Authentication is not being enforced.
+        StorageError: The folder or its checkpoint cannot be used.
     """
-
-    _exporter: Exporter | None
 
     def __init__(
         self,
         experiment: Experiment,
-        seats: Sequence[PeerAddress],
+        peers: Sequence[PeerAddress],
         me: int,
         folder: Path,
         *,
@@ -95,9 +101,9 @@ class PeerProcess:
         elsewhere: Callable[[int, Compute], None] | None = None,
     ) -> None:
         policy.check(experiment)
-        if len(seats) != experiment.fleet.workers:
+        if len(peers) != experiment.fleet.workers:
             raise ConfigError(
-                f"the experiment has {experiment.fleet.workers} nodes, and {len(seats)} are listed"
+                f"the experiment has {experiment.fleet.workers} nodes, but {len(peers)} are listed"
             )
         if elsewhere is None:
             if experiment.own_loops:
@@ -106,11 +112,21 @@ class PeerProcess:
                 sys.modules["torch"].set_num_threads(1)
             devices.placed(experiment.task, device)
         self.experiment, self.me, self.folder = experiment, me, folder
-        self.seat, self._seats = seats[me], seats
+        self.seat, self._peers = peers[me], peers
         self.liveness, self._elsewhere = Liveness(suspect_after_s), elsewhere
         bind = bind or self.seat.endpoint
         self._way = inward(bind, keys_folder, self.seat.name)
-        self._become()
+        self.hosted: NodeLoop | None = None
+        self.leaving = False
+        self._joined_too_late = False  # whether the run was over before it joined
+        self.began_s = self._next_check_s = time.monotonic()
+        self.parts: deque[tuple[bytes, list[Buffer]]] = deque()  # report chunks to send
+        # From the node's thread: messages to send, or the sender and error of an invalid one.
+        self.mail: deque[list[Envelope] | tuple[int, PeerError]] = deque()
+        self._exporter: Exporter | None = None
+        self._reminder = Reminder()
+        self._failed_handshakes = 0
+        self._closed = False
         try:
             folder.mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -119,20 +135,18 @@ class PeerProcess:
         node = make_node(experiment, me)
         x = experiment.task.initial(experiment.seed)
         # An item of a message is a vector like the model, or the sender's buffers.
-        spoken = say.spoken(np.empty(max(x.size, node.network.mixed_buffers), x.dtype))
+        kinds = messages.spoken(np.empty(max(x.size, node.network.mixed_buffers), x.dtype))
         self.sockets = PeerSockets(
-            seats, me, self.liveness, needs(spoken), len(node.neighbours), keys_folder
+            peers, me, self.liveness, needs(kinds), len(node.neighbours), keys_folder
         )
         try:
             self._exact = (folder / EXACT).exists()
-            self._state, self._notes = self._saved()
-            self.policy = policy(self)  # which opens the records: former ones are set aside by now
-            self.mesh = self._protocol(node, spoken)
-            run, incarnation = self.mesh.run, self.mesh.incarnation
-            identify(run=run, node=self.seat.name, incarnation=incarnation)
+            self._state, self._notes = self._load_checkpoint()
+            self.policy = policy(self)  # opens the records, after old ones were set aside
+            self.mesh = self._make_protocol(node, kinds)
+            identify(run=self.mesh.run, node=self.seat.name, incarnation=self.mesh.incarnation)
             self.sockets.open(self.mesh, self._way.endpoint, policy.linger_ms)
-            here = self.sockets.endpoint
-            self.endpoint = self._way.open(here, self._claim, suspect_after_s)
+            self.endpoint = self._way.open(self.sockets.endpoint, self._claim, suspect_after_s)
             if metrics:
                 self._exporter = Exporter(metrics, "peer")
         except BaseException:
@@ -140,38 +154,26 @@ class PeerProcess:
             raise
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
 
-    def _become(self) -> None:
-        """What it holds."""
-        self.hosted: NodeLoop | None = None
-        self.leaving = self._late = False
-        self.parts: deque[tuple[bytes, list[Any]]] = deque()  # of reports on their way
-        self.began_s = self._look_s = time.monotonic()
-        self.mail: deque[Any] = deque()  # from the node's thread
-        self._exporter = None
-        self._reminder = Reminder()
-        self._handshakes = 0
-        self._closed = False
-
-    def _protocol(self, node: GossipNode, spoken: dict[str, Kind]) -> PeerProtocol:
+    def _make_protocol(self, node: GossipNode, kinds: dict[str, Kind]) -> PeerProtocol:
         suspect_after_s = self.liveness.suspect_after_s
-        text = f"{lines(self.experiment, self._seats)}\nsuspect_after_s = {suspect_after_s:g}"
+        text = f"{lines(self.experiment, self._peers)}\nsuspect_after_s = {suspect_after_s:g}"
         return PeerProtocol(
             hashlib.blake2b(text.encode(), digest_size=8).hexdigest(),
             text,
             self.me,
-            [seat.name for seat in self._seats],
+            [peer.name for peer in self._peers],
             sorted(node.neighbours),
-            spoken,
+            kinds,
             self.liveness,
             incarnation=self._claim.incarnation,
-            nonce=random.SystemRandom().randrange(1, mesh.PROCESS),
+            nonce=random.SystemRandom().randrange(1, PROCESS),
             saved=self._state is not None,
             joins=node.tolerates_failures,
             now_s=time.monotonic(),
             resend_s=sockets.PIECE_S,
         )
 
-    def _saved(self) -> tuple[dict[str, Any] | None, list[str]]:
+    def _load_checkpoint(self) -> tuple[dict[str, Any] | None, list[str]]:
         if not checkpoint.exist(self.folder / "checkpoint"):
             folders.set_aside(self.folder)
             return None, []
@@ -185,13 +187,22 @@ class PeerProcess:
     # -- The loop --------------------------------------------------------------------------------
 
     def run(self) -> str:
-        """Take part until the run is over; answers why it ended: as ``Result.reason``.
+        """Take part until the run is over, handling signals, and close the peer.
+
+        Returns:
+            Why it ended, as in ``Result.reason``.
 
         Raises:
-            Fenced: a younger process has its name; Refused: a neighbour does not let it in;
-            ConfigError: the others run another experiment; Diverged; StorageError.
+            Fenced: A newer process has its name.
+            Refused: A neighbour does not admit it.
+            ConfigError: The other peers run a different experiment.
+            Diverged: The model is not finite.
+            StorageError: Its records or checkpoints cannot be written.
         """
-        before = {n: signal.signal(n, self._asked_to) for n in (signal.SIGTERM, signal.SIGINT)}
+        before = {
+            neighbour: signal.signal(neighbour, self._on_signal)
+            for neighbour in (signal.SIGTERM, signal.SIGINT)
+        }
         try:
             with threadpool_limits(1):
                 return self.attend()
@@ -200,14 +211,14 @@ class PeerProcess:
                 signal.signal(number, handler)
             self.close()
 
-    def _asked_to(self, number: int, frame: FrameType | None) -> None:
-        """SIGTERM or SIGINT: leave after the event at hand; a second one ends at once."""
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        """On SIGTERM or SIGINT, leave after the current event. A second signal exits at once."""
         if self.leaving:
             raise KeyboardInterrupt
         self.leaving = True
 
     def attend(self) -> str:
-        """The same, in any thread; ``close`` is to follow."""
+        """Like ``run``, but on any thread and without signal handlers. The caller must ``close``."""
         name = self.seat.name
         tell("listens", f"{name} listens at {self.endpoint}", endpoint=self.endpoint)
         if self._state is not None:
@@ -221,22 +232,22 @@ class PeerProcess:
             if now_s >= tick_s or now_s >= self.mesh.due_s():
                 self.mesh.tick(now_s)
                 tick_s = now_s + self.liveness.tick_s
-                self._look(now_s)
+                self._do_periodic_work(now_s)
             if self.hosted is None and not self.leaving:
-                self._begin(now_s)
-            self._from_node(now_s)
-            self._to_node()
-            self._answer()
+                self._try_start(now_s)
+            self._forward_from_node(now_s)
+            self._forward_to_node()
+            self._answer_requests()
             self.send()
             if self.mesh.fate is not None:
                 raise self.mesh.fate
-            if (reason := self._reached(now_s)) is not None:
+            if (reason := self._find_stop_reason(now_s)) is not None:
                 if self.leaving or not self.mesh.alone(now_s):
-                    return self._part(reason)
-                self._part("alone")
+                    return self._leave(reason)
+                self._leave("alone")
                 raise ComputeError(
-                    f"{self.seat.name} ended ({reason}) without its neighbours: none was heard any "
-                    "more, so its model is not the run's; start it again where they are"
+                    f"{self.seat.name} ended ({reason}) without contact to any neighbour, so its "
+                    "model is not the run's. Start it again where it can reach them."
                 )
             if not self.mail:
                 due_s = now_s + FEED_S if self.mesh.held else self.mesh.due_s()
@@ -244,101 +255,103 @@ class PeerProcess:
                 sockets.wait(self.sockets.router, self._wake, left_s)
 
     def send(self) -> None:
-        """Send what the protocol has for others."""
+        """Send the protocol's outgoing messages."""
         if self.mesh.incarnation != self._claim.incarnation:
-            self._claim.take(self.mesh.incarnation)  # before anybody hears of it
+            self._claim.take(self.mesh.incarnation)  # persist it before anybody learns of it
             identify(incarnation=self.mesh.incarnation)
         while self.mesh.outbox or (self.mesh.held and self.mesh.feed(time.monotonic())):
             posts, self.mesh.outbox = self.mesh.outbox, []
-            for j, beats, frames in posts:
-                if not self.sockets.post(j, beats, frames):
-                    self.mesh.counts["unreachable"] += 1  # the link sends it again
+            for j, is_heartbeat, frames in posts:
+                if not self.sockets.post(j, is_heartbeat, frames):
+                    self.mesh.counts["unreachable"] += 1  # the channel retransmits it
         answers, self.mesh.answers = self.mesh.answers, []
-        for answer in answers:  # who does not read it is told again
+        for answer in answers:  # not retransmitted: the sender's next message triggers another
             self.sockets.route(*answer)
         while self.parts and self.sockets.route(*self.parts[0]) != "slow":
             self.parts.popleft()
 
     # -- The node --------------------------------------------------------------------------------
 
-    def _begin(self, now_s: float) -> None:
-        """Have the node begin, if it can."""
-        standing_s = self.policy.now_s(self._state)
-        how = None if standing_s is None else self.mesh.decide(now_s)
-        if standing_s is None or how is None:
+    def _try_start(self, now_s: float) -> None:
+        """Start the node if the driver and the neighbours are ready."""
+        run_time_s = self.policy.now_s(self._state)
+        how = None if run_time_s is None else self.mesh.decide(now_s)
+        if run_time_s is None or how is None:
             if self._reminder.due(now_s):
-                here = [n.name for n in self.mesh.here(now_s)]
-                text = f"{self.seat.name} waits for its neighbours; here: {here or 'none'}"
+                names = [neighbour.name for neighbour in self.mesh.here(now_s)]
+                text = f"{self.seat.name} waits for its neighbours; connected: {names or 'none'}"
                 if self._state is None:
-                    text += "; without a checkpoint it does not begin with fewer than half"
-                tell("waiting", text, WARNING, here=here)
+                    text += ". Without a checkpoint, it needs at least half of them to start."
+                tell("waiting", text, WARNING, here=names)
             return
-        if how == mesh.OVER:
-            self._late = True
+        if how == OVER:
+            self._joined_too_late = True
             return
-        state = self._state if how == mesh.RESTORE else None
-        self.hosted = hosted = NodeLoop(
+        state = self._state if how == RESTORE else None
+        self.hosted = node_loop = NodeLoop(
             self.experiment,
             [self.me],
-            self._carry,
+            self._queue_outgoing,
             incarnation=self.mesh.incarnation,
-            joining=how == mesh.JOIN,
-            on_invalid=self._refuse,
+            joining=how == JOIN,
+            on_invalid=self._queue_invalid,
             compute_elsewhere=self._elsewhere,
             states=None if state is None else {self.me: state["node"]},
         )
         self.policy.begin(self._state)
         up = self.mesh.begin(how, now_s)
-        apart = how == mesh.RESTORE and not self._exact  # from its neighbours, in time
-        hosted.begin(standing_s, 0 if apart else self.policy.limit)
-        if how != mesh.JOIN:
+        # Checkpoints from different moments do not agree on the links, so all are reopened.
+        reopens_links = how == RESTORE and not self._exact
+        node_loop.begin(run_time_s, 0 if reopens_links else self.policy.limit)
+        if how != JOIN:
             for j in up:
-                hosted.notify("meet", j, mesh.incarnation(self.mesh.neighbours[j].theirs))
-        if apart:
+                node_loop.notify("meet", j, incarnation(self.mesh.neighbours[j].theirs))
+        if reopens_links:
             for j in self.mesh.neighbours:
-                hosted.notify("down", j)
-                hosted.notify("forget", j)
+                node_loop.notify("down", j)
+                node_loop.notify("forget", j)
             for j in up:
-                hosted.notify("up", j)
-            if self.policy.limit:  # else a driver says it
-                hosted.notify("extend", self.policy.limit)
-        elif how == mesh.RESTORE:
+                node_loop.notify("up", j)
+            if self.policy.limit:  # otherwise a driver sets it
+                node_loop.notify("extend", self.policy.limit)
+        elif how == RESTORE:
             for j in set(self.mesh.neighbours) - set(up):
-                hosted.notify("down", j)
+                node_loop.notify("down", j)
         (self.folder / EXACT).unlink(missing_ok=True)
         self.policy.begun()
         self.began_s, self._reminder = now_s, Reminder()
         text = f"{self.seat.name} begins ({how}) with {len(up)} of its neighbours"
-        tell("begins", text, how=how, neighbours=[self._seats[j].name for j in up])
+        tell("begins", text, how=how, neighbours=[self._peers[j].name for j in up])
 
-    def _carry(self, parcels: list[Envelope]) -> None:
-        """From the node's thread: messages for others."""
-        self.mail.append(parcels)
+    def _queue_outgoing(self, envelopes: list[Envelope]) -> None:
+        """Called on the node's thread with messages to send."""
+        self.mail.append(envelopes)
         os.eventfd_write(self._wake, 1)
 
-    def _refuse(self, frm: int, error: PeerError) -> None:
-        """From the node's thread: what ``frm`` sent cannot be right."""
-        self.mail.append((frm, error))
+    def _queue_invalid(self, sender: int, error: PeerError) -> None:
+        """Called on the node's thread when a neighbour's message is invalid."""
+        self.mail.append((sender, error))
         os.eventfd_write(self._wake, 1)
 
-    def _from_node(self, now_s: float) -> None:
+    def _forward_from_node(self, now_s: float) -> None:
         while self.mail:
             item = self.mail.popleft()
             if isinstance(item, tuple):
-                n = self.mesh.neighbours[item[0]]
-                self.mesh.offence(n.address, n, item[1])
+                sender, error = item
+                neighbour = self.mesh.neighbours[sender]
+                self.mesh.offence(neighbour.address, neighbour, error)
                 continue
-            for parcel in item:
-                self.mesh.send(parcel, now_s)
+            for envelope in item:
+                self.mesh.send(envelope, now_s)
 
-    def _to_node(self) -> None:
+    def _forward_to_node(self) -> None:
         if self.hosted is None:
             return
         events, self.mesh.events = self.mesh.events, []
         for event, j in events:
-            name = self._seats[j].name
+            name = self._peers[j].name
             tell(event, f"{self.seat.name}: {name} is {event}", neighbour=name)
-            if event == "down":  # what is on its way is of no use, and TCP may try for long
+            if event == "down":  # queued messages are useless now, and TCP may retry for long
                 self.sockets.reconnect(j, False)
             self.hosted.notify(event, j)
             self.policy.records.event({"event": event, "node": j}, self.hosted.now_s())
@@ -348,86 +361,86 @@ class PeerProcess:
 
     # -- Reports, records, checkpoints -----------------------------------------------------------
 
-    def _look(self, now_s: float) -> None:
-        """What is not urgent: reports, notes, refused handshakes, the checkpoint that is due."""
+    def _do_periodic_work(self, now_s: float) -> None:
+        """Do periodic work: logs, connection events, reports and checkpoints."""
         self.sockets.tell(f"{self.seat.name}: ")
-        if now_s >= self._look_s:
-            self._look_s = now_s + self.liveness.heartbeat_s
-            self._knock(now_s)
+        if now_s >= self._next_check_s:
+            self._next_check_s = now_s + self.liveness.heartbeat_s
+            self._check_connections(now_s)
             self._way.check()
             self.sockets.check()
             if self._exporter is not None:
                 self._exporter.show(self.status())
             if self.sockets.gate is not None:
                 for name in self.sockets.gate.revoked():
-                    text = f"the key of {name} is not in the list any more"
+                    text = f"the key of {name} is no longer authorised"
                     tell("key_revoked", text, WARNING, member=name)
         if self.hosted is not None:
             self.policy.look(self.hosted, now_s)
-            self.mesh.blank = blank = self.hosted.nodes[self.me].joining
-            alone = self.mesh.standing == say.RUNNING and self.mesh.alone(now_s)
-            if (alone or blank) and self._reminder.due(now_s):
-                text = f"{self.seat.name} hears none of its neighbours, and goes on alone meanwhile"
-                if blank:
+            self.mesh.blank = is_joining = self.hosted.nodes[self.me].joining
+            alone = self.mesh.standing == messages.RUNNING and self.mesh.alone(now_s)
+            if (alone or is_joining) and self._reminder.due(now_s):
+                text = f"{self.seat.name} hears none of its neighbours, and continues alone for now"
+                if is_joining:
                     text = (
                         f"{self.seat.name} waits for the run's model, which no neighbour has sent "
-                        "yet; start one that has a checkpoint, if none is there"
+                        "yet. If none is running, start one that has a checkpoint."
                     )
                 tell("waiting", text, WARNING, here=[])
 
-    def _knock(self, now_s: float) -> None:
-        """What sockets say of connections that are new, and of neighbours that refuse them."""
+    def _check_connections(self, now_s: float) -> None:
+        """Handle new connections and refused handshakes."""
         for j, event in self.sockets.knock(now_s):
-            if event is None:  # TCP loses nothing but with its connection
+            if event is None:  # TCP loses messages only when a connection is replaced
                 self.mesh.lost(j, now_s)
                 continue
-            name = self._seats[j].name
+            name = self._peers[j].name
             self.mesh.counts["handshakes_refused"] += 1
             if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self.hosted is None:
                 raise Refused(
-                    f"{name} does not let {self.seat.name} in: its key is not in the list "
-                    f"there; at {name}, run offbeat keys authorize {self.seat.name} KEY"
+                    f"{name} does not admit {self.seat.name}, whose key is not authorised there. "
+                    f"On {name}, run: offbeat keys authorize {self.seat.name} KEY"
                 )
-            self._handshakes += 1
-            if self._handshakes == 1:
-                why = (
-                    "is its key right?"
-                    if self.sockets.gate
-                    else "does it run with keys? Here are none"
-                )
-                text = f"{self.seat.name}: the handshake with {name} fails; {why}"
+            self._failed_handshakes += 1
+            if self._failed_handshakes == 1:
+                if self.sockets.gate:
+                    hint = "is its key right?"
+                else:
+                    hint = "does it run with keys? This peer has none"
+                text = f"{self.seat.name}: the handshake with {name} fails; {hint}"
                 tell("key_refused", text, WARNING, count=1, neighbour=name)
 
-    # -- Who asks --------------------------------------------------------------------------------
+    # -- Requests from non-peers -----------------------------------------------------------------
 
-    def _answer(self) -> None:
+    def _answer_requests(self) -> None:
         requests, self.mesh.requests = self.mesh.requests, []
         for address, node, kind, body in requests:
-            if kind == "ask":  # who does not read the answer has to ask again
-                status = say.Status(json.dumps(self.status()))
+            if kind == "ask":  # the reply is not retransmitted
+                status = messages.Status(json.dumps(self.status()))
                 self.sockets.route(address, self.packed("status", status))
             else:
                 self.policy.watched(address, node, body)
 
-    def packed(self, kind: str, body: Any, arrays: dict[str, Any] | None = None) -> list[Any]:
-        """The frames of a message to who asked."""
-        (parcel,) = parcels(kind, body, arrays)
-        return pack(parcel, run=self.mesh.run, node=self.seat.name, incarnation=0)
+    def packed(
+        self, kind: str, body: Struct, arrays: dict[str, NDArray] | None = None
+    ) -> list[Buffer]:
+        """Return the frames of a reply to a non-peer."""
+        (encoded,) = parcels(kind, body, arrays)
+        return pack(encoded, run=self.mesh.run, node=self.seat.name, incarnation=0)
 
     def status(self) -> dict[str, Any]:
-        """How it goes, for ``offbeat status``."""
+        """Return the peer's status, for ``offbeat status``."""
         now_s = time.monotonic()
-        standings = ["gathering", "gathering", "running", "done", "left"]
 
-        def state(n: mesh.Neighbour) -> str:
-            if n.up:
+        def state(neighbour: Neighbour) -> str:
+            if neighbour.up:
                 return "up"
-            gathers = self.hosted is None and self.mesh.hears(n, now_s)
-            return standings[n.standing] if gathers else "down"
+            is_gathering = self.hosted is None and self.mesh.hears(neighbour, now_s)
+            return STAGE_NAMES[neighbour.standing] if is_gathering else "down"
 
         return {
             "node": self.seat.name,
-            "state": standings[self.mesh.standing],
+            "state": STAGE_NAMES[self.mesh.standing],
             "round": self.mesh.round,
             "incarnation": self.mesh.incarnation,
             "run": self.mesh.run,
@@ -435,37 +448,37 @@ class PeerProcess:
             "bytes_in": self.mesh.bytes_in,
             "bytes_out": self.mesh.bytes_out,
             "counts": dict(self.mesh.counts),
-            "up": sum(n.up for n in self.mesh.neighbours.values()),
+            "up": sum(neighbour.up for neighbour in self.mesh.neighbours.values()),
             "neighbours": [
                 {
-                    "node": n.name,
-                    "where": self._seats[n.number].endpoint,
-                    "state": state(n),
-                    "round": n.round,
-                    "silent_s": min(now_s - n.heard_s, 1e9),
-                    "waiting": n.link.pending,
+                    "node": neighbour.name,
+                    "where": self._peers[neighbour.number].endpoint,
+                    "state": state(neighbour),
+                    "round": neighbour.round,
+                    "silent_s": min(now_s - neighbour.heard_s, 1e9),
+                    "waiting": neighbour.link.pending,
                 }
-                for n in self.mesh.neighbours.values()
+                for neighbour in self.mesh.neighbours.values()
             ],
         }
 
-    # -- Ends ------------------------------------------------------------------------------------
+    # -- Ending ----------------------------------------------------------------------------------
 
-    def _reached(self, now_s: float) -> str | None:
-        """Why the peer ends, if it does."""
+    def _find_stop_reason(self, now_s: float) -> str | None:
+        """Return why the peer should end, or None."""
         if self.leaving:
             return "interrupted"
-        if self._late:
+        if self._joined_too_late:
             return "it came too late"
         return None if self.hosted is None else self.policy.reached(self.hosted, now_s)
 
-    def _part(self, reason: str) -> str:
-        """Save, say goodbye."""
+    def _leave(self, reason: str) -> str:
+        """Save the final state and notify the neighbours."""
         now_s = time.monotonic()
         if self.hosted is not None:
             self.policy.end(self.hosted, reason)
         tell("ended", f"{self.seat.name} is done ({reason})", reason=reason)
-        self.mesh.leave(say.DONE if reason == "steps" else say.LEFT, now_s)
+        self.mesh.leave(messages.DONE if reason == "steps" else messages.LEFT, now_s)
         end_s = now_s + FAREWELL_S
         while time.monotonic() < end_s and (self.mesh.outbox or self.parts):
             self.send()
@@ -473,7 +486,7 @@ class PeerProcess:
         return reason
 
     def write_text(self, name: str, text: str) -> None:
-        """Write a file of its folder, all of it or nothing."""
+        """Write a file in the peer's folder atomically."""
         try:
             checkpoint.write_whole(self.folder / name, text.encode())
         except OSError as error:
@@ -481,7 +494,7 @@ class PeerProcess:
             raise StorageError(f"{path}: cannot be written ({error.strerror})") from None
 
     def close(self) -> None:
-        """Let go of everything; may be called twice."""
+        """Stop the node and release all resources. It may be called more than once."""
         if self._closed:
             return
         self._closed = True
@@ -496,6 +509,3 @@ class PeerProcess:
         if hasattr(self, "_wake"):
             os.close(self._wake)
         self._claim.close()
-
-
-EXACT = "exact"  # a file that says that all peers go on from one moment

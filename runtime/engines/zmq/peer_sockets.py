@@ -1,134 +1,144 @@
-"""The sockets of one peer: a ROUTER at which it listens, two DEALERS to each neighbour."""
+"""The sockets of one peer: a ROUTER to listen on, and two DEALERs per neighbour."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import zmq
 
 from offbeat.runtime.engines.zmq.alike import PeerAddress
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
 from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol
+from offbeat.runtime.engines.zmq.protocol.wire import Buffer
 from offbeat.runtime.engines.zmq.routes.direct import Way
 from offbeat.runtime.engines.zmq.routes.resolve import outward
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.engines.zmq.transport.listener import Listener
 from offbeat.runtime.experiment.engines import Liveness
 
-RECONNECT_MS = 100, 1000
-KNOCK_S = 2.0  # after a neighbour has refused this peer's key, before it knocks again
-MOST_UNASKED = 2**16  # messages of a neighbour where none are awaited, at a look
+RECONNECT_MS = (100, 1000)  # the first and the longest interval
+AUTH_RETRY_S = 2.0  # before reconnecting to a neighbour that rejected this peer's key
+MAX_REPLIES = 2**16  # read from one DEALER at a time, where few are expected
 
 
 class PeerSockets(Listener):
-    """See the module.
+    """Listens for neighbours, and connects to each with one socket for data and one for heartbeats.
 
     Args:
-        seats, me: all nodes, and which of them this is.
-        liveness, most_bytes, neighbours, folder: see ``Listener``.
+        peers: The names and addresses of all nodes.
+        me: This peer's index among them.
+        liveness: The timeouts.
+        most_bytes: The most unread bytes that a connection may have.
+        neighbours: The number of neighbours.
+        folder: The folder of keys, or None.
     """
 
     protocol: PeerProtocol
 
     def __init__(
         self,
-        seats: Sequence[PeerAddress],
+        peers: Sequence[PeerAddress],
         me: int,
         liveness: Liveness,
         most_bytes: int,
         neighbours: int,
         folder: Path | None,
     ) -> None:
-        super().__init__(liveness, most_bytes, neighbours, folder, seats[me].name)
-        self._seats = seats
-        self._dealers: dict[tuple[int, bool], zmq.Socket] = {}  # whether for beats
-        self._knocks: dict[int, float] = {}  # neighbour -> when to knock again
-        self._ways: dict[int, Way] = {}  # to neighbours
-        self._broken: set[int] = set()  # neighbours for whom what was on its way may be lost
+        super().__init__(liveness, most_bytes, neighbours, folder, peers[me].name)
+        self._peers = peers
+        self._dealers: dict[tuple[int, bool], zmq.Socket] = {}  # by neighbour and "for heartbeats"
+        self._retry_at_s: dict[
+            int, float
+        ] = {}  # when to retry each neighbour that rejected the key
+        self._routes: dict[int, Way] = {}
+        self._broken: set[int] = set()  # neighbours whose messages in flight may have been lost
 
     def open(self, protocol: PeerProtocol, bind: str, linger_ms: int) -> None:
-        """Listen, and speak to the neighbours; words outlive the process by ``linger_ms``."""
+        """Listen at ``bind`` and connect to the neighbours. Closing waits up to ``linger_ms``."""
         protocol.room = self.room
         for j in protocol.neighbours:
-            self._ways[j] = outward(self._seats[j].endpoint, self._folder, self._name)
-            for beats in (False, True):
+            self._routes[j] = outward(self._peers[j].endpoint, self._folder, self._name)
+            for for_heartbeats in (False, True):
                 dealer = sockets.limited(self.context, zmq.DEALER, self._liveness)
-                if not beats:
-                    sockets.patient(dealer, len(self._ways[j].streams))
+                if not for_heartbeats:
+                    sockets.patient(dealer, len(self._routes[j].streams))
                 dealer.reconnect_ivl, dealer.reconnect_ivl_max = RECONNECT_MS
                 dealer.linger = linger_ms
                 if self.own is not None and self._folder is not None:
-                    theirs = keys.public(self._folder, self._seats[j].name)
-                    keys.as_client(dealer, self.own, theirs)
-                self._dealers[j, beats] = dealer
-                seen = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
-                seen |= zmq.EVENT_CONNECTED if len(self._ways[j].streams) > 1 else 0
-                self.guard.watch(dealer, sockets.FAILED if beats else seen, (j, beats))
-                self._connect(j, beats)
+                    their_key = keys.public(self._folder, self._peers[j].name)
+                    keys.as_client(dealer, self.own, their_key)
+                self._dealers[j, for_heartbeats] = dealer
+                events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
+                events |= zmq.EVENT_CONNECTED if len(self._routes[j].streams) > 1 else 0
+                self.guard.watch(
+                    dealer, sockets.FAILED if for_heartbeats else events, (j, for_heartbeats)
+                )
+                self._connect(j, for_heartbeats)
         self.listen(protocol, bind, 0)
 
-    def post(self, j: int, beats: bool, frames: list[Any]) -> bool:
-        """Send to a neighbour; answers False where it takes nothing now."""
-        if sent := not sockets.send(self._dealers[j, beats], frames):
+    def post(self, j: int, for_heartbeats: bool, frames: list[Buffer]) -> bool:
+        """Send to neighbour ``j``; return False if its socket cannot take the message now."""
+        if sent := not sockets.send(self._dealers[j, for_heartbeats], frames):
             self.protocol.bytes_out += sockets.size(frames)
         return sent
 
     def room(self, j: int) -> int:
-        """For how many messages to a neighbour there is room, if none is on its way there yet."""
-        if len(self._ways[j].streams) == 1:
+        """Return how many more messages the connection to neighbour ``j`` can take."""
+        if len(self._routes[j].streams) == 1:
             return WINDOW
-        posted = any(to == j and not beats for to, beats, _ in self.protocol.outbox)
+        posted = any(
+            to == j and not for_heartbeats for to, for_heartbeats, _ in self.protocol.outbox
+        )
         return int(not posted and sockets.takes(self._dealers[j, False]))
 
-    def reconnect(self, j: int, beats: bool) -> None:
-        """Connect anew to a neighbour."""
-        for stream in self._streams(j, beats):
-            with suppress(zmq.ZMQError):  # where ZeroMQ has given it up altogether
-                self._dealers[j, beats].disconnect(stream)
-        self._connect(j, beats)
+    def reconnect(self, j: int, for_heartbeats: bool) -> None:
+        """Replace the connection to neighbour ``j``, dropping its queued messages."""
+        for stream in self._streams(j, for_heartbeats):
+            with suppress(zmq.ZMQError):  # ZeroMQ may already have dropped the endpoint
+                self._dealers[j, for_heartbeats].disconnect(stream)
+        self._connect(j, for_heartbeats)
 
-    def _connect(self, j: int, beats: bool) -> None:
-        for stream in self._streams(j, beats):
-            sockets.connected(self._dealers[j, beats], stream)
-        if not beats:
+    def _connect(self, j: int, for_heartbeats: bool) -> None:
+        for stream in self._streams(j, for_heartbeats):
+            sockets.connected(self._dealers[j, for_heartbeats], stream)
+        if not for_heartbeats:
             self._broken.add(j)
 
-    def _streams(self, j: int, beats: bool) -> list[str]:
-        return self._ways[j].streams[: 1 if beats else None]
+    def _streams(self, j: int, for_heartbeats: bool) -> list[str]:
+        return self._routes[j].streams[: 1 if for_heartbeats else None]
 
     def check(self) -> None:
-        """Raise Refused where a way to a neighbour is closed to this process."""
-        for way in self._ways.values():
-            way.check()
+        """Raise Refused if a route to a neighbour has rejected this process."""
+        for route in self._routes.values():
+            route.check()
 
     def close(self, linger_ms: int | None = None) -> None:
         super().close(linger_ms)
-        for way in self._ways.values():
-            way.close()
+        for route in self._routes.values():
+            route.close()
 
     def knock(self, now_s: float) -> Iterator[tuple[int, int | None]]:
-        """Neighbours whose connection is made anew (None), or that refuse this peer, and how."""
-        for j in [j for j, when_s in self._knocks.items() if now_s >= when_s]:
-            del self._knocks[j]
-            for beats in (False, True):
-                self.reconnect(j, beats)
+        """Yield (neighbour, None) for each new connection, and (neighbour, event) for a refusal."""
+        for j in [j for j, when_s in self._retry_at_s.items() if now_s >= when_s]:
+            del self._retry_at_s[j]
+            for for_heartbeats in (False, True):
+                self.reconnect(j, for_heartbeats)
         for (j, _), dealer in self._dealers.items():
-            # Also where nothing is to come: what a socket was disconnected from stays connected
-            # until the end of what could be read is seen.
-            for _ in range(MOST_UNASKED):
+            # Read even where nothing is expected: after ``disconnect``, ZeroMQ keeps the old
+            # connection until its incoming queue has been read to the end.
+            for _ in range(MAX_REPLIES):
                 if (frames := sockets.receive(dealer)) is None:
                     break
                 self.protocol.refused(j, frames)
-        for (j, beats), event, value in self.guard.heard():
-            if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # after which ZeroMQ does not
-                self._knocks.setdefault(j, now_s + KNOCK_S)
-            if beats:
+        for (j, for_heartbeats), event, value in self.guard.heard():
+            if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # ZeroMQ does not retry after this
+                self._retry_at_s.setdefault(j, now_s + AUTH_RETRY_S)
+            if for_heartbeats:
                 yield j, event
             elif event == zmq.EVENT_CONNECTED:
                 sockets.shallow(value)
             elif event == zmq.EVENT_DISCONNECTED:
                 self._broken.add(j)
-            elif j in self._broken:  # else it is one more stream
+            elif j in self._broken:  # otherwise it is an additional stream
                 self._broken.remove(j)
                 yield j, None

@@ -1,18 +1,20 @@
-"""What a peer process does beside taking part: it keeps its records, or does what a driver says."""
+"""The two roles of a peer process: controlled by a driver, or standalone with its own records."""
 
 import json
 import math
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from logging import WARNING
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from offbeat.core import state as trees
 from offbeat.core.errors import StorageError
 from offbeat.core.logs import Note, tell
-from offbeat.runtime.engines.zmq.protocol import messages as say
+from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
 from offbeat.runtime.experiment.checks import of_peers, refuse
 from offbeat.runtime.experiment.experiment import Experiment
@@ -29,23 +31,26 @@ from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.scope import use_scope
 
-LEAVE_S = 10.0  # for the node's state, once the process is asked to end
-FAREWELL_S = 0.5  # for the last words to be on their way
-MOST_WATCHERS = 16  # whose reports are on their way at a time
+if TYPE_CHECKING:
+    from offbeat.runtime.engines.zmq.peer import PeerProcess
+
+LEAVE_S = 10.0  # to get the node's state once the process is asked to exit
+FAREWELL_S = 0.5  # to send the last messages
+MAX_DRIVERS = 16  # drivers whose last report is cached
+
+# Identifiers of the two queries for the node's state.
+PERIODIC_SAVE = 0
+FINAL_SAVE = 1
 
 
 class Driven:
-    """A driver says when the node begins and how far it may go, and takes its reports.
+    """A peer whose driver starts it, limits its rounds and collects its reports."""
 
-    Args:
-        peer: the process, a ``PeerProcess``.
-    """
-
-    linger_ms = 0  # how long words that are not sent yet outlive the process
-    folder: Any = None  # of the records; None: they are somebody else's
+    linger_ms = 0  # how long closing waits for unsent messages
+    folder: Path | None = None  # of its records; None if the driver keeps them
     loop_model: LoopModel | None = None  # set if the node is a user's training loop
 
-    def __init__(self, peer: Any) -> None:
+    def __init__(self, peer: "PeerProcess") -> None:
         self.peer, self.experiment = peer, peer.experiment
         self.records = Records(
             self.experiment.fleet,
@@ -53,31 +58,31 @@ class Driven:
             self.experiment.record.trace,
             seed=self.experiment.seed,
         )
-        self.limit: float = 0  # rounds that the node may begin
-        self._replies: dict[bytes, tuple[int, bytes]] = {}  # watcher -> its last answer
-        self._zero_s: float | None = None  # of the monotonic clock, when the run began
+        self.limit: float = 0  # the node may begin rounds below it
+        self._replies: dict[bytes, tuple[int, bytes]] = {}  # address -> last question and report
+        self._zero_s: float | None = None  # the monotonic clock at the start of the run
 
     @staticmethod
     def check(experiment: Experiment) -> None:
-        """Raise ConfigError where it cannot do with ``experiment``."""
+        """Raise ConfigError if ``experiment`` cannot run in this role."""
 
     def now_s(self, state: dict[str, Any] | None) -> float | None:
-        """The seconds of the run at which the node begins; None: it must not yet."""
+        """Return the run's time for the node to start at, or None if it must not start yet."""
         if self._zero_s is None:
             return None
         return (time.monotonic() - self._zero_s) / self.experiment.pace
 
     def begin(self, state: dict[str, Any] | None) -> None:
-        """The node is about to begin, from a checkpoint's ``state`` or anew."""
+        """Called before the node starts, with its checkpoint if it has one."""
 
     def begun(self) -> None:
-        """The node has begun."""
+        """Called after the node has started."""
 
-    def look(self, hosted: NodeLoop, now_s: float) -> None:
-        """What is not urgent."""
+    def poll(self, node_loop: NodeLoop, now_s: float) -> None:
+        """Called regularly while the node runs."""
 
-    def _do(self, incarnation: int, commands: list[list[Any]]) -> None:
-        """What a driver wants of the process that was started as ``incarnation``."""
+    def _execute(self, incarnation: int, commands: list[list[Any]]) -> None:
+        """Execute a driver's commands, unless they are meant for an earlier incarnation."""
         if incarnation != self.peer.mesh.incarnation:
             return
         for command in map(decode_command, commands):
@@ -86,66 +91,67 @@ class Driven:
             elif self.peer.hosted is not None:
                 self.peer.hosted.execute(command)
 
-    def watched(self, address: bytes, node: str, body: say.Watch) -> None:
-        """``node`` wants to drive this peer."""
+    def on_driver_request(self, address: bytes, node: str, body: messages.Watch) -> None:
+        """Handle a driver's request, and queue the report. A repeated request gets the same one."""
         peer, last = self.peer, self._replies.get(address)
         if last is None or last[0] != body.question:
-            self._do(*json.loads(body.commands))
-            if len(self._replies) >= MOST_WATCHERS:
+            self._execute(*json.loads(body.commands))
+            if len(self._replies) >= MAX_DRIVERS:
                 self._replies.clear()
             last = self._replies[address] = body.question, trees.dumps(trees.dump(self._report()))
         data = np.frombuffer(last[1], np.uint8)
-        for at in range(0, len(data), PIECE_BYTES):
-            part = data[at : at + PIECE_BYTES]
-            piece = say.Told(body.question, at, at + len(part) == len(data))
+        for offset in range(0, len(data), PIECE_BYTES):
+            part = data[offset : offset + PIECE_BYTES]
+            piece = messages.Told(body.question, offset, offset + len(part) == len(data))
             peer.parts.append((address, peer.packed("told", piece, {"part": part})))
 
     def _report(self) -> dict[str, Any]:
-        """What happened since the last report."""
+        """Return the node's report as a dictionary that can be serialised."""
         peer = self.peer
         report = NodeReport() if peer.hosted is None else peer.hosted.report(0.0)
         peer.mesh.round = report.rounds.get(peer.me, peer.mesh.round)
         rows = np.array(report.rows, float).reshape(-1, 7)
         return {**vars(report), "rows": rows, "incarnation": peer.mesh.incarnation}
 
-    def reached(self, hosted: NodeLoop, now_s: float) -> str | None:
-        """Why the peer ends, if it does."""
+    def reached(self, node_loop: NodeLoop, now_s: float) -> str | None:
+        """Return why the peer should end, or None."""
         return None
 
-    def end(self, hosted: NodeLoop, reason: str) -> None:
-        """The peer ends, as ``Result.reason`` says."""
+    def end(self, node_loop: NodeLoop, reason: str) -> None:
+        """Called when the peer ends, with a reason as in ``Result.reason``."""
 
     def facts(self) -> dict[str, Any]:
-        """What ``offbeat status`` is told."""
+        """Return the node's fields for ``offbeat status``."""
         return {"loss": None, "bytes": 0, "jobs": 0, "spent_s": [0.0, 0]}
 
     def close(self) -> None:
-        """Let go of everything."""
+        """Close the records."""
         self.records.close()
 
 
 class Keeping(Driven):
-    """The peer keeps its own records and checkpoints, and ends by itself."""
+    """A peer that keeps its own records and checkpoints, and decides when to end."""
 
     linger_ms = round(1000 * FAREWELL_S)
 
-    def __init__(self, peer: Any) -> None:
+    def __init__(self, peer: "PeerProcess") -> None:
         self.folder = peer.folder
         super().__init__(peer)
         self._identity = self.experiment.identity()
         self._revision = REVISION
         self.limit = self.experiment.ends.steps or math.inf
         self._evaluations = Evaluations(self.experiment, recorded=True)
-        self._side = ThreadPoolExecutor(1)  # evaluates and saves
+        self._background = ThreadPoolExecutor(1)  # evaluates and saves
         self._last_report = NodeReport()
-        self._spent = 0.0, 0  # seconds, jobs
+        self._spent_s = 0.0
+        self._jobs_done = 0
         record = self.experiment.record
         self._saves = checkpoint.Attempts(record.max_failed_saves, record.save_every_s)
         self._saving: Future[None] | None = None
         self._save_s = time.monotonic()
         self._evaluating: Future[dict[str, Any]] | None = None
-        self._newest: tuple[int, int, float, Any, Any] | None = None  # model that is to be, next
-        self._last: dict[str, Any] = {}  # metrics
+        self._newest: tuple[int, int, float, NDArray, NDArray | None] | None = None  # to evaluate
+        self._last_metrics: dict[str, Any] = {}
 
     @staticmethod
     def check(experiment: Experiment) -> None:
@@ -166,28 +172,28 @@ class Keeping(Driven):
     def begun(self) -> None:
         self.peer.write_text("experiment.toml", stamp_settings(self.experiment.toml()))
         if self.loop_model is None:
-            write_task_files(self.folder, self.experiment.task)
+            write_task_files(self.peer.folder, self.experiment.task)
         self._save_s = time.monotonic()
 
-    def watched(self, address: bytes, node: str, body: say.Watch) -> None:
-        why = f"{node} would watch this peer, which nobody does"
+    def on_driver_request(self, address: bytes, node: str, body: messages.Watch) -> None:
+        why = f"{node} tried to drive this peer, which runs standalone"
         fields = {"member": node, "reason": "unknown_kind", "why": why}
         self.peer.mesh.notes.append(Note("rejected", why, fields))
 
-    def look(self, hosted: NodeLoop, now_s: float) -> None:
-        self._keep(hosted.report(0.0))
+    def poll(self, node_loop: NodeLoop, now_s: float) -> None:
+        self._record(node_loop.report(0.0))
         if now_s - self._save_s >= self._saves.wait_s and not self._saving:
             self._save_s = now_s
-            hosted.query(0, "state")
+            node_loop.query(PERIODIC_SAVE, "state")
 
-    def _keep(self, report: NodeReport) -> None:
-        """Write down what happened."""
+    def _record(self, report: NodeReport) -> None:
+        """Record a report, and start or finish the background evaluation and save."""
         report.check()
         self._last_report = report
         self.peer.mesh.round = report.rounds.get(self.peer.me, 0)
         self.records.rows += report.rows
-        spent_s, jobs = self._spent
-        self._spent = spent_s + sum(row[6] - row[5] for row in report.rows), jobs + len(report.rows)
+        self._spent_s += sum(end_s - start_s for *_, start_s, end_s in report.rows)
+        self._jobs_done += len(report.rows)
         for loss in report.losses:
             self.experiment.task.report(loss)
         if report.inputs and self.experiment.record.trace:
@@ -196,32 +202,36 @@ class Keeping(Driven):
             saved, self._saving = self._saving, None
             with self._saves.bear():
                 saved.result()
-        if 0 in report.answers:
+        if PERIODIC_SAVE in report.answers:
             try:
-                self._saving = self._side.submit(self._write, self._whole(report.answers[0]))
+                state = self._build_state(report.answers[PERIODIC_SAVE])
+                self._saving = self._background.submit(self._write, state)
             except StorageError as error:
                 self._saving = Future()
                 self._saving.set_exception(error)
         if self._evaluating is not None and self._evaluating.done():
-            self._last = self._evaluating.result()
-            self.records.add(self._last)
+            self._last_metrics = self._evaluating.result()
+            self.records.add(self._last_metrics)
             self._evaluating = None
         if report.models:
-            self._newest = report.models[-1]  # those before it are too many for this machine
+            self._newest = report.models[-1]  # skip older ones if evaluation cannot keep up
         if self._newest is not None and self._evaluating is None:
             (k, _, time_s, x, buffers), self._newest = self._newest, None
-            self._evaluating = self._side.submit(self._evaluate_with, buffers, k, time_s, x)
+            self._evaluating = self._background.submit(self._evaluate_with, buffers, k, time_s, x)
 
-    def _evaluate_with(self, buffers: Any, k: int, time_s: float, x: Any) -> dict[str, Any]:
+    def _evaluate_with(
+        self, buffers: NDArray | None, k: int, time_s: float, x: NDArray
+    ) -> dict[str, Any]:
         with use_scope(self._evaluations.scope(x, buffers, final=k >= self.limit)):
             return self._evaluate(k, time_s, x)
 
-    def _evaluate(self, k: int, time_s: float, x: Any) -> dict[str, Any]:
+    def _evaluate(self, k: int, time_s: float, x: NDArray) -> dict[str, Any]:
         counts = self._counts()
         row = {"time_s": time_s, "step": k, "gradients": k * self.experiment.work.steps}
         return row | guarded(self.experiment.task).evaluate(x) | {"bytes": counts.get("bytes", 0)}
 
-    def _whole(self, answer: Any) -> dict[str, Any]:
+    def _build_state(self, answer: dict[int, dict[str, Any]]) -> dict[str, Any]:
+        assert self.peer.hosted is not None
         return {
             "node": answer[self.peer.me],
             "step": self.peer.mesh.round,
@@ -234,13 +244,14 @@ class Keeping(Driven):
 
     def _write(self, state: dict[str, Any]) -> None:
         node = make_node(self.experiment, self.peer.me)
-        node.limit = 0  # it is only looked at
+        node.limit = 0  # this copy is only read
         node.restore(state["node"]["node"])
-        if node.joining:  # it has nothing yet, and an older checkpoint may
+        if node.joining:  # it has no model yet, so keep any older checkpoint
             return
         state["x"] = node.model
         if (layout := node.task.buffer_layout) is not None:
-            buffers: Any = self._evaluations.report_buffers(node.model, node.buffers)
+            buffers = self._evaluations.report_buffers(node.model, node.buffers)
+            assert buffers is not None
             state["buffers"] = layout.unpack(buffers)
         if self.loop_model is not None:
             state |= self.loop_model.state()
@@ -251,46 +262,47 @@ class Keeping(Driven):
         except OSError as error:
             raise StorageError(
                 f"{self.peer.folder / 'checkpoint'}: cannot be written ({error.strerror}); the "
-                "last checkpoint is intact: make room or mend the rights, then start the peer again"
+                "last checkpoint is intact. Free some disk space or fix the permissions, then "
+                "start the peer again."
             ) from None
 
-    def reached(self, hosted: NodeLoop, now_s: float) -> str | None:
+    def reached(self, node_loop: NodeLoop, now_s: float) -> str | None:
         peer, stop = self.peer, self.experiment.stop
         if stop.wall_s is not None and now_s - peer.began_s >= stop.wall_s:
             return "wall time"
-        if stop.seconds is not None and hosted.now_s() >= stop.seconds:
+        if stop.seconds is not None and node_loop.now_s() >= stop.seconds:
             return "seconds"
         done = self._last_report.rests and peer.mesh.round >= self.limit
-        if peer.mesh.standing == say.RUNNING and done:
-            peer.mesh.leave(say.DONE, now_s)
-        busy = peer.mail or self._evaluating is not None  # the last round's model is looked at
-        if peer.mesh.standing == say.DONE and peer.mesh.finished(now_s) and not busy:
+        if peer.mesh.standing == messages.RUNNING and done:
+            peer.mesh.leave(messages.DONE, now_s)
+        busy = peer.mail or self._evaluating is not None  # wait for the final evaluation
+        if peer.mesh.standing == messages.DONE and peer.mesh.finished(now_s) and not busy:
             return "steps"
         return None
 
-    def end(self, hosted: NodeLoop, reason: str) -> None:
-        self._last_state(hosted)
-        summary = {"reason": reason, "round": self.peer.mesh.round, **self._last}
+    def end(self, node_loop: NodeLoop, reason: str) -> None:
+        self._save_final_state(node_loop)
+        summary = {"reason": reason, "round": self.peer.mesh.round, **self._last_metrics}
         summary |= {"counts": {**self._counts(), **self.peer.mesh.counts}}
         self.peer.write_text("summary.json", json.dumps(summary, indent=1) + "\n")
 
-    def _last_state(self, hosted: NodeLoop) -> None:
+    def _save_final_state(self, node_loop: NodeLoop) -> None:
         """Write the last checkpoint."""
         if self._saving is not None:
-            self._saving.exception()  # whatever came of it: the state is saved once more
+            self._saving.exception()  # wait for it; the state is saved again whatever happened
         self._saving = None
-        hosted.query(1, "state")
+        node_loop.query(FINAL_SAVE, "state")
         end_s = time.monotonic() + LEAVE_S
         while time.monotonic() < end_s:
-            report = hosted.report(0.1)
-            report.answers.pop(0, None)  # of a save that was due: this one is newer
-            self._keep(report)
-            if 1 in report.answers:
-                self._write(self._whole(report.answers[1]))
+            report = node_loop.report(0.1)
+            report.answers.pop(PERIODIC_SAVE, None)  # the final one is newer
+            self._record(report)
+            if FINAL_SAVE in report.answers:
+                self._write(self._build_state(report.answers[FINAL_SAVE]))
                 return
             self.peer.mesh.tick(time.monotonic())
             self.peer.send()
-        why = "its job takes too long; the checkpoint is an older one"
+        why = "its job takes too long, so the checkpoint is an older one"
         text = f"{self.peer.seat.name}: {why}"
         tell("save_failed", text, WARNING, failed=1, most=1, why=why)
 
@@ -298,14 +310,14 @@ class Keeping(Driven):
         return self._last_report.counts.get(self.peer.me, {})
 
     def facts(self) -> dict[str, Any]:
-        loss = self._last.get("loss", math.nan)
+        loss = self._last_metrics.get("loss", math.nan)
         return {
-            "loss": loss if math.isfinite(loss) else None,  # JSON has no other numbers
+            "loss": loss if math.isfinite(loss) else None,  # JSON has no NaN
             "bytes": self._counts().get("bytes", 0),
-            "jobs": self._spent[1],
-            "spent_s": list(self._spent),
+            "jobs": self._jobs_done,
+            "spent_s": [self._spent_s, self._jobs_done],
         }
 
     def close(self) -> None:
-        self._side.shutdown()
+        self._background.shutdown()
         super().close()

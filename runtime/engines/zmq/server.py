@@ -1,12 +1,13 @@
-"""The compute backend of machines: a ROUTER socket, and the protocol whose bytes it moves.
+"""The ZeroMQ compute backend: runs the server protocol on a ROUTER socket.
 
-The socket is drained on its own descriptor, in the run's thread: no other loop, no queue between
-threads.  While the run evaluates or saves, messages wait in the socket.
+The run's own thread waits on the socket's file descriptor, so there is no event loop and no
+queue between threads. While the run evaluates or saves, messages wait in the socket.
 """
 
 import select
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from importlib.metadata import version
 from itertools import takewhile
 from logging import WARNING, getLogger
@@ -40,48 +41,47 @@ if TYPE_CHECKING:
     from offbeat.runtime.experiment.experiment import Experiment
 
 log = getLogger("offbeat.net")
-LATE = 2  # ticks that the clock may wait for the end of what is there to be read
-WAIT_S = 0.5  # for the first loop, before signals are looked at
-FIRST = -1  # serial of the job that asks for a model, and is none of the run's
-START_S = 60.0  # for the workers of this machine to be there
-GOODBYE_S = 1.0  # for members to hear that the server stops,
-FAREWELL_S = 60.0  # or that the run is over: one that computes, and lives, hears it afterwards
+MAX_TICK_DELAY = 2  # ticks by which timers may be late while the socket is being drained
+WAIT_S = 0.5  # a wait for the first training loop is interrupted this often, to handle signals
+MODEL_REQUEST = -1  # serial of the job that asks for the initial model; not a job of the run
+START_S = 60.0  # for local workers to join
+GOODBYE_S = 1.0  # for members to acknowledge that the server stops
+FAREWELL_S = 60.0  # or that the run is over, which a busy worker does after its job
 
 
 class ZmqBackend(ComputeBackend):
-    """Workers on this and other machines, over ZeroMQ.
+    """Computes jobs on workers that connect over ZeroMQ, from this machine or others.
 
     Args:
-        experiment: what they compute.
-        options: see ``engines.zmq``.
-        folder: of the run.
+        experiment: The run's settings.
+        options: The engine's options.
+        folder: The run directory, if there is one.
 
     Raises:
-        ConfigError: the task cannot be sent as text; the address cannot be had, or not without
-            keys.
-        Fenced: another server runs this folder.
-        Refused: keys are not checked.
+        ConfigError: The task has no spec string, or the address is unavailable or needs keys.
+        Fenced: Another server is using the folder.
+        Refused: Authentication is not being enforced.
     """
 
     def __init__(self, experiment: "Experiment", options: "Zmq", folder: Path | None) -> None:
         liveness = Liveness(options.suspect_after_s)
-        folder_of_keys = Path(options.keys).expanduser() if options.keys else None
-        self._way = inward(options.bind, folder_of_keys, keys.SERVER)
+        key_folder = Path(options.keys).expanduser() if options.keys else None
+        self._way = inward(options.bind, key_folder, keys.SERVER)
         portable(experiment, "workers")
         x = experiment.task.initial(experiment.seed)
-        spoken = of_work(experiment.task, x, experiment.work, experiment.moments_stay)
+        kinds = of_work(experiment.task, x, experiment.work, experiment.moments_stay)
         self._nursery: Nursery | None = None
-        self._done, self._stop_reason = False, "the server stops"
+        self._done, self._stop_reason = False, "the server is stopping"
         self._claim = Claim(folder)
         identify(run=self._claim.run, node=SERVER, incarnation=self._claim.incarnation)
         self._ears = Listener(
-            liveness, needs(spoken), experiment.fleet.workers, folder_of_keys, keys.SERVER
+            liveness, needs(kinds), experiment.fleet.workers, key_folder, keys.SERVER
         )
         try:
             self._hub = ServerProtocol(
                 self._claim.run,
                 experiment.toml(),
-                spoken,
+                kinds,
                 experiment.fleet.workers,
                 self._claim.incarnation,
                 liveness,
@@ -90,24 +90,26 @@ class ZmqBackend(ComputeBackend):
             )
             self._hub.unsent = self._ears.guard.unsent
             self._ears.listen(self._hub, self._way.endpoint, sockets.FAILED)
-            here = self._ears.endpoint
-            self.endpoint = self._way.open(here, self._claim, options.suspect_after_s)
-            # To ask for it takes as long as a message.
-            self._descriptor = self._ears.router.fileno()
-            self._own_knocks = int(self._ears.gate is not None)  # of handshakes that were refused
+            self.endpoint = self._way.open(
+                self._ears.endpoint, self._claim, options.suspect_after_s
+            )
+            self._descriptor = self._ears.router.fileno()  # cached: it costs as much as a message
+            # The authenticator's self-test causes one refused handshake, which is not reported.
+            self._self_test_refusals = int(self._ears.gate is not None)
             now_s = time.monotonic()
-            self._tick_s = self._look_s = now_s
-            self._alone_s, self._reminder = now_s, Reminder()  # since when nobody is here
-            self._most_idle_s = options.most_idle_s
+            self._next_tick_s = self._next_check_s = now_s
+            self._alone_s = now_s  # since when there has been no member
+            self._reminder = Reminder()
+            self._max_idle_s = options.most_idle_s
             text = f"server {self._claim.incarnation} listens at {self.endpoint}"
             tell("listens", text, endpoint=self.endpoint)
-            self._meet_all(experiment, options, folder)
+            self._start_workers(experiment, options, folder)
         except BaseException:
             self.close()
             raise
 
-    def _meet_all(self, experiment: "Experiment", options: "Zmq", folder: Path | None) -> None:
-        """Begin workers of this machine, and let the run begin when they, or a loop, are there."""
+    def _start_workers(self, experiment: "Experiment", options: "Zmq", folder: Path | None) -> None:
+        """Start the local workers, and wait until they or a training loop have joined."""
         slots = experiment.fleet.workers
         loops = experiment.own_loops
         count = options.processes
@@ -116,70 +118,82 @@ class ZmqBackend(ComputeBackend):
         if count is None:
             count = 0 if loops else slots
         if count:
-            words = (keys.knock(self.endpoint), str(count), options.keys)
-            self._nursery = Nursery("worker", *words)
-            self._await_all(min(count, slots))
+            self._nursery = Nursery("worker", keys.knock(self.endpoint), str(count), options.keys)
+            self._wait_for_workers(min(count, slots))
         if loops:
             self._meet(experiment, folder)
 
-    def _await_all(self, count: int) -> None:
-        """Let the run begin when the workers of this machine are there."""
-        hub, end_s, here = self._hub, time.monotonic() + START_S, set[int]()
-        absent, hub.events = hub.events, []
-        while len(here) < count and time.monotonic() < end_s:
-            for event in self.collect(sockets.LINGER_MS / 1000):
-                (here.add if isinstance(event, ProcessReady) else here.discard)(event.worker)  # type: ignore[union-attr]
-        hub.events[:0] = [event for event in absent if event.worker not in here]  # type: ignore[union-attr]
+    def _wait_for_workers(self, count: int) -> None:
+        """Wait until ``count`` workers have joined, or for START_S."""
+        deadline_s = time.monotonic() + START_S
+        with self._before_run() as joined:
+            while len(joined) < count and time.monotonic() < deadline_s:
+                for event in self.collect(sockets.LINGER_MS / 1000):
+                    if isinstance(event, ProcessReady):
+                        joined.add(event.worker)
+                    elif isinstance(event, ProcessLost):
+                        joined.discard(event.worker)
+
+    @contextmanager
+    def _before_run(self) -> Iterator[set[int]]:
+        """Yield a set for the workers that join; the run later sees only the others as absent."""
+        absent = [event for event in self._hub.events if isinstance(event, ProcessLost)]
+        self._hub.events = []
+        joined: set[int] = set()
+        yield joined
+        self._hub.events[:0] = [event for event in absent if event.worker not in joined]
 
     def _meet(self, experiment: "Experiment", folder: Path | None) -> None:
-        """Wait until the loops' model is known: its shapes, its constants and where it begins."""
-        hub, task = self._hub, experiment.task
+        """Wait until the training loops' model is known: its shapes, constants and start."""
+        protocol, task = self._hub, experiment.task
         self.loop_model = LoopModel(folder)
-        hub.dim = len(task.initial(experiment.seed))
+        protocol.dim = len(task.initial(experiment.seed))
         if isinstance(task, External) and task.shapes:
-            hub.shapes = shapes.write(task.shapes)
+            protocol.shapes = shapes.write(task.shapes)
         constants = None
         if folder is not None and model_files.can_resume(folder):
-            hub.shapes = shapes.write(model_files.read_layout(folder))
-            hub.frozen, hub.changing = model_files.read_frozen(folder)
+            protocol.shapes = shapes.write(model_files.read_layout(folder))
+            protocol.frozen, protocol.changing = model_files.read_frozen(folder)
         else:
             constants = self._ask_for_model(experiment)
-        layout = shapes.read(hub.shapes)
+        layout = shapes.read(protocol.shapes)
         if isinstance(task, External):
             task.arrange(layout)
         self.loop_model.start(layout, constants)
 
     def _ask_for_model(self, experiment: "Experiment") -> bytes | None:
-        """Give the first loop a job of no steps, and return the constants that it sends.
+        """Give the first loop a job of zero steps, and return the constants that it sends.
 
-        Its result also has the loop's parameters, where the run begins if the task does not say.
+        Its result also has the loop's parameters, which the run starts from unless the task has
+        its own.
         """
-        hub, task = self._hub, experiment.task
+        task = experiment.task
         x = task.initial(experiment.seed)
-        absent, hub.events, here = hub.events, [], set[int]()
         asked: int | None = None
         result: Job | None = None
-        while result is None:
-            for event in self.collect(WAIT_S):
-                if isinstance(event, ProcessReady):
-                    here.add(event.worker)
-                elif isinstance(event, ProcessLost):
-                    here.discard(event.worker)
-                    asked = None if asked == event.worker else asked
-                elif isinstance(event, Job) and result is None:
-                    if not isinstance(task, External) or task.start is not None:
-                        result = event
-                    elif finite(event.payload):
-                        task.begin(x - event.payload)
-                        result = event
-                    else:
-                        log.warning(
-                            "the model of worker %s is not finite; waiting for another loop", asked
-                        )
-            if result is None and asked is None and here:
-                asked = min(here)
-                self.submit(Job(FIRST, asked, 0, x).addressed(asked, 0, 0))
-        hub.events[:0] = [event for event in absent if event.worker not in here]  # type: ignore[union-attr]
+        with self._before_run() as joined:
+            while result is None:
+                for event in self.collect(WAIT_S):
+                    if isinstance(event, ProcessReady):
+                        joined.add(event.worker)
+                    elif isinstance(event, ProcessLost):
+                        joined.discard(event.worker)
+                        if asked == event.worker:
+                            asked = None
+                    elif isinstance(event, Job) and result is None:
+                        if not isinstance(task, External) or task.start is not None:
+                            result = event
+                        elif finite(event.payload):
+                            task.begin(x - event.payload)
+                            result = event
+                        else:
+                            log.warning(
+                                "the model of worker %s is not finite; waiting for another loop",
+                                asked,
+                            )
+                if result is None and asked is None and joined:
+                    asked = min(joined)
+                    self.submit(Job(MODEL_REQUEST, asked, 0, x).addressed(asked, 0, 0))
         return result.constants
 
     # -- ComputeBackend ------------------------------------------------------------------------
@@ -193,18 +207,18 @@ class ZmqBackend(ComputeBackend):
         self._send()
 
     def collect(self, timeout_s: float) -> Sequence[ComputeEvent]:
-        hub, descriptor = self._hub, [self._descriptor]
+        protocol, descriptor = self._hub, [self._descriptor]
         end_s = time.monotonic() + timeout_s
         while True:
             # Return each result at once, so that its worker gets a job while others are read.
-            empty = self._ears.drain(self._send, until=hub.events)
-            # What was not acknowledged is sent again only once all that came has been read; but
-            # who never stops talking does not stop the clock.
-            if (now_s := time.monotonic()) >= self._tick_s + (
-                0 if empty else LATE * hub.liveness.tick_s
-            ):
+            empty = self._ears.drain(self._send, until=protocol.events)
+            # Retransmit only after reading all acknowledgements, but do not let a stream of
+            # messages delay the timers for long.
+            now_s = time.monotonic()
+            allowed_delay_s = 0 if empty else MAX_TICK_DELAY * protocol.liveness.tick_s
+            if now_s >= self._next_tick_s + allowed_delay_s:
                 self._tick(now_s)
-            if hub.events:
+            if protocol.events:
                 self._send()
                 events = self._take_events()
                 if self.loop_model is not None:
@@ -215,30 +229,33 @@ class ZmqBackend(ComputeBackend):
             if now_s >= end_s:
                 self._send()
                 return []
-            if hub.outbox:
-                self._send()  # and look again: while it sends, ZeroMQ may learn of what came
-            elif (left_s := min(end_s, self._tick_s) - time.monotonic()) > 0:
-                select.select(descriptor, [], [], min(left_s, FEED_S) if hub.held else left_s)
-                if hub.held:
+            if protocol.outbox:
+                # ZMQ_FD is edge-triggered and sending may consume the edge, so drain again.
+                self._send()
+            elif (left_s := min(end_s, self._next_tick_s) - time.monotonic()) > 0:
+                select.select(descriptor, [], [], min(left_s, FEED_S) if protocol.held else left_s)
+                if protocol.held:
                     self._send()
 
     def _take_events(self) -> list[ComputeEvent]:
-        """What has happened; but results count before it is told that who sent one has left.
+        """Return the pending events, but hold back a departure until earlier results have counted.
 
-        Nothing else may wait: who is back would be given a job without what it has to know.
+        Nothing else may be held back: a rejoined worker would be sent a job without its state.
         """
-        hub = self._hub
-        events = [*takewhile(lambda one: type(one) is Job, hub.events)]
-        if not events or any(type(one) is not ProcessLost for one in hub.events[len(events) :]):
-            events = hub.events
-        hub.events = hub.events[len(events) :]
+        protocol = self._hub
+        events = list(takewhile(lambda event: type(event) is Job, protocol.events))
+        if not events or any(
+            type(event) is not ProcessLost for event in protocol.events[len(events) :]
+        ):
+            events = protocol.events
+        protocol.events = protocol.events[len(events) :]
         return events
 
     def status(self) -> dict[str, Any]:
         return self._hub.status(time.monotonic())
 
     def saving(self) -> None:
-        """See ``ComputeBackend``: a server that slept may have been replaced unseen."""
+        """Check the run's lock: a server that was suspended may have been replaced."""
         self._claim.check()
 
     def ended(self, reason: str) -> None:
@@ -252,79 +269,80 @@ class ZmqBackend(ComputeBackend):
         if self._ears.context.closed:
             return
         if hasattr(self, "_hub"):
-            self._part()
+            self._announce_end()
         if self._nursery is not None:
             self._nursery.close()
         self._ears.close(sockets.LINGER_MS)
         self._way.close()
         self._claim.close()
 
-    def _part(self) -> None:
-        """Tell everybody that it is over, and wait a moment for them to have heard it."""
-        waits = self._done and self._nursery is None  # its workers are ended anyway
-        hub, end_s = self._hub, time.monotonic() + (FAREWELL_S if waits else GOODBYE_S)
+    def _announce_end(self) -> None:
+        """Announce the end, and wait briefly for the acknowledgements."""
+        waits = self._done and self._nursery is None  # local workers are terminated anyway
+        protocol, end_s = self._hub, time.monotonic() + (FAREWELL_S if waits else GOODBYE_S)
         why = "the run is over" if self._done else self._stop_reason
-        hub.over(why, self._done, time.monotonic())
-        while hub.pending() and time.monotonic() < end_s:
+        protocol.over(why, self._done, time.monotonic())
+        while protocol.pending() and time.monotonic() < end_s:
             self._send()
             self._ears.router.poll(20)
             self._ears.drain(self._send)
-            hub.tick(time.monotonic())
+            protocol.tick(time.monotonic())
         self._send()
 
     # -- Bytes -----------------------------------------------------------------------------------
 
     def _send(self) -> None:
-        hub = self._hub
-        while hub.outbox or (hub.held and hub.feed(time.monotonic())):
-            posts, hub.outbox = hub.outbox, []
+        protocol = self._hub
+        while protocol.outbox or (protocol.held and protocol.feed(time.monotonic())):
+            posts, protocol.outbox = protocol.outbox, []
             for post in posts:
                 if why := self._ears.route(*post):
-                    hub.counts[why] += 1  # the link sends it again
+                    protocol.counts[why] += 1  # the channel retransmits it
 
     # -- Time ------------------------------------------------------------------------------------
 
     def _tick(self, now_s: float) -> None:
-        hub = self._hub
-        hub.tick(now_s)
-        self._tick_s = now_s + hub.liveness.tick_s
+        protocol = self._hub
+        protocol.tick(now_s)
+        self._next_tick_s = now_s + protocol.liveness.tick_s
         self._ears.tell()
-        hub.cuts.clear()
-        if now_s < self._look_s:
+        protocol.cuts.clear()
+        if now_s < self._next_check_s:
             return
-        self._look_s = now_s + hub.liveness.heartbeat_s
+        self._next_check_s = now_s + protocol.liveness.heartbeat_s
         self._count_refused()
         self._claim.check(surely=False)
         self._way.check()
         if self._ears.gate is not None:
             for node in self._ears.gate.revoked():
-                tell("key_revoked", f"the key of {node} is not listed any more", member=node)
-                hub.revoke(node)
+                tell("key_revoked", f"the key of {node} is no longer authorised", member=node)
+                protocol.revoke(node)
         if self._nursery is not None:
             self._nursery.check()
-        self._await(now_s)
+        self._check_idle(now_s)
 
     def _count_refused(self) -> None:
         """Count the handshakes that failed."""
         count = sum(bool(event & sockets.FAILED) for _, event, _ in self._ears.guard.heard())
-        own = min(count, self._own_knocks)
-        self._own_knocks -= own
-        if count := count - own:
+        own = min(count, self._self_test_refusals)
+        self._self_test_refusals -= own
+        count -= own
+        if count:
             self._hub.counts["handshakes_refused"] += count
             text = f"{count} handshakes were refused"
             self._ears.seldom.tell("key_refused", text, count=count)
 
-    def _await(self, now_s: float) -> None:
-        """Say what is waited for, where nobody is here."""
+    def _check_idle(self, now_s: float) -> None:
+        """While no worker is connected, log reminders and enforce the idle limit."""
         if self._hub.members:
             self._alone_s, self._reminder = now_s, Reminder()
             return
-        if self._most_idle_s is not None and now_s - self._alone_s > self._most_idle_s:
+        if self._max_idle_s is not None and now_s - self._alone_s > self._max_idle_s:
             raise ComputeError(
-                f"no worker has been here for {self._most_idle_s:.0f} s; let some join with "
-                f"offbeat join {quote(self.endpoint)}, and go on with the run"
+                f"no worker has been connected for {self._max_idle_s:.0f} s. Start some with "
+                f"offbeat join {quote(self.endpoint)}, and resume the run."
             )
-        coming = self._nursery is not None and now_s - self._alone_s < REMIND_S
-        if not coming and self._reminder.due(now_s):
-            text = f"waiting for workers; let some join with: offbeat join {quote(self.endpoint)}"
+        are_starting = self._nursery is not None and now_s - self._alone_s < REMIND_S
+        if not are_starting and self._reminder.due(now_s):
+            text = f"waiting for workers; start some with: offbeat join {quote(self.endpoint)}"
             tell("waiting", text, WARNING, here=[])

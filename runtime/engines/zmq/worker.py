@@ -1,7 +1,7 @@
-"""A worker process: a DEALER socket, the protocol whose bytes it moves, and what it computes.
+"""A worker process: runs the worker protocol on a DEALER socket and computes the jobs.
 
-One thread does both: while it computes, ZeroMQ's own thread takes in the next job, and a second
-thread says over a connection of its own that the process is alive.
+One thread does both. While it computes, ZeroMQ's I/O thread receives the next job, and a second
+thread sends heartbeats over a separate connection.
 """
 
 import errno
@@ -30,6 +30,7 @@ from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
 from offbeat.runtime.engines.zmq.protocol.messages import Welcome, of_work
+from offbeat.runtime.engines.zmq.protocol.wire import Kind
 from offbeat.runtime.engines.zmq.protocol.worker import WorkerProtocol
 from offbeat.runtime.engines.zmq.routes.resolve import outward
 from offbeat.runtime.engines.zmq.transport import keys, sockets
@@ -37,28 +38,28 @@ from offbeat.runtime.engines.zmq.transport.metrics import Exporter
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.workers.tasks.torch import device as devices
 
-LEAVE_S = 10.0  # for the job or task at hand, once the process is asked to end
-FAREWELL_S = 2.0  # for the server to hear that it leaves
-MOST_HANDSHAKES = 5  # that fail in a row without a word of why
+LEAVE_S = 10.0  # to finish the current job after SIGTERM or SIGINT
+FAREWELL_S = 2.0  # for the server to acknowledge that the worker leaves
+MAX_HANDSHAKE_FAILURES = 5  # consecutive unexplained handshake failures before giving up
 
 
 class Abandoned(BaseException):
-    """What is at hand takes too long for a process that was asked to end."""
+    """Interrupts a job that takes too long after the process was asked to exit."""
 
 
 class Worker:
-    """One worker.
+    """One worker process of a ZeroMQ run.
 
     Args:
-        endpoint: of the server.
-        name: its own; of its key, where there are keys.
-        folder: of keys, or None.
-        device: where a torch task computes.
-        most_wait_s: for a server, before giving up; None: for ever.
-        metrics: where they are served; see ``metrics.address``; "": nowhere.
+        endpoint: The server's address.
+        name: The worker's name, which must be that of its key if there are keys.
+        folder: The folder of keys, or None.
+        device: Where a torch task computes.
+        most_wait_s: How long to wait for a server; None waits forever.
+        metrics: The address to serve Prometheus metrics at; "" for none.
 
     Raises:
-        ConfigError: no such device, no keys of that name, or an address that is none.
+        ConfigError: The device, the key or the address is invalid.
     """
 
     def __init__(
@@ -72,8 +73,8 @@ class Worker:
     ) -> None:
         if device != "cpu":
             devices.found(device)
-        self.endpoint, self._device, self._most_wait_s = endpoint, device, most_wait_s
-        self._waits_s: float | None = None  # since when
+        self.endpoint, self._device, self._max_wait_s = endpoint, device, most_wait_s
+        self._waiting_since_s: float | None = None  # since when there has been no server
         self.own = keys.identity(folder, name) if folder is not None else None
         self._server_key = keys.public(folder, keys.SERVER) if folder is not None else b""
         where = f"{platform.node()[:32] or 'host'}:{os.getpid()}"
@@ -81,28 +82,37 @@ class Worker:
         self.name = self.own.name if self.own else name or f"{where}:{nonce % 16**4:04x}"
         identify(node=self.name)
         self._way = outward(endpoint, folder, name)
-        words = self.name, nonce, version("offbeat"), where, time.monotonic(), sockets.PIECE_S
-        self.spoke = WorkerProtocol(*words, len(self._way.streams))
+        self.spoke = WorkerProtocol(
+            node=self.name,
+            nonce=nonce,
+            package=version("offbeat"),
+            where=where,
+            now_s=time.monotonic(),
+            resend_s=sockets.PIECE_S,
+            streams=len(self._way.streams),
+        )
         self._context = zmq.Context()
         self._leaving = False
         self._computing = False
         self._runner: Runner | None = None
-        self._built = ""  # the experiment that the runner is for
-        self._kinds: Any = None
-        self._handshakes = 0  # failed since one succeeded
-        self._unsent = False  # no connection, as the last message found, or the monitor told
-        self._forgotten = False  # the server knew nothing of a pulse
-        self._anew_s = -math.inf  # when the connection was begun anew, or had its handshake
+        self._built_from = ""  # the experiment that the runner was built from
+        self._kinds: dict[str, Kind] = {}
+        self._failed_handshakes = 0  # failures since the last success
+        self._disconnected = False  # whether the last send or the monitor found no connection
+        self._forgotten = False  # whether the server rejected a heartbeat as unknown
+        self._reconnected_s = -math.inf  # time of the last reconnect or handshake
         self._stop = threading.Event()
-        self._bytes_in = self._bytes_out = 0  # of whole messages
-        self._spent = 0.0, 0  # seconds, jobs
+        self._bytes_in = 0  # of whole messages
+        self._bytes_out = 0
+        self._spent_s = 0.0
+        self._jobs_done = 0
         self._exporter: Exporter | None = None
         try:
-            self._socket = self._connected()
+            self._socket = self._make_socket()
             sockets.patient(self._socket, len(self._way.streams))
             self.spoke.room = lambda: sockets.takes(self._socket)
             self._socket.rcvtimeo = round(1000 * self.spoke.liveness.tick_s)
-            # What else there is to tell, libzmq would wait for somebody to read.
+            # Monitor only events that are read: libzmq blocks once unread ones fill the queue.
             events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | sockets.FAILED
             events |= zmq.EVENT_CONNECTED if len(self._way.streams) > 1 else 0
             self._monitor = self._socket.get_monitor_socket(events)
@@ -113,9 +123,11 @@ class Worker:
             self._context.destroy(0)
             self._way.close()
             raise
-        self._pulse = threading.Thread(target=self._pulsate, name="pulse", daemon=True)
+        self._heartbeat_thread = threading.Thread(
+            target=self._send_heartbeats, name="pulse", daemon=True
+        )
 
-    def _connected(self) -> zmq.Socket:
+    def _make_socket(self) -> zmq.Socket:
         socket = sockets.limited(self._context, zmq.DEALER, Liveness())
         if self.own is not None:
             keys.as_client(socket, self.own, self._server_key)
@@ -124,18 +136,19 @@ class Worker:
     def _connect(self) -> None:
         for stream in self._way.streams:
             sockets.connected(self._socket, stream)
-        self._broken = True  # what was on its way may be lost
+        self._broken = True  # messages in flight may have been lost
 
     def run(self) -> None:
-        """Work until the run is over, or the process is asked to end.
+        """Compute jobs until the run is over or the process is asked to exit.
 
         Raises:
-            Refused: the server does not let it in; Fenced: another process took its place;
-            ConfigError: it cannot build the task, or builds another one than the server's.
+            Refused: The server does not admit this worker.
+            Fenced: Another process has taken its place.
+            ConfigError: It cannot build the task, or builds a different one than the server.
         """
-        before = {n: signal.signal(n, self._asked) for n in (signal.SIGTERM, signal.SIGINT)}
-        before[signal.SIGALRM] = signal.signal(signal.SIGALRM, self._alarm)
-        self._pulse.start()
+        before = {n: signal.signal(n, self._on_signal) for n in (signal.SIGTERM, signal.SIGINT)}
+        before[signal.SIGALRM] = signal.signal(signal.SIGALRM, self._on_alarm)
+        self._heartbeat_thread.start()
         try:
             self._work()
         finally:
@@ -144,10 +157,10 @@ class Worker:
             self.close()
 
     def close(self) -> None:
-        """Let go of the sockets; may be called twice."""
+        """Close the sockets. It may be called more than once."""
         self._stop.set()
-        if self._pulse.is_alive():
-            self._pulse.join()
+        if self._heartbeat_thread.is_alive():
+            self._heartbeat_thread.join()
         if self._exporter is not None:
             self._exporter.close()
             self._exporter = None
@@ -157,87 +170,87 @@ class Worker:
     # -- The loop --------------------------------------------------------------------------------
 
     def _work(self) -> None:
-        spoke, tick_s = self.spoke, 0.0
+        protocol, tick_s = self.spoke, 0.0
         while True:
-            self._drain(wait=not spoke.jobs or spoke.clogged)
+            self._drain(wait=not protocol.jobs or protocol.clogged)
             if (now_s := time.monotonic()) >= tick_s:
-                tick_s = now_s + spoke.liveness.tick_s
-                self._socket.rcvtimeo = round(1000 * spoke.liveness.tick_s)
-                self._listen(now_s)
-                self._renew(now_s)
-                spoke.tick(now_s)
+                tick_s = now_s + protocol.liveness.tick_s
+                self._socket.rcvtimeo = round(1000 * protocol.liveness.tick_s)
+                self._read_monitor(now_s)
+                self._reconnect_if_dropped(now_s)
+                protocol.tick(now_s)
                 if self._exporter is not None:
                     self._exporter.show(self.status())
-                if self._alone:
-                    self._await(now_s)
+                if self._has_no_server:
+                    self._check_waiting(now_s)
                 else:
-                    self._waits_s = None
+                    self._waiting_since_s = None
             self._send()
-            if spoke.fate is not None:
-                raise spoke.fate
-            if spoke.state == "over":
-                tell("ended", spoke.why, reason=spoke.why)
+            if protocol.fate is not None:
+                raise protocol.fate
+            if protocol.state == "over":
+                tell("ended", protocol.why, reason=protocol.why)
                 return
             if self._leaving:
                 tell("ended", "it was asked to leave", reason="interrupted")
                 self._leave("it was asked to leave")
                 return
-            if spoke.welcome is not None:
+            if protocol.welcome is not None:
                 try:
-                    self._build(spoke.welcome)
-                except ConfigError as error:  # its place is free for one that can
+                    self._build(protocol.welcome)
+                except ConfigError as error:  # free its slot for another worker
                     self._leave(str(error))
                     raise
-            elif not spoke.clogged and (job := spoke.take()) is not None:
-                self._compute(job)  # all of the last result is ZeroMQ's by now
+            elif not protocol.clogged and (job := protocol.take()) is not None:
+                self._compute(job)  # the previous result has been handed to ZeroMQ
                 self._send()
 
     def status(self) -> dict[str, Any]:
-        """How it goes, for metrics."""
-        spoke = self.spoke
+        """Return the worker's counters, for the metrics endpoint."""
+        protocol = self.spoke
         return {
             "node": self.name,
-            "run": spoke.run,
-            "incarnation": spoke.incarnation,
-            "jobs": self._spent[1],
-            "spent_s": list(self._spent),
-            "orders": len(spoke.jobs),
+            "run": protocol.run,
+            "incarnation": protocol.incarnation,
+            "jobs": self._jobs_done,
+            "spent_s": [self._spent_s, self._jobs_done],
+            "orders": len(protocol.jobs),
             "bytes_in": self._bytes_in,
             "bytes_out": self._bytes_out,
-            "counts": dict(spoke.counts),
+            "counts": dict(protocol.counts),
         }
 
     @property
-    def _alone(self) -> bool:
-        """Whether no server is there: none was found yet, it said that it stops, or it is gone."""
-        return self.spoke.state == "calling" or self._unsent
+    def _has_no_server(self) -> bool:
+        """Whether there is no server: none was found yet, or it has stopped or failed."""
+        return self.spoke.state == "calling" or self._disconnected
 
-    def _await(self, now_s: float) -> None:
-        """Say what is waited for, where there is no server, and give up in the end."""
-        if self._waits_s is None:
-            self._waits_s, self._remind_s, self._said = now_s, now_s + FIRST_S, ""
-        if self._most_wait_s is not None and now_s - self._waits_s > self._most_wait_s:
+    def _check_waiting(self, now_s: float) -> None:
+        """While there is no server, log reminders and enforce the time limit."""
+        if self._waiting_since_s is None:
+            self._waiting_since_s, self._remind_s, self._logged_reason = now_s, now_s + FIRST_S, ""
+        if self._max_wait_s is not None and now_s - self._waiting_since_s > self._max_wait_s:
             raise ComputeError(
-                f"no server at {self.endpoint} for {self._most_wait_s:.0f} s{self._lack()}; is it "
+                f"no server at {self.endpoint} for {self._max_wait_s:.0f} s{self._explain_absence()}. Is it "
                 "running?"
             )
-        if now_s >= self._remind_s or self.spoke.last_said != self._said:
-            self._remind_s, self._said = now_s + REMIND_S, self.spoke.last_said
-            lack = self._lack() or ": nobody answers there"
-            text = f"waiting for the server at {self.endpoint}{lack}"
+        if now_s >= self._remind_s or self.spoke.last_said != self._logged_reason:
+            self._remind_s, self._logged_reason = now_s + REMIND_S, self.spoke.last_said
+            reason = self._explain_absence() or ": no response"
+            text = f"waiting for the server at {self.endpoint}{reason}"
             tell("waiting", text, WARNING, here=[])
 
-    def _lack(self) -> str:
-        """Why nothing comes of the server, as far as is known."""
+    def _explain_absence(self) -> str:
+        """Return ": reason" for not reaching the server, or "" if none is known."""
         reason = self.spoke.last_said
-        if not reason and self._alone:
+        if not reason and self._has_no_server:
             reason = self._way.why or sockets.unknown(self._way.endpoint)
         return f": {reason}" if reason else ""
 
     def _drain(self, wait: bool) -> None:
-        """Read what is there, or ``wait`` for it until the next tick."""
-        spoke = self.spoke
-        if wait and spoke.held:
+        """Handle the available messages. With ``wait``, block for the first until the next tick."""
+        protocol = self.spoke
+        if wait and protocol.held:
             self._socket.poll(round(1000 * FEED_S))
             wait = False
         for count in range(sockets.QUEUED):
@@ -246,36 +259,36 @@ class Worker:
             if frames is None:
                 return
             self._bytes_in += sockets.size(frames)
-            spoke.receive(frames, time.monotonic())
-            if spoke.outbox:
+            protocol.receive(frames, time.monotonic())
+            if protocol.outbox:
                 self._send()  # acknowledgements keep the other side's window open
-            if block and spoke.jobs:
-                return  # the rest can wait, the job should not
+            if block and protocol.jobs:
+                return  # start the job before reading more
 
     def _send(self) -> None:
         while self.spoke.outbox or self.spoke.feed(time.monotonic()):
             outbox, self.spoke.outbox = self.spoke.outbox, []
             for frames in outbox:
-                if self.spoke.state == "over":  # its last word is not sent again
+                if self.spoke.state == "over":  # the final acknowledgement is not retransmitted
                     self._socket.poll(sockets.LINGER_MS, zmq.POLLOUT)
-                self._unsent = bool(sockets.send(self._socket, frames))
-                if self._unsent:
-                    self.spoke.counts["unsent"] += 1  # no connection; the link sends it again
+                self._disconnected = bool(sockets.send(self._socket, frames))
+                if self._disconnected:
+                    self.spoke.counts["unsent"] += 1  # the channel retransmits it
                 else:
                     self._bytes_out += sockets.size(frames)
 
     def _build(self, welcome: Welcome) -> None:
-        """Make the task that the server described."""
-        if self._runner is None or self._built != welcome.experiment:
-            self._computing = True  # as a job: it may take long
+        """Build the task that the server described, and report that it is ready."""
+        if self._runner is None or self._built_from != welcome.experiment:
+            self._computing = True  # it may take long, so it can be abandoned like a job
             try:
                 self._runner, self._kinds = built(welcome.experiment, self._device)
             except Abandoned:
                 return
             finally:
                 self._computing = False
-            self._built = welcome.experiment
-            if self._runner.task.apart:  # models come into memory it copies from
+            self._built_from = welcome.experiment
+            if self._runner.task.apart:  # receive models in page-locked memory
                 self.spoke.memory = self._runner.task.memory
         now_s, self._forgotten = time.monotonic(), False
         if self.spoke.welcome is welcome:
@@ -294,21 +307,22 @@ class Worker:
         except Exception:
             self.spoke.failed(job, traceback.format_exc(), time.monotonic())
         else:
-            self._spent = self._spent[0] + job.spent_s, self._spent[1] + 1
+            self._spent_s += job.spent_s
+            self._jobs_done += 1
             self.spoke.answer(job, time.monotonic())
         finally:
             self._computing = False
 
-    # -- Ends ------------------------------------------------------------------------------------
+    # -- Signals and connections -----------------------------------------------------------------
 
-    def _asked(self, number: int, frame: FrameType | None) -> None:
-        """SIGTERM or SIGINT: finish the job at hand, or hand it back; a second one ends at once."""
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        """On SIGTERM or SIGINT, leave after the current job. A second signal exits at once."""
         if self._leaving:
             raise KeyboardInterrupt
         self._leaving = True
         signal.setitimer(signal.ITIMER_REAL, LEAVE_S)
 
-    def _alarm(self, number: int, frame: FrameType | None) -> None:
+    def _on_alarm(self, number: int, frame: FrameType | None) -> None:
         if self._computing:
             raise Abandoned
 
@@ -321,58 +335,60 @@ class Worker:
             self._send()
             self._drain(wait=True)
 
-    def _renew(self, now_s: float) -> None:
-        """Connect anew where the server is there, but has given this worker up.
+    def _reconnect_if_dropped(self, now_s: float) -> None:
+        """Reconnect if the server is reachable but has dropped this worker.
 
-        It is what TCP may take long to find out after a partition.
+        After a partition, TCP may take a long time to notice that the old connection is dead.
         """
-        patience_ms = sockets.HANDSHAKE_MS if self._broken else sockets.CONNECT_MS
-        if self._forgotten and now_s - self._anew_s > patience_ms / 1000:
-            self._forgotten, self._anew_s = False, now_s
+        timeout_ms = sockets.HANDSHAKE_MS if self._broken else sockets.CONNECT_MS
+        if self._forgotten and now_s - self._reconnected_s > timeout_ms / 1000:
+            self._forgotten, self._reconnected_s = False, now_s
             for stream in self._way.streams:
                 self._socket.disconnect(stream)
             self._connect()
 
-    def _listen(self, now_s: float) -> None:
-        """What the socket's monitor says of new connections, or that the worker is not let in.
+    def _read_monitor(self, now_s: float) -> None:
+        """Handle the socket monitor's events about connections and handshakes.
 
         Raises:
-            Refused: it makes no sense to knock again.
+            Refused: Authentication failed in a way that retrying cannot fix.
         """
         self._way.check()
         for event, value in sockets.told(self._monitor):
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                self._handshakes, self._unsent, self._anew_s = 0, False, now_s
-                if self._broken:  # else it is one more stream
+                self._failed_handshakes, self._disconnected, self._reconnected_s = 0, False, now_s
+                if self._broken:  # otherwise it is an additional stream
                     self._broken = False
                     self.spoke.lost(now_s)
             elif event == zmq.EVENT_CONNECTED:
                 sockets.shallow(value)
             elif event == zmq.EVENT_DISCONNECTED:
                 self._broken = True
-                self._unsent, self.spoke.last_said = True, ""  # what it said is over with it
+                self._disconnected, self.spoke.last_said = True, ""
             elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self.own is not None:
                 raise Refused(
-                    "this node's key is not in the run's list; at the server, run: "
+                    "this node's key is not authorised. On the server, run: "
                     f"offbeat keys authorize {self.name} {quote(self.own.public.decode())}"
                 )
             elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
                 raise Refused(
-                    f"the server at {self.endpoint} has no keys; leave --keys out, if that is right"
+                    f"the server at {self.endpoint} has no keys. If that is intended, omit --keys."
                     if self.own
-                    else f"the server at {self.endpoint} wants keys; give --keys FOLDER"
+                    else f"the server at {self.endpoint} requires keys. Pass --keys FOLDER."
                 )
             elif event & sockets.FAILED and self.own is not None and value == errno.EPIPE:
-                self._handshakes += 1  # it hung up, without a word of why
-                if self._handshakes >= MOST_HANDSHAKES:
+                self._failed_handshakes += (
+                    1  # a CURVE server with another key hangs up without a reason
+                )
+                if self._failed_handshakes >= MAX_HANDSHAKE_FAILURES:
                     raise Refused(
-                        f"the server at {self.endpoint} has another key than the one in "
+                        f"the server at {self.endpoint} has a different key than the one in "
                         f"{keys.AUTHORIZED}/{keys.SERVER}.key"
                     )
 
-    def _pulsate(self) -> None:
-        """Say that the process is alive, whatever its main thread is busy with."""
-        with self._connected() as socket:
+    def _send_heartbeats(self) -> None:
+        """Send heartbeats, whatever the main thread is doing."""
+        with self._make_socket() as socket:
             socket.linger = 0
             sockets.connected(socket, self._way.endpoint)
             while not self._stop.wait(self.spoke.liveness.heartbeat_s):
@@ -380,20 +396,20 @@ class Worker:
                     try:
                         socket.send_multipart(frames, zmq.NOBLOCK)
                     except zmq.Again:
-                        continue  # no connection: there is nobody to tell
+                        continue  # not connected
                 while socket.poll(0):
                     socket.recv_multipart()
                     self._forgotten = True
 
 
-def built(text: str, device: str) -> tuple[Runner, Any]:
-    """What computes the jobs of the experiment in ``text``, and the messages it needs."""
+def built(text: str, device: str) -> tuple[Runner, dict[str, Kind]]:
+    """Return the runner and the message kinds for the experiment in the TOML ``text``."""
     from offbeat.runtime.experiment.loading import for_worker
 
     table = tomllib.loads(text)
     if table["work"]["name"] == "own-loop":
         raise ConfigError(
-            "the jobs of this run are steps of training loops; join it from one, with offbeat.join"
+            "the workers of this run are training loops. Join it from one, with offbeat.join."
         )
     try:
         task, work = for_worker(table)
@@ -403,5 +419,5 @@ def built(text: str, device: str) -> tuple[Runner, Any]:
     if "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(1)
     x = task.initial(table["seed"])
-    stay = table.get("clock") != "virtual" and not table["record"].get("moments", True)
-    return Runner(task, work), of_work(task, x, work, stay)
+    moments_stay = table.get("clock") != "virtual" and not table["record"].get("moments", True)
+    return Runner(task, work), of_work(task, x, work, moments_stay)

@@ -1,1 +1,1 @@
-"""Messages and time in, messages and events out; no sockets."""
+"""The network protocols as state machines: messages and time in, messages and events out."""

@@ -1,4 +1,7 @@
-"""What a server and its workers say to each other, and what peers do."""
+"""The message types between a server and its workers, and between gossip peers.
+
+Bodies are encoded as arrays, so the order of their fields is part of the wire format.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -24,11 +27,12 @@ from offbeat.workers.work.compressed import SENT
 from offbeat.workers.work.contract import Kept, OwnLoop, Work
 
 MOST_TEXT = 2**17
-KEPT = "kept."  # before the names of what a worker keeps between jobs,
-NOTE = "note."  # and of what it is told with one
+# Prefixes of array names, of equal length.
+KEPT = "kept."  # worker state
+NOTE = "note."  # server inputs
 
-GATHERING, SAVED, RUNNING, DONE, LEFT = range(5)  # how far a peer is
-LEAST_ENTRIES = 4  # of an item that is no vector of the model
+GATHERING, SAVED, RUNNING, DONE, LEFT = range(5)  # the stages of a peer
+LEAST_ENTRIES = 4  # the size of a handshake's header, which may exceed a tiny model
 Text = Annotated[str, Meta(max_length=MOST_TEXT)]
 Seconds = Annotated[float, Meta(ge=0, lt=1e9)]
 Streams = Annotated[int, Meta(ge=1, le=MOST_STREAMS)]
@@ -37,17 +41,17 @@ Streams = Annotated[int, Meta(ge=1, le=MOST_STREAMS)]
 # Every release must be able to read the hello and the refusal of every other, so that both sides
 # can report their versions. Fields may only be appended, with defaults.
 class Hello(Struct, array_like=True, frozen=True, gc=False):
-    """A worker asks to join; ``nonce`` is of its process, ``where`` that is."""
+    """A worker asks to join. ``nonce`` identifies its process, and ``where`` its host and pid."""
 
     nonce: Counter
     package: Name
     where: Name
     streams: Streams = 1
-    """Connections that its messages go over, in turn."""
+    """The number of parallel connections that its messages take turns on."""
 
 
 class Welcome(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """It may: as which incarnation, in whose place, and what to compute."""
+    """The server admits a worker, with its incarnation, its slot and the experiment."""
 
     nonce: Counter
     incarnation: Counter
@@ -58,38 +62,38 @@ class Welcome(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, 
 
 
 class Refusal(Struct, array_like=True, frozen=True, gc=False):
-    """It may not, at least not now."""
+    """The server does not admit a worker, at least for now."""
 
     nonce: Counter
     why: Text
     retry_s: float
-    """When to ask again; negative: never."""
+    """When to try again; negative for never."""
     replaced: bool = False
     """Another process has taken its place."""
 
 
 class Again(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """The server does not know who speaks: it is to say hello."""
+    """The server does not know the sender, which must send ``Hello`` again."""
 
     server: Counter = 0
-    """The incarnation that was spoken to; 0: of another run."""
+    """The server incarnation that was addressed; 0 if the message was for another run."""
 
 
 class Ready(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """The task is built; ``manifest`` is what it found, ``shapes`` how a loop's model is made."""
+    """A worker has built the task. ``shapes`` describes the parameters of a training loop."""
 
     manifest: Text
     shapes: Text = ""
     forgets: bool = False
-    """It does not keep a job's model for the next."""
+    """Whether the worker needs the model with every job, because it does not keep it."""
 
 
 class Pulse(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """Still there; carries an acknowledgement."""
+    """A heartbeat. Its header carries an acknowledgement."""
 
 
 class JobMessage(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """Compute a job; without an array x, at the model of the order before."""
+    """A job to compute. Without an array "x", it uses the model of the previous job."""
 
     job: Counter
     shard: Counter
@@ -99,35 +103,35 @@ class JobMessage(Struct, array_like=True, frozen=True, forbid_unknown_fields=Tru
 
 
 class Cancel(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """A job is not wanted any more."""
+    """A job is no longer needed."""
 
     job: Counter
 
 
 class ResultMessage(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """What came of a job."""
+    """The result of a job. The update is in the array "payload"."""
 
     job: Counter
     loss: float | None
-    """None: a loop that did not say."""
+    """None if a training loop did not report it."""
     spent_s: Seconds
 
 
 class Failure(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """The task's own code raised."""
+    """The task's code raised an exception; ``why`` is the traceback."""
 
     job: Counter
     why: Text
 
 
 class Leave(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """A worker goes; what it has not answered it hands back."""
+    """A worker leaves and gives up its unfinished jobs."""
 
     why: Text
 
 
 class Over(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """The run is at its end, or the server stops."""
+    """The run has ended if ``done``; otherwise the server is stopping and may return."""
 
     why: Text
     done: bool
@@ -148,11 +152,11 @@ class Notice(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, g
 
 
 class Ask(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """How is the run?"""
+    """A request for the run's status."""
 
 
 class Status(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """It is so; JSON."""
+    """The run's status, as JSON."""
 
     text: Text
 
@@ -174,7 +178,7 @@ LOOP_KINDS = {
 
 
 def of_work(task: Task, x: NDArray, work: Work, moments_stay: bool = False) -> dict[str, Kind]:
-    """All that is spoken in a run with models like ``x [d]`` and workers that do ``work``."""
+    """Return the message kinds of a run with models like ``x [d]`` and the given work."""
     kept = (
         replace_with_stamps(work, work.init_state(1, x)) if moments_stay else work.init_state(1, x)
     )
@@ -188,23 +192,32 @@ def of_work(task: Task, x: NDArray, work: Work, moments_stay: bool = False) -> d
 
 
 def kinds(
-    x: NDArray, kept: Kept, heard: Mapping[str, tuple[int, ...]] | None = None, size: int = 0
+    x: NDArray,
+    state: Kept,
+    input_shapes: Mapping[str, tuple[int, ...]] | None = None,
+    update_size: int = 0,
 ) -> dict[str, Kind]:
-    """The same, where workers keep rows like ``kept``, hear arrays of the shapes ``heard``, and
-    answer with ``size`` numbers (0: d).
+    """Return the message kinds between a server and its workers.
+
+    Args:
+        x: An example of the model that is sent with a job.
+        state: An example of one worker's state.
+        input_shapes: The shapes of the server inputs.
+        update_size: The length of an update; 0 for that of ``x``.
     """
     rows = {
-        KEPT + name: ArraySpec(row.dtype.str, (1, *row.shape[1:])) for name, row in kept.items()
+        KEPT + name: ArraySpec(row.dtype.str, (1, *row.shape[1:])) for name, row in state.items()
     }
-    maybe = {name: replace(spec, optional=True) for name, spec in rows.items()}
-    rows.pop(KEPT + SENT, None)  # the server knows it from the payload
-    model, update = (ArraySpec(x.dtype.str, (entries,)) for entries in (x.size, size or x.size))
-    for name, shape in (heard or {}).items():
-        maybe[NOTE + name] = ArraySpec(x.dtype.str, shape, optional=True)
+    optional = {name: replace(spec, optional=True) for name, spec in rows.items()}
+    rows.pop(KEPT + SENT, None)  # the server derives it from the payload
+    model = ArraySpec(x.dtype.str, (x.size,))
+    update = ArraySpec(x.dtype.str, (update_size or x.size,))
+    for name, shape in (input_shapes or {}).items():
+        optional[NOTE + name] = ArraySpec(x.dtype.str, shape, optional=True)
     return GREETING | {
         "ready": Kind(Ready),
         "pulse": Kind(Pulse),
-        "work": Kind(JobMessage, {"x": replace(model, optional=True), **maybe}),
+        "work": Kind(JobMessage, {"x": replace(model, optional=True), **optional}),
         "cancel": Kind(Cancel),
         "result": Kind(ResultMessage, {"payload": update, **rows}),
         "failure": Kind(Failure),
@@ -213,12 +226,12 @@ def kinds(
 
 
 def manifest(kinds: Mapping[str, Kind]) -> str:
-    """The arrays of every kind, as text that two sides can compare."""
+    """Describe the arrays of every message kind as text that two sides can compare."""
     return "; ".join(
-        f"{kind}.{name} {spec.dtype}{list(spec.shape)}"
-        for kind, spoken in kinds.items()
-        if kind not in LOOP_KINDS  # optional, and the same for every model
-        for name, spec in spoken.arrays.items()
+        f"{kind_name}.{name} {spec.dtype}{list(spec.shape)}"
+        for kind_name, message_kind in kinds.items()
+        if kind_name not in LOOP_KINDS  # optional, and the same for every model
+        for name, spec in message_kind.arrays.items()
     )
 
 
@@ -226,25 +239,27 @@ def manifest(kinds: Mapping[str, Kind]) -> str:
 
 
 class Beat(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """A peer is alive."""
+    """A heartbeat between peers."""
 
     number: Natural
-    """Of the sender's beats."""
+    """Counts the sender's heartbeats."""
     known: Natural
-    """The highest session of the addressee that it knows; 0: none."""
+    """The receiver's highest session that the sender knows; 0 for none."""
     before: Natural
-    """The last one of the process before that."""
+    """The last known session of the receiver's previous process."""
     hears: bool
+    """Whether the sender has recently heard from the receiver."""
     standing: Annotated[int, Meta(ge=GATHERING, le=LEFT)]
+    """The sender's stage."""
     counts: bool
-    """Whether it counts on the addressee since it began."""
+    """Whether the sender has relied on the receiver since it began."""
     round: Natural
     blank: bool = False
-    """Whether it takes part, and has no model yet."""
+    """Whether the sender is joining and has no model yet."""
 
 
 class Said(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """What a gossip node sends; array k is item k, and where there is none the item is nothing."""
+    """A gossip node's message of kind ``what``. Array "k" is item k; a missing one is None."""
 
     what: Name
     number: Annotated[int, Meta(ge=-1, lt=2**53)]
@@ -253,20 +268,20 @@ class Said(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=
 
 
 class Config(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """What the sender's run depends on, for one whose run differs."""
+    """The sender's settings, sent to a peer whose run differs so that it can show how."""
 
     text: Text
 
 
 class Watch(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """Do what ``commands`` (JSON) says, and report; asked again, the answer is the same."""
+    """A driver's ``commands`` (JSON) and a request for a report. Repeating it has no effect."""
 
     question: Natural
     commands: Text
 
 
 class Told(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """A piece of a report, which begins ``offset`` bytes into it; ``last`` ends it."""
+    """The part of a report that starts at byte ``offset``."""
 
     question: Natural
     offset: Natural
@@ -280,9 +295,9 @@ WATCHING = {
 
 
 def spoken(x: NDArray) -> dict[str, Kind]:
-    """All that peers with models like ``x [d]`` say."""
+    """Return the message kinds between peers with models like ``x [d]``."""
     item = ArraySpec(x.dtype.str, (max(x.size, LEAST_ENTRIES),), optional=True, loose=True)
-    items = {str(place): item for place in range(MOST_ARRAYS)}
+    items = {str(index): item for index in range(MOST_ARRAYS)}
     return {
         **WATCHING,
         "beat": Kind(Beat, stranger=True),

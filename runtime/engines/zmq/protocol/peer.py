@@ -1,28 +1,27 @@
-"""One peer's side of the protocol: messages and time in, messages and events out.
+"""One gossip peer's side of the protocol, as a state machine without sockets.
 
-It knows no socket.  ``runtime.on_zeromq.peer`` moves its bytes over ZeroMQ.
+Sessions. Each peer numbers its end of every link by its incarnation, a nonce of its process, and
+how often the link was reset. A message carries the sender's session and the one it knows of the
+receiver. Only if both are current does it belong to the link's reliable channel. A higher
+session replaces older ones.
 
-Sessions.  Each peer numbers its end of every link: first its incarnation, then a number drawn by
-its process, then how often the link was given up.  A message carries the sender's session and the
-one it knows of the addressee; only where both are the current ones it belongs to the link, whose
-messages come once and in order (``runtime.protocol.channel``).  A higher session of the other end
-replaces its older ones.
+Heartbeats. Every ``heartbeat_s``, a peer tells each neighbour which of its sessions it knows and
+whether it hears it. A neighbour is up if both hear each other, and down if it is silent, has
+left or has reset the link.
 
-Beats.  Every peer tells every neighbour every ``heartbeat_s``: which session of it it knows, and
-whether it hears it.  A neighbour is up where both hear each other, and down where it is silent,
-has gone, or gives the link up.
+Names. Two processes may claim one name. The node is the process at its configured address: an
+unknown process is answered at that address, and counts once it responds. A process elsewhere is
+told over its own connection that the name is taken, and exits. A running process that learns of
+a newer one exits. One that has not begun, and learns of another with its incarnation or a higher
+one, takes the next incarnation.
 
-Names.  Two processes may bear one name.  The node is the one at its address: a process that is not
-known is answered there, and counts once it answers that.  One elsewhere is told over its own
-connection that the name is another's, and ends.  Who hears that a younger process was there ends;
-who hears of an older one of its own incarnation before it has begun takes the next.
+Starting. A peer waits for its neighbours and starts with them. If some are already running and
+have not relied on it from their start, it joins by taking their models; a neighbour that has no
+model yet does not count as running. Without a checkpoint, a run starts with at least half of the
+neighbours.
 
-Beginning.  A peer waits for its neighbours, and begins with them.  Where some run already, and do
-not count on it from their start, it takes their models and joins them.  Who has no model itself yet
-is no such neighbour.  Without a checkpoint a run begins with half of the neighbours at least.
-
-Ending.  A peer that is done stays until its neighbours are.  For one that is gone it stays a while:
-who comes back then learns from it that the run is over, and what came of it.
+Ending. A peer that is done stays until its neighbours are done. It stays a while longer for one
+that has failed, so that a restarted process can learn that the run is over and get the result.
 """
 
 from collections import Counter
@@ -34,8 +33,7 @@ import numpy as np
 from offbeat.core import errors
 from offbeat.core.errors import ConfigError, OldIncarnation, PeerError
 from offbeat.core.logs import Note
-from offbeat.runtime.engines.zmq.protocol import messages as say
-from offbeat.runtime.engines.zmq.protocol import wire
+from offbeat.runtime.engines.zmq.protocol import messages, wire
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, Full, ReliableChannel
 from offbeat.runtime.engines.zmq.protocol.messages import DONE, GATHERING, LEFT, RUNNING, SAVED
 from offbeat.runtime.engines.zmq.protocol.mismatch import describe_mismatch
@@ -62,16 +60,18 @@ from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.channels import Item
 
 MOST_INCARNATIONS = 2**16
-MOST_SAID = 500  # characters of what differs
-HARMLESS = (OldIncarnation, errors.WrongRun)  # what honest nodes cause, too
-WAIT_S = 600.0  # for neighbours that were never heard, before a run begins without them
-DIFFER_S = 3.0  # for a neighbour of the same run to be heard, where another's run differs
-LATE_S = 20.0  # that a peer which is done stays for a neighbour that is being started again
+MAX_DIFFERENCE_LENGTH = 500  # characters of a message about differing settings
+HARMLESS = (OldIncarnation, errors.WrongRun)  # honest peers cause these too
+WAIT_S = 600.0  # for neighbours that were never heard, before a run starts without them
+DIFFER_S = 3.0  # for a neighbour with the same settings, after one with other settings appeared
+LATE_S = 20.0  # that a finished peer stays for a neighbour that is being restarted
+
+# The ways in which a node can begin.
 START, RESTORE, JOIN, OVER = "start", "restore", "join", "over"
 
 
 class Request(NamedTuple):
-    """What somebody who is no peer asks; answers go to its address."""
+    """A status request or driver command from a non-peer. Replies go to ``address``."""
 
     address: bytes
     node: str
@@ -79,23 +79,33 @@ class Request(NamedTuple):
     body: Any
 
 
-class PeerProtocol(Fed):
-    """One peer among its neighbours.
+class PeerProtocol(Fed[Neighbour]):
+    """The protocol state of one peer.
 
     Args:
-        run: what all its peers call it; messages of other runs are refused.
-        text: what the run depends on, as lines that can be compared.
-        me: its number.
-        names: of all nodes.
-        neighbours: their numbers.
-        kinds: see ``spoken``.
-        liveness: times.
-        incarnation: how often it was started before.
-        nonce: of its process, below ``PROCESS``.
-        saved: whether it has a checkpoint to go on from.
-        joins: whether a node can join others that run.
-        now_s: the time.
-        resend_s: see ``ReliableChannel``; short where messages get lost without a ``lost``.
+        run: The run's identifier. Messages of other runs are rejected.
+        text: The settings that all peers must share, one per line.
+        me: This peer's index.
+        names: The names of all nodes.
+        neighbours: The indices of its neighbours.
+        kinds: The valid messages.
+        liveness: The timeouts.
+        incarnation: How many times it was started before.
+        nonce: A random number below ``PROCESS`` that identifies this process.
+        saved: Whether it has a checkpoint to resume from.
+        joins: Whether the method allows a node to join running ones.
+        now_s: The current time.
+        resend_s: The retransmission timeout; None derives it from ``liveness``.
+
+    Attributes:
+        outbox: (neighbour, whether it is a heartbeat, frames) of the messages to send.
+        answers: (address, frames) of replies to send over incoming connections.
+        cuts: (address, reason) of the connections to close.
+        notes: Entries to log.
+        events: ("up" or "down", neighbour) to pass to the node.
+        mail: Received messages to pass to the node.
+        requests: Received requests from non-peers.
+        room: Returns how many messages the connection to a neighbour can take.
     """
 
     def __init__(
@@ -115,409 +125,491 @@ class PeerProtocol(Fed):
         now_s: float,
         resend_s: float | None = None,
     ) -> None:
-        self.run, self._text, self.me, self.name = run, text, me, names[me]
-        self.liveness, self._kinds, self._joins = liveness, kinds, joins
+        self.run, self._settings, self.me, self.name = run, text, me, names[me]
+        self.liveness, self._kinds, self._may_join = liveness, kinds, joins
         self._nonce = nonce
         self._resend_s = resend_s or liveness.resend_s
         self._reader = wire.Reader(run, kinds)
         self.standing = SAVED if saved else GATHERING
         self.round = self._beats = 0
-        self.blank = False  # it joins, and has no model yet
+        self.blank = False  # whether it is joining and has no model yet
         self.bytes_in = self.bytes_out = 0  # of whole messages
         self.neighbours = {
             j: Neighbour(j, names[j], 0, Assembly(kinds)) for j in sorted(neighbours)
         }
-        self._by_name = {n.name: n for n in self.neighbours.values()}
-        self._began_s = self._looked_s = now_s
-        self._left_s = now_s  # when it was done
-        self._differs: tuple[float, str] | None = None  # when another run was heard of, and how
-        self.outbox: list[tuple[int, bool, list[Any]]] = []  # neighbour, is it a beat?, frames
-        self.room: Callable[[int], int] = lambda j: WINDOW  # on the way to a neighbour, for so many
-        self.events: list[tuple[str, int]] = []  # "down" or "up" and who, for the node
-        self.answers: list[tuple[bytes, list[Any]]] = []  # address, frames for who speaks from it
-        self.mail: list[Envelope] = []  # for the node
+        self._by_name = {neighbour.name: neighbour for neighbour in self.neighbours.values()}
+        self._began_s = self._checked_s = now_s
+        self._left_s = now_s  # when it finished
+        self._differs: tuple[float, str] | None = None  # when and how another run's settings did
+        self.outbox: list[tuple[int, bool, list[Buffer]]] = []
+        self.room: Callable[[int], int] = lambda j: WINDOW
+        self.events: list[tuple[str, int]] = []
+        self.answers: list[tuple[bytes, list[Buffer]]] = []
+        self.mail: list[Envelope] = []
         self.requests: list[Request] = []
-        self.cuts: list[tuple[bytes, str]] = []  # addresses to be cut off, and why
-        self.notes: list[Note] = []  # for the log
+        self.cuts: list[tuple[bytes, str]] = []
+        self.notes: list[Note] = []
         self.counts: Counter[str] = Counter()
-        self.fate: errors.OffbeatError | None = None
-        self._become(incarnation)
+        self.fate: errors.OffbeatError | None = None  # why the process must exit
+        self._set_incarnation(incarnation)
 
     @property
     def begun(self) -> bool:
-        """Whether the node exists."""
+        """Whether the node has started."""
         return self.standing >= RUNNING
 
-    def _become(self, incarnation: int) -> None:
+    def _set_incarnation(self, incarnation: int) -> None:
         if incarnation >= MOST_INCARNATIONS:
             raise ConfigError(f"{self.name} was started {incarnation} times; give it a new name")
         self.incarnation = incarnation
-        for n in self.neighbours.values():
-            n.mine = (incarnation * PROCESS + self._nonce) * RESETS
-            self._renew(n)
+        for neighbour in self.neighbours.values():
+            neighbour.mine = (incarnation * PROCESS + self._nonce) * RESETS
+            self._reset_channel(neighbour)
 
-    def _renew(self, n: Neighbour) -> None:
-        """A new link to ``n``."""
-        n.link = ReliableChannel(resend_s=self._resend_s, ack_s=self.liveness.tick_s)
-        n.assembly = Assembly(self._kinds)
-        n.knows = False
-        n.beat_s = -np.inf
-        self.mail = [parcel for parcel in self.mail if parcel.frm != n.number]
+    def _reset_channel(self, neighbour: Neighbour) -> None:
+        """Replace the channel to ``neighbour``, and drop its undelivered messages."""
+        neighbour.link = ReliableChannel(resend_s=self._resend_s, ack_s=self.liveness.tick_s)
+        neighbour.assembly = Assembly(self._kinds)
+        neighbour.knows = False
+        neighbour.beat_s = -np.inf
+        self.mail = [envelope for envelope in self.mail if envelope.frm != neighbour.number]
 
-    # -- What the node does ----------------------------------------------------------------------
+    # -- Called for the node ---------------------------------------------------------------------
 
     def here(self, now_s: float) -> list[Neighbour]:
-        """The neighbours that hear this peer, and are heard."""
-        return [n for n in self.neighbours.values() if self._mutual(n, now_s)]
+        """Return the neighbours with which contact works in both directions."""
+        return [
+            neighbour
+            for neighbour in self.neighbours.values()
+            if self._is_reachable(neighbour, now_s)
+        ]
 
     def decide(self, now_s: float) -> str | None:
-        """How the node is to begin, if it is not ``OVER`` already; None: not yet."""
-        here = self.here(now_s)
-        running = [n for n in here if n.standing in (RUNNING, DONE) and not n.blank]
-        counted_on = any(n.counts for n in running)
-        if running and not counted_on:
-            if not self._joins and all(n.standing == DONE for n in running):
+        """Return how the node should begin: START, RESTORE, JOIN or OVER; None to keep waiting."""
+        reachable = self.here(now_s)
+        running = [
+            neighbour
+            for neighbour in reachable
+            if neighbour.standing in (RUNNING, DONE) and not neighbour.blank
+        ]
+        is_relied_on = any(neighbour.counts for neighbour in running)
+        if running and not is_relied_on:
+            if not self._may_join and all(neighbour.standing == DONE for neighbour in running):
                 return OVER
-            if not self._joins:
+            if not self._may_join:
                 raise ConfigError(
-                    f"{running[0].name} is in the middle of the run, and this method cannot take "
-                    "a node back; stop all peers and start them again"
+                    f"{running[0].name} is in the middle of the run, and this method does not let "
+                    "a node rejoin. Stop all peers and start them again."
                 )
             return JOIN
-        waits = [n for n in self.neighbours.values() if n not in here]
-        if waits and (now_s - self._began_s < WAIT_S or not here):
+        missing = [
+            neighbour for neighbour in self.neighbours.values() if neighbour not in reachable
+        ]
+        if missing and (now_s - self._began_s < WAIT_S or not reachable):
             return None
         if self.standing == SAVED:
             return RESTORE
-        few = len(waits) > len(here)  # others may have a checkpoint
-        if (few or any(n.standing == SAVED for n in here)) and not counted_on:
+        is_minority = len(missing) > len(reachable)  # the missing ones may have checkpoints
+        if (
+            is_minority or any(neighbour.standing == SAVED for neighbour in reachable)
+        ) and not is_relied_on:
             return None
         return START
 
     def begin(self, how: str, now_s: float) -> list[int]:
-        """The node begins; answers the neighbours that are up.
+        """Mark the node as running, and return the neighbours that are up.
 
-        To a node that starts all links are open, so it must hear of those that are down.
+        A node that starts has all links open, so it gets a "down" event for each of the others.
         """
-        alike, self.standing, self.blank = self.standing, RUNNING, how == JOIN
-        for n in self.neighbours.values():
-            begins = n.standing == alike or (n.standing in (RUNNING, DONE) and n.counts)
-            n.up = how != JOIN and begins and self._mutual(n, now_s)
-            n.since = n.theirs if n.up else 0
-            n.beat_s = -np.inf
-            if how == START and not n.up:
-                self.events.append(("down", n.number))
+        previous_stage, self.standing, self.blank = self.standing, RUNNING, how == JOIN
+        for neighbour in self.neighbours.values():
+            begins = neighbour.standing == previous_stage or (
+                neighbour.standing in (RUNNING, DONE) and neighbour.counts
+            )
+            neighbour.up = how != JOIN and begins and self._is_reachable(neighbour, now_s)
+            neighbour.since = neighbour.theirs if neighbour.up else 0
+            neighbour.beat_s = -np.inf
+            if how == START and not neighbour.up:
+                self.events.append(("down", neighbour.number))
         if how == JOIN:
             self.mail.clear()
-        return [n.number for n in self.neighbours.values() if n.up]
+        return [neighbour.number for neighbour in self.neighbours.values() if neighbour.up]
 
-    def send(self, parcel: Envelope, now_s: float) -> None:
-        """Have a node's message on its way; to one that is down nothing is sent."""
-        n = self.neighbours[parcel.to]
-        if not n.up:
+    def send(self, envelope: Envelope, now_s: float) -> None:
+        """Send a node's message, unless its receiver is down."""
+        neighbour = self.neighbours[envelope.to]
+        if not neighbour.up:
             self.counts["unsent"] += 1
             return
-        if parcel.again and n.link.pending:
-            return  # else a slow line would carry nothing but repetitions
-        arrays = {str(k): item for k, item in enumerate(parcel.items) if item is not None}
-        body = say.Said(parcel.kind, parcel.number, parcel.serial, len(parcel.items))
+        if envelope.again and neighbour.link.pending:
+            return  # a slow link would otherwise carry nothing but retransmissions
+        arrays = {str(k): item for k, item in enumerate(envelope.items) if item is not None}
+        body = messages.Said(envelope.kind, envelope.number, envelope.serial, len(envelope.items))
         try:
             for part in parcels("said", body, arrays):
-                n.link.send(part)
+                neighbour.link.send(part)
         except Full:
+            fields = {"address": neighbour.name, "why": "full"}
             self.notes.append(
-                Note("cut", f"{n.name} takes nothing any more", {"address": n.name, "why": "full"})
+                Note("cut", f"{neighbour.name} has stopped acknowledging messages", fields)
             )
-            self._down(n)
+            self._mark_down(neighbour)
             return
-        self._flush(n, now_s)
+        self._flush(neighbour, now_s)
 
-    def leave(self, standing: int, now_s: float) -> None:
-        """Tell all neighbours that this peer is done, or has left."""
-        self.standing, self._left_s = standing, now_s
-        for n in self.neighbours.values():
-            self._beat(n, now_s)
+    def leave(self, stage: int, now_s: float) -> None:
+        """Tell all neighbours that this peer is now in the stage DONE or LEFT."""
+        self.standing, self._left_s = stage, now_s
+        for neighbour in self.neighbours.values():
+            self._send_heartbeat(neighbour, now_s)
 
     def finished(self, now_s: float) -> bool:
-        """Whether nobody waits for this peer any more, once it is done."""
-        late_s = self._left_s + LATE_S
-        return all(
-            n.standing in (DONE, LEFT) or (now_s >= late_s and not self.hears(n, now_s))
-            for n in self.neighbours.values()
-        ) and not any(
-            n.link.pending and self.hears(n, now_s) and n.standing != LEFT
-            for n in self.neighbours.values()
-        )
+        """Return whether this finished peer may exit, because no neighbour needs it."""
+        grace_is_over = now_s >= self._left_s + LATE_S
+        for neighbour in self.neighbours.values():
+            is_heard = self.hears(neighbour, now_s)
+            if neighbour.standing not in (DONE, LEFT) and (is_heard or not grace_is_over):
+                return False
+            if neighbour.link.pending and is_heard and neighbour.standing != LEFT:
+                return False
+        return True
 
-    # -- What comes in ---------------------------------------------------------------------------
+    # -- Incoming messages -----------------------------------------------------------------------
 
     def receive(
         self, address: bytes, node: str | None, frames: Sequence[Buffer], now_s: float
     ) -> int:
-        """A message; ``node`` is who it is from, where a key says so.
+        """Handle one message, and return a penalty for its connection: 0 if it was valid.
 
-        Answers how much it speaks against its connection: 0 where it was of use.
+        ``node`` is the name of the sender's key, "" if that was revoked, or None without keys.
         """
         try:
-            self._take(address, node, self._reader.read(frames), now_s)
+            self._dispatch(address, node, self._reader.read(frames), now_s)
         except PeerError as error:
-            n = self._by_name.get(node or "") or self.at(address)
-            self.offence(address, n, error)
+            neighbour = self._by_name.get(node or "") or self.at(address)
+            self.offence(address, neighbour, error)
             return 1 if isinstance(error, HARMLESS) else GRAVE
         return 0
 
-    def offence(self, address: bytes, n: Neighbour | None, error: PeerError) -> None:
-        """Something that cannot be right; who keeps saying such things is cut off."""
+    def offence(self, address: bytes, neighbour: Neighbour | None, error: PeerError) -> None:
+        """Count an invalid message. Disconnect strangers and repeat offenders."""
         self.counts[error.name] += 1
         if isinstance(error, HARMLESS):
             return
-        who = n.name if n else "somebody"
-        fields = {"member": n and n.name, "reason": error.name, "why": str(error)}
-        if n is None or n.offences % MOST_OFFENCES == 0:  # it may say so with every beat
+        who = neighbour.name if neighbour else "an unknown sender"
+        fields = {"member": neighbour and neighbour.name, "reason": error.name, "why": str(error)}
+        if (
+            neighbour is None or neighbour.offences % MOST_OFFENCES == 0
+        ):  # every heartbeat may repeat the error
             self.notes.append(Note("rejected", f"{who}: {error.name}: {error}", fields))
-        if n is None:
+        if neighbour is None:
             self.cuts.append((address, error.name))
             return
-        n.offences += 1
-        if n.offences % MOST_OFFENCES == 0:
+        neighbour.offences += 1
+        if neighbour.offences % MOST_OFFENCES == 0:
             self.cuts.append((address, error.name))
-            self._down(n)
+            self._mark_down(neighbour)
 
     def at(self, address: bytes) -> Neighbour | None:
-        """The neighbour that speaks from ``address``."""
-        return next((n for n in self.neighbours.values() if n.address == address), None)
+        """Return the neighbour whose messages come from ``address``."""
+        return next(
+            (neighbour for neighbour in self.neighbours.values() if neighbour.address == address),
+            None,
+        )
 
-    def _take(self, address: bytes, node: str | None, message: Received, now_s: float) -> None:
+    def _dispatch(self, address: bytes, node: str | None, message: Received, now_s: float) -> None:
         head = message.head
         if node == "":
-            self.cuts.append((address, f"the key of {head.node} is not in the list any more"))
-            raise OldIncarnation(f"{head.node} may not take part any more")
+            self.cuts.append((address, f"the key of {head.node} is no longer authorised"))
+            raise OldIncarnation(f"{head.node} may no longer take part")
         if node is not None and head.node != node:
-            raise errors.WrongNode(f"{node} says that it is {head.node}")
+            raise errors.WrongNode(f"{node} claims to be {head.node}")
         if head.kind in ("ask", "watch"):
             self.requests.append(Request(address, head.node, head.kind, message.body))
             return
-        n = self._by_name.get(head.node)
-        if n is None:
-            raise errors.WrongNode(f"{head.node} is no neighbour of {self.name}")
+        neighbour = self._by_name.get(head.node)
+        if neighbour is None:
+            raise errors.WrongNode(f"{head.node} is not a neighbour of {self.name}")
         if head.kind == "config":
-            self._other(n, head, message.body, now_s)
+            self._on_config(neighbour, head, message.body, now_s)
             return
         if head.run != self.run:
-            if now_s >= n.config_s:
-                n.config_s = now_s + self.liveness.heartbeat_s
-                self._post(n, parcels("config", say.Config(self._text))[0], 0)
-            raise errors.WrongRun(f"{n.name} runs another experiment, {head.run}")
-        if head.incarnation != n.theirs and not self._follows(n, address, head, now_s):
+            if now_s >= neighbour.config_s:
+                neighbour.config_s = now_s + self.liveness.heartbeat_s
+                self._post(neighbour, parcels("config", messages.Config(self._settings))[0], 0)
+            raise errors.WrongRun(f"{neighbour.name} runs another experiment, {head.run}")
+        if head.incarnation != neighbour.theirs and not self._adopt_session(
+            neighbour, address, head, now_s
+        ):
             return
-        n.address = address
+        neighbour.address = address
         if head.kind == "beat":
-            self._heard(n, message.body, head, now_s)
+            self._on_heartbeat(neighbour, message.body, head, now_s)
             return
         if head.kind not in ("said", "piece") or not head.sequence:
-            raise errors.BadHeader(f"a peer does not say {head.kind} like this")
-        if head.to != n.mine:
-            raise OldIncarnation(f"{n.name} speaks to session {head.to}")
-        if n.standing == LEFT:
-            raise OldIncarnation(f"{n.name} has left")
-        n.heard_s, n.excused = now_s, False
-        n.knows, n.standing = True, max(n.standing, RUNNING)
-        n.counts = n.counts or not self.begun  # else it would send nothing yet
-        self._see(n, now_s)
-        n.link.acknowledge(head.acknowledged, now_s)
-        for passed in n.link.receive(head.sequence, message, now_s):
+            raise errors.BadHeader(f"a peer may not send this {head.kind} message")
+        if head.to != neighbour.mine:
+            raise OldIncarnation(f"{neighbour.name} addresses session {head.to}")
+        if neighbour.standing == LEFT:
+            raise OldIncarnation(f"{neighbour.name} has left")
+        neighbour.heard_s, neighbour.excused = now_s, False
+        neighbour.knows, neighbour.standing = True, max(neighbour.standing, RUNNING)
+        neighbour.counts = (
+            neighbour.counts or not self.begun
+        )  # it only sends to peers that it relies on
+        self._update_link(neighbour, now_s)
+        neighbour.link.acknowledge(head.acknowledged, now_s)
+        for delivered in neighbour.link.receive(head.sequence, message, now_s):
             try:
-                whole = n.assembly.take(passed)
+                whole = neighbour.assembly.take(delivered)
                 if whole is not None:
-                    self._pass_on(n, whole)
+                    self._deliver(neighbour, whole)
             except PeerError as error:
-                self.offence(address, n, error)
-        self._flush(n, now_s)
+                self.offence(address, neighbour, error)
+        self._flush(neighbour, now_s)
 
-    def _pass_on(self, n: Neighbour, message: Received) -> None:
+    def _deliver(self, neighbour: Neighbour, message: Received) -> None:
         body, head = message.body, message.head
         extra = [name for name in message.arrays if int(name) >= body.items]
         if extra:
             raise errors.BadArray(f"{body.what} has {body.items} items, and one called {extra[0]}")
-        codecs = {one.name: one.codec for one in head.arrays}
+        codecs = {header.name: header.codec for header in head.arrays}
         items: list[Item] = []
-        for place in range(body.items):
-            array = message.arrays.get(str(place))
-            coded = array is not None and codecs[str(place)] == "coded"
+        for index in range(body.items):
+            array = message.arrays.get(str(index))
+            coded = array is not None and codecs[str(index)] == "coded"
             items.append(array.tobytes() if coded and array is not None else array)
-        born = incarnation(head.incarnation)
+        sender_incarnation = incarnation(head.incarnation)
         self.mail.append(
-            Envelope(self.me, n.number, born, body.serial, body.what, body.number, tuple(items))
+            Envelope(
+                self.me,
+                neighbour.number,
+                sender_incarnation,
+                body.serial,
+                body.what,
+                body.number,
+                tuple(items),
+            )
         )
 
-    def _follows(self, n: Neighbour, address: bytes, head: Header, now_s: float) -> bool:
-        """Whether who speaks as ``n`` is it: a process at its address, which gave the link up."""
-        session, other = head.incarnation, process(head.incarnation) != process(n.theirs)
-        if other and head.to != n.mine:
-            self._beat(n, now_s, session)
-            if process(session) != process(n.rival):
-                n.rival, n.rival_s = session, now_s
-            elif n.heard_s > n.rival_s + self.liveness.down_after_s:  # the other one lives
-                why = f"another process is here as {n.name}"
-                self.notes.append(Note("refused", f"{why}; one elsewhere is refused", {"why": why}))
-                (parcel,) = parcels("refusal", say.Refusal(session, why, -1.0))
-                self.answers.append((address, self._packed(n, parcel, session)))
+    def _adopt_session(
+        self, neighbour: Neighbour, address: bytes, head: Header, now_s: float
+    ) -> bool:
+        """Adopt a new session of ``neighbour`` if it is genuine; return whether it was.
+
+        Another process must first prove that it is at the neighbour's address, by responding to
+        a heartbeat that is sent there.
+        """
+        session, is_other_process = (
+            head.incarnation,
+            process(head.incarnation) != process(neighbour.theirs),
+        )
+        if is_other_process and head.to != neighbour.mine:
+            self._send_heartbeat(neighbour, now_s, session)
+            if process(session) != process(neighbour.rival):
+                neighbour.rival, neighbour.rival_s = session, now_s
+            elif (
+                neighbour.heard_s > neighbour.rival_s + self.liveness.down_after_s
+            ):  # the known one is alive
+                why = f"another process is connected as {neighbour.name}"
+                self.notes.append(Note("refused", f"{why}; a second one is refused", {"why": why}))
+                (encoded,) = parcels("refusal", messages.Refusal(session, why, -1.0))
+                self.answers.append((address, self._pack(neighbour, encoded, session)))
             return False
-        if session < n.theirs:
-            n.beat_s = -np.inf  # it is to know
-            raise OldIncarnation(f"{n.name} speaks as session {session}")
-        if other:
-            n.before, n.since, n.beats = n.theirs, 0, 0
-        n.theirs = session
-        n.standing = GATHERING
-        if n.up:
-            self._down(n)
+        if session < neighbour.theirs:
+            neighbour.beat_s = -np.inf  # tell it the current session at once
+            raise OldIncarnation(f"{neighbour.name} uses the old session {session}")
+        if is_other_process:
+            neighbour.before, neighbour.since, neighbour.beats = neighbour.theirs, 0, 0
+        neighbour.theirs = session
+        neighbour.standing = GATHERING
+        if neighbour.up:
+            self._mark_down(neighbour)
         else:
-            self._renew(n)
+            self._reset_channel(neighbour)
         return True
 
     def refused(self, number: int, frames: Sequence[Buffer]) -> None:
-        """What neighbour ``number`` answers over this peer's own connection: its name is taken."""
+        """Handle a reply on the outgoing connection to ``number``: this peer's name is taken."""
         try:
             refusal = self._reader.read(frames).body
         except PeerError as error:
             self.counts[error.name] += 1
             return
-        n = self.neighbours[number]
-        if isinstance(refusal, say.Refusal) and refusal.nonce == n.mine:
-            self.fate = (errors.Fenced if self.begun else errors.Refused)(
-                f"{refusal.why}, says {n.name}, which does not reach this one; end one of them, or "
-                "give it the name and address of another node"
+        neighbour = self.neighbours[number]
+        if isinstance(refusal, messages.Refusal) and refusal.nonce == neighbour.mine:
+            error_class = errors.Fenced if self.begun else errors.Refused
+            self.fate = error_class(
+                f"{neighbour.name} reports that {refusal.why}, and cannot reach this one. Stop one of "
+                "them, or give it the name and address of another node."
             )
 
-    def _heard(self, n: Neighbour, beat: say.Beat, head: Header, now_s: float) -> None:
-        if beat.number <= n.beats:
-            raise OldIncarnation(f"{n.name} said more since")
-        n.beats = beat.number
+    def _on_heartbeat(
+        self, neighbour: Neighbour, beat: messages.Beat, head: Header, now_s: float
+    ) -> None:
+        if beat.number <= neighbour.beats:
+            raise OldIncarnation(f"{neighbour.name} has sent a newer heartbeat")
+        neighbour.beats = beat.number
         for rival in (beat.known, beat.before):
-            if rival and process(rival) != process(n.mine):
-                self._rival(n, incarnation(rival))
-        if head.to == n.mine and head.acknowledged:
-            n.link.acknowledge(head.acknowledged, now_s)
-        n.standing, n.counts, n.round = beat.standing, beat.counts, beat.round
-        n.blank = beat.blank
-        n.heard_s, n.excused = now_s if beat.standing != LEFT else -np.inf, False
-        n.knows = beat.hears and beat.known == n.mine
-        if n.up and not n.knows and beat.known == n.mine:
-            self._down(n)  # it hears this peer no more
-        self._see(n, now_s)
+            if rival and process(rival) != process(neighbour.mine):
+                self._on_rival(neighbour, incarnation(rival))
+        if head.to == neighbour.mine and head.acknowledged:
+            neighbour.link.acknowledge(head.acknowledged, now_s)
+        neighbour.standing, neighbour.counts, neighbour.round = (
+            beat.standing,
+            beat.counts,
+            beat.round,
+        )
+        neighbour.blank = beat.blank
+        neighbour.heard_s, neighbour.excused = now_s if beat.standing != LEFT else -np.inf, False
+        neighbour.knows = beat.hears and beat.known == neighbour.mine
+        if neighbour.up and not neighbour.knows and beat.known == neighbour.mine:
+            self._mark_down(neighbour)  # it no longer hears this peer
+        self._update_link(neighbour, now_s)
 
-    def _rival(self, n: Neighbour, theirs: int) -> None:
-        """``n`` knows another process of this name."""
+    def _on_rival(self, neighbour: Neighbour, theirs: int) -> None:
+        """Handle the news that ``neighbour`` knows another process with this peer's name."""
         if not self.begun:
             if theirs >= self.incarnation:
-                self._become(theirs + 1)
+                self._set_incarnation(theirs + 1)
         elif theirs > self.incarnation:
             self.fate = errors.Fenced(
-                f"{n.name} knows a younger process as {self.name}; this one ends"
+                f"{neighbour.name} knows a newer process as {self.name}, so this one exits"
             )
 
-    def _other(self, n: Neighbour, head: Header, config: say.Config, now_s: float) -> None:
-        """``n`` runs something else."""
+    def _on_config(
+        self, neighbour: Neighbour, head: Header, config: messages.Config, now_s: float
+    ) -> None:
+        """Record how the settings of ``neighbour`` differ from this peer's."""
         if head.run == self.run:
             return
-        mine, theirs = self._text.splitlines(), config.text.splitlines()
-        here = [line for line in mine if line not in theirs]
-        there = [line for line in theirs if line not in mine]
-        text = f"here {', '.join(here) or 'nothing'}; there {', '.join(there) or 'nothing'}"
-        reason = f"{n.name} runs another experiment: {text[:MOST_SAID]}"
+        mine, theirs = self._settings.splitlines(), config.text.splitlines()
+        only_mine = ", ".join(line for line in mine if line not in theirs) or "nothing"
+        only_theirs = ", ".join(line for line in theirs if line not in mine) or "nothing"
+        text = f"here {only_mine}; there {only_theirs}"
+        reason = f"{neighbour.name} runs another experiment: {text[:MAX_DIFFERENCE_LENGTH]}"
         # The first line has the version, which explains any other difference.
         versions = [lines[0].partition("offbeat ")[2] for lines in (mine, theirs) if lines]
         if len(versions) == 2 and all(versions) and versions[0] != versions[1]:
             text = reason = describe_mismatch(
-                self.name, versions[0], n.name, versions[1][:MOST_NAME]
+                self.name, versions[0], neighbour.name, versions[1][:MOST_NAME]
             )
         if self._differs is None:
             self._differs = now_s, reason
-            self.notes.append(Note("differs", self._differs[1], {"why": text[:MOST_SAID]}))
+            self.notes.append(Note("differs", reason, {"why": text[:MAX_DIFFERENCE_LENGTH]}))
 
-    # -- Time and what goes out ------------------------------------------------------------------
+    # -- Timers and outgoing messages ------------------------------------------------------------
 
     def tick(self, now_s: float) -> None:
-        """Let time pass."""
-        looked_s, self._looked_s = self._looked_s, now_s
-        excuse(self.neighbours.values(), looked_s, now_s, self.liveness)
-        for n in self.neighbours.values():
-            self._see(n, now_s)
-            self._flush(n, now_s)
-            if now_s >= n.beat_s:
-                self._beat(n, now_s)
+        """Detect failed neighbours, and send due heartbeats and retransmissions."""
+        checked_s, self._checked_s = self._checked_s, now_s
+        excuse(self.neighbours.values(), checked_s, now_s, self.liveness)
+        for neighbour in self.neighbours.values():
+            self._update_link(neighbour, now_s)
+            self._flush(neighbour, now_s)
+            if now_s >= neighbour.beat_s:
+                self._send_heartbeat(neighbour, now_s)
         if self._differs is not None and not self.begun and self.alone(now_s):
             since_s, difference = self._differs
             if now_s - since_s > DIFFER_S:
                 self.fate = ConfigError(difference)
 
     def lost(self, number: int, now_s: float) -> None:
-        """The connection to a neighbour is a new one: what was on its way may be lost."""
-        n = self.neighbours[number]
-        n.link.lost(now_s)
-        self._flush(n, now_s)
+        """Retransmit what was in flight to neighbour ``number``, whose connection was replaced."""
+        neighbour = self.neighbours[number]
+        neighbour.link.lost(now_s)
+        self._flush(neighbour, now_s)
 
     def due_s(self) -> float:
-        """When ``tick`` has something to do, if nothing comes before."""
-        most_s = self._looked_s + self.liveness.heartbeat_s
-        return min([most_s, *(min(n.beat_s, n.link.due_s()) for n in self.neighbours.values())])
+        """Return when ``tick`` next has something to do."""
+        latest_s = self._checked_s + self.liveness.heartbeat_s
+        return min(
+            [
+                latest_s,
+                *(
+                    min(neighbour.beat_s, neighbour.link.due_s())
+                    for neighbour in self.neighbours.values()
+                ),
+            ]
+        )
 
-    def hears(self, n: Neighbour, now_s: float) -> bool:
-        """Whether ``n`` was heard lately."""
-        return now_s - n.heard_s <= self.liveness.down_after_s
+    def hears(self, neighbour: Neighbour, now_s: float) -> bool:
+        """Return whether a message from ``neighbour`` arrived recently."""
+        return now_s - neighbour.heard_s <= self.liveness.down_after_s
 
     def alone(self, now_s: float) -> bool:
-        """Whether it has neighbours, hears none, and none has said that it is done or leaves."""
-        here = [self.hears(n, now_s) or n.standing >= DONE for n in self.neighbours.values()]
-        return bool(here) and not any(here)
+        """Return whether it has neighbours, and all of them are silent without having finished."""
+        accounted_for = [
+            self.hears(neighbour, now_s) or neighbour.standing >= DONE
+            for neighbour in self.neighbours.values()
+        ]
+        return bool(accounted_for) and not any(accounted_for)
 
-    def _mutual(self, n: Neighbour, now_s: float) -> bool:
-        return n.knows and self.hears(n, now_s)
+    def _is_reachable(self, neighbour: Neighbour, now_s: float) -> bool:
+        return neighbour.knows and self.hears(neighbour, now_s)
 
-    def _see(self, n: Neighbour, now_s: float) -> None:
-        """Whether ``n`` has come up or gone down."""
+    def _update_link(self, neighbour: Neighbour, now_s: float) -> None:
+        """Mark ``neighbour`` as up or down if that has changed."""
         if not self.begun:
             return
-        if n.up and not self.hears(n, now_s):
-            if n.standing != DONE:
-                self._down(n)
-        elif not n.up and self._mutual(n, now_s) and n.standing in (RUNNING, DONE):
-            n.up = True
-            self.events.append(("up", n.number))
+        if neighbour.up and not self.hears(neighbour, now_s):
+            if neighbour.standing != DONE:
+                self._mark_down(neighbour)
+        elif (
+            not neighbour.up
+            and self._is_reachable(neighbour, now_s)
+            and neighbour.standing in (RUNNING, DONE)
+        ):
+            neighbour.up = True
+            self.events.append(("up", neighbour.number))
 
-    def _down(self, n: Neighbour) -> None:
-        if n.up and self.begun and self.standing < DONE:  # then nothing can change any more
-            self.events.append(("down", n.number))
+    def _mark_down(self, neighbour: Neighbour) -> None:
+        if neighbour.up and self.begun and self.standing < DONE:  # a finished node takes no events
+            self.events.append(("down", neighbour.number))
             self.counts["down"] += 1
-        n.up, n.since = False, 0
-        n.mine += 1
-        self._renew(n)
+        neighbour.up, neighbour.since = False, 0
+        neighbour.mine += 1
+        self._reset_channel(neighbour)
 
-    def _beat(self, n: Neighbour, now_s: float, to: int | None = None) -> None:
-        """Say that this peer lives, to ``n`` or session ``to``, which may be at its address."""
+    def _send_heartbeat(self, neighbour: Neighbour, now_s: float, to: int | None = None) -> None:
+        """Send a heartbeat to ``neighbour``, or to the unknown session ``to`` at its address."""
         if to is None:
-            often = not (self.begun and n.knows)  # somebody waits
-            n.beat_s = now_s + (self.liveness.tick_s if often else self.liveness.heartbeat_s)
-            n.link.owes(np.inf)  # the beat says it
+            is_waiting = not (self.begun and neighbour.knows)
+            neighbour.beat_s = now_s + (
+                self.liveness.tick_s if is_waiting else self.liveness.heartbeat_s
+            )
+            neighbour.link.owes(np.inf)  # the heartbeat carries the acknowledgement
         self._beats += 1
-        counts = bool(n.since) and process(n.since) == process(n.theirs)
-        place = self.standing, counts, self.round, self.blank
-        body = say.Beat(self._beats, n.theirs, n.before, self.hears(n, now_s), *place)
-        (parcel,) = parcels("beat", body)
-        self._post(n, parcel, 0, to)
+        body = messages.Beat(
+            number=self._beats,
+            known=neighbour.theirs,
+            before=neighbour.before,
+            hears=self.hears(neighbour, now_s),
+            standing=self.standing,
+            counts=bool(neighbour.since) and process(neighbour.since) == process(neighbour.theirs),
+            round=self.round,
+            blank=self.blank,
+        )
+        (encoded,) = parcels("beat", body)
+        self._post(neighbour, encoded, 0, to)
 
-    def _flush(self, n: Neighbour, now_s: float) -> None:
-        for sequence, parcel in n.link.out(now_s, self.room(n.number)):
-            self._post(n, parcel, sequence)
-        if n.link.open:
-            self.held |= {n}
-        if n.link.owes(now_s):
-            self._beat(n, now_s)
+    def _flush(self, neighbour: Neighbour, now_s: float) -> None:
+        for sequence, encoded in neighbour.link.out(now_s, self.room(neighbour.number)):
+            self._post(neighbour, encoded, sequence)
+        if neighbour.link.open:
+            self.held |= {neighbour}
+        if neighbour.link.owes(now_s):
+            self._send_heartbeat(neighbour, now_s)
 
-    def _post(self, n: Neighbour, parcel: Any, sequence: int, to: int | None = None) -> None:
-        frames = self._packed(n, parcel, n.theirs if to is None else to, sequence)
-        self.outbox.append((n.number, parcel.kind == "beat", frames))
+    def _post(
+        self, neighbour: Neighbour, encoded: wire.Frames, sequence: int, to: int | None = None
+    ) -> None:
+        frames = self._pack(neighbour, encoded, neighbour.theirs if to is None else to, sequence)
+        self.outbox.append((neighbour.number, encoded.kind == "beat", frames))
 
-    def _packed(self, n: Neighbour, parcel: Any, to: int, sequence: int = 0) -> list[Any]:
-        return pack(parcel, self.run, self.name, n.mine, to, sequence, n.link.acknowledged)
+    def _pack(
+        self, neighbour: Neighbour, encoded: wire.Frames, to: int, sequence: int = 0
+    ) -> list[Buffer]:
+        return pack(
+            encoded, self.run, self.name, neighbour.mine, to, sequence, neighbour.link.acknowledged
+        )

@@ -1,39 +1,40 @@
-"""Who is there, and who has which job: at most one answer to a job counts.
+"""The server's membership table and job table.
 
-Like a link, it knows no socket and no clock.  One setting, ``suspect_after_s``, is what all times
-are derived from.
+They have no socket and no clock. Together they ensure that at most one result of a job counts.
 """
 
 import math
 from collections import Counter, deque
 from collections.abc import Iterable
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from offbeat.core.errors import OldIncarnation, StaleJob, UnknownJob, WrongNode
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
-from offbeat.runtime.engines.zmq.protocol.slot import Member
+from offbeat.runtime.engines.zmq.protocol.slot import Member, Neighbour
 from offbeat.runtime.experiment.engines import Liveness
 
 T = TypeVar("T")
-MOST_OFFENCES = 10  # messages that cannot be right, before a node is cut off
-MOST_WRONG = 2 * WINDOW  # in a row, of what an honest node may have on its way as well
-GRAVE = MOST_WRONG // MOST_OFFENCES  # as many of those are as bad as one that cannot be right
-MOST_STRIKES = 3  # results in a row that are not finite
-RESTARTS_S = 120.0  # the window in which restarts are counted,
-FREE_RESTARTS = 3  # after so many of which a node has to wait,
-BUILD_S = 60.0  # silence that is allowed while a task is built: imports let nothing else run
-WAIT_MOST_S = 32.0  # twice as long each time, up to this,
-MOST_RESTARTS = 9  # and with so many it is shut out
-MOST_NONCES = 32  # processes of a node that are remembered
+MOST_OFFENCES = 10  # invalid messages before a node is disconnected
+MOST_WRONG = 2 * WINDOW  # consecutive stale messages, which an honest node can have in flight
+GRAVE = MOST_WRONG // MOST_OFFENCES  # an invalid message counts as this many stale ones
+MOST_STRIKES = 3  # consecutive non-finite results before a worker is banned
+BUILD_S = 60.0  # silence allowed while a task is built, since imports block other threads
+MOST_NONCES = 32  # remembered processes per node
+
+# After FREE_RESTARTS within RESTARTS_S, a node waits twice as long each time, and is then banned.
+RESTARTS_S = 120.0
+FREE_RESTARTS = 3
+WAIT_MOST_S = 32.0
+MOST_RESTARTS = 9
 
 
 class NotNow(Exception):
-    """A node cannot join at this moment.
+    """A node is not admitted.
 
     Args:
-        why: said to it.
-        retry_s: when to ask again; None: never.
-        replaced: another process of the node has taken its place.
+        why: The reason, which is sent to the node.
+        retry_s: When it may try again; None for never.
+        replaced: Whether another process of the node has taken its place.
     """
 
     def __init__(self, why: str, retry_s: float | None, replaced: bool = False) -> None:
@@ -42,55 +43,56 @@ class NotNow(Exception):
 
 
 class Roster:
-    """Membership: who has which slot, under which incarnation, and was heard when.
+    """Tracks each member's slot, incarnation and last message.
 
     Args:
-        slots: workers of the run; a process that joins takes a free one, its last if it can.
-        liveness: times.
+        slots: The number of workers. A joining process takes its previous slot if that is free.
+        liveness: The timeouts.
     """
 
     def __init__(self, slots: int, liveness: Liveness) -> None:
         self.liveness, self.slots = liveness, slots
         self.members: dict[str, Member] = {}
-        self.quarantined: dict[str, str] = {}  # node -> why
-        self._incarnations: dict[str, int] = {}  # the highest one of every node that was here
-        self._nonces: dict[str, deque[int]] = {}  # of its processes, the last one last
-        self._slots: dict[str, int] = {}  # where it was
-        self._joins: dict[str, deque[float]] = {}
-        self._looked_s = math.inf
+        self.quarantined: dict[str, str] = {}  # banned node -> reason
+        # All by node, including former members.
+        self._incarnations: dict[str, int] = {}  # the highest
+        self._nonces: dict[str, deque[int]] = {}  # of its processes, oldest first
+        self._slots: dict[str, int] = {}  # the last
+        self._joins: dict[str, deque[float]] = {}  # recent times
+        self._checked_s = math.inf
 
     def hello(self, node: str, nonce: int, now_s: float) -> Member:
-        """``node`` as a member.
+        """Admit the process ``nonce`` of ``node``, and return its membership.
 
-        A process that is here is not replaced while it is heard: of two under one name the second
-        waits, and so does one that restarted sooner than its predecessor was found dead.
+        A member is not replaced while it is alive. A second process with its name has to wait,
+        even if it is a restart that came before the first was declared dead.
 
         Raises:
-            NotNow: it is shut out, restarts too often, or there is no place.
+            NotNow: The node is banned or restarts too often, or no slot is free.
         """
         if why := self.quarantined.get(node):
             raise NotNow(why, None)
         member = self.members.get(node)
-        if nonce in list(self._nonces.get(node, ()))[:-1]:  # late words, or a process that slept
+        if nonce in list(self._nonces.get(node, ()))[:-1]:  # a late message, or a revived process
             raise NotNow(f"another process joined as {node}", None, replaced=True)
         if member is not None:
             if member.nonce != nonce:
-                raise NotNow(f"another process is here as {node}", self.liveness.heartbeat_s)
+                raise NotNow(f"another process is connected as {node}", self.liveness.heartbeat_s)
             member.heard_s, member.excused = now_s, False
-            return member  # it did not hear the answer
+            return member  # it did not receive the welcome
         if len(self.members) >= self.slots:
-            raise NotNow(f"all {self.slots} places are taken", self.liveness.down_after_s)
+            raise NotNow(f"all {self.slots} slots are taken", self.liveness.down_after_s)
         nonces = self._nonces.setdefault(node, deque(maxlen=MOST_NONCES))
         self._joins.setdefault(node, deque(maxlen=MOST_RESTARTS))
         if nonce not in nonces:
             self._throttle(node, now_s)
         incarnation = self._incarnations[node] = self._incarnations.get(node, 0) + 1
-        slot = self._slots[node] = self._free(node)
+        slot = self._slots[node] = self._choose_slot(node)
         member = self.members[node] = Member(node, slot, nonce, incarnation, now_s)
         return member
 
     def heard(self, member: Member, now_s: float) -> None:
-        """``member`` speaks; only now it is certain that its greeting was not a dead one's."""
+        """Record a message from ``member``. The first one proves that its hello was not stale."""
         member.heard_s, member.excused = now_s, False
         if not member.spoke:
             member.spoke = True
@@ -100,59 +102,59 @@ class Roster:
                 self._joins[member.node].append(now_s)
 
     def _throttle(self, node: str, now_s: float) -> None:
-        """Have a node whose processes keep dying wait, and then no more."""
+        """Delay a node whose processes keep dying, and eventually ban it."""
         joins = self._joins[node]
         while joins and joins[0] < now_s - RESTARTS_S:
             joins.popleft()
         if len(joins) >= MOST_RESTARTS:
             self.quarantined[node] = (
-                f"{node} is shut out: it restarted {MOST_RESTARTS} times in {RESTARTS_S:.0f} s"
+                f"{node} is banned: it restarted {MOST_RESTARTS} times in {RESTARTS_S:.0f} s"
             )
             raise NotNow(self.quarantined[node], None)
-        if (many := len(joins) - FREE_RESTARTS) > 0:
-            wait_s = joins[-1] + min(2.0 ** (many - 1), WAIT_MOST_S) - now_s
+        if (excess := len(joins) - FREE_RESTARTS) > 0:
+            wait_s = joins[-1] + min(2.0 ** (excess - 1), WAIT_MOST_S) - now_s
             if wait_s > 0:
                 raise NotNow(f"{node} restarts too often", wait_s)
 
-    def _free(self, node: str) -> int:
+    def _choose_slot(self, node: str) -> int:
         taken = {member.slot for member in self.members.values()}
         last = self._slots.get(node)
         if last is not None and last not in taken:
             return last
-        # One that nobody will want back, if there is one.
+        # Prefer a slot that no former member will want back.
         free = [slot for slot in range(self.slots) if slot not in taken]
-        once = set(self._slots.values())
-        return min(free, key=lambda slot: (slot in once, slot))
+        used_before = set(self._slots.values())
+        return min(free, key=lambda slot: (slot in used_before, slot))
 
     def find(self, node: str, incarnation: int) -> Member:
-        """The member that speaks.
+        """Return the member with this name and incarnation.
 
         Raises:
-            OldIncarnation: it is not a member, or not any more.
+            OldIncarnation: There is none.
         """
         member = self.members.get(node)
         if member is None or member.incarnation != incarnation:
-            raise OldIncarnation(f"{node} is not here as incarnation {incarnation}")
+            raise OldIncarnation(f"{node} is not a member with incarnation {incarnation}")
         return member
 
     def replaced(self, node: str, incarnation: int) -> bool:
-        """Whether another process of ``node`` joined after the one that speaks."""
+        """Return whether a later process of ``node`` has joined."""
         member = self.members.get(node)
         return member is not None and member.spoke and member.incarnation > incarnation
 
     def suspects(self, member: Member, now_s: float) -> bool:
-        """Whether ``member`` has been silent for too long to be given work."""
+        """Return whether ``member`` has been silent for too long to be given work."""
         return now_s - member.heard_s > self.liveness.suspect_after_s
 
     def drop(self, member: Member) -> None:
-        """``member`` is not here any more; nothing it says counts until it joins again."""
+        """Remove ``member``. Its messages do not count until it joins again."""
         if self.members.get(member.node) is member:
             del self.members[member.node]
 
     def silent(self, now_s: float) -> list[Member]:
-        """Members to be declared dead."""
-        excuse(self.members.values(), self._looked_s, now_s, self.liveness)
-        self._looked_s = now_s
+        """Return the members that have been silent long enough to be declared dead."""
+        excuse(self.members.values(), self._checked_s, now_s, self.liveness)
+        self._checked_s = now_s
         down_s = self.liveness.down_after_s
         building_s = max(down_s, BUILD_S)
         return [
@@ -163,34 +165,37 @@ class Roster:
         ]
 
 
-def excuse(others: Iterable[Any], looked_s: float, now_s: float, liveness: Liveness) -> None:
-    """Where this side itself was away since ``looked_s``, what was not heard is nobody's fault.
+def excuse(
+    others: Iterable[Member | Neighbour], checked_s: float, now_s: float, liveness: Liveness
+) -> None:
+    """Do not count the time since ``checked_s`` as silence if this process was itself stalled.
 
-    But who is not heard either when it is back (from a long evaluation, a stop), is not there,
-    though it may always be away.
+    A long evaluation or a stop can cause that. Each other side is excused only once until it is
+    heard from again, so a dead one is detected even if this process stalls repeatedly.
     """
-    if (away_s := now_s - looked_s) > 2 * liveness.heartbeat_s:
-        for one in others:
-            if not one.excused:
-                one.heard_s = max(one.heard_s, min(now_s, one.heard_s + away_s))
-                one.excused = True
+    stalled_s = now_s - checked_s
+    if stalled_s > 2 * liveness.heartbeat_s:
+        for other in others:
+            if not other.excused:
+                other.heard_s = max(other.heard_s, min(now_s, other.heard_s + stalled_s))
+                other.excused = True
 
 
 class JobBook(Generic[T]):
-    """The job table: a result counts if its job is out with the node that sends it, and once.
+    """The outstanding jobs. A result counts once, and only from the member that has the job.
 
-    Each time that a job is handed out it has another number.
-    assigned = accepted + taken back + outstanding, always.
+    A job gets a new number each time it is assigned. At all times, assigned = accepted + taken
+    back + outstanding.
     """
 
     def __init__(self) -> None:
-        self.outstanding: dict[int, tuple[T, Member]] = {}  # number -> job, who has it
+        self.outstanding: dict[int, tuple[T, Member]] = {}  # number -> job and its owner
         self._numbers: dict[T, int] = {}
         self.counts: Counter[str] = Counter()
         self.assigned = 0
 
     def assign(self, job: T, member: Member) -> int:
-        """The number under which ``member`` has ``job``, and nobody else any more."""
+        """Give ``job`` to ``member`` alone, and return its new number."""
         self.cancel(job)
         self.assigned += 1
         self.outstanding[self.assigned] = job, member
@@ -199,27 +204,30 @@ class JobBook(Generic[T]):
         return self.assigned
 
     def accept(self, member: Member, number: int) -> T:
-        """The job that has ``number``; it is done.
+        """Mark job ``number`` as done by ``member``, and return it.
 
         Raises:
-            UnknownJob, StaleJob, WrongNode.
+            UnknownJob: That number was never assigned.
+            StaleJob: The job is already done or was taken back.
+            WrongNode: Another member has it.
         """
+        result = f"{member.node} sent a result for job {number}"
         if not 0 < number <= self.assigned:
-            raise UnknownJob(f"{member.node} answers job {number}, which was never handed out")
+            raise UnknownJob(f"{result}, which was never assigned")
         if number not in self.outstanding:
-            raise StaleJob(f"{member.node} answers job {number}, which is done or was taken back")
+            raise StaleJob(f"{result}, which is done or was taken back")
         job, owner = self.outstanding[number]
         if owner is not member:
-            raise WrongNode(f"{member.node} answers job {number}, which {owner.node} has")
+            raise WrongNode(f"{result}, which {owner.node} has")
         self._remove(job, "accepted")
         return job
 
     def cancel(self, job: T) -> tuple[int, Member] | None:
-        """Take ``job`` back; answers its number and who had it."""
+        """Take ``job`` back, and return its number and owner; None if it is not outstanding."""
         return self._remove(job, "taken back") if job in self._numbers else None
 
     def release(self, member: Member) -> list[T]:
-        """Take back all that ``member`` has."""
+        """Take back and return all jobs of ``member``."""
         jobs = [self.outstanding[number][0] for number in sorted(member.jobs)]
         for job in jobs:
             self.cancel(job)

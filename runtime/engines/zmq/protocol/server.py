@@ -1,7 +1,6 @@
-"""The server's side of the protocol: messages and time in, messages and events out.
+"""The server's side of the protocol, as a state machine without sockets.
 
-It knows no socket.  ``runtime.on_zeromq.server`` moves its bytes over ZeroMQ, the tests over a
-simulated network, and it is the same code that meets both.
+``engines.zmq.server`` runs it over ZeroMQ, and the tests run it over a simulated network.
 """
 
 import json
@@ -10,7 +9,7 @@ import zlib
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from logging import WARNING
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from msgspec import Struct
@@ -22,8 +21,7 @@ from offbeat.core.logs import Note
 from offbeat.core.tensors import finite
 from offbeat.runtime.compute.backend import ComputeEvent, JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.zmq.protocol import messages as say
-from offbeat.runtime.engines.zmq.protocol import wire
+from offbeat.runtime.engines.zmq.protocol import messages, wire
 from offbeat.runtime.engines.zmq.protocol.channel import Full, ReliableChannel
 from offbeat.runtime.engines.zmq.protocol.mismatch import describe_mismatch
 from offbeat.runtime.engines.zmq.protocol.roster import (
@@ -38,10 +36,10 @@ from offbeat.runtime.engines.zmq.protocol.roster import (
 from offbeat.runtime.engines.zmq.protocol.slot import Fed
 from offbeat.runtime.experiment.engines import Liveness
 
-SERVER = "server"  # the name under which it speaks
-MOST_SHOWN = 400  # workers in a status
-MOST_WAITING = 1024  # processes that are told of the end, beside members
-HARMLESS = (errors.OldIncarnation, errors.StaleJob, errors.NotFinite)  # honest ones do, too
+SERVER = "server"  # its node name
+MAX_LISTED_WORKERS = 400  # workers listed in a status
+MAX_WAITING = 1024  # non-members that are notified when the run ends
+HARMLESS = (errors.OldIncarnation, errors.StaleJob, errors.NotFinite)  # honest workers cause these
 NOT_FINITE = (
     "the server rejected this worker's update to the model of step {step}: it is not finite (NaN "
     "or infinity), and another worker repeats the job. Lower the learning rate or clip the "
@@ -53,18 +51,25 @@ SAME_BATCHES = (
 )
 
 
-class ServerProtocol(Fed):
-    """Server of one run.
+class ServerProtocol(Fed[Member]):
+    """The server of one run.
 
     Args:
-        run: its name; messages of other runs are refused.
-        experiment: what workers are told to compute.
-        kinds: what is spoken.
-        slots: workers of the run.
-        incarnation: of this server; above those of its predecessors on this run.
-        liveness: times.
-        package: the version of this package; workers with another are refused.
-        resend_s: see ``ReliableChannel``; short where a standing connection can lose messages.
+        run: The run's identifier. Messages of other runs are rejected.
+        experiment: The experiment as TOML, which workers build their task from.
+        kinds: The valid messages.
+        slots: The number of workers.
+        incarnation: Higher than that of any earlier server of this run.
+        liveness: The timeouts.
+        package: The version of offbeat. Workers with another version are refused.
+        resend_s: The retransmission timeout; None derives it from ``liveness``.
+
+    Attributes:
+        outbox: (address, frames) of the messages for the transport to send.
+        events: Events for the run to collect.
+        cuts: (address, reason) of the connections for the transport to close.
+        notes: Entries for the transport to log.
+        unsent: Returns the bytes queued for an address. The transport sets it.
     """
 
     def __init__(
@@ -79,72 +84,80 @@ class ServerProtocol(Fed):
         resend_s: float | None = None,
     ) -> None:
         self.run, self.incarnation, self.liveness = run, incarnation, liveness
-        self.outbox: list[tuple[bytes, list[Any]]] = []  # address, frames for it
+        self.outbox: list[tuple[bytes, list[wire.Buffer]]] = []
         self._experiment, self._kinds, self._package = experiment, kinds, package
-        self._manifest, self._resend_s = say.manifest(kinds), resend_s or liveness.resend_s
+        self._manifest, self._resend_s = messages.manifest(kinds), resend_s or liveness.resend_s
         self._reader = wire.Reader(run, kinds)
-        self._keeping = any(name.startswith(say.KEPT) for name in kinds["work"].arrays)
+        self._is_stateful = any(name.startswith(messages.KEPT) for name in kinds["work"].arrays)
         self.roster, self.jobs = Roster(slots, liveness), JobBook[Job]()
         self.members = self.roster.members
-        self._slots: list[Member | None] = [None] * slots  # who is ready
+        self._slots: list[Member | None] = [None] * slots  # the members that are ready
         self.events: list[ComputeEvent] = [
             ProcessLost(slot, "nobody has joined yet") for slot in range(slots)
         ]
-        self.unsent: Callable[[bytes], int] = lambda address: 0  # bytes that wait there
-        self.cuts: list[tuple[bytes, str]] = []  # addresses to be cut off, and why
-        self.notes: list[Note] = []  # for the log
+        self.unsent: Callable[[bytes], int] = lambda address: 0
+        self.cuts: list[tuple[bytes, str]] = []
+        self.notes: list[Note] = []
         self.counts: Counter[str] = Counter()
-        self._over: say.Over | None = None
-        self._waiting: deque[bytes] = deque(maxlen=MOST_WAITING)  # addresses of who may come back
-        self._opinions: dict[Job, str] = {}  # whose result is to be checked
-        self._newest = 0  # step of the newest order
-        self.dim: int | None = None  # of the model of loops, where workers are such
-        self.shapes = ""  # of its parameters; see ``runtime.base.shapes``
-        self.frozen: model_state.Digests | None = None  # checksums of its frozen parameters,
-        self.changing: set[str] = set()  # and those of them that loops update themselves
-        self._first_updates: dict[tuple[int, int], int] = {}  # (step, checksum) -> worker
-        self._rates_s = 0.0  # when rates were measured
-        self._told_s, self._told = -math.inf, say.Status("")  # status
-        self.bytes_in = self.bytes_out = 0  # of whole messages
-        self._spent_s, self._staleness = 0.0, 0  # of all results
+        self._over: messages.Over | None = None
+        self._waiting: deque[bytes] = deque(maxlen=MAX_WAITING)  # all addresses that said hello
+        self._repeated_jobs: dict[Job, str] = {}  # repeated job -> node whose result was not finite
+        self._newest_step = 0  # the step of the newest job
 
-    # -- What the run asks for -------------------------------------------------------------------
+        # The model, if the workers are training loops
+        self.dim: int | None = None
+        self.shapes = ""  # encoded by ``core.shapes``
+        self.frozen: model_state.Digests | None = None  # checksums of its frozen parameters
+        self.changing: set[str] = set()  # the frozen parameters that loops modify themselves
+        self._first_updates: dict[tuple[int, int], int] = {}  # (step, checksum) -> worker
+
+        # For the status
+        self._next_rates_s = 0.0  # when rates are next measured
+        self._cached_status = messages.Status("")
+        self._status_expires_s = -math.inf  # when it expires
+        self.bytes_in = 0  # of whole messages
+        self.bytes_out = 0
+        self._spent_s = 0.0  # summed over all results
+        self._staleness = 0
+
+    # -- Called by the run -----------------------------------------------------------------------
 
     def submit(self, job: Job, now_s: float) -> None:
-        """See ``ComputeBackend``; a job for a worker that is not here is forgotten."""
+        """Send ``job`` to its worker, or drop it if that worker is not connected."""
         member = self._slots[job.worker]
         if member is None:
             return
-        self._newest = max(self._newest, job.step)
-        self._opinions.pop(job, None)  # it is computed from the beginning
-        self._give(member, job, now_s)
+        self._newest_step = max(self._newest_step, job.step)
+        self._repeated_jobs.pop(job, None)
+        self._send_job(member, job, now_s)
 
-    def _give(self, member: Member, job: Job, now_s: float) -> None:
+    def _send_job(self, member: Member, job: Job, now_s: float) -> None:
         number = self.jobs.assign(job, member)
         arrays: dict[str, NDArray] = {}
         if job.kept:
-            arrays = {say.KEPT + name: row for name, row in job.kept.items()}
+            arrays = {messages.KEPT + name: row for name, row in job.kept.items()}
         if job.note:
-            arrays |= {say.NOTE + name: value for name, value in job.note.items()}
+            arrays |= {messages.NOTE + name: value for name, value in job.note.items()}
         if member.last is not job.x or member.forgets:
             arrays["x"], member.last = job.x, job.x
             member.nbytes += job.x.nbytes
-        body = number, job.shard, job.draw, job.steps, job.step  # as of a JobMessage, made faster
-        self._tell(member, "work", body, now_s, arrays)
+        body = (number, job.shard, job.draw, job.steps, job.step)  # faster than a JobMessage
+        self._send(member, "work", body, now_s, arrays)
 
     def cancel(self, job: Job, now_s: float) -> None:
-        self._opinions.pop(job, None)
+        """Take ``job`` back from the worker that has it."""
+        self._repeated_jobs.pop(job, None)
         if (taken := self.jobs.cancel(job)) is not None:
             number, member = taken
-            self._tell(member, "cancel", say.Cancel(number), now_s)
+            self._send(member, "cancel", messages.Cancel(number), now_s)
 
     def over(self, why: str, done: bool, now_s: float) -> None:
-        """Tell everybody who was ever answered, and may come back, that there is nothing to do."""
-        self._over = say.Over(why, done)
+        """Notify every process that has ever asked to join that the run or the server ends."""
+        self._over = messages.Over(why, done)
         for address in self._waiting:
-            self._post(address, "over", self._over, 0)
-        for member in list(self.members.values()):  # one that takes nothing is let go
-            self._tell(member, "over", self._over, now_s)
+            self._send_unreliably(address, "over", self._over, 0)
+        for member in list(self.members.values()):  # sending may drop a member
+            self._send(member, "over", self._over, now_s)
 
     def diverged(self, why: str, now_s: float) -> None:
         """Tell the training loops that the run has diverged, so that none waits for a server."""
@@ -153,83 +166,100 @@ class ServerProtocol(Fed):
 
     def _notify(self, member: Member, text: str, now_s: float, diverged: bool = False) -> None:
         if member.takes_notices and self.members.get(member.node) is member:
-            self._tell(member, "notice", say.Notice(text, diverged), now_s)
+            self._send(member, "notice", messages.Notice(text, diverged), now_s)
 
     def pending(self) -> int:
-        """Messages that members have not acknowledged."""
+        """Return the number of messages that members have not acknowledged."""
         return sum(member.link.pending for member in self.members.values())
 
     def status(self, now_s: float) -> dict[str, Any]:
-        """How the run is."""
+        """Return the run's status."""
         members = sorted(self.members.values(), key=lambda member: member.slot)
-        rows = [s.row(suspected=self.roster.suspects(s, now_s)) for s in members[:MOST_SHOWN]]
-        results, links = self.jobs.counts["accepted"], [member.link for member in members]
-        alive = [s for s in members if s.ready and not self.roster.suspects(s, now_s)]
-        totals = {"resends": sum(link.resends for link in links)}
-        totals |= {"duplicates": sum(link.duplicates for link in links)}
-        return totals | {
-            **{"run": self.run, "incarnation": self.incarnation, "slots": self.roster.slots},
-            **{"jobs": results, "out": len(self.jobs.outstanding), "step": self._newest},
-            **{"spent_s": [self._spent_s, results], "staleness": [self._staleness, results]},
-            **{"bytes_in": self.bytes_in, "bytes_out": self.bytes_out},
-            **{"alive": len(alive), "taking_part": sum(bool(s.jobs) for s in alive)},
-            **{"workers": rows, "counts": dict(self.counts)},
+        suspected = {member for member in members if self.roster.suspects(member, now_s)}
+        alive = [member for member in members if member.ready and member not in suspected]
+        results = self.jobs.counts["accepted"]
+        return {
+            "resends": sum(member.link.resends for member in members),
+            "duplicates": sum(member.link.duplicates for member in members),
+            "run": self.run,
+            "incarnation": self.incarnation,
+            "slots": self.roster.slots,
+            "jobs": results,
+            "out": len(self.jobs.outstanding),
+            "step": self._newest_step,
+            "spent_s": [self._spent_s, results],
+            "staleness": [self._staleness, results],
+            "bytes_in": self.bytes_in,
+            "bytes_out": self.bytes_out,
+            "alive": len(alive),
+            "taking_part": sum(bool(member.jobs) for member in alive),
+            "workers": [
+                member.row(suspected=member in suspected) for member in members[:MAX_LISTED_WORKERS]
+            ],
+            "counts": dict(self.counts),
         }
 
-    # -- What comes in ---------------------------------------------------------------------------
+    # -- Incoming messages -----------------------------------------------------------------------
 
     def receive(
         self, address: bytes, node: str | None, frames: Sequence[wire.Buffer], now_s: float
     ) -> int:
-        """A message from ``address``; ``node`` is who it is from, where a key says so.
+        """Handle one message. An invalid one is counted, and affects only its sender.
 
-        What is wrong with it is counted under the error's name, and costs who sent it, nobody else.
-        Answers how much it speaks against its connection: 0 where it was of use.
+        Args:
+            address: The connection that it came from.
+            node: The name of the sender's key; "" if that was revoked; None without keys.
+            frames: The message.
+            now_s: The current time.
+
+        Returns:
+            A penalty for the connection; 0 if the message was valid.
         """
         try:
             message = self._reader.read(frames)
-            self._take(address, node, message, now_s)
+            self._dispatch(address, node, message, now_s)
         except PeerError as error:
-            self._offence(address, node, error, now_s)
+            self._on_invalid(address, node, error, now_s)
             return 1 if isinstance(error, (*HARMLESS, errors.WrongRun)) else GRAVE
         return 0
 
-    def _take(self, address: bytes, node: str | None, message: wire.Received, now_s: float) -> None:
+    def _dispatch(
+        self, address: bytes, node: str | None, message: wire.Received, now_s: float
+    ) -> None:
         head = message.head
         if node == "":
-            raise errors.WrongNode(f"the key of who says that it is {head.node} is not in the list")
+            raise errors.WrongNode(f"the key of the sender, {head.node}, is not authorised")
         if node is not None and head.node != node:
-            if head.kind == "hello":  # a mistake, more likely than a lie
+            if head.kind == "hello":  # more likely a mistake than an attack
                 self.counts[errors.WrongNode.name] += 1
-                names = f"its key is listed as {node}, and it says that it is {head.node}"
-                refusal = NotNow(f"{names}; give it one name", None)
-                self._refuse(address, node, message.body.nonce, refusal)
+                why = f"its key is listed as {node}, but it is named {head.node}. Use one name."
+                self._refuse(address, node, message.body.nonce, NotNow(why, None))
                 return
-            raise errors.WrongNode(f"{node} says that it is {head.node}")
+            raise errors.WrongNode(f"{node} claims to be {head.node}")
         if head.kind == "hello":
-            self._hello(address, head, message.body, now_s)
+            self._on_hello(address, head, message.body, now_s)
             return
         if head.kind == "ask":
             if why := self.roster.quarantined.get(node or ""):
                 raise errors.WrongNode(why)
-            if now_s >= self._told_s:  # who asks all the time takes nobody else's
-                self._told_s = now_s + self.liveness.tick_s
-                self._told = say.Status(json.dumps(self.status(now_s)))
-            self._post(address, "status", self._told, 0)
+            if now_s >= self._status_expires_s:  # cached, so that frequent requests cost little
+                self._status_expires_s = now_s + self.liveness.tick_s
+                self._cached_status = messages.Status(json.dumps(self.status(now_s)))
+            self._send_unreliably(address, "status", self._cached_status, 0)
             return
         if head.run != self.run:
-            raise errors.BadHeader(f"a {head.kind} of a stranger")
+            raise errors.BadHeader(f"a {head.kind} message from a process that has not joined")
         if head.to != self.incarnation:
-            self._again(address, head)
-            raise errors.OldIncarnation(f"{head.node} speaks to server incarnation {head.to}")
+            self._request_rejoin(address, head)
+            raise errors.OldIncarnation(f"{head.node} addresses server incarnation {head.to}")
         try:
             member = self.roster.find(head.node, head.incarnation)
         except errors.OldIncarnation:
-            self._again(address, head)
+            self._request_rejoin(address, head)
             raise
         self.roster.heard(member, now_s)
         if head.kind == "pulse" and head.sequence == 0:
-            if head.acknowledged:  # of the connection that messages come over
+            if head.acknowledged:  # then it is from the main connection, not the heartbeat thread
                 member.at(address, now_s)
                 member.link.acknowledge(head.acknowledged, now_s)
                 self._flush(member, now_s)
@@ -237,32 +267,34 @@ class ServerProtocol(Fed):
         member.at(address, now_s)
         member.link.acknowledge(head.acknowledged, now_s)
         if head.sequence == 0:
-            raise errors.BadHeader(f"a {head.kind} outside of the order")
-        for passed in member.link.receive(head.sequence, message, now_s):
-            self._pass_on(member, passed, now_s)
-            if self.members.get(head.node) is not member:  # it is gone
+            raise errors.BadHeader(f"a {head.kind} message without a sequence number")
+        for delivered in member.link.receive(head.sequence, message, now_s):
+            self._assemble(member, delivered, now_s)
+            if self.members.get(head.node) is not member:  # that message removed it
                 return
         if member.link.urgent:
             self._flush(member, now_s)
 
-    def _pass_on(self, member: Member, message: wire.Received, now_s: float) -> None:
-        """A message in its order; an error in one does not keep the next from being heard."""
+    def _assemble(self, member: Member, message: wire.Received, now_s: float) -> None:
+        """Handle a message in sequence. An error in it does not affect the next one."""
         try:
             whole = member.assembly.take(message)
-        except PeerError as error:  # where its next message begins, nobody knows
-            self._shut_out(member, f"{member.node} is shut out: {error.name}: {error}")
+        except PeerError as error:  # the start of its next message is now unknown
+            self._ban(member, f"{member.node} is banned: {error.name}: {error}")
             self.counts[error.name] += 1
             return
         if whole is None:
             return
         try:
-            self._hear(member, whole, now_s)
+            self._on_message(member, whole, now_s)
         except PeerError as error:
-            self._offence(member.address, member.node, error, now_s)
+            self._on_invalid(member.address, member.node, error, now_s)
 
-    def _hello(self, address: bytes, head: wire.Header, hello: say.Hello, now_s: float) -> None:
+    def _on_hello(
+        self, address: bytes, head: wire.Header, hello: messages.Hello, now_s: float
+    ) -> None:
         if self._over is not None:
-            self._post(address, "over", self._over, 0)
+            self._send_unreliably(address, "over", self._over, 0)
             return
         if address not in self._waiting:
             self._waiting.append(address)
@@ -282,49 +314,48 @@ class ServerProtocol(Fed):
             member.most_streams = hello.streams
             self.counts["joined"] += 1
         member.at(address, now_s)
-        place = member.incarnation, member.slot, self.liveness.suspect_after_s
-        welcome = say.Welcome(hello.nonce, *place, self._experiment, self._manifest)
-        self._post(address, "welcome", welcome, 0)
+        welcome = messages.Welcome(
+            nonce=hello.nonce,
+            incarnation=member.incarnation,
+            slot=member.slot,
+            suspect_after_s=self.liveness.suspect_after_s,
+            experiment=self._experiment,
+            manifest=self._manifest,
+        )
+        self._send_unreliably(address, "welcome", welcome, 0)
 
     def _refuse(self, address: bytes, node: str, nonce: int, refusal: NotNow) -> None:
-        """Answer the greeting of a process that may not join; that it never may is told."""
+        """Send a refusal, and log it if it is permanent."""
         why, retry_s = refusal.why, refusal.retry_s
         if retry_s is None:
             fields = {"member": node, "why": why}
             self.notes.append(Note("refused", f"{node} was refused: {why}", fields))
             retry_s = -1.0
-        self._post(address, "refusal", say.Refusal(nonce, why, retry_s, refusal.replaced), 0)
+        self._send_unreliably(
+            address, "refusal", messages.Refusal(nonce, why, retry_s, refusal.replaced), 0
+        )
 
-    def _again(self, address: bytes, head: wire.Header) -> None:
-        """Tell who speaks that it is not known: after a restart, a partition, a long sleep."""
+    def _request_rejoin(self, address: bytes, head: wire.Header) -> None:
+        """Tell an unknown sender to rejoin, as after a restart, a partition or a long stall."""
         if self.roster.replaced(head.node, head.incarnation) and head.to == self.incarnation:
             why = f"another process joined as {head.node}"
-            self._post(address, "refusal", say.Refusal(0, why, -1.0, True), head.incarnation)
+            self._send_unreliably(
+                address, "refusal", messages.Refusal(0, why, -1.0, True), head.incarnation
+            )
         else:
-            self._post(address, "again", say.Again(head.to), head.incarnation)
+            self._send_unreliably(address, "again", messages.Again(head.to), head.incarnation)
 
-    def _hear(self, member: Member, message: wire.Received, now_s: float) -> None:
-        """A message in its order, whole."""
+    def _on_message(self, member: Member, message: wire.Received, now_s: float) -> None:
+        """Handle a complete message from a member."""
         kind, body = message.head.kind, message.body
         if kind == "result":
-            self._result(member, message, now_s)
+            self._on_result(member, message, now_s)
         elif kind == "attachment":
-            self._collect(member, body.name, message.arrays["part"])
+            part = message.arrays["part"]
+            assert part is not None
+            self._collect_attachment(member, body.name, part)
         elif kind == "ready":
-            attached, member.attachments = member.attachments.get("frozen"), {}
-            frozen = None if attached is None else model_state.decode_digests(bytes(attached))
-            if why := self._unlike(body, frozen):
-                refusal = say.Refusal(member.nonce, why, -1.0)
-                self._post(member.address, "refusal", refusal, member.incarnation)
-                self._lose(member, why)
-            elif not member.ready:
-                member.ready, member.forgets = True, body.forgets
-                member.takes_notices = frozen is not None
-                self._slots[member.slot] = member
-                self.events.append(ProcessReady(member.slot))
-                fields = {"member": member.node, "worker": member.slot, "where": member.where}
-                text = f"{member.node} ({member.where}) is worker {member.slot}"
-                self.notes.append(Note("joined", text, fields))
+            self._on_ready(member, body)
         elif kind == "failure":
             job = self.jobs.accept(member, body.job)
             self.counts["failures"] += 1
@@ -333,62 +364,85 @@ class ServerProtocol(Fed):
             self.events.append(JobFailed(job, body.why))
         elif kind == "leave":
             link = member.link
-            self._post(member.address, "pulse", say.Pulse(), member.incarnation, link.acknowledged)
-            self._lose(member, body.why, "left")
+            self._send_unreliably(
+                member.address, "pulse", messages.Pulse(), member.incarnation, link.acknowledged
+            )
+            self._remove(member, body.why, "left")
         elif kind != "pulse":
-            raise errors.BadHeader(f"a worker does not say {kind}")
+            raise errors.BadHeader(f"a worker may not send {kind} messages")
 
-    def _collect(self, member: Member, name: str, part: Any) -> None:
+    def _on_ready(self, member: Member, ready: messages.Ready) -> None:
+        attached = member.attachments.get("frozen")
+        member.attachments = {}
+        frozen = None if attached is None else model_state.decode_digests(bytes(attached))
+        if why := self._find_mismatch(ready, frozen):
+            refusal = messages.Refusal(member.nonce, why, -1.0)
+            self._send_unreliably(member.address, "refusal", refusal, member.incarnation)
+            self._remove(member, why)
+        elif not member.ready:
+            member.ready, member.forgets = True, ready.forgets
+            member.takes_notices = frozen is not None
+            self._slots[member.slot] = member
+            self.events.append(ProcessReady(member.slot))
+            fields = {"member": member.node, "worker": member.slot, "where": member.where}
+            text = f"{member.node} ({member.where}) is worker {member.slot}"
+            self.notes.append(Note("joined", text, fields))
+
+    def _collect_attachment(self, member: Member, name: str, part: NDArray) -> None:
         """Keep part of a file until the message that it goes with arrives."""
-        if sum(map(len, member.attachments.values())) + part.nbytes > model_state.MAX_STATE_BYTES:
-            limit = model_state.MAX_STATE_BYTES
-            self._shut_out(member, f"{member.node} is shut out: its {name} exceed {limit} bytes")
+        limit = model_state.MAX_STATE_BYTES
+        if sum(map(len, member.attachments.values())) + part.nbytes > limit:
+            self._ban(member, f"{member.node} is banned: its {name} exceed {limit} bytes")
             return
         member.attachments.setdefault(name, bytearray()).extend(part.data)
 
-    def _unlike(self, ready: say.Ready, frozen: model_state.Digests | None) -> str:
+    def _find_mismatch(self, ready: messages.Ready, frozen: model_state.Digests | None) -> str:
+        """Return how a worker's model differs from the run's, or "". The first loop defines it."""
         if ready.manifest != self._manifest:
             return f"its task has {ready.manifest}, the server's {self._manifest}"
         if self.dim is None:
-            return "it says how a loop's model is made; here is none" if ready.shapes else ""
+            return (
+                "it is a training loop, but this run has ordinary workers" if ready.shapes else ""
+            )
         if why := shapes.unlike(ready.shapes, self.shapes, self.dim):
             return why
         if self.frozen is None:
             self.frozen = frozen
-        elif frozen is not None and (
-            why := model_state.compare_frozen(frozen, self.frozen, self.changing)
-        ):
-            return why
-        self.shapes = ready.shapes  # the first loop says what a model is
+        elif frozen is not None:
+            why = model_state.compare_frozen(frozen, self.frozen, self.changing)
+            if why:
+                return why
+        self.shapes = ready.shapes
         return ""
 
-    def _result(self, member: Member, message: wire.Received, now_s: float) -> None:
+    def _on_result(self, member: Member, message: wire.Received, now_s: float) -> None:
         body, buffers, constants = message.body, None, None
         if member.attachments:
             try:
                 buffers, constants = self._open_attachments(member)
-            except errors.BadArray as error:  # its job would otherwise stay outstanding for ever
+            except errors.BadArray as error:  # its job would otherwise stay outstanding forever
                 self.counts[error.name] += 1
-                self._shut_out(member, f"{member.node} is shut out: {error}")
+                self._ban(member, f"{member.node} is banned: {error}")
                 return
         job = self.jobs.accept(member, body.job)
-        kept: Any = {}
-        for one in message.head.arrays:
-            member.nbytes += one.nbytes
-            if one.name == "payload":
-                nbytes = one.nbytes
+        arrays = cast(dict[str, NDArray], message.arrays)  # all pieces have arrived
+        kept = {}
+        for header in message.head.arrays:
+            member.nbytes += header.nbytes
+            if header.name == "payload":
+                nbytes = header.nbytes
             else:
-                kept[one.name[len(say.KEPT) :]] = message.arrays[one.name]
-        payload: Any = message.arrays["payload"]
-        sound = (body.loss is None or math.isfinite(body.loss)) and finite(payload)
+                kept[header.name.removeprefix(messages.KEPT)] = arrays[header.name]
+        payload = arrays["payload"]
+        is_finite = (body.loss is None or math.isfinite(body.loss)) and finite(payload)
         member.results += 1
         member.loss = np.nan if body.loss is None else body.loss
-        member.staleness = self._newest - job.step
+        member.staleness = self._newest_step - job.step
         self._staleness += member.staleness
         self._spent_s += body.spent_s
-        if sound:
+        if is_finite:
             member.strikes = 0
-            self._settle(job)
+            self._blame_earlier_worker(job)
             job.buffers = buffers
             if buffers and self.frozen:
                 self.changing |= self.frozen.keys() & buffers.keys()
@@ -396,11 +450,11 @@ class ServerProtocol(Fed):
                 self._compare_update(member, job, payload, now_s)
         else:
             self.counts["not_finite"] += 1
-            if self._doubted(member, job, now_s):
+            if self._repeat_elsewhere(member, job, now_s):
                 self._notify(member, NOT_FINITE.format(step=job.step), now_s)
                 return
         job.constants = None if job.steps else constants
-        job.answered(body.loss if sound else np.nan, payload, kept, body.spent_s)
+        job.answered(body.loss if is_finite else np.nan, payload, kept, body.spent_s)
         job.nbytes = nbytes
         self.events.append(job)
 
@@ -431,38 +485,41 @@ class ServerProtocol(Fed):
 
     # -- Results that are not finite -------------------------------------------------------------
 
-    def _doubted(self, member: Member, job: Job, now_s: float) -> bool:
-        """Have another member compute what is not finite, if one can: whose fault is it?"""
-        if self._opinions.pop(job, None) is not None:  # two members agree
+    def _repeat_elsewhere(self, member: Member, job: Job, now_s: float) -> bool:
+        """Have another member repeat a job with a non-finite result; return whether one does.
+
+        That shows whether the model has diverged or only this member is faulty.
+        """
+        if self._repeated_jobs.pop(job, None) is not None:  # two members agree
             return False
         others = [
-            s
-            for s in self._slots
-            if s is not None and s is not member and not self.roster.suspects(s, now_s)
+            other
+            for other in self._slots
+            if other is not None and other is not member and not self.roster.suspects(other, now_s)
         ]
-        if self._keeping or not others:  # nobody else could
+        if self._is_stateful or not others:  # a stateful job cannot move to another worker
             return False
-        self._opinions[job] = member.node
-        other = min(others, key=lambda s: (len(s.jobs), s.slot))
-        self._give(other, job, now_s)
+        self._repeated_jobs[job] = member.node
+        other = min(others, key=lambda other: (len(other.jobs), other.slot))
+        self._send_job(other, job, now_s)
         return True
 
-    def _settle(self, job: Job) -> None:
-        """A finite result where another member's was not: that is its fault."""
-        doubted = self._opinions.pop(job, None)
-        if doubted is None or (member := self.members.get(doubted)) is None:
+    def _blame_earlier_worker(self, job: Job) -> None:
+        """If this finite result repeats another member's non-finite one, blame that member."""
+        suspect = self._repeated_jobs.pop(job, None)
+        if suspect is None or (member := self.members.get(suspect)) is None:
             return
         member.strikes += 1
         if member.strikes >= MOST_STRIKES:
-            why = f"{doubted} is shut out: {MOST_STRIKES} results in a row were not finite"
-            self._shut_out(member, why)
+            why = f"{suspect} is banned: {MOST_STRIKES} results in a row were not finite"
+            self._ban(member, why)
 
-    # -- Members that go -------------------------------------------------------------------------
+    # -- Removing members ------------------------------------------------------------------------
 
-    def _offence(self, address: bytes, node: str | None, error: PeerError, now_s: float) -> None:
-        """Count what is wrong; who keeps doing it, or was never let in, is cut off."""
+    def _on_invalid(self, address: bytes, node: str | None, error: PeerError, now_s: float) -> None:
+        """Count an invalid message. Disconnect non-members and repeat offenders."""
         self.counts[error.name] += 1
-        member = self._at(address, node)
+        member = self._find_sender(address, node)
         if isinstance(error, HARMLESS):
             if member is not None:
                 self._flush(member, now_s)
@@ -471,9 +528,9 @@ class ServerProtocol(Fed):
         fields = {"member": node or None, "reason": error.name, "why": str(error)}
         self.notes.append(Note("rejected", text, fields))
         if isinstance(error, errors.WrongRun):
-            self._post(address, "again", say.Again(), 0)
+            self._send_unreliably(address, "again", messages.Again(), 0)
         elif isinstance(error, errors.WrongVersion):
-            self._post(address, "refusal", say.Refusal(0, str(error), -1.0), 0)
+            self._send_unreliably(address, "refusal", messages.Refusal(0, str(error), -1.0), 0)
         elif member is None:
             self.cuts.append((address, error.name))
         if member is None:
@@ -481,31 +538,31 @@ class ServerProtocol(Fed):
         member.offences += 1
         self._flush(member, now_s)
         if member.offences >= MOST_OFFENCES or isinstance(error, errors.WrongNode):
-            why = f"{member.node} is shut out: {member.offences} wrong messages ({error})"
-            self._shut_out(member, why)
+            why = f"{member.node} is banned: {member.offences} invalid messages ({error})"
+            self._ban(member, why)
 
-    def _at(self, address: bytes, node: str | None) -> Member | None:
+    def _find_sender(self, address: bytes, node: str | None) -> Member | None:
         if node is not None:
             return self.members.get(node)
         return next((one for one in self.members.values() if address in one.streams), None)
 
-    def _shut_out(self, member: Member, why: str) -> None:
+    def _ban(self, member: Member, why: str) -> None:
         self.roster.quarantined[member.node] = why
         self._dismiss(member, why)
 
     def _dismiss(self, member: Member, why: str) -> None:
-        refusal = say.Refusal(member.nonce, why, -1.0)
-        self._post(member.address, "refusal", refusal, member.incarnation)
+        refusal = messages.Refusal(member.nonce, why, -1.0)
+        self._send_unreliably(member.address, "refusal", refusal, member.incarnation)
         self.cuts += [(address, why) for address in member.streams]
-        self._lose(member, why)
+        self._remove(member, why)
 
     def revoke(self, node: str) -> None:
-        """The key of ``node`` is not listed any more: until one is, it is nobody."""
+        """Disconnect ``node``, whose key is no longer authorised."""
         if (member := self.members.get(node)) is not None:
-            self._dismiss(member, f"the key of {node} is not in the run's list any more")
+            self._dismiss(member, f"the key of {node} is no longer authorised")
 
-    def _lose(self, member: Member, why: str, event: str = "gone") -> None:
-        """``member`` is not here any more: its jobs are the run's again."""
+    def _remove(self, member: Member, why: str, event: str = "gone") -> None:
+        """Remove ``member`` and take back its jobs."""
         self.roster.drop(member)
         self.held -= {member}
         jobs = self.jobs.release(member)
@@ -513,44 +570,43 @@ class ServerProtocol(Fed):
         self.counts["gone"] += 1
         was_ready = self._slots[member.slot] is member
         for job in jobs:
-            if (doubted := self._opinions.pop(job, None)) is not None:
-                reason = f"it was not finite at {doubted}, and {member.node}, asked then, is gone"
-                self.events.append(JobFailed(job, reason))  # whose it was computes it again
+            if (suspect := self._repeated_jobs.pop(job, None)) is not None:
+                reason = f"it was not finite at {suspect}, and {member.node} failed to repeat it"
+                self.events.append(JobFailed(job, reason))  # its original worker retries it
         if was_ready:
             self._slots[member.slot] = None
             self.events.append(ProcessLost(member.slot, why))
-            text = f"{member.node} (worker {member.slot}) is gone: {why}"
+            text = f"{member.node} (worker {member.slot}) disconnected: {why}"
             fields = {"member": member.node, "worker": member.slot, "jobs": len(jobs)}
             self.notes.append(Note(event, text, {**fields, "why": why}))
 
     # -- Time ------------------------------------------------------------------------------------
 
     def tick(self, now_s: float) -> None:
-        """Let time pass: send again what was not acknowledged, declare dead who is silent."""
+        """Retransmit unacknowledged messages, and remove members that have been silent."""
         for member in self.roster.silent(now_s):
             why = f"it was silent for {now_s - member.heard_s:.1f} s"
-            self._lose(member, why)
+            self._remove(member, why)
         for member in self.members.values():
             self._flush(member, now_s)
-        if now_s >= self._rates_s:
-            self._rates_s = now_s + 1.0
+        if now_s >= self._next_rates_s:
+            self._next_rates_s = now_s + 1.0
             for member in self.members.values():
                 member.measure(now_s)
 
-    def _post(
+    def _send_unreliably(
         self, address: bytes, kind: str, body: Struct, to: int, acknowledged: int = 0
     ) -> None:
-        """Send something outside of the order."""
-        (parcel,) = wire.parcels(kind, body)
-        self.outbox.append((address, self._packed(parcel, to, acknowledged)))
+        """Send a message without a sequence number, so it is not retransmitted."""
+        (encoded,) = wire.parcels(kind, body)
+        self.outbox.append((address, self._pack(encoded, to, acknowledged)))
 
-    def _packed(
-        self, parcel: wire.Frames, to: int, acknowledged: int, sequence: int = 0
-    ) -> list[Any]:
-        place = self.incarnation, to, sequence, acknowledged
-        return wire.pack(parcel, self.run, SERVER, *place)
+    def _pack(
+        self, encoded: wire.Frames, to: int, acknowledged: int, sequence: int = 0
+    ) -> list[wire.Buffer]:
+        return wire.pack(encoded, self.run, SERVER, self.incarnation, to, sequence, acknowledged)
 
-    def _tell(
+    def _send(
         self,
         member: Member,
         kind: str,
@@ -558,21 +614,23 @@ class ServerProtocol(Fed):
         now_s: float,
         arrays: Mapping[str, NDArray] | None = None,
     ) -> None:
-        """Send something in its order; a member that takes nothing is let go."""
+        """Send a message reliably. A member whose queue is full is removed."""
         try:
-            for parcel in wire.parcels(kind, body, arrays):
-                member.link.send(parcel)
+            for encoded in wire.parcels(kind, body, arrays):
+                member.link.send(encoded)
         except Full as error:
-            self._lose(member, f"it does not take what it is sent: {error}")
+            self._remove(member, f"it does not acknowledge its messages: {error}")
             return
         self._flush(member, now_s)
 
     def _flush(self, member: Member, now_s: float) -> None:
         link = member.link
-        for sequence, parcel in link.out(now_s, member.room(self.unsent)):
-            frames = self._packed(parcel, member.incarnation, link.acknowledged, sequence)
+        for sequence, encoded in link.out(now_s, member.room(self.unsent)):
+            frames = self._pack(encoded, member.incarnation, link.acknowledged, sequence)
             self.outbox.append((member.turn(), frames))
         if member.most_streams > 1 and link.open:
             self.held |= {member}
         if link.owes(now_s):
-            self._post(member.address, "pulse", say.Pulse(), member.incarnation, link.acknowledged)
+            self._send_unreliably(
+                member.address, "pulse", messages.Pulse(), member.incarnation, link.acknowledged
+            )

@@ -1,61 +1,75 @@
-"""What a server knows of a member, and a peer of a neighbour."""
+"""The state of one connection: a server's record of a member, and a peer's of a neighbour."""
 
 import math
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.runtime.engines.zmq.protocol.channel import AHEAD, WINDOW, ReliableChannel
 from offbeat.runtime.engines.zmq.protocol.messages import GATHERING
-from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES, Assembly
+from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES, Assembly, Frames, Received
 
-PROCESS = 2**20  # processes of one incarnation are told apart by a number below this,
-RESETS = 2**16  # and each gives a link up less often than that
+# A peer's session number is (incarnation * PROCESS + process nonce) * RESETS + resets of the link.
+PROCESS = 2**20
+RESETS = 2**16
+
+Remote = TypeVar("Remote")
 
 
 class Member:
-    """A process that takes part, as the server knows it.
+    """A worker process, as the server knows it.
 
-    ``nonce`` tells a repeated greeting from that of a new process of the same node.
+    ``nonce`` distinguishes a repeated hello from that of a new process with the same name.
     """
 
     def __init__(self, node: str, slot: int, nonce: int, incarnation: int, heard_s: float) -> None:
         self.node, self.slot, self.nonce, self.incarnation = node, slot, nonce, incarnation
-        self.heard_s, self.excused = heard_s, False  # since it was heard: this side was away
-        self.spoke = self.ready = False  # since it was welcomed; it has built its task
-        self.offences = self.strikes = 0  # the latter: results in a row that were not finite
+        self.heard_s = heard_s  # time of its last message
+        self.excused = False  # whether a stall of the server has been discounted since then
+        self.spoke = False  # whether it has sent anything since the welcome
+        self.ready = False  # whether it has built the task
+        self.offences = 0  # invalid messages
+        self.strikes = 0  # consecutive non-finite results
         self.jobs: set[int] = set()
-        self.address, self.where = b"", ""  # the last that it spoke from
-        self.streams: deque[bytes] = deque()  # all of them, the next to speak to first,
+
+        self.where = ""  # its host and pid
+        self.address = b""  # of its last message
+        self.streams: deque[bytes] = deque()  # all its addresses; the next to be used is first
         self.most_streams = 1
-        self.link: ReliableChannel = ReliableChannel(resend_s=1.0)
+        self.link: ReliableChannel[Frames | Received] = ReliableChannel(resend_s=1.0)
         self.assembly = Assembly({})
-        self.last: NDArray | None = None  # the model it was sent last,
-        self.forgets = False  # and does not keep
+        self.last: NDArray | None = None  # the last model that it was sent
+        self.forgets = False  # whether it needs the model with every job
+
+        # For training loops
         self.attachments: dict[str, bytearray] = {}  # for its next ready or result
-        self.takes_notices = False  # it is a training loop that understands them
-        self.compared = False  # its first update, with those of the other loops
-        self.results = self.nbytes = 0  # the latter: of arrays, to and fro
-        self.staleness, self.loss = 0, float("nan")  # of the last one
-        self.rates = 0.0, 0.0  # results and bytes a second, lately
-        self.before: tuple[float, int, int] = (heard_s, 0, 0)  # of which this is the last
+        self.takes_notices = False  # whether it understands ``Notice``
+        self.compared = False  # whether its first update was compared with other loops'
+
+        # For the status
+        self.results = 0
+        self.nbytes = 0  # of arrays, in both directions
+        self.staleness = 0  # of its last result
+        self.loss = math.nan
+        self.rates = (0.0, 0.0)  # recent results and bytes per second
+        self._last_measurement = (heard_s, 0, 0)  # time, results, bytes
 
     def at(self, address: bytes, now_s: float) -> None:
-        """It speaks from ``address``; from one more than it has, it has connected anew."""
+        """Record a message from ``address``. One address too many means that it reconnected."""
         self.address = address
         if address in self.streams:
             return
-        if len(self.streams) == self.most_streams:  # those that live are heard again
+        if len(self.streams) == self.most_streams:  # live streams are added again when used
             self.streams.clear()
             self.link.lost(now_s)
         self.streams.append(address)
 
     def room(self, unsent: Callable[[bytes], int]) -> int:
-        """For how many messages there is, on the stream on which the least waits: it is next."""
+        """Make the emptiest stream the next one, and return how many messages it can take."""
         if len(self.streams) < 2:
             return WINDOW
         least = min(self.streams, key=unsent)
@@ -64,79 +78,92 @@ class Member:
         return int(unsent(least) < AHEAD * PIECE_BYTES)
 
     def turn(self) -> bytes:
-        """Where the next message goes."""
+        """Return the address for the next message, cycling through the streams."""
         self.streams.rotate(-1)
         return self.streams[-1]
 
     def measure(self, now_s: float) -> None:
-        """Take the rates since this was done last."""
-        then_s, jobs, nbytes = self.before
+        """Update ``rates`` with the traffic since the last call."""
+        then_s, jobs, nbytes = self._last_measurement
         spent_s = max(now_s - then_s, 1e-3)
         self.rates = (self.results - jobs) / spent_s, (self.nbytes - nbytes) / spent_s
-        self.before = now_s, self.results, self.nbytes
+        self._last_measurement = (now_s, self.results, self.nbytes)
 
     def row(self, *, suspected: bool) -> dict[str, Any]:
-        """How it is, for a status."""
+        """Return this member's entry in the server's status."""
+        if not self.ready:
+            state = "building"
+        else:
+            state = "suspected" if suspected else "here"
         return {
             "worker": self.slot,
             "node": self.node,
             "where": self.where,
-            "state": "building" if not self.ready else "suspected" if suspected else "here",
+            "state": state,
             "jobs": self.results,
             "jobs_s": self.rates[0],
             "bytes_s": self.rates[1],
             "staleness": self.staleness,
-            "loss": self.loss if math.isfinite(self.loss) else None,  # JSON has no other numbers
+            "loss": self.loss if math.isfinite(self.loss) else None,  # JSON has no NaN
             "waiting": self.link.pending,
         }
 
 
-class Fed(ABC):
-    """A side of the protocol, some messages of which wait for room on the streams of a link."""
+class Fed(ABC, Generic[Remote]):
+    """A protocol whose messages may have to wait for room on a connection's streams."""
 
     outbox: list[Any]
-    held: frozenset[Any] = frozenset()  # whose do
+    held: frozenset[Remote] = frozenset()  # the remote sides with such messages
 
     def feed(self, now_s: float) -> bool:
-        """Go on with them; answers whether there was some."""
+        """Send waiting messages that now have room; return whether the outbox has any."""
         held, self.held = self.held, frozenset()
-        for one in held:
-            self._flush(one, now_s)
+        for remote in held:
+            self._flush(remote, now_s)
         return bool(self.outbox)
 
     @abstractmethod
-    def _flush(self, one: Any, now_s: float) -> None:
-        """Send what there is room for on the streams of ``one``."""
+    def _flush(self, remote: Remote, now_s: float, /) -> None:
+        """Move to the outbox what the streams to ``remote`` have room for."""
 
 
 class Neighbour:
-    """What a peer knows of one."""
+    """A neighbouring peer, as this peer knows it."""
 
     def __init__(self, number: int, name: str, session: int, assembly: Assembly) -> None:
-        self.number, self.name, self.mine, self.assembly = number, name, session, assembly
-        self.theirs = self.before = 0
-        self.rival, self.rival_s = 0, 0.0  # who else spoke as it last, not from its address
+        self.number, self.name, self.assembly = number, name, assembly
+        self.link: ReliableChannel[Frames | Received] = ReliableChannel(resend_s=1.0)
+        self.address = b""  # of its messages
+        self.offences = 0  # invalid messages
+
+        # Sessions
+        self.mine = session
+        self.theirs = 0
+        self.before = 0  # the last session of its previous process
+        self.since = 0  # its session that this peer has relied on since it began
+        self.rival = 0  # the last session of another process that used its name
+        self.rival_s = 0.0  # when that process first appeared
+
+        # From its heartbeats
         self.heard_s = -np.inf
-        self.excused = False  # since then: this side was away
-        self.knows = False  # this end's session, and hears it
-        self.standing, self.round = GATHERING, 0
-        self.counts = False  # on this peer since it began
-        self.blank = False  # it has yet to be given the run's model
-        self.since = 0  # its session on which this peer counts since it began
+        self.excused = False  # whether a stall of this peer has been discounted since then
+        self.beats = 0  # the number of the last one
+        self.knows = False  # whether it knows this end's session and hears this peer
+        self.standing = GATHERING
+        self.round = 0
+        self.counts = False  # whether it has relied on this peer since it began
+        self.blank = False  # whether it has no model yet
+
         self.up = False
-        self.beats = 0  # number of the last one heard
-        self.beat_s = -np.inf  # when the next beat is due
-        self.address = b""  # from which it speaks
-        self.config_s = -np.inf  # when it may be told again that its run differs
-        self.offences = 0
-        self.link: ReliableChannel = ReliableChannel(resend_s=1.0)
+        self.beat_s = -np.inf  # when the next heartbeat to it is due
+        self.config_s = -np.inf  # when it may next be sent this peer's settings
 
 
 def process(session: int) -> int:
-    """What the sessions of one process have in common."""
+    """Return the identifier that all sessions of one process share."""
     return session // RESETS
 
 
 def incarnation(session: int) -> int:
-    """Of whose session it is."""
+    """Return the incarnation that a session belongs to."""
     return process(session) // PROCESS

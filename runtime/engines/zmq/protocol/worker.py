@@ -1,14 +1,13 @@
-"""A worker's side of the protocol: messages and time in, messages and jobs out.
+"""A worker's side of the protocol, as a state machine without sockets.
 
-It knows no socket; see ``runtime.protocol.server``.  It says hello until it is welcomed, and again
-whenever the server does not know it (any more): after a restart of either, a partition, a long
-sleep.
+The worker sends ``Hello`` until it is welcomed, and again whenever the server does not know it:
+after a restart of either side, a partition or a long stall.
 """
 
 import json
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import cast
 
 import numpy as np
 from msgspec import Struct
@@ -26,7 +25,7 @@ from offbeat.core.errors import (
 )
 from offbeat.core.model_state import Digests, encode_buffers
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.zmq.protocol import messages as say
+from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, ReliableChannel
 from offbeat.runtime.engines.zmq.protocol.mismatch import complete_refusal
 from offbeat.runtime.engines.zmq.protocol.roster import MOST_OFFENCES
@@ -46,20 +45,28 @@ from offbeat.runtime.engines.zmq.protocol.wire import (
 )
 from offbeat.runtime.experiment.engines import Liveness
 
-RETRY_MOST_S = 5.0  # between two greetings
+MAX_HELLO_INTERVAL_S = 5.0
 
 
 class WorkerProtocol:
-    """One worker process.
+    """The protocol state of one worker process.
 
     Args:
-        node: its name; its key's, where there are keys.
-        nonce: a random number of this process.
-        package: the version of this package.
-        where: the process runs.
-        now_s: the time.
-        resend_s: see ``ReliableChannel``; short where messages get lost without a ``lost``.
-        streams: connections that messages go over, in turn.
+        node: The worker's name, which is that of its key if there are keys.
+        nonce: A random number that identifies this process.
+        package: The version of offbeat.
+        where: Its host and pid, for the server's log.
+        now_s: The current time.
+        resend_s: The retransmission timeout; None derives it from the server's timeouts.
+        streams: The number of parallel connections.
+
+    Attributes:
+        state: "calling", "building", "working", and finally "over", or "ended" with an error.
+        welcome: Set while the caller must build the task and call ``ready``.
+        jobs: The jobs to compute, oldest first.
+        outbox: The messages for the transport to send.
+        heartbeat: An encoded heartbeat that any thread may send; None while not a member.
+        notices: Messages from the server to show to the user.
     """
 
     def __init__(
@@ -73,150 +80,151 @@ class WorkerProtocol:
         streams: int = 1,
     ) -> None:
         self._resend_s = resend_s
-        self.node, self.nonce, self._hello = node, nonce, say.Hello(nonce, package, where, streams)
+        self.node, self.nonce, self._hello = (
+            node,
+            nonce,
+            messages.Hello(nonce, package, where, streams),
+        )
         self.run = ""
-        self.incarnation = self.server = 0  # its own, as the server gave it, and the server's
+        self.incarnation = 0  # assigned by the server
+        self.server = 0  # the server's incarnation
         self.liveness = Liveness()
-        self.state = "calling"  # then "building", "working", and "over" or, with a fate, "ended"
-        self.welcome: say.Welcome | None = None  # to be built and answered with ``ready``
-        self.jobs: deque[Job] = deque()  # to be computed, oldest first
+        self.state = "calling"
+        self.welcome: messages.Welcome | None = None
+        self.jobs: deque[Job] = deque()
         self._taken: list[Job] = []  # being computed
-        self.fate: OffbeatError | None = None
-        self.why = ""  # it is over
-        self.notices: list[str] = []  # from the server, to be shown to the user
-        self.outbox: list[list[Any]] = []
-        self.pulse: list[Any] | None = None  # frames that say that it is alive; for any thread
+        self.fate: OffbeatError | None = None  # why it has ended
+        self.why = ""  # the server's reason for "over"
+        self.notices: list[str] = []
+        self.outbox: list[list[Buffer]] = []
+        self.pulse: list[Buffer] | None = None
         self.counts: Counter[str] = Counter()
-        self._offences = 0  # messages of the server that could not be read
-        self.last_said = ""  # why it waits
-        self._kinds: Mapping[str, Kind] = say.GREETING
+        self._offences = 0  # invalid messages from the server
+        self.last_said = ""  # the server's last reason for not admitting it
+        self._kinds: Mapping[str, Kind] = messages.GREETING
         self._reader = Reader("", self._kinds)
-        self._link: ReliableChannel = ReliableChannel(resend_s=1.0)
-        self.room: Callable[[], bool] = lambda: True  # on a stream for one message
-        self.memory: Memory = blank  # for models
+        self._link: ReliableChannel[Frames | Received] = ReliableChannel(resend_s=1.0)
+        self.room: Callable[[], bool] = lambda: True  # whether a stream can take a message
+        self.memory: Memory = blank  # allocates buffers for models
         self._assembly = Assembly(self._kinds)
-        self._model: NDArray | None = None  # of the last job, unless it
+        self._model: NDArray | None = None  # of the last job, unless ``_forgets``
         self._forgets = False
-        self._hello_s, self._retry_s = now_s, self.liveness.heartbeat_s
-        self._pulse_s = now_s
+        self._next_hello_s = now_s  # when the next hello is due
+        self._retry_s = self.liveness.heartbeat_s
+        self._next_heartbeat_s = now_s
 
-    # -- What comes in ---------------------------------------------------------------------------
+    @property
+    def _is_member(self) -> bool:
+        return self.state in ("building", "working")
+
+    # -- Incoming messages -----------------------------------------------------------------------
 
     def receive(self, frames: Sequence[Buffer], now_s: float) -> None:
-        """A message from the server's address."""
+        """Handle one message from the server."""
         try:
-            self._take(self._reader.read(frames), now_s)
+            self._dispatch(self._reader.read(frames), now_s)
         except PeerError as error:
             self.counts[error.name] += 1
             self._offences += 1
             if self._offences >= MOST_OFFENCES:
                 self._end(PeerError(f"the server's messages cannot be read: {error}"))
 
-    def _take(self, message: Received, now_s: float) -> None:
+    def _dispatch(self, message: Received, now_s: float) -> None:
         head, body = message.head, message.body
         replaced = head.run == self.run and head.incarnation < self.server
         if replaced or head.to not in (0, self.incarnation):
-            return  # of a server that was replaced, or to a process that was this one
+            return  # from a former server, or for a former incarnation of this worker
         if head.kind == "welcome":
             if body.nonce == self.nonce:
-                self._welcomed(message, now_s)
+                self._on_welcome(message, now_s)
         elif head.kind == "refusal":
             if body.nonce == self.nonce or (body.replaced and head.to == self.incarnation):
-                self._refused(body, now_s)
+                self._on_refusal(body, now_s)
         elif head.kind == "over" and not head.sequence:
-            if self.state == "calling":  # for a place, or to come back
+            if self.state == "calling":
                 self.last_said = body.why
-                self._hear(message)
+                self._on_message(message)
         elif head.kind == "again" or head.incarnation != self.server:
             late = head.kind == "again" and body.server not in (0, self.server)
-            if self.state in ("building", "working") and not late:
-                self._call(now_s)
-        elif self.state in ("building", "working"):
+            if self._is_member and not late:
+                self._rejoin(now_s)
+        elif self._is_member:
             self._link.acknowledge(head.acknowledged, now_s)
             if head.sequence:
-                for passed in self._link.receive(head.sequence, message, now_s):
-                    if (whole := self._assembly.take(passed)) is not None:
-                        self._hear(whole)
+                for delivered in self._link.receive(head.sequence, message, now_s):
+                    if (whole := self._assembly.take(delivered)) is not None:
+                        self._on_message(whole)
             if self._link.urgent:
                 self._flush(now_s)
 
-    def _welcomed(self, message: Received, now_s: float) -> None:
+    def _on_welcome(self, message: Received, now_s: float) -> None:
         head, body = message.head, message.body
         if head.run == self.run:
             if (head.incarnation, body.incarnation) <= (self.server, self.incarnation):
-                return  # another answer to the same greeting, or to an older one
+                return  # a second reply to this hello or an older one
         elif self.state != "calling":
-            return  # of a run that this one did not ask
+            return  # from a run that it did not ask to join
         self.run, self.server, self.incarnation = head.run, head.incarnation, body.incarnation
         self.liveness = Liveness(body.suspect_after_s)
         self._reader = Reader(self.run, self._kinds)
         self._reset()
         self._retry_s = self.liveness.heartbeat_s
         self.welcome, self.state = body, "building"
-        self.pulse = self._unordered("pulse", say.Pulse(), 0)
-        self._pulsate()
+        self.pulse = self._pack_unsequenced("pulse", messages.Pulse(), 0)
+        self._send_heartbeat()
 
     def _reset(self) -> None:
         resend_s = self._resend_s or self.liveness.resend_s
         self._link = ReliableChannel(resend_s=resend_s, ack_s=self.liveness.tick_s)
         self._assembly = Assembly(self._kinds, self.memory)
         self._model = None
-        self._forget()
+        self._drop_jobs()
 
     def lost(self, now_s: float) -> None:
-        """The connection is a new one: what was on its way may be lost."""
-        if self.state in ("building", "working"):
+        """Retransmit what was in flight, because the connection was replaced."""
+        if self._is_member:
             self._link.lost(now_s)
-            self._speak(now_s)
+            self._announce_streams(now_s)
         elif self.state == "calling":
-            self._hello_s = min(self._hello_s, now_s)
+            self._next_hello_s = min(self._next_hello_s, now_s)
 
-    def _speak(self, now_s: float) -> None:
-        """Have the server hear every connection, where there are several."""
+    def _announce_streams(self, now_s: float) -> None:
+        """Send a message over every stream, so that the server learns their addresses."""
         if (streams := self._hello.streams) > 1:
             for _ in range(streams):
-                self._link.send(parcels("pulse", say.Pulse())[0])
+                self._link.send(parcels("pulse", messages.Pulse())[0])
         self._flush(now_s)
 
-    def _refused(self, refusal: say.Refusal, now_s: float) -> None:
+    def _on_refusal(self, refusal: messages.Refusal, now_s: float) -> None:
         self.last_said = refusal.why
         if refusal.replaced:
-            self._end(Fenced(f"{refusal.why}; this one ends"))
+            self._end(Fenced(f"{refusal.why}, so this one exits"))
         elif refusal.retry_s < 0:
             self._end(Refused(f"the server refuses this worker: {complete_refusal(refusal.why)}"))
         else:
             self.state, self.pulse = "calling", None
-            self._hello_s = now_s + refusal.retry_s
+            self._next_hello_s = now_s + refusal.retry_s
 
-    def _forget(self) -> None:
-        """What was to be computed does not count any more."""
+    def _drop_jobs(self) -> None:
+        """Drop all jobs, whose results would no longer count."""
         self.jobs.clear()
         self._taken.clear()
 
-    def _end(self, fate: OffbeatError) -> None:
-        self.state, self.fate, self.pulse = "ended", fate, None
-        self._forget()
+    def _end(self, error: OffbeatError) -> None:
+        self.state, self.fate, self.pulse = "ended", error, None
+        self._drop_jobs()
 
-    def _call(self, now_s: float) -> None:
-        """Say hello again: what was being done does not count any more."""
+    def _rejoin(self, now_s: float) -> None:
+        """Drop all jobs and ask to join again."""
         self.state, self.pulse, self.welcome = "calling", None, None
-        self._forget()
+        self._drop_jobs()
         self.counts["rejoins"] += 1
-        self._hello_s = now_s
+        self._next_hello_s = now_s
 
-    def _hear(self, message: Received) -> None:
+    def _on_message(self, message: Received) -> None:
         kind, body = message.head.kind, message.body
         if kind == "work":
-            x = message.arrays.pop("x", None)
-            if x is None and (x := self._model) is None:
-                raise BadArray("the first work has no model")
-            self._model = None if self._forgets else x
-            job = Job(body.job, 0, body.job, x, body.step)
-            named: dict[str, Any] = {say.KEPT: {}, say.NOTE: {}}
-            for name, array in message.arrays.items():
-                named[name[: len(say.KEPT)]][name[len(say.KEPT) :]] = array
-            kept, job.note = named[say.KEPT] or None, named[say.NOTE] or None
-            self.jobs.append(job.addressed(body.shard, body.draw, body.steps, kept))
+            self.jobs.append(self._read_job(message))
         elif kind == "cancel":
             for job in self.jobs:
                 if job.serial == body.job:
@@ -224,18 +232,36 @@ class WorkerProtocol:
                     break
         elif kind == "notice":
             if body.diverged:
-                self._pulsate()  # the server waits for this acknowledgement before it exits
+                self._send_heartbeat()  # the server waits for this acknowledgement before it exits
                 self._end(Diverged(body.text))
             else:
                 self.notices.append(body.text)
         elif kind == "over" and self.state != "ended":
             if self.state != "calling":
-                self._pulsate()  # the last word, for which the server waits
+                self._send_heartbeat()  # the server waits for this acknowledgement
             self.why = body.why
             self.state, self.pulse = "over" if body.done else "calling", None
-            self._forget()
+            self._drop_jobs()
 
-    # -- What the worker does --------------------------------------------------------------------
+    def _read_job(self, message: Received) -> Job:
+        arrays = cast(dict[str, NDArray], message.arrays)  # all pieces have arrived
+        x = arrays.pop("x", self._model)
+        if x is None:
+            raise BadArray("the first job has no model")
+        self._model = None if self._forgets else x
+
+        def select(prefix: str) -> dict[str, NDArray] | None:
+            names = [name for name in arrays if name.startswith(prefix)]
+            return {name.removeprefix(prefix): arrays[name] for name in names} or None
+
+        body = message.body
+        job = Job(body.job, 0, body.job, x, body.step)
+        if not arrays:
+            return job.addressed(body.shard, body.draw, body.steps)
+        job.note = select(messages.NOTE)
+        return job.addressed(body.shard, body.draw, body.steps, select(messages.KEPT))
+
+    # -- Called by the worker --------------------------------------------------------------------
 
     def ready(
         self,
@@ -245,151 +271,164 @@ class WorkerProtocol:
         forgets: bool = False,
         frozen: Digests | None = None,
     ) -> None:
-        """The task of ``welcome`` is built, and its messages look like ``kinds``.
+        """Report that the task in ``welcome`` is built.
 
-        ``shapes`` are those of a loop's model; see ``runtime.base.shapes``.  One that ``forgets``
-        gets a model with every job, which is its own to overwrite.  ``frozen`` has the checksums of
-        a loop's frozen parameters.
+        Args:
+            kinds: The messages that this task needs.
+            now_s: The current time.
+            shapes: The parameters of a training loop, encoded by ``core.shapes``.
+            forgets: Whether to receive a model with every job, which it may then overwrite.
+            frozen: Checksums of a training loop's frozen parameters.
 
         Raises:
-            ConfigError: they do not look as the server says.
+            ConfigError: The messages differ from the server's.
         """
         assert self.welcome is not None
-        mine, theirs = say.manifest(kinds), self.welcome.manifest
+        mine, theirs = messages.manifest(kinds), self.welcome.manifest
         self._kinds, self._forgets = kinds, forgets
         self._reader = Reader(self.run, kinds)
         self._assembly = Assembly(kinds, self.memory)
         self.welcome, self.state = None, "working"
         if frozen is not None:
             self._attach("frozen", json.dumps(frozen).encode(), now_s)
-        self._say("ready", say.Ready(mine, shapes, forgets), None, now_s)
-        self._speak(now_s)
+        self._send("ready", messages.Ready(mine, shapes, forgets), None, now_s)
+        self._announce_streams(now_s)
         if mine != theirs:
             raise ConfigError(
-                f"this worker's task differs from the server's: {mine} here, {theirs} there; "
-                "give both the same data and the same version of offbeat"
+                f"this worker's task differs from the server's: it has {mine}, the server has "
+                f"{theirs}. Give both the same data and the same version of offbeat."
             )
 
     def take(self) -> Job | None:
-        """The next job to compute, if there is one."""
+        """Return the next job to compute, or None."""
         if not self.jobs:
             return None
         self._taken.append(self.jobs.popleft())
         return self._taken[-1]
 
     def wants(self, job: Job) -> bool:
-        """Whether the result of ``job`` would still count."""
+        """Return whether the result of ``job`` would still count."""
         return any(taken is job for taken in self._taken)
 
-    def _done(self, job: Job) -> bool:
-        """Whether ``job`` still counts: jobs of another incarnation have the same numbers."""
-        for place, taken in enumerate(self._taken):
+    def _finish(self, job: Job) -> bool:
+        """Mark ``job`` as finished, and return whether it still counts.
+
+        Jobs are compared by identity, because another server may reuse their numbers.
+        """
+        for index, taken in enumerate(self._taken):
             if taken is job:
-                del self._taken[place]
+                del self._taken[index]
                 return True
         self.counts["in_vain"] += 1
         return False
 
     def answer(self, job: Job, now_s: float) -> None:
-        """Send what came of ``job``."""
-        if not self._done(job):
+        """Send the result of ``job``."""
+        if not self._finish(job):
             return
-        arrays: dict[str, Any] = {"payload": job.payload}
+        arrays: dict[str, NDArray | bytes] = {"payload": job.payload}
         for name, row in (job.kept or {}).items():
-            arrays[say.KEPT + name] = row
+            arrays[messages.KEPT + name] = row
         if job.constants is not None:
             self._attach("constants", job.constants, now_s)
         if job.buffers:
             self._attach("buffers", encode_buffers(job.buffers), now_s)
-        self._say("result", (job.serial, job.loss, job.spent_s), arrays, now_s)
+        self._send("result", (job.serial, job.loss, job.spent_s), arrays, now_s)
 
     def _attach(self, name: str, data: bytes, now_s: float) -> None:
         """Send a file ahead of the message that it goes with."""
         whole = np.frombuffer(data, np.uint8)
-        for at in range(0, len(whole), PIECE_BYTES):
-            self._say("attachment", (name,), {"part": whole[at : at + PIECE_BYTES]}, now_s)
+        for offset in range(0, len(whole), PIECE_BYTES):
+            self._send("attachment", (name,), {"part": whole[offset : offset + PIECE_BYTES]}, now_s)
 
     def failed(self, job: Job, why: str, now_s: float) -> None:
-        """The code of the task raised in ``job``."""
-        if self._done(job):
-            failure = say.Failure(job.serial, why[-say.MOST_TEXT // 8 :])
-            self._say("failure", failure, None, now_s)
+        """Report that the task's code raised in ``job``; ``why`` is the traceback."""
+        if self._finish(job):
+            failure = messages.Failure(job.serial, why[-messages.MOST_TEXT // 8 :])
+            self._send("failure", failure, None, now_s)
 
     def leave(self, why: str, now_s: float) -> None:
-        """Hand back what is not computed, and go."""
-        self._forget()
-        if self.state in ("building", "working"):
-            self._say("leave", say.Leave(why), None, now_s)
+        """Give up all jobs and leave the run."""
+        self._drop_jobs()
+        if self._is_member:
+            self._send("leave", messages.Leave(why), None, now_s)
 
     @property
     def pending(self) -> int:
-        """Messages that the server has not acknowledged."""
-        return self._link.pending if self.state in ("building", "working") else 0
+        """The number of messages that the server has not acknowledged."""
+        return self._link.pending if self._is_member else 0
 
     @property
     def clogged(self) -> bool:
-        """Whether something waits until the server has acknowledged what was sent before."""
-        return self._link.queued > 0 and self.state in ("building", "working")
+        """Whether messages are queued because the window is full."""
+        return self._link.queued > 0 and self._is_member
 
     @property
     def held(self) -> bool:
-        """Whether something waits for room on a stream."""
-        return self._hello.streams > 1 and self._link.open and self.state in ("building", "working")
+        """Whether a message waits for room on a stream."""
+        return self._hello.streams > 1 and self._link.open and self._is_member
 
-    # -- Time and what goes out ------------------------------------------------------------------
+    # -- Timers and outgoing messages ------------------------------------------------------------
 
     def feed(self, now_s: float) -> bool:
-        """Go on with what waited for room; answers whether there was some."""
+        """Send waiting messages that now have room; return whether the outbox has any."""
         if self.held:
             self._flush(now_s)
         return bool(self.outbox)
 
     def tick(self, now_s: float) -> None:
-        """Let time pass: greet, send again, say that it is alive."""
-        if self.state == "calling" and now_s >= self._hello_s:
+        """Send any hello, retransmission or heartbeat that is due."""
+        if self.state == "calling" and now_s >= self._next_hello_s:
             fields = astuple(self._hello)
             if self._hello.streams == 1:  # the first release cannot read this field
                 fields = fields[:-1]
             self.outbox.append(pack(parcels("hello", fields)[0], self.run, self.node, 0))
-            self._hello_s = now_s + self._retry_s
-            self._retry_s = min(2 * self._retry_s, RETRY_MOST_S)
-        elif self.state in ("building", "working"):
+            self._next_hello_s = now_s + self._retry_s
+            self._retry_s = min(2 * self._retry_s, MAX_HELLO_INTERVAL_S)
+        elif self._is_member:
             self._flush(now_s)
-            if now_s >= self._pulse_s:
-                self._pulse_s = now_s + self.liveness.heartbeat_s
-                self._pulsate()
+            if now_s >= self._next_heartbeat_s:
+                self._next_heartbeat_s = now_s + self.liveness.heartbeat_s
+                self._send_heartbeat()
 
     def due_s(self) -> float:
-        """When ``tick`` has something to do, if nothing comes before."""
+        """Return when ``tick`` next has something to do."""
         if self.state == "calling":
-            return self._hello_s
-        return min(self._pulse_s, self._link.due_s())
+            return self._next_hello_s
+        return min(self._next_heartbeat_s, self._link.due_s())
 
-    def _pulsate(self) -> None:
-        """Say that it is alive, and where: what acknowledges nothing could be of any connection."""
+    def _send_heartbeat(self) -> None:
+        """Send a heartbeat.
+
+        The server learns the main connection's address only from a message that is sequenced or
+        acknowledges something, so a sequenced heartbeat is added while there is neither.
+        """
         if not self._link.acknowledged and not self._link.pending:
-            self._link.send(parcels("pulse", say.Pulse())[0])
-        self.outbox.append(self._unordered("pulse", say.Pulse(), self._link.acknowledged))
+            self._link.send(parcels("pulse", messages.Pulse())[0])
+        self.outbox.append(
+            self._pack_unsequenced("pulse", messages.Pulse(), self._link.acknowledged)
+        )
 
-    def _say(
-        self, kind: str, body: Body, arrays: Mapping[str, NDArray] | None, now_s: float
+    def _send(
+        self, kind: str, body: Body, arrays: Mapping[str, NDArray | bytes] | None, now_s: float
     ) -> None:
-        for parcel in parcels(kind, body, arrays):
-            self._link.send(parcel)
+        for encoded in parcels(kind, body, arrays):
+            self._link.send(encoded)
         self._flush(now_s)
 
     def _flush(self, now_s: float) -> None:
-        most = WINDOW
-        if self._hello.streams > 1:  # each has its next message when it has room
-            most = int(not self.outbox and self.room())
-        for sequence, parcel in self._link.out(now_s, most):
-            self.outbox.append(self._packed(parcel, self._link.acknowledged, sequence))
+        limit = WINDOW
+        if self._hello.streams > 1:  # one message at a time, to whichever stream has room
+            limit = int(not self.outbox and self.room())
+        for sequence, encoded in self._link.out(now_s, limit):
+            self.outbox.append(self._pack(encoded, self._link.acknowledged, sequence))
         if self._link.owes(now_s):
-            self._pulsate()
+            self._send_heartbeat()
 
-    def _unordered(self, kind: str, body: Struct, acknowledged: int) -> list[Any]:
-        return self._packed(parcels(kind, body)[0], acknowledged)
+    def _pack_unsequenced(self, kind: str, body: Struct, acknowledged: int) -> list[Buffer]:
+        return self._pack(parcels(kind, body)[0], acknowledged)
 
-    def _packed(self, parcel: Frames, acknowledged: int, sequence: int = 0) -> list[Any]:
-        ends = self.incarnation, self.server
-        return pack(parcel, self.run, self.node, *ends, sequence, acknowledged)
+    def _pack(self, encoded: Frames, acknowledged: int, sequence: int = 0) -> list[Buffer]:
+        return pack(
+            encoded, self.run, self.node, self.incarnation, self.server, sequence, acknowledged
+        )

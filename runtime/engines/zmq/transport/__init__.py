@@ -1,1 +1,1 @@
-"""Sockets, keys, the guard of connections, metrics for Prometheus."""
+"""Sockets, authentication, connection limits, process launching and Prometheus metrics."""

@@ -1,8 +1,8 @@
-"""Who may take part: CURVE keys in files, and the list of public keys that a server lets in.
+"""Authentication: CURVE keys in files, and the list of public keys that a process admits.
 
-A folder of keys has ``NAME.key`` (public), ``NAME.key_secret`` (0600) and ``authorized/NAME.key``,
-the public keys of others under the names by which this side knows them.  Who a message is from is
-what its key says, never what it says itself.
+A folder of keys has ``NAME.key`` (public), ``NAME.key_secret`` (mode 0600) and
+``authorized/NAME.key``, the public keys of others under the names by which this side knows them.
+A sender is identified by its key, never by the name in its message.
 """
 
 import ipaddress
@@ -37,7 +37,7 @@ REFUSED = zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
 
 @dataclass(frozen=True)
 class KeyPair:
-    """One node's own keys, in the text form of ZeroMQ (Z85)."""
+    """One node's own keys, in ZeroMQ's text encoding (Z85)."""
 
     name: str
     public: bytes
@@ -45,11 +45,11 @@ class KeyPair:
 
 
 def new(folder: Path, name: str) -> Path:
-    """Make keys for ``name``; answers the file of the public one."""
-    secret = folder / f"{_name(name)}.key_secret"
+    """Create a key pair for ``name`` in ``folder``, and return the path of the public key."""
+    secret = folder / f"{_validate_name(name)}.key_secret"
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        # Made before it is filled, so that nobody else can ever read it.
+        # Create it with its final mode before it is filled, so that nobody else can ever read it.
         os.close(os.open(secret, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
     except FileExistsError:
         raise ConfigError(f"{secret} exists; remove it first, or choose another name") from None
@@ -57,37 +57,38 @@ def new(folder: Path, name: str) -> Path:
         raise ConfigError(f"{folder}: cannot be written ({error.strerror})") from None
     while True:
         public, _ = create_certificates(folder, name)
-        if not show(folder, name).startswith("-"):  # which shells and programs take for an option
+        if not show(folder, name).startswith("-"):  # command lines would parse that as an option
             return Path(public)
 
 
 def show(folder: Path, name: str) -> str:
-    """The public key of ``name``."""
-    return _public(folder / f"{_name(name)}.key").decode()
+    """Return the public key of ``name``."""
+    return _load_public(folder / f"{_validate_name(name)}.key").decode()
 
 
 def authorize(folder: Path, name: str, key: str) -> Path:
-    """Let in who has the secret of public ``key``, and call it ``name``."""
-    path = folder / AUTHORIZED / f"{_name(name)}.key"
-    _check(key, "the key")
-    others = {known.decode(): who for known, who in authorized(folder).items()}
+    """Admit the holder of the public ``key`` under ``name``, and return the new file's path."""
+    path = folder / AUTHORIZED / f"{_validate_name(name)}.key"
+    _validate_key(key, "the key")
+    others = {known.decode(): listed_name for known, listed_name in authorized(folder).items()}
     if others.get(key, name) != name:
         raise ConfigError(f"that key is authorized already, as {others[key]}")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_whole(path, f'curve\n    public-key = "{key}"\n'.encode())  # servers look at it
+        # Atomic, because running servers watch this folder.
+        write_whole(path, f'curve\n    public-key = "{key}"\n'.encode())
     except OSError as error:
         raise ConfigError(f"{path}: cannot be written ({error.strerror})") from None
     return path
 
 
 def authorized(folder: Path) -> dict[bytes, str]:
-    """Public key -> name, of who may take part."""
-    return {_public(path): path.stem for path in sorted((folder / AUTHORIZED).glob("*.key"))}
+    """Return the names of the admitted public keys, by key."""
+    return {_load_public(path): path.stem for path in sorted((folder / AUTHORIZED).glob("*.key"))}
 
 
 def _signature(folder: Path) -> dict[str, tuple[int, int, int]]:
-    """What changes when the list of a folder does, without reading it."""
+    """Return file metadata that changes whenever the authorised keys do."""
     with suppress(FileNotFoundError), os.scandir(folder / AUTHORIZED) as entries:
         known = [(entry.name, entry.stat()) for entry in entries]
         return {name: (s.st_mtime_ns, s.st_size, s.st_ino) for name, s in known}
@@ -95,20 +96,20 @@ def _signature(folder: Path) -> dict[str, tuple[int, int, int]]:
 
 
 def identity(folder: Path, name: str) -> KeyPair:
-    """The keys of this node; without a name, the only ones in the folder.
+    """Return the key pair ``name``, or the only one in the folder if ``name`` is empty.
 
     Raises:
-        ConfigError: there are none, or others could read the secret one.
+        ConfigError: It is missing or ambiguous, or other users can read the secret key.
     """
     if not name:
         names = sorted(path.stem for path in folder.glob("*.key_secret"))
         if len(names) != 1:
-            there = f"has the keys of {', '.join(names)}" if names else "has no secret key"
-            raise ConfigError(f"{folder}: {there}; say whose to use with --name NAME")
+            problem = f"has the keys of {', '.join(names)}" if names else "has no secret key"
+            raise ConfigError(f"{folder}: {problem}. Select one with --name NAME.")
         (name,) = names
-    path = folder / f"{_name(name)}.key_secret"
+    path = folder / f"{_validate_name(name)}.key_secret"
     if not path.exists():
-        raise ConfigError(f"{path}: there is no such key; make it with: offbeat keys new {name}")
+        raise ConfigError(f"{path}: there is no such key. Create it with: offbeat keys new {name}")
     if stat.S_IMODE(path.stat().st_mode) & 0o077:
         raise ConfigError(f"{path}: others can read this secret; run: chmod 600 {path}")
     public, secret = _load(path)
@@ -118,34 +119,37 @@ def identity(folder: Path, name: str) -> KeyPair:
 
 
 def public(folder: Path, name: str) -> bytes:
-    """The public key that node ``name``, or the server, has to have."""
-    paths = [folder / AUTHORIZED / f"{_name(name)}.key"]
+    """Return the public key that the node or server ``name`` must have."""
+    paths = [folder / AUTHORIZED / f"{_validate_name(name)}.key"]
     if name == SERVER:
         paths.append(folder / f"{SERVER}.key")
     for path in paths:
         if path.exists():
-            return _public(path)
+            return _load_public(path)
+    owner = "the server" if name == SERVER else name
     raise ConfigError(
-        f"{folder}: {'the ' * (name == SERVER)}{name}'s public key is missing; there, offbeat keys "
-        f"show {name} prints it, and here: offbeat keys authorize {name} KEY"
+        f"{folder}: {owner}'s public key is missing. Print it on that machine with offbeat keys "
+        f"show {name}, then run here: offbeat keys authorize {name} KEY"
     )
 
 
 def knock(endpoint: str) -> str:
-    """Where this machine itself reaches what listens at ``endpoint``."""
+    """Return the address at which this machine reaches a socket bound to ``endpoint``."""
     for everywhere in ("tcp://0.0.0.0:", "tcp://[::]:", "tcp://*:"):
         if endpoint.startswith(everywhere):
             return "tcp://127.0.0.1:" + endpoint.removeprefix(everywhere)
     return endpoint
 
 
-def _name(name: str) -> str:
+def _validate_name(name: str) -> str:
     if not NAME.fullmatch(name):
-        raise ConfigError(f'"{name}" is no name for a key; take letters, digits, dots and dashes')
+        raise ConfigError(
+            f'"{name}" is not a valid key name. Use letters, digits, dots and dashes.'
+        )
     return name
 
 
-def _public(path: Path) -> bytes:
+def _load_public(path: Path) -> bytes:
     return _load(path)[0]
 
 
@@ -156,21 +160,21 @@ def _load(path: Path) -> tuple[bytes, bytes | None]:
         raise ConfigError(f"{path}: cannot be read ({error})") from None
     for key in (public, secret):
         if key is not None:
-            _check(key.decode(errors="replace"), str(path))
+            _validate_key(key.decode(errors="replace"), str(path))
     return public, secret
 
 
-def _check(key: str, where: str) -> None:
+def _validate_key(key: str, where: str) -> None:
     try:
         good = len(z85.decode(key.encode())) == 32
     except (ValueError, KeyError):
         good = False
-    if not good:  # what it is instead may be a secret
-        raise ConfigError(f"{where}: is no CURVE key of 40 characters")
+    if not good:  # do not show the value, which may be a secret
+        raise ConfigError(f"{where}: is not a CURVE key of 40 characters")
 
 
 def loopback(endpoint: str) -> bool:
-    """Whether only this machine can reach ``endpoint``.
+    """Return whether only this machine can reach ``endpoint``.
 
     >>> [loopback(e) for e in ("tcp://127.0.0.1:5555", "ipc:///tmp/run", "tcp://0.0.0.0:5555")]
     [True, True, False]
@@ -187,102 +191,100 @@ def loopback(endpoint: str) -> bool:
 
 
 def check_bind(endpoint: str, folder: Path | None) -> None:
-    """Refuse to listen to the network without keys."""
+    """Raise ConfigError if ``endpoint`` is invalid, or is open to the network without keys."""
     if "://" not in endpoint:
-        raise ConfigError(f'{endpoint}: is no address; write it as "tcp://host:5555"')
+        raise ConfigError(f'{endpoint}: is not a valid address. Write it as "tcp://host:5555".')
     if folder is None and not loopback(endpoint):
         raise ConfigError(
-            f"{endpoint} can be reached by others: make keys with offbeat keys new {SERVER}, let "
-            f"workers in with offbeat keys authorize NAME KEY, and give --keys FOLDER; or bind "
-            "tcp://127.0.0.1:5555"
+            f"{endpoint} can be reached by others, so it needs keys. Create them with offbeat keys "
+            f"new {SERVER}, admit workers with offbeat keys authorize NAME KEY, and pass --keys "
+            "FOLDER. Or bind tcp://127.0.0.1:5555."
         )
 
 
 def as_client(socket: zmq.Socket, own: KeyPair, server: bytes) -> None:
-    """Have ``socket`` prove who it is, and talk to ``server`` only."""
+    """Make ``socket`` authenticate with ``own``, and accept only the public key ``server``."""
     socket.curve_publickey, socket.curve_secretkey = own.public, own.secret
     socket.curve_serverkey = server
 
 
 def as_server(socket: zmq.Socket, own: KeyPair) -> None:
-    """Have ``socket`` let in only whom the context's ``Gate`` knows."""
+    """Make ``socket`` admit only the keys that its context's authenticator lists."""
     socket.curve_publickey, socket.curve_secretkey = own.public, own.secret
     socket.curve_server = True
     socket.zap_domain = DOMAIN
     socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
 
-class _Names(ThreadAuthenticator):
-    """Lets in the keys that are listed; messages carry theirs, whose name may change."""
+class _ListAuthenticator(ThreadAuthenticator):
+    """Admits the listed keys. Messages are tagged with the key, since its name may change."""
 
     names: Mapping[bytes, str] = {}
 
     def callback(self, domain: str, key: bytes) -> bool:
-        """Whether ``key`` may come in; called by pyzmq."""
+        """Return whether ``key`` is admitted. pyzmq calls it for each handshake."""
         return key in self.names
 
     def curve_user_id(self, client_public_key: bytes) -> str:
-        """What messages of this key carry as User-Id: itself."""
+        """Return the key itself as the User-Id of its messages."""
         return z85.encode(client_public_key).decode()
 
 
 class Gate:
-    """Lets in whose key is in the folder's list, for all sockets of a context.
+    """Authenticates the connections of all sockets of a context against a folder of keys.
 
     Args:
-        context: whose sockets.
-        folder: of keys; looked at again now and then.
+        context: The ZeroMQ context.
+        folder: The folder of keys. ``revoked`` reloads it.
     """
 
     def __init__(self, context: zmq.Context, folder: Path) -> None:
         self._folder, self._context = folder, context
-        self._thread = _Names(context)
+        self._thread = _ListAuthenticator(context)
         self._listed = _signature(folder)
         self._thread.names = authorized(folder)
         self._thread.start()
         self._thread.configure_curve_callback(DOMAIN.decode(), self._thread)
 
     def who(self, frame: zmq.Frame) -> str:
-        """The name under which the key of who sent ``frame`` is listed; "": it is not any more."""
+        """Return the name of the key that sent ``frame``; "" if that key has been revoked."""
         return self._thread.names.get(str(frame.get("User-Id")).encode(), "")
 
     def revoked(self) -> set[str]:
-        """Names whose keys are not in the list any more since this was asked last.
+        """Reload the authorised keys, and return the names whose keys were removed or changed.
 
         Raises:
-            Refused: nothing checks keys any more.
+            Refused: The authentication thread has died.
         """
         if not self._thread.is_alive():
             raise Refused(
-                "the thread that checks keys has ended, so nobody new could join; start this "
-                "process again, and it goes on where it was"
+                "the thread that checks keys has ended, so nobody new could join. Restart this "
+                "process; it resumes from its checkpoint."
             )
-        before, now = self._thread.names, dict[bytes, str]()
+        before, current = self._thread.names, dict[bytes, str]()
         try:
             if (listed := _signature(self._folder)) == self._listed:
                 return set()
             for path in sorted((self._folder / AUTHORIZED).glob("*.key")):
                 try:
-                    now[_public(path)] = path.stem
-                except ConfigError as error:  # being written, or removed; a run does not end for it
+                    current[_load_public(path)] = path.stem
+                except ConfigError as error:  # it may be half written; that must not end the run
                     if passes(error):
                         raise
-                    log.warning("%s; nobody comes in under that name", error)
+                    log.warning("%s; that name is not admitted", error)
         except (ConfigError, OSError) as error:
             if passes(error):
-                return set()  # the list is as it was; the next look reads it
+                return set()  # keep the old list, and try again next time
             raise
         self._listed = listed
-        self._thread.names = now
-        return set(before.values()) - set(now.values()) | {
-            name for key, name in before.items() if now.get(key) != name
-        }
+        self._thread.names = current
+        return {name for key, name in before.items() if current.get(key) != name}
 
     def self_test(self, endpoint: str, server: bytes) -> None:
-        """Knock with a random key.
+        """Verify that the socket at ``endpoint`` rejects a random key.
 
         Raises:
-            Refused: it was let in, or nobody answered.
+            Refused: It admitted the key, or did not respond.
         """
         public, secret = zmq.curve_keypair()
         socket = self._context.socket(zmq.DEALER)
@@ -299,16 +301,16 @@ class Gate:
                 if event & REFUSED:
                     return
                 if event & zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                    raise Refused(f"{endpoint} lets in a key that nobody listed; it is not safe")
-            raise Refused(f"{endpoint}: whether keys are checked could not be seen; nobody answers")
+                    raise Refused(f"{endpoint} admits a key that is not listed, so it is not safe")
+            raise Refused(f"{endpoint}: cannot verify that keys are checked; it does not respond")
         finally:
             socket.disable_monitor()
             monitor.close()
             socket.close()
 
     def close(self) -> None:
-        """Let nobody in any more."""
-        if self._thread.pipe and not self._thread.is_alive():  # nobody would read what stop sends
+        """Stop the authentication thread."""
+        if self._thread.pipe and not self._thread.is_alive():  # ``stop`` would block on the pipe
             self._thread.pipe.close(0)
             self._thread.pipe = None  # type: ignore[assignment]
         self._thread.stop()

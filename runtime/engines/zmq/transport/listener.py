@@ -1,34 +1,52 @@
-"""The ROUTER at which a process listens: whom it lets in, what comes, and who is cut off."""
+"""The ROUTER socket on which a process listens, with authentication and connection limits."""
 
 import time
-from collections.abc import Callable, Sized
+from collections import Counter
+from collections.abc import Callable, Sequence, Sized
 from functools import cached_property
 from logging import WARNING
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import zmq
 
-from offbeat.core.logs import Seldom
+from offbeat.core.logs import Note, Seldom
+from offbeat.runtime.engines.zmq.protocol.wire import Buffer
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.engines.zmq.transport.guard import Guard
 from offbeat.runtime.experiment.engines import Liveness
 
-AT_ONCE = 256  # messages that are read before anything else is looked at
+MAX_MESSAGES_PER_DRAIN = 256  # messages read in one call of ``drain``
+
+
+class Receiver(Protocol):
+    """The part of a server's, peer's or relay's protocol that a listener uses."""
+
+    bytes_in: int
+    bytes_out: int
+    outbox: list[Any]
+    cuts: list[tuple[bytes, str]]
+    notes: list[Note]
+    counts: Counter[str]
+
+    def receive(
+        self, address: bytes, node: str | None, frames: Sequence[Buffer], now_s: float, /
+    ) -> int:
+        """Handle one message, and return a penalty for its connection: 0 if it was valid."""
 
 
 class Listener:
-    """See the module.
+    """Accepts connections and passes their messages to a protocol.
 
     Args:
-        liveness: times.
-        most_bytes: that a connection may have unread; see ``guard.needs``.
-        members: how many may connect.
-        folder: of keys, or None.
-        name: of this process's own key.
+        liveness: The timeouts.
+        most_bytes: The most unread bytes that a connection may have.
+        members: How many processes are expected to connect.
+        folder: The folder of keys, or None.
+        name: The name of this process's key.
     """
 
-    protocol: Any  # what hears, a ``ServerProtocol`` or ``PeerProtocol``
+    protocol: Receiver
 
     def __init__(
         self, liveness: Liveness, most_bytes: int, members: int, folder: Path | None, name: str
@@ -44,11 +62,12 @@ class Listener:
         """This process's keys."""
         return None if self._folder is None else keys.identity(self._folder, self._name)
 
-    def listen(self, protocol: Any, bind: str, events: int) -> None:
-        """Let ``protocol`` hear what comes at ``bind``; the guard tells of ``events`` there.
+    def listen(self, protocol: Receiver, bind: str, events: int) -> None:
+        """Bind the socket for ``protocol``, and have the limiter report the monitor ``events``.
 
         Raises:
-            ConfigError: that cannot be had; Refused: keys are not checked.
+            ConfigError: The address is unavailable.
+            Refused: Authentication is not being enforced.
         """
         self.protocol = protocol
         self.router = sockets.limited(self.context, zmq.ROUTER, self._liveness)
@@ -62,13 +81,18 @@ class Listener:
         if self.gate is not None and self.own is not None:
             self.gate.self_test(keys.knock(self.endpoint), self.own.public)
 
-    def drain(self, answer: Callable[[], None] | None = None, until: Sized = ()) -> bool:
-        """Have what is there heard, and each message answered; whether that was all.
+    def drain(self, send_replies: Callable[[], None] | None = None, until: Sized = ()) -> bool:
+        """Pass the available messages to the protocol.
 
-        Once something is in ``until``, the rest can wait.
+        Args:
+            send_replies: Called after each message that leaves something in the protocol's outbox.
+            until: Stop early once this collection is not empty.
+
+        Returns:
+            Whether the socket was read until it was empty.
         """
         router, guard, protocol = self.router, self.guard, self.protocol
-        for _ in range(AT_ONCE):
+        for _ in range(MAX_MESSAGES_PER_DRAIN):
             if (address := sockets.sender(router)) is None:
                 guard.drained()
                 return True
@@ -76,41 +100,41 @@ class Listener:
             assert frames is not None  # the address is never alone
             nbytes = sockets.size(frames)
             protocol.bytes_in += nbytes
-            one = guard.came(router, address, frames, nbytes)
-            if one is not None and one.cut:
-                continue  # what else it had said
+            connection = guard.came(router, address, frames, nbytes)
+            if connection is not None and connection.cut:
+                continue  # left over from a connection that was closed
             node = None if self.gate is None else self.gate.who(frames[0])
-            blame = protocol.receive(address, node, frames, time.monotonic())
-            if answer is not None and protocol.outbox:
-                answer()  # acknowledgements keep the other side's window open
-            if one is not None and (blame or one.wrong or not one.heard):
-                guard.judge(one, node, blame)
+            penalty = protocol.receive(address, node, frames, time.monotonic())
+            if send_replies is not None and protocol.outbox:
+                send_replies()  # acknowledgements keep the other side's window open
+            if connection is not None and (penalty or connection.wrong or not connection.heard):
+                guard.judge(connection, node, penalty)
             if protocol.cuts:
                 guard.cut(protocol.cuts)
             if until:
                 return False
         return False
 
-    def route(self, address: bytes, frames: list[Any]) -> str:
-        """Send to who spoke from ``address``; answers as ``sockets.send``."""
+    def route(self, address: bytes, frames: list[Buffer]) -> str:
+        """Send to the connection ``address``; return "" on success, or else why it failed."""
         if not (why := sockets.send(self.router, [address, *frames])):
             self.protocol.bytes_out += (nbytes := sockets.size(frames))
             self.guard.gave(address, frames, nbytes)
         return why
 
-    def tell(self, who: str = "") -> None:
-        """Log, in the name of ``who``, what the protocol notes and whose connection was ended."""
+    def tell(self, prefix: str = "") -> None:
+        """Log the protocol's notes and the closed connections, each after ``prefix``."""
         for note in self.protocol.notes:
-            self.seldom.tell(note.event, who + note.text, note.level, **note.fields)
+            self.seldom.tell(note.event, prefix + note.text, note.level, **note.fields)
         self.protocol.notes.clear()
         for address, why in self.guard.ends():
             self.protocol.counts["cut"] = self.guard.ended
-            text = f"{who}a connection from {address} is ended: {why}"
+            text = f"{prefix}closed the connection from {address}: {why}"
             self.seldom.tell("cut", text, WARNING, address=address, why=why)
         self.seldom.remind()
 
     def close(self, linger_ms: int | None = None) -> None:
-        """Let go of everything; may be called twice."""
+        """Close all sockets. It may be called more than once."""
         if self.gate is not None:
             self.gate.close()
         self.guard.close()
