@@ -27,7 +27,7 @@ from zmq_engine import forked, port, reap
 import offbeat
 from offbeat.runtime.engines.zmq import worker
 from offbeat.runtime.engines.zmq.protocol import messages as say
-from offbeat.runtime.engines.zmq.protocol.wire import pack, parcels
+from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
 from offbeat.runtime.engines.zmq.transport import keys
 
 JOB_S = 0.01
@@ -91,14 +91,14 @@ def unreadable(made: zmq.Socket) -> Iterator[int]:
 
 def stale(made: zmq.Socket) -> Iterator[int]:
     """Beats of a process that nobody knows."""
-    (parcel,) = parcels("pulse", say.Pulse())
+    (parcel,) = split_message("pulse", say.WorkerHeartbeat())
     made.send_multipart(pack(parcel, run="x", node=MEMBER, incarnation=7, to=9))
     yield 50
 
 
 def asking(made: zmq.Socket) -> Iterator[int]:
     """How is the run?"""
-    (parcel,) = parcels("ask", say.Ask())
+    (parcel,) = split_message("ask", say.StatusRequest())
     made.send_multipart(pack(parcel, run="", node=MEMBER, incarnation=0))
     while made.poll(0):
         made.recv_multipart()

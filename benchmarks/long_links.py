@@ -169,7 +169,7 @@ def exchanged(
         libc.setns(there, NAMESPACE)
         runner = Compressing(d, compressor) if compressor else Echo(d)
         # In this forked process only: messages are to be timed, not a task.
-        worker.built = lambda text, device: (runner, kinds(np.zeros(d), {}))  # type: ignore[assignment]
+        worker.build_from_welcome = lambda text, device: (runner, kinds(np.zeros(d), {}))  # type: ignore[assignment]
         worker.Worker(address, "w", folder).run()
 
     pid = forked(work)

@@ -106,7 +106,7 @@ def bare(n: int, d: int, jobs: int, folder: Path | None) -> float:
     server = keys.public(folder, keys.SERVER) if folder else b""
     pids = [forked(lambda: dealer(address, d, own, server)) for _ in range(n)]
     context = zmq.Context()
-    gate = keys.Gate(context, folder) if folder else None
+    gate = keys.Authenticator(context, folder) if folder else None
     router = context.socket(zmq.ROUTER)
     router.sndhwm = router.rcvhwm = 0
     if folder is not None:
@@ -175,7 +175,7 @@ def ours(n: int, d: int, jobs: int, folder: Path | None) -> float:
 
     def work(i: int) -> None:
         # In this forked process only: messages are to be timed, not a task.
-        worker.built = lambda text, device: (Echo(d), kinds(np.zeros(d), {}))  # type: ignore[assignment]
+        worker.build_from_welcome = lambda text, device: (Echo(d), kinds(np.zeros(d), {}))  # type: ignore[assignment]
         worker.Worker(address, f"w{i}" if folder else "", folder).run()
 
     pids = [forked(lambda i=i: work(i)) for i in range(n)]  # type: ignore[misc]

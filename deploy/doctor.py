@@ -28,7 +28,7 @@ from offbeat.core.deprecation import accepts_old_arguments
 from offbeat.core.errors import ConfigError, nearest
 from offbeat.deploy.plan import SERVER, as_run
 from offbeat.runtime.engines.zmq.hosts import Host, Hosts, endpoint
-from offbeat.runtime.engines.zmq.routes.mailbox import WORTH
+from offbeat.runtime.engines.zmq.routes.mailbox import MIN_DELIVERIES
 from offbeat.runtime.engines.zmq.routes.mailbox_store import Letters
 from offbeat.runtime.engines.zmq.routes.relay import RELAY
 from offbeat.runtime.engines.zmq.transport import keys as keyring
@@ -364,9 +364,7 @@ def _check_mailbox(notes: Found, hosts: Hosts, here: Host | None) -> None:
     except Exception as error:  # each object store has its own exception classes
         text = f"{where}: cannot be used as a mailbox ({type(error).__name__}: {error})"
         return notes.wrong("mailbox", text, "create it where all hosts can read and write it")
-    text = (
-        f"{where}: a message takes {took_s:.2g} s; suspect_after_s has to be {WORTH * took_s:.2g}"
-    )
+    text = f"{where}: a message takes {took_s:.2g} s; suspect_after_s has to be {MIN_DELIVERIES * took_s:.2g}"
     notes.good("mailbox", f"{text} or more")
     if served is not None:
         if served:

@@ -97,13 +97,13 @@ def tabulate_kinds(kinds: Iterable[tuple[str, wire.Kind]]) -> str:
 
 def server_kinds() -> str:
     """Return the table of messages between a server and its workers."""
-    kinds = messages.of_work(quadratic(8), np.zeros(8, np.float32), Gradient())
+    kinds = messages.make_work_kinds(quadratic(8), np.zeros(8, np.float32), Gradient())
     return tabulate_kinds((kinds | messages.LOOP_KINDS).items())
 
 
 def peer_kinds() -> str:
     """Return the table of messages between gossip peers."""
-    return tabulate_kinds(messages.spoken(np.zeros(8, np.float32)).items())
+    return tabulate_kinds(messages.make_peer_kinds(np.zeros(8, np.float32)).items())
 
 
 def limits() -> str:

@@ -166,8 +166,8 @@ def peer(
     form: LogFormat = "text",
 ) -> None:
     """Run one node of a gossip run. After a restart it rejoins the run."""
-    from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
     from offbeat.runtime.engines.zmq.peer import PeerProcess
+    from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
 
     with telling(form):
         listed = read_hosts(hosts)
@@ -185,7 +185,7 @@ def peer(
         if not bind and folder is not None and not listed.through:
             bind = f"tcp://*:{this_node.port}"
         reason = PeerProcess(
-            alone(experiment),
+            make_standalone(experiment),
             ordered,
             ordered.index(addresses[node]),
             run_folder,

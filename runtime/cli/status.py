@@ -17,7 +17,7 @@ from offbeat.core.names import replace_unprintable
 from offbeat.runtime.api.shown import build_table
 from offbeat.runtime.cli.options import Address, Keys
 from offbeat.runtime.engines.zmq.protocol import messages, wire
-from offbeat.runtime.engines.zmq.routes.resolve import outward
+from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.experiment.engines import Liveness
 
@@ -83,17 +83,17 @@ class asking:
             name = own[0].name
         self._address = address
         self._context = zmq.Context()
-        self._route = outward(address, folder, name)
-        self._socket = sockets.limited(self._context, zmq.DEALER, Liveness())
+        self._route = make_outgoing_route(address, folder, name)
+        self._socket = sockets.make_socket(self._context, zmq.DEALER, Liveness())
         self._socket.linger = 0
         self._socket.reconnect_ivl_max = 0  # exponential back-off would use up the timeout
         if own is not None:
             keys.as_client(self._socket, *own)
         self._name = name or keys.SERVER
-        self._reader = wire.Reader("", messages.GREETING)
+        self._reader = wire.Reader("", messages.HANDSHAKE_KINDS)
 
     def __enter__(self) -> Callable[[], dict[str, Any]]:
-        sockets.connected(self._socket, self._route.endpoint)
+        sockets.connect(self._socket, self._route.endpoint)
         return self._ask
 
     def __exit__(self, *error: object) -> None:
@@ -101,7 +101,7 @@ class asking:
         self._route.close()
 
     def _ask(self) -> dict[str, Any]:
-        (parcel,) = wire.parcels("ask", messages.Ask())
+        (parcel,) = wire.split_message("ask", messages.StatusRequest())
         end_s = time.monotonic() + STATUS_TIMEOUT_S
         while time.monotonic() < end_s:
             if not self._socket.poll(50, zmq.POLLOUT):

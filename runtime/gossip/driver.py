@@ -362,7 +362,8 @@ class GossipDriver(GossipLoop):
 
     def _wait_until(self, done: Callable[[], bool], purpose: str) -> None:
         """Wait until ``done()``, however long jobs take, while all processes keep reporting."""
-        began_s, reminder = time.monotonic(), Reminder(REMIND_S, REMIND_S)
+        began_s = time.monotonic()
+        reminder = Reminder(REMIND_S, REMIND_S)
         while not done():
             now_s = time.monotonic()
             for slot in self._slots:

@@ -253,7 +253,8 @@ class SeparateNodes(trees.Stateful):
         Args:
             instance: The attributes of their shared instance of the method.
         """
-        stacked, n = self._stacked, len(self._nodes)
+        stacked = self._stacked
+        n = len(self._nodes)
         for i, (node, lines) in enumerate(zip(self._nodes, self._lines, strict=True)):
             node._starting = stacked._starting
             self._method.load_state(node, instance)

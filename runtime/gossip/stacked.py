@@ -315,7 +315,8 @@ class Shares(StackedChannel):
         weight = graph.weight.astype(self.value.dtype)[:, None]
         self.given[rows] += weight * self.value[graph.src]
         self.arrived = graph.matrix.diagonal().astype(self.value.dtype)[:, None] * self.value
-        rows, dst = graph.received(rows), graph.received(graph.dst)
+        rows = graph.received(rows)
+        dst = graph.received(graph.dst)
         np.add.at(self.arrived, dst, self.given[rows] - self.taken[rows])
         self.taken[rows] = self.given[rows]
         return sizes

@@ -22,7 +22,7 @@ from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.engines.zmq.worker import FAREWELL_S, Worker
 
 
-class Courier(Worker):
+class BackgroundClient(Worker):
     """A job source that receives jobs and sends results while the loop keeps training.
 
     Args:
@@ -50,9 +50,13 @@ class Courier(Worker):
         frozen: Digests | None = None,
     ) -> None:
         super().__init__(endpoint, name, folder)
-        self.spoke.memory, self._compressor = memory, compressor
-        self._kinds, self._shapes, self._forgets = kinds(x, {}) | LOOP_KINDS, shapes, forgets
-        self._frozen, self._slot = frozen, 0
+        self.protocol.memory = memory
+        self._compressor = compressor
+        self._kinds = kinds(x, {}) | LOOP_KINDS
+        self._shapes = shapes
+        self._forgets = forgets
+        self._frozen = frozen
+        self._slot = 0
         self._changed = threading.Condition()  # guards the protocol
         self._failure: BaseException | None = None
         self._why = ""  # why it leaves
@@ -72,7 +76,7 @@ class Courier(Worker):
         """Whether the run has ended. Raises the background thread's error if it failed."""
         if self._failure is not None:
             raise self._failure
-        return self.spoke.state == "over"
+        return self.protocol.state == "over"
 
     def next_job(self, timeout_s: float | None) -> Job | None:
         """Wait for the next job and return it, or None once the run has ended.
@@ -84,7 +88,7 @@ class Courier(Worker):
         remind_s = began_s + FIRST_S
         with self._changed:
             while not self.over:
-                if (job := self.spoke.take()) is not None:
+                if (job := self.protocol.take()) is not None:
                     job.worker = self._slot
                     return job
                 now_s = time.monotonic()
@@ -110,13 +114,13 @@ class Courier(Worker):
 
     def is_superseded(self, job: Job) -> bool:
         """Return whether a restarted server has sent a new job, so that ``job`` is useless."""
-        return bool(self.spoke.jobs) and not self.spoke.wants(job)
+        return bool(self.protocol.jobs) and not self.protocol.wants(job)
 
     @property
     def delivered(self) -> bool:
         """Whether the server has acknowledged all results."""
         with self._changed:
-            return not self.spoke.pending
+            return not self.protocol.pending
 
     def send_result(self, job: Job) -> None:
         """Send the result of ``job``, whose memory must not change until it is delivered."""
@@ -124,12 +128,14 @@ class Courier(Worker):
         if self._compressor is not None and job.steps and finite(job.payload):
             job.payload = self._compressor.compress(job.payload).encode()[0]
         with self._changed:
-            self.spoke.answer(job, time.monotonic())
+            self.protocol.answer(job, time.monotonic())
         os.eventfd_write(self._wake, 1)
 
     def abandon(self, error: BaseException) -> None:
         """Make the background thread leave the run, and raise ``error`` in the loop."""
-        self._failure, self._why, self._leaving = error, str(error), True
+        self._failure = error
+        self._why = str(error)
+        self._leaving = True
         os.eventfd_write(self._wake, 1)
 
     def leave(self, why: str) -> None:
@@ -154,23 +160,23 @@ class Courier(Worker):
             self._failure = error
         with self._changed:
             self._changed.notify_all()
-            self.spoke.leave(why, time.monotonic())
+            self.protocol.leave(why, time.monotonic())
         end_s = time.monotonic() + FAREWELL_S
-        while self._poll() and self.spoke.pending and time.monotonic() < end_s:
+        while self._poll() and self.protocol.pending and time.monotonic() < end_s:
             sockets.wait(
-                self._socket, self._wake, min(self.spoke.due_s(), end_s) - time.monotonic()
+                self._socket, self._wake, min(self.protocol.due_s(), end_s) - time.monotonic()
             )
 
     def _serve(self) -> None:
-        protocol = self.spoke
+        protocol = self.protocol
         while not self._leaving:
             with self._changed:
                 now_s = time.monotonic()
                 self._read_monitor(now_s)
                 self._reconnect_if_dropped(now_s)
             due_s = self._poll()
-            if protocol.fate is not None:
-                raise protocol.fate
+            if protocol.error is not None:
+                raise protocol.error
             if protocol.welcome is not None:
                 with self._changed:
                     self._build(protocol.welcome)
@@ -179,7 +185,8 @@ class Courier(Worker):
 
     def _poll(self) -> float:
         """Receive and send what is available; return when the protocol is next due."""
-        protocol, now_s = self.spoke, time.monotonic()
+        protocol = self.protocol
+        now_s = time.monotonic()
         with self._changed:
             self._drain(wait=False)
             protocol.tick(now_s)
@@ -204,6 +211,9 @@ class Courier(Worker):
                 f"the model differs from the server's: it has {mine}, the server has "
                 f"{welcome.manifest}"
             )
-        self._forgotten, self._slot = False, welcome.slot
-        self.spoke.ready(self._kinds, time.monotonic(), self._shapes, self._forgets, self._frozen)
+        self._forgotten = False
+        self._slot = welcome.slot
+        self.protocol.ready(
+            self._kinds, time.monotonic(), self._shapes, self._forgets, self._frozen
+        )
         log.info("%s is worker %d of %s", self.name, welcome.slot, self.endpoint)

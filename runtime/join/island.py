@@ -12,8 +12,8 @@ from offbeat.core.errors import ConfigError
 from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import Source
-from offbeat.runtime.join.process_group import Bond, portable
-from offbeat.runtime.join.sharded_params import Spread
+from offbeat.runtime.join.process_group import ProcessGroupMonitor, make_picklable
+from offbeat.runtime.join.sharded_params import DistributedParameters
 
 if TYPE_CHECKING:
     from torch import nn
@@ -23,7 +23,7 @@ T = TypeVar("T")
 CONTINUE, OVER, SUPERSEDED, RAISED = range(4)  # what the leader broadcasts after each step
 
 
-def seated(
+def make_island(
     module: nn.Module,
     make_source: Callable[[FlatParameters], Source],
     bf16: bool,
@@ -54,9 +54,9 @@ def seated(
     if group is None or dist.get_world_size(group) == 1:
         parameters = FlatParameters(module, bf16, save_frozen)
         return parameters, make_source(parameters)
-    monitor = Bond(group, silence_s)
+    monitor = ProcessGroupMonitor(group, silence_s)
     try:
-        distributed = Spread(module, bf16, owns, monitor, save_frozen)
+        distributed = DistributedParameters(module, bf16, owns, monitor, save_frozen)
         return distributed, Island(monitor, distributed, make_source)
     except BaseException:
         monitor.leave(failed=True)
@@ -76,12 +76,18 @@ class Island(Source):
     """
 
     def __init__(
-        self, group: Bond, parameters: Spread, make_source: Callable[[FlatParameters], Source]
+        self,
+        group: ProcessGroupMonitor,
+        parameters: DistributedParameters,
+        make_source: Callable[[FlatParameters], Source],
     ) -> None:
-        self._group, self._parameters = group, parameters
+        self._group = group
+        self._parameters = parameters
         self._job: Job | None = None
         self._last_code = CONTINUE
-        self._inner = group.agreed(lambda: make_source(parameters) if group.speaks else None)
+        self._inner = group.call_collectively(
+            lambda: make_source(parameters) if group.is_leader else None
+        )
         parameters.initial = None  # free it
         if self._inner is not None:
             group.on_failure = self._inner.abandon
@@ -93,16 +99,16 @@ class Island(Source):
     def _ask_leader(self, query: Callable[[Source], T]) -> T:
         """Call ``query`` on the leader's source; return its result, or raise, in all processes."""
         if self._inner is None:
-            outcome = self._group.told()
+            outcome = self._group.broadcast()
             if isinstance(outcome, BaseException):
                 raise outcome
             return cast(T, outcome)
         try:
             result = query(self._inner)
         except BaseException as error:
-            self._group.told(portable(error))
+            self._group.broadcast(make_picklable(error))
             raise
-        self._group.told(result)
+        self._group.broadcast(result)
         return result
 
     @property
@@ -114,8 +120,9 @@ class Island(Source):
             try:
                 code = self._check_run(self._inner)
             except BaseException as error:
-                code, failure = RAISED, error
-        self._last_code = self._group.number(code)
+                code = RAISED
+                failure = error
+        self._last_code = self._group.broadcast_int(code)
         if self._last_code == RAISED:
 
             def reraise(inner: Source) -> NoReturn:
@@ -149,7 +156,7 @@ class Island(Source):
         if fields is None:
             self._end()
             return None
-        self._parameters.level()
+        self._parameters.sync_buffers()
         if self._inner is None:
             serial, worker, step, shard, draw, steps = fields
             no_model = cast(NDArray, None)  # only the leader has it
@@ -157,8 +164,8 @@ class Island(Source):
         return self._job
 
     def _end(self) -> None:
-        self._parameters.level()
-        self._group.part()
+        self._parameters.sync_buffers()
+        self._group.finish()
 
     @property
     def delivered(self) -> bool:
@@ -166,7 +173,7 @@ class Island(Source):
 
     def send_result(self, job: Job) -> None:
         """Send the result from the leader, with the mean of all processes' losses."""
-        losses = [loss for loss in self._group.heard(job.loss) if loss is not None]
+        losses = [loss for loss in self._group.all_gather(job.loss) if loss is not None]
         if self._inner is not None:
             job.loss = sum(losses) / len(losses) if losses else None
             self._inner.send_result(job)

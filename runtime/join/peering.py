@@ -12,8 +12,8 @@ from offbeat.core.tensors import finite
 from offbeat.runtime.compute.flat import FlatParameters, adopt_loop_model
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import JobSource, log
-from offbeat.runtime.engines.zmq.alike import PeerAddress
 from offbeat.runtime.engines.zmq.peer import PeerProcess
+from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.effects import Compute
 from offbeat.runtime.gossip.node.make import make_loop_job
@@ -77,17 +77,17 @@ class LoopSource(JobSource):
 
     def _forward_result(self, job: Job) -> None:
         """Pass a finished job to the node."""
-        assert self._peer.hosted is not None
+        assert self._peer.node_loop is not None
         losses = [] if job.loss is None else [job.loss]
         if finite(job.payload):
             self._model.update(self._peer.me, job.buffers)
-        self._peer.hosted.computed(self._peer.me, job.serial, losses, job.payload)
+        self._peer.node_loop.computed(self._peer.me, job.serial, losses, job.payload)
 
     def _run_thread(self) -> None:
         """Run the peer until the run is over."""
         failure = None
         try:
-            self._peer.attend()
+            self._peer.serve()
         except BaseException as error:  # raised later, in the loop
             failure = error
         try:
@@ -96,7 +96,7 @@ class LoopSource(JobSource):
             self.end(failure)
 
     def _describe_wait(self, began_s: float, now_s: float) -> tuple[str, float]:
-        neighbours = self._peer.mesh.neighbours.values()
+        neighbours = self._peer.protocol.neighbours.values()
         heard_s = max((n.heard_s for n in neighbours), default=math.inf)
         silent = now_s - heard_s > self._peer.liveness.down_after_s
         return f"the neighbours of {self.name}", now_s - max(began_s, heard_s) if silent else 0.0

@@ -25,7 +25,7 @@ PARTING_S = 30.0  # between the first and the last process leaving; also for a s
 FOREVER = timedelta(days=1000)  # collective calls have no timeout, since heartbeats detect failure
 
 
-class Bond:
+class ProcessGroupMonitor:
     """One process's end of an island's process group, with a heartbeat monitor.
 
     All processes must make the same collective calls in the same order. A background thread
@@ -43,10 +43,12 @@ class Bond:
         import torch
         import torch.distributed as dist
 
-        self._dist, self._group, self._tensor = dist, group, torch.tensor
+        self._dist = dist
+        self._group = group
+        self._tensor = torch.tensor
         self.ranks: list[int] = dist.get_process_group_ranks(group)
         self.rank, self.size = dist.get_rank(group), len(self.ranks)
-        self.speaks = self.rank == 0
+        self.is_leader = self.rank == 0
         self.failure: ComputeError | None = None
         self.on_failure: Callable[[ComputeError], None] | None = None
         new_group = partial(
@@ -56,7 +58,8 @@ class Bond:
         self._control_group = new_group(timeout=FOREVER)
         self._liveness = Liveness(silence_s)
         self._status = ACTIVE
-        self._changed, self._left = threading.Event(), threading.Event()
+        self._changed = threading.Event()
+        self._left = threading.Event()
         self._lock = threading.Lock()  # so that ``on_failure`` is not called while it leaves
         self._thread = threading.Thread(target=self._monitor, name="offbeat-island", daemon=True)
         self._thread.start()
@@ -71,32 +74,33 @@ class Bond:
         except RuntimeError as error:  # a connection was closed
             raise self.failure or self._make_error("a process has died") from error
 
-    def told(self, value: object = None) -> object:
+    def broadcast(self, value: object = None) -> object:
         """Return the leader's ``value`` in all processes."""
         box = [value]
         self._call(self._dist.broadcast_object_list, box, self.ranks[0], group=self._control_group)
         return box[0]
 
-    def number(self, value: int) -> int:
+    def broadcast_int(self, value: int) -> int:
         """Return the leader's integer in all processes, four times as fast as an object."""
         tensor = self._tensor([value])
         self.copy(tensor)
         return int(tensor)
 
-    def heard(self, value: T) -> list[T]:
+    def all_gather(self, value: T) -> list[T]:
         """Return the values of all processes, by rank."""
         values = [value] * self.size
         self._call(self._dist.all_gather_object, values, value, group=self._control_group)
         return values
 
-    def agreed(self, function: Callable[[], T]) -> T:
+    def call_collectively(self, function: Callable[[], T]) -> T:
         """Call ``function`` in all processes and return its result; if any raises, all do."""
-        result, error = None, None
+        result = None
+        error = None
         try:
             result = function()
         except Exception as raised:
-            error = portable(raised)
-        if first := next(filter(None, self.heard(error)), None):
+            error = make_picklable(raised)
+        if first := next(filter(None, self.all_gather(error)), None):
             raise error or first
         return cast(T, result)
 
@@ -105,7 +109,7 @@ class Bond:
         group = self._control_group if tensor.device.type == "cpu" else self._group
         self._call(self._dist.broadcast, tensor, src=self.ranks[0], group=group)
 
-    def carry(self, tensor: Tensor, source: int, target: int) -> None:
+    def transfer(self, tensor: Tensor, source: int, target: int) -> None:
         """Copy the contiguous CPU ``tensor`` of process ``source`` into that of ``target``."""
         if source == target or not tensor.numel():
             return
@@ -116,7 +120,7 @@ class Bond:
 
     # -- Leaving and failures --------------------------------------------------------------------
 
-    def part(self) -> None:
+    def finish(self) -> None:
         """Signal that the run has ended, so that other processes may exit."""
         self._status = max(self._status, LEFT)
         self._changed.set()
@@ -150,7 +154,8 @@ class Bond:
 
         options = self._dist.AllreduceOptions()
         options.timeout = timedelta(seconds=self._liveness.down_after_s)
-        first_left_s, why = 0.0, ""
+        first_left_s = 0.0
+        why = ""
         while not why:
             tensor = torch.zeros(self.size, dtype=torch.int64)
             tensor[self.rank] = self._status
@@ -184,7 +189,7 @@ class Bond:
             os._exit(ComputeError.exit_code)
 
 
-def portable(error: BaseException) -> OffbeatError:
+def make_picklable(error: BaseException) -> OffbeatError:
     """Return ``error`` as an exception that can be sent to other processes."""
     if isinstance(error, OffbeatError):
         return error

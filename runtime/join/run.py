@@ -33,10 +33,10 @@ from offbeat.core.errors import ConfigError, nearest
 from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import CURRENT_ACTOR_SOURCE, Source, log
-from offbeat.runtime.engines.zmq.protocol.messages import MOST_TEXT
-from offbeat.runtime.join.client import Courier
-from offbeat.runtime.join.island import seated
-from offbeat.runtime.join.sharded_params import Spread
+from offbeat.runtime.engines.zmq.protocol.messages import MAX_TEXT
+from offbeat.runtime.join.client import BackgroundClient
+from offbeat.runtime.join.island import make_island
+from offbeat.runtime.join.sharded_params import DistributedParameters
 from offbeat.runtime.run.folders import read_input_rules
 
 if TYPE_CHECKING:
@@ -69,11 +69,14 @@ class Run:
         patience_s: float | None,
         **options: Any,
     ) -> None:
-        self._make_source, self._model = source, model
-        self._patience_s, self._options = patience_s, options
+        self._make_source = source
+        self._model = model
+        self._patience_s = patience_s
+        self._options = options
         self._job: Job | None = None
         self._entered = False
-        self.over, self.jobs = False, 0
+        self.over = False
+        self.jobs = 0
         self._worker = 0
         self._steps_done = 0  # steps of the current job
         self._losses: list[Tensor | float] = []  # read only when the job ends, to avoid GPU syncs
@@ -85,7 +88,7 @@ class Run:
             raise ConfigError("this model is already in a run. Leave that one first.")
         _joined.add(self._model)
         try:
-            self._flat, self._source = seated(self._model, self._make_source, **self._options)
+            self._flat, self._source = make_island(self._model, self._make_source, **self._options)
         except BaseException:
             _joined.discard(self._model)
             raise
@@ -110,7 +113,8 @@ class Run:
 
     def _leave(self, why: str) -> None:
         _joined.discard(self._model)
-        self._entered, self._job = False, None
+        self._entered = False
+        self._job = None
         self._source.leave(why)
 
     @property
@@ -158,7 +162,8 @@ class Run:
             self._losses.append(loss.detach().clone() if hasattr(loss, "detach") else float(loss))
         self._steps_done += 1
         if self._source.over:
-            self.over, self._job = True, None
+            self.over = True
+            self._job = None
         elif self._steps_done >= self._job.steps:
             self._finish(self._job)
             self._start_next_job()
@@ -206,7 +211,10 @@ class Run:
             self.over = True
             return
         self._flat.load()
-        self._job, self._worker, self._steps_done, self._losses = job, job.worker, 0, []
+        self._job = job
+        self._worker = job.worker
+        self._steps_done = 0
+        self._losses = []
         self._began_s = time.perf_counter()
 
 
@@ -330,7 +338,7 @@ def join(
 
 def _find_actor_source(flat: FlatParameters) -> Source:
     """Return the source of the Ray actor that runs this thread's loop."""
-    if isinstance(flat, Spread):
+    if isinstance(flat, DistributedParameters):
         raise ConfigError('join("ray") supports single processes, not a torch.distributed group')
     try:
         return CURRENT_ACTOR_SOURCE.get().attach(flat)
@@ -349,9 +357,9 @@ def _prepare_peer(
     options: dict[str, Any],
 ) -> Callable[[FlatParameters], Source]:
     """Return a function that creates the job source of the gossip node ``name``."""
-    from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
     from offbeat.runtime.engines.zmq.hosts import read_hosts
-    from offbeat.runtime.engines.zmq.routes.direct import plain
+    from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
+    from offbeat.runtime.engines.zmq.routes.direct import is_direct
     from offbeat.runtime.experiment.loading import read
     from offbeat.runtime.join.peering import LoopSource
 
@@ -359,7 +367,7 @@ def _prepare_peer(
         hosts = {node.name: node.endpoint for node in read_hosts(Path(hosts)).nodes()}
     if name not in hosts:
         raise ConfigError(f'no node is called "{name}"{nearest(name, hosts)}')
-    if options["keys_folder"] is not None and not options["bind"] and plain(hosts[name]):
+    if options["keys_folder"] is not None and not options["bind"] and is_direct(hosts[name]):
         options |= {"bind": f"tcp://*:{hosts[name].rpartition(':')[2]}"}
     run_folder = Path("runs") / f"{file.stem}-{name}" if folder is None else Path(folder)
     experiments = read(file, {"engine": "zmq", "clock": "real", **read_input_rules(run_folder)})
@@ -368,21 +376,27 @@ def _prepare_peer(
     listed = {node: PeerAddress(node, endpoint) for node, endpoint in hosts.items()}
     peers = experiments[0].seat_hosts(listed)
     number = peers.index(listed[name])
-    return partial(LoopSource, alone(experiments[0]), peers, number, run_folder, **options)
+    return partial(
+        LoopSource, make_standalone(experiments[0]), peers, number, run_folder, **options
+    )
 
 
 def _connect_to_server(
     address: str, name: str, keys: Path | None, compressor: Absmax | None, flat: FlatParameters
 ) -> Source:
-    if len(text := shapes.write(flat.shapes)) > MOST_TEXT:
+    if len(text := shapes.write(flat.shapes)) > MAX_TEXT:
         raise ConfigError(
             f"the names and shapes of the model's {len(flat.shapes)} parameters take {len(text)} "
-            f"bytes; at most {MOST_TEXT} can be sent"
+            f"bytes; at most {MAX_TEXT} can be sent"
         )
     like = np.broadcast_to(np.zeros((), flat.dtype), flat.dim)
-    forgets = isinstance(flat, Spread)  # it overwrites the received model with the result
+    forgets = isinstance(
+        flat, DistributedParameters
+    )  # it overwrites the received model with the result
     digests = flat.local.digests
-    return Courier(address, name, keys, like, text, flat.memory, forgets, compressor, digests)
+    return BackgroundClient(
+        address, name, keys, like, text, flat.memory, forgets, compressor, digests
+    )
 
 
 def _check_optimizers(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:

@@ -14,7 +14,7 @@ from offbeat.core.model_state import fetch_tensor
 from offbeat.core.tensors import load, memory
 from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.local_state import LocalState
-from offbeat.runtime.join.process_group import Bond
+from offbeat.runtime.join.process_group import ProcessGroupMonitor
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     Visitor = Callable[[slice, Tensor], object]
 
 
-class Spread(FlatParameters):
+class DistributedParameters(FlatParameters):
     """The trainable parameters of a module that several processes train together.
 
     The parameters stay where they are, as plain tensors or DTensors, and are gathered and
@@ -47,11 +47,18 @@ class Spread(FlatParameters):
     """
 
     def __init__(
-        self, module: nn.Module, bf16: bool, owns: bool, group: Bond, save_frozen: bool = True
+        self,
+        module: nn.Module,
+        bf16: bool,
+        owns: bool,
+        group: ProcessGroupMonitor,
+        save_frozen: bool = True,
     ) -> None:
-        self._module, self._owns, self._group = module, owns, group
-        group.agreed(self._inspect)
-        layouts = group.heard(shapes.write(self.shapes))
+        self._module = module
+        self._owns = owns
+        self._group = group
+        group.call_collectively(self._inspect)
+        layouts = group.all_gather(shapes.write(self.shapes))
         for process, layout in enumerate(layouts):
             if layout != layouts[0]:
                 mismatch = shapes.difference(shapes.read(layout), shapes.read(layouts[0]))
@@ -61,8 +68,10 @@ class Spread(FlatParameters):
                     "not supported."
                 )
         torch = self._torch
-        self._half = memory(self.dim, torch.int16, self._device) if bf16 and group.speaks else None
-        initial = torch.empty(self.dim if group.speaks else 0, dtype=self._torch_dtype)
+        self._half = (
+            memory(self.dim, torch.int16, self._device) if bf16 and group.is_leader else None
+        )
+        initial = torch.empty(self.dim if group.is_leader else 0, dtype=self._torch_dtype)
         self._visit("when they join", lambda span, part: initial[span].copy_(part), check=True)
         self.initial: Tensor | None = initial
         self.local = LocalState(module, dict(self.shapes), save_frozen, self._fetch, self._unite)
@@ -71,18 +80,19 @@ class Spread(FlatParameters):
 
     def _fetch(self, tensor: Tensor) -> Tensor:
         """Gather a tensor on the leader's CPU; the other processes get an empty one."""
-        if self._group.speaks:
+        if self._group.is_leader:
             return fetch_tensor(tensor)
         if hasattr(tensor, "full_tensor"):
             cast("DTensor", tensor.detach()).full_tensor()
         return self._torch.empty(0)
 
     def _unite(self, names: set[str]) -> set[str]:
-        return set().union(*self._group.heard(names))
+        return set().union(*self._group.all_gather(names))
 
     def encode_constants(self) -> bytes:
         """Return the constants file. With a server this is collective; for gossip it is cached."""
-        constants, self._constants = self._constants, None
+        constants = self._constants
+        self._constants = None
         return self.local.encode_constants() if constants is None else constants
 
     def _inspect(self) -> None:
@@ -155,9 +165,9 @@ class Spread(FlatParameters):
                         problem = f"{name} is placed as {dtensor.placements}"
                 bits = whole.view(torch.int32 if p.dtype == torch.float32 else torch.int64)
                 checksum = checksum + bits.sum(dtype=bits.dtype)  # a wider sum is 30 times slower
-                if self._group.speaks:
+                if self._group.is_leader:
                     visit(slice(start, end), whole.view(-1).cpu())
-        checksums, problems = zip(*self._group.heard((int(checksum), problem)), strict=True)
+        checksums, problems = zip(*self._group.all_gather((int(checksum), problem)), strict=True)
         if problem := next(filter(None, problems), ""):
             raise ConfigError(f"{problem}, which cannot be gathered")
         differing = [process for process, other in enumerate(checksums) if other != checksums[0]]
@@ -180,19 +190,19 @@ class Spread(FlatParameters):
         local = p.to_local().contiguous().view(-1)
         for process, span in enumerate(self._find_row_spans(p, start)):
             part = local
-            if process and self._group.speaks:
+            if process and self._group.is_leader:
                 part = self._torch.empty(span.stop - span.start, dtype=p.dtype)
-            self._group.carry(part, process, 0)
-            if self._group.speaks:
+            self._group.transfer(part, process, 0)
+            if self._group.is_leader:
                 visit(span, part)
 
     def _scatter(self, p: DTensor, start: int) -> None:
         """Send each process its rows of the leader's received model."""
         local = p.to_local()
         for process, span in enumerate(self._find_row_spans(p, start)):
-            part = self._read_received(span) if self._group.speaks else local.view(-1)
-            self._group.carry(part, 0, process)
-            if self._group.speaks and not process:
+            part = self._read_received(span) if self._group.is_leader else local.view(-1)
+            self._group.transfer(part, 0, process)
+            if self._group.is_leader and not process:
                 local.copy_(part.view(local.shape))
 
     def _read_received(self, span: slice) -> Tensor:
@@ -223,7 +233,7 @@ class Spread(FlatParameters):
                 if dtensor is not None and by_rows:
                     self._scatter(dtensor, start)
                     continue
-                if self._group.speaks:
+                if self._group.is_leader:
                     whole = self._read_received(slice(start, end)).view(p.shape).to(self._device)
                 else:
                     whole = torch.empty(p.shape, dtype=p.dtype, device=self._device)
@@ -236,10 +246,11 @@ class Spread(FlatParameters):
     def moved(self, fresh: bool = False, exact: bool = False) -> NDArray | bytes:
         """Return x_received - x on the leader, and empty bytes on the other processes."""
         self._visit("after a job", lambda span, part: self._read_received(span).sub_(part))
-        change, self._base = self._base, None
+        change = self._base
+        self._base = None
         return b"" if change is None else self._packed(change, change, exact)
 
-    def level(self) -> None:
+    def sync_buffers(self) -> None:
         """Copy the leader's buffers, such as BatchNorm's running statistics, to all processes."""
         with self._torch.no_grad():
             for buffer in self._module.buffers():

@@ -45,16 +45,16 @@ def test_a_hello_has_the_fields_that_the_first_release_reads():
 def test_a_later_hello_with_more_fields_is_refused_by_its_version():
     kinds = messages.kinds(np.zeros(3), {})
     server = ServerProtocol("run", "", kinds, 1, 1, Liveness(), "0.2.0")
-    (hello,) = wire.parcels("hello", (7, "0.3.0", "here", 1, "a later field"))
+    (hello,) = wire.split_message("hello", (7, "0.3.0", "here", 1, "a later field"))
     server.receive(b"w", None, wire.pack(hello, "", "w", 0), 0.0)
-    refusal = wire.Reader("", messages.GREETING).read(server.outbox[0][1]).body
+    refusal = wire.Reader("", messages.HANDSHAKE_KINDS).read(server.outbox[0][1]).body
     assert refusal.why.endswith("Upgrade the server to 0.3.0.")
     assert refusal.retry_s < 0
 
 
 def test_a_worker_adds_the_advice_that_an_old_server_omits():
     worker = WorkerProtocol("w", 7, "0.2.0", "here", 0.0)
-    (refusal,) = wire.parcels("refusal", (7, "it runs offbeat 0.2.0, the server 0.1.0", -1.0))
+    (refusal,) = wire.split_message("refusal", (7, "it runs offbeat 0.2.0, the server 0.1.0", -1.0))
     worker.receive(wire.pack(refusal, "run", "server", 1), 0.0)
     assert str(worker.fate).endswith("Upgrade the server to 0.2.0.")
 

@@ -122,7 +122,7 @@ class Net:
         self.rng = np.random.default_rng(seed)
         self.names = [f"n{i}" for i in range(self.n)]
         self.texts, self.runs = texts or ["text"] * self.n, ["run"] * self.n
-        self.kinds = say.spoken(task.initial(0))
+        self.kinds = say.make_peer_kinds(task.initial(0))
         self.now, self.order, self.heap = 0.0, itertools.count(), []
         self.counts, self.cut, self.frozen = Counter(), set(), set()
         self.incarnations = Counter()
@@ -161,7 +161,7 @@ class Net:
         return self.stray.mesh
 
     def _tick(self, i, party):
-        if party in (self.parties.get(i), self.stray) and party.mesh.fate is None:
+        if party in (self.parties.get(i), self.stray) and party.mesh.error is None:
             if i not in self.frozen:
                 party.turn()
             self.later(LIVENESS.tick_s, self._tick, i, party)

@@ -18,8 +18,8 @@ from simulated import ends_agree, moves_are_kept, put_in
 from offbeat.core.errors import ComputeError, OffbeatError
 from offbeat.runtime.api import api
 from offbeat.runtime.cli.status import asking
-from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
 from offbeat.runtime.engines.zmq.peer import PeerProcess
+from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
 from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.gossip.node.make import make_node
@@ -54,7 +54,7 @@ def keyring(folder, names):
 
 def made(table):
     (experiment,) = from_table(table)
-    return alone(experiment)
+    return make_standalone(experiment)
 
 
 def serve(table, seats, me, folder, options):

@@ -18,7 +18,7 @@ from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.runtime.compute.backend import JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.protocol import wire
-from offbeat.runtime.engines.zmq.protocol.channel import MOST_QUEUED, WINDOW
+from offbeat.runtime.engines.zmq.protocol.channel import MAX_QUEUED, WINDOW
 from offbeat.runtime.engines.zmq.protocol.messages import kinds
 from offbeat.runtime.engines.zmq.protocol.server import SERVER, ServerProtocol
 from offbeat.runtime.engines.zmq.protocol.worker import WorkerProtocol
@@ -266,8 +266,8 @@ class World:
 
     def work(self, process):
         spoke, now_s = process.spoke, self.local_s(process.node)
-        if spoke.fate is not None:
-            raise AssertionError(spoke.fate)
+        if spoke.error is not None:
+            raise AssertionError(spoke.error)
         if spoke.welcome is not None:
             process.memory = {}
             spoke.ready(self.kinds, now_s)
@@ -395,7 +395,7 @@ class World:
             # I7: nothing grows without limit.
             assert len(link._flight) <= WINDOW
             assert link.held <= WINDOW
-            assert len(link._queue) <= MOST_QUEUED
+            assert len(link._queue) <= MAX_QUEUED
         for seat in hub.members.values():
             known = self.incarnations.get((hub.incarnation, seat.node), 0)
             assert seat.incarnation >= known

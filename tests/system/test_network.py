@@ -173,7 +173,12 @@ def test_two_servers_on_one_folder(tmp_path, stack):
     first = site.serve()
     site.until(lambda s: True, first)
     other = site.start(
-        "serve", str(site.file), "--out", str(site.out), "--bind", f"tcp://127.0.0.1:{free_port()}"
+        "serve",
+        str(site.file),
+        "--out",
+        str(site.out),
+        "--bind",
+        f"tcp://127.0.0.1:{free_port()}",
     )
     assert "another server runs it" in done(other, code=3)
     assert site.ask()["incarnation"] == 1
@@ -597,7 +602,7 @@ def test_a_node_is_who_its_key_says(guarded):
         liar.linger = 0
         keys.as_client(liar, keys.identity(site.keys, "liar"), keys.public(site.keys, keys.SERVER))
         liar.connect(site.address)
-        (parcel,) = wire.parcels("hello", say.Hello(1, "0", "there"))
+        (parcel,) = wire.split_message("hello", say.Hello(1, "0", "there"))
         liar.send_multipart(wire.pack(parcel, run="", node="good", incarnation=0))
         status = site.until(lambda s: s["counts"].get("wrong_node"), server)
     assert [row["node"] for row in status["workers"]] == ["good"]

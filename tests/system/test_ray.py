@@ -16,7 +16,7 @@ from servers import METHODS, WORKS, N, make
 
 import offbeat
 from offbeat.core.errors import ComputeError
-from offbeat.runtime.engines.ray.server import RayBackend, ServerActor, why
+from offbeat.runtime.engines.ray.server import RayBackend, ServerActor, describe_death
 from offbeat.runtime.engines.ray.start import start
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.server.scheduler import JobScheduler
@@ -279,7 +279,7 @@ def test_others_take_over_when_an_actor_does_not_live_to_begin():
     ],
 )
 def test_what_became_of_an_actor(error, said):
-    assert said in why(RuntimeError(error))
+    assert said in describe_death(RuntimeError(error))
 
 
 @pytest.mark.wide

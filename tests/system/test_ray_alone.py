@@ -21,7 +21,7 @@ from processes import checkpoints, start, wait_for
 import offbeat
 from offbeat.core.errors import ConfigError, defined
 from offbeat.runtime.api import api
-from offbeat.runtime.engines.ray.start import load, own_folder, private
+from offbeat.runtime.engines.ray.start import copy_if_mutable, load, make_temp_folder
 from offbeat.runtime.engines.ray.start import start as begin
 
 PARTS = {
@@ -34,7 +34,7 @@ PARTS = {
 
 OWNS = """
 import sys
-from offbeat.runtime.engines.ray.start import own_folder
+from offbeat.runtime.engines.ray.start import make_temp_folder
 folder, owner = own_folder(sys.argv[1])
 print(folder, flush=True)
 sys.stdin.readline()
@@ -64,7 +64,7 @@ def test_folders_of_processes_that_were_killed_are_removed(tmp_path):
         killed.kill()
         killed.communicate()
         others = set(tmp_path.iterdir())
-        folder, owner = own_folder(str(tmp_path))
+        folder, owner = make_temp_folder(str(tmp_path))
         owner.close()
         assert set(tmp_path.iterdir()) == others - {left} | {Path(folder)}
         assert lives.poll() is None
@@ -236,7 +236,7 @@ class Scribbling:
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("sent", [lambda task: task, lambda task: private(task, task)])
+@pytest.mark.parametrize("sent", [lambda task: task, lambda task: copy_if_mutable(task, task)])
 def test_what_code_of_ones_own_writes_no_other_actor_reads(sent):
     """As actors of a machine get it from Ray's store, where arrays are outside of the pickle."""
     task, buffers = Scribbling(), []

@@ -1,8 +1,8 @@
-"""Training loops of the user's own on Ray actors: a thread of the actor runs each.
+"""Users' training loops on Ray actors, each in its own thread.
 
-A loop on Ray does not come by itself, as one does over a network: the run names the function, and
-its actors call it, which are placed, watched and replaced like all others.  In it
-``offbeat.join("ray", model, optimizer)`` is the run, as elsewhere.
+On Ray the user does not start the loops. The experiment names a function, and the actors call it.
+They are placed, monitored and replaced like any other actor. Inside the function,
+``offbeat.join("ray", model, optimizer)`` connects to the run.
 """
 
 import math
@@ -36,167 +36,168 @@ if TYPE_CHECKING:
     from offbeat.runtime.experiment.engines import Ray
     from offbeat.runtime.experiment.experiment import Experiment
 
-END_S = 10.0  # for loops to end by themselves, once their run is over
-JOIN_S = 600.0  # for a loop to come as far as offbeat.join, with its data and model
+END_S = 10.0  # timeout for loops to finish after the run ends
+JOIN_S = 600.0  # timeout for a loop to load its data and model and reach offbeat.join
 ADDRESS = "ray"
-Came = Callable[[int, Job | Exception], None]
+OnOutcome = Callable[[int, Job | Exception], None]
 
 
-class Loops:
-    """The loops of an actor, one a worker, begun with its first job.
+class ActorLoops:
+    """The training loops of one actor. Each worker's loop starts with its first job.
 
     Args:
-        work: whose loop.
-        came: called with a worker and what came of its job: an answer, or why there is none.
-        task: The run's task, with whose frozen parameters the loops' are compared.
+        work: The work that names the loop function.
+        came: Called with a worker and its completed job, or with the error that prevented it.
+        task: The run's task, whose frozen parameters must match those of the loops.
     """
 
-    def __init__(self, work: OwnLoop, came: Came, task: Task | None = None) -> None:
+    def __init__(self, work: OwnLoop, outcome: OnOutcome, task: Task | None = None) -> None:
         self._frozen = task.frozen if isinstance(task, External) else None
-        self._loop, self._came = resolve_loop(work.loop), came
-        self._desks: dict[int, ActorSource] = {}
+        self._loop = resolve_loop(work.loop)
+        self._on_outcome = outcome
+        self._sources: dict[int, ActorSource] = {}
         self._threads: dict[int, threading.Thread] = {}
 
-    def give(self, job: Job) -> None:
-        """A job for its worker's loop."""
+    def submit(self, job: Job) -> None:
+        """Pass a job to its worker's loop, and start the loop if necessary."""
         worker = job.worker
-        if worker not in self._desks:
-            self._desks[worker] = ActorSource(lambda done: self._came(worker, done), self._frozen)
+        if worker not in self._sources:
+            self._sources[worker] = ActorSource(
+                lambda done: self._on_outcome(worker, done), self._frozen
+            )
             run = threading.Thread(target=self._run, args=(worker,), name="loop", daemon=True)
             self._threads[worker] = run
-            self._desks[worker].put(job)
+            self._sources[worker].put(job)
             run.start()
         else:
-            self._desks[worker].put(job)
+            self._sources[worker].put(job)
 
     def _run(self, worker: int) -> None:
-        desk = self._desks[worker]
+        source = self._sources[worker]
         try:
-            CURRENT_ACTOR_SOURCE.set(desk)
+            CURRENT_ACTOR_SOURCE.set(source)
             self._loop(ADDRESS)
             reason = "the loop ended before its run did"
-        except BaseException:  # of the user's code: whoever waits for the answer is told
+        except BaseException:  # user code can raise anything, and the caller is waiting
             reason = traceback.format_exc()
-        if not desk.over:
-            del self._desks[worker]  # the next job begins it again
-            self._came(worker, ComputeError(reason))
+        if not source.over:
+            del self._sources[worker]  # the next job restarts the loop
+            self._on_outcome(worker, ComputeError(reason))
 
     def end(self) -> None:
-        """The run is over: let the loops know, and end."""
-        for desk in self._desks.values():
-            desk.end()
+        """Tell the loops that the run is over, and wait briefly for them to finish."""
+        for source in self._sources.values():
+            source.end()
         end_s = time.monotonic() + END_S
         for thread in self._threads.values():
             thread.join(max(0.0, end_s - time.monotonic()))
 
 
 class LoopRunner(Runner):
-    """Has loops compute jobs, one at a time.
-
-    Args:
-        task, work: see ``Runner``.
-    """
+    """A runner that passes jobs to training loops, one at a time."""
 
     def __init__(self, task: Task, work: OwnLoop) -> None:
         super().__init__(task, work)
         self._answers: queue.SimpleQueue[Job | Exception] = queue.SimpleQueue()
-        self.loops = Loops(work, lambda worker, came: self._answers.put(came), task)
+        self.loops = ActorLoops(work, lambda worker, outcome: self._answers.put(outcome), task)
 
     def compute(self, jobs: Sequence[Job]) -> list[Job]:
-        return [self._one(job) for job in jobs]
+        return [self._compute_one(job) for job in jobs]
 
-    def _one(self, job: Job) -> Job:
-        self.loops.give(job)
-        came = self._answers.get()
-        if isinstance(came, Exception):
-            raise came
-        assert not isinstance(came.payload, bytes)
-        if not (finite(came.payload) and math.isfinite(came.loss or 0.0)):
-            came.loss, came.buffers = np.nan, None
-        return came
+    def _compute_one(self, job: Job) -> Job:
+        self.loops.submit(job)
+        outcome = self._answers.get()
+        if isinstance(outcome, Exception):
+            raise outcome
+        assert not isinstance(outcome.payload, bytes)
+        if not (finite(outcome.payload) and math.isfinite(outcome.loss or 0.0)):
+            outcome.loss = np.nan
+            outcome.buffers = None
+        return outcome
 
 
 # -- For the driver --------------------------------------------------------------------------------
 
 
-class Seen(BaseException):
-    """The loop's model was: its function is left at once."""
+class ModelRead(BaseException):
+    """Leaves the user's loop function as soon as its model has been read."""
 
 
-class Scout(ActorSource):
-    """A desk at which nobody works."""
+class ModelProbe(ActorSource):
+    """A job source that only reads the model of the loop that joins it."""
 
     def attach(self, flat: FlatParameters) -> ActorSource:
-        """Look at the parameters."""
+        """Record the model and abort the loop."""
         self.seen = shapes.write(flat.shapes), flat.values(), flat.encode_constants()
-        raise Seen
+        raise ModelRead
 
 
-def scouted(work: OwnLoop) -> tuple[str, NDArray, bytes]:
+def probe_model(work: OwnLoop) -> tuple[str, NDArray, bytes]:
     """Run a loop until it joins; return its model's shapes, parameters ``[d]`` and constants."""
-    scout = Scout(lambda job: None)
+    probe = ModelProbe(lambda job: None)
 
-    def look() -> None:
-        CURRENT_ACTOR_SOURCE.set(scout)
+    def run_loop() -> None:
+        CURRENT_ACTOR_SOURCE.set(probe)
         resolve_loop(work.loop)(ADDRESS)
 
     try:
-        copy_context().run(look)
-    except Seen:
-        return scout.seen
+        copy_context().run(run_loop)
+    except ModelRead:
+        return probe.seen
     raise ConfigError(f'own-loop: the loop ended without offbeat.join("{ADDRESS}", ...)')
 
 
-def farewell(ray: Any, actors: Sequence[Any], group: str) -> None:
-    """Let the loops of ``actors`` end by themselves, if they do soon."""
+def finish_loops(ray: Any, actors: Sequence[Any], group: str) -> None:
+    """Give the training loops of ``actors`` a short time to finish."""
     calls = [actor.end.options(concurrency_group=group).remote() for actor in actors]
     if calls:
         ray.wait(calls, num_returns=len(calls), timeout=END_S)
 
 
-def meet(
+def adopt_initial_model(
     ray: Any, experiment: "Experiment", options: "Ray", folder: Path | None = None
 ) -> LoopModel | None:
-    """Have the run begin at the loops' model, which one of them is asked for on a machine of Ray.
+    """Run one training loop on the cluster until it joins, and adopt its model as the initial one.
 
     Args:
-        ray: the module.
-        experiment: of loops, or not.
-        options: of its actors.
-        folder: of the run.
+        ray: The ``ray`` module.
+        experiment: The experiment, which need not use training loops.
+        options: The Ray engine's options.
+        folder: The run's folder.
 
     Returns:
-        The record of the loops' constants and buffers; None if the run is not one of loops.
+        The record of the loops' constants and buffers, or None if the run has no training loops.
 
     Raises:
-        ConfigError: it does not say which loop; the loop fails, or does not join; its model is not
-            the experiment's.
-        ComputeError: its process dies.
+        ConfigError: No loop is named, the loop fails or does not join, or its model does not match
+            the experiment.
+        ComputeError: The loop's process dies.
     """
     work = experiment.work
     if not isinstance(work, OwnLoop):
         return None
     if not work.loop:
         raise ConfigError(
-            'engine = "ray": its actors run the loop: name it, as work = '
+            'engine = "ray": the actors need the name of the loop function; set work = '
             "\"own-loop(loop='module:function')\""
         )
     needs = {"num_cpus": options.num_cpus, "num_gpus": options.num_gpus}
-    asked = ray.remote(scouted).options(**needs, resources=options.resources).remote(work)
+    ref = ray.remote(probe_model).options(**needs, resources=options.resources).remote(work)
     try:
-        text, x, constants = ray.get(asked, timeout=JOIN_S)
+        text, x, constants = ray.get(ref, timeout=JOIN_S)
     except ray.exceptions.GetTimeoutError:
         raise ConfigError(
-            f"own-loop: the loop did not join within {JOIN_S:g} s; does it wait for something, or "
+            f"own-loop: the loop did not join within {JOIN_S:g} s; is it waiting for something, or "
             "is the cluster full?"
         ) from None
     except ray.exceptions.RayTaskError as error:
         raise ConfigError(
-            f"own-loop: the loop fails before it joins: {last_line(error)}\n{error}"
+            f"own-loop: the loop failed before it joined: {last_line(error)}\n{error}"
         ) from None
     except ray.exceptions.RayError as error:
-        raise ComputeError(f"own-loop: the loop's process dies: {last_line(error)}") from None
-    layout, loop_model = shapes.read(text), LoopModel(folder)
+        raise ComputeError(f"own-loop: the loop's process died: {last_line(error)}") from None
+    layout = shapes.read(text)
+    loop_model = LoopModel(folder)
     adopt_loop_model(experiment, layout, x, decode_metadata(constants).digests)
     loop_model.start(layout, constants)
     return loop_model

@@ -1,8 +1,7 @@
-"""The compute backend of Ray actors.
+"""The compute backend that runs jobs on Ray actors.
 
-Each actor computes for one or several workers, one call at a time with another one waiting.  What
-its workers are given meanwhile goes along in the next call, as many orders as make a call of some
-milliseconds: a call costs Ray a millisecond, however little it carries.
+Each actor serves one or more workers and has at most two calls outstanding. A Ray call costs about
+a millisecond however small it is, so jobs that queue up meanwhile are batched into the next call.
 """
 
 import math
@@ -30,54 +29,57 @@ from offbeat.runtime.compute.backend import (
 )
 from offbeat.runtime.compute.jobs import Job, ServerInputs
 from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, Runner
-from offbeat.runtime.engines.ray.loops import LoopRunner, farewell, meet
-from offbeat.runtime.engines.ray.start import last_line, load, private, start
+from offbeat.runtime.engines.ray.loops import LoopRunner, adopt_initial_model, finish_loops
+from offbeat.runtime.engines.ray.start import copy_if_mutable, last_line, load, start
+from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.torch import device as devices
-from offbeat.workers.work.contract import Kept, OwnLoop
+from offbeat.workers.work.contract import Kept, OwnLoop, Work
 
 if TYPE_CHECKING:
     from offbeat.runtime.experiment.engines import Ray
     from offbeat.runtime.experiment.experiment import Experiment
 
-CALLS = 2  # of an actor at a time: one is computed, one waits
-CALL_S = 0.02  # of computing in a call, about
-MOST_ORDERS = 1024  # in a call
-MOST_BYTES = 2**22  # of models in a call, unless one is larger
-INLINE_BYTES = 100_000  # models up to this size travel in the call, larger ones in Ray's store
-START_S, START_EACH_S = 60.0, 10.0  # for all actors to be there, and more for each
-AT_END = {"end": 1}  # beside what an actor computes, it can be told that the run is over
-SHORTEST_S = 1e-3  # Ray waits in whole milliseconds
+MAX_CALLS = 2  # outstanding calls per actor: one running and one queued
+CALL_S = 0.02  # target compute time per call
+MAX_JOBS_PER_CALL = 1024  # jobs per call
+MAX_BYTES_PER_CALL = 2**22  # model bytes per call, unless a single model is larger
+INLINE_BYTES = 100_000  # larger models go through Ray's object store
+START_S = 60.0  # timeout for actors to start
+START_EACH_S = 10.0  # added to that for each starting actor
+CONCURRENCY_GROUPS = {
+    "end": 1
+}  # a concurrency group, so that a busy actor can be told that the run is over
+MIN_WAIT_S = 1e-3  # Ray waits in whole milliseconds
 
 
 class Reply(NamedTuple):
-    """What came of the orders of a call; ``done`` are those that did not fail."""
+    """The results of one call. ``done`` lists the positions of the jobs that succeeded."""
 
     done: list[int]
     losses: list[float | None]
     spent_s: list[float]
-    payloads: Any  # [k, d] or k frames; of a single order [d] or a frame
+    payloads: Any  # [k, d] or k encoded frames; [d] or one frame for a single job
     kept: Kept  # rows [k, ...]
-    failed: dict[int, str]  # order -> traceback
+    failed: dict[int, str]  # position -> traceback
     buffers: list[dict[str, NDArray] | None] | None = None  # of users' training loops
 
 
-Row = tuple[
-    int, int, int, int, int, Kept | None, ServerInputs | None
-]  # worker, shard, draw, steps, model
-# One argument is sent at half the cost of two: jobs, and their models [m, d] where these are small.
-Asked = tuple[list[Row], NDArray | None]
+# Worker, shard, draw, steps, model index, worker state, server inputs.
+Row = tuple[int, int, int, int, int, Kept | None, ServerInputs | None]
+# The jobs and, if they are small, their models [m, d]. One argument costs half as much as two.
+Request = tuple[list[Row], NDArray | None]
 
 
 class ServerActor:
-    """What an actor is: a runner that is called with many orders at once.
+    """A Ray actor that computes batches of jobs.
 
     Args:
-        parts: the task and the work.
-        device: where the task computes; "cpu": where it does anyway.
+        parts: The task and the work.
+        device: The device to move the task to. "cpu" leaves the task where it is.
     """
 
-    def __init__(self, parts: tuple[Any, Any], device: str) -> None:
-        threadpool_limits(1)  # as many processes as cores and more: one thread each
+    def __init__(self, parts: tuple[Task, Work], device: str) -> None:
+        threadpool_limits(1)  # there may be more actors than cores
         if "torch" in sys.modules:
             sys.modules["torch"].set_num_threads(1)
         task, work = parts
@@ -85,20 +87,22 @@ class ServerActor:
         self._runner = kind(devices.placed(task, device), work)
 
     def ready(self) -> None:
-        """Nothing; an answer says that the actor is there."""
+        """Do nothing. The reply shows that the actor has started."""
 
     def end(self) -> None:
-        """The run is over: loops that are run here may end by themselves."""
+        """Tell this actor's training loops that the run is over."""
         if isinstance(self._runner, LoopRunner):
             self._runner.loops.end()
 
-    def compute(self, asked: Asked, *large: NDArray) -> Reply:
-        """Compute orders; ``large`` are models ``[d]`` from Ray's store, where they are large."""
+    def compute(self, asked: Request, *large: NDArray) -> Reply:
+        """Compute a batch of jobs. ``large`` holds models ``[d]`` from Ray's object store."""
         rows, small = asked
-        held, jobs = large if small is None else small, []
-        for at, (worker, shard, draw, steps, model, kept, note) in enumerate(rows):
-            jobs.append(Job(at, worker, at, held[model]).addressed(shard, draw, steps, kept))
-            jobs[at].note = note
+        models = large if small is None else small
+        jobs = []
+        for index, (worker, shard, draw, steps, model, kept, note) in enumerate(rows):
+            job = Job(index, worker, index, models[model]).addressed(shard, draw, steps, kept)
+            job.note = note
+            jobs.append(job)
         done, failed = self._attempt(jobs)
         payloads = [job.payload for job in done]
         coded = any(isinstance(payload, bytes) for payload in payloads)
@@ -116,7 +120,7 @@ class ServerActor:
         )
 
     def _attempt(self, jobs: list[Job]) -> tuple[list[Job], dict[int, str]]:
-        """Jobs that are done, and the tracebacks of what failed."""
+        """Return the completed jobs and the tracebacks of the failed ones."""
         try:
             return self._runner.compute(jobs), {}
         except Exception:
@@ -124,8 +128,8 @@ class ServerActor:
                 return [], {jobs[0].serial: traceback.format_exc()}
         done: list[Job] = []
         failed: dict[int, str] = {}
-        for job in jobs:  # one of them it was
-            # One that is done has moved what its worker keeps, and must not do so twice.
+        for job in jobs:  # retry one by one to find the job that failed
+            # A completed job has already updated its worker's state and must not run twice.
             good, bad = self._attempt([job]) if job.payload is None else ([job], {})
             done += good
             failed |= bad
@@ -133,28 +137,30 @@ class ServerActor:
 
 
 class ActorSlot:
-    """An actor's place: the actor that is there now, and what it is to compute."""
+    """The current actor for a group of workers, and the jobs queued for it."""
 
     def __init__(self, workers: list[int]) -> None:
         self.workers = workers
-        self.actor: Any = None  # None: it will not be filled again
-        self.ready: Any = None  # what is answered when its actor is there; None: it is
-        self.limit_s = math.inf  # until when its actor has to be there, before START_EACH_S
+        self.actor: Any = None  # None once the slot has been given up
+        self.ready: Any = None  # the pending startup call, or None once the actor has started
+        self.limit_s = math.inf  # the startup deadline, excluding START_EACH_S
         self.waiting: deque[Job] = deque()
-        self.calls = self.replaced = 0
+        self.calls = 0
+        self.replaced = 0
 
 
 class RayBackend(ComputeBackend):
-    """Ray actors that compute.
+    """Computes a server run's jobs on Ray actors.
 
     Args:
-        experiment: whose jobs.
-        options: see ``engines.ray``.
-        folder: of the run.
+        experiment: The experiment to run.
+        options: The Ray engine's options.
+        folder: The run's folder.
 
     Raises:
-        ConfigError: no Ray; actors that no machine has room for; a task that cannot travel.
-        ComputeError: the actors do not start.
+        ConfigError: Ray is unavailable, the actors do not fit on the cluster, or the task cannot be
+            pickled.
+        ComputeError: The actors do not start.
     """
 
     def __init__(
@@ -162,102 +168,105 @@ class RayBackend(ComputeBackend):
     ) -> None:
         n = experiment.fleet.workers
         count = math.ceil(n / options.workers_per_actor)
-        self._options, self._ray = options, load()
-        self._calls: dict[Any, tuple[ActorSlot, list[Job]]] = {}  # what is answered -> for what
+        self._options = options
+        self._ray = load()
+        self._calls: dict[Any, tuple[ActorSlot, list[Job]]] = {}  # by the reply's ObjectRef
         self._events: list[ComputeEvent] = []
-        self._stored: dict[int, tuple[Any, Any]] = {}  # id of a model -> (weak, in the store)
-        self._order_s: float | None = None  # of computing, lately
-        self._seats = [ActorSlot(list(range(first, n, count))) for first in range(count)]
-        self._seat = {worker: seat for seat in self._seats for worker in seat.workers}
+        self._stored: dict[int, tuple[Any, Any]] = {}  # id(model) -> (weak reference, ObjectRef)
+        self._job_s: float | None = None  # moving average of the compute time per job
+        self._slots = [ActorSlot(list(range(first, n, count))) for first in range(count)]
+        self._slot_of = {worker: slot for slot in self._slots for worker in slot.workers}
         devices.check(experiment.task, options.device, here=options.address == "local")
         self._loops = experiment.own_loops
         self._session = start(options.address)
         try:
-            self._where = places(self._ray, count, options)
-            self.loop_model = meet(self._ray, experiment, options, folder)
-            groups = {"concurrency_groups": AT_END} if self._loops else {}
-            self._make = (
+            self._placements = place_actors(self._ray, count, options)
+            self.loop_model = adopt_initial_model(self._ray, experiment, options, folder)
+            groups = {"concurrency_groups": CONCURRENCY_GROUPS} if self._loops else {}
+            self._actor_class = (
                 self._ray.remote(**groups)(ServerActor) if groups else self._ray.remote(ServerActor)
             )
             try:
                 parts = experiment.task, experiment.work
-                self._parts = self._ray.put(private(parts, *parts)), options.device
-            except (TypeError, AttributeError) as error:  # Ray explains itself at length
+                self._parts = self._ray.put(copy_if_mutable(parts, *parts)), options.device
+            except (TypeError, AttributeError) as error:  # Ray's own message is very long
                 raise ConfigError(
                     'engine = "ray": the task or its work cannot be sent to an actor '
                     f"({error.__cause__ or error})"
                 ) from None
-            for seat in self._seats:
-                self._fill(seat)
+            for slot in self._slots:
+                self._start_actor(slot)
             self._await_all(START_S + START_EACH_S * count)
         except BaseException:
             self.close()
             raise
 
-    # -- Orders ----------------------------------------------------------------------------------
+    # -- Jobs ------------------------------------------------------------------------------------
 
     def submit(self, job: Job) -> None:
-        seat = self._seat[job.worker]
-        if seat.ready is not None:  # nobody is there: it will be submitted again
+        slot = self._slot_of[job.worker]
+        if slot.ready is not None:  # no actor yet; the job is resubmitted on ProcessReady
             return
-        seat.waiting.append(job)
-        if not seat.calls:
-            self._call(seat)
+        slot.waiting.append(job)
+        if not slot.calls:
+            self._call(slot)
 
     def cancel(self, job: Job) -> None:
-        """See ``ComputeBackend``; what an actor has already is computed in vain."""
-        waiting = self._seat[job.worker].waiting
+        """Remove a queued job. A job that was already sent to its actor is still computed."""
+        waiting = self._slot_of[job.worker].waiting
         if job in waiting:
             waiting.remove(job)
 
-    def _call(self, seat: ActorSlot) -> None:
-        """Give an actor what waits for it, or as much of it as makes one call."""
-        waiting = seat.waiting
+    def _call(self, slot: ActorSlot) -> None:
+        """Send the slot's actor one batch of its queued jobs."""
+        waiting = slot.waiting
         nbytes = waiting[0].x.nbytes
-        most = 1
-        if nbytes < LARGE_MODEL_BYTES and self._order_s is not None:
-            fast = int(CALL_S / max(self._order_s, 1e-9))
-            most = max(1, min(MOST_ORDERS, MOST_BYTES // max(nbytes, 1), fast))
-        jobs = [waiting.popleft() for _ in range(min(most, len(waiting)))]
-        models = list({id(job.x): job.x for job in jobs}.values())  # each travels once
+        limit = 1
+        if nbytes < LARGE_MODEL_BYTES and self._job_s is not None:
+            fast = int(CALL_S / max(self._job_s, 1e-9))
+            limit = max(1, min(MAX_JOBS_PER_CALL, MAX_BYTES_PER_CALL // max(nbytes, 1), fast))
+        jobs = [waiting.popleft() for _ in range(min(limit, len(waiting)))]
+        models = list({id(job.x): job.x for job in jobs}.values())  # send each model once
         at = {id(x): index for index, x in enumerate(models)}
         rows: list[Row] = [
             (job.worker, job.shard, job.draw, job.steps, at[id(job.x)], job.kept, job.note)
             for job in jobs
         ]
         if nbytes > INLINE_BYTES:
-            asked: Asked = rows, None
+            asked: Request = rows, None
             large = [self._store(x) for x in models]
         else:
-            asked, large = (rows, np.array(models)), []
-        self._calls[seat.actor.compute.remote(asked, *large)] = seat, jobs
-        seat.calls += 1
+            asked = (rows, np.array(models))
+            large = []
+        self._calls[slot.actor.compute.remote(asked, *large)] = slot, jobs
+        slot.calls += 1
 
     def _store(self, x: NDArray) -> Any:
-        """``x`` in Ray's store, where it stays for as long as anybody here has it."""
+        """Put ``x`` in Ray's object store, where it stays while this process references it."""
         key = id(x)
         if key not in self._stored:
             gone = weak(x, lambda _: self._stored.pop(key, None))
             self._stored[key] = gone, self._ray.put(x)
         return self._stored[key][1]
 
-    # -- Answers ---------------------------------------------------------------------------------
+    # -- Replies ---------------------------------------------------------------------------------
 
     def collect(self, timeout_s: float) -> Sequence[ComputeEvent]:
-        for seat in self._seats:
-            while seat.waiting and seat.calls < CALLS:
-                self._call(seat)
+        for slot in self._slots:
+            while slot.waiting and slot.calls < MAX_CALLS:
+                self._call(slot)
         if not self._events:
-            self._listen(timeout_s)
-        events, self._events = self._events, []
+            self._wait_for_replies(timeout_s)
+        events = self._events
+        self._events = []
         return events
 
-    def _listen(self, timeout_s: float) -> None:
-        """Wait for answers, and take all that are there."""
+    def _wait_for_replies(self, timeout_s: float) -> None:
+        """Wait for a reply, then handle all replies that are ready."""
         self._session.check()
-        pings = {seat.ready: seat for seat in self._seats if seat.ready is not None and seat.actor}
+        pings = {slot.ready: slot for slot in self._slots if slot.ready is not None and slot.actor}
         asked = [*pings, *self._calls]
-        if 0 < timeout_s < SHORTEST_S or not asked:
+        if 0 < timeout_s < MIN_WAIT_S or not asked:
             time.sleep(timeout_s)
             timeout_s = 0.0
         if not asked:
@@ -265,144 +274,150 @@ class RayBackend(ComputeBackend):
         ready, _ = self._ray.wait(asked, num_returns=1, timeout=timeout_s)
         if ready and len(asked) > 1:
             ready, _ = self._ray.wait(asked, num_returns=len(asked), timeout=0)
-        for answered in ready:
-            if answered in pings:
-                self._came(pings[answered])
-            elif answered in self._calls:  # else its actor died, as another answer said
-                self._take(answered)
-        for ping, seat in pings.items():
-            limit_s = seat.limit_s + START_EACH_S * len(pings)
-            if seat.ready is ping and time.monotonic() > limit_s:
-                self._lose(seat, "it did not start again", refill=False)
+        for ref in ready:
+            if ref in pings:
+                self._on_ready(pings[ref])
+            elif ref in self._calls:  # otherwise an earlier reply showed its actor dead
+                self._on_reply(ref)
+        for ping, slot in pings.items():
+            limit_s = slot.limit_s + START_EACH_S * len(pings)
+            if slot.ready is ping and time.monotonic() > limit_s:
+                self._on_death(slot, "it did not start again", refill=False)
 
-    def _take(self, answered: Any) -> None:
-        seat, jobs = self._calls[answered]
+    def _on_reply(self, ref: Any) -> None:
+        slot, jobs = self._calls[ref]
         try:
-            reply: Reply = self._ray.get(answered)
-        except self._ray.exceptions.RayTaskError as error:  # of no order in particular
-            del self._calls[answered]
-            seat.calls -= 1
+            reply: Reply = self._ray.get(ref)
+        except self._ray.exceptions.RayTaskError as error:  # the whole call failed
+            del self._calls[ref]
+            slot.calls -= 1
             self._events += [JobFailed(job, str(error)) for job in jobs]
             return
         except self._ray.exceptions.RayError as error:
-            self._lose(seat, why(error))
+            self._on_death(slot, describe_death(error))
             return
-        del self._calls[answered]
-        seat.calls -= 1
+        del self._calls[ref]
+        slot.calls -= 1
         if reply.done:
-            lately_s = sum(reply.spent_s) / len(reply.done)
-            before_s = lately_s if self._order_s is None else self._order_s
-            self._order_s = (lately_s + before_s) / 2
-        alone = len(reply.done) == 1
+            latest_s = sum(reply.spent_s) / len(reply.done)
+            before_s = latest_s if self._job_s is None else self._job_s
+            self._job_s = (latest_s + before_s) / 2
+        single = len(reply.done) == 1
         for j, place in enumerate(reply.done):
-            # A row of many is copied: one slow worker's would keep all of them in memory.
-            payload = reply.payloads if alone else reply.payloads[j]
-            if not alone and isinstance(payload, np.ndarray):
+            # Copy the row, or one slow worker would keep the whole batch in memory.
+            payload = reply.payloads if single else reply.payloads[j]
+            if not single and isinstance(payload, np.ndarray):
                 payload = payload.copy()
             kept = {
-                name: held if alone else held[j : j + 1].copy() for name, held in reply.kept.items()
+                name: held if single else held[j : j + 1].copy()
+                for name, held in reply.kept.items()
             }
             job = jobs[place].answered(reply.losses[j], payload, kept, reply.spent_s[j])
             if reply.buffers is not None:
+                assert self.loop_model is not None
                 self.loop_model.update(job.worker, reply.buffers[j])
             self._events.append(job)
         self._events += [JobFailed(jobs[at], text) for at, text in reply.failed.items()]
 
-    # -- Actors that come and go -----------------------------------------------------------------
+    # -- Starting and replacing actors -----------------------------------------------------------
 
-    def _fill(self, seat: ActorSlot) -> None:
-        """Begin an actor."""
-        place = self._where[self._seats.index(seat)]
-        seat.actor = self._make.options(**place).remote(*self._parts)
-        seat.ready = seat.actor.ready.remote()
-        seat.limit_s = time.monotonic() + START_S
+    def _start_actor(self, slot: ActorSlot) -> None:
+        """Start an actor for a slot."""
+        place = self._placements[self._slots.index(slot)]
+        slot.actor = self._actor_class.options(**place).remote(*self._parts)
+        slot.ready = slot.actor.ready.remote()
+        slot.limit_s = time.monotonic() + START_S
 
     def _await_all(self, limit_s: float) -> None:
-        """Wait until every actor is there."""
+        """Wait until every actor has started."""
         until_s = time.monotonic() + limit_s
-        while missing := [seat for seat in self._seats if seat.ready is not None and seat.actor]:
+        while missing := [slot for slot in self._slots if slot.ready is not None and slot.actor]:
             if time.monotonic() > until_s:
                 raise ComputeError(
-                    f"of {len(self._seats)} Ray actors {len(missing)} did not start within "
+                    f"{len(missing)} of {len(self._slots)} Ray actors did not start within "
                     f"{limit_s:.0f} s; is the cluster full?"
                 )
-            self._ray.wait([seat.ready for seat in missing], timeout=1.0)
-            for seat in missing:
-                if self._ray.wait([seat.ready], timeout=0)[0]:
-                    self._came(seat)
+            self._ray.wait([slot.ready for slot in missing], timeout=1.0)
+            for slot in missing:
+                if self._ray.wait([slot.ready], timeout=0)[0]:
+                    self._on_ready(slot)
         self._events.clear()
 
-    def _came(self, seat: ActorSlot) -> None:
+    def _on_ready(self, slot: ActorSlot) -> None:
         try:
-            self._ray.get(seat.ready)
+            self._ray.get(slot.ready)
         except self._ray.exceptions.RayError as error:
             if getattr(error, "actor_init_failed", False):
                 raise ComputeError(f"Ray actors cannot start: {last_line(error)}") from None
-            self._lose(seat, why(error))
+            self._on_death(slot, describe_death(error))
             return
-        seat.ready = None
-        self._events += [ProcessReady(worker) for worker in seat.workers]
+        slot.ready = None
+        self._events += [ProcessReady(worker) for worker in slot.workers]
 
-    def _lose(self, seat: ActorSlot, why: str, refill: bool = True) -> None:
-        """An actor is dead: another takes its seat, or its workers go to other seats."""
-        if seat.ready is None:
-            self._events += [ProcessLost(worker, why) for worker in seat.workers]
-        for answered in [a for a, (whose, _) in self._calls.items() if whose is seat]:
-            del self._calls[answered]
-        seat.calls = 0
-        seat.waiting.clear()
-        self._kill(seat)
-        if refill and seat.replaced < self._options.restarts and self._room():
-            seat.replaced += 1
-            self._fill(seat)
+    def _on_death(self, slot: ActorSlot, why: str, refill: bool = True) -> None:
+        """Replace a dead actor, or move its workers to the other slots."""
+        if slot.ready is None:
+            self._events += [ProcessLost(worker, why) for worker in slot.workers]
+        for ref in [a for a, (whose, _) in self._calls.items() if whose is slot]:
+            del self._calls[ref]
+        slot.calls = 0
+        slot.waiting.clear()
+        self._kill(slot)
+        if refill and slot.replaced < self._options.restarts and self._update_placement():
+            slot.replaced += 1
+            self._start_actor(slot)
             return
-        seat.actor, seat.ready = None, "never"
-        if not (others := [other for other in self._seats if other.actor is not None]):
+        slot.actor = None
+        slot.ready = "never"
+        if not (others := [other for other in self._slots if other.actor is not None]):
             raise ComputeError(
                 f"no Ray actor is left: each was replaced {self._options.restarts} times; "
                 f"the last one: {why}"
             )
-        for at, worker in enumerate(seat.workers):
+        for at, worker in enumerate(slot.workers):
             other = others[at % len(others)]
             other.workers.append(worker)
-            self._seat[worker] = other
+            self._slot_of[worker] = other
             if other.ready is None:
                 self._events.append(ProcessReady(worker))
-        seat.workers = []
+        slot.workers = []
 
-    def _room(self) -> bool:
-        """Whether the machines that are left have room for all actors; says where."""
+    def _update_placement(self) -> bool:
+        """Recompute the placement, and return whether all actors fit on the remaining machines."""
         try:
-            self._where = places(self._ray, len(self._seats), self._options)
+            self._placements = place_actors(self._ray, len(self._slots), self._options)
         except ConfigError:
             return False
         return True
 
-    def _kill(self, seat: ActorSlot) -> None:
+    def _kill(self, slot: ActorSlot) -> None:
         with suppress(self._ray.exceptions.RayError):
-            self._ray.kill(seat.actor)
+            self._ray.kill(slot.actor)
 
     def ended(self, reason: str) -> None:
-        """See ``ComputeBackend``: loops end by themselves, if they do soon."""
+        """Give the training loops a short time to finish."""
         if self._loops:
-            farewell(self._ray, [seat.actor for seat in self._seats if seat.ready is None], "end")
+            finish_loops(
+                self._ray, [slot.actor for slot in self._slots if slot.ready is None], "end"
+            )
 
     def close(self) -> None:
-        """See ``ComputeBackend``: the actors, and the Ray that was begun for them."""
-        for seat in self._seats:
-            if seat.actor is not None:
-                self._kill(seat)
-                seat.actor, seat.ready = None, "never"
+        """Kill the actors, and stop Ray if this backend started it."""
+        for slot in self._slots:
+            if slot.actor is not None:
+                self._kill(slot)
+                slot.actor = None
+                slot.ready = "never"
         self._calls.clear()
         self._stored.clear()
         self._session.stop()
 
 
-def places(ray: Any, count: int, options: "Ray") -> list[dict[str, Any]]:
-    """What each of ``count`` actors has and where it goes, as Ray is told.
+def place_actors(ray: Any, count: int, options: "Ray") -> list[dict[str, Any]]:
+    """Return the Ray options (resources and placement) for each of ``count`` actors.
 
     Raises:
-        ConfigError: there is no room for them.
+        ConfigError: The actors do not fit on the cluster.
     """
     needs = {"CPU": options.num_cpus, "GPU": options.num_gpus, **(options.resources or {})}
     needs = {name: amount for name, amount in needs.items() if amount}
@@ -418,13 +433,14 @@ def places(ray: Any, count: int, options: "Ray") -> list[dict[str, Any]]:
         need = ", ".join(f"{amount:g} {name}" for name, amount in needs.items())
         raise ConfigError(
             f'engine = "ray": {count} actors with {need} each do not fit, there is room for '
-            f"{room}; take more workers_per_actor or ask for less"
+            f"{room}; raise workers_per_actor or request fewer resources"
         )
-    # Where one dies, the next is begun by us, which tell it what the old one knew.
+    # The backend replaces dead actors itself, because it has to restore their state.
     actor: dict[str, Any] = {"num_cpus": options.num_cpus, "num_gpus": options.num_gpus}
     actor |= {"resources": options.resources, "max_restarts": 0}
     if options.placement == "spread" and needs:
-        return [{**actor, "scheduling_strategy": "SPREAD"}] * count  # Ray knows what others took
+        # Ray's own strategy accounts for resources that other jobs use.
+        return [{**actor, "scheduling_strategy": "SPREAD"}] * count
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy as On
 
     here = ray.get_runtime_context().get_node_id()
@@ -436,12 +452,12 @@ def places(ray: Any, count: int, options: "Ray") -> list[dict[str, Any]]:
     return [{**actor, "scheduling_strategy": On(node, soft=False)} for node in chosen[:count]]
 
 
-def why(error: Exception) -> str:
-    """Part of a sentence: what became of an actor."""
+def describe_death(error: Exception) -> str:
+    """Describe how an actor died, as a clause for an error message."""
     words = str(error)
     known = {
         "ray.kill": "its Ray actor was killed",
-        "memory": "its Ray actor ran out of memory",  # its node's, Ray says
+        "memory": "its Ray actor ran out of memory",  # before "node", which this error also has
         "node": "its machine is gone",
     }
     if "connection error code 2" in words:

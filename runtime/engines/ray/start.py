@@ -1,4 +1,4 @@
-"""Ray: started quietly and only when asked for, and stopped by who started it."""
+"""Import, start and stop Ray. A Ray that the user started is left running."""
 
 import fcntl
 import logging
@@ -26,19 +26,19 @@ from offbeat.runtime.engines.ray.loopback import loopback_only
 from offbeat.runtime.run.loop import uninterrupted
 from offbeat.workers.tasks.isolation import is_builtin
 
-OLDEST = 2, 40
-# What Ray prints of its own accord; a run says it better.
+MIN_VERSION = 2, 40
+# Ray's own log lines about events that the run reports itself.
 NOISE = "A worker died or was killed|PYTHON worker processes have been|Raylet is terminated"
 PROCESSES = {"gcs_server", "raylet"}
-REACH_S = 5.0  # for a connection to a cluster
-LOOK_S = 1.0  # between looks after them
-FOLDER = "offbeat-ray-"  # how those of a Ray are called,
-OWNER = "owner"  # and the file in each that its process has locked
+CONNECT_TIMEOUT_S = 5.0  # timeout for connecting to a cluster
+CHECK_INTERVAL_S = 1.0  # interval between checks of Ray's processes
+FOLDER = "offbeat-ray-"  # prefix of the temporary folders
+OWNER = "owner"  # the file in each folder that its process keeps locked
 log = logging.getLogger("offbeat")
 
 
 def load() -> ModuleType:
-    """Ray, where it is there and new enough."""
+    """Import Ray, and raise ``ConfigError`` if it is missing, broken or too old."""
     try:
         with _environment("RAY_DEDUP_LOGS_SKIP_REGEX", NOISE):  # read when it is imported
             import ray
@@ -52,85 +52,87 @@ def load() -> ModuleType:
             "install it again"
         ) from None
     version = str(getattr(ray, "__version__", "0"))
-    if tuple(map(int, re.findall(r"\d+", version)[:2])) < OLDEST:
-        oldest = ".".join(map(str, OLDEST))
+    if tuple(map(int, re.findall(r"\d+", version)[:2])) < MIN_VERSION:
+        oldest = ".".join(map(str, MIN_VERSION))
         raise ConfigError(f'engine = "ray" needs Ray {oldest} or newer, not {version}')
     for name, module in [*sys.modules.items()]:
-        if name.startswith(RUN):  # a file of the user's own, which no actor could import
+        if name.startswith(RUN):  # a user's file, which actors cannot import
             ray.cloudpickle.register_pickle_by_value(module)
     return ray
 
 
 class Session:
-    """Ray in this process, and what has to be stopped of it.
+    """This process's connection to Ray.
 
     Args:
-        stop: ends what was begun; may be called twice.
-        processes: Ray's own, without which it does nothing any more.
+        stop: Stops whatever was started. It must be safe to call twice.
+        processes: The Ray processes that the session depends on.
     """
 
     def __init__(self, stop: Callable[[], None], processes: Sequence[psutil.Process] = ()) -> None:
-        self.stop, self._processes = stop, processes
+        self.stop = stop
+        self._processes = processes
         self._next_s = 0.0
 
     def check(self) -> None:
-        """Look after Ray's processes now and then: it says nothing itself for a minute.
+        """Check that Ray's processes are alive, because Ray takes a minute to notice by itself.
 
         Raises:
-            ComputeError: one is gone.
+            ComputeError: One of the processes has died.
         """
         now_s = time.monotonic()
         if now_s < self._next_s:
             return
-        self._next_s = now_s + LOOK_S
+        self._next_s = now_s + CHECK_INTERVAL_S
         for process in self._processes:
             if not process.is_running() or process.status() == psutil.STATUS_ZOMBIE:
-                raise ComputeError(f"Ray is gone: process {process.pid} of it died")
+                raise ComputeError(f"Ray is gone: its process {process.pid} died")
 
 
 def start(address: str = "local") -> Session:
-    """Have Ray running in this process.
+    """Make sure that Ray is running in this process.
 
-    A Ray that the process has already is used, and left running.  Else "local" begins one of its
-    own; any other address joins a cluster, and brings this package to its machines.
+    If Ray is already initialised, it is used and left running. Otherwise "local" starts a private
+    Ray, and any other address joins that cluster and uploads this package to it.
 
     Raises:
-        ConfigError: Ray is missing, too old or broken; there is no such cluster.
+        ConfigError: Ray is missing, too old or broken, or the cluster is unreachable.
     """
     ray = load()
     if ray.is_initialized():
-        _say_where(ray)
+        _warn_of_upload(ray)
         return Session(lambda: None)
     if address == "local":
-        return _begin(ray)
+        return _start_local(ray)
     import offbeat
 
     try:
-        _reach(address)
-        ray.init(address, runtime_env={"py_modules": [offbeat]}, **_quiet())
-    except Exception as error:  # Ray has no one type for it
+        _check_reachable(address)
+        ray.init(address, runtime_env={"py_modules": [offbeat]}, **_make_quiet_options())
+    except Exception as error:  # Ray raises many different types
         raise ConfigError(
-            f'engine = "ray": cannot join a cluster at "{address}" ({_line(error)}); '
-            'address = "local" begins one'
+            f'engine = "ray": cannot join a cluster at "{address}" ({_first_line(error)}); '
+            'use address = "local" to start one'
         ) from None
-    _say_where(ray)
+    _warn_of_upload(ray)
     return Session(ray.shutdown)
 
 
-def _say_where(ray: ModuleType) -> None:
-    """Say what a cluster has of this folder, where it has something: if uv began this process."""
+def _warn_of_upload(ray: ModuleType) -> None:
+    """Warn if Ray uploaded the working directory, as Ray 2.60 does under ``uv run``."""
     if ray.get_runtime_context().runtime_env.get("working_dir"):
         log.warning(
-            "Ray sends %s to the cluster's machines, without what .gitignore names: actors read "
-            "that copy, and what they write stays in it",
+            "Ray copies %s to the cluster's machines, without the files in .gitignore; actors read "
+            "from and write to that copy",
             Path.cwd(),
         )
 
 
-class Private:
-    """Arrives as what it was made of, in memory of its own.
+class PrivateCopy:
+    """A wrapper that unpickles as a private copy of its contents.
 
-    Arrays in Ray's store are all processes' of a machine, and torch writes into them.
+    Arrays in Ray's object store are shared by all processes on a machine, and torch would write
+    into them.
     """
 
     def __init__(self, held: Any) -> None:
@@ -140,29 +142,27 @@ class Private:
         return pickle.loads, (dump_with_folders(self._held, load().cloudpickle),)
 
 
-def private(held: Any, *parts: Any) -> Any:
-    """``held`` as it is to be sent: ``Private``, where code of a user's is in one of its parts."""
-    shared = all(
-        is_builtin(part) and not hasattr(part, "to") for part in parts
-    )  # else torch computes it
-    return held if shared and not has_helper_modules() else Private(held)
+def copy_if_mutable(held: Any, *parts: Any) -> Any:
+    """Wrap ``held`` in ``PrivateCopy`` if any of ``parts`` uses torch or user code."""
+    shared = all(is_builtin(part) and not hasattr(part, "to") for part in parts)
+    return held if shared and not has_helper_modules() else PrivateCopy(held)
 
 
-def _reach(address: str) -> None:
-    """See whether anybody is at "host:port": Ray itself would try for minutes."""
+def _check_reachable(address: str) -> None:
+    """Check that "host:port" accepts connections, because Ray would retry for minutes."""
     host, _, port = address.rpartition(":")
     if host and port.isdecimal():
-        socket.create_connection((host, int(port)), REACH_S).close()
+        socket.create_connection((host, int(port)), CONNECT_TIMEOUT_S).close()
 
 
-def _begin(ray: ModuleType, tries: int = 2) -> Session:
+def _start_local(ray: ModuleType, tries: int = 2) -> Session:
     """Start a private Ray that listens on loopback only, in a temporary folder.
 
-    Ray gives its processes 30 s to start, whatever else the machine does; they are started again.
+    Ray gives its processes 30 s to start however busy the machine is, so a timeout is retried.
     """
     if os.environ.get("RAY_ADDRESS"):
-        log.warning('RAY_ADDRESS is not followed; engine = "ray(address=auto)" would')
-    folder, owner = own_folder()
+        log.warning('RAY_ADDRESS is ignored; use engine = "ray(address=auto)" to follow it')
+    folder, owner = make_temp_folder()
     confinement = ExitStack()
 
     def stop() -> None:
@@ -174,50 +174,51 @@ def _begin(ray: ModuleType, tries: int = 2) -> Session:
 
     try:
         confinement.enter_context(loopback_only())
-        with _in_place(ray):
-            ray.init("local", include_dashboard=False, _temp_dir=folder, **_quiet())
+        with _keep_working_folder(ray):
+            ray.init("local", include_dashboard=False, _temp_dir=folder, **_make_quiet_options())
     except BaseException as error:
         stop()
         if isinstance(error, ConfigError) or not isinstance(error, Exception):
             raise
         if tries > 1 and "timed out" in str(error):
-            log.warning("Ray did not start in time, and is started again; is this machine busy?")
-            return _begin(ray, tries - 1)
-        raise ConfigError(f'engine = "ray": Ray does not start ({_line(error)})') from None
+            log.warning("Ray did not start in time, so trying again; is this machine busy?")
+            return _start_local(ray, tries - 1)
+        raise ConfigError(f'engine = "ray": Ray does not start ({_first_line(error)})') from None
     began = [child for child in psutil.Process().children() if child.name() in PROCESSES]
     return Session(stop, began)
 
 
-def own_folder(among: str = "/tmp") -> tuple[str, IO[bytes]]:
-    """A new folder, and the file by whose lock others see that its process lives.
-
-    Those of this user whose process was killed are removed.
+def make_temp_folder(among: str = "/tmp") -> tuple[str, IO[bytes]]:
+    """Create a temporary folder, and remove this user's folders left by killed processes.
 
     Args:
-        among: where they are: Ray's sockets need a short path.
+        among: The parent folder. Ray's sockets need a short path.
+
+    Returns:
+        The folder, and the open file whose lock shows that this process is alive.
     """
     for left in Path(among).glob(f"{FOLDER}*"):
-        _remove(left)
+        _remove_if_stale(left)
     folder = tempfile.mkdtemp(prefix=FOLDER, dir=among)
     begun = Path(folder) / f"{OWNER}.new"
     owner = begun.open("wb")
     fcntl.flock(owner, fcntl.LOCK_EX)
-    begun.rename(begun.with_name(OWNER))  # from now on it can be told whether it is left
+    begun.rename(begun.with_name(OWNER))  # others must never see it unlocked
     return folder, owner
 
 
-def _remove(folder: Path) -> None:
-    """Remove ``folder``, if it is this user's and nobody's any more."""
-    with suppress(OSError):  # it is somebody else's, or in use, or gone by now
+def _remove_if_stale(folder: Path) -> None:
+    """Remove ``folder`` if it belongs to this user and no process has it locked."""
+    with suppress(OSError):  # not ours, in use, or already removed
         if folder.lstat().st_uid == os.getuid():
             with (folder / OWNER).open("rb") as owner:
                 fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                shutil.rmtree(folder)  # which follows no links
+                shutil.rmtree(folder)  # does not follow symbolic links
 
 
 @contextmanager
 def _environment(name: str, value: str) -> Iterator[None]:
-    """With a variable set, unless the user has set it."""
+    """Set an environment variable temporarily, unless the user has set it."""
     given = name in os.environ
     os.environ.setdefault(name, value)
     try:
@@ -228,9 +229,15 @@ def _environment(name: str, value: str) -> Iterator[None]:
 
 
 @contextmanager
-def _in_place(ray: ModuleType) -> Iterator[None]:
-    """Have actors run in this folder, also where uv began this process: Ray would copy it."""
-    constants, name = ray._private.ray_constants, "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+def _keep_working_folder(ray: ModuleType) -> Iterator[None]:
+    """Keep actors in the current folder.
+
+    Under ``uv run``, Ray 2.60 would otherwise run them in a copy of the working directory that
+    lacks
+    the files in .gitignore.
+    """
+    constants = ray._private.ray_constants
+    name = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
     before = getattr(constants, name, False)
     setattr(constants, name, False)
     try:
@@ -239,15 +246,15 @@ def _in_place(ray: ModuleType) -> Iterator[None]:
         setattr(constants, name, before)
 
 
-def _quiet() -> dict[str, object]:
+def _make_quiet_options() -> dict[str, object]:
     namespace = f"offbeat-{uuid.uuid4().hex[:8]}"
     return {"namespace": namespace, "log_to_driver": False, "logging_level": "ERROR"}
 
 
-def _line(error: Exception) -> str:
+def _first_line(error: Exception) -> str:
     return f"{type(error).__name__}: {error}".split("\n")[0]
 
 
 def last_line(error: Exception) -> str:
-    """Of an error's text, which may be a traceback."""
+    """Return the last line of an error's text, which may be a traceback."""
     return str(error).strip().split("\n")[-1]

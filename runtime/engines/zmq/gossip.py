@@ -22,10 +22,10 @@ import zmq
 from offbeat.core import state as trees
 from offbeat.core.errors import ComputeError, ConfigError, StorageError
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
-from offbeat.runtime.engines.zmq.protocol.messages import WATCHING, Told, Watch
-from offbeat.runtime.engines.zmq.protocol.wire import Buffer, Reader, pack, parcels
+from offbeat.runtime.engines.zmq.protocol.messages import REPORT_KINDS, ReportChunk, ReportRequest
+from offbeat.runtime.engines.zmq.protocol.wire import Buffer, Reader, pack, split_message
 from offbeat.runtime.engines.zmq.transport import sockets
-from offbeat.runtime.engines.zmq.transport.launcher import Nursery
+from offbeat.runtime.engines.zmq.transport.launcher import ProcessLauncher
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.gossip.backend import GossipBackend, States
 from offbeat.runtime.gossip.messages import Command, NodeReport, encode_command
@@ -48,14 +48,15 @@ WATCHER = "watcher"
 Event = NodeReport | ProcessLost | ProcessReady
 
 
-def planned(folder: Path) -> tuple[list[str], Callable[[str], object]]:
+def plan_peer(folder: Path) -> tuple[list[str], Callable[[str], object]]:
     """Return the names of the peers in ``folder``'s plan, and a function that runs one."""
-    from offbeat.runtime.engines.zmq.alike import PeerAddress
     from offbeat.runtime.engines.zmq.peer import PeerProcess
-    from offbeat.runtime.engines.zmq.policies import Driven
+    from offbeat.runtime.engines.zmq.peer_config import PeerAddress
+    from offbeat.runtime.engines.zmq.policies import DrivenPolicy
     from offbeat.runtime.experiment.loading import read
 
-    plan, file = json.loads((folder / PLAN).read_text()), folder / "experiment.toml"
+    plan = json.loads((folder / PLAN).read_text())
+    file = folder / "experiment.toml"
     device = tomllib.loads(file.read_text())["task"].get("device", "cpu")
     # Build the experiment once before forking, unless that initialises CUDA, which forks break.
     shared = read(file) if device == "cpu" else None
@@ -70,7 +71,7 @@ def planned(folder: Path) -> tuple[list[str], Callable[[str], object]]:
             names.index(name),
             folder / name,
             suspect_after_s=plan["suspect_after_s"],
-            policy=Driven,
+            policy=DrivenPolicy,
         ).run()
 
     return names, run
@@ -80,10 +81,12 @@ class PeerSlot:
     """The driver's connection to one peer."""
 
     def __init__(self, name: str, socket: zmq.Socket) -> None:
-        self.name, self.socket = name, socket
+        self.name = name
+        self.socket = socket
         self.commands: list[Command] = []  # to send with the next request
         self.asked: list[Buffer] | None = None  # the unanswered request
-        self.question, self.asked_s = 0, -math.inf
+        self.question = 0
+        self.asked_s = -math.inf
         self.data = bytearray()  # the part of the report received so far
         self.incarnation = 0  # 0 until it first reports
         self.began = False
@@ -101,7 +104,7 @@ class ZmqGossip(GossipBackend):
     """
 
     def __init__(self, experiment: "Experiment", options: "Zmq") -> None:
-        from offbeat.runtime.engines.zmq.alike import PeerAddress, lines
+        from offbeat.runtime.engines.zmq.peer_config import PeerAddress, describe_settings
 
         n = experiment.fleet.workers
         if options.keys or not options.bind.startswith("tcp://127.0.0.1:"):
@@ -114,7 +117,7 @@ class ZmqGossip(GossipBackend):
                 f"processes = {options.processes}: a gossip run needs one for each of its {n} nodes"
             )
         self._liveness = Liveness(options.suspect_after_s)
-        self._nursery: Nursery | None = None
+        self._launcher: ProcessLauncher | None = None
         links = experiment.fleet.links
         self._report_interval_s = (
             min(REPORT_INTERVAL_S, SHARED_LINK_INTERVAL_S * n)
@@ -127,7 +130,7 @@ class ZmqGossip(GossipBackend):
         try:
             names = [f"node-{i}" for i in range(n)]
             peers = [PeerAddress(name, f"ipc://{self._folder}/{name}.ipc") for name in names]
-            lines(experiment, peers)  # raises if peers could not rebuild the experiment
+            describe_settings(experiment, peers)  # raises if peers could not rebuild the experiment
             plan = {"seats": peers, "suspect_after_s": options.suspect_after_s}
             (self._folder / PLAN).write_text(json.dumps(plan))
             table, graph_files = experiment.serialize()
@@ -138,17 +141,18 @@ class ZmqGossip(GossipBackend):
         except BaseException:
             self.close()
             raise
-        self._reader = Reader("", WATCHING)
+        self._reader = Reader("", REPORT_KINDS)
         self._poller = zmq.Poller()
         for slot in self._slots:
             self._poller.register(slot.socket, zmq.POLLIN)
         self._check_s = 0.0
 
     def _connect(self, endpoint: str) -> zmq.Socket:
-        socket = sockets.limited(self._context, zmq.DEALER, self._liveness)
-        socket.linger, socket.immediate = 0, 0
+        socket = sockets.make_socket(self._context, zmq.DEALER, self._liveness)
+        socket.linger = 0
+        socket.immediate = 0
         socket.reconnect_ivl_max = 500
-        sockets.connected(socket, endpoint)
+        sockets.connect(socket, endpoint)
         return socket
 
     def start(self, states: States | None, incarnations: Sequence[int]) -> None:
@@ -158,7 +162,7 @@ class ZmqGossip(GossipBackend):
             unused = {"step": 0, "time_s": 0.0, "records": {"flushed": 0}}  # the format needs them
             checkpoint.write(folder / "checkpoint", 0, {"node": state, **unused})
             (folder / "exact").touch()
-        self._nursery = Nursery("peer", str(self._folder))
+        self._launcher = ProcessLauncher("peer", str(self._folder))
         end_s = time.monotonic() + START_S
         while absent := [slot.name for slot in self._slots if not slot.incarnation]:
             if time.monotonic() > end_s:
@@ -188,8 +192,8 @@ class ZmqGossip(GossipBackend):
             ]
             if now_s >= self._check_s:
                 self._check_s = now_s + self._liveness.heartbeat_s
-                if self._nursery is not None:
-                    self._nursery.check()
+                if self._launcher is not None:
+                    self._launcher.check()
             if events or now_s >= end_s:
                 return events
 
@@ -201,7 +205,7 @@ class ZmqGossip(GossipBackend):
             commands = [encode_command(command) for command in slot.commands]
             slot.commands = []
             text = json.dumps([slot.incarnation, commands])
-            (encoded,) = parcels("watch", Watch(slot.question, text))
+            (encoded,) = split_message("watch", ReportRequest(slot.question, text))
             slot.asked = pack(encoded, run="", node=WATCHER, incarnation=0)
         elif now_s < slot.asked_s + RETRY_S:
             return
@@ -216,7 +220,7 @@ class ZmqGossip(GossipBackend):
                 frames = slot.socket.recv_multipart(zmq.NOBLOCK, copy=False)
                 message = self._reader.read([frame.buffer for frame in frames])
                 piece = message.body
-                if not isinstance(piece, Told) or piece.question != slot.question:
+                if not isinstance(piece, ReportChunk) or piece.question != slot.question:
                     continue
                 if piece.offset == 0:
                     slot.data.clear()
@@ -236,7 +240,8 @@ class ZmqGossip(GossipBackend):
         if incarnation != slot.incarnation:  # a new process has taken over this node
             if slot.began:
                 yield ProcessLost(process, "its process died")
-            slot.incarnation, slot.commands = incarnation, []
+            slot.incarnation = incarnation
+            slot.commands = []
             yield ProcessReady(process)
         report = NodeReport()
         vars(report).update(fields)
@@ -247,8 +252,8 @@ class ZmqGossip(GossipBackend):
     def close(self) -> None:
         if self._context.closed:
             return
-        if self._nursery is not None:
-            self._nursery.close()
+        if self._launcher is not None:
+            self._launcher.close()
         self._context.destroy(0)
         try:
             shutil.rmtree(self._folder)

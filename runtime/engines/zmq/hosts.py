@@ -14,7 +14,7 @@ from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError, nearest
 from offbeat.core.registry import settings
 from offbeat.core.toml_files import load_toml
-from offbeat.runtime.engines.zmq.protocol.wire import MOST_STREAMS
+from offbeat.runtime.engines.zmq.protocol.wire import MAX_STREAMS
 from offbeat.runtime.engines.zmq.routes.direct import STREAMS
 
 __all__ = ["Host", "HostNode", "Hosts", "endpoint", "from_table", "matching", "name", "read_hosts"]
@@ -127,7 +127,7 @@ class Host:
     device: Annotated[str, AfterValidator(_device)] = "cpu"
     slots: Annotated[int, Field(ge=0, le=MAX_SLOTS)] = 1
     ssh: Annotated[str, AfterValidator(_remote)] | None = None
-    streams: Annotated[int, Field(ge=1, le=MOST_STREAMS)] = 1
+    streams: Annotated[int, Field(ge=1, le=MAX_STREAMS)] = 1
 
     @property
     def remote(self) -> str:

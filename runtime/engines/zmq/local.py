@@ -76,9 +76,9 @@ def _prepare_workers(
 
 
 def _prepare_peers(folder: str) -> tuple[list[str], Callable[[str], object]]:
-    from offbeat.runtime.engines.zmq.gossip import planned
+    from offbeat.runtime.engines.zmq.gossip import plan_peer
 
-    return planned(Path(folder))
+    return plan_peer(Path(folder))
 
 
 def main() -> None:
@@ -105,7 +105,8 @@ def main() -> None:
             pid, status = os.waitpid(-1, os.WNOHANG)
             if not pid:
                 break
-            name, code = pids.pop(pid), os.waitstatus_to_exitcode(status)
+            name = pids.pop(pid)
+            code = os.waitstatus_to_exitcode(status)
             if code > 1:  # it reported an error that a restart would repeat
                 restarts[name] = MAX_RESTARTS
             if code != 0 and restarts[name] < MAX_RESTARTS:

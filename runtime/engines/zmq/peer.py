@@ -32,17 +32,17 @@ from threadpoolctl import threadpool_limits
 
 from offbeat.core.errors import ComputeError, ConfigError, PeerError, Refused, StorageError
 from offbeat.core.logs import Reminder, identify, tell
-from offbeat.runtime.engines.zmq.alike import PeerAddress, lines
+from offbeat.runtime.engines.zmq.peer_config import PeerAddress, describe_settings
 from offbeat.runtime.engines.zmq.peer_sockets import PeerSockets
-from offbeat.runtime.engines.zmq.policies import FAREWELL_S, LEAVE_S, Driven, Keeping
+from offbeat.runtime.engines.zmq.policies import FAREWELL_S, LEAVE_S, DrivenPolicy, StandalonePolicy
 from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
 from offbeat.runtime.engines.zmq.protocol.peer import JOIN, OVER, RESTORE, PeerProtocol
 from offbeat.runtime.engines.zmq.protocol.slot import PROCESS, Neighbour, incarnation
-from offbeat.runtime.engines.zmq.protocol.wire import Buffer, Kind, pack, parcels
-from offbeat.runtime.engines.zmq.routes.resolve import inward
+from offbeat.runtime.engines.zmq.protocol.wire import Buffer, Kind, pack, split_message
+from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route
 from offbeat.runtime.engines.zmq.transport import sockets
-from offbeat.runtime.engines.zmq.transport.guard import needs
+from offbeat.runtime.engines.zmq.transport.limiter import count_inflight_bytes
 from offbeat.runtime.engines.zmq.transport.metrics import Exporter
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.experiment.experiment import Experiment
@@ -96,7 +96,7 @@ class PeerProcess:
         keys_folder: Path | None = None,
         suspect_after_s: float = 1.0,
         device: str = "cpu",
-        policy: type[Driven] = Keeping,
+        policy: type[DrivenPolicy] = StandalonePolicy,
         metrics: str = "",
         elsewhere: Callable[[int, Compute], None] | None = None,
     ) -> None:
@@ -111,12 +111,16 @@ class PeerProcess:
             if "torch" in sys.modules:
                 sys.modules["torch"].set_num_threads(1)
             devices.placed(experiment.task, device)
-        self.experiment, self.me, self.folder = experiment, me, folder
-        self.seat, self._peers = peers[me], peers
-        self.liveness, self._elsewhere = Liveness(suspect_after_s), elsewhere
+        self.experiment = experiment
+        self.me = me
+        self.folder = folder
+        self.seat = peers[me]
+        self._peers = peers
+        self.liveness = Liveness(suspect_after_s)
+        self._elsewhere = elsewhere
         bind = bind or self.seat.endpoint
-        self._way = inward(bind, keys_folder, self.seat.name)
-        self.hosted: NodeLoop | None = None
+        self._route = make_incoming_route(bind, keys_folder, self.seat.name)
+        self.node_loop: NodeLoop | None = None
         self.leaving = False
         self._joined_too_late = False  # whether the run was over before it joined
         self.began_s = self._next_check_s = time.monotonic()
@@ -135,18 +139,20 @@ class PeerProcess:
         node = make_node(experiment, me)
         x = experiment.task.initial(experiment.seed)
         # An item of a message is a vector like the model, or the sender's buffers.
-        kinds = messages.spoken(np.empty(max(x.size, node.network.mixed_buffers), x.dtype))
+        kinds = messages.make_peer_kinds(np.empty(max(x.size, node.network.mixed_buffers), x.dtype))
         self.sockets = PeerSockets(
-            peers, me, self.liveness, needs(kinds), len(node.neighbours), keys_folder
+            peers, me, self.liveness, count_inflight_bytes(kinds), len(node.neighbours), keys_folder
         )
         try:
             self._exact = (folder / EXACT).exists()
             self._state, self._notes = self._load_checkpoint()
             self.policy = policy(self)  # opens the records, after old ones were set aside
-            self.mesh = self._make_protocol(node, kinds)
-            identify(run=self.mesh.run, node=self.seat.name, incarnation=self.mesh.incarnation)
-            self.sockets.open(self.mesh, self._way.endpoint, policy.linger_ms)
-            self.endpoint = self._way.open(self.sockets.endpoint, self._claim, suspect_after_s)
+            self.protocol = self._make_protocol(node, kinds)
+            identify(
+                run=self.protocol.run, node=self.seat.name, incarnation=self.protocol.incarnation
+            )
+            self.sockets.open(self.protocol, self._route.endpoint, policy.linger_ms)
+            self.endpoint = self._route.open(self.sockets.endpoint, self._claim, suspect_after_s)
             if metrics:
                 self._exporter = Exporter(metrics, "peer")
         except BaseException:
@@ -156,7 +162,7 @@ class PeerProcess:
 
     def _make_protocol(self, node: GossipNode, kinds: dict[str, Kind]) -> PeerProtocol:
         suspect_after_s = self.liveness.suspect_after_s
-        text = f"{lines(self.experiment, self._peers)}\nsuspect_after_s = {suspect_after_s:g}"
+        text = f"{describe_settings(self.experiment, self._peers)}\nsuspect_after_s = {suspect_after_s:g}"
         return PeerProtocol(
             hashlib.blake2b(text.encode(), digest_size=8).hexdigest(),
             text,
@@ -205,7 +211,7 @@ class PeerProcess:
         }
         try:
             with threadpool_limits(1):
-                return self.attend()
+                return self.serve()
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)
@@ -217,32 +223,33 @@ class PeerProcess:
             raise KeyboardInterrupt
         self.leaving = True
 
-    def attend(self) -> str:
+    def serve(self) -> str:
         """Like ``run``, but on any thread and without signal handlers. The caller must ``close``."""
         name = self.seat.name
         tell("listens", f"{name} listens at {self.endpoint}", endpoint=self.endpoint)
         if self._state is not None:
-            step, skipped = self._state["step"], self._notes
+            step = self._state["step"]
+            skipped = self._notes
             text = "; ".join([f"{name} has a checkpoint of round {step}", *skipped])
             tell("resumed", text, WARNING if skipped else INFO, step=step, skipped=skipped)
         tick_s = 0.0
         while True:
             now_s = time.monotonic()
             self.sockets.drain()
-            if now_s >= tick_s or now_s >= self.mesh.due_s():
-                self.mesh.tick(now_s)
+            if now_s >= tick_s or now_s >= self.protocol.due_s():
+                self.protocol.tick(now_s)
                 tick_s = now_s + self.liveness.tick_s
                 self._do_periodic_work(now_s)
-            if self.hosted is None and not self.leaving:
+            if self.node_loop is None and not self.leaving:
                 self._try_start(now_s)
             self._forward_from_node(now_s)
             self._forward_to_node()
             self._answer_requests()
             self.send()
-            if self.mesh.fate is not None:
-                raise self.mesh.fate
+            if self.protocol.error is not None:
+                raise self.protocol.error
             if (reason := self._find_stop_reason(now_s)) is not None:
-                if self.leaving or not self.mesh.alone(now_s):
+                if self.leaving or not self.protocol.alone(now_s):
                     return self._leave(reason)
                 self._leave("alone")
                 raise ComputeError(
@@ -250,21 +257,23 @@ class PeerProcess:
                     "model is not the run's. Start it again where it can reach them."
                 )
             if not self.mail:
-                due_s = now_s + FEED_S if self.mesh.held else self.mesh.due_s()
+                due_s = now_s + FEED_S if self.protocol.held else self.protocol.due_s()
                 left_s = min(tick_s, due_s) - time.monotonic()
                 sockets.wait(self.sockets.router, self._wake, left_s)
 
     def send(self) -> None:
         """Send the protocol's outgoing messages."""
-        if self.mesh.incarnation != self._claim.incarnation:
-            self._claim.take(self.mesh.incarnation)  # persist it before anybody learns of it
-            identify(incarnation=self.mesh.incarnation)
-        while self.mesh.outbox or (self.mesh.held and self.mesh.feed(time.monotonic())):
-            posts, self.mesh.outbox = self.mesh.outbox, []
+        if self.protocol.incarnation != self._claim.incarnation:
+            self._claim.take(self.protocol.incarnation)  # persist it before anybody learns of it
+            identify(incarnation=self.protocol.incarnation)
+        while self.protocol.outbox or (self.protocol.held and self.protocol.feed(time.monotonic())):
+            posts = self.protocol.outbox
+            self.protocol.outbox = []
             for j, is_heartbeat, frames in posts:
                 if not self.sockets.post(j, is_heartbeat, frames):
-                    self.mesh.counts["unreachable"] += 1  # the channel retransmits it
-        answers, self.mesh.answers = self.mesh.answers, []
+                    self.protocol.counts["unreachable"] += 1  # the channel retransmits it
+        answers = self.protocol.answers
+        self.protocol.answers = []
         for answer in answers:  # not retransmitted: the sender's next message triggers another
             self.sockets.route(*answer)
         while self.parts and self.sockets.route(*self.parts[0]) != "slow":
@@ -275,10 +284,10 @@ class PeerProcess:
     def _try_start(self, now_s: float) -> None:
         """Start the node if the driver and the neighbours are ready."""
         run_time_s = self.policy.now_s(self._state)
-        how = None if run_time_s is None else self.mesh.decide(now_s)
+        how = None if run_time_s is None else self.protocol.decide(now_s)
         if run_time_s is None or how is None:
             if self._reminder.due(now_s):
-                names = [neighbour.name for neighbour in self.mesh.here(now_s)]
+                names = [neighbour.name for neighbour in self.protocol.here(now_s)]
                 text = f"{self.seat.name} waits for its neighbours; connected: {names or 'none'}"
                 if self._state is None:
                     text += ". Without a checkpoint, it needs at least half of them to start."
@@ -288,26 +297,26 @@ class PeerProcess:
             self._joined_too_late = True
             return
         state = self._state if how == RESTORE else None
-        self.hosted = node_loop = NodeLoop(
+        self.node_loop = node_loop = NodeLoop(
             self.experiment,
             [self.me],
             self._queue_outgoing,
-            incarnation=self.mesh.incarnation,
+            incarnation=self.protocol.incarnation,
             joining=how == JOIN,
             on_invalid=self._queue_invalid,
             compute_elsewhere=self._elsewhere,
             states=None if state is None else {self.me: state["node"]},
         )
         self.policy.begin(self._state)
-        up = self.mesh.begin(how, now_s)
+        up = self.protocol.begin(how, now_s)
         # Checkpoints from different moments do not agree on the links, so all are reopened.
         reopens_links = how == RESTORE and not self._exact
         node_loop.begin(run_time_s, 0 if reopens_links else self.policy.limit)
         if how != JOIN:
             for j in up:
-                node_loop.notify("meet", j, incarnation(self.mesh.neighbours[j].theirs))
+                node_loop.notify("meet", j, incarnation(self.protocol.neighbours[j].theirs))
         if reopens_links:
-            for j in self.mesh.neighbours:
+            for j in self.protocol.neighbours:
                 node_loop.notify("down", j)
                 node_loop.notify("forget", j)
             for j in up:
@@ -315,11 +324,12 @@ class PeerProcess:
             if self.policy.limit:  # otherwise a driver sets it
                 node_loop.notify("extend", self.policy.limit)
         elif how == RESTORE:
-            for j in set(self.mesh.neighbours) - set(up):
+            for j in set(self.protocol.neighbours) - set(up):
                 node_loop.notify("down", j)
         (self.folder / EXACT).unlink(missing_ok=True)
         self.policy.begun()
-        self.began_s, self._reminder = now_s, Reminder()
+        self.began_s = now_s
+        self._reminder = Reminder()
         text = f"{self.seat.name} begins ({how}) with {len(up)} of its neighbours"
         tell("begins", text, how=how, neighbours=[self._peers[j].name for j in up])
 
@@ -338,26 +348,28 @@ class PeerProcess:
             item = self.mail.popleft()
             if isinstance(item, tuple):
                 sender, error = item
-                neighbour = self.mesh.neighbours[sender]
-                self.mesh.offence(neighbour.address, neighbour, error)
+                neighbour = self.protocol.neighbours[sender]
+                self.protocol.offence(neighbour.address, neighbour, error)
                 continue
             for envelope in item:
-                self.mesh.send(envelope, now_s)
+                self.protocol.send(envelope, now_s)
 
     def _forward_to_node(self) -> None:
-        if self.hosted is None:
+        if self.node_loop is None:
             return
-        events, self.mesh.events = self.mesh.events, []
+        events = self.protocol.events
+        self.protocol.events = []
         for event, j in events:
             name = self._peers[j].name
             tell(event, f"{self.seat.name}: {name} is {event}", neighbour=name)
             if event == "down":  # queued messages are useless now, and TCP may retry for long
                 self.sockets.reconnect(j, False)
-            self.hosted.notify(event, j)
-            self.policy.records.event({"event": event, "node": j}, self.hosted.now_s())
-        if self.mesh.mail:
-            mail, self.mesh.mail = self.mesh.mail, []
-            self.hosted.deliver(mail)
+            self.node_loop.notify(event, j)
+            self.policy.records.event({"event": event, "node": j}, self.node_loop.now_s())
+        if self.protocol.mail:
+            mail = self.protocol.mail
+            self.protocol.mail = []
+            self.node_loop.deliver(mail)
 
     # -- Reports, records, checkpoints -----------------------------------------------------------
 
@@ -367,18 +379,18 @@ class PeerProcess:
         if now_s >= self._next_check_s:
             self._next_check_s = now_s + self.liveness.heartbeat_s
             self._check_connections(now_s)
-            self._way.check()
+            self._route.check()
             self.sockets.check()
             if self._exporter is not None:
                 self._exporter.show(self.status())
-            if self.sockets.gate is not None:
-                for name in self.sockets.gate.revoked():
+            if self.sockets.authenticator is not None:
+                for name in self.sockets.authenticator.revoked():
                     text = f"the key of {name} is no longer authorised"
                     tell("key_revoked", text, WARNING, member=name)
-        if self.hosted is not None:
-            self.policy.look(self.hosted, now_s)
-            self.mesh.blank = is_joining = self.hosted.nodes[self.me].joining
-            alone = self.mesh.standing == messages.RUNNING and self.mesh.alone(now_s)
+        if self.node_loop is not None:
+            self.policy.poll(self.node_loop, now_s)
+            self.protocol.blank = is_joining = self.node_loop.nodes[self.me].joining
+            alone = self.protocol.standing == messages.RUNNING and self.protocol.alone(now_s)
             if (alone or is_joining) and self._reminder.due(now_s):
                 text = f"{self.seat.name} hears none of its neighbours, and continues alone for now"
                 if is_joining:
@@ -390,20 +402,20 @@ class PeerProcess:
 
     def _check_connections(self, now_s: float) -> None:
         """Handle new connections and refused handshakes."""
-        for j, event in self.sockets.knock(now_s):
+        for j, event in self.sockets.probe(now_s):
             if event is None:  # TCP loses messages only when a connection is replaced
-                self.mesh.lost(j, now_s)
+                self.protocol.lost(j, now_s)
                 continue
             name = self._peers[j].name
-            self.mesh.counts["handshakes_refused"] += 1
-            if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self.hosted is None:
+            self.protocol.counts["handshakes_refused"] += 1
+            if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self.node_loop is None:
                 raise Refused(
                     f"{name} does not admit {self.seat.name}, whose key is not authorised there. "
                     f"On {name}, run: offbeat keys authorize {self.seat.name} KEY"
                 )
             self._failed_handshakes += 1
             if self._failed_handshakes == 1:
-                if self.sockets.gate:
+                if self.sockets.authenticator:
                     hint = "is its key right?"
                 else:
                     hint = "does it run with keys? This peer has none"
@@ -413,20 +425,21 @@ class PeerProcess:
     # -- Requests from non-peers -----------------------------------------------------------------
 
     def _answer_requests(self) -> None:
-        requests, self.mesh.requests = self.mesh.requests, []
+        requests = self.protocol.requests
+        self.protocol.requests = []
         for address, node, kind, body in requests:
             if kind == "ask":  # the reply is not retransmitted
                 status = messages.Status(json.dumps(self.status()))
-                self.sockets.route(address, self.packed("status", status))
+                self.sockets.route(address, self.pack_reply("status", status))
             else:
-                self.policy.watched(address, node, body)
+                self.policy.on_driver_request(address, node, body)
 
-    def packed(
+    def pack_reply(
         self, kind: str, body: Struct, arrays: dict[str, NDArray] | None = None
     ) -> list[Buffer]:
         """Return the frames of a reply to a non-peer."""
-        (encoded,) = parcels(kind, body, arrays)
-        return pack(encoded, run=self.mesh.run, node=self.seat.name, incarnation=0)
+        (encoded,) = split_message(kind, body, arrays)
+        return pack(encoded, run=self.protocol.run, node=self.seat.name, incarnation=0)
 
     def status(self) -> dict[str, Any]:
         """Return the peer's status, for ``offbeat status``."""
@@ -435,20 +448,20 @@ class PeerProcess:
         def state(neighbour: Neighbour) -> str:
             if neighbour.up:
                 return "up"
-            is_gathering = self.hosted is None and self.mesh.hears(neighbour, now_s)
+            is_gathering = self.node_loop is None and self.protocol.hears(neighbour, now_s)
             return STAGE_NAMES[neighbour.standing] if is_gathering else "down"
 
         return {
             "node": self.seat.name,
-            "state": STAGE_NAMES[self.mesh.standing],
-            "round": self.mesh.round,
-            "incarnation": self.mesh.incarnation,
-            "run": self.mesh.run,
+            "state": STAGE_NAMES[self.protocol.standing],
+            "round": self.protocol.round,
+            "incarnation": self.protocol.incarnation,
+            "run": self.protocol.run,
             **self.policy.facts(),
-            "bytes_in": self.mesh.bytes_in,
-            "bytes_out": self.mesh.bytes_out,
-            "counts": dict(self.mesh.counts),
-            "up": sum(neighbour.up for neighbour in self.mesh.neighbours.values()),
+            "bytes_in": self.protocol.bytes_in,
+            "bytes_out": self.protocol.bytes_out,
+            "counts": dict(self.protocol.counts),
+            "up": sum(neighbour.up for neighbour in self.protocol.neighbours.values()),
             "neighbours": [
                 {
                     "node": neighbour.name,
@@ -458,7 +471,7 @@ class PeerProcess:
                     "silent_s": min(now_s - neighbour.heard_s, 1e9),
                     "waiting": neighbour.link.pending,
                 }
-                for neighbour in self.mesh.neighbours.values()
+                for neighbour in self.protocol.neighbours.values()
             ],
         }
 
@@ -470,17 +483,17 @@ class PeerProcess:
             return "interrupted"
         if self._joined_too_late:
             return "it came too late"
-        return None if self.hosted is None else self.policy.reached(self.hosted, now_s)
+        return None if self.node_loop is None else self.policy.reached(self.node_loop, now_s)
 
     def _leave(self, reason: str) -> str:
         """Save the final state and notify the neighbours."""
         now_s = time.monotonic()
-        if self.hosted is not None:
-            self.policy.end(self.hosted, reason)
+        if self.node_loop is not None:
+            self.policy.end(self.node_loop, reason)
         tell("ended", f"{self.seat.name} is done ({reason})", reason=reason)
-        self.mesh.leave(messages.DONE if reason == "steps" else messages.LEFT, now_s)
+        self.protocol.leave(messages.DONE if reason == "steps" else messages.LEFT, now_s)
         end_s = now_s + FAREWELL_S
-        while time.monotonic() < end_s and (self.mesh.outbox or self.parts):
+        while time.monotonic() < end_s and (self.protocol.outbox or self.parts):
             self.send()
             time.sleep(0.01)
         return reason
@@ -498,14 +511,14 @@ class PeerProcess:
         if self._closed:
             return
         self._closed = True
-        if self.hosted is not None:
-            self.hosted.end(LEAVE_S)
+        if self.node_loop is not None:
+            self.node_loop.end(LEAVE_S)
         if hasattr(self, "policy"):
             self.policy.close()
         if self._exporter is not None:
             self._exporter.close()
         self.sockets.close()
-        self._way.close()
+        self._route.close()
         if hasattr(self, "_wake"):
             os.close(self._wake)
         self._claim.close()

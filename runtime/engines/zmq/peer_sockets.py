@@ -6,12 +6,12 @@ from pathlib import Path
 
 import zmq
 
-from offbeat.runtime.engines.zmq.alike import PeerAddress
+from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
 from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol
 from offbeat.runtime.engines.zmq.protocol.wire import Buffer
-from offbeat.runtime.engines.zmq.routes.direct import Way
-from offbeat.runtime.engines.zmq.routes.resolve import outward
+from offbeat.runtime.engines.zmq.routes.direct import TransportRoute
+from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.engines.zmq.transport.listener import Listener
 from offbeat.runtime.experiment.engines import Liveness
@@ -50,18 +50,18 @@ class PeerSockets(Listener):
         self._retry_at_s: dict[
             int, float
         ] = {}  # when to retry each neighbour that rejected the key
-        self._routes: dict[int, Way] = {}
+        self._routes: dict[int, TransportRoute] = {}
         self._broken: set[int] = set()  # neighbours whose messages in flight may have been lost
 
     def open(self, protocol: PeerProtocol, bind: str, linger_ms: int) -> None:
         """Listen at ``bind`` and connect to the neighbours. Closing waits up to ``linger_ms``."""
         protocol.room = self.room
         for j in protocol.neighbours:
-            self._routes[j] = outward(self._peers[j].endpoint, self._folder, self._name)
+            self._routes[j] = make_outgoing_route(self._peers[j].endpoint, self._folder, self._name)
             for for_heartbeats in (False, True):
-                dealer = sockets.limited(self.context, zmq.DEALER, self._liveness)
+                dealer = sockets.make_socket(self.context, zmq.DEALER, self._liveness)
                 if not for_heartbeats:
-                    sockets.patient(dealer, len(self._routes[j].streams))
+                    sockets.allow_slow_link(dealer, len(self._routes[j].streams))
                 dealer.reconnect_ivl, dealer.reconnect_ivl_max = RECONNECT_MS
                 dealer.linger = linger_ms
                 if self.own is not None and self._folder is not None:
@@ -70,7 +70,7 @@ class PeerSockets(Listener):
                 self._dealers[j, for_heartbeats] = dealer
                 events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
                 events |= zmq.EVENT_CONNECTED if len(self._routes[j].streams) > 1 else 0
-                self.guard.watch(
+                self.limiter.watch(
                     dealer, sockets.FAILED if for_heartbeats else events, (j, for_heartbeats)
                 )
                 self._connect(j, for_heartbeats)
@@ -89,7 +89,7 @@ class PeerSockets(Listener):
         posted = any(
             to == j and not for_heartbeats for to, for_heartbeats, _ in self.protocol.outbox
         )
-        return int(not posted and sockets.takes(self._dealers[j, False]))
+        return int(not posted and sockets.is_writable(self._dealers[j, False]))
 
     def reconnect(self, j: int, for_heartbeats: bool) -> None:
         """Replace the connection to neighbour ``j``, dropping its queued messages."""
@@ -100,7 +100,7 @@ class PeerSockets(Listener):
 
     def _connect(self, j: int, for_heartbeats: bool) -> None:
         for stream in self._streams(j, for_heartbeats):
-            sockets.connected(self._dealers[j, for_heartbeats], stream)
+            sockets.connect(self._dealers[j, for_heartbeats], stream)
         if not for_heartbeats:
             self._broken.add(j)
 
@@ -117,7 +117,7 @@ class PeerSockets(Listener):
         for route in self._routes.values():
             route.close()
 
-    def knock(self, now_s: float) -> Iterator[tuple[int, int | None]]:
+    def probe(self, now_s: float) -> Iterator[tuple[int, int | None]]:
         """Yield (neighbour, None) for each new connection, and (neighbour, event) for a refusal."""
         for j in [j for j, when_s in self._retry_at_s.items() if now_s >= when_s]:
             del self._retry_at_s[j]
@@ -130,13 +130,13 @@ class PeerSockets(Listener):
                 if (frames := sockets.receive(dealer)) is None:
                     break
                 self.protocol.refused(j, frames)
-        for (j, for_heartbeats), event, value in self.guard.heard():
+        for (j, for_heartbeats), event, value in self.limiter.heard():
             if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # ZeroMQ does not retry after this
                 self._retry_at_s.setdefault(j, now_s + AUTH_RETRY_S)
             if for_heartbeats:
                 yield j, event
             elif event == zmq.EVENT_CONNECTED:
-                sockets.shallow(value)
+                sockets.limit_kernel_queue(value)
             elif event == zmq.EVENT_DISCONNECTED:
                 self._broken.add(j)
             elif j in self._broken:  # otherwise it is an additional stream

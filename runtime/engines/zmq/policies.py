@@ -43,7 +43,7 @@ PERIODIC_SAVE = 0
 FINAL_SAVE = 1
 
 
-class Driven:
+class DrivenPolicy:
     """A peer whose driver starts it, limits its rounds and collects its reports."""
 
     linger_ms = 0  # how long closing waits for unsent messages
@@ -51,7 +51,8 @@ class Driven:
     loop_model: LoopModel | None = None  # set if the node is a user's training loop
 
     def __init__(self, peer: "PeerProcess") -> None:
-        self.peer, self.experiment = peer, peer.experiment
+        self.peer = peer
+        self.experiment = peer.experiment
         self.records = Records(
             self.experiment.fleet,
             self.folder,
@@ -83,17 +84,18 @@ class Driven:
 
     def _execute(self, incarnation: int, commands: list[list[Any]]) -> None:
         """Execute a driver's commands, unless they are meant for an earlier incarnation."""
-        if incarnation != self.peer.mesh.incarnation:
+        if incarnation != self.peer.protocol.incarnation:
             return
         for command in map(decode_command, commands):
             if isinstance(command, Begin):
                 self._zero_s = time.monotonic() - command.now_s * self.experiment.pace
-            elif self.peer.hosted is not None:
-                self.peer.hosted.execute(command)
+            elif self.peer.node_loop is not None:
+                self.peer.node_loop.execute(command)
 
-    def on_driver_request(self, address: bytes, node: str, body: messages.Watch) -> None:
+    def on_driver_request(self, address: bytes, node: str, body: messages.ReportRequest) -> None:
         """Handle a driver's request, and queue the report. A repeated request gets the same one."""
-        peer, last = self.peer, self._replies.get(address)
+        peer = self.peer
+        last = self._replies.get(address)
         if last is None or last[0] != body.question:
             self._execute(*json.loads(body.commands))
             if len(self._replies) >= MAX_DRIVERS:
@@ -102,16 +104,16 @@ class Driven:
         data = np.frombuffer(last[1], np.uint8)
         for offset in range(0, len(data), PIECE_BYTES):
             part = data[offset : offset + PIECE_BYTES]
-            piece = messages.Told(body.question, offset, offset + len(part) == len(data))
-            peer.parts.append((address, peer.packed("told", piece, {"part": part})))
+            piece = messages.ReportChunk(body.question, offset, offset + len(part) == len(data))
+            peer.parts.append((address, peer.pack_reply("told", piece, {"part": part})))
 
     def _report(self) -> dict[str, Any]:
         """Return the node's report as a dictionary that can be serialised."""
         peer = self.peer
-        report = NodeReport() if peer.hosted is None else peer.hosted.report(0.0)
-        peer.mesh.round = report.rounds.get(peer.me, peer.mesh.round)
+        report = NodeReport() if peer.node_loop is None else peer.node_loop.report(0.0)
+        peer.protocol.round = report.rounds.get(peer.me, peer.protocol.round)
         rows = np.array(report.rows, float).reshape(-1, 7)
-        return {**vars(report), "rows": rows, "incarnation": peer.mesh.incarnation}
+        return {**vars(report), "rows": rows, "incarnation": peer.protocol.incarnation}
 
     def reached(self, node_loop: NodeLoop, now_s: float) -> str | None:
         """Return why the peer should end, or None."""
@@ -129,7 +131,7 @@ class Driven:
         self.records.close()
 
 
-class Keeping(Driven):
+class StandalonePolicy(DrivenPolicy):
     """A peer that keeps its own records and checkpoints, and decides when to end."""
 
     linger_ms = round(1000 * FAREWELL_S)
@@ -175,10 +177,10 @@ class Keeping(Driven):
             write_task_files(self.peer.folder, self.experiment.task)
         self._save_s = time.monotonic()
 
-    def on_driver_request(self, address: bytes, node: str, body: messages.Watch) -> None:
+    def on_driver_request(self, address: bytes, node: str, body: messages.ReportRequest) -> None:
         why = f"{node} tried to drive this peer, which runs standalone"
         fields = {"member": node, "reason": "unknown_kind", "why": why}
-        self.peer.mesh.notes.append(Note("rejected", why, fields))
+        self.peer.protocol.notes.append(Note("rejected", why, fields))
 
     def poll(self, node_loop: NodeLoop, now_s: float) -> None:
         self._record(node_loop.report(0.0))
@@ -190,7 +192,7 @@ class Keeping(Driven):
         """Record a report, and start or finish the background evaluation and save."""
         report.check()
         self._last_report = report
-        self.peer.mesh.round = report.rounds.get(self.peer.me, 0)
+        self.peer.protocol.round = report.rounds.get(self.peer.me, 0)
         self.records.rows += report.rows
         self._spent_s += sum(end_s - start_s for *_, start_s, end_s in report.rows)
         self._jobs_done += len(report.rows)
@@ -199,7 +201,8 @@ class Keeping(Driven):
         if report.inputs and self.experiment.record.trace:
             self.records.note({"inputs": report.inputs})
         if self._saving is not None and self._saving.done():
-            saved, self._saving = self._saving, None
+            saved = self._saving
+            self._saving = None
             with self._saves.bear():
                 saved.result()
         if PERIODIC_SAVE in report.answers:
@@ -216,7 +219,8 @@ class Keeping(Driven):
         if report.models:
             self._newest = report.models[-1]  # skip older ones if evaluation cannot keep up
         if self._newest is not None and self._evaluating is None:
-            (k, _, time_s, x, buffers), self._newest = self._newest, None
+            (k, _, time_s, x, buffers) = self._newest
+            self._newest = None
             self._evaluating = self._background.submit(self._evaluate_with, buffers, k, time_s, x)
 
     def _evaluate_with(
@@ -231,12 +235,12 @@ class Keeping(Driven):
         return row | guarded(self.experiment.task).evaluate(x) | {"bytes": counts.get("bytes", 0)}
 
     def _build_state(self, answer: dict[int, dict[str, Any]]) -> dict[str, Any]:
-        assert self.peer.hosted is not None
+        assert self.peer.node_loop is not None
         return {
             "node": answer[self.peer.me],
-            "step": self.peer.mesh.round,
-            "gradients": self.peer.mesh.round * self.experiment.work.steps,
-            "time_s": self.peer.hosted.now_s(),
+            "step": self.peer.protocol.round,
+            "gradients": self.peer.protocol.round * self.experiment.work.steps,
+            "time_s": self.peer.node_loop.now_s(),
             "records": self.records.state(),
             "experiment": self._identity,
             "revision": self._revision,
@@ -267,23 +271,24 @@ class Keeping(Driven):
             ) from None
 
     def reached(self, node_loop: NodeLoop, now_s: float) -> str | None:
-        peer, stop = self.peer, self.experiment.stop
+        peer = self.peer
+        stop = self.experiment.stop
         if stop.wall_s is not None and now_s - peer.began_s >= stop.wall_s:
             return "wall time"
         if stop.seconds is not None and node_loop.now_s() >= stop.seconds:
             return "seconds"
-        done = self._last_report.rests and peer.mesh.round >= self.limit
-        if peer.mesh.standing == messages.RUNNING and done:
-            peer.mesh.leave(messages.DONE, now_s)
+        done = self._last_report.rests and peer.protocol.round >= self.limit
+        if peer.protocol.standing == messages.RUNNING and done:
+            peer.protocol.leave(messages.DONE, now_s)
         busy = peer.mail or self._evaluating is not None  # wait for the final evaluation
-        if peer.mesh.standing == messages.DONE and peer.mesh.finished(now_s) and not busy:
+        if peer.protocol.standing == messages.DONE and peer.protocol.finished(now_s) and not busy:
             return "steps"
         return None
 
     def end(self, node_loop: NodeLoop, reason: str) -> None:
         self._save_final_state(node_loop)
-        summary = {"reason": reason, "round": self.peer.mesh.round, **self._last_metrics}
-        summary |= {"counts": {**self._counts(), **self.peer.mesh.counts}}
+        summary = {"reason": reason, "round": self.peer.protocol.round, **self._last_metrics}
+        summary |= {"counts": {**self._counts(), **self.peer.protocol.counts}}
         self.peer.write_text("summary.json", json.dumps(summary, indent=1) + "\n")
 
     def _save_final_state(self, node_loop: NodeLoop) -> None:
@@ -300,7 +305,7 @@ class Keeping(Driven):
             if FINAL_SAVE in report.answers:
                 self._write(self._build_state(report.answers[FINAL_SAVE]))
                 return
-            self.peer.mesh.tick(time.monotonic())
+            self.peer.protocol.tick(time.monotonic())
             self.peer.send()
         why = "its job takes too long, so the checkpoint is an older one"
         text = f"{self.peer.seat.name}: {why}"

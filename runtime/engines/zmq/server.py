@@ -21,14 +21,14 @@ from offbeat.core.logs import REMIND_S, Reminder, identify, tell
 from offbeat.core.tensors import finite
 from offbeat.runtime.compute.backend import ComputeBackend, ComputeEvent, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.zmq.alike import portable
+from offbeat.runtime.engines.zmq.peer_config import check_portable
 from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
-from offbeat.runtime.engines.zmq.protocol.messages import of_work
+from offbeat.runtime.engines.zmq.protocol.messages import make_work_kinds
 from offbeat.runtime.engines.zmq.protocol.server import SERVER, ServerProtocol
-from offbeat.runtime.engines.zmq.routes.resolve import inward
+from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route
 from offbeat.runtime.engines.zmq.transport import keys, sockets
-from offbeat.runtime.engines.zmq.transport.guard import needs
-from offbeat.runtime.engines.zmq.transport.launcher import Nursery
+from offbeat.runtime.engines.zmq.transport.launcher import ProcessLauncher
+from offbeat.runtime.engines.zmq.transport.limiter import count_inflight_bytes
 from offbeat.runtime.engines.zmq.transport.listener import Listener
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.run import model_files
@@ -66,19 +66,20 @@ class ZmqBackend(ComputeBackend):
     def __init__(self, experiment: "Experiment", options: "Zmq", folder: Path | None) -> None:
         liveness = Liveness(options.suspect_after_s)
         key_folder = Path(options.keys).expanduser() if options.keys else None
-        self._way = inward(options.bind, key_folder, keys.SERVER)
-        portable(experiment, "workers")
+        self._route = make_incoming_route(options.bind, key_folder, keys.SERVER)
+        check_portable(experiment, "workers")
         x = experiment.task.initial(experiment.seed)
-        kinds = of_work(experiment.task, x, experiment.work, experiment.moments_stay)
-        self._nursery: Nursery | None = None
-        self._done, self._stop_reason = False, "the server is stopping"
+        kinds = make_work_kinds(experiment.task, x, experiment.work, experiment.moments_stay)
+        self._launcher: ProcessLauncher | None = None
+        self._done = False
+        self._stop_reason = "the server is stopping"
         self._claim = Claim(folder)
         identify(run=self._claim.run, node=SERVER, incarnation=self._claim.incarnation)
-        self._ears = Listener(
-            liveness, needs(kinds), experiment.fleet.workers, key_folder, keys.SERVER
+        self._listener = Listener(
+            liveness, count_inflight_bytes(kinds), experiment.fleet.workers, key_folder, keys.SERVER
         )
         try:
-            self._hub = ServerProtocol(
+            self._protocol = ServerProtocol(
                 self._claim.run,
                 experiment.toml(),
                 kinds,
@@ -88,14 +89,16 @@ class ZmqBackend(ComputeBackend):
                 version("offbeat"),
                 sockets.PIECE_S,
             )
-            self._hub.unsent = self._ears.guard.unsent
-            self._ears.listen(self._hub, self._way.endpoint, sockets.FAILED)
-            self.endpoint = self._way.open(
-                self._ears.endpoint, self._claim, options.suspect_after_s
+            self._protocol.unsent = self._listener.limiter.unsent
+            self._listener.listen(self._protocol, self._route.endpoint, sockets.FAILED)
+            self.endpoint = self._route.open(
+                self._listener.endpoint, self._claim, options.suspect_after_s
             )
-            self._descriptor = self._ears.router.fileno()  # cached: it costs as much as a message
+            self._descriptor = (
+                self._listener.router.fileno()
+            )  # cached: it costs as much as a message
             # The authenticator's self-test causes one refused handshake, which is not reported.
-            self._self_test_refusals = int(self._ears.gate is not None)
+            self._self_test_refusals = int(self._listener.authenticator is not None)
             now_s = time.monotonic()
             self._next_tick_s = self._next_check_s = now_s
             self._alone_s = now_s  # since when there has been no member
@@ -118,7 +121,9 @@ class ZmqBackend(ComputeBackend):
         if count is None:
             count = 0 if loops else slots
         if count:
-            self._nursery = Nursery("worker", keys.knock(self.endpoint), str(count), options.keys)
+            self._launcher = ProcessLauncher(
+                "worker", keys.make_local_address(self.endpoint), str(count), options.keys
+            )
             self._wait_for_workers(min(count, slots))
         if loops:
             self._meet(experiment, folder)
@@ -137,15 +142,16 @@ class ZmqBackend(ComputeBackend):
     @contextmanager
     def _before_run(self) -> Iterator[set[int]]:
         """Yield a set for the workers that join; the run later sees only the others as absent."""
-        absent = [event for event in self._hub.events if isinstance(event, ProcessLost)]
-        self._hub.events = []
+        absent = [event for event in self._protocol.events if isinstance(event, ProcessLost)]
+        self._protocol.events = []
         joined: set[int] = set()
         yield joined
-        self._hub.events[:0] = [event for event in absent if event.worker not in joined]
+        self._protocol.events[:0] = [event for event in absent if event.worker not in joined]
 
     def _meet(self, experiment: "Experiment", folder: Path | None) -> None:
         """Wait until the training loops' model is known: its shapes, constants and start."""
-        protocol, task = self._hub, experiment.task
+        protocol = self._protocol
+        task = experiment.task
         self.loop_model = LoopModel(folder)
         protocol.dim = len(task.initial(experiment.seed))
         if isinstance(task, External) and task.shapes:
@@ -199,19 +205,20 @@ class ZmqBackend(ComputeBackend):
     # -- ComputeBackend ------------------------------------------------------------------------
 
     def submit(self, job: Job) -> None:
-        self._hub.submit(job, time.monotonic())
+        self._protocol.submit(job, time.monotonic())
         self._send()
 
     def cancel(self, job: Job) -> None:
-        self._hub.cancel(job, time.monotonic())
+        self._protocol.cancel(job, time.monotonic())
         self._send()
 
     def collect(self, timeout_s: float) -> Sequence[ComputeEvent]:
-        protocol, descriptor = self._hub, [self._descriptor]
+        protocol = self._protocol
+        descriptor = [self._descriptor]
         end_s = time.monotonic() + timeout_s
         while True:
             # Return each result at once, so that its worker gets a job while others are read.
-            empty = self._ears.drain(self._send, until=protocol.events)
+            empty = self._listener.drain(self._send, until=protocol.events)
             # Retransmit only after reading all acknowledgements, but do not let a stream of
             # messages delay the timers for long.
             now_s = time.monotonic()
@@ -242,7 +249,7 @@ class ZmqBackend(ComputeBackend):
 
         Nothing else may be held back: a rejoined worker would be sent a job without its state.
         """
-        protocol = self._hub
+        protocol = self._protocol
         events = list(takewhile(lambda event: type(event) is Job, protocol.events))
         if not events or any(
             type(event) is not ProcessLost for event in protocol.events[len(events) :]
@@ -252,7 +259,7 @@ class ZmqBackend(ComputeBackend):
         return events
 
     def status(self) -> dict[str, Any]:
-        return self._hub.status(time.monotonic())
+        return self._protocol.status(time.monotonic())
 
     def saving(self) -> None:
         """Check the run's lock: a server that was suspended may have been replaced."""
@@ -262,87 +269,90 @@ class ZmqBackend(ComputeBackend):
         self._done = reason != "interrupted"
 
     def diverged(self, why: str) -> None:
-        self._hub.diverged(why, time.monotonic())
+        self._protocol.diverged(why, time.monotonic())
         self._stop_reason = f"the run has diverged: {why}"
 
     def close(self) -> None:
-        if self._ears.context.closed:
+        if self._listener.context.closed:
             return
-        if hasattr(self, "_hub"):
+        if hasattr(self, "_protocol"):
             self._announce_end()
-        if self._nursery is not None:
-            self._nursery.close()
-        self._ears.close(sockets.LINGER_MS)
-        self._way.close()
+        if self._launcher is not None:
+            self._launcher.close()
+        self._listener.close(sockets.LINGER_MS)
+        self._route.close()
         self._claim.close()
 
     def _announce_end(self) -> None:
         """Announce the end, and wait briefly for the acknowledgements."""
-        waits = self._done and self._nursery is None  # local workers are terminated anyway
-        protocol, end_s = self._hub, time.monotonic() + (FAREWELL_S if waits else GOODBYE_S)
+        waits = self._done and self._launcher is None  # local workers are terminated anyway
+        protocol = self._protocol
+        end_s = time.monotonic() + (FAREWELL_S if waits else GOODBYE_S)
         why = "the run is over" if self._done else self._stop_reason
         protocol.over(why, self._done, time.monotonic())
         while protocol.pending() and time.monotonic() < end_s:
             self._send()
-            self._ears.router.poll(20)
-            self._ears.drain(self._send)
+            self._listener.router.poll(20)
+            self._listener.drain(self._send)
             protocol.tick(time.monotonic())
         self._send()
 
     # -- Bytes -----------------------------------------------------------------------------------
 
     def _send(self) -> None:
-        protocol = self._hub
+        protocol = self._protocol
         while protocol.outbox or (protocol.held and protocol.feed(time.monotonic())):
-            posts, protocol.outbox = protocol.outbox, []
+            posts = protocol.outbox
+            protocol.outbox = []
             for post in posts:
-                if why := self._ears.route(*post):
+                if why := self._listener.route(*post):
                     protocol.counts[why] += 1  # the channel retransmits it
 
     # -- Time ------------------------------------------------------------------------------------
 
     def _tick(self, now_s: float) -> None:
-        protocol = self._hub
+        protocol = self._protocol
         protocol.tick(now_s)
         self._next_tick_s = now_s + protocol.liveness.tick_s
-        self._ears.tell()
+        self._listener.tell()
         protocol.cuts.clear()
         if now_s < self._next_check_s:
             return
         self._next_check_s = now_s + protocol.liveness.heartbeat_s
         self._count_refused()
         self._claim.check(surely=False)
-        self._way.check()
-        if self._ears.gate is not None:
-            for node in self._ears.gate.revoked():
+        self._route.check()
+        if self._listener.authenticator is not None:
+            for node in self._listener.authenticator.revoked():
                 tell("key_revoked", f"the key of {node} is no longer authorised", member=node)
                 protocol.revoke(node)
-        if self._nursery is not None:
-            self._nursery.check()
+        if self._launcher is not None:
+            self._launcher.check()
         self._check_idle(now_s)
 
     def _count_refused(self) -> None:
         """Count the handshakes that failed."""
-        count = sum(bool(event & sockets.FAILED) for _, event, _ in self._ears.guard.heard())
+        count = sum(bool(event & sockets.FAILED) for _, event, _ in self._listener.limiter.heard())
         own = min(count, self._self_test_refusals)
         self._self_test_refusals -= own
         count -= own
         if count:
-            self._hub.counts["handshakes_refused"] += count
+            self._protocol.counts["handshakes_refused"] += count
             text = f"{count} handshakes were refused"
-            self._ears.seldom.tell("key_refused", text, count=count)
+            self._listener.seldom.tell("key_refused", text, count=count)
 
     def _check_idle(self, now_s: float) -> None:
         """While no worker is connected, log reminders and enforce the idle limit."""
-        if self._hub.members:
-            self._alone_s, self._reminder = now_s, Reminder()
+        if self._protocol.members:
+            self._alone_s = now_s
+            self._reminder = Reminder()
             return
         if self._max_idle_s is not None and now_s - self._alone_s > self._max_idle_s:
             raise ComputeError(
                 f"no worker has been connected for {self._max_idle_s:.0f} s. Start some with "
                 f"offbeat join {quote(self.endpoint)}, and resume the run."
             )
-        are_starting = self._nursery is not None and now_s - self._alone_s < REMIND_S
+        are_starting = self._launcher is not None and now_s - self._alone_s < REMIND_S
         if not are_starting and self._reminder.due(now_s):
             text = f"waiting for workers; start some with: offbeat join {quote(self.endpoint)}"
             tell("waiting", text, WARNING, here=[])

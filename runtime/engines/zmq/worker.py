@@ -29,10 +29,10 @@ from offbeat.core.logs import FIRST_S, REMIND_S, identify, tell
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
-from offbeat.runtime.engines.zmq.protocol.messages import Welcome, of_work
+from offbeat.runtime.engines.zmq.protocol.messages import Welcome, make_work_kinds
 from offbeat.runtime.engines.zmq.protocol.wire import Kind
 from offbeat.runtime.engines.zmq.protocol.worker import WorkerProtocol
-from offbeat.runtime.engines.zmq.routes.resolve import outward
+from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.engines.zmq.transport.metrics import Exporter
 from offbeat.runtime.experiment.engines import Liveness
@@ -73,7 +73,9 @@ class Worker:
     ) -> None:
         if device != "cpu":
             devices.found(device)
-        self.endpoint, self._device, self._max_wait_s = endpoint, device, most_wait_s
+        self.endpoint = endpoint
+        self._device = device
+        self._max_wait_s = most_wait_s
         self._waiting_since_s: float | None = None  # since when there has been no server
         self.own = keys.identity(folder, name) if folder is not None else None
         self._server_key = keys.public(folder, keys.SERVER) if folder is not None else b""
@@ -81,15 +83,15 @@ class Worker:
         nonce = random.SystemRandom().randrange(1, 2**52)
         self.name = self.own.name if self.own else name or f"{where}:{nonce % 16**4:04x}"
         identify(node=self.name)
-        self._way = outward(endpoint, folder, name)
-        self.spoke = WorkerProtocol(
+        self._route = make_outgoing_route(endpoint, folder, name)
+        self.protocol = WorkerProtocol(
             node=self.name,
             nonce=nonce,
             package=version("offbeat"),
             where=where,
             now_s=time.monotonic(),
             resend_s=sockets.PIECE_S,
-            streams=len(self._way.streams),
+            streams=len(self._route.streams),
         )
         self._context = zmq.Context()
         self._leaving = False
@@ -109,33 +111,33 @@ class Worker:
         self._exporter: Exporter | None = None
         try:
             self._socket = self._make_socket()
-            sockets.patient(self._socket, len(self._way.streams))
-            self.spoke.room = lambda: sockets.takes(self._socket)
-            self._socket.rcvtimeo = round(1000 * self.spoke.liveness.tick_s)
+            sockets.allow_slow_link(self._socket, len(self._route.streams))
+            self.protocol.room = lambda: sockets.is_writable(self._socket)
+            self._socket.rcvtimeo = round(1000 * self.protocol.liveness.tick_s)
             # Monitor only events that are read: libzmq blocks once unread ones fill the queue.
             events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | sockets.FAILED
-            events |= zmq.EVENT_CONNECTED if len(self._way.streams) > 1 else 0
+            events |= zmq.EVENT_CONNECTED if len(self._route.streams) > 1 else 0
             self._monitor = self._socket.get_monitor_socket(events)
             self._connect()
             if metrics:
                 self._exporter = Exporter(metrics, "worker")
         except BaseException:
             self._context.destroy(0)
-            self._way.close()
+            self._route.close()
             raise
         self._heartbeat_thread = threading.Thread(
             target=self._send_heartbeats, name="pulse", daemon=True
         )
 
     def _make_socket(self) -> zmq.Socket:
-        socket = sockets.limited(self._context, zmq.DEALER, Liveness())
+        socket = sockets.make_socket(self._context, zmq.DEALER, Liveness())
         if self.own is not None:
             keys.as_client(socket, self.own, self._server_key)
         return socket
 
     def _connect(self) -> None:
-        for stream in self._way.streams:
-            sockets.connected(self._socket, stream)
+        for stream in self._route.streams:
+            sockets.connect(self._socket, stream)
         self._broken = True  # messages in flight may have been lost
 
     def run(self) -> None:
@@ -165,14 +167,15 @@ class Worker:
             self._exporter.close()
             self._exporter = None
         self._context.destroy(sockets.LINGER_MS)
-        self._way.close()
+        self._route.close()
 
     # -- The loop --------------------------------------------------------------------------------
 
     def _work(self) -> None:
-        protocol, tick_s = self.spoke, 0.0
+        protocol = self.protocol
+        tick_s = 0.0
         while True:
-            self._drain(wait=not protocol.jobs or protocol.clogged)
+            self._drain(wait=not protocol.jobs or protocol.is_congested)
             if (now_s := time.monotonic()) >= tick_s:
                 tick_s = now_s + protocol.liveness.tick_s
                 self._socket.rcvtimeo = round(1000 * protocol.liveness.tick_s)
@@ -186,8 +189,8 @@ class Worker:
                 else:
                     self._waiting_since_s = None
             self._send()
-            if protocol.fate is not None:
-                raise protocol.fate
+            if protocol.error is not None:
+                raise protocol.error
             if protocol.state == "over":
                 tell("ended", protocol.why, reason=protocol.why)
                 return
@@ -201,13 +204,13 @@ class Worker:
                 except ConfigError as error:  # free its slot for another worker
                     self._leave(str(error))
                     raise
-            elif not protocol.clogged and (job := protocol.take()) is not None:
+            elif not protocol.is_congested and (job := protocol.take()) is not None:
                 self._compute(job)  # the previous result has been handed to ZeroMQ
                 self._send()
 
     def status(self) -> dict[str, Any]:
         """Return the worker's counters, for the metrics endpoint."""
-        protocol = self.spoke
+        protocol = self.protocol
         return {
             "node": self.name,
             "run": protocol.run,
@@ -223,33 +226,35 @@ class Worker:
     @property
     def _has_no_server(self) -> bool:
         """Whether there is no server: none was found yet, or it has stopped or failed."""
-        return self.spoke.state == "calling" or self._disconnected
+        return self.protocol.state == "calling" or self._disconnected
 
     def _check_waiting(self, now_s: float) -> None:
         """While there is no server, log reminders and enforce the time limit."""
         if self._waiting_since_s is None:
-            self._waiting_since_s, self._remind_s, self._logged_reason = now_s, now_s + FIRST_S, ""
+            self._waiting_since_s = now_s
+            self._remind_s = now_s + FIRST_S
+            self._logged_reason = ""
         if self._max_wait_s is not None and now_s - self._waiting_since_s > self._max_wait_s:
             raise ComputeError(
                 f"no server at {self.endpoint} for {self._max_wait_s:.0f} s{self._explain_absence()}. Is it "
                 "running?"
             )
-        if now_s >= self._remind_s or self.spoke.last_said != self._logged_reason:
-            self._remind_s, self._logged_reason = now_s + REMIND_S, self.spoke.last_said
+        if now_s >= self._remind_s or self.protocol.last_said != self._logged_reason:
+            self._remind_s, self._logged_reason = now_s + REMIND_S, self.protocol.last_said
             reason = self._explain_absence() or ": no response"
             text = f"waiting for the server at {self.endpoint}{reason}"
             tell("waiting", text, WARNING, here=[])
 
     def _explain_absence(self) -> str:
         """Return ": reason" for not reaching the server, or "" if none is known."""
-        reason = self.spoke.last_said
+        reason = self.protocol.last_said
         if not reason and self._has_no_server:
-            reason = self._way.why or sockets.unknown(self._way.endpoint)
+            reason = self._route.why or sockets.describe_unknown_host(self._route.endpoint)
         return f": {reason}" if reason else ""
 
     def _drain(self, wait: bool) -> None:
         """Handle the available messages. With ``wait``, block for the first until the next tick."""
-        protocol = self.spoke
+        protocol = self.protocol
         if wait and protocol.held:
             self._socket.poll(round(1000 * FEED_S))
             wait = False
@@ -266,14 +271,15 @@ class Worker:
                 return  # start the job before reading more
 
     def _send(self) -> None:
-        while self.spoke.outbox or self.spoke.feed(time.monotonic()):
-            outbox, self.spoke.outbox = self.spoke.outbox, []
+        while self.protocol.outbox or self.protocol.feed(time.monotonic()):
+            outbox = self.protocol.outbox
+            self.protocol.outbox = []
             for frames in outbox:
-                if self.spoke.state == "over":  # the final acknowledgement is not retransmitted
+                if self.protocol.state == "over":  # the final acknowledgement is not retransmitted
                     self._socket.poll(sockets.LINGER_MS, zmq.POLLOUT)
                 self._disconnected = bool(sockets.send(self._socket, frames))
                 if self._disconnected:
-                    self.spoke.counts["unsent"] += 1  # the channel retransmits it
+                    self.protocol.counts["unsent"] += 1  # the channel retransmits it
                 else:
                     self._bytes_out += sockets.size(frames)
 
@@ -282,18 +288,19 @@ class Worker:
         if self._runner is None or self._built_from != welcome.experiment:
             self._computing = True  # it may take long, so it can be abandoned like a job
             try:
-                self._runner, self._kinds = built(welcome.experiment, self._device)
+                self._runner, self._kinds = build_from_welcome(welcome.experiment, self._device)
             except Abandoned:
                 return
             finally:
                 self._computing = False
             self._built_from = welcome.experiment
             if self._runner.task.apart:  # receive models in page-locked memory
-                self.spoke.memory = self._runner.task.memory
-        now_s, self._forgotten = time.monotonic(), False
-        if self.spoke.welcome is welcome:
-            self.spoke.ready(self._kinds, now_s)
-            identify(run=self.spoke.run, incarnation=self.spoke.incarnation)
+                self.protocol.memory = self._runner.task.memory
+        now_s = time.monotonic()
+        self._forgotten = False
+        if self.protocol.welcome is welcome:
+            self.protocol.ready(self._kinds, now_s)
+            identify(run=self.protocol.run, incarnation=self.protocol.incarnation)
             text = f"{self.name} is worker {welcome.slot} of {self.endpoint}"
             tell("joined", text, server=self.endpoint, worker=welcome.slot)
 
@@ -305,11 +312,11 @@ class Worker:
         except Abandoned:
             return
         except Exception:
-            self.spoke.failed(job, traceback.format_exc(), time.monotonic())
+            self.protocol.failed(job, traceback.format_exc(), time.monotonic())
         else:
             self._spent_s += job.spent_s
             self._jobs_done += 1
-            self.spoke.answer(job, time.monotonic())
+            self.protocol.answer(job, time.monotonic())
         finally:
             self._computing = False
 
@@ -329,9 +336,9 @@ class Worker:
     def _leave(self, why: str) -> None:
         signal.setitimer(signal.ITIMER_REAL, 0.0)
         end_s = time.monotonic() + FAREWELL_S
-        self.spoke.leave(why, time.monotonic())
-        while self.spoke.pending and time.monotonic() < end_s:
-            self.spoke.tick(time.monotonic())
+        self.protocol.leave(why, time.monotonic())
+        while self.protocol.pending and time.monotonic() < end_s:
+            self.protocol.tick(time.monotonic())
             self._send()
             self._drain(wait=True)
 
@@ -342,8 +349,9 @@ class Worker:
         """
         timeout_ms = sockets.HANDSHAKE_MS if self._broken else sockets.CONNECT_MS
         if self._forgotten and now_s - self._reconnected_s > timeout_ms / 1000:
-            self._forgotten, self._reconnected_s = False, now_s
-            for stream in self._way.streams:
+            self._forgotten = False
+            self._reconnected_s = now_s
+            for stream in self._route.streams:
                 self._socket.disconnect(stream)
             self._connect()
 
@@ -353,18 +361,21 @@ class Worker:
         Raises:
             Refused: Authentication failed in a way that retrying cannot fix.
         """
-        self._way.check()
-        for event, value in sockets.told(self._monitor):
+        self._route.check()
+        for event, value in sockets.read_events(self._monitor):
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                self._failed_handshakes, self._disconnected, self._reconnected_s = 0, False, now_s
+                self._failed_handshakes = 0
+                self._disconnected = False
+                self._reconnected_s = now_s
                 if self._broken:  # otherwise it is an additional stream
                     self._broken = False
-                    self.spoke.lost(now_s)
+                    self.protocol.lost(now_s)
             elif event == zmq.EVENT_CONNECTED:
-                sockets.shallow(value)
+                sockets.limit_kernel_queue(value)
             elif event == zmq.EVENT_DISCONNECTED:
                 self._broken = True
-                self._disconnected, self.spoke.last_said = True, ""
+                self._disconnected = True
+                self.protocol.last_said = ""
             elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self.own is not None:
                 raise Refused(
                     "this node's key is not authorised. On the server, run: "
@@ -390,9 +401,9 @@ class Worker:
         """Send heartbeats, whatever the main thread is doing."""
         with self._make_socket() as socket:
             socket.linger = 0
-            sockets.connected(socket, self._way.endpoint)
-            while not self._stop.wait(self.spoke.liveness.heartbeat_s):
-                if (frames := self.spoke.pulse) is not None:
+            sockets.connect(socket, self._route.endpoint)
+            while not self._stop.wait(self.protocol.liveness.heartbeat_s):
+                if (frames := self.protocol.heartbeat) is not None:
                     try:
                         socket.send_multipart(frames, zmq.NOBLOCK)
                     except zmq.Again:
@@ -402,7 +413,7 @@ class Worker:
                     self._forgotten = True
 
 
-def built(text: str, device: str) -> tuple[Runner, dict[str, Kind]]:
+def build_from_welcome(text: str, device: str) -> tuple[Runner, dict[str, Kind]]:
     """Return the runner and the message kinds for the experiment in the TOML ``text``."""
     from offbeat.runtime.experiment.loading import for_worker
 
@@ -420,4 +431,4 @@ def built(text: str, device: str) -> tuple[Runner, dict[str, Kind]]:
         sys.modules["torch"].set_num_threads(1)
     x = task.initial(table["seed"])
     moments_stay = table.get("clock") != "virtual" and not table["record"].get("moments", True)
-    return Runner(task, work), of_work(task, x, work, moments_stay)
+    return Runner(task, work), make_work_kinds(task, x, work, moments_stay)

@@ -11,7 +11,7 @@ import offbeat
 from offbeat.algorithms.server import ALGORITHMS
 from offbeat.runtime.cli import commands as cli
 from offbeat.runtime.cli.new import new
-from offbeat.runtime.engines.zmq.worker import built
+from offbeat.runtime.engines.zmq.worker import build_from_welcome
 
 RUN = {"task": "quadratic(5)", "fleet": 4, "stop": {"steps": 40}}
 PARTS = """
@@ -123,10 +123,10 @@ def test_a_remote_worker_does_not_need_the_methods_file(mine):
     """Only the server runs the method. A task in a file would have to run, so it is refused."""
     text = offbeat.run(algorithm="mine.py:Mine", **RUN).experiment.toml()
     Path("mine.py").unlink()
-    assert built(text, "cpu")[0].task.dim == 5
+    assert build_from_welcome(text, "cpu")[0].task.dim == 5
     Path("mine.py").write_text(PARTS)
     text = offbeat.run("mine.py:bowl", "pure", 4, stop={"steps": 3}).experiment.toml()
     with pytest.raises(
         offbeat.ConfigError, match=r"mine.py is a Python file, and settings from another"
     ):
-        built(text, "cpu")
+        build_from_welcome(text, "cpu")

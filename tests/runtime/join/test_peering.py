@@ -13,8 +13,8 @@ from loops import digits_loop, free_port, little, together
 
 import offbeat
 from offbeat.core.errors import ComputeError
-from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
 from offbeat.runtime.engines.zmq.peer import PeerProcess
+from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
 from offbeat.runtime.experiment.loading import read
 from offbeat.runtime.report import report
 from offbeat.workers.tasks import TASKS
@@ -230,4 +230,9 @@ def test_the_command_cannot_be_a_node_of_loops(tmp_path):
     address, hosts = written(tmp_path, EXTERNAL, "dsgd(lr=1.0)")
     (experiment,) = read(Path(address))
     with pytest.raises(offbeat.ConfigError, match="gossip needs no server"):
-        PeerProcess(alone(experiment), [PeerAddress(*s) for s in hosts.items()], 0, tmp_path / "n0")
+        PeerProcess(
+            make_standalone(experiment),
+            [PeerAddress(*s) for s in hosts.items()],
+            0,
+            tmp_path / "n0",
+        )

@@ -16,9 +16,9 @@ from offbeat.core.errors import ComputeError, Refused
 from offbeat.runtime.api import api
 from offbeat.runtime.compute.flat import FlatParameters, map_parameter_names
 from offbeat.runtime.engines.zmq.protocol.messages import Welcome
-from offbeat.runtime.engines.zmq.worker import built
+from offbeat.runtime.engines.zmq.worker import build_from_welcome
 from offbeat.runtime.experiment.loading import from_table
-from offbeat.runtime.join.client import Courier
+from offbeat.runtime.join.client import BackgroundClient
 from offbeat.runtime.report import report
 from offbeat.workers.tasks import TASKS
 
@@ -303,7 +303,9 @@ def test_no_server():
 
 def test_a_server_with_other_work():
     like, table = np.zeros(3, np.float32), {"work": {"name": "local-steps"}}
-    courier = Courier("tcp://127.0.0.1:1", "me", None, like, "", lambda n: np.empty(n, np.uint8))
+    courier = BackgroundClient(
+        "tcp://127.0.0.1:1", "me", None, like, "", lambda n: np.empty(n, np.uint8)
+    )
     welcome = Welcome(1, 1, 0, 1.0, tomli_w.dumps(table), "")
     with pytest.raises(offbeat.ConfigError, match='needs work = "own-loop'):
         courier._build(welcome)
@@ -313,7 +315,7 @@ def test_a_server_with_other_work():
 def test_the_command_that_joins_is_told_to_be_a_loop():
     text = tomli_w.dumps({"work": {"name": "own-loop"}})
     with pytest.raises(offbeat.ConfigError, match=r"join it from one, with offbeat\.join"):
-        built(text, "cpu")
+        build_from_welcome(text, "cpu")
 
 
 def test_steps_outside_of_a_run():

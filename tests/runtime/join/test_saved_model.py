@@ -12,8 +12,8 @@ from saved_loops import STEPS, TASK, assert_complete, make_model, train
 
 import offbeat
 from offbeat.core import model_state
-from offbeat.runtime.engines.zmq.alike import PeerAddress, alone
 from offbeat.runtime.engines.zmq.peer import PeerProcess
+from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
 from offbeat.runtime.experiment.loading import from_table
 
 PATIENT = {"patience_s": 20.0}
@@ -142,11 +142,17 @@ def test_peers_of_a_built_in_torch_task_save_a_complete_model(tmp_path):
     }
     seats = [PeerAddress(f"n{i}", f"tcp://127.0.0.1:{free_port()}") for i in range(2)]
     peers = [
-        PeerProcess(alone(from_table(table)[0]), seats, i, tmp_path / f"n{i}", suspect_after_s=10.0)
+        PeerProcess(
+            make_standalone(from_table(table)[0]),
+            seats,
+            i,
+            tmp_path / f"n{i}",
+            suspect_after_s=10.0,
+        )
         for i in range(2)
     ]
     try:
-        assert together(*(peer.attend for peer in peers)) == ["steps", "steps"]
+        assert together(*(peer.serve for peer in peers)) == ["steps", "steps"]
     finally:
         for peer in peers:
             peer.close()

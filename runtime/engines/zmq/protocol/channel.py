@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 WINDOW = 64  # the most messages in flight, and the most that are buffered out of order
-MOST_QUEUED = 2**16  # messages waiting for room in the window
+MAX_QUEUED = 2**16  # messages waiting for room in the window
 AHEAD = 1  # messages queued on each stream, if a channel uses several
 FEED_S = 0.005  # between checks for room on such streams
 MAX_BACKOFF = 16  # the longest retransmission timeout, as a multiple of the first
@@ -43,7 +43,7 @@ class ReliableChannel(Generic[T]):
     """
 
     def __init__(
-        self, *, resend_s: float, ack_s: float = 0.05, max_queued: int = MOST_QUEUED
+        self, *, resend_s: float, ack_s: float = 0.05, max_queued: int = MAX_QUEUED
     ) -> None:
         self._max_queued = max_queued
         self._initial_timeout_s = resend_s
@@ -95,7 +95,7 @@ class ReliableChannel(Generic[T]):
             raise Full(f"{self._max_queued} messages are waiting for the other side")
         self._queue.append(item)
 
-    def out(self, now_s: float, limit: int = WINDOW) -> list[tuple[int, T]]:
+    def pop_due(self, now_s: float, limit: int = WINDOW) -> list[tuple[int, T]]:
         """Return up to ``limit`` (sequence number, message) pairs to transmit now.
 
         Retransmissions come first. The caller sends ``acknowledged`` with each message.
@@ -168,7 +168,8 @@ class ReliableChannel(Generic[T]):
         for _ in range(count):
             self._in_flight.popleft()
         if self._base < self._recover_until:
-            first, end = acknowledged + 1, self._to_resend.stop
+            first = acknowledged + 1
+            end = self._to_resend.stop
             if first >= end:  # later messages may be lost too, so retransmit twice as many
                 end = min(first + 2 * count, self._recover_until + 1)
             self._to_resend = range(max(first, self._to_resend.start), end)

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from offbeat.runtime.compute.jobs import select_model_part
 from offbeat.runtime.compute.moments import replace_with_stamps
 from offbeat.runtime.engines.zmq.protocol.wire import (
-    MOST_ARRAYS,
-    MOST_STREAMS,
+    MAX_ARRAYS,
+    MAX_STREAMS,
     PIECE_BYTES,
     ArraySpec,
     Counter,
@@ -26,16 +26,16 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import SENT
 from offbeat.workers.work.contract import Kept, OwnLoop, Work
 
-MOST_TEXT = 2**17
+MAX_TEXT = 2**17
 # Prefixes of array names, of equal length.
 KEPT = "kept."  # worker state
 NOTE = "note."  # server inputs
 
 GATHERING, SAVED, RUNNING, DONE, LEFT = range(5)  # the stages of a peer
-LEAST_ENTRIES = 4  # the size of a handshake's header, which may exceed a tiny model
-Text = Annotated[str, Meta(max_length=MOST_TEXT)]
+MIN_ENTRIES = 4  # the size of a handshake's header, which may exceed a tiny model
+Text = Annotated[str, Meta(max_length=MAX_TEXT)]
 Seconds = Annotated[float, Meta(ge=0, lt=1e9)]
-Streams = Annotated[int, Meta(ge=1, le=MOST_STREAMS)]
+Streams = Annotated[int, Meta(ge=1, le=MAX_STREAMS)]
 
 
 # Every release must be able to read the hello and the refusal of every other, so that both sides
@@ -72,7 +72,7 @@ class Refusal(Struct, array_like=True, frozen=True, gc=False):
     """Another process has taken its place."""
 
 
-class Again(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+class RejoinRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """The server does not know the sender, which must send ``Hello`` again."""
 
     server: Counter = 0
@@ -88,7 +88,7 @@ class Ready(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc
     """Whether the worker needs the model with every job, because it does not keep it."""
 
 
-class Pulse(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+class WorkerHeartbeat(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """A heartbeat. Its header carries an acknowledgement."""
 
 
@@ -151,7 +151,7 @@ class Notice(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, g
     """Whether the run has ended because of it."""
 
 
-class Ask(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+class StatusRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """A request for the run's status."""
 
 
@@ -161,12 +161,12 @@ class Status(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, g
     text: Text
 
 
-GREETING = {
+HANDSHAKE_KINDS = {
     "hello": Kind(Hello, stranger=True),
     "welcome": Kind(Welcome, stranger=True),
     "refusal": Kind(Refusal, stranger=True),
-    "again": Kind(Again, stranger=True),
-    "ask": Kind(Ask, stranger=True),
+    "again": Kind(RejoinRequest, stranger=True),
+    "ask": Kind(StatusRequest, stranger=True),
     "status": Kind(Status, stranger=True),
     "over": Kind(Over, stranger=True),
 }
@@ -177,7 +177,9 @@ LOOP_KINDS = {
 }
 
 
-def of_work(task: Task, x: NDArray, work: Work, moments_stay: bool = False) -> dict[str, Kind]:
+def make_work_kinds(
+    task: Task, x: NDArray, work: Work, moments_stay: bool = False
+) -> dict[str, Kind]:
     """Return the message kinds of a run with models like ``x [d]`` and the given work."""
     kept = (
         replace_with_stamps(work, work.init_state(1, x)) if moments_stay else work.init_state(1, x)
@@ -214,9 +216,9 @@ def kinds(
     update = ArraySpec(x.dtype.str, (update_size or x.size,))
     for name, shape in (input_shapes or {}).items():
         optional[NOTE + name] = ArraySpec(x.dtype.str, shape, optional=True)
-    return GREETING | {
+    return HANDSHAKE_KINDS | {
         "ready": Kind(Ready),
-        "pulse": Kind(Pulse),
+        "pulse": Kind(WorkerHeartbeat),
         "work": Kind(JobMessage, {"x": replace(model, optional=True), **optional}),
         "cancel": Kind(Cancel),
         "result": Kind(ResultMessage, {"payload": update, **rows}),
@@ -238,7 +240,7 @@ def manifest(kinds: Mapping[str, Kind]) -> str:
 # -- Between peers ---------------------------------------------------------------------------------
 
 
-class Beat(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+class PeerHeartbeat(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """A heartbeat between peers."""
 
     number: Natural
@@ -258,13 +260,13 @@ class Beat(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=
     """Whether the sender is joining and has no model yet."""
 
 
-class Said(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+class GossipMessage(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """A gossip node's message of kind ``what``. Array "k" is item k; a missing one is None."""
 
     what: Name
     number: Annotated[int, Meta(ge=-1, lt=2**53)]
     serial: Natural
-    items: Annotated[int, Meta(ge=0, le=MOST_ARRAYS)]
+    items: Annotated[int, Meta(ge=0, le=MAX_ARRAYS)]
 
 
 class Config(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -273,14 +275,14 @@ class Config(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, g
     text: Text
 
 
-class Watch(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+class ReportRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """A driver's ``commands`` (JSON) and a request for a report. Repeating it has no effect."""
 
     question: Natural
     commands: Text
 
 
-class Told(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+class ReportChunk(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """The part of a report that starts at byte ``offset``."""
 
     question: Natural
@@ -288,20 +290,22 @@ class Told(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=
     last: bool
 
 
-WATCHING = {
-    "watch": Kind(Watch, stranger=True),
-    "told": Kind(Told, {"part": ArraySpec("|u1", (PIECE_BYTES,), loose=True)}, stranger=True),
+REPORT_KINDS = {
+    "watch": Kind(ReportRequest, stranger=True),
+    "told": Kind(
+        ReportChunk, {"part": ArraySpec("|u1", (PIECE_BYTES,), loose=True)}, stranger=True
+    ),
 }
 
 
-def spoken(x: NDArray) -> dict[str, Kind]:
+def make_peer_kinds(x: NDArray) -> dict[str, Kind]:
     """Return the message kinds between peers with models like ``x [d]``."""
-    item = ArraySpec(x.dtype.str, (max(x.size, LEAST_ENTRIES),), optional=True, loose=True)
-    items = {str(index): item for index in range(MOST_ARRAYS)}
+    item = ArraySpec(x.dtype.str, (max(x.size, MIN_ENTRIES),), optional=True, loose=True)
+    items = {str(index): item for index in range(MAX_ARRAYS)}
     return {
-        **WATCHING,
-        "beat": Kind(Beat, stranger=True),
-        "said": Kind(Said, items),
+        **REPORT_KINDS,
+        "beat": Kind(PeerHeartbeat, stranger=True),
+        "said": Kind(GossipMessage, items),
         "config": Kind(Config, stranger=True),
-        **{kind: GREETING[kind] for kind in ("ask", "status", "refusal")},
+        **{kind: HANDSHAKE_KINDS[kind] for kind in ("ask", "status", "refusal")},
     }

@@ -12,7 +12,8 @@ _OLD_REFUSAL = re.compile(r"it runs offbeat (\S+), the server (\S+)")
 def describe_mismatch(side: str, version: str, other_side: str, other_version: str) -> str:
     """Return which versions met, and which side to upgrade to which."""
     met = f"{side} runs offbeat {version} and {other_side} runs offbeat {other_version}"
-    release, other_release = _parse_release(version), _parse_release(other_version)
+    release = _parse_release(version)
+    other_release = _parse_release(other_version)
     if release == other_release:
         return f"{met}. Install the same version on both."
     if release < other_release:

@@ -35,31 +35,31 @@ from offbeat.core.errors import ConfigError, OldIncarnation, PeerError
 from offbeat.core.logs import Note
 from offbeat.runtime.engines.zmq.protocol import messages, wire
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, Full, ReliableChannel
+from offbeat.runtime.engines.zmq.protocol.membership import GRAVE, MAX_OFFENCES, discount_stall
 from offbeat.runtime.engines.zmq.protocol.messages import DONE, GATHERING, LEFT, RUNNING, SAVED
 from offbeat.runtime.engines.zmq.protocol.mismatch import describe_mismatch
-from offbeat.runtime.engines.zmq.protocol.roster import GRAVE, MOST_OFFENCES, excuse
 from offbeat.runtime.engines.zmq.protocol.slot import (
     PROCESS,
     RESETS,
-    Fed,
     Neighbour,
+    PacedSender,
     incarnation,
     process,
 )
 from offbeat.runtime.engines.zmq.protocol.wire import (
-    MOST_NAME,
+    MAX_NAME,
     Assembly,
     Buffer,
     Header,
     Received,
     pack,
-    parcels,
+    split_message,
 )
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.channels import Item
 
-MOST_INCARNATIONS = 2**16
+MAX_INCARNATIONS = 2**16
 MAX_DIFFERENCE_LENGTH = 500  # characters of a message about differing settings
 HARMLESS = (OldIncarnation, errors.WrongRun)  # honest peers cause these too
 WAIT_S = 600.0  # for neighbours that were never heard, before a run starts without them
@@ -67,7 +67,10 @@ DIFFER_S = 3.0  # for a neighbour with the same settings, after one with other s
 LATE_S = 20.0  # that a finished peer stays for a neighbour that is being restarted
 
 # The ways in which a node can begin.
-START, RESTORE, JOIN, OVER = "start", "restore", "join", "over"
+START = "start"
+RESTORE = "restore"
+JOIN = "join"
+OVER = "over"
 
 
 class Request(NamedTuple):
@@ -79,7 +82,7 @@ class Request(NamedTuple):
     body: Any
 
 
-class PeerProtocol(Fed[Neighbour]):
+class PeerProtocol(PacedSender[Neighbour]):
     """The protocol state of one peer.
 
     Args:
@@ -125,8 +128,13 @@ class PeerProtocol(Fed[Neighbour]):
         now_s: float,
         resend_s: float | None = None,
     ) -> None:
-        self.run, self._settings, self.me, self.name = run, text, me, names[me]
-        self.liveness, self._kinds, self._may_join = liveness, kinds, joins
+        self.run = run
+        self._settings = text
+        self.me = me
+        self.name = names[me]
+        self.liveness = liveness
+        self._kinds = kinds
+        self._may_join = joins
         self._nonce = nonce
         self._resend_s = resend_s or liveness.resend_s
         self._reader = wire.Reader(run, kinds)
@@ -150,7 +158,7 @@ class PeerProtocol(Fed[Neighbour]):
         self.cuts: list[tuple[bytes, str]] = []
         self.notes: list[Note] = []
         self.counts: Counter[str] = Counter()
-        self.fate: errors.OffbeatError | None = None  # why the process must exit
+        self.error: errors.OffbeatError | None = None  # why the process must exit
         self._set_incarnation(incarnation)
 
     @property
@@ -159,7 +167,7 @@ class PeerProtocol(Fed[Neighbour]):
         return self.standing >= RUNNING
 
     def _set_incarnation(self, incarnation: int) -> None:
-        if incarnation >= MOST_INCARNATIONS:
+        if incarnation >= MAX_INCARNATIONS:
             raise ConfigError(f"{self.name} was started {incarnation} times; give it a new name")
         self.incarnation = incarnation
         for neighbour in self.neighbours.values():
@@ -221,7 +229,9 @@ class PeerProtocol(Fed[Neighbour]):
 
         A node that starts has all links open, so it gets a "down" event for each of the others.
         """
-        previous_stage, self.standing, self.blank = self.standing, RUNNING, how == JOIN
+        previous_stage = self.standing
+        self.standing = RUNNING
+        self.blank = how == JOIN
         for neighbour in self.neighbours.values():
             begins = neighbour.standing == previous_stage or (
                 neighbour.standing in (RUNNING, DONE) and neighbour.counts
@@ -244,9 +254,11 @@ class PeerProtocol(Fed[Neighbour]):
         if envelope.again and neighbour.link.pending:
             return  # a slow link would otherwise carry nothing but retransmissions
         arrays = {str(k): item for k, item in enumerate(envelope.items) if item is not None}
-        body = messages.Said(envelope.kind, envelope.number, envelope.serial, len(envelope.items))
+        body = messages.GossipMessage(
+            envelope.kind, envelope.number, envelope.serial, len(envelope.items)
+        )
         try:
-            for part in parcels("said", body, arrays):
+            for part in split_message("said", body, arrays):
                 neighbour.link.send(part)
         except Full:
             fields = {"address": neighbour.name, "why": "full"}
@@ -259,7 +271,8 @@ class PeerProtocol(Fed[Neighbour]):
 
     def leave(self, stage: int, now_s: float) -> None:
         """Tell all neighbours that this peer is now in the stage DONE or LEFT."""
-        self.standing, self._left_s = stage, now_s
+        self.standing = stage
+        self._left_s = now_s
         for neighbour in self.neighbours.values():
             self._send_heartbeat(neighbour, now_s)
 
@@ -299,14 +312,14 @@ class PeerProtocol(Fed[Neighbour]):
         who = neighbour.name if neighbour else "an unknown sender"
         fields = {"member": neighbour and neighbour.name, "reason": error.name, "why": str(error)}
         if (
-            neighbour is None or neighbour.offences % MOST_OFFENCES == 0
+            neighbour is None or neighbour.offences % MAX_OFFENCES == 0
         ):  # every heartbeat may repeat the error
             self.notes.append(Note("rejected", f"{who}: {error.name}: {error}", fields))
         if neighbour is None:
             self.cuts.append((address, error.name))
             return
         neighbour.offences += 1
-        if neighbour.offences % MOST_OFFENCES == 0:
+        if neighbour.offences % MAX_OFFENCES == 0:
             self.cuts.append((address, error.name))
             self._mark_down(neighbour)
 
@@ -336,7 +349,9 @@ class PeerProtocol(Fed[Neighbour]):
         if head.run != self.run:
             if now_s >= neighbour.config_s:
                 neighbour.config_s = now_s + self.liveness.heartbeat_s
-                self._post(neighbour, parcels("config", messages.Config(self._settings))[0], 0)
+                self._post(
+                    neighbour, split_message("config", messages.Config(self._settings))[0], 0
+                )
             raise errors.WrongRun(f"{neighbour.name} runs another experiment, {head.run}")
         if head.incarnation != neighbour.theirs and not self._adopt_session(
             neighbour, address, head, now_s
@@ -352,7 +367,8 @@ class PeerProtocol(Fed[Neighbour]):
             raise OldIncarnation(f"{neighbour.name} addresses session {head.to}")
         if neighbour.standing == LEFT:
             raise OldIncarnation(f"{neighbour.name} has left")
-        neighbour.heard_s, neighbour.excused = now_s, False
+        neighbour.heard_s = now_s
+        neighbour.excused = False
         neighbour.knows, neighbour.standing = True, max(neighbour.standing, RUNNING)
         neighbour.counts = (
             neighbour.counts or not self.begun
@@ -369,7 +385,8 @@ class PeerProtocol(Fed[Neighbour]):
         self._flush(neighbour, now_s)
 
     def _deliver(self, neighbour: Neighbour, message: Received) -> None:
-        body, head = message.body, message.head
+        body = message.body
+        head = message.head
         extra = [name for name in message.arrays if int(name) >= body.items]
         if extra:
             raise errors.BadArray(f"{body.what} has {body.items} items, and one called {extra[0]}")
@@ -400,27 +417,28 @@ class PeerProtocol(Fed[Neighbour]):
         Another process must first prove that it is at the neighbour's address, by responding to
         a heartbeat that is sent there.
         """
-        session, is_other_process = (
-            head.incarnation,
-            process(head.incarnation) != process(neighbour.theirs),
-        )
+        session = head.incarnation
+        is_other_process = process(head.incarnation) != process(neighbour.theirs)
         if is_other_process and head.to != neighbour.mine:
             self._send_heartbeat(neighbour, now_s, session)
             if process(session) != process(neighbour.rival):
-                neighbour.rival, neighbour.rival_s = session, now_s
+                neighbour.rival = session
+                neighbour.rival_s = now_s
             elif (
                 neighbour.heard_s > neighbour.rival_s + self.liveness.down_after_s
             ):  # the known one is alive
                 why = f"another process is connected as {neighbour.name}"
                 self.notes.append(Note("refused", f"{why}; a second one is refused", {"why": why}))
-                (encoded,) = parcels("refusal", messages.Refusal(session, why, -1.0))
+                (encoded,) = split_message("refusal", messages.Refusal(session, why, -1.0))
                 self.answers.append((address, self._pack(neighbour, encoded, session)))
             return False
         if session < neighbour.theirs:
             neighbour.beat_s = -np.inf  # tell it the current session at once
             raise OldIncarnation(f"{neighbour.name} uses the old session {session}")
         if is_other_process:
-            neighbour.before, neighbour.since, neighbour.beats = neighbour.theirs, 0, 0
+            neighbour.before = neighbour.theirs
+            neighbour.since = 0
+            neighbour.beats = 0
         neighbour.theirs = session
         neighbour.standing = GATHERING
         if neighbour.up:
@@ -439,13 +457,13 @@ class PeerProtocol(Fed[Neighbour]):
         neighbour = self.neighbours[number]
         if isinstance(refusal, messages.Refusal) and refusal.nonce == neighbour.mine:
             error_class = errors.Fenced if self.begun else errors.Refused
-            self.fate = error_class(
+            self.error = error_class(
                 f"{neighbour.name} reports that {refusal.why}, and cannot reach this one. Stop one of "
                 "them, or give it the name and address of another node."
             )
 
     def _on_heartbeat(
-        self, neighbour: Neighbour, beat: messages.Beat, head: Header, now_s: float
+        self, neighbour: Neighbour, beat: messages.PeerHeartbeat, head: Header, now_s: float
     ) -> None:
         if beat.number <= neighbour.beats:
             raise OldIncarnation(f"{neighbour.name} has sent a newer heartbeat")
@@ -455,13 +473,12 @@ class PeerProtocol(Fed[Neighbour]):
                 self._on_rival(neighbour, incarnation(rival))
         if head.to == neighbour.mine and head.acknowledged:
             neighbour.link.acknowledge(head.acknowledged, now_s)
-        neighbour.standing, neighbour.counts, neighbour.round = (
-            beat.standing,
-            beat.counts,
-            beat.round,
-        )
+        neighbour.standing = beat.standing
+        neighbour.counts = beat.counts
+        neighbour.round = beat.round
         neighbour.blank = beat.blank
-        neighbour.heard_s, neighbour.excused = now_s if beat.standing != LEFT else -np.inf, False
+        neighbour.heard_s = now_s if beat.standing != LEFT else -np.inf
+        neighbour.excused = False
         neighbour.knows = beat.hears and beat.known == neighbour.mine
         if neighbour.up and not neighbour.knows and beat.known == neighbour.mine:
             self._mark_down(neighbour)  # it no longer hears this peer
@@ -473,7 +490,7 @@ class PeerProtocol(Fed[Neighbour]):
             if theirs >= self.incarnation:
                 self._set_incarnation(theirs + 1)
         elif theirs > self.incarnation:
-            self.fate = errors.Fenced(
+            self.error = errors.Fenced(
                 f"{neighbour.name} knows a newer process as {self.name}, so this one exits"
             )
 
@@ -483,7 +500,8 @@ class PeerProtocol(Fed[Neighbour]):
         """Record how the settings of ``neighbour`` differ from this peer's."""
         if head.run == self.run:
             return
-        mine, theirs = self._settings.splitlines(), config.text.splitlines()
+        mine = self._settings.splitlines()
+        theirs = config.text.splitlines()
         only_mine = ", ".join(line for line in mine if line not in theirs) or "nothing"
         only_theirs = ", ".join(line for line in theirs if line not in mine) or "nothing"
         text = f"here {only_mine}; there {only_theirs}"
@@ -492,7 +510,7 @@ class PeerProtocol(Fed[Neighbour]):
         versions = [lines[0].partition("offbeat ")[2] for lines in (mine, theirs) if lines]
         if len(versions) == 2 and all(versions) and versions[0] != versions[1]:
             text = reason = describe_mismatch(
-                self.name, versions[0], neighbour.name, versions[1][:MOST_NAME]
+                self.name, versions[0], neighbour.name, versions[1][:MAX_NAME]
             )
         if self._differs is None:
             self._differs = now_s, reason
@@ -502,8 +520,9 @@ class PeerProtocol(Fed[Neighbour]):
 
     def tick(self, now_s: float) -> None:
         """Detect failed neighbours, and send due heartbeats and retransmissions."""
-        checked_s, self._checked_s = self._checked_s, now_s
-        excuse(self.neighbours.values(), checked_s, now_s, self.liveness)
+        checked_s = self._checked_s
+        self._checked_s = now_s
+        discount_stall(self.neighbours.values(), checked_s, now_s, self.liveness)
         for neighbour in self.neighbours.values():
             self._update_link(neighbour, now_s)
             self._flush(neighbour, now_s)
@@ -512,7 +531,7 @@ class PeerProtocol(Fed[Neighbour]):
         if self._differs is not None and not self.begun and self.alone(now_s):
             since_s, difference = self._differs
             if now_s - since_s > DIFFER_S:
-                self.fate = ConfigError(difference)
+                self.error = ConfigError(difference)
 
     def lost(self, number: int, now_s: float) -> None:
         """Retransmit what was in flight to neighbour ``number``, whose connection was replaced."""
@@ -567,7 +586,8 @@ class PeerProtocol(Fed[Neighbour]):
         if neighbour.up and self.begun and self.standing < DONE:  # a finished node takes no events
             self.events.append(("down", neighbour.number))
             self.counts["down"] += 1
-        neighbour.up, neighbour.since = False, 0
+        neighbour.up = False
+        neighbour.since = 0
         neighbour.mine += 1
         self._reset_channel(neighbour)
 
@@ -580,7 +600,7 @@ class PeerProtocol(Fed[Neighbour]):
             )
             neighbour.link.owes(np.inf)  # the heartbeat carries the acknowledgement
         self._beats += 1
-        body = messages.Beat(
+        body = messages.PeerHeartbeat(
             number=self._beats,
             known=neighbour.theirs,
             before=neighbour.before,
@@ -590,11 +610,11 @@ class PeerProtocol(Fed[Neighbour]):
             round=self.round,
             blank=self.blank,
         )
-        (encoded,) = parcels("beat", body)
+        (encoded,) = split_message("beat", body)
         self._post(neighbour, encoded, 0, to)
 
     def _flush(self, neighbour: Neighbour, now_s: float) -> None:
-        for sequence, encoded in neighbour.link.out(now_s, self.room(neighbour.number)):
+        for sequence, encoded in neighbour.link.pop_due(now_s, self.room(neighbour.number)):
             self._post(neighbour, encoded, sequence)
         if neighbour.link.open:
             self.held |= {neighbour}

@@ -23,17 +23,17 @@ from offbeat.runtime.compute.backend import ComputeEvent, JobFailed, ProcessLost
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.protocol import messages, wire
 from offbeat.runtime.engines.zmq.protocol.channel import Full, ReliableChannel
-from offbeat.runtime.engines.zmq.protocol.mismatch import describe_mismatch
-from offbeat.runtime.engines.zmq.protocol.roster import (
+from offbeat.runtime.engines.zmq.protocol.membership import (
     GRAVE,
-    MOST_OFFENCES,
-    MOST_STRIKES,
-    JobBook,
+    MAX_OFFENCES,
+    MAX_STRIKES,
+    JobTable,
     Member,
-    NotNow,
-    Roster,
+    MembershipTable,
+    RetryLater,
 )
-from offbeat.runtime.engines.zmq.protocol.slot import Fed
+from offbeat.runtime.engines.zmq.protocol.mismatch import describe_mismatch
+from offbeat.runtime.engines.zmq.protocol.slot import PacedSender
 from offbeat.runtime.experiment.engines import Liveness
 
 SERVER = "server"  # its node name
@@ -43,7 +43,7 @@ HARMLESS = (errors.OldIncarnation, errors.StaleJob, errors.NotFinite)  # honest 
 NOT_FINITE = (
     "the server rejected this worker's update to the model of step {step}: it is not finite (NaN "
     "or infinity), and another worker repeats the job. Lower the learning rate or clip the "
-    f"gradients; a worker is dismissed after {MOST_STRIKES} such updates in a row."
+    f"gradients; a worker is dismissed after {MAX_STRIKES} such updates in a row."
 )
 SAME_BATCHES = (
     "workers {one} and {other} sent identical updates, so they train on the same batches and one "
@@ -51,7 +51,7 @@ SAME_BATCHES = (
 )
 
 
-class ServerProtocol(Fed[Member]):
+class ServerProtocol(PacedSender[Member]):
     """The server of one run.
 
     Args:
@@ -83,14 +83,20 @@ class ServerProtocol(Fed[Member]):
         package: str,
         resend_s: float | None = None,
     ) -> None:
-        self.run, self.incarnation, self.liveness = run, incarnation, liveness
+        self.run = run
+        self.incarnation = incarnation
+        self.liveness = liveness
         self.outbox: list[tuple[bytes, list[wire.Buffer]]] = []
-        self._experiment, self._kinds, self._package = experiment, kinds, package
-        self._manifest, self._resend_s = messages.manifest(kinds), resend_s or liveness.resend_s
+        self._experiment = experiment
+        self._kinds = kinds
+        self._package = package
+        self._manifest = messages.manifest(kinds)
+        self._resend_s = resend_s or liveness.resend_s
         self._reader = wire.Reader(run, kinds)
         self._is_stateful = any(name.startswith(messages.KEPT) for name in kinds["work"].arrays)
-        self.roster, self.jobs = Roster(slots, liveness), JobBook[Job]()
-        self.members = self.roster.members
+        self.membership = MembershipTable(slots, liveness)
+        self.jobs = JobTable[Job]()
+        self.members = self.membership.members
         self._slots: list[Member | None] = [None] * slots  # the members that are ready
         self.events: list[ComputeEvent] = [
             ProcessLost(slot, "nobody has joined yet") for slot in range(slots)
@@ -175,7 +181,7 @@ class ServerProtocol(Fed[Member]):
     def status(self, now_s: float) -> dict[str, Any]:
         """Return the run's status."""
         members = sorted(self.members.values(), key=lambda member: member.slot)
-        suspected = {member for member in members if self.roster.suspects(member, now_s)}
+        suspected = {member for member in members if self.membership.suspects(member, now_s)}
         alive = [member for member in members if member.ready and member not in suspected]
         results = self.jobs.counts["accepted"]
         return {
@@ -183,7 +189,7 @@ class ServerProtocol(Fed[Member]):
             "duplicates": sum(member.link.duplicates for member in members),
             "run": self.run,
             "incarnation": self.incarnation,
-            "slots": self.roster.slots,
+            "slots": self.membership.slots,
             "jobs": results,
             "out": len(self.jobs.outstanding),
             "step": self._newest_step,
@@ -233,14 +239,14 @@ class ServerProtocol(Fed[Member]):
             if head.kind == "hello":  # more likely a mistake than an attack
                 self.counts[errors.WrongNode.name] += 1
                 why = f"its key is listed as {node}, but it is named {head.node}. Use one name."
-                self._refuse(address, node, message.body.nonce, NotNow(why, None))
+                self._refuse(address, node, message.body.nonce, RetryLater(why, None))
                 return
             raise errors.WrongNode(f"{node} claims to be {head.node}")
         if head.kind == "hello":
             self._on_hello(address, head, message.body, now_s)
             return
         if head.kind == "ask":
-            if why := self.roster.quarantined.get(node or ""):
+            if why := self.membership.quarantined.get(node or ""):
                 raise errors.WrongNode(why)
             if now_s >= self._status_expires_s:  # cached, so that frequent requests cost little
                 self._status_expires_s = now_s + self.liveness.tick_s
@@ -253,11 +259,11 @@ class ServerProtocol(Fed[Member]):
             self._request_rejoin(address, head)
             raise errors.OldIncarnation(f"{head.node} addresses server incarnation {head.to}")
         try:
-            member = self.roster.find(head.node, head.incarnation)
+            member = self.membership.find(head.node, head.incarnation)
         except errors.OldIncarnation:
             self._request_rejoin(address, head)
             raise
-        self.roster.heard(member, now_s)
+        self.membership.heard(member, now_s)
         if head.kind == "pulse" and head.sequence == 0:
             if head.acknowledged:  # then it is from the main connection, not the heartbeat thread
                 member.at(address, now_s)
@@ -301,16 +307,17 @@ class ServerProtocol(Fed[Member]):
         try:
             if hello.package != self._package:
                 why = describe_mismatch("the worker", hello.package, "the server", self._package)
-                raise NotNow(why, None)
-            member = self.roster.hello(head.node, hello.nonce, now_s)
-        except NotNow as refusal:
+                raise RetryLater(why, None)
+            member = self.membership.hello(head.node, hello.nonce, now_s)
+        except RetryLater as refusal:
             self._refuse(address, head.node, hello.nonce, refusal)
             return
         if not member.address:
             ack_s = self.liveness.tick_s
             member.link = ReliableChannel(resend_s=self._resend_s, ack_s=ack_s)
             member.assembly = wire.Assembly(self._kinds)
-            member.address, member.where = address, hello.where
+            member.address = address
+            member.where = hello.where
             member.most_streams = hello.streams
             self.counts["joined"] += 1
         member.at(address, now_s)
@@ -324,9 +331,10 @@ class ServerProtocol(Fed[Member]):
         )
         self._send_unreliably(address, "welcome", welcome, 0)
 
-    def _refuse(self, address: bytes, node: str, nonce: int, refusal: NotNow) -> None:
+    def _refuse(self, address: bytes, node: str, nonce: int, refusal: RetryLater) -> None:
         """Send a refusal, and log it if it is permanent."""
-        why, retry_s = refusal.why, refusal.retry_s
+        why = refusal.why
+        retry_s = refusal.retry_s
         if retry_s is None:
             fields = {"member": node, "why": why}
             self.notes.append(Note("refused", f"{node} was refused: {why}", fields))
@@ -337,17 +345,20 @@ class ServerProtocol(Fed[Member]):
 
     def _request_rejoin(self, address: bytes, head: wire.Header) -> None:
         """Tell an unknown sender to rejoin, as after a restart, a partition or a long stall."""
-        if self.roster.replaced(head.node, head.incarnation) and head.to == self.incarnation:
+        if self.membership.replaced(head.node, head.incarnation) and head.to == self.incarnation:
             why = f"another process joined as {head.node}"
             self._send_unreliably(
                 address, "refusal", messages.Refusal(0, why, -1.0, True), head.incarnation
             )
         else:
-            self._send_unreliably(address, "again", messages.Again(head.to), head.incarnation)
+            self._send_unreliably(
+                address, "again", messages.RejoinRequest(head.to), head.incarnation
+            )
 
     def _on_message(self, member: Member, message: wire.Received, now_s: float) -> None:
         """Handle a complete message from a member."""
-        kind, body = message.head.kind, message.body
+        kind = message.head.kind
+        body = message.body
         if kind == "result":
             self._on_result(member, message, now_s)
         elif kind == "attachment":
@@ -365,7 +376,11 @@ class ServerProtocol(Fed[Member]):
         elif kind == "leave":
             link = member.link
             self._send_unreliably(
-                member.address, "pulse", messages.Pulse(), member.incarnation, link.acknowledged
+                member.address,
+                "pulse",
+                messages.WorkerHeartbeat(),
+                member.incarnation,
+                link.acknowledged,
             )
             self._remove(member, body.why, "left")
         elif kind != "pulse":
@@ -380,7 +395,8 @@ class ServerProtocol(Fed[Member]):
             self._send_unreliably(member.address, "refusal", refusal, member.incarnation)
             self._remove(member, why)
         elif not member.ready:
-            member.ready, member.forgets = True, ready.forgets
+            member.ready = True
+            member.forgets = ready.forgets
             member.takes_notices = frozen is not None
             self._slots[member.slot] = member
             self.events.append(ProcessReady(member.slot))
@@ -416,7 +432,9 @@ class ServerProtocol(Fed[Member]):
         return ""
 
     def _on_result(self, member: Member, message: wire.Received, now_s: float) -> None:
-        body, buffers, constants = message.body, None, None
+        body = message.body
+        buffers = None
+        constants = None
         if member.attachments:
             try:
                 buffers, constants = self._open_attachments(member)
@@ -460,7 +478,8 @@ class ServerProtocol(Fed[Member]):
 
     def _open_attachments(self, member: Member) -> tuple[model_state.Arrays | None, bytes | None]:
         """Return the buffers and the constants that came ahead of a result."""
-        files, member.attachments = member.attachments, {}
+        files = member.attachments
+        member.attachments = {}
         buffers = (
             model_state.decode_buffers(bytes(files["buffers"])) if "buffers" in files else None
         )
@@ -495,7 +514,9 @@ class ServerProtocol(Fed[Member]):
         others = [
             other
             for other in self._slots
-            if other is not None and other is not member and not self.roster.suspects(other, now_s)
+            if other is not None
+            and other is not member
+            and not self.membership.suspects(other, now_s)
         ]
         if self._is_stateful or not others:  # a stateful job cannot move to another worker
             return False
@@ -510,8 +531,8 @@ class ServerProtocol(Fed[Member]):
         if suspect is None or (member := self.members.get(suspect)) is None:
             return
         member.strikes += 1
-        if member.strikes >= MOST_STRIKES:
-            why = f"{suspect} is banned: {MOST_STRIKES} results in a row were not finite"
+        if member.strikes >= MAX_STRIKES:
+            why = f"{suspect} is banned: {MAX_STRIKES} results in a row were not finite"
             self._ban(member, why)
 
     # -- Removing members ------------------------------------------------------------------------
@@ -528,7 +549,7 @@ class ServerProtocol(Fed[Member]):
         fields = {"member": node or None, "reason": error.name, "why": str(error)}
         self.notes.append(Note("rejected", text, fields))
         if isinstance(error, errors.WrongRun):
-            self._send_unreliably(address, "again", messages.Again(), 0)
+            self._send_unreliably(address, "again", messages.RejoinRequest(), 0)
         elif isinstance(error, errors.WrongVersion):
             self._send_unreliably(address, "refusal", messages.Refusal(0, str(error), -1.0), 0)
         elif member is None:
@@ -537,7 +558,7 @@ class ServerProtocol(Fed[Member]):
             return
         member.offences += 1
         self._flush(member, now_s)
-        if member.offences >= MOST_OFFENCES or isinstance(error, errors.WrongNode):
+        if member.offences >= MAX_OFFENCES or isinstance(error, errors.WrongNode):
             why = f"{member.node} is banned: {member.offences} invalid messages ({error})"
             self._ban(member, why)
 
@@ -547,7 +568,7 @@ class ServerProtocol(Fed[Member]):
         return next((one for one in self.members.values() if address in one.streams), None)
 
     def _ban(self, member: Member, why: str) -> None:
-        self.roster.quarantined[member.node] = why
+        self.membership.quarantined[member.node] = why
         self._dismiss(member, why)
 
     def _dismiss(self, member: Member, why: str) -> None:
@@ -563,7 +584,7 @@ class ServerProtocol(Fed[Member]):
 
     def _remove(self, member: Member, why: str, event: str = "gone") -> None:
         """Remove ``member`` and take back its jobs."""
-        self.roster.drop(member)
+        self.membership.drop(member)
         self.held -= {member}
         jobs = self.jobs.release(member)
         self.counts["jobs_released"] += len(jobs)
@@ -584,7 +605,7 @@ class ServerProtocol(Fed[Member]):
 
     def tick(self, now_s: float) -> None:
         """Retransmit unacknowledged messages, and remove members that have been silent."""
-        for member in self.roster.silent(now_s):
+        for member in self.membership.silent(now_s):
             why = f"it was silent for {now_s - member.heard_s:.1f} s"
             self._remove(member, why)
         for member in self.members.values():
@@ -598,7 +619,7 @@ class ServerProtocol(Fed[Member]):
         self, address: bytes, kind: str, body: Struct, to: int, acknowledged: int = 0
     ) -> None:
         """Send a message without a sequence number, so it is not retransmitted."""
-        (encoded,) = wire.parcels(kind, body)
+        (encoded,) = wire.split_message(kind, body)
         self.outbox.append((address, self._pack(encoded, to, acknowledged)))
 
     def _pack(
@@ -616,7 +637,7 @@ class ServerProtocol(Fed[Member]):
     ) -> None:
         """Send a message reliably. A member whose queue is full is removed."""
         try:
-            for encoded in wire.parcels(kind, body, arrays):
+            for encoded in wire.split_message(kind, body, arrays):
                 member.link.send(encoded)
         except Full as error:
             self._remove(member, f"it does not acknowledge its messages: {error}")
@@ -625,12 +646,16 @@ class ServerProtocol(Fed[Member]):
 
     def _flush(self, member: Member, now_s: float) -> None:
         link = member.link
-        for sequence, encoded in link.out(now_s, member.room(self.unsent)):
+        for sequence, encoded in link.pop_due(now_s, member.room(self.unsent)):
             frames = self._pack(encoded, member.incarnation, link.acknowledged, sequence)
             self.outbox.append((member.turn(), frames))
         if member.most_streams > 1 and link.open:
             self.held |= {member}
         if link.owes(now_s):
             self._send_unreliably(
-                member.address, "pulse", messages.Pulse(), member.incarnation, link.acknowledged
+                member.address,
+                "pulse",
+                messages.WorkerHeartbeat(),
+                member.incarnation,
+                link.acknowledged,
             )

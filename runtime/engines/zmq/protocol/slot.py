@@ -27,7 +27,10 @@ class Member:
     """
 
     def __init__(self, node: str, slot: int, nonce: int, incarnation: int, heard_s: float) -> None:
-        self.node, self.slot, self.nonce, self.incarnation = node, slot, nonce, incarnation
+        self.node = node
+        self.slot = slot
+        self.nonce = nonce
+        self.incarnation = incarnation
         self.heard_s = heard_s  # time of its last message
         self.excused = False  # whether a stall of the server has been discounted since then
         self.spoke = False  # whether it has sent anything since the welcome
@@ -109,7 +112,7 @@ class Member:
         }
 
 
-class Fed(ABC, Generic[Remote]):
+class PacedSender(ABC, Generic[Remote]):
     """A protocol whose messages may have to wait for room on a connection's streams."""
 
     outbox: list[Any]
@@ -117,7 +120,8 @@ class Fed(ABC, Generic[Remote]):
 
     def feed(self, now_s: float) -> bool:
         """Send waiting messages that now have room; return whether the outbox has any."""
-        held, self.held = self.held, frozenset()
+        held = self.held
+        self.held = frozenset()
         for remote in held:
             self._flush(remote, now_s)
         return bool(self.outbox)
@@ -131,7 +135,9 @@ class Neighbour:
     """A neighbouring peer, as this peer knows it."""
 
     def __init__(self, number: int, name: str, session: int, assembly: Assembly) -> None:
-        self.number, self.name, self.assembly = number, name, assembly
+        self.number = number
+        self.name = name
+        self.assembly = assembly
         self.link: ReliableChannel[Frames | Received] = ReliableChannel(resend_s=1.0)
         self.address = b""  # of its messages
         self.offences = 0  # invalid messages

@@ -27,11 +27,11 @@ from offbeat.algorithms.compression.contract import decode
 from offbeat.core.errors import BadArray, BadHeader, TooLarge, UnknownKind, WrongRun, WrongVersion
 
 VERSION = 1
-MOST_HEADER = 2**18  # bytes; a welcome carries the text of an experiment
-MOST_ARRAYS = 32
-MOST_NAME = 64
-MOST_STREAMS = 16  # parallel connections of one channel
-MOST_RANK = 4
+MAX_HEADER = 2**18  # bytes; a welcome carries the text of an experiment
+MAX_ARRAYS = 32
+MAX_NAME = 64
+MAX_STREAMS = 16  # parallel connections of one channel
+MAX_RANK = 4
 INLINE_BYTES = 2**12  # 32 such arrays and a body still fit in a header
 PIECE_BYTES = 2**20
 CODED_SLACK = (1.25, 2**16)  # a compressed array may be this factor and these bytes above raw size
@@ -40,7 +40,7 @@ _NUMPY = {name: np.dtype("<u2" if name == "bf16" else name) for name in DTYPES}
 
 Body = Struct | tuple[Any, ...]  # a kind's struct, or its fields
 Buffer = Any  # bytes, bytearray, memoryview or zmq.Frame
-Name = Annotated[str, Meta(min_length=1, max_length=MOST_NAME)]
+Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME)]
 Counter = Annotated[int, Meta(ge=0, lt=2**53)]
 Memory = Callable[[int], NDArray[np.uint8]]
 """Allocates an uninitialised buffer of the given size."""
@@ -51,7 +51,7 @@ class Array(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
 
     name: Name
     dtype: Literal["<f4", "<f8", "<f2", "bf16", "<i2", "<i4", "<i8", "|u1"]
-    shape: Annotated[tuple[Counter, ...], Meta(max_length=MOST_RANK)]
+    shape: Annotated[tuple[Counter, ...], Meta(max_length=MAX_RANK)]
     codec: Literal["raw", "coded"]
     nbytes: Counter
     """The size on the wire. Above ``PIECE_BYTES`` the array is sent in pieces."""
@@ -63,7 +63,7 @@ class Header(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, g
     """The first frame of every message."""
 
     version: int
-    run: Annotated[str, Meta(max_length=MOST_NAME)]
+    run: Annotated[str, Meta(max_length=MAX_NAME)]
     node: Name
     """The sender."""
     incarnation: Counter
@@ -75,7 +75,7 @@ class Header(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, g
     acknowledged: Counter
     """The last sequence number that the sender has received without a gap."""
     kind: Name
-    arrays: Annotated[tuple[Array, ...], Meta(max_length=MOST_ARRAYS)]
+    arrays: Annotated[tuple[Array, ...], Meta(max_length=MAX_ARRAYS)]
     body: bytes
 
 
@@ -135,7 +135,7 @@ _header = msgspec.msgpack.Decoder(Header)
 PIECE = Kind(Piece)
 
 
-def parcels(
+def split_message(
     kind: str, body: Body, arrays: Mapping[str, NDArray | bytes] | None = None
 ) -> list[Frames]:
     """Encode a message, and return it followed by the pieces of its large arrays.
@@ -199,7 +199,8 @@ class Reader:
     """
 
     def __init__(self, run: str, kinds: Mapping[str, Kind]) -> None:
-        self.run, self.kinds = run, {**kinds, "piece": PIECE}
+        self.run = run
+        self.kinds = {**kinds, "piece": PIECE}
         self._bodies = {
             name: msgspec.msgpack.Decoder(kind.body) for name, kind in self.kinds.items()
         }
@@ -215,7 +216,8 @@ class Reader:
         """
         if not frames:
             raise BadHeader("a message without frames")
-        head, rest = _decode_header(frames[0]), frames[1:]
+        head = _decode_header(frames[0])
+        rest = frames[1:]
         kind = self.kinds.get(head.kind)
         if kind is None:
             raise UnknownKind(f'messages of kind "{head.kind}" are not accepted here')
@@ -240,8 +242,8 @@ class Reader:
 
 def _decode_header(frame: Buffer) -> Header:
     size = len(frame)
-    if size > MOST_HEADER:
-        raise TooLarge(f"a header of {size} bytes; at most {MOST_HEADER}")
+    if size > MAX_HEADER:
+        raise TooLarge(f"a header of {size} bytes; at most {MAX_HEADER}")
     try:
         head = _header.decode(frame)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -283,7 +285,7 @@ def _decode_arrays(
             used += 1
         if len(flat) != header.nbytes:
             raise BadArray(f"{header.name} has {len(flat)} bytes; its header says {header.nbytes}")
-        by_name[header.name] = opened(header, spec, flat)
+        by_name[header.name] = decode_array(header, spec, flat)
     if used != len(frames):
         raise BadArray(f"{head.kind} has {len(frames)} frames for {used} arrays")
     for name, spec in specs.items():
@@ -313,7 +315,7 @@ def _max_compressed_bytes(spec: ArraySpec) -> int:
     return int(factor * spec.nbytes + slack)
 
 
-def opened(header: Array, spec: ArraySpec, flat: Buffer) -> NDArray:
+def decode_array(header: Array, spec: ArraySpec, flat: Buffer) -> NDArray:
     """Return the array in ``flat``, whose header was validated; a view if it is raw and aligned."""
     if header.codec == "raw":
         array: NDArray = np.ndarray(header.shape, _NUMPY[header.dtype], flat)
@@ -326,7 +328,7 @@ def opened(header: Array, spec: ArraySpec, flat: Buffer) -> NDArray:
     return row.reshape(spec.shape)
 
 
-def blank(nbytes: int) -> NDArray[np.uint8]:
+def make_blank(nbytes: int) -> NDArray[np.uint8]:
     """Return an uninitialised buffer."""
     return np.empty(nbytes, np.uint8)
 
@@ -339,8 +341,9 @@ class Assembly:
         memory: Allocates the buffer of a large array.
     """
 
-    def __init__(self, kinds: Mapping[str, Kind], memory: Memory = blank) -> None:
-        self._kinds, self._memory = kinds, memory
+    def __init__(self, kinds: Mapping[str, Kind], memory: Memory = make_blank) -> None:
+        self._kinds = kinds
+        self._memory = memory
         self._message: Received | None = None  # the one whose pieces are arriving
         self._buffer: NDArray[np.uint8] = np.empty(0, np.uint8)
         self._filled = 0
@@ -362,7 +365,8 @@ class Assembly:
             return None
         if part is None:
             raise BadArray(f"a {message.head.kind} between the pieces of another message")
-        start, end = message.body.offset, message.body.offset + part.nbytes
+        start = message.body.offset
+        end = message.body.offset + part.nbytes
         if start != self._filled or end > len(self._buffer):
             raise BadArray(f"a piece at {start} to {end}, where {self._filled} comes next")
         self._buffer[start:end] = np.frombuffer(part, np.uint8)
@@ -372,11 +376,12 @@ class Assembly:
         whole = self._message
         header = whole.missing.pop(0)
         spec = self._kinds[whole.head.kind].arrays[header.name]
-        whole.arrays[header.name] = opened(header, spec, self._buffer.data)
+        whole.arrays[header.name] = decode_array(header, spec, self._buffer.data)
         if whole.missing:
             self._allocate_buffer()
             return None
-        self._message, self._buffer = None, np.empty(0, np.uint8)
+        self._message = None
+        self._buffer = np.empty(0, np.uint8)
         return whole
 
     def _allocate_buffer(self) -> None:

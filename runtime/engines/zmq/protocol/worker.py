@@ -27,8 +27,8 @@ from offbeat.core.model_state import Digests, encode_buffers
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, ReliableChannel
+from offbeat.runtime.engines.zmq.protocol.membership import MAX_OFFENCES
 from offbeat.runtime.engines.zmq.protocol.mismatch import complete_refusal
-from offbeat.runtime.engines.zmq.protocol.roster import MOST_OFFENCES
 from offbeat.runtime.engines.zmq.protocol.wire import (
     PIECE_BYTES,
     Assembly,
@@ -39,9 +39,9 @@ from offbeat.runtime.engines.zmq.protocol.wire import (
     Memory,
     Reader,
     Received,
-    blank,
+    make_blank,
     pack,
-    parcels,
+    split_message,
 )
 from offbeat.runtime.experiment.engines import Liveness
 
@@ -80,11 +80,9 @@ class WorkerProtocol:
         streams: int = 1,
     ) -> None:
         self._resend_s = resend_s
-        self.node, self.nonce, self._hello = (
-            node,
-            nonce,
-            messages.Hello(nonce, package, where, streams),
-        )
+        self.node = node
+        self.nonce = nonce
+        self._hello = messages.Hello(nonce, package, where, streams)
         self.run = ""
         self.incarnation = 0  # assigned by the server
         self.server = 0  # the server's incarnation
@@ -93,19 +91,19 @@ class WorkerProtocol:
         self.welcome: messages.Welcome | None = None
         self.jobs: deque[Job] = deque()
         self._taken: list[Job] = []  # being computed
-        self.fate: OffbeatError | None = None  # why it has ended
+        self.error: OffbeatError | None = None  # why it has ended
         self.why = ""  # the server's reason for "over"
         self.notices: list[str] = []
         self.outbox: list[list[Buffer]] = []
-        self.pulse: list[Buffer] | None = None
+        self.heartbeat: list[Buffer] | None = None
         self.counts: Counter[str] = Counter()
         self._offences = 0  # invalid messages from the server
         self.last_said = ""  # the server's last reason for not admitting it
-        self._kinds: Mapping[str, Kind] = messages.GREETING
+        self._kinds: Mapping[str, Kind] = messages.HANDSHAKE_KINDS
         self._reader = Reader("", self._kinds)
         self._link: ReliableChannel[Frames | Received] = ReliableChannel(resend_s=1.0)
         self.room: Callable[[], bool] = lambda: True  # whether a stream can take a message
-        self.memory: Memory = blank  # allocates buffers for models
+        self.memory: Memory = make_blank  # allocates buffers for models
         self._assembly = Assembly(self._kinds)
         self._model: NDArray | None = None  # of the last job, unless ``_forgets``
         self._forgets = False
@@ -126,11 +124,12 @@ class WorkerProtocol:
         except PeerError as error:
             self.counts[error.name] += 1
             self._offences += 1
-            if self._offences >= MOST_OFFENCES:
+            if self._offences >= MAX_OFFENCES:
                 self._end(PeerError(f"the server's messages cannot be read: {error}"))
 
     def _dispatch(self, message: Received, now_s: float) -> None:
-        head, body = message.head, message.body
+        head = message.head
+        body = message.body
         replaced = head.run == self.run and head.incarnation < self.server
         if replaced or head.to not in (0, self.incarnation):
             return  # from a former server, or for a former incarnation of this worker
@@ -158,19 +157,23 @@ class WorkerProtocol:
                 self._flush(now_s)
 
     def _on_welcome(self, message: Received, now_s: float) -> None:
-        head, body = message.head, message.body
+        head = message.head
+        body = message.body
         if head.run == self.run:
             if (head.incarnation, body.incarnation) <= (self.server, self.incarnation):
                 return  # a second reply to this hello or an older one
         elif self.state != "calling":
             return  # from a run that it did not ask to join
-        self.run, self.server, self.incarnation = head.run, head.incarnation, body.incarnation
+        self.run = head.run
+        self.server = head.incarnation
+        self.incarnation = body.incarnation
         self.liveness = Liveness(body.suspect_after_s)
         self._reader = Reader(self.run, self._kinds)
         self._reset()
         self._retry_s = self.liveness.heartbeat_s
-        self.welcome, self.state = body, "building"
-        self.pulse = self._pack_unsequenced("pulse", messages.Pulse(), 0)
+        self.welcome = body
+        self.state = "building"
+        self.heartbeat = self._pack_unsequenced("pulse", messages.WorkerHeartbeat(), 0)
         self._send_heartbeat()
 
     def _reset(self) -> None:
@@ -192,7 +195,7 @@ class WorkerProtocol:
         """Send a message over every stream, so that the server learns their addresses."""
         if (streams := self._hello.streams) > 1:
             for _ in range(streams):
-                self._link.send(parcels("pulse", messages.Pulse())[0])
+                self._link.send(split_message("pulse", messages.WorkerHeartbeat())[0])
         self._flush(now_s)
 
     def _on_refusal(self, refusal: messages.Refusal, now_s: float) -> None:
@@ -202,7 +205,8 @@ class WorkerProtocol:
         elif refusal.retry_s < 0:
             self._end(Refused(f"the server refuses this worker: {complete_refusal(refusal.why)}"))
         else:
-            self.state, self.pulse = "calling", None
+            self.state = "calling"
+            self.heartbeat = None
             self._next_hello_s = now_s + refusal.retry_s
 
     def _drop_jobs(self) -> None:
@@ -211,18 +215,23 @@ class WorkerProtocol:
         self._taken.clear()
 
     def _end(self, error: OffbeatError) -> None:
-        self.state, self.fate, self.pulse = "ended", error, None
+        self.state = "ended"
+        self.error = error
+        self.heartbeat = None
         self._drop_jobs()
 
     def _rejoin(self, now_s: float) -> None:
         """Drop all jobs and ask to join again."""
-        self.state, self.pulse, self.welcome = "calling", None, None
+        self.state = "calling"
+        self.heartbeat = None
+        self.welcome = None
         self._drop_jobs()
         self.counts["rejoins"] += 1
         self._next_hello_s = now_s
 
     def _on_message(self, message: Received) -> None:
-        kind, body = message.head.kind, message.body
+        kind = message.head.kind
+        body = message.body
         if kind == "work":
             self.jobs.append(self._read_job(message))
         elif kind == "cancel":
@@ -240,7 +249,8 @@ class WorkerProtocol:
             if self.state != "calling":
                 self._send_heartbeat()  # the server waits for this acknowledgement
             self.why = body.why
-            self.state, self.pulse = "over" if body.done else "calling", None
+            self.state = "over" if body.done else "calling"
+            self.heartbeat = None
             self._drop_jobs()
 
     def _read_job(self, message: Received) -> Job:
@@ -284,11 +294,14 @@ class WorkerProtocol:
             ConfigError: The messages differ from the server's.
         """
         assert self.welcome is not None
-        mine, theirs = messages.manifest(kinds), self.welcome.manifest
-        self._kinds, self._forgets = kinds, forgets
+        mine = messages.manifest(kinds)
+        theirs = self.welcome.manifest
+        self._kinds = kinds
+        self._forgets = forgets
         self._reader = Reader(self.run, kinds)
         self._assembly = Assembly(kinds, self.memory)
-        self.welcome, self.state = None, "working"
+        self.welcome = None
+        self.state = "working"
         if frozen is not None:
             self._attach("frozen", json.dumps(frozen).encode(), now_s)
         self._send("ready", messages.Ready(mine, shapes, forgets), None, now_s)
@@ -344,7 +357,7 @@ class WorkerProtocol:
     def failed(self, job: Job, why: str, now_s: float) -> None:
         """Report that the task's code raised in ``job``; ``why`` is the traceback."""
         if self._finish(job):
-            failure = messages.Failure(job.serial, why[-messages.MOST_TEXT // 8 :])
+            failure = messages.Failure(job.serial, why[-messages.MAX_TEXT // 8 :])
             self._send("failure", failure, None, now_s)
 
     def leave(self, why: str, now_s: float) -> None:
@@ -359,7 +372,7 @@ class WorkerProtocol:
         return self._link.pending if self._is_member else 0
 
     @property
-    def clogged(self) -> bool:
+    def is_congested(self) -> bool:
         """Whether messages are queued because the window is full."""
         return self._link.queued > 0 and self._is_member
 
@@ -382,7 +395,7 @@ class WorkerProtocol:
             fields = astuple(self._hello)
             if self._hello.streams == 1:  # the first release cannot read this field
                 fields = fields[:-1]
-            self.outbox.append(pack(parcels("hello", fields)[0], self.run, self.node, 0))
+            self.outbox.append(pack(split_message("hello", fields)[0], self.run, self.node, 0))
             self._next_hello_s = now_s + self._retry_s
             self._retry_s = min(2 * self._retry_s, MAX_HELLO_INTERVAL_S)
         elif self._is_member:
@@ -404,15 +417,15 @@ class WorkerProtocol:
         acknowledges something, so a sequenced heartbeat is added while there is neither.
         """
         if not self._link.acknowledged and not self._link.pending:
-            self._link.send(parcels("pulse", messages.Pulse())[0])
+            self._link.send(split_message("pulse", messages.WorkerHeartbeat())[0])
         self.outbox.append(
-            self._pack_unsequenced("pulse", messages.Pulse(), self._link.acknowledged)
+            self._pack_unsequenced("pulse", messages.WorkerHeartbeat(), self._link.acknowledged)
         )
 
     def _send(
         self, kind: str, body: Body, arrays: Mapping[str, NDArray | bytes] | None, now_s: float
     ) -> None:
-        for encoded in parcels(kind, body, arrays):
+        for encoded in split_message(kind, body, arrays):
             self._link.send(encoded)
         self._flush(now_s)
 
@@ -420,13 +433,13 @@ class WorkerProtocol:
         limit = WINDOW
         if self._hello.streams > 1:  # one message at a time, to whichever stream has room
             limit = int(not self.outbox and self.room())
-        for sequence, encoded in self._link.out(now_s, limit):
+        for sequence, encoded in self._link.pop_due(now_s, limit):
             self.outbox.append(self._pack(encoded, self._link.acknowledged, sequence))
         if self._link.owes(now_s):
             self._send_heartbeat()
 
     def _pack_unsequenced(self, kind: str, body: Struct, acknowledged: int) -> list[Buffer]:
-        return self._pack(parcels(kind, body)[0], acknowledged)
+        return self._pack(split_message(kind, body)[0], acknowledged)
 
     def _pack(self, encoded: Frames, acknowledged: int, sequence: int = 0) -> list[Buffer]:
         return pack(

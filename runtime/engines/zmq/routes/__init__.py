@@ -1,1 +1,1 @@
-"""Ways to each other for machines at which no port is open."""
+"""Transport routes: direct connections, and two alternatives for machines with no open port."""

@@ -1,76 +1,80 @@
-"""The plain way to an address, ZeroMQ's own; and what every way can do."""
+"""The base class of transport routes, which is a direct ZeroMQ connection."""
 
 import shutil
 import tempfile
 from functools import cached_property
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.engines.zmq.protocol.wire import MOST_STREAMS
+from offbeat.runtime.engines.zmq.protocol.wire import MAX_STREAMS
 from offbeat.runtime.run.lock import Claim
 
-PLAIN = ("tcp", "ipc", "inproc")
+DIRECT_SCHEMES = ("tcp", "ipc", "inproc")
 STREAMS = "?streams="
 
 
-class Way:
-    """An end of a way; this one is ZeroMQ's own.
+class TransportRoute:
+    """One end of a route between two processes. The base class connects directly.
 
     Args:
-        address: of who listens, as people write it; with "?streams=8" behind it messages go over
-            as many TCP connections, in turn.  One alone keeps no more on its way than its buffers
-            hold, and slows down for each packet that is lost: little, on a line that is long.
+        address: The listener's address. The suffix "?streams=8" spreads messages over eight TCP
+            connections. This helps on long links, where one connection is limited by its buffers
+            and slows down after every lost packet.
 
     Raises:
-        ConfigError: there cannot be so many.
+        ConfigError: The number of streams is invalid.
     """
 
-    why = ""  # nothing comes through, as far as is known
+    why = ""  # the reason that the route is not working, if one is known
 
     def __init__(self, address: str) -> None:
         self.address = address
-        self._plain, self._asked, count = address.partition(STREAMS)
-        self._asked += count
-        if self._asked and not (
-            address.startswith("tcp://") and count in map(str, range(1, MOST_STREAMS + 1))
+        self._plain, separator, count = address.partition(STREAMS)
+        self._suffix = separator + count
+        if self._suffix and not (
+            address.startswith("tcp://") and count in map(str, range(1, MAX_STREAMS + 1))
         ):
             raise ConfigError(
-                f"{address}: of streams there are 1 to {MOST_STREAMS}, over TCP alone; write it as "
+                f"{address}: streams must be 1 to {MAX_STREAMS} and need TCP; write it as "
                 f'"tcp://host:5555{STREAMS}8"'
             )
         self._count = int(count or 1)
 
     @cached_property
     def endpoint(self) -> str:
-        """Where ZeroMQ connects, or listens, for it."""
+        """The endpoint that the ZeroMQ socket connects or binds to."""
         return self._plain
 
     @property
     def streams(self) -> list[str]:
-        """The same for each stream: a socket connects once to what is written alike.
+        """One endpoint per stream, spelled differently because ZeroMQ ignores duplicates.
 
-        >>> Way("tcp://host:5555?streams=3").streams
+        >>> TransportRoute("tcp://host:5555?streams=3").streams
         ['tcp://host:5555', 'tcp://host:05555', 'tcp://host:005555']
         """
         host, colon, port = self.endpoint.rpartition(":")
         return [f"{host}{colon}{'0' * k}{port}" for k in range(self._count)]
 
     def open(self, endpoint: str, claim: Claim, suspect_after_s: float) -> str:
-        """Lead here, where this process listens at ``endpoint``; answers how others call that.
+        """Route traffic to this process, which listens at ``endpoint``.
+
+        Returns:
+            The address that other processes use.
 
         Raises:
-            ConfigError: it cannot be; Fenced: another process is reached there.
+            ConfigError: The route cannot be set up.
+            Fenced: The address belongs to another process.
         """
-        return endpoint + self._asked
+        return endpoint + self._suffix
 
     def check(self) -> None:
-        """Raise Fenced where the way leads to another process by now."""
+        """Raise ``Fenced`` if another process has taken over the address."""
 
     def close(self) -> None:
-        """Have what is on its way leave, and end; may be called twice."""
+        """Flush pending messages and close the route. It is safe to call this twice."""
 
 
-class Local(Way):
-    """An end that ZeroMQ reaches on this machine only, in a folder that is nobody else's."""
+class LocalRoute(TransportRoute):
+    """A route end that ZeroMQ reaches through an ``ipc`` socket in a private folder."""
 
     @cached_property
     def endpoint(self) -> str:
@@ -84,11 +88,11 @@ class Local(Way):
         shutil.rmtree(self._folder, ignore_errors=True)
 
 
-def plain(address: str) -> bool:
-    """Whether ZeroMQ reaches ``address`` itself; what is no address is for it to refuse.
+def is_direct(address: str) -> bool:
+    """Return whether ``address`` is for ZeroMQ itself, which also rejects malformed ones.
 
-    >>> [plain(a) for a in ("tcp://host:5555", "host:5555", "s3://bucket/run", "/shared/run")]
+    >>> [is_direct(a) for a in ("tcp://host:5555", "host:5555", "s3://bucket/run", "/shared/run")]
     [True, True, False, False]
     """
     kind, found, _ = address.partition("://")
-    return kind in PLAIN if found else not address.startswith(("/", "./", "../", "~"))
+    return kind in DIRECT_SCHEMES if found else not address.startswith(("/", "./", "../", "~"))

@@ -1,13 +1,13 @@
-"""A folder that several machines can write to, as mailboxes: letters, and the lease of who reads.
+"""The files of a mailbox: message files ("letters") and the listener's lease.
 
-A mailbox is a folder of its own: local, on a network, or in an object store that fsspec reaches.
-``lease`` says who reads there now; ``READER/WRITER-NUMBER`` are letters, each written once by the
-process WRITER for the process READER, which removes it.  A letter holds messages as they would go
-over ZeroMQ, behind a digest: what is half written, or was changed, is not believed.
+A mailbox is a dedicated folder on a local disk, a network file system or an object store that
+fsspec supports. The file ``lease`` names the process that is listening. Each message file
+``READER/WRITER-NUMBER`` is written once by WRITER and removed by READER. It holds a digest followed
+by ZeroMQ messages, so a partly written or corrupted file is rejected.
 
-Letters may be listed late, twice or in another order, and may be lost: what they hold is numbered
-(``runtime.protocol.channel``).  A lease holds as long as it is renewed, by the clock of whoever
-looks at it; no time that another machine wrote down is read.
+Files may be listed late, twice or out of order, and they may be lost. The reliable channel above
+recovers from all of these. A lease is valid while the reader sees it being renewed, by the
+reader's own clock. No timestamp from another machine is used.
 """
 
 import hashlib
@@ -16,7 +16,6 @@ import secrets
 import time
 from collections import Counter
 from contextlib import suppress
-from typing import Any
 
 import msgspec
 
@@ -24,50 +23,50 @@ from offbeat.core.errors import ConfigError
 
 LETTER = re.compile(r"([0-9a-f]{16})-\d{12}")
 BOX = re.compile(r"[0-9a-f]{16}")
-LETTER_BYTES = 2**23  # of messages in a letter, about: a line that is slow lets beats through
-MOST_BYTES = 2**26  # of a letter, whose last message may be long; what is longer is none
-AT_ONCE = 64  # letters that are read at a look
-TORN_S = 60.0  # for a letter that is half written to become whole
-TRIALS = 3  # letters to itself, by which a process sees how long one takes,
-TRIAL_S = 30.0  # at most,
-TRIAL_LOOK_S = 0.002  # with looks so far apart
-LEASE_TRIALS = 50  # until one that is half written is taken for none
+LETTER_BYTES = 2**23  # target file size, small enough for heartbeats to pass on a slow link
+MAX_BYTES = 2**26  # larger files are rejected; the last message can exceed the target size
+MAX_FILES_PER_POLL = 64  # files read per poll
+TORN_S = 60.0  # timeout for a partly written file to become complete
+TRIALS = 3  # files that a process writes to itself to measure the latency
+TRIAL_S = 30.0  # timeout for each of those
+TRIAL_POLL_S = 0.002  # polling interval while waiting for one
+LEASE_TRIALS = 50  # reads before a partly written lease counts as absent
 DIGEST = 16  # bytes
 Message = tuple[bytes, list[bytes]]
-"""Over which connection, and its frames."""
+"""A connection id and the message's frames."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Message]).decode
 
 
 class Lease(msgspec.Struct, frozen=True):
-    """Who reads a mailbox: its own ``box``, and which process of which run it is."""
+    """Identifies the listener of a mailbox by its inbox, run and incarnation."""
 
     box: str
     run: str
     incarnation: int
     lasts_s: float
-    """Unless it is renewed, as its holder does four times as often."""
+    """How long the lease is valid. The holder renews it four times in that period."""
     count: int = 0
-    """How often it was renewed,"""
+    """The number of renewals."""
     emptied: int = 0
-    """and not found any more: letters may have gone with it."""
+    """How often the holder has found files missing. A change makes the senders retransmit."""
 
 
-def sealed(messages: list[Message]) -> bytes:
-    """A letter.
+def encode_letter(messages: list[Message]) -> bytes:
+    """Encode messages as the contents of one file.
 
-    >>> opened(sealed([(b"7", [b"head", b"frame"])]))
+    >>> decode_letter(encode_letter([(b"7", [b"head", b"frame"])]))
     [(b'7', [b'head', b'frame'])]
-    >>> opened(sealed([(b"7", [b"head", b"frame"])])[:-1]) is None
+    >>> decode_letter(encode_letter([(b"7", [b"head", b"frame"])])[:-1]) is None
     True
     """
     body = _encode(messages)
     return hashlib.blake2b(body, digest_size=DIGEST).digest() + body
 
 
-def opened(letter: bytes) -> list[Message] | None:
-    """What is in it; None: it is not whole."""
+def decode_letter(letter: bytes) -> list[Message] | None:
+    """Decode a message file, or return None if it is incomplete or corrupted."""
     body = memoryview(letter)[DIGEST:]
     if hashlib.blake2b(body, digest_size=DIGEST).digest() != letter[:DIGEST]:
         return None
@@ -78,90 +77,93 @@ def opened(letter: bytes) -> list[Message] | None:
 
 
 class Letters:
-    """One process's letters in a mailbox.
+    """One process's access to the files of a mailbox.
 
     Args:
-        address: of the mailbox: a folder's path, or "s3://bucket/run" and the like.
+        address: A folder's path, or a URL such as "s3://bucket/run".
 
     Raises:
-        ConfigError: it is no such address, or what reaches it is not installed.
+        ConfigError: The address is invalid, or its fsspec driver is not installed.
     """
 
     def __init__(self, address: str) -> None:
-        from fsspec.core import url_to_fs  # torch has it, and takes a while to import
+        from fsspec.core import url_to_fs  # slow to import
 
         if re.search(r"[*?\[\]]", address):
-            raise ConfigError(f"{address}: a mailbox's address has none of * ? [ ]")
+            raise ConfigError(f"{address}: a mailbox address must not contain * ? [ ]")
         try:
-            # Another process writes there all the time.
+            # A cached listing would hide the files of other processes.
             self._fs, root = url_to_fs(address, use_listings_cache=False)
         except (ImportError, ValueError) as error:
-            raise ConfigError(f"{address}: no mailbox can be there ({error})") from None
-        self.address, self._root = address, root.rstrip("/")
+            raise ConfigError(f"{address}: cannot open a mailbox there ({error})") from None
+        self.address = address
+        self._root = root.rstrip("/")
         self.box = secrets.token_hex(8)
-        self._numbers: Counter[str] = Counter()  # reader -> letters written
-        self._due: dict[str, bytes] = {}  # path -> letter
-        self._read: set[str] = set()  # paths that may still be listed
-        self._torn: dict[str, float] = {}  # path -> since when
-        self._came: Counter[str] = Counter()  # writer -> letters that came without a gap,
-        self._beyond: dict[str, dict[int, float]] = {}  # and those behind one, with when they did
-        self.torn = 0  # letters that never became whole
-        self.fault = ""  # why the last look could not read what is there
+        self._numbers: Counter[str] = Counter()  # reader -> files written
+        self._due: dict[str, bytes] = {}  # path -> contents still to be written
+        self._read: set[str] = set()  # removed paths that may still be listed
+        self._torn: dict[str, float] = {}  # incomplete path -> when it was first seen
+        self._received: Counter[str] = Counter()  # writer -> files received without a gap
+        self._beyond: dict[str, dict[int, float]] = {}  # writer -> number after a gap -> arrival
+        self.torn = 0  # files that never became complete
+        self.fault = ""  # the last poll's read error, if any
 
-    # -- Letters -----------------------------------------------------------------------------------
+    # -- Message files ---------------------------------------------------------------------------
 
     def write(self, posts: dict[str, list[Message]]) -> None:
-        """A letter to each reader; what could not be written is, with the next ones."""
+        """Write one file per reader, and retry the files of earlier failed calls."""
         for reader, messages in posts.items():
             self._numbers[reader] += 1
             path = f"{self._root}/{reader}/{self.box}-{self._numbers[reader]:012}"
-            self._due[path] = sealed(messages)
+            self._due[path] = encode_letter(messages)
         if not self._due:
             return
         try:
             self._fs.pipe(self._due)
-        except FileNotFoundError:  # where folders have to be made
+        except FileNotFoundError:  # this file system needs the folders to exist
             for box in {path.rpartition("/")[0] for path in self._due}:
-                self._make(box)
+                self._make_folder(box)
             self._fs.pipe(self._due)
         self._due = {}
 
     @property
     def due(self) -> bool:
-        """Whether letters are still to be written."""
+        """Whether any files are waiting to be written."""
         return bool(self._due)
 
-    def _make(self, path: str) -> None:
+    def _make_folder(self, path: str) -> None:
         with suppress(FileExistsError):
             self._fs.mkdir(path, create_parents=False)
 
     def forget(self) -> None:
-        """Who was to read what is due is gone."""
+        """Discard the files that are waiting to be written."""
         self._due = {}
 
     def read(self) -> list[tuple[str, list[Message]]]:
-        """What came since the last look: writers, and messages in their order; it is removed."""
-        now_s, self.fault = time.monotonic(), ""
-        there = {
-            path: size for path, size in self._listed(self.box) if LETTER.fullmatch(_end(path))
+        """Read and remove new files, and return (writer, messages) for each in order."""
+        now_s = time.monotonic()
+        self.fault = ""
+        sizes = {
+            path: size for path, size in self._list(self.box) if LETTER.fullmatch(_basename(path))
         }
-        self._read &= there.keys()  # a store may go on listing what is gone
-        fresh = sorted(there.keys() - self._read, key=lambda path: path[-12:])[:AT_ONCE]
+        self._read &= sizes.keys()  # a store may keep listing a removed file
+        fresh = sorted(sizes.keys() - self._read, key=lambda path: path[-12:])[:MAX_FILES_PER_POLL]
         if not fresh:
             return []
-        small = [path for path in fresh if there[path] <= MOST_BYTES]
+        small = [path for path in fresh if sizes[path] <= MAX_BYTES]
         found = self._fs.cat(small, on_error="return") if small else {}
-        came, done = [], []
+        received = []
+        done = []
         for path in fresh:
             letter = found.get(path, b"")
             if isinstance(letter, Exception):
-                if not isinstance(letter, FileNotFoundError):  # one that is gone, but listed
+                if not isinstance(letter, FileNotFoundError):  # a stale listing is no error
                     self.fault = f"{path}: {type(letter).__name__}: {letter}"
                 letter = b""
-            messages = opened(letter)
+            messages = decode_letter(letter)
             if messages is not None:
-                came.append((_end(path)[:16], messages))
-                self._count(_end(path)[:16], int(path[-12:]), now_s)
+                received.append((_basename(path)[:16], messages))
+                self._record_arrival(_basename(path)[:16], int(path[-12:]), now_s)
             elif now_s - self._torn.setdefault(path, now_s) < TORN_S:
                 continue
             else:
@@ -170,29 +172,34 @@ class Letters:
             done.append(path)
         self._read.update(done)
         self._remove(done)
-        return came
+        return received
 
-    def _count(self, writer: str, number: int, now_s: float) -> None:
+    def _record_arrival(self, writer: str, number: int, now_s: float) -> None:
         beyond = self._beyond.setdefault(writer, {})
-        if number > self._came[writer]:
+        if number > self._received[writer]:
             beyond[number] = now_s
-        while beyond.pop(self._came[writer] + 1, None) is not None:
-            self._came[writer] += 1
+        while beyond.pop(self._received[writer] + 1, None) is not None:
+            self._received[writer] += 1
 
     def lost(self, after_s: float) -> bool:
-        """Whether a letter has not come, so long after a later one; each is told of once."""
-        found, now_s = False, time.monotonic()
+        """Return whether a file is still missing ``after_s`` after a later one arrived.
+
+        Each gap is reported once.
+        """
+        found = False
+        now_s = time.monotonic()
         for writer, beyond in self._beyond.items():
             if beyond and now_s > min(beyond.values()) + after_s:
-                found, self._came[writer] = True, max(beyond)
+                found = True
+                self._received[writer] = max(beyond)
                 beyond.clear()
         return found
 
     def trial(self) -> float:
-        """Write to itself: the seconds that a letter takes.
+        """Return the store's latency in seconds, measured by writing to this process's own inbox.
 
         Raises:
-            ConfigError: none arrives.
+            ConfigError: A written file does not appear.
         """
         took_s = TRIAL_S
         for _ in range(TRIALS):
@@ -201,32 +208,32 @@ class Letters:
             while not self.read():
                 if time.monotonic() > begun_s + TRIAL_S:
                     raise ConfigError(f"{self.address}: what is written there cannot be read back")
-                time.sleep(TRIAL_LOOK_S)
+                time.sleep(TRIAL_POLL_S)
             took_s = min(took_s, time.monotonic() - begun_s)
         return took_s
 
     def waiting(self, box: str) -> list[str]:
-        """Where the letters to ``box`` are."""
-        return [path for path, _ in self._listed(box) if LETTER.fullmatch(_end(path))]
+        """Return the paths of the message files in the inbox ``box``."""
+        return [path for path, _ in self._list(box) if LETTER.fullmatch(_basename(path))]
 
     def clear(self, box: str) -> None:
-        """Remove the letters to ``box``."""
+        """Remove the inbox ``box`` and its message files."""
         self._remove(self.waiting(box))
-        with suppress(Exception):  # where there are folders, and nothing else is in it
+        with suppress(Exception):  # the store has no folders, or the folder is not empty
             self._fs.rmdir(f"{self._root}/{box}")
 
     def begin(self) -> None:
-        """Make the mailbox, and remove what earlier processes left there."""
-        self._make(self._root)
-        for path, _ in self._listed(""):
-            if BOX.fullmatch(_end(path)):
-                self.clear(_end(path))
+        """Create the mailbox, and remove the inboxes of earlier processes."""
+        self._make_folder(self._root)
+        for path, _ in self._list(""):
+            if BOX.fullmatch(_basename(path)):
+                self.clear(_basename(path))
 
-    def _listed(self, box: str) -> list[tuple[str, int]]:
+    def _list(self, box: str) -> list[tuple[str, int]]:
         try:
             return [
-                (one["name"], one["size"] or 0)
-                for one in self._fs.ls(f"{self._root}/{box}".rstrip("/"), detail=True)
+                (entry["name"], entry["size"] or 0)
+                for entry in self._fs.ls(f"{self._root}/{box}".rstrip("/"), detail=True)
             ]
         except FileNotFoundError:
             return []
@@ -239,23 +246,24 @@ class Letters:
     # -- The lease ---------------------------------------------------------------------------------
 
     def lease(self) -> Lease | None:
-        """Who reads here; None: nobody, or that cannot be read."""
+        """Return the current lease, or None if it is absent or unreadable."""
         for _ in range(LEASE_TRIALS):
             try:
                 return msgspec.json.decode(self._fs.cat_file(f"{self._root}/lease"), type=Lease)
             except FileNotFoundError:
                 return None
             except msgspec.MsgspecError:  # it is being written
-                time.sleep(TRIAL_LOOK_S)
+                time.sleep(TRIAL_POLL_S)
         return None
 
     def take(self, lease: Lease) -> None:
-        """Write ``lease`` over the one that is there."""
-        path, text = f"{self._root}/lease", msgspec.json.encode(lease)
+        """Overwrite the current lease."""
+        path = f"{self._root}/lease"
+        text = msgspec.json.encode(lease)
         try:
             self._fs.pipe_file(path, text)
-        except FileNotFoundError:  # somebody has removed all of it
-            self._make(self._root)
+        except FileNotFoundError:  # the whole mailbox was removed
+            self._make_folder(self._root)
             self._fs.pipe_file(path, text)
 
     def release(self) -> None:
@@ -263,10 +271,10 @@ class Letters:
         self._remove([f"{self._root}/lease"])
 
 
-def _end(path: str) -> str:
+def _basename(path: str) -> str:
     return path.rpartition("/")[2]
 
 
-def where(lease: Lease) -> tuple[Any, ...]:
-    """What of a lease stays as long as its holder."""
+def identify_holder(lease: Lease) -> tuple[str, str, int]:
+    """Return the fields of a lease that identify its holder."""
     return lease.box, lease.run, lease.incarnation

@@ -1,9 +1,11 @@
-"""A relay: processes that can only dial out are led to each other, and it sees ciphertext only.
+"""A relay that connects processes which can only make outgoing connections.
 
-Each process has one connection to it, with a key that the relay lists.  What they say to each other
-is the bytes of ordinary connections, whose own handshake is between the two ends: to read them the
-relay would need their keys.  A message is four frames: who it is for, a connection's number, what
-it is, and bytes; on its way the first becomes who it is from.  ``HOLD`` alone is for the relay.
+Each process has one connection to the relay, authenticated with a key that the relay lists. The
+relay forwards the bytes of ordinary end-to-end encrypted connections, so it sees only ciphertext.
+
+A message has four frames: the recipient, a connection id, the message kind and the data. The relay
+replaces the recipient with the sender when it forwards the message. ``HOLD`` registers the sender's
+name and is not forwarded.
 """
 
 import signal
@@ -19,19 +21,24 @@ from offbeat.runtime.engines.zmq.transport.listener import Listener
 from offbeat.runtime.experiment.engines import Liveness
 
 RELAY = "relay"  # the name of its key
-HOLD, HELD, ASK, HERE, OPEN, DATA, TAKEN, CLOSE = (
-    b"hold held ask here open data taken close".split()
-)
+HOLD = b"hold"  # register or renew the sender's name
+HELD = b"held"  # the reply; its data is not empty if another process has the name
+ASK = b"ask"  # ask whether a name is registered
+HERE = b"here"  # the reply if it is
+OPEN = b"open"
+DATA = b"data"
+TAKEN = b"taken"  # acknowledges bytes, for flow control
+CLOSE = b"close"
 PIECE_BYTES = 2**16
-WINDOW_BYTES = 2**21, 2**24  # of a connection that the other end has not taken: at first, at most
-HOLD_S = 0.5  # how often a process says that it is there,
-GONE_S = 3.0  # and for how long it may not
-MOST_LATE = 2**27  # bytes that wait for one process
-MOST_UNREAD = 2**26  # and of one, before it is cut off
+WINDOW_BYTES = 2**21, 2**24  # initial and maximum unacknowledged bytes per connection
+HOLD_S = 0.5  # interval between renewals of a name
+GONE_S = 3.0  # a name expires after this much silence
+MAX_QUEUED_BYTES = 2**27  # bytes queued for one process
+MAX_UNREAD_BYTES = 2**26  # unread bytes from one process before it is disconnected
 
 
 class Switch:
-    """Who is where, and what goes to whom; it knows no socket."""
+    """The relay's name table and forwarding rules, without any I/O."""
 
     def __init__(self) -> None:
         self.outbox: list[tuple[bytes, list[Any]]] = []
@@ -39,28 +46,28 @@ class Switch:
         self.notes: list[Note] = []
         self.counts: Counter[str] = Counter()
         self.bytes_in = self.bytes_out = 0
-        self._held: dict[bytes, tuple[bytes, float]] = {}  # name -> its address, when heard
+        self._names: dict[bytes, tuple[bytes, float]] = {}  # name -> (address, time last heard)
 
     def receive(self, address: bytes, node: str | None, frames: Sequence[Any], now_s: float) -> int:
-        """Pass a message on; answers how much it speaks against its connection."""
+        """Forward a message, and return the penalty for its connection (0 if it is valid)."""
         if not node or len(frames) != 4 or any(len(frame) > PIECE_BYTES for frame in frames):
-            self.cuts.append((address, "it may not be here, or says what nobody says"))
+            self.cuts.append((address, "it is not authorised or sent a malformed message"))
             return 1
         to, number, kind, data = map(bytes, frames)
         name = node.encode()
-        if name in self._held and self._held[name][0] == address:
-            self._held[name] = address, now_s  # what says so may wait behind much else
+        if name in self._names and self._names[name][0] == address:
+            self._names[name] = address, now_s  # a HOLD may be queued behind a lot of data
         if kind == HOLD:
-            there, heard_s = self._held.get(name, (address, now_s))
-            if mine := there == address or now_s > heard_s + GONE_S:
-                if name not in self._held or there != address:
+            holder, heard_s = self._names.get(name, (address, now_s))
+            if granted := holder == address or now_s > heard_s + GONE_S:
+                if name not in self._names or holder != address:
                     text = f"{node} can be reached"
                     self.notes.append(Note("joined", text, {"member": node}))
-                self._held[name] = address, now_s
-            self.outbox.append((address, [b"", b"", HELD, b"" if mine else b"another"]))
+                self._names[name] = address, now_s
+            self.outbox.append((address, [b"", b"", HELD, b"" if granted else b"another"]))
             return 0
-        if not to.startswith(b"\0"):  # a name, as no address begins
-            to, heard_s = self._held.get(to, (b"", 0.0))
+        if not to.startswith(b"\0"):  # a name; ZeroMQ's generated addresses start with a zero
+            to, heard_s = self._names.get(to, (b"", 0.0))
             if now_s > heard_s + GONE_S:
                 to = b""
         if to and kind == ASK:
@@ -73,33 +80,35 @@ class Switch:
 
 
 class Relay:
-    """The process.
+    """The relay process.
 
     Args:
-        bind: where it listens.
-        folder: with its own key and those of all that may dial in.
+        bind: The address to listen on.
+        folder: The folder with the relay's key and the keys of all allowed processes.
 
     Raises:
-        ConfigError: it cannot listen there, or there are no keys.
+        ConfigError: The address cannot be bound, or the keys are missing.
     """
 
     def __init__(self, bind: str, folder: Path) -> None:
         own = keys.identity(folder, RELAY)
         members = max(1, len(keys.authorized(folder)))
-        self._ears = Listener(Liveness(), MOST_UNREAD, members, folder, own.name)
-        self.switch, self._leaving, self._look_s = Switch(), False, 0.0
-        self._late: dict[bytes, deque[list[Any]]] = defaultdict(deque)
-        self._waiting: Counter[bytes] = Counter()  # bytes of those
+        self._listener = Listener(Liveness(), MAX_UNREAD_BYTES, members, folder, own.name)
+        self.switch = Switch()
+        self._leaving = False
+        self._next_check_s = 0.0
+        self._queues: dict[bytes, deque[list[Any]]] = defaultdict(deque)
+        self._waiting: Counter[bytes] = Counter()  # queued bytes per address
         try:
-            self._ears.listen(self.switch, bind, sockets.FAILED)
+            self._listener.listen(self.switch, bind, sockets.FAILED)
         except BaseException:
-            self._ears.close()
+            self._listener.close()
             raise
-        self.endpoint = self._ears.endpoint
+        self.endpoint = self._listener.endpoint
 
     def run(self) -> None:
-        """Relay until the process is asked to end."""
-        before = {n: signal.signal(n, self._asked) for n in (signal.SIGTERM, signal.SIGINT)}
+        """Forward messages until the process receives SIGTERM or SIGINT."""
+        before = {n: signal.signal(n, self._on_signal) for n in (signal.SIGTERM, signal.SIGINT)}
         tell("listens", f"the relay listens at {self.endpoint}", endpoint=self.endpoint)
         try:
             while not self._leaving:
@@ -110,47 +119,48 @@ class Relay:
             self.close()
 
     def turn(self) -> None:
-        """Pass on what is there, or wait a moment for it."""
-        self._ears.drain(self._send)
+        """Forward the pending messages, then wait briefly for more."""
+        self._listener.drain(self._send)
         self._send()
-        if (now_s := time.monotonic()) >= self._look_s:
-            self._look_s = now_s + HOLD_S
-            self._look()
-        self._ears.router.poll(5 if self._late else 100)
+        if (now_s := time.monotonic()) >= self._next_check_s:
+            self._next_check_s = now_s + HOLD_S
+            self._check_keys()
+        self._listener.router.poll(5 if self._queues else 100)
 
     def close(self) -> None:
-        """Let go of everything."""
-        self._ears.close(0)
+        """Close the sockets."""
+        self._listener.close(0)
 
-    def _asked(self, *_: Any) -> None:
+    def _on_signal(self, *_: object) -> None:
         self._leaving = True
 
-    def _look(self) -> None:
-        self._ears.tell()
-        for _ in self._ears.guard.heard():
+    def _check_keys(self) -> None:
+        self._listener.tell()
+        for _ in self._listener.limiter.heard():
             self.switch.counts["handshakes_refused"] += 1
-        assert self._ears.gate is not None
-        for name in self._ears.gate.revoked():
+        assert self._listener.authenticator is not None
+        for name in self._listener.authenticator.revoked():
             tell("key_revoked", f"the key of {name} is not listed any more", member=name)
 
     def _send(self) -> None:
-        """Send what there is, in order; for who reads slowly it waits, up to a limit."""
-        posts, self.switch.outbox = self.switch.outbox, []
+        """Send the outbox in order, and queue up to a limit for slow readers."""
+        posts = self.switch.outbox
+        self.switch.outbox = []
         for address, frames in posts:
             nbytes = sockets.size(frames)
-            if self._waiting[address] + nbytes > MOST_LATE and frames[2] in (DATA, TAKEN):
+            if self._waiting[address] + nbytes > MAX_QUEUED_BYTES and frames[2] in (DATA, TAKEN):
                 self.switch.counts["dropped"] += 1
-                frm, number, *_ = frames  # a connection that lacks something ends, on both sides
-                self.switch.outbox.append((frm, [address, number, CLOSE, b""]))
-                frames = [frm, number, CLOSE, b""]
+                sender, number, *_ = frames  # dropping data breaks the stream, so close both ends
+                self.switch.outbox.append((sender, [address, number, CLOSE, b""]))
+                frames = [sender, number, CLOSE, b""]
                 nbytes = sockets.size(frames)
-            self._late[address].append(frames)
+            self._queues[address].append(frames)
             self._waiting[address] += nbytes
-        for address, late in list(self._late.items()):
-            while late and (why := self._ears.route(address, late[0])) != "slow":
-                frm, number, kind, _ = frames = late.popleft()
+        for address, queue in list(self._queues.items()):
+            while queue and (why := self._listener.route(address, queue[0])) != "slow":
+                sender, number, kind, _ = frames = queue.popleft()
                 self._waiting[address] -= sockets.size(frames)
                 if why and kind not in (CLOSE, HERE, HELD):  # it is gone, which the other is told
-                    self.switch.outbox.append((frm, [address, number, CLOSE, b""]))
-            if not late:
-                del self._late[address], self._waiting[address]
+                    self.switch.outbox.append((sender, [address, number, CLOSE, b""]))
+            if not queue:
+                del self._queues[address], self._waiting[address]

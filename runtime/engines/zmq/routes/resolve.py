@@ -1,55 +1,59 @@
-"""Which way leads to an address: ZeroMQ's own, or one that needs no open port."""
+"""Choose the transport route for an address: direct, relay or mailbox."""
 
 from pathlib import Path
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.engines.zmq.routes.direct import Way, plain
+from offbeat.runtime.engines.zmq.routes.direct import TransportRoute, is_direct
 from offbeat.runtime.engines.zmq.transport import keys
 
 
-def outward(address: str, folder: Path | None = None, name: str = "") -> Way:
-    """The way from a process that speaks first to who listens at ``address``.
+def make_outgoing_route(address: str, folder: Path | None = None, name: str = "") -> TransportRoute:
+    """Return the route that connects to the listener at ``address``.
 
     Args:
-        address: of a server or peer.
-        folder, name: of its keys, where it has some.
+        address: The address of a server or peer.
+        folder: The key folder, or None to connect without keys.
+        name: The name of this process's key.
 
     Raises:
-        ConfigError: ``address`` is none, or lacks a key.
+        ConfigError: The address is invalid, or a key is missing.
     """
-    if plain(address):
-        return Way(address)
+    if is_direct(address):
+        return TransportRoute(address)
     if address.startswith("relay://"):
         from offbeat.runtime.engines.zmq.routes.tunnel import Caller
 
         return Caller(address, folder, name)
-    _keyless(address, folder)
+    _reject_keys(address, folder)
     from offbeat.runtime.engines.zmq.routes.mailbox import Sender
 
     return Sender(address)
 
 
-def inward(address: str, folder: Path | None, name: str) -> Way:
-    """The way to a process that is to be reached at ``address``; see ``outward``.
+def make_incoming_route(address: str, folder: Path | None, name: str) -> TransportRoute:
+    """Return the route that makes this process reachable at ``address``.
+
+    The arguments are those of ``outward``.
 
     Raises:
-        ConfigError: it could be reached by strangers, too.
+        ConfigError: The address would be open to unauthenticated hosts.
     """
-    if plain(address):
+    if is_direct(address):
         keys.check_bind(address, folder)
-        return Way(address)
+        return TransportRoute(address)
     if address.startswith("relay://"):
         from offbeat.runtime.engines.zmq.routes.tunnel import Callee
 
         return Callee(address, folder, name)
-    _keyless(address, folder)
+    _reject_keys(address, folder)
     from offbeat.runtime.engines.zmq.routes.mailbox import Holder
 
     return Holder(address)
 
 
-def _keyless(address: str, folder: Path | None) -> None:
+def _reject_keys(address: str, folder: Path | None) -> None:
     if folder is not None:
         raise ConfigError(
-            f"{address}: a mailbox has no keys; who may write there takes part. Leave --keys out"
+            f"{address}: a mailbox has no keys, and anyone who can write to it can take part; "
+            "omit --keys"
         )

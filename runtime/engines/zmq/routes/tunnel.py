@@ -1,9 +1,9 @@
-"""A way through a relay: the bytes of ZeroMQ's own connections, from end to end.
+"""The relay route, which tunnels the raw bytes of ZeroMQ connections through a relay.
 
-Either end is a thread beside the process that takes part, with one connection to the relay.
-``Caller`` is that of who would connect: it listens on this machine while the other side is there.
-``Callee`` connects here, once for each connection that begins there.  So the handshake, the keys
-and the guard are those of a connection that needs no relay.
+Each end is a thread with one connection to the relay. ``Caller`` is the connecting end, and listens
+locally while the remote process is reachable. ``Callee`` is the listening end, and opens one local
+connection for each remote one. The handshake, the keys and the connection limits are therefore
+the same as on a direct connection.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ import zmq.asyncio
 from zmq.utils.monitor import recv_monitor_message
 
 from offbeat.core.errors import ConfigError, Fenced, OffbeatError, Refused
-from offbeat.runtime.engines.zmq.routes.direct import Local, Way
+from offbeat.runtime.engines.zmq.routes.direct import LocalRoute, TransportRoute
 from offbeat.runtime.engines.zmq.routes.relay import (
     ASK,
     CLOSE,
@@ -46,72 +46,77 @@ from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.run.lock import Claim
 
 log = getLogger("offbeat.net")
-LINGERS = 2  # times what a byte takes at least: more is on its way than the line holds
-FAREWELL_S = 2.0  # for connections to end, once the process does
+CONGESTION_FACTOR = 2  # the window shrinks when the round trip is this many times its minimum
+FAREWELL_S = 2.0  # timeout for connections to finish when the route closes
 
 
 class Stream:
-    """One connection, as an end sees it.
+    """The state of one tunnelled connection at one end.
 
     Args:
-        peer: who has the other end.
-        number: of the connection.
+        peer: The relay address or name of the other end.
+        number: The connection id.
     """
 
     def __init__(self, peer: bytes, number: bytes) -> None:
-        self.peer, self.number = peer, number
-        self.came: asyncio.Queue[bytes] = asyncio.Queue()  # to be written here; b"": it ends
-        self.sent = self.taken = 0  # bytes; the latter by the other end
+        self.peer = peer
+        self.number = number
+        self.incoming: asyncio.Queue[bytes] = asyncio.Queue()  # received data; b"" marks the end
+        self.sent = 0  # bytes
+        self.taken = 0  # bytes acknowledged by the other end
         self.room = asyncio.Event()
-        self.window, self._least_s = WINDOW_BYTES[0], math.inf  # and how long a byte takes at least
-        self._mark = 0, 0.0  # a byte that is on its way, and since when
+        self.window = WINDOW_BYTES[0]
+        self._min_round_trip_s = math.inf  # the shortest round trip seen
+        self._mark = 0, 0.0  # the offset and send time of the byte being timed
 
     def send(self, nbytes: int) -> None:
-        """So many are on their way."""
+        """Record that ``nbytes`` were sent."""
         if self._mark[0] <= self.taken:
             self._mark = self.sent + nbytes, time.monotonic()
         self.sent += nbytes
 
     def take(self, nbytes: int) -> None:
-        """So many were taken; where they did not have to wait, the line holds more."""
-        before, self.taken = self.taken, self.taken + nbytes
+        """Record an acknowledgement, and grow the window unless the round trip shows queueing."""
+        before = self.taken
+        self.taken = self.taken + nbytes
         if before < self._mark[0] <= self.taken:
             took_s = time.monotonic() - self._mark[1]
-            self._least_s = min(self._least_s, took_s)
-            least, most = WINDOW_BYTES
-            if took_s < LINGERS * self._least_s:
-                self.window = min(2 * self.window, most)
+            self._min_round_trip_s = min(self._min_round_trip_s, took_s)
+            smallest, largest = WINDOW_BYTES
+            if took_s < CONGESTION_FACTOR * self._min_round_trip_s:
+                self.window = min(2 * self.window, largest)
             else:
-                self.window = max(self.window // 2, least)
+                self.window = max(self.window // 2, smallest)
         self.room.set()
 
 
-class _Mouth(Way, ABC):
-    """What both ends do.
+class _TunnelEnd(TransportRoute, ABC):
+    """The relay connection and stream handling that both ends share.
 
     Args:
-        address: "relay://host:5556", or with the name of who is meant: "relay://host:5556/node".
-        folder: of keys: this process's own, and the relay's.
-        name: of its own key.
+        address: "relay://host:5556", or "relay://host:5556/node" to name the listener.
+        folder: The folder with this process's key and the relay's public key.
+        name: The name of this process's key.
     """
 
     def __init__(self, address: str, folder: Path | None, name: str) -> None:
         super().__init__(address)
         parts = urlsplit(address)
         if parts.hostname is None or not parts.netloc.rpartition(":")[2].isdecimal():
-            raise ConfigError(f"{address}: is no relay; write it as relay://host:5556")
+            raise ConfigError(f"{address}: invalid relay address; write it as relay://host:5556")
         if folder is None:
-            raise ConfigError(f"{address}: a relay lets in whose key it knows; give --keys FOLDER")
+            raise ConfigError(f"{address}: a relay only accepts known keys; give --keys FOLDER")
         self._relay = f"tcp://{parts.netloc}"
-        self._own, self._theirs = keys.identity(folder, name), keys.public(folder, RELAY)
+        self._own = keys.identity(folder, name)
+        self._relay_key = keys.public(folder, RELAY)
         self._name = (parts.path.strip("/") or keys.SERVER).encode()
         self._streams: dict[bytes, Stream] = {}
-        self._here_s = 0.0  # when the other side was heard, or heard of
+        self._seen_s = 0.0  # when the remote process was last known to be reachable
         self._ending: asyncio.Event | None = None
         self._thread: threading.Thread | None = None
-        self.fate: OffbeatError | None = None
+        self.error: OffbeatError | None = None
 
-    def _begin(self) -> None:
+    def _start_thread(self) -> None:
         ready = threading.Event()
         self._thread = threading.Thread(
             target=lambda: asyncio.run(self._main(ready)), name="relay", daemon=True
@@ -120,22 +125,28 @@ class _Mouth(Way, ABC):
         ready.wait()
 
     async def _main(self, ready: threading.Event) -> None:
-        self._loop, self._ending = asyncio.get_running_loop(), asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._ending = asyncio.Event()
         ready.set()
         context = zmq.asyncio.Context()
-        self._link: Any = sockets.limited(context, zmq.DEALER, Liveness())
-        sockets.patient(self._link)
+        self._link: Any = sockets.make_socket(context, zmq.DEALER, Liveness())
+        sockets.allow_slow_link(self._link)
         self._link.linger = sockets.LINGER_MS
-        keys.as_client(self._link, self._own, self._theirs)
+        keys.as_client(self._link, self._own, self._relay_key)
         monitor = self._link.get_monitor_socket(sockets.FAILED | zmq.EVENT_DISCONNECTED)
-        sockets.connected(self._link, self._relay)
-        always = self._hear(), self._tend(), self._watch(monitor), self._ending.wait()
-        tasks = [asyncio.create_task(work) for work in always]
+        sockets.connect(self._link, self._relay)
+        loops = (
+            self._receive_loop(),
+            self._heartbeat_loop(),
+            self._watch(monitor),
+            self._ending.wait(),
+        )
+        tasks = [asyncio.create_task(work) for work in loops]
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         if not self._ending.is_set():
             why = next(task.exception() for task in tasks if task.done())
-            self.fate = Refused(f"{self.address}: the way through the relay has ended: {why!r}")
-        end_s = time.monotonic() + FAREWELL_S  # for what the process here said last
+            self.error = Refused(f"{self.address}: the route through the relay failed: {why!r}")
+        end_s = time.monotonic() + FAREWELL_S  # let the last messages through
         while self._streams and time.monotonic() < end_s:
             await asyncio.sleep(0.01)
         for task in tasks:
@@ -145,80 +156,80 @@ class _Mouth(Way, ABC):
         context.destroy(sockets.LINGER_MS)
 
     async def _watch(self, monitor: Any) -> None:
-        """Whether the relay refuses this process, or is gone."""
+        """React when the relay disconnects or refuses the handshake."""
         while True:
             event = (await recv_monitor_message(monitor))["event"]
             if event == zmq.EVENT_DISCONNECTED:
-                self._part()  # what was on its way is lost, and nobody else would tell
+                self._end_streams()  # data in flight is lost, and the local sockets must find out
                 continue
             if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
                 key = self._own.public.decode()
-                self.fate = Refused(
+                self.error = Refused(
                     f"this node's key is not in the list of the relay at {self._relay}; there, "
                     f"run: offbeat keys authorize {self._own.name} '{key}'"
                 )
             self.why = f"the handshake with the relay at {self._relay} fails; is its key right?"
 
-    def _part(self) -> None:
-        """End the connections that are there."""
+    def _end_streams(self) -> None:
+        """End all open streams."""
         for stream in self._streams.values():
-            stream.came.put_nowait(b"")
+            stream.incoming.put_nowait(b"")
 
     async def _post(self, *frames: bytes) -> None:
         await self._link.send_multipart(frames)
 
     async def _ping(self, *frames: bytes) -> None:
-        """The same, unless the relay cannot be reached."""
+        """Send a message, or drop it if the relay is unreachable."""
         with suppress(TimeoutError):
             await asyncio.wait_for(self._post(*frames), HOLD_S)
 
-    async def _hear(self) -> None:
+    async def _receive_loop(self) -> None:
         while True:
             peer, number, kind, data = await self._link.recv_multipart()
             stream = self._streams.get(number)
             if stream is not None and kind != CLOSE:
-                self._here_s = time.monotonic()
+                self._seen_s = time.monotonic()
             if kind == DATA and stream is not None:
-                stream.came.put_nowait(data)
+                stream.incoming.put_nowait(data)
             elif kind == TAKEN and stream is not None:
                 stream.take(int.from_bytes(data, "big"))
             elif kind == CLOSE and stream is not None:
-                stream.came.put_nowait(b"")
+                stream.incoming.put_nowait(b"")
             elif kind == DATA:
                 await self._post(peer, number, CLOSE, b"")
             else:
-                await self._told(peer, number, kind, data)
+                await self._on_control(peer, number, kind, data)
 
     @abstractmethod
-    async def _told(self, peer: bytes, number: bytes, kind: bytes, data: bytes) -> None:
-        """What is of no connection that is there."""
+    async def _on_control(self, peer: bytes, number: bytes, kind: bytes, data: bytes) -> None:
+        """Handle a message that belongs to no open stream."""
 
     async def _hang_up(self) -> None:
-        """Take no new connections, and end those that are there."""
+        """Stop accepting connections, and end the open ones."""
 
     @abstractmethod
-    async def _tend(self) -> None:
-        """Say, or ask, now and then who is there."""
+    async def _heartbeat_loop(self) -> None:
+        """Periodically renew this process's name, or ask for the remote one."""
 
-    async def _carry(
+    async def _tunnel(
         self, stream: Stream, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Have the bytes of a connection go both ways until one side ends it."""
+        """Copy a connection's bytes in both directions until one side closes it."""
         self._streams[stream.number] = stream
-        both = self._out(stream, reader), self._in(stream, writer)
-        ways = [asyncio.create_task(way) for way in both]
+        both = self._copy_to_relay(stream, reader), self._copy_from_relay(stream, writer)
+        copies = [asyncio.create_task(copy) for copy in both]
         try:
-            await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
         finally:
             del self._streams[stream.number]
-            for way in ways:
-                way.cancel()
-            await asyncio.gather(*ways, return_exceptions=True)
+            for copy in copies:
+                copy.cancel()
+            await asyncio.gather(*copies, return_exceptions=True)
             writer.close()
             with suppress(asyncio.CancelledError):
                 await self._post(stream.peer, stream.number, CLOSE, b"")
 
-    async def _out(self, stream: Stream, reader: asyncio.StreamReader) -> None:
+    async def _copy_to_relay(self, stream: Stream, reader: asyncio.StreamReader) -> None:
         while data := await reader.read(PIECE_BYTES):
             while stream.sent - stream.taken >= stream.window:
                 stream.room.clear()
@@ -226,9 +237,9 @@ class _Mouth(Way, ABC):
             stream.send(len(data))
             await self._post(stream.peer, stream.number, DATA, data)
 
-    async def _in(self, stream: Stream, writer: asyncio.StreamWriter) -> None:
+    async def _copy_from_relay(self, stream: Stream, writer: asyncio.StreamWriter) -> None:
         taken = 0
-        while data := await stream.came.get():
+        while data := await stream.incoming.get():
             writer.write(data)
             await writer.drain()
             taken += len(data)
@@ -237,8 +248,8 @@ class _Mouth(Way, ABC):
                 taken = 0
 
     def check(self) -> None:
-        if self.fate is not None:
-            raise self.fate
+        if self.error is not None:
+            raise self.error
 
     def close(self) -> None:
         if self._thread is not None and self._thread.is_alive():
@@ -247,19 +258,19 @@ class _Mouth(Way, ABC):
             self._thread.join()
 
 
-class Caller(Local, _Mouth):
-    """The end of who would connect to ``address``."""
+class Caller(LocalRoute, _TunnelEnd):
+    """The connecting end of a relay route."""
 
     def __init__(self, address: str, folder: Path | None, name: str) -> None:
         super().__init__(address, folder, name)
         self._server: asyncio.Server | None = None
-        self._begin()
+        self._start_thread()
 
-    async def _tend(self) -> None:
+    async def _heartbeat_loop(self) -> None:
         while True:
             await self._ping(self._name, b"", ASK, b"")
             await asyncio.sleep(HOLD_S)
-            if self._server is not None and time.monotonic() > self._here_s + GONE_S:
+            if self._server is not None and time.monotonic() > self._seen_s + GONE_S:
                 await self._hang_up()
             if self._server is None and not self.why:
                 self.why = f"the relay does not reach {self._name.decode()}"
@@ -268,74 +279,80 @@ class Caller(Local, _Mouth):
         if self._server is not None:
             self._server.close()
             self._server = None
-        self._part()
+        self._end_streams()
 
-    async def _told(self, peer: bytes, number: bytes, kind: bytes, data: bytes) -> None:
+    async def _on_control(self, peer: bytes, number: bytes, kind: bytes, data: bytes) -> None:
         if kind != HERE:
             return
-        self._here_s, self.why = time.monotonic(), ""
+        self._seen_s = time.monotonic()
+        self.why = ""
         if self._server is None:
             path = self.endpoint.removeprefix("ipc://")
             with suppress(FileNotFoundError):
                 os.unlink(path)
-            self._server = await asyncio.start_unix_server(self._called, path)
+            self._server = await asyncio.start_unix_server(self._on_connection, path)
 
-    async def _called(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _on_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         stream = Stream(self._name, secrets.token_bytes(8))
         await self._post(self._name, stream.number, OPEN, b"")
-        await self._carry(stream, reader, writer)
+        await self._tunnel(stream, reader, writer)
 
     def close(self) -> None:
         super().close()
         self._clear()
 
 
-class Callee(_Mouth):
-    """The end of who would listen at ``address``."""
+class Callee(_TunnelEnd):
+    """The listening end of a relay route."""
 
     @cached_property
     def endpoint(self) -> str:
-        return "tcp://127.0.0.1:*"  # where the guard counts what comes
+        return "tcp://127.0.0.1:*"  # TCP, because the connection limiter cannot count on ipc
 
     def open(self, endpoint: str, claim: Claim, suspect_after_s: float) -> str:
         if self._own.name != self._name.decode():
             raise ConfigError(
                 f"{self.address}: {self._own.name} cannot be reached as {self._name.decode()}"
             )
-        self._held_s = time.monotonic()  # when this process last had its name
-        self._to, self._answers = urlsplit(endpoint), set[asyncio.Task[None]]()
-        self._begin()
+        self._held_s = time.monotonic()  # when the relay last confirmed this process's name
+        self._target = urlsplit(endpoint)
+        self._answers = set[asyncio.Task[None]]()
+        self._start_thread()
         return self.address
 
-    async def _tend(self) -> None:
+    async def _heartbeat_loop(self) -> None:
         lost = False
         while True:
             await self._ping(b"", b"", HOLD, b"")
             await asyncio.sleep(HOLD_S)
-            before, lost = lost, time.monotonic() > self._held_s + GONE_S
+            before = lost
+            lost = time.monotonic() > self._held_s + GONE_S
             if lost and not before:
                 why = self.why or "the relay does not answer; is it running?"
-                log.warning("%s: nobody is led here: %s", self.address, why)
+                log.warning("%s: this process is unreachable: %s", self.address, why)
 
-    async def _told(self, peer: bytes, number: bytes, kind: bytes, data: bytes) -> None:
+    async def _on_control(self, peer: bytes, number: bytes, kind: bytes, data: bytes) -> None:
         if kind == HELD:
             now_s = time.monotonic()
             if not data:
                 self._held_s = now_s
-            elif now_s > self._held_s + 3 * GONE_S:  # longer than a connection that was lost counts
-                why = "another process is reached there; stop that first"
-                self.fate = Fenced(f"{self.address}: {why}")
+            elif now_s > self._held_s + 3 * GONE_S:  # our own lost connection has expired by now
+                why = "another process is using this address; stop it first"
+                self.error = Fenced(f"{self.address}: {why}")
         elif kind == OPEN:
-            stream = self._streams[number] = Stream(peer, number)  # what it says may come first
+            # Register the stream now, because data can arrive before the local connection is up.
+            stream = self._streams[number] = Stream(peer, number)
             task = asyncio.create_task(self._answer(stream))
             self._answers.add(task)
             task.add_done_callback(self._answers.discard)
 
     async def _answer(self, stream: Stream) -> None:
         try:
-            reader, writer = await asyncio.open_connection(self._to.hostname, self._to.port)
+            reader, writer = await asyncio.open_connection(self._target.hostname, self._target.port)
         except OSError:
             del self._streams[stream.number]
             await self._post(stream.peer, stream.number, CLOSE, b"")
             return
-        await self._carry(stream, reader, writer)
+        await self._tunnel(stream, reader, writer)

@@ -133,7 +133,7 @@ def public(folder: Path, name: str) -> bytes:
     )
 
 
-def knock(endpoint: str) -> str:
+def make_local_address(endpoint: str) -> str:
     """Return the address at which this machine reaches a socket bound to ``endpoint``."""
     for everywhere in ("tcp://0.0.0.0:", "tcp://[::]:", "tcp://*:"):
         if endpoint.startswith(everywhere):
@@ -204,13 +204,15 @@ def check_bind(endpoint: str, folder: Path | None) -> None:
 
 def as_client(socket: zmq.Socket, own: KeyPair, server: bytes) -> None:
     """Make ``socket`` authenticate with ``own``, and accept only the public key ``server``."""
-    socket.curve_publickey, socket.curve_secretkey = own.public, own.secret
+    socket.curve_publickey = own.public
+    socket.curve_secretkey = own.secret
     socket.curve_serverkey = server
 
 
 def as_server(socket: zmq.Socket, own: KeyPair) -> None:
     """Make ``socket`` admit only the keys that its context's authenticator lists."""
-    socket.curve_publickey, socket.curve_secretkey = own.public, own.secret
+    socket.curve_publickey = own.public
+    socket.curve_secretkey = own.secret
     socket.curve_server = True
     socket.zap_domain = DOMAIN
     socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
@@ -230,7 +232,7 @@ class _ListAuthenticator(ThreadAuthenticator):
         return z85.encode(client_public_key).decode()
 
 
-class Gate:
+class Authenticator:
     """Authenticates the connections of all sockets of a context against a folder of keys.
 
     Args:
@@ -239,7 +241,8 @@ class Gate:
     """
 
     def __init__(self, context: zmq.Context, folder: Path) -> None:
-        self._folder, self._context = folder, context
+        self._folder = folder
+        self._context = context
         self._thread = _ListAuthenticator(context)
         self._listed = _signature(folder)
         self._thread.names = authorized(folder)
@@ -261,7 +264,8 @@ class Gate:
                 "the thread that checks keys has ended, so nobody new could join. Restart this "
                 "process; it resumes from its checkpoint."
             )
-        before, current = self._thread.names, dict[bytes, str]()
+        before = self._thread.names
+        current = dict[bytes, str]()
         try:
             if (listed := _signature(self._folder)) == self._listed:
                 return set()

@@ -13,7 +13,7 @@ SLOW_IMPORTS = (
 END_S = 5.0  # for the processes to exit by themselves
 
 
-class Nursery:
+class ProcessLauncher:
     """A handle on the supervisor process of local workers or peers.
 
     Args:

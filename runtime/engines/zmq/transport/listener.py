@@ -13,7 +13,7 @@ import zmq
 from offbeat.core.logs import Note, Seldom
 from offbeat.runtime.engines.zmq.protocol.wire import Buffer
 from offbeat.runtime.engines.zmq.transport import keys, sockets
-from offbeat.runtime.engines.zmq.transport.guard import Guard
+from offbeat.runtime.engines.zmq.transport.limiter import ConnectionLimiter
 from offbeat.runtime.experiment.engines import Liveness
 
 MAX_MESSAGES_PER_DRAIN = 256  # messages read in one call of ``drain``
@@ -51,10 +51,15 @@ class Listener:
     def __init__(
         self, liveness: Liveness, most_bytes: int, members: int, folder: Path | None, name: str
     ) -> None:
-        self._liveness, self._folder, self._name = liveness, folder, name
-        self.context, keyed = zmq.Context(), folder is not None
-        self.guard = Guard(self.context, most_bytes, members, liveness.heartbeat_s, keyed=keyed)
-        self.gate: keys.Gate | None = None
+        self._liveness = liveness
+        self._folder = folder
+        self._name = name
+        self.context = zmq.Context()
+        keyed = folder is not None
+        self.limiter = ConnectionLimiter(
+            self.context, most_bytes, members, liveness.heartbeat_s, keyed=keyed
+        )
+        self.authenticator: keys.Authenticator | None = None
         self.seldom = Seldom()
 
     @cached_property
@@ -70,16 +75,16 @@ class Listener:
             Refused: Authentication is not being enforced.
         """
         self.protocol = protocol
-        self.router = sockets.limited(self.context, zmq.ROUTER, self._liveness)
-        sockets.patient(self.router)
+        self.router = sockets.make_socket(self.context, zmq.ROUTER, self._liveness)
+        sockets.allow_slow_link(self.router)
         if self.own is not None and self._folder is not None:
-            self.gate = keys.Gate(self.context, self._folder)
+            self.authenticator = keys.Authenticator(self.context, self._folder)
             keys.as_server(self.router, self.own)
-        self.guard.watch(self.router, events)
-        self.endpoint = sockets.bound(self.router, bind)
-        self.guard.start()
-        if self.gate is not None and self.own is not None:
-            self.gate.self_test(keys.knock(self.endpoint), self.own.public)
+        self.limiter.watch(self.router, events)
+        self.endpoint = sockets.bind(self.router, bind)
+        self.limiter.start()
+        if self.authenticator is not None and self.own is not None:
+            self.authenticator.self_test(keys.make_local_address(self.endpoint), self.own.public)
 
     def drain(self, send_replies: Callable[[], None] | None = None, until: Sized = ()) -> bool:
         """Pass the available messages to the protocol.
@@ -91,26 +96,28 @@ class Listener:
         Returns:
             Whether the socket was read until it was empty.
         """
-        router, guard, protocol = self.router, self.guard, self.protocol
+        router = self.router
+        limiter = self.limiter
+        protocol = self.protocol
         for _ in range(MAX_MESSAGES_PER_DRAIN):
-            if (address := sockets.sender(router)) is None:
-                guard.drained()
+            if (address := sockets.receive_address(router)) is None:
+                limiter.drained()
                 return True
             frames = sockets.receive(router)
             assert frames is not None  # the address is never alone
             nbytes = sockets.size(frames)
             protocol.bytes_in += nbytes
-            connection = guard.came(router, address, frames, nbytes)
+            connection = limiter.count_received(router, address, frames, nbytes)
             if connection is not None and connection.cut:
                 continue  # left over from a connection that was closed
-            node = None if self.gate is None else self.gate.who(frames[0])
+            node = None if self.authenticator is None else self.authenticator.who(frames[0])
             penalty = protocol.receive(address, node, frames, time.monotonic())
             if send_replies is not None and protocol.outbox:
                 send_replies()  # acknowledgements keep the other side's window open
             if connection is not None and (penalty or connection.wrong or not connection.heard):
-                guard.judge(connection, node, penalty)
+                limiter.record_penalty(connection, node, penalty)
             if protocol.cuts:
-                guard.cut(protocol.cuts)
+                limiter.cut(protocol.cuts)
             if until:
                 return False
         return False
@@ -119,7 +126,7 @@ class Listener:
         """Send to the connection ``address``; return "" on success, or else why it failed."""
         if not (why := sockets.send(self.router, [address, *frames])):
             self.protocol.bytes_out += (nbytes := sockets.size(frames))
-            self.guard.gave(address, frames, nbytes)
+            self.limiter.count_sent(address, frames, nbytes)
         return why
 
     def tell(self, prefix: str = "") -> None:
@@ -127,15 +134,15 @@ class Listener:
         for note in self.protocol.notes:
             self.seldom.tell(note.event, prefix + note.text, note.level, **note.fields)
         self.protocol.notes.clear()
-        for address, why in self.guard.ends():
-            self.protocol.counts["cut"] = self.guard.ended
+        for address, why in self.limiter.pop_disconnects():
+            self.protocol.counts["cut"] = self.limiter.ended
             text = f"{prefix}closed the connection from {address}: {why}"
             self.seldom.tell("cut", text, WARNING, address=address, why=why)
         self.seldom.remind()
 
     def close(self, linger_ms: int | None = None) -> None:
         """Close all sockets. It may be called more than once."""
-        if self.gate is not None:
-            self.gate.close()
-        self.guard.close()
+        if self.authenticator is not None:
+            self.authenticator.close()
+        self.limiter.close()
         self.context.destroy(linger_ms)

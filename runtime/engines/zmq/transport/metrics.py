@@ -1,6 +1,6 @@
-"""What ``--metrics`` serves to Prometheus: what ``offbeat status`` shows, and the last evaluation.
+"""The Prometheus endpoint of ``--metrics``: the process's status and the last evaluation.
 
-The process shows its status now and then; who reads metrics is told of the last one.
+The process publishes its status periodically, and each scrape returns the latest one.
 """
 
 import sys
@@ -26,80 +26,84 @@ from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.logs import log, tell
 
 LOOPBACK = "127.0.0.1"
-SILENT_S = 5.0  # of a reader, whose connection is ended then
+SILENT_S = 5.0  # a client that is silent for this long is disconnected
 REJECTED = {kind.name for kind in PeerError.__subclasses__()}
-# Of a status: key -> name and help of a number that goes up and down,
+# Status key -> (metric name, help text).
 GAUGES = {
-    "incarnation": ("incarnation", "How often it was started."),
-    "slots": ("workers_most", "Places for workers."),
-    "alive": ("workers_here", "Workers that are here, and not suspected."),
-    "taking_part": ("workers_taking_part", "Workers that are here, and have a job."),
-    "up": ("neighbours_up", "Neighbours that hear, and are heard."),
+    "incarnation": ("incarnation", "Number of times the process has been started."),
+    "slots": ("workers_most", "Number of worker slots."),
+    "alive": ("workers_here", "Workers that are connected and not suspected of failure."),
+    "taking_part": ("workers_taking_part", "Connected workers that have a job."),
+    "up": ("neighbours_up", "Neighbours that are reachable in both directions."),
     "step": ("step", "Step of the newest job."),
-    "round": ("round", "Rounds done, or asynchronously gradients told."),
-    "out": ("jobs_outstanding", "Jobs that workers have."),
-    "orders": ("jobs_waiting", "Jobs that this worker has yet to begin."),
-    "loss": ("loss", "Last loss that was evaluated here."),
-    "time_s": ("time_seconds", "Since the run began, by its own clock, virtual or real."),
+    "round": ("round", "Completed rounds, or reported gradients in an asynchronous run."),
+    "out": ("jobs_outstanding", "Jobs assigned to workers."),
+    "orders": ("jobs_waiting", "Jobs that this worker has not started yet."),
+    "loss": ("loss", "Last loss evaluated by this process."),
+    "time_s": ("time_seconds", "Time on the run's clock, virtual or real."),
 }
-# and of those that only grow.
 COUNTERS = {
-    "jobs": ("updates", "Results that were applied; of a worker, that it sent."),
-    "resends": ("resends", "Messages sent again, of those who are here."),
-    "duplicates": ("duplicates", "Messages that came again, from those who are here."),
+    "jobs": ("updates", "Results applied by a server, or sent by a worker."),
+    "resends": ("resends", "Messages retransmitted to connected members."),
+    "duplicates": ("duplicates", "Duplicate messages received from connected members."),
 }
-# Of those who take part: key -> label; gauges of each.
+# Status key -> (label, gauges reported for each member).
 MEMBERS = {
     "workers": (
         "worker",
         {
-            "staleness": ("staleness", "Of a worker's last result."),
-            "loss": ("loss", "Of a worker's last result."),
-            "jobs_s": ("jobs_per_second", "Of the last second or so."),
-            "bytes_s": ("bytes_per_second", "Of arrays, in the last second or so."),
-            "waiting": ("messages_waiting", "Not acknowledged yet."),
+            "staleness": ("staleness", "Staleness of the worker's last result."),
+            "loss": ("loss", "Loss of the worker's last result."),
+            "jobs_s": ("jobs_per_second", "Job rate over about the last second."),
+            "bytes_s": ("bytes_per_second", "Array throughput over about the last second."),
+            "waiting": ("messages_waiting", "Unacknowledged messages."),
         },
     ),
     "neighbours": (
         "neighbour",
         {
-            "round": ("round", "That a neighbour told last."),
-            "silent_s": ("silent_seconds", "Since it was heard."),
-            "waiting": ("messages_waiting", "Not acknowledged yet."),
+            "round": ("round", "Last round reported by the neighbour."),
+            "silent_s": ("silent_seconds", "Time since the neighbour's last message."),
+            "waiting": ("messages_waiting", "Unacknowledged messages."),
         },
     ),
 }
 
 
 def address(where: str) -> tuple[str, int]:
-    """Host and port of what ``--metrics`` was given.
+    """Parse the value of ``--metrics`` into a host and a port.
 
     >>> address("9464"), address("0.0.0.0:9464"), address("[::1]:0")
     (('127.0.0.1', 9464), ('0.0.0.0', 9464), ('::1', 0))
     """
     try:
         parts = urlsplit("//" + (where if ":" in where else f"{LOOPBACK}:{where}"))
-        host, port = parts.hostname, parts.port
+        host = parts.hostname
+        port = parts.port
     except ValueError:
         host = port = None
     if not host or port is None or set(where) & {"/", "?", "#", "@"}:
-        raise ConfigError(f'--metrics: "{where}" is neither a port nor host:port, as 0.0.0.0:9464')
+        raise ConfigError(
+            f'--metrics: "{where}" is neither a port nor host:port; use a form like 0.0.0.0:9464'
+        )
     return host, port
 
 
 class Exporter(Collector):
-    """Serves the status that it was shown last; as a callback, that of a run.
+    """Serves the latest status over HTTP. It can also be used as a run's callback.
 
     Args:
-        where: a port of this machine alone, or host:port.
+        where: A port on the loopback interface, or host:port.
         role: "run", "server", "worker" or "peer".
 
     Raises:
-        ConfigError: it cannot listen there.
+        ConfigError: The address cannot be bound.
     """
 
     def __init__(self, where: str, role: str) -> None:
-        self._role, self._status, self._shown_s = role, dict[str, Any](), 0.0
+        self._role = role
+        self._status = dict[str, Any]()
+        self._shown_s = 0.0
         self._run: dict[str, Any] = {}
         host, port = address(where)
         registry = CollectorRegistry()
@@ -109,36 +113,37 @@ class Exporter(Collector):
         except OSError as error:
             raise ConfigError(f"--metrics: {where}: cannot listen ({error.strerror})") from None
         self._server.RequestHandlerClass.timeout = SILENT_S  # type: ignore[attr-defined]
-        setattr(self._server, "handle_error", _left)  # noqa: B010 - a method, to mypy
+        setattr(self._server, "handle_error", _log_failed_request)  # noqa: B010 - a method, to mypy
         host = f"[{host}]" if ":" in host else host
         self.endpoint = f"http://{host}:{self._server.server_address[1]}/metrics"
         tell("metrics", f"metrics are at {self.endpoint}", endpoint=self.endpoint)
 
     def show(self, status: Mapping[str, Any]) -> None:
-        """Serve ``status``, which does not change any more, from now on."""
-        self._status, self._shown_s = dict(status), time.time()
+        """Serve ``status`` from now on. The caller must not modify its values afterwards."""
+        self._status = dict(status)
+        self._shown_s = time.time()
 
     def on_start(self, experiment: Any, folder: Path | None) -> None:
-        """See ``Callback``: of several runs, one after the other, the folder says which."""
+        """Label the metrics with the run's folder, which distinguishes consecutive runs."""
         self._run = {} if folder is None else {"run": folder.name}
 
     def on_progress(self, status: Mapping[str, Any]) -> None:
-        """See ``Callback``."""
+        """Serve the run's current status."""
         self.show({**self._run, **status})
 
     def close(self) -> None:
-        """Stop."""
+        """Stop the HTTP server."""
         self._server.shutdown()
         self._thread.join()
         self._server.server_close()
 
     def collect(self) -> Iterator[Metric]:
-        """See ``prometheus_client``; called by its reader's thread."""
+        """Yield the metrics. ``prometheus_client`` calls this from the request's thread."""
         status = self._status
         info = {"version": version("offbeat"), "role": self._role}
         info |= {key: str(status[key]) for key in ("run", "node") if key in status}
-        yield InfoMetricFamily("offbeat_run", "What runs.", info)
-        yield _gauge("status_time_seconds", "When the rest was looked at.", self._shown_s)
+        yield InfoMetricFamily("offbeat_run", "Version and role of the process.", info)
+        yield _gauge("status_time_seconds", "When the status was last updated.", self._shown_s)
         for key, (name, help_) in GAUGES.items():
             if status.get(key) is not None:
                 yield _gauge(name, help_, status[key])
@@ -149,12 +154,12 @@ class Exporter(Collector):
         measured = status.get("measured", {})
         numbers = {key: float(value) for key, value in measured.items() if isinstance(value, Real)}
         help_ = "The last evaluation, by the names in metrics.jsonl."
-        yield _each(GaugeMetricFamily, "evaluation", help_, "metric", numbers)
+        yield _labelled(GaugeMetricFamily, "evaluation", help_, "metric", numbers)
         if "bytes_in" in status:
-            there = {"in": status["bytes_in"], "out": status["bytes_out"]}
-            yield _each(CounterMetricFamily, "bytes", "Bytes of messages.", "direction", there)
+            values = {"in": status["bytes_in"], "out": status["bytes_out"]}
+            yield _labelled(CounterMetricFamily, "bytes", "Bytes of messages.", "direction", values)
         for key, name, help_ in (
-            ("spent_s", "job_seconds", "Seconds that jobs took."),
+            ("spent_s", "job_seconds", "Time spent computing jobs."),
             ("staleness", "staleness", "Steps between a job's model and its result."),
         ):
             if key in status:
@@ -164,35 +169,35 @@ class Exporter(Collector):
             if not (rows := status.get(key)):
                 continue
             for column, (name, help_) in columns.items():
-                there = {row["node"]: row[column] for row in rows if row[column] is not None}
-                yield _each(GaugeMetricFamily, f"{label}_{name}", help_, label, there)
+                values = {row["node"]: row[column] for row in rows if row[column] is not None}
+                yield _labelled(GaugeMetricFamily, f"{label}_{name}", help_, label, values)
 
 
-def _left(*who: Any) -> None:
-    """A reader that goes away is no fault of the run."""
-    log.debug("a reader of metrics: %s", sys.exception())
+def _log_failed_request(*client: object) -> None:
+    """Log a failed request, which is not an error of the run."""
+    log.debug("a metrics request failed: %s", sys.exception())
 
 
 def _counts(counts: Mapping[str, int]) -> Iterator[Metric]:
     rejected = {key: count for key, count in counts.items() if key in REJECTED}
     others = {key: count for key, count in counts.items() if key not in REJECTED}
-    help_ = "Messages that were not used."
-    yield _each(CounterMetricFamily, "rejected", help_, "reason", rejected)
-    yield _each(CounterMetricFamily, "events", "Whatever else is counted.", "event", others)
+    help_ = "Rejected messages."
+    yield _labelled(CounterMetricFamily, "rejected", help_, "reason", rejected)
+    yield _labelled(CounterMetricFamily, "events", "Other counted events.", "event", others)
 
 
 def _gauge(name: str, help_: str, value: float) -> Metric:
     return GaugeMetricFamily(f"offbeat_{name}", help_, value)
 
 
-def _each(
+def _labelled(
     kind: type[GaugeMetricFamily] | type[CounterMetricFamily],
     name: str,
     help_: str,
     label: str,
-    there: Mapping[str, float],
+    values: Mapping[str, float],
 ) -> Metric:
     family = kind(f"offbeat_{name}", help_, labels=[label])
-    for value, number in there.items():
+    for value, number in values.items():
         family.add_metric([value], number)
     return family

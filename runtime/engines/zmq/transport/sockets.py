@@ -1,4 +1,4 @@
-"""ZeroMQ sockets with every limit set, and what their monitors tell."""
+"""ZeroMQ sockets with explicit limits, and helpers to send, receive and monitor."""
 
 import errno
 import fcntl
@@ -19,22 +19,26 @@ from offbeat.runtime.engines.zmq.protocol import wire
 from offbeat.runtime.engines.zmq.protocol.channel import AHEAD, WINDOW
 from offbeat.runtime.experiment.engines import Liveness
 
-# Messages to a peer.  libzmq counts up to half as many that have left already, and the other half
-# is for a window, its repetition and acknowledgements: what is refused waits for ``PIECE_S``.
+# The send high-water mark, in messages per peer. libzmq 4.3.5 corrects the sender's count only
+# every half mark, so up to half of it is taken by messages that have already left. The other half
+# must hold a window, its retransmission and the acknowledgements, because a refused message is
+# not retried until ``PIECE_S`` has passed.
 QUEUED = 5 * WINDOW
-MOST_FRAMES = wire.MOST_ARRAYS + 2  # header, arrays, and one that is too many
-ZERO_COPY = 10  # ZMQ_ZERO_COPY_RECV, of a context
+MAX_FRAMES = wire.MAX_ARRAYS + 2  # the header, the arrays, and one more to detect excess
+ZERO_COPY = 10  # the draft context option ZMQ_ZERO_COPY_RECV, which pyzmq does not name
 LINGER_MS = 1000
-HANDSHAKE_MS = 8000  # with keys eight times as long as a message takes: up to a second
-CONNECT_MS = 3000  # then again; the system's own patience doubles each time, up to minutes
-PIECE_S = 60.0  # for a piece of a model to arrive: 140 kbit/s
+HANDSHAKE_MS = 8000  # a CURVE handshake takes eight one-way delays, each of up to a second
+CONNECT_MS = 3000  # then retry; the kernel's own timeout doubles each time, up to minutes
+PIECE_S = 60.0  # timeout for one chunk of a model, which needs 140 kbit/s
 RECONNECT_MS = 100, 5000
 BACKLOG = 1024
-UNSENT_BYTES = 2**17  # in the kernel, of each of several streams
-# As numbers: to combine ZeroMQ's own flags takes as long as to send.
-_NOW, _MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
-# Without the questions that zmq.Socket asks of every frame.
-_send, _recv = zmq.backend.Socket.send, zmq.backend.Socket.recv
+UNSENT_BYTES = 2**17  # queued in the kernel per stream, if there are several streams
+# Plain integers, because combining pyzmq's enum flags takes as long as sending.
+_NOW = int(zmq.NOBLOCK)
+_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
+# The backend's methods skip the checks that zmq.Socket makes for every frame.
+_send = zmq.backend.Socket.send
+_recv = zmq.backend.Socket.recv
 FAILED = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
@@ -42,46 +46,50 @@ FAILED = (
 )
 
 
-def limited(context: zmq.Context, kind: int, liveness: Liveness) -> zmq.Socket:
-    """A socket that no peer can hold or hang; what waits unread is for a ``Guard`` to bound.
+def make_socket(context: zmq.Context, kind: int, liveness: Liveness) -> zmq.Socket:
+    """Create a socket that a peer cannot block.
 
-    With a limit of its own on that, libzmq 4.3.5 can end the process.
+    The receive queue is unbounded, because libzmq 4.3.5 can abort the process when it reaches a
+    receive limit. ``ConnectionLimiter`` bounds the unread data instead.
     """
-    context.set(ZERO_COPY, 0)  # else a message of 40 bytes may hold 8 kB
+    # With zero-copy receive, a message of 34 bytes or more keeps a whole 8 kB read buffer alive.
+    context.set(ZERO_COPY, 0)
     sock = context.socket(kind)
     sock.linger = LINGER_MS
-    sock.maxmsgsize = max(wire.PIECE_BYTES, wire.MOST_HEADER) + 2**16
-    sock.sndhwm, sock.rcvhwm = QUEUED, 0
+    sock.maxmsgsize = max(wire.PIECE_BYTES, wire.MAX_HEADER) + 2**16
+    sock.sndhwm = QUEUED
+    sock.rcvhwm = 0
     sock.handshake_ivl = HANDSHAKE_MS
     sock.heartbeat_ivl = round(500 * liveness.suspect_after_s)
     sock.heartbeat_timeout = sock.heartbeat_ttl = round(1000 * liveness.down_after_s)
-    sock.ipv6 = True  # the kernel sizes buffers by what a line holds, unless somebody sets them
+    sock.ipv6 = True
+    # Buffer sizes are left unset, so that the kernel adapts them to the link.
     if kind == zmq.ROUTER:
         sock.router_mandatory = 1
         sock.backlog = BACKLOG
     else:
         sock.connect_timeout = CONNECT_MS
-        sock.immediate = 1  # what cannot be sent is sent again by the link, not kept by the socket
+        sock.immediate = 1  # do not queue while disconnected; the channel retransmits
         sock.reconnect_ivl, sock.reconnect_ivl_max = RECONNECT_MS
     return sock
 
 
-def patient(socket: zmq.Socket, streams: int = 1) -> None:
-    """Have ``socket`` wait for a piece of a model on a slow line, silent until the piece is whole.
+def allow_slow_link(socket: zmq.Socket, streams: int = 1) -> None:
+    """Let the socket stay silent for as long as one chunk of a model takes on a slow link.
 
-    Who lives has to be seen elsewhere: from beats on a connection of their own.  Of several
-    ``streams`` each holds little, and so gets its next message when it has room.
+    Liveness must then be detected by heartbeats on a separate connection. With several ``streams``,
+    each gets a short queue, so that the next message goes to a stream that has room.
     """
     if streams > 1:
         socket.sndhwm = AHEAD
     socket.heartbeat_timeout = socket.heartbeat_ttl = round(1000 * PIECE_S)
 
 
-def shallow(descriptor: int) -> None:
-    """Have the kernel take little more for a stream than it can send now.
+def limit_kernel_queue(descriptor: int) -> None:
+    """Limit the unsent bytes that the kernel accepts for one stream.
 
-    By itself it takes megabytes, also for a stream that is slow, and all others then wait for them.
-    What is in flight it still sizes by the round trip and rate that it measures.
+    By default the kernel accepts megabytes even for a slow stream, and the other streams then wait
+    for that data. The bytes in flight still adapt to the measured round trip and rate.
     """
     # It may be closed by now, or not be TCP.
     with (
@@ -91,18 +99,18 @@ def shallow(descriptor: int) -> None:
         one.setsockopt(os_socket.IPPROTO_TCP, os_socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
 
 
-def _check(endpoint: str) -> None:
-    """Raise ConfigError where the port is none: ZeroMQ would take another."""
+def _check_port(endpoint: str) -> None:
+    """Reject an out-of-range port, which ZeroMQ would silently replace with another."""
     port = endpoint.rpartition(":")[2]
     if endpoint.startswith("tcp://") and port.isdecimal() and int(port) >= 2**16:
-        raise ConfigError(f"{endpoint}: ports end with {2**16 - 1}")
+        raise ConfigError(f"{endpoint}: the port must be at most {2**16 - 1}")
 
 
-def unknown(endpoint: str) -> str:
-    """What to say where the host in ``endpoint`` has a name that means nothing here; else "".
+def describe_unknown_host(endpoint: str) -> str:
+    """Return an error text if the endpoint's host name cannot be resolved, else "".
 
-    >>> unknown("tcp://127.0.0.1:5555"), unknown("ipc:///tmp/run"), unknown("tcp://node..7:5555")
-    ('', '', 'node..7 is not known here')
+    >>> describe_unknown_host("tcp://127.0.0.1:5555"), unknown("ipc:///tmp/run"), unknown("tcp://node..7:5555")
+    ('', '', 'cannot resolve node..7')
     """
     host = urlsplit(endpoint).hostname
     if not host:
@@ -110,47 +118,47 @@ def unknown(endpoint: str) -> str:
     try:
         os_socket.getaddrinfo(host, None)
     except (OSError, UnicodeError):
-        return f"{host} is not known here"
+        return f"cannot resolve {host}"
     return ""
 
 
 @contextmanager
-def _alone(endpoint: str) -> Iterator[None]:
-    """Keep an ``ipc`` path for who has it: ZeroMQ would take it away, and tell nobody.
+def _reserve_ipc_path(endpoint: str) -> Iterator[None]:
+    """Protect an ``ipc`` path that is in use, which ZeroMQ would silently take over.
 
     Raises:
-        ConfigError: somebody listens there.
+        ConfigError: Another process is listening on the path.
     """
     path = endpoint.removeprefix("ipc://")
     if path == endpoint or path.startswith(("@", "*")):
         yield
         return
     with ExitStack() as held:
-        with suppress(OSError):  # where it cannot be locked, the rest is all there is
+        with suppress(OSError):  # without a lock, the probe below has to suffice
             folder = os.open(os.path.dirname(path) or ".", os.O_RDONLY)
             held.callback(os.close, folder)
-            fcntl.flock(folder, fcntl.LOCK_EX)  # of two that begin at once one is first
-        with os_socket.socket(os_socket.AF_UNIX) as knock, suppress(OSError):
-            knock.setblocking(False)
-            if knock.connect_ex(path) in (0, errno.EAGAIN):
+            fcntl.flock(folder, fcntl.LOCK_EX)  # serialises processes that start together
+        with os_socket.socket(os_socket.AF_UNIX) as probe, suppress(OSError):
+            probe.setblocking(False)
+            if probe.connect_ex(path) in (0, errno.EAGAIN):
                 raise ConfigError(f"{endpoint}: cannot listen there (another process does)")
         yield
 
 
-def bound(socket: zmq.Socket, endpoint: str) -> str:
-    """Bind; answers where, with the port that ``*`` became."""
-    _check(endpoint)
+def bind(socket: zmq.Socket, endpoint: str) -> str:
+    """Bind the socket, and return the endpoint with a ``*`` port resolved."""
+    _check_port(endpoint)
     try:
-        with _alone(endpoint):
+        with _reserve_ipc_path(endpoint):
             socket.bind(endpoint)
     except zmq.ZMQError as error:
         raise ConfigError(f"{endpoint}: cannot listen there ({error.strerror})") from None
     return re.sub(r"\[::ffff:([\d.]+)\]", r"\1", socket.getsockopt_string(zmq.LAST_ENDPOINT))
 
 
-def connected(socket: zmq.Socket, endpoint: str) -> None:
-    """Connect, from now on and again whenever the connection is lost."""
-    _check(endpoint)
+def connect(socket: zmq.Socket, endpoint: str) -> None:
+    """Connect the socket. ZeroMQ reconnects whenever the connection is lost."""
+    _check_port(endpoint)
     try:
         socket.connect(endpoint)
     except zmq.ZMQError as error:
@@ -159,20 +167,23 @@ def connected(socket: zmq.Socket, endpoint: str) -> None:
         ) from None
 
 
-def takes(socket: zmq.Socket) -> bool:
-    """Whether a message could be sent at once."""
+def is_writable(socket: zmq.Socket) -> bool:
+    """Return whether a message can be sent without blocking."""
     return bool(int(socket.getsockopt(zmq.EVENTS)) & zmq.POLLOUT)
 
 
 def size(frames: list[Any]) -> int:
-    """Bytes of a message, whose frames are of bytes."""
+    """Return the size of a message in bytes. Its frames must have one-byte items."""
     return sum(map(len, frames))
 
 
 def send(socket: zmq.Socket, frames: list[Any]) -> str:
-    """Send a message; answers "", or why it cannot be had at once: "slow" or "unreachable".
+    """Send a message without blocking.
 
-    Small frames are copied: to share their memory takes twice as long.
+    Small frames are copied, because sharing their memory takes twice as long.
+
+    Returns:
+        "" on success, or the reason for failure: "slow" or "unreachable".
     """
     *most, last = frames
     try:
@@ -188,8 +199,8 @@ def send(socket: zmq.Socket, frames: list[Any]) -> str:
     return ""
 
 
-def sender(socket: zmq.Socket) -> bytes | None:
-    """Whose message a ROUTER has next, to be had with ``receive``; None: there is none."""
+def receive_address(socket: zmq.Socket) -> bytes | None:
+    """Read the address frame of a ROUTER's next message, or return None if there is none."""
     try:
         address: bytes = _recv(socket, _NOW)
     except zmq.Again:
@@ -198,7 +209,7 @@ def sender(socket: zmq.Socket) -> bytes | None:
 
 
 def receive(socket: zmq.Socket, wait: bool = False) -> list[zmq.Frame] | None:
-    """The frames of a message, or None where there is none (in time, where it may ``wait``)."""
+    """Return the frames of the next message, or None. Block until the timeout if ``wait``."""
     try:
         frame = _recv(socket, 0 if wait else _NOW, False)
     except zmq.Again:
@@ -206,22 +217,22 @@ def receive(socket: zmq.Socket, wait: bool = False) -> list[zmq.Frame] | None:
     frames = [frame]
     while frame.more:
         frame = _recv(socket, _NOW, False)
-        if len(frames) < MOST_FRAMES:  # what is beyond is dropped, and the rest refused
+        if len(frames) < MAX_FRAMES:  # drop excess frames; the decoder rejects the message
             frames.append(frame)
     return frames
 
 
 def wait(socket: zmq.Socket, wake: int, seconds: float) -> None:
-    """Wait for a message to ``socket``, or for ``wake``, the number of an ``eventfd``."""
+    """Wait for a message on ``socket`` or a signal on the eventfd ``wake``."""
     if seconds <= 0 or int(socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
-        return  # the descriptor tells of what is new since the socket was asked last
+        return  # the descriptor is edge-triggered, so EVENTS has to be checked first
     ready, _, _ = select.select([socket.fileno(), wake], [], [], seconds)
     if wake in ready:
         os.eventfd_read(wake)
 
 
-def told(monitor: zmq.Socket) -> list[tuple[int, int]]:
-    """What a socket's monitor has to tell: (event, its value)."""
+def read_events(monitor: zmq.Socket) -> list[tuple[int, int]]:
+    """Return a monitor's pending events as (event, value)."""
     events = []
     while monitor.poll(0):
         event = recv_monitor_message(monitor)

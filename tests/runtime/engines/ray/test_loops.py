@@ -8,7 +8,7 @@ from loops import little
 
 import offbeat
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.ray.loops import Loops
+from offbeat.runtime.engines.ray.loops import ActorLoops
 from offbeat.workers.work.contract import OwnLoop
 
 DIM = sum(p.numel() for p in little().parameters())
@@ -29,7 +29,7 @@ def leaves_and_returns(address):
 
 def test_a_loop_that_leaves_with_a_job_is_given_it_again():
     came = queue.SimpleQueue()
-    loops = Loops(OwnLoop(5, leaves_and_returns), lambda worker, job: came.put((worker, job)))
+    loops = ActorLoops(OwnLoop(5, leaves_and_returns), lambda worker, job: came.put((worker, job)))
     x = np.ones(DIM, np.float32)
     for serial in (7, 8):
         loops.give(Job(serial, 0, serial, x, serial).addressed(0, 5 * serial, 5))

@@ -61,7 +61,7 @@ def test_each_result_is_returned_and_each_job_sent_at_once(answered):
     backend, _ = answered
     assert len(backend.collect(1.0)) == 1
     backend.submit(job(3))
-    assert not backend._hub.outbox
+    assert not backend._protocol.outbox
 
 
 def test_the_last_result_of_who_leaves_is_told_before_that(answered):
@@ -75,10 +75,10 @@ def test_the_last_result_of_who_leaves_is_told_before_that(answered):
 
 def test_results_do_not_wait_for_who_talks_on(answered):
     backend, workers = answered
-    workers[0].spoke.outbox += 50 * [workers[0].spoke.pulse]
+    workers[0].spoke.outbox += 50 * [workers[0].spoke.heartbeat]
     workers[0]._send()
     time.sleep(ARRIVED_S)
-    with patch.object(backend._hub, "receive", wraps=backend._hub.receive) as heard:
+    with patch.object(backend._protocol, "receive", wraps=backend._protocol.receive) as heard:
         assert backend.collect(1.0)
     assert heard.call_count < 10
 
@@ -86,18 +86,18 @@ def test_results_do_not_wait_for_who_talks_on(answered):
 def test_who_is_back_is_told_before_it_can_be_given_a_job(answered):
     """Else that job would go without what its worker has kept."""
     backend, _ = answered
-    backend._hub.events = [*collect_results(backend), ProcessReady(1)]
+    backend._protocol.events = [*collect_results(backend), ProcessReady(1)]
     assert [*map(type, backend.collect(0.0))] == [Job, Job, Job, ProcessReady]
 
 
 def test_the_run_hears_of_who_leaves_right_after_the_first_model(answered):
     backend, _ = answered
-    hub, gone = backend._hub, ProcessLost(0, "it is done")
+    hub, gone = backend._protocol, ProcessLost(0, "it is done")
     results = collect_results(backend)
 
     def drain(*_, **__):
         hub.shapes, hub.events = '[["x",[2]]]', [*results, gone]
 
-    with patch.object(backend._ears, "drain", drain):
+    with patch.object(backend._listener, "drain", drain):
         backend._meet(from_table(TABLE)[0], None)
     assert backend.collect(0.0) == [gone]

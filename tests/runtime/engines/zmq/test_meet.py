@@ -19,7 +19,7 @@ TEXT = '[["w",[2]]]'
 def meeting(events, shapes_told=TEXT):
     """A server that hears ``events``, a list a time; and whom it asks."""
     backend = object.__new__(ZmqBackend)
-    backend._hub = SimpleNamespace(shapes=shapes_told, events=[], dim=None)
+    backend._protocol = SimpleNamespace(shapes=shapes_told, events=[], dim=None)
     backend.asked, left = [], deque(events)
     backend.submit = lambda job: backend.asked.append((job.serial, job.worker, job.steps))
     backend.collect = lambda timeout_s: left.popleft()
@@ -40,7 +40,7 @@ def test_one_loop_is_asked_and_another_where_it_goes():
     backend = meeting([[ProcessReady(0)], [ProcessReady(1)], [ProcessLost(0, "")], [model([1, 2])]])
     np.testing.assert_array_equal(begun(backend), [1, 2])
     assert backend.asked == [(FIRST, 0, 0), (FIRST, 1, 0)]
-    assert backend._hub.dim == 2
+    assert backend._protocol.dim == 2
 
 
 def test_a_model_that_is_not_finite_is_not_begun_with(caplog):

@@ -12,17 +12,17 @@ from peering import LIMIT_S, Ring, made, table
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.cli.status import asking, shown
-from offbeat.runtime.engines.zmq.alike import PeerAddress
 from offbeat.runtime.engines.zmq.peer import PeerProcess
-from offbeat.runtime.engines.zmq.policies import Keeping
+from offbeat.runtime.engines.zmq.peer_config import PeerAddress
+from offbeat.runtime.engines.zmq.policies import StandalonePolicy
 from offbeat.runtime.engines.zmq.protocol import messages as say
 from offbeat.runtime.engines.zmq.protocol.messages import DONE
-from offbeat.runtime.engines.zmq.protocol.wire import pack, parcels
+from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
 
 STEPS = 8
 
 
-class Late(Keeping):
+class Late(StandalonePolicy):
     """Evaluations take until all rounds are done, and the last until nobody needs this peer."""
 
     def _evaluate(self, k, time_s, x):
@@ -43,7 +43,7 @@ def test_a_peer_stays_until_its_last_model_was_evaluated(tmp_path):
         for i in range(2)
     ]
     try:
-        assert together(*[peer.attend for peer in peers]) == ["steps"] * 2
+        assert together(*[peer.serve for peer in peers]) == ["steps"] * 2
     finally:
         for peer in peers:
             peer.close()
@@ -60,7 +60,7 @@ def test_a_peer_goes_on_with_its_own_run_alone(tmp_path):
     seats = [PeerAddress(*seat) for seat in Ring(of, tmp_path, n=2).seats]
     peers = [PeerProcess(made(of), seats, i, tmp_path / seats[i].name) for i in range(2)]
     try:
-        assert together(*[peer.attend for peer in peers]) == ["steps"] * 2
+        assert together(*[peer.serve for peer in peers]) == ["steps"] * 2
     finally:
         for peer in peers:
             peer.close()
@@ -85,7 +85,7 @@ def waiting(tmp_path):
     of = {**table(STEPS, "dsgd(lr=0.1)"), "fleet": "2 0.2"}
     seats = [PeerAddress(*seat) for seat in Ring(of, tmp_path, n=2).seats]
     peer = PeerProcess(made(of), seats, 0, tmp_path / seats[0].name)
-    thread = threading.Thread(target=peer.attend)
+    thread = threading.Thread(target=peer.serve)
     thread.start()
     yield peer
     peer.leaving = True
@@ -95,7 +95,7 @@ def waiting(tmp_path):
 
 
 def test_who_asks_and_does_not_read_is_in_nobodys_way(waiting):
-    ask = pack(parcels("ask", say.Ask())[0], run="", node="deaf", incarnation=0)
+    ask = pack(split_message("ask", say.StatusRequest())[0], run="", node="deaf", incarnation=0)
     with zmq.Context() as context, context.socket(zmq.DEALER) as deaf:
         deaf.linger, deaf.rcvhwm = 0, 1
         deaf.connect(waiting.sockets.endpoint)
@@ -137,7 +137,7 @@ def test_where_there_are_no_keys_none_is_asked_about(tmp_path, caplog):
     with socket.create_server(("127.0.0.1", port)) as other:
         other.settimeout(LIMIT_S)
         peer = PeerProcess(made(of), seats, 0, tmp_path / seats[0].name)
-        thread = threading.Thread(target=peer.attend)
+        thread = threading.Thread(target=peer.serve)
         thread.start()
         try:
             until_s = time.monotonic() + LIMIT_S

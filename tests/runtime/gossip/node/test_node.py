@@ -22,7 +22,7 @@ from offbeat.algorithms.gossip.push import RESERVE
 from offbeat.core.errors import PeerError
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.node import MAX_OPENINGS, OPEN, OPENING
-from offbeat.runtime.gossip.node.synchronous import MOST_EARLY
+from offbeat.runtime.gossip.node.synchronous import MAX_EARLY
 from offbeat.workers.fleet.fleet import Fleet
 
 NOISY = canonical(noise=0.1)
@@ -229,10 +229,10 @@ def test_what_no_node_sends_is_refused_and_changes_nothing(bad):
 def test_a_neighbour_cannot_be_far_ahead():
     node = make_node(experiment(NOISY, METHODS["dsgd"]), 0)
     node.start()
-    for k in range(MOST_EARLY):
+    for k in range(MAX_EARLY):
         node.receive(1, "mail", k, (np.zeros(20),))
     with pytest.raises(PeerError, match="node 1 is in round 2"):
-        node.receive(1, "mail", MOST_EARLY, (np.zeros(20),))
+        node.receive(1, "mail", MAX_EARLY, (np.zeros(20),))
 
 
 # -- At their own pace ---------------------------------------------------------------------------

@@ -23,7 +23,7 @@ def exchange(seed, drop, double, count=300):
         now_s += 0.01
         assert now_s < 1000
         for i, end in enumerate(ends):
-            posts = [(s, item, end.acknowledged) for s, item in end.out(now_s)]
+            posts = [(s, item, end.acknowledged) for s, item in end.pop_due(now_s)]
             if end.owes(now_s):
                 posts.append((0, None, end.acknowledged))
             for post in posts:
@@ -57,7 +57,7 @@ def test_nothing_is_sent_again_where_nothing_is_lost():
     passed = []
     while link.pending:
         now_s += 0.01
-        for sequence, item in link.out(now_s):
+        for sequence, item in link.pop_due(now_s):
             passed += other.receive(sequence, item, now_s)
         if other.owes(now_s):
             link.acknowledge(other.acknowledged, now_s)
@@ -69,31 +69,31 @@ def test_the_window_and_the_queue_have_limits():
     link = ReliableChannel(resend_s=1.0, most=100)
     for number in range(100):
         link.send(number)
-    assert len(link.out(0.0)) == WINDOW
+    assert len(link.pop_due(0.0)) == WINDOW
     for number in range(WINDOW):
         link.send(number)
     with pytest.raises(Full):
         link.send(0)
-    assert link.out(0.5) == []  # nothing more, until something is acknowledged
+    assert link.pop_due(0.5) == []  # nothing more, until something is acknowledged
     link.acknowledge(3, 0.5)
-    assert [sequence for sequence, _ in link.out(0.5)] == [65, 66, 67]
+    assert [sequence for sequence, _ in link.pop_due(0.5)] == [65, 66, 67]
 
 
 def test_waiting_doubles_and_starts_afresh():
     link = ReliableChannel(resend_s=1.0)
     link.send("x")
-    times = [t / 10 for t in range(800) if link.out(t / 10)]
+    times = [t / 10 for t in range(800) if link.pop_due(t / 10)]
     assert times == [0.0, 1.0, 3.0, 7.0, 15.0, 31.0, 47.0, 63.0, 79.0]  # at most 16 times the first
     link.acknowledge(1, 80.0)
     link.send("y")
-    assert len(link.out(80.0)) == 1
-    assert len(link.out(81.0)) == 1
+    assert len(link.pop_due(80.0)) == 1
+    assert len(link.pop_due(81.0)) == 1
 
 
 def test_words_of_a_liar_change_nothing():
     link = ReliableChannel(resend_s=1.0)
     link.send("x")
-    link.out(0.0)
+    link.pop_due(0.0)
     link.acknowledge(2**52, 0.1)  # never sent
     assert link.pending == 1
     assert link.receive(1 + WINDOW, "far", 0.1) == []
@@ -105,7 +105,7 @@ def flying(count):
     link = ReliableChannel(resend_s=60.0)
     for number in range(count):
         link.send(number)
-    link.out(0.0)
+    link.pop_due(0.0)
     return link
 
 
@@ -113,12 +113,12 @@ def test_what_was_lost_is_sent_again_as_there_is_room():
     """A stream takes one message at a time; what it refused would wait for a minute."""
     link = flying(5)
     link.lost(1.0)
-    assert link.out(1.0, 0) == []
-    assert link.out(1.0, 1) == [(1, 0)]
+    assert link.pop_due(1.0, 0) == []
+    assert link.pop_due(1.0, 1) == [(1, 0)]
     link.acknowledge(3, 1.1)  # two had come over other streams
     link.send(5)
     assert (link.open, link.queued) == (True, 3)
-    assert [link.out(1.1, 1) for _ in range(4)] == [[(4, 3)], [(5, 4)], [(6, 5)], []]
+    assert [link.pop_due(1.1, 1) for _ in range(4)] == [[(4, 3)], [(5, 4)], [(6, 5)], []]
 
 
 @pytest.mark.parametrize("broke", [False, True])
@@ -127,7 +127,7 @@ def test_what_is_sent_after_a_loss_is_sent_once(broke):
     if broke:
         link.lost(61.0)
     for acknowledged in range(8, 1001, 8):
-        link.out(61.0)
+        link.pop_due(61.0)
         link.acknowledge(acknowledged, 61.0)
     assert link.pending == 0
     assert 1 < link.resends <= WINDOW

@@ -10,11 +10,17 @@ from simulated import put_in
 
 from offbeat.core.errors import ConfigError, Fenced, Refused
 from offbeat.runtime.engines.zmq.protocol import messages as say
-from offbeat.runtime.engines.zmq.protocol.channel import MOST_QUEUED
-from offbeat.runtime.engines.zmq.protocol.messages import DONE, LEFT, RUNNING, Beat, Said
+from offbeat.runtime.engines.zmq.protocol.channel import MAX_QUEUED
+from offbeat.runtime.engines.zmq.protocol.membership import MAX_OFFENCES
+from offbeat.runtime.engines.zmq.protocol.messages import (
+    DONE,
+    LEFT,
+    RUNNING,
+    GossipMessage,
+    PeerHeartbeat,
+)
 from offbeat.runtime.engines.zmq.protocol.peer import LATE_S
-from offbeat.runtime.engines.zmq.protocol.roster import MOST_OFFENCES
-from offbeat.runtime.engines.zmq.protocol.wire import pack, parcels
+from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
 from offbeat.runtime.gossip.messages import Envelope
 from offbeat.workers.fleet.fleet import Fleet
 
@@ -170,8 +176,8 @@ def test_a_younger_process_of_the_same_name_ends_the_older():
     young, live.parties[3] = live.parties[3], old
     live._tick(3, old)
     live.run(until_s=40.0)
-    assert isinstance(old.mesh.fate, Fenced)
-    assert young.mesh.fate is None
+    assert isinstance(old.mesh.error, Fenced)
+    assert young.mesh.error is None
 
 
 @pytest.mark.parametrize("seed", range(8))  # either process has the larger number
@@ -179,8 +185,8 @@ def test_who_is_heard_at_its_address_keeps_its_name_and_a_second_process_is_refu
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=seed, limit=60).run(until_s=20.0)
     second = live.elsewhere(3)
     live.run(until_s=40.0)
-    assert isinstance(second.fate, Refused)
-    assert "another process is here as n3" in str(second.fate)
+    assert isinstance(second.error, Refused)
+    assert "another process is here as n3" in str(second.error)
     live.run()
     assert live.settled
     assert all(party.mesh.counts["down"] == 0 for party in live.parties.values())
@@ -225,11 +231,11 @@ def test_another_experiment_is_told_with_its_difference():
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=5, texts=texts)
     live.runs[3] = "other"
     live.run(until_s=15.0)
-    fate = live.parties[3].mesh.fate
+    fate = live.parties[3].mesh.error
     assert isinstance(fate, ConfigError)
     assert "here algorithm.lr = 0.2; there algorithm.lr = 0.1" in str(fate)
     for i in (2, 4):  # which hear others of their own run
-        assert live.parties[i].mesh.fate is None
+        assert live.parties[i].mesh.error is None
         assert live.parties[i].mesh.counts["wrong_run"] > 0
 
 
@@ -240,19 +246,19 @@ def test_peers_of_two_versions_say_which_to_upgrade():
     live.runs[3] = "other"
     live.run(until_s=15.0)
     mesh = live.parties[3].mesh
-    assert str(mesh.fate).endswith(f"runs offbeat 0.3.0. Upgrade {mesh.name} to 0.3.0.")
+    assert str(mesh.error).endswith(f"runs offbeat 0.3.0. Upgrade {mesh.name} to 0.3.0.")
 
 
 BAD = [
-    (0, "said", Said("mail", 0, 0, 40), {}, "bad_header"),
-    (0, "said", Said("mail", 0, 0, 1), {"1": np.zeros(20)}, "bad_array"),
-    (0, "said", Said("mail", 0, 0, 1), {"0": np.zeros((2, 10))}, "bad_array"),
-    (0, "said", Said("mail", 0, 0, 1), {"0": np.zeros(21)}, "bad_array"),
-    (0, "said", Said("mail", 0, 0, 1), {"0": np.zeros(20, np.float32)}, "bad_array"),
-    (0, "said", Said("mail", 0, 0, 1), {"0": b"x" * 10**6}, "too_large"),
-    (0, "beat", say.Pulse(), {}, "bad_header"),
-    (0, "work", say.Pulse(), {}, "unknown_kind"),
-    (5, "said", Said("mail", 0, 0, 0), {}, "wrong_node"),
+    (0, "said", GossipMessage("mail", 0, 0, 40), {}, "bad_header"),
+    (0, "said", GossipMessage("mail", 0, 0, 1), {"1": np.zeros(20)}, "bad_array"),
+    (0, "said", GossipMessage("mail", 0, 0, 1), {"0": np.zeros((2, 10))}, "bad_array"),
+    (0, "said", GossipMessage("mail", 0, 0, 1), {"0": np.zeros(21)}, "bad_array"),
+    (0, "said", GossipMessage("mail", 0, 0, 1), {"0": np.zeros(20, np.float32)}, "bad_array"),
+    (0, "said", GossipMessage("mail", 0, 0, 1), {"0": b"x" * 10**6}, "too_large"),
+    (0, "beat", say.WorkerHeartbeat(), {}, "bad_header"),
+    (0, "work", say.WorkerHeartbeat(), {}, "unknown_kind"),
+    (5, "said", GossipMessage("mail", 0, 0, 0), {}, "wrong_node"),
 ]
 
 
@@ -263,7 +269,7 @@ def test_what_no_peer_says_is_counted_and_changes_nothing(bad):
     m = live.parties[1].mesh
     n = m.neighbours.get(frm, m.neighbours[0])
     before = n.link.acknowledged, len(m.mail), n.up
-    parcel = parcels(kind, body, arrays)[0]
+    parcel = split_message(kind, body, arrays)[0]
     ends = {"node": f"n{frm}", "incarnation": n.theirs, "to": n.mine}
     frames = pack(parcel, run="run", sequence=n.link.acknowledged + 1, **ends)
     m.receive(b"x", None, frames, live.now)
@@ -282,14 +288,16 @@ def heard():
     m.counts.clear()
 
     def says(body, sequence=0, **changes):
-        kind = "said" if isinstance(body, Said) else "beat"
+        kind = "said" if isinstance(body, GossipMessage) else "beat"
         head = {"run": "run", "node": "n0", "incarnation": n.theirs, "to": n.mine} | changes
-        m.receive(b"x", "n0", pack(parcels(kind, body)[0], sequence=sequence, **head), live.now)
+        m.receive(
+            b"x", "n0", pack(split_message(kind, body)[0], sequence=sequence, **head), live.now
+        )
 
     return m, n, says
 
 
-MAIL = Said("mail", 7, 0, 0)
+MAIL = GossipMessage("mail", 7, 0, 0)
 
 
 def test_a_message_counts_in_the_session_of_both_ends(heard):
@@ -308,7 +316,9 @@ def test_what_came_over_a_link_is_forgotten_with_it(heard):
     says(MAIL, n.link.acknowledged + 1)
     assert len(m.mail) == 1
     before = n.mine
-    says(Beat(n.beats + 1, before, 0, False, RUNNING, True, 3))  # it does not hear this peer
+    says(
+        PeerHeartbeat(n.beats + 1, before, 0, False, RUNNING, True, 3)
+    )  # it does not hear this peer
     assert not n.up
     assert m.events == [("down", 0)]
     assert m.mail == []
@@ -317,7 +327,7 @@ def test_what_came_over_a_link_is_forgotten_with_it(heard):
 
 def test_who_has_left_is_not_heard(heard):
     m, n, says = heard
-    says(Beat(n.beats + 1, n.mine, 0, True, LEFT, True, 3))
+    says(PeerHeartbeat(n.beats + 1, n.mine, 0, True, LEFT, True, 3))
     assert not n.up
     says(MAIL, 1, to=n.mine)
     assert (m.counts["old_incarnation"], m.mail) == (1, [])
@@ -325,14 +335,14 @@ def test_who_has_left_is_not_heard(heard):
 
 def test_a_link_that_takes_nothing_more_is_given_up(heard):
     m, n, _ = heard
-    n.link._queue.extend([None] * MOST_QUEUED)
+    n.link._queue.extend([None] * MAX_QUEUED)
     m.send(Envelope(0, 1, 1, 0, "mail", 7, ()), 0.0)
     assert (n.up, m.events, n.link.pending) == (False, [("down", 0)], 0)
 
 
 def test_what_a_neighbour_says_wrong_again_and_again_is_told_now_and_then(heard):
     m = heard[0]
-    for _ in range(3 * MOST_OFFENCES):
+    for _ in range(3 * MAX_OFFENCES):
         m.receive(b"x", "n0", [b"garbage"], 0.0)
     assert len([note for note in m.notes if note.event == "rejected"]) == 3
 
@@ -343,8 +353,10 @@ def test_a_peer_is_who_its_key_says():
     n = m.neighbours[0]
     before = n.heard_s, n.beats
     live.now += 0.1
-    body = Beat(n.beats + 1, n.mine, 0, True, DONE, False, 7)
-    frames = pack(parcels("beat", body)[0], run="run", node="n0", incarnation=n.theirs, to=n.mine)
+    body = PeerHeartbeat(n.beats + 1, n.mine, 0, True, DONE, False, 7)
+    frames = pack(
+        split_message("beat", body)[0], run="run", node="n0", incarnation=n.theirs, to=n.mine
+    )
     m.receive(b"x", "n2", frames, live.now)
     assert m.counts["wrong_node"] == 1
     assert (n.heard_s, n.beats) == before
@@ -355,9 +367,9 @@ def test_a_peer_is_who_its_key_says():
 def test_who_says_such_things_again_and_again_is_cut_off():
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=400).run(until_s=20.0)
     m = live.parties[1].mesh
-    for _ in range(MOST_OFFENCES):
+    for _ in range(MAX_OFFENCES):
         m.receive(b"x", "n0", [b"garbage"], live.now)
-    assert m.counts["bad_header"] == MOST_OFFENCES
+    assert m.counts["bad_header"] == MAX_OFFENCES
     assert m.cuts == [(b"x", "bad_header")]
     assert not m.neighbours[0].up
 

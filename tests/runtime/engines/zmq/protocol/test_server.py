@@ -19,7 +19,7 @@ from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.protocol import messages as say
 from offbeat.runtime.engines.zmq.protocol import wire
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
-from offbeat.runtime.engines.zmq.protocol.roster import GRAVE, MOST_OFFENCES, MOST_STRIKES
+from offbeat.runtime.engines.zmq.protocol.membership import GRAVE, MAX_OFFENCES, MAX_STRIKES
 from offbeat.runtime.engines.zmq.protocol.server import ServerProtocol
 from offbeat.runtime.engines.zmq.protocol.worker import WorkerProtocol
 from offbeat.runtime.experiment.engines import Liveness
@@ -31,7 +31,7 @@ X.flags.writeable = False
 KINDS = say.kinds(X, {})
 
 
-(AGAIN,) = wire.parcels("again", say.Again())
+(AGAIN,) = wire.split_message("again", say.RejoinRequest())
 
 
 class Site:
@@ -133,7 +133,7 @@ def test_a_bad_attachment_shuts_its_sender_out(name, data, why, monkeypatch):
     site.answer("a")
     assert not site.heard(Job)
     assert why in site.heard(ProcessLost)[-1].why
-    assert isinstance(site.spokes["a"].fate, Refused)
+    assert isinstance(site.spokes["a"].error, Refused)
 
 
 def test_a_model_travels_once(monkeypatch):
@@ -160,13 +160,13 @@ def test_a_large_result_is_out_before_the_next_job_is_begun(monkeypatch):
     site.order(0, 0, x=x)
     site.order(1, 0, x=x)
     spoke = site.spokes["a"]
-    assert not spoke.clogged
+    assert not spoke.is_congested
     job = spoke.take()
     spoke.answer(job.answered(1.0, 2 * x), site.now_s)
-    assert spoke.clogged
+    assert spoke.is_congested
     assert len(spoke.outbox) == WINDOW
     site.settle()
-    assert not spoke.clogged
+    assert not spoke.is_congested
     np.testing.assert_array_equal(site.heard(Job)[0].payload, 2 * x)
     assert spoke.take().serial == 2  # which came meanwhile
 
@@ -248,7 +248,7 @@ def test_what_two_nodes_find_not_finite_is_the_runs_fault():
     assert answer.serial == 7
     assert np.isnan(answer.loss)
     assert site.hub.counts["not_finite"] == 2
-    assert site.hub.roster.quarantined == {}
+    assert site.hub.membership.quarantined == {}
 
 
 def test_what_is_not_finite_is_computed_again_where_the_second_node_is_gone():
@@ -288,15 +288,15 @@ def test_one_node_twice_is_no_second_opinion():
 
 def test_a_node_whose_results_alone_are_not_finite_is_shut_out():
     site = Site()
-    for serial in range(MOST_STRIKES):
+    for serial in range(MAX_STRIKES):
         assert "a" in site.hub.members
         site.order(serial, slot(site, "a"))
         site.answer("a", X * np.nan)
         site.answer("b")
         (answer,) = site.heard(Job)
         np.testing.assert_array_equal(answer.payload, 2 * X)
-    assert "results in a row were not finite" in site.hub.roster.quarantined["a"]
-    assert isinstance(site.spokes["a"].fate, Refused)
+    assert "results in a row were not finite" in site.hub.membership.quarantined["a"]
+    assert isinstance(site.spokes["a"].error, Refused)
     assert "b" in site.hub.members
 
 
@@ -320,7 +320,7 @@ def test_a_lonely_nodes_nan_is_told_at_once():
 def forged(site, name, kind, body, arrays=None, **changes):
     """A message in place of ``name``'s next one."""
     spoke = site.spokes[name]
-    (parcel,) = wire.parcels(kind, body, arrays)
+    (parcel,) = wire.split_message(kind, body, arrays)
     said = {
         "run": "r", "node": name, "incarnation": spoke.incarnation, "to": 1,
         "sequence": spoke._link._base + len(spoke._link._flight) + 1, "acknowledged": 0,
@@ -358,7 +358,7 @@ def test_a_result_that_does_not_count_has_a_name(name, changes, job):
 def test_wrong_arrays_are_counted_and_at_last_cost_the_connection(payload):
     site = Site()
     site.order(7, slot(site, "a"))
-    for count in range(1, MOST_OFFENCES + 1):
+    for count in range(1, MAX_OFFENCES + 1):
         assert "a" in site.hub.members
         forged(site, "a", "result", say.ResultMessage(1, 1.0, 0.1), {"payload": payload})
         assert site.hub.counts["bad_array"] == count
@@ -404,7 +404,7 @@ def test_of_a_compressed_update_the_frame_travels_and_not_what_was_sent():
 def test_wrong_frames_cost_the_connection(name, arrays):
     site, momentum = Site(kinds=CODED), {"kept.momentum": np.ones((1, D))}
     site.order(7, slot(site, "a"))
-    for count in range(1, MOST_OFFENCES + 1):
+    for count in range(1, MAX_OFFENCES + 1):
         assert "a" in site.hub.members
         forged(site, "a", "result", say.ResultMessage(1, 1.0, 0.1), arrays | momentum)
         assert site.hub.counts[name] == count
@@ -428,7 +428,7 @@ def test_another_nodes_job():
     site.order(7, slot(site, "b"))
     forged(site, "a", "result", say.ResultMessage(1, 1.0, 0.1), RESULT)
     assert site.hub.counts["wrong_node"] == 1
-    assert "a" in site.hub.roster.quarantined
+    assert "a" in site.hub.membership.quarantined
     site.answer("b")
     assert [answer.serial for answer in site.heard(Job)] == [7]
 
@@ -460,7 +460,7 @@ def test_a_replayed_message_changes_nothing():
 
 def test_another_version_is_refused_with_both_named():
     site = Site("a", 1, package="2")
-    fate = site.spokes["a"].fate
+    fate = site.spokes["a"].error
     assert isinstance(fate, Refused)
     assert "runs offbeat 1 and the server runs offbeat 2. Upgrade the worker to 2." in str(fate)
     assert site.hub.members == {}
@@ -496,7 +496,7 @@ def test_words_of_a_server_that_was_replaced_are_not_heard():
     spoke = new.spokes["a"] = old.spokes["a"]
     new.now_s = old.now_s
     new.order(3, 0)
-    spoke.outbox.append(spoke._unordered("pulse", say.Pulse(), 0))
+    spoke.outbox.append(spoke._unordered("pulse", say.WorkerHeartbeat(), 0))
     new.settle()
     assert (spoke.server, spoke.state) == (2, "working")
     old.hub.submit(Job(9, 0, 0, X), old.now_s)
@@ -521,14 +521,14 @@ def test_a_process_whose_place_was_taken_ends():
     for address, frames in site.hub.outbox:
         if address == b"elsewhere":
             first.receive([bytes(frame) for frame in frames], site.now_s)
-    assert isinstance(first.fate, Fenced)
+    assert isinstance(first.error, Fenced)
 
 
 def test_a_server_that_talks_nonsense_is_left():
     site = Site("a", 1)
-    for _ in range(MOST_OFFENCES):
+    for _ in range(MAX_OFFENCES):
         site.spokes["a"].receive([b"nonsense"], site.now_s)
-    assert isinstance(site.spokes["a"].fate, PeerError)
+    assert isinstance(site.spokes["a"].error, PeerError)
 
 
 def test_status():
@@ -615,7 +615,7 @@ def test_who_was_welcomed_meanwhile_does_not_ask_again():
     """What a server says of a message to the one before it may come after its welcome."""
     spoke = Site("a", 1, incarnation=2).spokes["a"]
     for server, state in ((1, "working"), (2, "calling")):
-        (parcel,) = wire.parcels("again", say.Again(server))
+        (parcel,) = wire.split_message("again", say.RejoinRequest(server))
         frames = wire.pack(parcel, run="r", node="server", incarnation=2, to=spoke.incarnation)
         spoke.receive([bytes(frame) for frame in frames], 0.0)
         assert spoke.state == state
@@ -625,7 +625,7 @@ def test_what_is_no_offence_does_not_count_as_one():
     spoke = Site("a", 1).spokes["a"]
     spoke.counts.update(rejoins=5, in_vain=5, unsent=50)
     spoke.receive([b"x"], 0.0)
-    assert spoke.fate is None
+    assert spoke.error is None
 
 
 def test_in_a_run_without_loops_nobody_says_what_a_model_is():
@@ -636,7 +636,7 @@ def test_in_a_run_without_loops_nobody_says_what_a_model_is():
     liar.ready = lambda kinds, now_s: ready(kinds, now_s, '[["w",[7]]]')
     site.settle()
     assert site.spokes["b"].state == "working"
-    assert "here is none" in str(liar.fate)
+    assert "here is none" in str(liar.error)
 
 
 def test_the_shapes_of_a_loop_make_its_model():
@@ -676,7 +676,7 @@ def test_who_was_shut_out_is_told_nothing():
     site = Site("a", 1)
     site.hub._shut_out(site.hub.members["a"], "it misbehaves")
     site.hub.outbox.clear()
-    forged(site, "a", "ask", say.Ask(), run="", sequence=0)
+    forged(site, "a", "ask", say.StatusRequest(), run="", sequence=0)
     assert site.hub.counts["wrong_node"] == 1
     assert (b"a", "wrong_node") in site.hub.cuts
 
@@ -691,9 +691,9 @@ def test_whose_key_is_listed_under_another_name_is_told_and_may_come_back_under_
     for address, frames in site.hub.outbox:
         if address == b"there":
             spoke.receive([bytes(frame) for frame in frames], site.now_s)
-    assert isinstance(spoke.fate, Refused)
-    assert "its key is listed as ann, and it says that it is a" in str(spoke.fate)
-    assert site.hub.roster.quarantined == {}
+    assert isinstance(spoke.error, Refused)
+    assert "its key is listed as ann, and it says that it is a" in str(spoke.error)
+    assert site.hub.membership.quarantined == {}
     assert list(site.hub.members) == ["b"]
 
 
@@ -701,7 +701,7 @@ def test_who_is_not_listed_any_more_is_nobody_until_it_is_again():
     site = Site("ab", 2)
     site.hub.revoke("a")
     assert list(site.hub.members) == ["b"]
-    (parcel,) = wire.parcels("hello", say.Hello(7, "1", "there"))
+    (parcel,) = wire.split_message("hello", say.Hello(7, "1", "there"))
     hello = [bytes(frame) for frame in wire.pack(parcel, run="", node="a", incarnation=0)]
     site.hub.cuts.clear()
     site.hub.receive(b"anew", "", hello, site.now_s)  # its key is not in the list
@@ -714,10 +714,10 @@ def test_who_is_not_listed_any_more_is_nobody_until_it_is_again():
 def test_how_much_a_message_speaks_against_its_connection():
     """What an honest node may have on its way is borne longer than what only others say."""
     site = Site("a", 1)
-    (parcel,) = wire.parcels("pulse", say.Pulse())
+    (parcel,) = wire.split_message("pulse", say.WorkerHeartbeat())
     late = wire.pack(parcel, run="r", node="a", incarnation=1, to=site.hub.incarnation + 1)
     other = wire.pack(parcel, run="another", node="a", incarnation=1)
-    (parcel,) = wire.parcels("ask", say.Ask())
+    (parcel,) = wire.split_message("ask", say.StatusRequest())
     ask = wire.pack(parcel, run="", node="z", incarnation=0)
     blames = [
         site.hub.receive(b"z", None, [bytes(frame) for frame in frames], site.now_s)
@@ -730,7 +730,7 @@ def test_who_asks_all_the_time_is_not_looked_up_all_the_time(monkeypatch):
     site, looked = Site("a", 1), []
     status = site.hub.status
     monkeypatch.setattr(site.hub, "status", lambda now_s: looked.append(now_s) or status(now_s))
-    (parcel,) = wire.parcels("ask", say.Ask())
+    (parcel,) = wire.split_message("ask", say.StatusRequest())
     ask = [bytes(frame) for frame in wire.pack(parcel, run="", node="z", incarnation=0)]
     for _ in range(100):
         site.hub.receive(b"z", None, ask, site.now_s)

@@ -43,7 +43,7 @@ def posts(kind="work", body=WORK, arrays=None, few=wire.INLINE_BYTES, **more):
     options = {"run": "r", "node": "n", "incarnation": 1, "sequence": 9, **more}
     before, wire.INLINE_BYTES = wire.INLINE_BYTES, few
     try:
-        return [wire.pack(p, **options) for p in wire.parcels(kind, body, arrays)]
+        return [wire.pack(p, **options) for p in wire.split_message(kind, body, arrays)]
     finally:
         wire.INLINE_BYTES = before
 
@@ -52,7 +52,7 @@ def reader():
     return wire.Reader("r", KINDS)
 
 
-SPOKEN = {**KINDS, **say.spoken(X)}
+SPOKEN = {**KINDS, **say.make_peer_kinds(X)}
 VALUES = {"IntType": 3, "FloatType": 0.5, "StrType": "é", "BoolType": True, "UnionType": None}
 
 
@@ -83,7 +83,7 @@ def test_what_is_read_is_what_was_written(few, count):
 
 
 def test_a_header_of_as_many_arrays_as_may_be_is_read():
-    many = {str(k): np.full(wire.INLINE_BYTES, k, np.uint8) for k in range(wire.MOST_ARRAYS)}
+    many = {str(k): np.full(wire.INLINE_BYTES, k, np.uint8) for k in range(wire.MAX_ARRAYS)}
     spec = wire.ArraySpec("|u1", (wire.INLINE_BYTES,))
     source = wire.Reader("r", {"work": wire.Kind(say.JobMessage, dict.fromkeys(many, spec))})
     (frames,) = posts(arrays=many)
@@ -181,7 +181,7 @@ BAD = {
     "bytes of 2^32-1": ([b"\x9a\x01\xc6\xff\xff\xff\xff"], BadHeader),
     "a map": ([b"\x81\xa1a\x01"], BadHeader),
     "extension": ([b"\xc7\x02\x01ab"], BadHeader),
-    "huge header": ([b"\x9a" + bytes(wire.MOST_HEADER)], TooLarge),
+    "huge header": ([b"\x9a" + bytes(wire.MAX_HEADER)], TooLarge),
     "another version": ([header(version=2), GOOD[1]], WrongVersion),
     "another version's shape": ([b"\x92\x07\xa1x"], WrongVersion),
     "another run": ([header(run="s"), GOOD[1]], WrongRun),
@@ -270,9 +270,9 @@ def mutated(g, frames):
 def samples():
     bodies = {
         "hello": say.Hello(1, "1", "here"), "welcome": say.Welcome(1, 1, 0, 1.0, "e", "m"),
-        "refusal": say.Refusal(1, "no", 1.0), "again": say.Again(), "ready": say.Ready("m"),
-        "pulse": say.Pulse(), "cancel": say.Cancel(1), "failure": say.Failure(1, "why"),
-        "leave": say.Leave("why"), "over": say.Over("why", True), "ask": say.Ask(),
+        "refusal": say.Refusal(1, "no", 1.0), "again": say.RejoinRequest(), "ready": say.Ready("m"),
+        "pulse": say.WorkerHeartbeat(), "cancel": say.Cancel(1), "failure": say.Failure(1, "why"),
+        "leave": say.Leave("why"), "over": say.Over("why", True), "ask": say.StatusRequest(),
         "status": say.Status("{}"),
     }  # fmt: skip
     plain = [posts(kind, body, {}, to=1)[0] for kind, body in bodies.items()]
@@ -300,10 +300,10 @@ def fuzz(seed, count):
         spoke.receive(frames, k * 1e-3)
         for box in (hub.outbox, hub.cuts, hub.notes, hub.events, spoke.outbox, spoke.jobs):
             box.clear()
-        if spoke.fate is not None:
+        if spoke.error is not None:
             spoke = WorkerProtocol("n", 1, "1", "here", 0.0)
-        if hub.roster.quarantined:
-            hub.roster.quarantined.clear()
+        if hub.membership.quarantined:
+            hub.membership.quarantined.clear()
     assert X.tobytes() == model
     return wrong, hub
 
@@ -354,7 +354,7 @@ def test_coded_arrays_of_all_lengths_share_a_buffer(monkeypatch):
         row[:k] = 1.0
         coded = COMPRESSORS.parse(f"topk({k})").compress(row, None).encode()[0]
         found = None
-        for parcel in wire.parcels("result", wire.Piece(0), {"payload": bytes(coded)}):
+        for parcel in wire.split_message("result", wire.Piece(0), {"payload": bytes(coded)}):
             frames = wire.pack(parcel, run="r", node="a", incarnation=1)
             found = assembly.take(reader.read([bytes(frame) for frame in frames]))
         np.testing.assert_array_equal(found.arrays["payload"], row)
@@ -368,7 +368,7 @@ def test_of_a_message_of_many_frames_few_are_kept():
     other.connect("inproc://frames")
     other.send_multipart([b"x"] * 900)
     other.send_multipart([b"next"])
-    assert len(sockets.receive(one)) == sockets.MOST_FRAMES
+    assert len(sockets.receive(one)) == sockets.MAX_FRAMES
     assert [frame.bytes for frame in sockets.receive(one)] == [b"next"]
     context.destroy(0)
 

@@ -18,12 +18,12 @@ from peering import Ring, made, table
 
 import offbeat
 from offbeat.core.errors import ConfigError, Fenced
-from offbeat.runtime.engines.zmq.alike import PeerAddress
 from offbeat.runtime.engines.zmq.peer import PeerProcess
+from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.engines.zmq.routes import mailbox_store as letters
 from offbeat.runtime.engines.zmq.routes.mailbox import Sender
 from offbeat.runtime.engines.zmq.routes.mailbox_store import Lease, Letters
-from offbeat.runtime.engines.zmq.routes.resolve import inward, outward
+from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route, make_outgoing_route
 from offbeat.runtime.engines.zmq.transport import sockets
 
 LIMIT_S = 20.0
@@ -61,7 +61,7 @@ def hub():
     with ExitStack() as stack:
 
         def made(address, run="a", incarnation=1, suspect_after_s=0.5):
-            way, context = inward(address, None, "server"), zmq.Context()
+            way, context = make_incoming_route(address, None, "server"), zmq.Context()
             stack.callback(way.close)
             stack.callback(context.destroy, 0)
             router = stack.enter_context(context.socket(zmq.ROUTER))
@@ -129,7 +129,7 @@ def test_messages_arrive_and_a_server_that_is_gone_is_not_there(tmp_path, monkey
     monkeypatch.setattr("offbeat.runtime.engines.zmq.routes.mailbox.Letters", store)
     address = str(tmp_path / "box")
     router, held = hub(address)
-    with closing(outward(address)) as way, zmq.Context() as context:
+    with closing(make_outgoing_route(address)) as way, zmq.Context() as context:
         dealer = context.socket(zmq.DEALER)
         dealer.linger, dealer.immediate, dealer.reconnect_ivl = 0, 1, 20
         dealer.connect(way.endpoint)
@@ -145,7 +145,7 @@ def test_messages_arrive_and_a_server_that_is_gone_is_not_there(tmp_path, monkey
         router, _ = hub(address, incarnation=2)
         dealer.send(b"hello")
         assert router.recv_multipart()[1:] == [b"hello"]
-        until(lambda: held.fate)
+        until(lambda: held.error)
         with pytest.raises(Fenced, match="another process has taken this mailbox over"):
             held.check()
         with pytest.raises(Fenced, match="another run is served there"):
@@ -156,7 +156,7 @@ def test_messages_arrive_and_a_server_that_is_gone_is_not_there(tmp_path, monkey
 def test_where_nothing_can_be_written_or_read(tmp_path, hub):
     """Letters are read on a full disk, which makes room; a store that is away is a server's end."""
     router, held = hub(str(tmp_path / "box"))
-    with closing(outward(str(tmp_path / "box"))) as way, zmq.Context() as context:
+    with closing(make_outgoing_route(str(tmp_path / "box"))) as way, zmq.Context() as context:
         dealer = context.socket(zmq.DEALER)
         dealer.linger, dealer.immediate, dealer.reconnect_ivl = 0, 1, 20
         dealer.connect(way.endpoint)
@@ -183,11 +183,11 @@ def test_where_nothing_can_be_written_or_read(tmp_path, hub):
 def test_what_can_be_no_mailbox_is_refused(tmp_path, hub):
     for address, why in {"s4://b/run": "Protocol not known", "/tmp/a[1]": "has none of"}.items():
         with pytest.raises(ConfigError, match=why):
-            outward(address)
+            make_outgoing_route(address)
     with pytest.raises(ConfigError, match="a mailbox has no keys"):
-        inward(str(tmp_path), tmp_path, "server")
+        make_incoming_route(str(tmp_path), tmp_path, "server")
     with pytest.raises(ConfigError, match="a mailbox has no keys"):
-        outward(str(tmp_path), tmp_path, "w1")
+        make_outgoing_route(str(tmp_path), tmp_path, "w1")
     with pytest.raises(ConfigError, match="bear more silence than 1e-06 s"):
         hub(str(tmp_path), suspect_after_s=1e-6)
 
@@ -244,7 +244,7 @@ def test_peers_that_share_only_a_folder_end_where_the_virtual_run_does(tmp_path)
     seats = [PeerAddress(name, str(tmp_path / "box" / name)) for name in ring.names]
     peers = [PeerProcess(made(of), seats, i, tmp_path / ring.names[i]) for i in range(2)]
     try:
-        assert together(*[peer.attend for peer in peers]) == ["steps"] * 2
+        assert together(*[peer.serve for peer in peers]) == ["steps"] * 2
     finally:
         for peer in peers:
             peer.close()

@@ -13,8 +13,8 @@ from peering import Ring, keyring, made, table
 
 import offbeat
 from offbeat.core.errors import ConfigError, Fenced, Refused
-from offbeat.runtime.engines.zmq.alike import PeerAddress
 from offbeat.runtime.engines.zmq.peer import PeerProcess
+from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.engines.zmq.routes import relay as relays
 from offbeat.runtime.engines.zmq.routes import tunnel
 from offbeat.runtime.engines.zmq.routes.relay import (
@@ -27,7 +27,7 @@ from offbeat.runtime.engines.zmq.routes.relay import (
     Relay,
     Switch,
 )
-from offbeat.runtime.engines.zmq.routes.resolve import inward, outward
+from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route, make_outgoing_route
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.engines.zmq.worker import Worker
 
@@ -134,17 +134,17 @@ def test_a_name_is_its_key_s_and_one_process_has_it():
 
 def test_a_relay_wants_keys(tmp_path):
     with pytest.raises(ConfigError, match="give --keys FOLDER"):
-        inward("relay://host:5556", None, "server")
+        make_incoming_route("relay://host:5556", None, "server")
     for address in ("relay://host", "relay://host:port"):
         with pytest.raises(ConfigError, match="write it as relay://host:5556"):
-            inward(address, tmp_path, "server")
+            make_incoming_route(address, tmp_path, "server")
 
 
 def test_a_connection_that_lacks_a_piece_ends_on_both_sides(tmp_path, monkeypatch):
     keys.new(tmp_path, "relay")
     relay = Relay("tcp://127.0.0.1:*", tmp_path)
-    monkeypatch.setattr(relay._ears, "route", lambda *_: "slow")
-    monkeypatch.setattr(relays, "MOST_LATE", 100)
+    monkeypatch.setattr(relay._listener, "route", lambda *_: "slow")
+    monkeypatch.setattr(relays, "MAX_QUEUED_BYTES", 100)
     try:
         for size in (90, 90):
             relay.switch.outbox.append((b"\0a", [b"\0w", b"1", DATA, bytes(size)]))
@@ -161,7 +161,10 @@ def test_a_relay_that_is_not_there_is_said(tmp_path, monkeypatch, caplog):
     for name in ("relay", "server"):
         keys.new(tmp_path, name)
         keys.authorize(tmp_path, name, keys.show(tmp_path, name))
-    way, end_s = inward("relay://127.0.0.1:9", tmp_path, "server"), time.monotonic() + 10
+    way, end_s = (
+        make_incoming_route("relay://127.0.0.1:9", tmp_path, "server"),
+        time.monotonic() + 10,
+    )
     way.open("tcp://127.0.0.1:9", None, 1.0)
     while not caplog.records and time.monotonic() < end_s:
         time.sleep(0.01)
@@ -174,7 +177,7 @@ def test_who_connects_anew_waits_for_its_name(tmp_path):
     for name in ("relay", "server"):
         keys.new(tmp_path, name)
         keys.authorize(tmp_path, name, keys.show(tmp_path, name))
-    way = inward("relay://127.0.0.1:9", tmp_path, "server")
+    way = make_incoming_route("relay://127.0.0.1:9", tmp_path, "server")
     way._held_s = time.monotonic()
     asyncio.run(way._told(b"", b"", HELD, b"another"))
     way.check()
@@ -196,7 +199,7 @@ def test_a_line_that_is_slow_is_not_gone(slow, tmp_path, monkeypatch):
         keys.new(tmp_path, name)
         keys.authorize(tmp_path, name, keys.show(tmp_path, name))
     relay, over, free_s = Relay("tcp://127.0.0.1:*", tmp_path), threading.Event(), [0.0]
-    route, ears = relay._ears.route, {}
+    route, ears = relay._listener.route, {}
     receive = relay.switch.receive
 
     def heard(address, node, frames, now_s):
@@ -210,13 +213,16 @@ def test_a_line_that_is_slow_is_not_gone(slow, tmp_path, monkeypatch):
             free_s[0] = time.monotonic() + len(frames[3]) / rate
         return route(address, frames)
 
-    relay.switch.receive, relay._ears.route = heard, slowly
+    relay.switch.receive, relay._listener.route = heard, slowly
     thread = threading.Thread(target=lambda: [relay.turn() for _ in iter(over.is_set, True)])
     thread.start()
     address = relay.endpoint.replace("tcp", "relay")
     with socket.create_server(("127.0.0.1", 0)) as server, socket.socket(socket.AF_UNIX) as one:
         server.settimeout(10)
-        callee, caller = inward(address, tmp_path, "server"), outward(address, tmp_path, "w0")
+        callee, caller = (
+            make_incoming_route(address, tmp_path, "server"),
+            make_outgoing_route(address, tmp_path, "w0"),
+        )
         try:
             callee.open(f"tcp://127.0.0.1:{server.getsockname()[1]}", None, 1.0)
             path, end_s = caller.endpoint.removeprefix("ipc://"), time.monotonic() + 10
@@ -262,7 +268,7 @@ def test_peers_through_a_relay_end_where_the_virtual_run_does(tmp_path):
         for i, name in enumerate(ring.names):
             own = {"keys_folder": folder / name, "suspect_after_s": 3.0}
             peers.append(PeerProcess(made(of), seats, i, tmp_path / name, **own))
-        assert together(*[peer.attend for peer in peers]) == ["steps"] * 2
+        assert together(*[peer.serve for peer in peers]) == ["steps"] * 2
     finally:
         for peer in peers:
             peer.close()

@@ -12,10 +12,10 @@ from sites import Proxy, free_port
 import offbeat
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.api import api
-from offbeat.runtime.engines.zmq.alike import PeerAddress
 from offbeat.runtime.engines.zmq.peer import PeerProcess
+from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, ReliableChannel
-from offbeat.runtime.engines.zmq.routes.resolve import outward
+from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
 from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.engines.zmq.transport.sockets import UNSENT_BYTES
 
@@ -85,10 +85,10 @@ def test_peers_speak_over_streams(tmp_path):
         for i, folder in enumerate(folders):
             peers.append(PeerProcess(made(of), seats, i, folder, suspect_after_s=3.0))
             stack.callback(peers[i].close)
-        assert together(*[peer.attend for peer in peers]) == ["steps"] * 2
-        spoke = [len(peer.sockets.guard._by_address) for peer in peers]
-        list(peers[0].sockets.knock(0.0))  # the run may be over before it has looked
-        ours = [one.socket for one in peers[0].sockets.guard._table.values()]
+        assert together(*[peer.serve for peer in peers]) == ["steps"] * 2
+        spoke = [len(peer.sockets.limiter._by_address) for peer in peers]
+        list(peers[0].sockets.probe(0.0))  # the run may be over before it has looked
+        ours = [one.socket for one in peers[0].sockets.limiter._table.values()]
         unsent = [one.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT) for one in ours]
     assert unsent.count(UNSENT_BYTES) == 3
     assert spoke == [4, 4]  # three streams, and beats
@@ -102,4 +102,4 @@ def test_peers_speak_over_streams(tmp_path):
 )
 def test_streams_that_cannot_be(address, tmp_path):
     with pytest.raises(ConfigError, match="1 to 16, over TCP alone; write it as"):
-        outward(address, tmp_path)
+        make_outgoing_route(address, tmp_path)

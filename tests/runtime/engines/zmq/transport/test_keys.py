@@ -87,7 +87,7 @@ def test_what_is_no_address_is_not_called_one_of_the_network(bad):
 
 
 def serve(context, folder):
-    gate = keys.Gate(context.zmq, folder)
+    gate = keys.Authenticator(context.zmq, folder)
     context.stack.callback(gate.close)
     socket = context.socket(zmq.ROUTER)
     socket.linger = 0
@@ -154,7 +154,7 @@ def test_a_server_whose_keys_are_not_checked_finds_out(folder, context):
     socket.curve_secretkey, socket.curve_server = own.secret, True  # as many examples have it
     endpoint = f"tcp://127.0.0.1:{socket.bind_to_random_port('tcp://127.0.0.1')}"
     with pytest.raises(Refused, match="lets in a key that nobody listed"):
-        keys.Gate.self_test(SimpleNamespace(_context=context.zmq), endpoint, own.public)
+        keys.Authenticator.self_test(SimpleNamespace(_context=context.zmq), endpoint, own.public)
 
 
 def test_where_nothing_checks_keys_nobody_comes_in(folder, context):
@@ -217,7 +217,7 @@ def test_no_key_that_is_made_begins_with_a_dash(tmp_path, monkeypatch):
 
 
 def test_where_no_file_can_be_opened_nobody_is_revoked(folder, context, monkeypatch):
-    gate = keys.Gate(context.zmq, folder)
+    gate = keys.Authenticator(context.zmq, folder)
     context.stack.callback(gate.close)
     keys.authorize(folder, "bob", keys.show(folder, "b"))
     load = keys.load_certificate

@@ -58,7 +58,7 @@ def test_who_talks_to_a_busy_server_and_dies_does_not_take_it_along():
     assert int(busy.stdout) > 300
 
 
-@pytest.mark.parametrize("use", [sockets.bound, sockets.connected])
+@pytest.mark.parametrize("use", [sockets.bind, sockets.connect])
 def test_a_port_that_is_none_is_not_taken_for_another(use):
     """ZeroMQ would take what is left of it modulo 65536."""
     with (
@@ -73,23 +73,23 @@ def test_nobody_takes_a_path_that_somebody_listens_at(tmp_path):
     """ZeroMQ itself would, and the first would hear nothing any more."""
     endpoint = f"ipc://{tmp_path}/run"
     with zmq.Context() as context, context.socket(zmq.ROUTER) as first:
-        assert sockets.bound(first, endpoint) == endpoint
+        assert sockets.bind(first, endpoint) == endpoint
         with (
             context.socket(zmq.ROUTER) as second,
             pytest.raises(ConfigError, match=r"cannot listen there [(]another process does"),
         ):
-            sockets.bound(second, endpoint)
+            sockets.bind(second, endpoint)
         with context.socket(zmq.DEALER) as dealer:
-            sockets.connected(dealer, endpoint)
+            sockets.connect(dealer, endpoint)
             dealer.send(b"here")
             assert first.poll(10_000)
     (tmp_path / "run").touch()  # as one that was killed leaves it
     with zmq.Context() as context, context.socket(zmq.ROUTER) as third:
-        assert sockets.bound(third, endpoint) == endpoint
+        assert sockets.bind(third, endpoint) == endpoint
 
 
 @pytest.mark.parametrize("kind", [zmq.ROUTER, zmq.DEALER])
 def test_libzmq_itself_never_stops_reading(kind):
-    with zmq.Context() as context, sockets.limited(context, kind, Liveness()) as socket:
+    with zmq.Context() as context, sockets.make_socket(context, kind, Liveness()) as socket:
         assert socket.rcvhwm == 0
         assert socket.sndhwm == sockets.QUEUED

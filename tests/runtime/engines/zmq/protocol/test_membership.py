@@ -5,18 +5,18 @@ from deploying import SERVER
 
 from offbeat.core.errors import ConfigError, OldIncarnation, StaleJob, UnknownJob, WrongNode
 from offbeat.runtime.cli.network import serving
-from offbeat.runtime.engines.zmq.protocol.roster import (
+from offbeat.runtime.engines.zmq.protocol.membership import (
     FREE_RESTARTS,
-    MOST_RESTARTS,
-    JobBook,
+    MAX_RESTARTS,
+    JobTable,
     Liveness,
-    NotNow,
-    Roster,
+    MembershipTable,
+    RetryLater,
 )
 
 
 def roster(slots=3):
-    return Roster(slots, Liveness(1.0))
+    return MembershipTable(slots, Liveness(1.0))
 
 
 def join(roster, node, nonce, now_s=0.0):
@@ -36,7 +36,7 @@ def test_one_setting_makes_every_time():
 
 
 def test_a_result_counts_once_and_from_who_has_the_job():
-    r, jobs = roster(), JobBook()
+    r, jobs = roster(), JobTable()
     a, b = join(r, "a", 1), join(r, "b", 2)
     first, second = jobs.assign(70, a), jobs.assign(71, b)
     assert jobs.accept(a, first) == 70
@@ -56,7 +56,7 @@ def test_a_result_counts_once_and_from_who_has_the_job():
 
 
 def test_an_order_given_again_takes_the_first_back():
-    r, jobs = roster(), JobBook()
+    r, jobs = roster(), JobTable()
     a, b = join(r, "a", 1), join(r, "b", 2)
     first = jobs.assign(5, a)
     second = jobs.assign(5, b)
@@ -106,14 +106,14 @@ def test_a_server_that_is_away_again_and_again_finds_out_who_is_dead():
 def test_a_second_process_waits_while_the_first_is_heard_and_then_fences_it():
     r = roster()
     a = join(r, "a", 1)
-    with pytest.raises(NotNow, match="another process is here as a") as wait:
+    with pytest.raises(RetryLater, match="another process is here as a") as wait:
         r.hello("a", 2, 0.5)
     assert wait.value.retry_s > 0
     r.drop(a)
     b = join(r, "a", 2, 2.0)
     assert b.incarnation > a.incarnation
     assert r.replaced("a", a.incarnation)
-    with pytest.raises(NotNow) as fenced:
+    with pytest.raises(RetryLater) as fenced:
         r.hello("a", 1, 2.1)
     assert fenced.value.replaced
     assert fenced.value.retry_s is None
@@ -132,19 +132,19 @@ def test_a_dead_ones_greeting_replaces_nobody():
 
 def test_who_restarts_all_the_time_waits_longer_and_is_shut_out():
     r, now_s, waits = roster(), 0.0, []
-    for nonce in range(1, MOST_RESTARTS + 1):
+    for nonce in range(1, MAX_RESTARTS + 1):
         try:
             member = join(r, "a", nonce, now_s)
-        except NotNow as refusal:
+        except RetryLater as refusal:
             waits.append(refusal.retry_s)
             now_s += refusal.retry_s
             member = join(r, "a", nonce, now_s)
         r.drop(member)
-    assert waits == [1.0, 2.0, 4.0, 8.0, 16.0][: MOST_RESTARTS - FREE_RESTARTS - 1]
-    with pytest.raises(NotNow, match="a is shut out: it restarted 9 times in 120 s") as shut:
+    assert waits == [1.0, 2.0, 4.0, 8.0, 16.0][: MAX_RESTARTS - FREE_RESTARTS - 1]
+    with pytest.raises(RetryLater, match="a is shut out: it restarted 9 times in 120 s") as shut:
         r.hello("a", 99, now_s + 40.0)
     assert shut.value.retry_s is None
-    with pytest.raises(NotNow):
+    with pytest.raises(RetryLater):
         r.hello("a", 100, now_s + 1e6)
     assert join(r, "b", 1, now_s).node == "b"  # nobody else is concerned
 
@@ -153,7 +153,7 @@ def test_slots_are_taken_kept_and_given_on():
     r = roster(2)
     a, b = join(r, "a", 1), join(r, "b", 2)
     assert {a.slot, b.slot} == {0, 1}
-    with pytest.raises(NotNow, match="all 2 places are taken"):
+    with pytest.raises(RetryLater, match="all 2 places are taken"):
         r.hello("c", 3, 0.0)
     r.drop(a)
     c = join(r, "c", 3)
@@ -166,7 +166,7 @@ def test_nothing_is_kept_of_who_finds_no_place():
     r = roster(1)
     join(r, "a", 1)
     for nonce in range(2, 50):
-        with pytest.raises(NotNow, match="all 1 places are taken"):
+        with pytest.raises(RetryLater, match="all 1 places are taken"):
             r.hello(f"guest {nonce}", nonce, 1.0)
     tables = (r._nonces, r._joins, r._incarnations, r._slots, r.members)
     assert [list(table) for table in tables] == [["a"]] * len(tables)

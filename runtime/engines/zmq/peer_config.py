@@ -39,7 +39,7 @@ class PeerAddress(NamedTuple):
     endpoint: str
 
 
-def portable(experiment: Experiment, others: str) -> None:
+def check_portable(experiment: Experiment, others: str) -> None:
     """Raise ConfigError unless other processes can build the task and the work from their specs.
 
     ``others`` names those processes in the message.
@@ -53,13 +53,13 @@ def portable(experiment: Experiment, others: str) -> None:
             )
 
 
-def lines(experiment: Experiment, peers: Sequence[PeerAddress]) -> str:
+def describe_settings(experiment: Experiment, peers: Sequence[PeerAddress]) -> str:
     """Return the settings that all peers must share, one per line.
 
     Raises:
         ConfigError: The task or the work has no spec string.
     """
-    portable(experiment, "peers")
+    check_portable(experiment, "peers")
     # Files are compared by content, since their paths may differ between machines.
     table = files.rewritten(experiment.table(), files.content)
     settings = [f"offbeat {version('offbeat')}"]
@@ -85,7 +85,7 @@ def _describe_frozen(digests: dict[str, str]) -> list[str]:
     return lines
 
 
-def alone(experiment: Experiment) -> Experiment:
+def make_standalone(experiment: Experiment) -> Experiment:
     """Return ``experiment`` with the engine and the clock of a standalone peer."""
     from offbeat.runtime.experiment.engines import zmq
 

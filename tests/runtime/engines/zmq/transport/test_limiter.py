@@ -15,9 +15,10 @@ from offbeat.core.errors import Refused
 from offbeat.runtime.engines.zmq.protocol import messages as say
 from offbeat.runtime.engines.zmq.protocol import wire
 from offbeat.runtime.engines.zmq.protocol.channel import ReliableChannel
-from offbeat.runtime.engines.zmq.protocol.roster import GRAVE, MOST_OFFENCES, MOST_WRONG
-from offbeat.runtime.engines.zmq.transport import guard, keys, sockets
-from offbeat.runtime.engines.zmq.transport.guard import Guard
+from offbeat.runtime.engines.zmq.protocol.membership import GRAVE, MAX_INVALID, MAX_OFFENCES
+from offbeat.runtime.engines.zmq.transport import keys, sockets
+from offbeat.runtime.engines.zmq.transport import limiter as limits
+from offbeat.runtime.engines.zmq.transport.limiter import ConnectionLimiter
 from offbeat.runtime.experiment.engines import Liveness
 
 LIMIT_S = 20.0
@@ -38,16 +39,18 @@ class Place:
     def __init__(self, stack, folder=None, heartbeat_s=0.25):
         self.stack, self.folder = stack, folder
         self.context = stack.enter_context(zmq.Context())
-        self.router = stack.enter_context(sockets.limited(self.context, zmq.ROUTER, Liveness()))
+        self.router = stack.enter_context(sockets.make_socket(self.context, zmq.ROUTER, Liveness()))
         if folder is not None:
-            gate = keys.Gate(self.context, folder)
+            gate = keys.Authenticator(self.context, folder)
             stack.callback(gate.close)
             keys.as_server(self.router, keys.identity(folder, keys.SERVER))
-        self.guard = Guard(self.context, NEEDS, 2, heartbeat_s, keyed=folder is not None)
-        stack.callback(self.guard.close)
-        self.guard.watch(self.router, 0)
-        self.endpoint = sockets.bound(self.router, "tcp://127.0.0.1:*")
-        self.guard.start()
+        self.limiter = ConnectionLimiter(
+            self.context, NEEDS, 2, heartbeat_s, keyed=folder is not None
+        )
+        stack.callback(self.limiter.close)
+        self.limiter.watch(self.router, 0)
+        self.endpoint = sockets.bind(self.router, "tcp://127.0.0.1:*")
+        self.limiter.start()
 
     def dealer(self, name="a"):
         made = self.stack.enter_context(self.context.socket(zmq.DEALER))
@@ -68,10 +71,10 @@ class Place:
     def read(self, judge=0):
         """The next message; answers over which connection it came."""
         assert self.router.poll(LIMIT_S * 1000)
-        address, frames = sockets.sender(self.router), sockets.receive(self.router)
-        one = self.guard.came(self.router, address, frames, sockets.size(frames))
+        address, frames = sockets.receive_address(self.router), sockets.receive(self.router)
+        one = self.limiter.count_received(self.router, address, frames, sockets.size(frames))
         if one is not None and judge is not None:
-            self.guard.judge(one, "a" if self.folder else None, judge)
+            self.limiter.record_penalty(one, "a" if self.folder else None, judge)
         return one
 
 
@@ -110,12 +113,12 @@ def test_bytes_are_counted_to_the_last_one(stack, folder, keyed):
     one = place.read()
     began = time.monotonic()
     time.sleep(0.1)
-    one.look(time.monotonic(), rate=1e9)  # the handshake is no message
+    one.poll(time.monotonic(), rate=1e9)  # the handshake is no message
     besides = one.received - one.read
     for size in SIZES:
         dealer.send_multipart([bytes(size)] * 3)
         assert place.read() is one
-    one.look(time.monotonic(), rate=0.0)
+    one.poll(time.monotonic(), rate=0.0)
     assert one.received > 3 * sum(SIZES)
     beats = 100 * (1 + (time.monotonic() - began) / 0.5)  # of ZeroMQ's own
     assert 0 <= one.received - one.read - besides <= beats
@@ -136,14 +139,14 @@ def test_a_message_that_does_not_end_is_cut_and_honest_ones_are_read(stack):
     while b"READY" not in said:
         said += mallory.recv(4096)
     part = b"\x01\xc8" + bytes(200)  # more will follow
-    for _ in range(2 * (NEEDS + guard.BESIDES) // len(part)):
+    for _ in range(2 * (NEEDS + limits.EXTRA_BYTES) // len(part)):
         try:
             mallory.sendall(part)
         except OSError:
             break
-    until(lambda: place.guard.ended == 1)
+    until(lambda: place.limiter.ended == 1)
     until(lambda: not open_(mallory))
-    ((whence, why),) = place.guard.ends()
+    ((whence, why),) = place.limiter.pop_disconnects()
     assert whence == "127.0.0.1"
     assert why.endswith("bytes wait that nobody needs")
     honest.send(b"second")
@@ -158,27 +161,27 @@ def test_messages_that_nobody_reads_yet_are_bounded(stack):
     one = place.read()
     for _ in range(NEEDS // 1000 - 1):
         dealer.send(bytes(1000))
-    time.sleep(3 * guard.LOOK_S)
+    time.sleep(3 * limits.POLL_INTERVAL_S)
     assert 0 < one.unread <= NEEDS  # as much as it may need
     assert not one.cut
-    for _ in range(guard.BESIDES // 1000 + 100):
+    for _ in range(limits.EXTRA_BYTES // 1000 + 100):
         dealer.send(bytes(1000))
     until(lambda: one.cut)
 
 
 def test_of_silent_connections_the_oldest_go_and_who_speaks_stays(stack):
     place = Place(stack)
-    place.guard._budget = 3
+    place.limiter._max_silent = 3
     speaker = place.dealer()
     speaker.send(b"first")
     one = place.read()
     silent = []
     for _ in range(5):
         silent.append(place.raw())
-        until(lambda: len(place.guard._silent) + place.guard.ended == len(silent))
+        until(lambda: len(place.limiter._silent) + place.limiter.ended == len(silent))
     until(lambda: not open_(silent[0]) and not open_(silent[1]))
     assert all(map(open_, silent[2:]))
-    assert place.guard.ended == 2
+    assert place.limiter.ended == 2
     newcomer = place.dealer()
     newcomer.send(b"first")
     assert place.read() is not one
@@ -186,7 +189,7 @@ def test_of_silent_connections_the_oldest_go_and_who_speaks_stays(stack):
 
 
 def test_one_key_has_so_many_connections(stack, folder, monkeypatch):
-    monkeypatch.setattr(guard, "MOST_OF_A_KEY", 2)
+    monkeypatch.setattr(limits, "MAX_CONNECTIONS_PER_KEY", 2)
     place = Place(stack, folder)
     ones = []
     for _ in range(3):
@@ -198,21 +201,21 @@ def test_one_key_has_so_many_connections(stack, folder, monkeypatch):
 def test_who_spoke_lately_stays(stack):
     """Also without keys there are not more than can be borne."""
     place = Place(stack)
-    place.guard._budget = 2
+    place.limiter._max_silent = 2
     first, ones = place.dealer(), []
     first.send(b"here")
     ones.append(place.read())
     for _ in range(2):
         place.dealer().send(b"here")
         ones.append(place.read())
-        until(lambda: ones[-1]._spoke)  # else one look may see both, as of one moment
+        until(lambda: ones[-1]._last_read)  # else one look may see both, as of one moment
         first.send(b"again")
         assert place.read() is ones[0]
-        until(lambda: ones[0]._spoke == ones[0].read)
+        until(lambda: ones[0]._last_read == ones[0].read)
     assert [one.cut for one in ones] == [False, True, False]
 
 
-@pytest.mark.parametrize(("blame", "most"), [(1, MOST_WRONG), (GRAVE, MOST_OFFENCES + 1)])
+@pytest.mark.parametrize(("blame", "most"), [(1, MAX_INVALID), (GRAVE, MAX_OFFENCES + 1)])
 def test_who_says_nothing_of_use_is_cut(stack, blame, most):
     place = Place(stack)
     dealer = place.dealer()
@@ -225,7 +228,7 @@ def test_who_says_nothing_of_use_is_cut(stack, blame, most):
 def test_what_is_of_use_excuses_what_was_not(stack):
     place = Place(stack)
     dealer = place.dealer()
-    for k in range(2 * MOST_WRONG):
+    for k in range(2 * MAX_INVALID):
         dealer.send(b"x")
         one = place.read(judge=k % 100 > 0)
     assert not one.cut
@@ -236,13 +239,13 @@ def test_a_descriptor_that_is_another_s_is_left_alone(stack):
     with socket.create_server(("127.0.0.1", 0)) as other, socket.socket() as mine:
         mine.connect(other.getsockname())
         with pytest.raises(OSError, match=r"another's"):
-            guard.Connection(mine.fileno(), other.getsockname()[1], ours=False)
-        guard.Connection(mine.fileno(), other.getsockname()[1], ours=True).socket.close()
+            limits.Connection(mine.fileno(), other.getsockname()[1], ours=False)
+        limits.Connection(mine.fileno(), other.getsockname()[1], ours=True).socket.close()
     left, right = socket.socketpair()
     with left, right, pytest.raises(OSError, match=r"another's"):
-        guard.Connection(left.fileno(), "/run/offbeat", ours=False)
+        limits.Connection(left.fileno(), "/run/offbeat", ours=False)
     with open(__file__) as file, pytest.raises(OSError, match="Socket operation on non-socket"):
-        guard.Connection(file.fileno(), 1, ours=False)
+        limits.Connection(file.fileno(), 1, ours=False)
 
 
 def test_a_duplicate_is_no_connection(stack):
@@ -250,9 +253,9 @@ def test_a_duplicate_is_no_connection(stack):
     place = Place(stack)
     place.dealer().send(b"first")
     one = place.read()
-    with place.guard._lock:
-        assert place.guard._opened(place.router, one.number) is one
-        assert place.guard._opened(place.router, one.socket.fileno()) is None
+    with place.limiter._lock:
+        assert place.limiter._register(place.router, one.number) is one
+        assert place.limiter._register(place.router, one.socket.fileno()) is None
     assert os.fstat(one.number).st_ino == os.fstat(one.socket.fileno()).st_ino
 
 
@@ -261,23 +264,23 @@ def leave(place, *messages):
     with place.context.socket(zmq.DEALER) as made:
         made.linger = -1
         made.connect(place.endpoint)
-        until(lambda: place.guard._table)  # who is gone before anybody looks is not counted
+        until(lambda: place.limiter._table)  # who is gone before anybody looks is not counted
         for message in messages:
             made.send(message)
-    until(lambda: place.guard._left and not place.guard._table)
+    until(lambda: place.limiter._closed_with_data and not place.limiter._table)
 
 
 def test_what_closed_connections_left_counts_until_it_is_read(stack):
     place = Place(stack)
     for k in range(4):
         leave(place, *[bytes(NEEDS // 4)] * 3)
-        until(lambda k=k: place.guard._waiting > (k + 1) * NEEDS * 3 // 4)
+        until(lambda k=k: place.limiter._total_unread > (k + 1) * NEEDS * 3 // 4)
     for _ in range(3 * 4):
         assert place.read() is None  # whose it was, nobody knows any more
     for _ in range(2):
-        place.guard.drained()
-    until(lambda: not place.guard._left and place.guard._waiting == 0)
-    assert place.guard._by_address == {}
+        place.limiter.drained()
+    until(lambda: not place.limiter._closed_with_data and place.limiter._total_unread == 0)
+    assert place.limiter._by_address == {}
 
 
 def test_a_number_that_is_another_connection_s_by_now_is_not_counted_to_it(stack):
@@ -286,19 +289,19 @@ def test_a_number_that_is_another_connection_s_by_now_is_not_counted_to_it(stack
     leave(place, b"the first")
     second = place.dealer()
     second.send(b"the second")
-    until(lambda: place.guard._table)
+    until(lambda: place.limiter._table)
     place.read(), place.read()
-    for _ in range(2 * (NEEDS + guard.BESIDES) // 10_000):
+    for _ in range(2 * (NEEDS + limits.EXTRA_BYTES) // 10_000):
         second.send(bytes(10_000))
         one = place.read(judge=None)
     assert one is None
-    place.guard.drained(), place.guard.drained()
-    for _ in range(2 * (NEEDS + guard.BESIDES) // 10_000):
+    place.limiter.drained(), place.limiter.drained()
+    for _ in range(2 * (NEEDS + limits.EXTRA_BYTES) // 10_000):
         second.send(bytes(10_000))
         one = place.read()
-    time.sleep(2 * guard.LOOK_S)
-    assert place.guard._waiting <= 10_000
-    assert place.guard.ended == 0
+    time.sleep(2 * limits.POLL_INTERVAL_S)
+    assert place.limiter._total_unread <= 10_000
+    assert place.limiter.ended == 0
     assert one.heard
 
 
@@ -317,11 +320,11 @@ def test_zeromq_s_own_beats_are_no_messages_however_slow_the_run_s_are(stack):
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_a_process_that_nobody_guards_any_more_ends(stack, monkeypatch):
     place = Place(stack)
-    assert list(place.guard.ends()) == []
-    monkeypatch.setattr(place.guard, "_look", lambda: 1 / 0)
-    place.guard._thread.join(LIMIT_S)
+    assert list(place.limiter.pop_disconnects()) == []
+    monkeypatch.setattr(place.limiter, "_poll", lambda: 1 / 0)
+    place.limiter._thread.join(LIMIT_S)
     with pytest.raises(Refused, match="it goes on where it was"):
-        list(place.guard.ends())
+        list(place.limiter.pop_disconnects())
 
 
 def test_a_connection_of_our_own_ends_when_it_is_given_up(stack):
@@ -331,7 +334,7 @@ def test_a_connection_of_our_own_ends_when_it_is_given_up(stack):
         other.settimeout(LIMIT_S)
         dealer = stack.enter_context(place.context.socket(zmq.DEALER))
         dealer.linger = 0
-        watching = Guard(place.context, NEEDS, 2, 0.25, keyed=False)
+        watching = ConnectionLimiter(place.context, NEEDS, 2, 0.25, keyed=False)
         stack.callback(watching.close)
         watching.watch(dealer, 0)
         endpoint = f"tcp://127.0.0.1:{other.getsockname()[1]}"
@@ -348,25 +351,27 @@ def test_who_is_busy_for_hours_is_sent_no_more_than_is_needed():
     for _ in range(400):
         link.send(b"piece")
     while now_s < 3 * 3600:
-        sent += len(link.out(now_s)) * (wire.PIECE_BYTES + 200)
+        sent += len(link.pop_due(now_s)) * (wire.PIECE_BYTES + 200)
         now_s = link.due_s()
-    large = {"result": wire.Kind(guard.Connection, {"x": wire.ArraySpec("<f8", (5 * 10**7,))})}
-    assert 64 * 2**20 < sent <= guard.needs(large)
+    large = {"result": wire.Kind(limits.Connection, {"x": wire.ArraySpec("<f8", (5 * 10**7,))})}
+    assert 64 * 2**20 < sent <= limits.count_inflight_bytes(large)
 
 
 def test_what_a_node_may_need_follows_the_run():
-    small = {"result": wire.Kind(guard.Connection, {"payload": wire.ArraySpec("<f8", (10,))})}
-    large = {"result": wire.Kind(guard.Connection, {"payload": wire.ArraySpec("<f8", (10**7,))})}
-    assert guard.needs(say.spoken(np.zeros(10))) == 80 * (4 * 100 + wire.INLINE_BYTES)
-    assert guard.needs({}) == 80 * wire.INLINE_BYTES
-    assert guard.needs(small) == 80 * (100 + wire.INLINE_BYTES)
-    assert guard.needs(large) == 80 * (wire.PIECE_BYTES + wire.INLINE_BYTES)
+    small = {"result": wire.Kind(limits.Connection, {"payload": wire.ArraySpec("<f8", (10,))})}
+    large = {"result": wire.Kind(limits.Connection, {"payload": wire.ArraySpec("<f8", (10**7,))})}
+    assert limits.count_inflight_bytes(say.make_peer_kinds(np.zeros(10))) == 80 * (
+        4 * 100 + wire.INLINE_BYTES
+    )
+    assert limits.count_inflight_bytes({}) == 80 * wire.INLINE_BYTES
+    assert limits.count_inflight_bytes(small) == 80 * (100 + wire.INLINE_BYTES)
+    assert limits.count_inflight_bytes(large) == 80 * (wire.PIECE_BYTES + wire.INLINE_BYTES)
 
 
 def test_as_many_files_may_be_open_as_the_system_allows():
     script = (
         "import resource as r\n"
-        "from offbeat.runtime.engines.zmq.transport.guard import raise_limit\n"
+        "from offbeat.runtime.engines.zmq.transport.limiter import raise_limit\n"
         "r.setrlimit(r.RLIMIT_NOFILE, (64, 256))\n"
         "print(raise_limit(), r.getrlimit(r.RLIMIT_NOFILE))"
     )

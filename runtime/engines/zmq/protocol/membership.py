@@ -14,21 +14,21 @@ from offbeat.runtime.engines.zmq.protocol.slot import Member, Neighbour
 from offbeat.runtime.experiment.engines import Liveness
 
 T = TypeVar("T")
-MOST_OFFENCES = 10  # invalid messages before a node is disconnected
-MOST_WRONG = 2 * WINDOW  # consecutive stale messages, which an honest node can have in flight
-GRAVE = MOST_WRONG // MOST_OFFENCES  # an invalid message counts as this many stale ones
-MOST_STRIKES = 3  # consecutive non-finite results before a worker is banned
+MAX_OFFENCES = 10  # invalid messages before a node is disconnected
+MAX_INVALID = 2 * WINDOW  # consecutive stale messages, which an honest node can have in flight
+GRAVE = MAX_INVALID // MAX_OFFENCES  # an invalid message counts as this many stale ones
+MAX_STRIKES = 3  # consecutive non-finite results before a worker is banned
 BUILD_S = 60.0  # silence allowed while a task is built, since imports block other threads
-MOST_NONCES = 32  # remembered processes per node
+MAX_NONCES = 32  # remembered processes per node
 
 # After FREE_RESTARTS within RESTARTS_S, a node waits twice as long each time, and is then banned.
 RESTARTS_S = 120.0
 FREE_RESTARTS = 3
-WAIT_MOST_S = 32.0
-MOST_RESTARTS = 9
+MAX_WAIT_S = 32.0
+MAX_RESTARTS = 9
 
 
-class NotNow(Exception):
+class RetryLater(Exception):
     """A node is not admitted.
 
     Args:
@@ -39,10 +39,12 @@ class NotNow(Exception):
 
     def __init__(self, why: str, retry_s: float | None, replaced: bool = False) -> None:
         super().__init__(why)
-        self.why, self.retry_s, self.replaced = why, retry_s, replaced
+        self.why = why
+        self.retry_s = retry_s
+        self.replaced = replaced
 
 
-class Roster:
+class MembershipTable:
     """Tracks each member's slot, incarnation and last message.
 
     Args:
@@ -51,7 +53,8 @@ class Roster:
     """
 
     def __init__(self, slots: int, liveness: Liveness) -> None:
-        self.liveness, self.slots = liveness, slots
+        self.liveness = liveness
+        self.slots = slots
         self.members: dict[str, Member] = {}
         self.quarantined: dict[str, str] = {}  # banned node -> reason
         # All by node, including former members.
@@ -71,19 +74,22 @@ class Roster:
             NotNow: The node is banned or restarts too often, or no slot is free.
         """
         if why := self.quarantined.get(node):
-            raise NotNow(why, None)
+            raise RetryLater(why, None)
         member = self.members.get(node)
         if nonce in list(self._nonces.get(node, ()))[:-1]:  # a late message, or a revived process
-            raise NotNow(f"another process joined as {node}", None, replaced=True)
+            raise RetryLater(f"another process joined as {node}", None, replaced=True)
         if member is not None:
             if member.nonce != nonce:
-                raise NotNow(f"another process is connected as {node}", self.liveness.heartbeat_s)
-            member.heard_s, member.excused = now_s, False
+                raise RetryLater(
+                    f"another process is connected as {node}", self.liveness.heartbeat_s
+                )
+            member.heard_s = now_s
+            member.excused = False
             return member  # it did not receive the welcome
         if len(self.members) >= self.slots:
-            raise NotNow(f"all {self.slots} slots are taken", self.liveness.down_after_s)
-        nonces = self._nonces.setdefault(node, deque(maxlen=MOST_NONCES))
-        self._joins.setdefault(node, deque(maxlen=MOST_RESTARTS))
+            raise RetryLater(f"all {self.slots} slots are taken", self.liveness.down_after_s)
+        nonces = self._nonces.setdefault(node, deque(maxlen=MAX_NONCES))
+        self._joins.setdefault(node, deque(maxlen=MAX_RESTARTS))
         if nonce not in nonces:
             self._throttle(node, now_s)
         incarnation = self._incarnations[node] = self._incarnations.get(node, 0) + 1
@@ -93,7 +99,8 @@ class Roster:
 
     def heard(self, member: Member, now_s: float) -> None:
         """Record a message from ``member``. The first one proves that its hello was not stale."""
-        member.heard_s, member.excused = now_s, False
+        member.heard_s = now_s
+        member.excused = False
         if not member.spoke:
             member.spoke = True
             nonces = self._nonces[member.node]
@@ -106,15 +113,15 @@ class Roster:
         joins = self._joins[node]
         while joins and joins[0] < now_s - RESTARTS_S:
             joins.popleft()
-        if len(joins) >= MOST_RESTARTS:
+        if len(joins) >= MAX_RESTARTS:
             self.quarantined[node] = (
-                f"{node} is banned: it restarted {MOST_RESTARTS} times in {RESTARTS_S:.0f} s"
+                f"{node} is banned: it restarted {MAX_RESTARTS} times in {RESTARTS_S:.0f} s"
             )
-            raise NotNow(self.quarantined[node], None)
+            raise RetryLater(self.quarantined[node], None)
         if (excess := len(joins) - FREE_RESTARTS) > 0:
-            wait_s = joins[-1] + min(2.0 ** (excess - 1), WAIT_MOST_S) - now_s
+            wait_s = joins[-1] + min(2.0 ** (excess - 1), MAX_WAIT_S) - now_s
             if wait_s > 0:
-                raise NotNow(f"{node} restarts too often", wait_s)
+                raise RetryLater(f"{node} restarts too often", wait_s)
 
     def _choose_slot(self, node: str) -> int:
         taken = {member.slot for member in self.members.values()}
@@ -153,7 +160,7 @@ class Roster:
 
     def silent(self, now_s: float) -> list[Member]:
         """Return the members that have been silent long enough to be declared dead."""
-        excuse(self.members.values(), self._checked_s, now_s, self.liveness)
+        discount_stall(self.members.values(), self._checked_s, now_s, self.liveness)
         self._checked_s = now_s
         down_s = self.liveness.down_after_s
         building_s = max(down_s, BUILD_S)
@@ -165,7 +172,7 @@ class Roster:
         ]
 
 
-def excuse(
+def discount_stall(
     others: Iterable[Member | Neighbour], checked_s: float, now_s: float, liveness: Liveness
 ) -> None:
     """Do not count the time since ``checked_s`` as silence if this process was itself stalled.
@@ -181,7 +188,7 @@ def excuse(
                 other.excused = True
 
 
-class JobBook(Generic[T]):
+class JobTable(Generic[T]):
     """The outstanding jobs. A result counts once, and only from the member that has the job.
 
     A job gets a new number each time it is assigned. At all times, assigned = accepted + taken
