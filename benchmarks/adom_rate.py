@@ -1,9 +1,9 @@
-"""How ADOM's rounds grow with the condition, by its box in a few lines of numpy, without offbeat.
+"""Measure how ADOM's rate depends on the condition number, using plain NumPy and not offbeat.
 
-Eight nodes on a ring on which they change places every round, quadratics with common axes.  In the
-long run the distance shrinks by a factor e^-rate a round, whatever the start and the target are:
-the map of a round is linear, so it is applied again and again, and scaled in between.  Theory's
-bound on the rate falls by sqrt(10) a decade of the condition.
+Eight nodes with quadratics that share their axes sit on a ring and are permuted every round. A
+round is a linear map, so repeating it with rescaling gives the asymptotic rate: the distance
+shrinks by e^-rate per round from any start. The theoretical bound on the rate falls by sqrt(10) for
+each factor of ten in the condition number.
 """
 
 from math import sqrt
@@ -15,7 +15,7 @@ N = 8
 
 
 def rate(condition: float, boost: float, rounds: int, seed: int) -> tuple[float, float]:
-    """The rate, and theory's tau."""
+    """Return the measured rate and the theoretical tau."""
     draw = np.random.default_rng(seed)
     h, ring = np.geomspace(1 / condition, 1, 8), np.roll(np.eye(N), 1, axis=0)
     lap = (2 * np.eye(N) - ring - ring.T) / 3
@@ -24,7 +24,7 @@ def rate(condition: float, boost: float, rounds: int, seed: int) -> tuple[float,
     z, zf, m = draw.standard_normal((3, N, len(h)))
     shrunk = 0.0
     for k in range(rounds):
-        if k % 50 == 0:  # rounding leaves a mean, which never shrinks
+        if k % 50 == 0:  # rounding leaves a mean that never shrinks
             z, zf, m = (v - v.mean(axis=0) for v in (z, zf, m))
             size = np.sqrt((z**2 + zf**2 + m**2).sum(axis=0))
             z, zf, m = z / size, zf / size, m / size

@@ -1,9 +1,10 @@
-"""Any benchmark, of this checkout beside another revision's: medians and their ratio, cell by cell.
+"""Compare a benchmark's figures between this checkout and another revision.
 
-``python benchmarks/against.py REVISION virtual_engine.py --quick``: the revision is laid out in a
-temporary folder, with its own package and its own benchmark (this one's, where it has none), and
-the two programs run in turn.  What is compared are the figures that both print.  Words behind the
-benchmark are handed to it.
+    python benchmarks/against.py REVISION virtual_engine.py --quick
+
+The revision is checked out into a temporary folder and runs its own copy of the benchmark, or this
+checkout's if it has none. The two programs run alternately. The output shows the medians and their
+ratio for every figure that both print. Arguments after the benchmark's name are passed to it.
 """
 
 import argparse
@@ -19,11 +20,11 @@ from pathlib import Path
 from common import finish, where
 
 HERE = Path(__file__).parent
-ROOT_FILE = "runtime/root.py"  # what `import offbeat` gives
+ROOT_FILE = "runtime/root.py"  # becomes offbeat/__init__.py
 
 
 def lay_out(revision: str, into: Path) -> Path:
-    """``revision``'s files under ``into``; answers the folder to import its package from."""
+    """Check out ``revision`` under ``into``, and return the folder to import its package from."""
     archive = subprocess.run(
         ["git", "archive", revision], cwd=HERE.parent, stdout=subprocess.PIPE, check=True
     )
@@ -39,7 +40,7 @@ def lay_out(revision: str, into: Path) -> Path:
 
 
 def figures(tree: Path, imports: Path, benchmark: str, words: list[str]) -> dict[str, float]:
-    """What one run of a tree's benchmark prints."""
+    """Run a tree's benchmark once, and return the figures that it prints."""
     environment = {**os.environ, "PYTHONPATH": str(imports)}
     program = tree / "benchmarks" / benchmark
     command = [sys.executable, str(program if program.exists() else HERE / benchmark), *words]
@@ -68,7 +69,7 @@ def main() -> None:
         imports = [lay_out(args.revision, trees[0]), lay_out("HEAD", trees[1])]
         runs: list[list[dict[str, float]]] = [[], []]
         for number in range(args.rounds):
-            for side in (0, 1) if number % 2 else (1, 0):  # neither is always the second
+            for side in (0, 1) if number % 2 else (1, 0):  # alternate which one runs first
                 made = figures(trees[side], imports[side], args.benchmark, words)
                 runs[side].append(made)
     print(where())

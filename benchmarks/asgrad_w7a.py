@@ -1,8 +1,9 @@
-"""AsGrad's experiment on a LibSVM file: which order of handing out work gets furthest.
+"""Reproduce AsGrad's comparison of job assignment orders on a LibSVM file.
 
-Logistic regression with the non-convex regulariser (lambda = 0.1), 10 workers with contiguous
-blocks of rows, full local gradients, x_0 = 1, 500 server steps, speeds 1..10.  Each method takes
-its best step size of a grid by its *tail*, the mean of ||grad f|| over the last 100 steps.
+The problem is logistic regression with the non-convex regulariser (lambda = 0.1). Ten workers with
+speeds 1..10 hold contiguous blocks of rows and compute full local gradients, from x_0 = 1 for 500
+server steps. Each method uses the step size from a grid that minimises its *tail*, the mean of
+||grad f|| over the last 100 steps.
 """
 
 import numpy as np
@@ -34,7 +35,7 @@ METHODS = {
 
 
 def tail(task: EmpiricalRisk, name: str, power: int, law: str, seed: int) -> tuple[float, float]:
-    """(mean ||grad f|| over the last steps, virtual seconds of the run)."""
+    """Return the mean ||grad f|| over the last steps, and the run's virtual duration."""
     method = ALGORITHMS[name.split()[0]](lr=2.0**-power, **METHODS[name])
     result = offbeat.run(
         task,

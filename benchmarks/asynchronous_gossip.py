@@ -1,8 +1,9 @@
-"""Asynchronous gossip under the virtual clock: gradients a second, of nodes at their own pace.
+"""Measure gradients per second of asynchronous gossip under the virtual clock.
 
-Every node is a live node; what is measured is what an event costs: a gradient of a quadratic, and
-the messages of its exchanges.  ``python benchmarks/against.py REVISION asynchronous_gossip.py``
-compares with another build.
+Each node runs as a separate state machine, so this measures the cost of an event: one gradient of a
+quadratic and the messages of its exchanges. To compare with another revision, run
+
+    python benchmarks/against.py REVISION asynchronous_gossip.py
 """
 
 import time
@@ -11,7 +12,7 @@ from common import arguments, finish, where
 
 import offbeat
 
-# Method, nodes, dimension, rounds: small models, where the arithmetic is not all; and a large one.
+# (method, nodes, dimension, rounds): small models, where overhead matters, and one large model.
 CELLS = [
     ("dsgd(lr=0.05)", 64, 20, 100),
     ("dsgd(lr=0.05)", 16, 100_000, 20),
@@ -29,7 +30,8 @@ def main() -> None:
     print(where())
     print(f"{'method, nodes, d':52} {'fleet':18} {'gradients/s':>12}")
     figures = {}
-    offbeat.run("quadratic", "dsgd", "4", "ring", mode="asynchronous", stop={"steps": 1})  # imports
+    # Warm up the imports.
+    offbeat.run("quadratic", "dsgd", "4", "ring", mode="asynchronous", stop={"steps": 1})
     for method, n, d, rounds in CELLS:
         for name, fleet in FLEETS.items():
             words = f"quadratic({d}, workers={n})", method, fleet.format(n=n), "ring"

@@ -1,12 +1,12 @@
-"""D-SGD on a ring beside decent-bench 0.3.0, which simulates decentralised methods, too.
+"""Compare D-SGD on a ring with decent-bench 0.3.0, another simulator of decentralised methods.
 
-Logistic regression, 784 features in float64, batch 32, 200 samples a node.  decent-bench needs
-Python 3.13 and an environment of its own, whose interpreter is the argument:
+The problem is logistic regression with 784 float64 features, batch size 32 and 200 samples per
+node. decent-bench needs Python 3.13 and its own environment, whose interpreter is the argument:
 
     python3.13 -m venv /tmp/other && /tmp/other/bin/pip install decent-bench==0.3.0
     python benchmarks/beside_decent_bench.py /tmp/other/bin/python
 
-Each runs as its users run it, in turn, and keeps states at the end only.
+The two run alternately through their normal interfaces, and both keep only the final state.
 """
 
 import statistics
@@ -46,13 +46,13 @@ print(rounds / (time.perf_counter() - began_s))
 
 
 def theirs(python: str, n: int, rounds: int) -> float:
-    """Rounds a second of decent-bench."""
+    """Return decent-bench's rounds per second."""
     command = [python, "-c", THEIRS, str(n), str(rounds)]
     return float(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
 
 
 def ours(task: EmpiricalRisk, n: int, rounds: int) -> float:
-    """Rounds a second of offbeat."""
+    """Return offbeat's rounds per second."""
     began_s = time.perf_counter()
     offbeat.run(
         task, f"dsgd(lr={LR})", topology="ring", fleet=n, stop={"steps": rounds},
@@ -62,7 +62,6 @@ def ours(task: EmpiricalRisk, n: int, rounds: int) -> float:
 
 
 def main() -> None:
-    """Run it."""
     python = {"positional": True, "help": "the interpreter that has decent-bench"}
     given = arguments(str(__doc__).split("\n")[0], python=python)
     print(f"{where()}\nrounds a second: offbeat, decent-bench, ratio")

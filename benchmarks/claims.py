@@ -1,4 +1,4 @@
-"""What studies are held against, and the claims that are of time, not of learning."""
+"""Helpers for checking studies against published claims, and the claims about timing."""
 
 import math
 from typing import Any, NamedTuple
@@ -8,7 +8,7 @@ import numpy as np
 from offbeat.runtime.studies import table
 
 Rows = list[dict[str, Any]]
-# Busy share of four GPUs by local steps and Mbit/s, github.com/Adnan082/diloco-measured.
+# Utilisation of four GPUs by local steps and Mbit/s, from github.com/Adnan082/diloco-measured.
 MEASURED = {
     1: (0.0007, 0.0032, 0.0174, 0.0776),
     8: (0.0055, 0.0248, 0.1235, 0.4024),
@@ -18,7 +18,7 @@ MEASURED = {
 
 
 class Claim(NamedTuple):
-    """One line of the page."""
+    """One claim, what was found, and whether the claim holds."""
 
     study: str
     said: str
@@ -27,7 +27,7 @@ class Claim(NamedTuple):
 
 
 def middle(rows: Rows, column: str, **axes: Any) -> float:
-    """The median of ``column`` over the seeds; infinity where it was not reached."""
+    """Return the median of ``column`` over the seeds, counting a missed target as infinity."""
     mine = [r for r in rows if all(r[key.replace("__", ".")] == v for key, v in axes.items())]
     found = table.median([r.get(column) for r in mine])
     return math.inf if found is None else found
@@ -91,7 +91,7 @@ def restarts(rows: Rows) -> list[Claim]:
     )
     made = []
     for said, time, job_s in (("500", seldom, 500.0), ("100", often, 100.0)):
-        # Each 3,600 seconds give all but half a job, and take 600 more.
+        # Each 3,600 seconds lose half a job on average, and the restart takes another 600.
         expected = 4200 / (3600 - job_s / 2)
         said = f"restart, a checkpoint each {said} s: {expected:.2f} times as long as undisturbed"
         made.append(Claim("restarts", said, f"{time:.2f}", abs(time / expected - 1) < 0.03))

@@ -1,4 +1,4 @@
-"""What every benchmark shares: ``--quick``, where and when it ran, the JSON line at the end."""
+"""Code shared by all benchmarks: ``--quick``, the report header and the final JSON line."""
 
 import argparse
 import datetime
@@ -13,7 +13,7 @@ THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS")
 
 
 def arguments(about: str, **options: dict[str, Any]) -> argparse.Namespace:
-    """The command line of a benchmark; ``options`` are further arguments of argparse."""
+    """Parse a benchmark's command line. ``options`` declares extra argparse arguments."""
     parser = argparse.ArgumentParser(description=about)
     parser.add_argument("--quick", action="store_true", help="under a minute")
     for name, how in options.items():
@@ -22,7 +22,7 @@ def arguments(about: str, **options: dict[str, Any]) -> argparse.Namespace:
 
 
 def where() -> str:
-    """Machine, versions and day, for the head of a report."""
+    """Return the machine, the versions and the date, for a report's header."""
     cpu = platform.processor() or platform.machine()
     try:
         with open("/proc/cpuinfo") as file:
@@ -37,7 +37,7 @@ def where() -> str:
 
 
 def finish(figures: dict[str, Any], targets: dict[str, bool]) -> None:
-    """Print the JSON line and exit: 0 if every target is met."""
+    """Print the JSON line and exit, with status 0 if every target is met."""
     ok = all(targets.values())
     print(json.dumps({"figures": figures, "targets": targets, "ok": ok}))
     raise SystemExit(0 if ok else 1)

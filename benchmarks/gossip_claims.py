@@ -1,25 +1,25 @@
-"""What is claimed of gossip methods, each claim with its magnitude, as one table.
+"""Check published claims about gossip methods, and print the measured magnitudes as a table.
 
 The problems, in the order of the claims:
 
-* *synthetic*, of MoTEF's authors: f_i = 1/2 ||A_i x - b_i||^2, A_i = (i+1)/sqrt(n) I, b_i drawn
-  with variance zeta/(i+1)^2, d = 20, a ring; noise of variance sigma^2 in all;
-* *centres*: f_i = 1/2 ||x - b_i||^2 with mean b = 0, so that n changes nothing but n;
-* *sorted*: logistic regression on a ring of 10 nodes, sorted by label;
+* *synthetic*, from MoTEF's authors: f_i = 1/2 ||A_i x - b_i||^2, A_i = (i+1)/sqrt(n) I, b_i drawn
+  with variance zeta/(i+1)^2, d = 20, on a ring, with total noise variance sigma^2;
+* *centres*: f_i = 1/2 ||x - b_i||^2 with mean b = 0, so that n affects nothing else;
+* *sorted*: logistic regression on a ring of 10 nodes, with the data sorted by label;
 * *canonical*: 8 nodes, each with its own A_i and b_i, d = 20, exact gradients.
 
-Errors are mean_i ||x_i - x*||^2 = ||xbar - x*||^2 + consensus on the first two, the root of that on
-the last.  On reading the table:
+The error is mean_i ||x_i - x*||^2 = ||xbar - x*||^2 + consensus on the first two problems, and its
+square root on the last. Notes on reading the table:
 
-* On *centres* the mean of D-SGD, CHOCO and BEER is the same SGD on averaged gradients whatever they
-  send: the speed-up tests the engine's noise more than the methods, and only consensus tells them
-  apart.  The mean has an error of its own, which no method can lower at this step size; with it,
-  the methods are closer together than their consensus is.
-* D-SGD, CHOCO and DeepSqueeze are read after a step and before the averaging that follows it: one
-  local step farther out than published figures.
-* On *sorted*, gradients are exact for the bundled data, and of batch 100 for a file.
-* Claims that need a server (EF14, EF21, EControl, DIANA, Clip21; signs against noise and heavy
-  tails) are not gossip, and are not here.
+* On *centres*, the node average of D-SGD, CHOCO and BEER follows the same SGD on averaged gradients
+  whatever they send. The speed-up therefore tests the engine's noise more than the methods, and
+  only the consensus error separates them. The average has its own error, which no method can lower
+  at this step size, so the total errors are closer together than the consensus errors.
+* D-SGD, CHOCO and DeepSqueeze are measured after a step and before the averaging that follows it.
+  They are one local step farther from consensus than in published figures.
+* On *sorted*, gradients are exact for the bundled data and use batch size 100 for a file.
+* Claims that need a server are not covered (EF14, EF21, EControl, DIANA, Clip21, and signs under
+  noise and heavy tails).
 """
 
 from typing import Any, NamedTuple
@@ -39,11 +39,11 @@ from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.tasks import LeastSquares, Quadratic, Task
 
 D, TOP = 20, "topk(2)"
-EVERY = 10  # rounds between two measurements
+EVERY = 10  # rounds between measurements
 
 
 class Row(NamedTuple):
-    """One line of the table."""
+    """One row of the table."""
 
     claim: str
     said: str
@@ -53,7 +53,7 @@ class Row(NamedTuple):
 
 
 class Synthetic(LeastSquares):
-    """The problem of MoTEF's authors, started ``offset`` away from the optimum."""
+    """The problem from MoTEF's authors, started at distance ``offset`` from the optimum."""
 
     def __init__(self, n: int, zeta: float, sigma: float, offset: float, seed: int) -> None:
         scale = np.arange(1, n + 1)
@@ -63,7 +63,7 @@ class Synthetic(LeastSquares):
         self.offset = offset
 
     def initial(self, seed: int) -> NDArray:
-        """Near the optimum."""
+        """Return a point near the optimum."""
         return self.optimum + self.offset
 
 
@@ -73,7 +73,7 @@ def centres(n: int, seed: int, sigma: float = 10.0, variance: float = 10.0) -> Q
 
 
 def canonical() -> LeastSquares:
-    r = np.random.RandomState(0)  # so that others can draw the same
+    r = np.random.RandomState(0)  # so that other programs can draw the same data
     common, a = r.randn(D), r.randn(8, 30, D) / np.sqrt(30)
     own = [(r.randn(D), r.randn(30)) for _ in range(8)]
     b = [a[i] @ (common + apart) + 0.1 * noise for i, (apart, noise) in enumerate(own)]
@@ -81,7 +81,7 @@ def canonical() -> LeastSquares:
 
 
 def errors(task: Task, method: str, rounds: int, tail: int) -> NDArray:
-    """||xbar - x*||^2 and consensus, mean of the last ``tail`` rounds on a ring."""
+    """Return ||xbar - x*||^2 and the consensus error, averaged over the last ``tail`` rounds."""
     result = offbeat.run(
         task,
         method,
@@ -96,7 +96,7 @@ def errors(task: Task, method: str, rounds: int, tail: int) -> NDArray:
 
 
 def shown(values: Any) -> str:
-    """Mean and spread over the seeds."""
+    """Format the mean and spread over the seeds."""
     spread = f" ±{np.std(values):.1g}" if np.size(values) > 1 else ""
     return f"{np.mean(values):.2g}{spread}"
 
@@ -186,13 +186,16 @@ def nodes(quick: bool) -> list[Row]:
 
 
 def heterogeneity(quick: bool) -> list[Row]:
-    """Of the published nine lr and three gamma, larger lr and smaller gamma are no better.
+    """Check how the error depends on heterogeneity, using a subset of the published grid.
 
-    (One seed, lr up to 3e-3; MoTEF with lam 0.1 only, where gamma 0.01 was a tenth better at
-    lr 1e-4.)  At lr 1e-4, 5e-4 of the error is left of the start: tuned, CHOCO grows by less than
-    its floor does, and the levels of BEER and MoTEF are above the .00056 and .00049 said, near
-    theory's 7e-4 (the start's, and lr sigma^2/(2 n h), h = 1.875).  All zeta have the same noise:
-    ratios spread less than levels.
+    The published grid has nine values of lr and three of gamma. The larger lr and smaller gamma
+    were no better in a check with one seed and lr up to 3e-3. (MoTEF was checked with lam 0.1 only,
+    where gamma 0.01 was 10% better at lr 1e-4.)
+
+    At lr 1e-4, an error of 5e-4 remains from the start. Tuned CHOCO therefore grows less than its
+    noise floor does. BEER and MoTEF end above the published .00056 and .00049, near the theoretical
+    7e-4 (the remainder plus lr sigma^2/(2 n h), with h = 1.875). All zeta share the same noise, so
+    ratios vary less than levels.
     """
     seeds, rounds = (1, 8000) if quick else (3, 20_000)
     zetas, lrs = ((20, 100), (5e-4,)) if quick else ((20, 60, 100), (1e-4, 5e-4))
@@ -249,8 +252,10 @@ def heterogeneity(quick: bool) -> list[Row]:
 
 
 def sorted_labels(quick: bool, data: str) -> list[Row]:
-    """Every method takes its best step size by ||grad f(xbar)||: small steps lower the floors of
-    D-SGD and CHOCO, and slow all down."""
+    """Compare methods on sorted data, each at the step size that minimises ||grad f(xbar)||.
+
+    Small steps lower the error floors of D-SGD and CHOCO, but slow every method down.
+    """
     lrs = (0.5, 0.1)
     rest = "gamma=0.3, compressor=topk(0.2), "
     methods = {
@@ -309,10 +314,10 @@ def sorted_labels(quick: bool, data: str) -> list[Row]:
 
 
 class PlainSum(Broadcast):
-    """s <- s + W_k q: the sum of copies as nodes keep it where the weights never change."""
+    """The running sum s <- s + W_k q, which nodes can use when the weights never change."""
 
     total: Any = 0.0
-    known: Any = 0.0  # of what is published, when messages travelled last
+    known: Any = 0.0  # the published values at the last exchange
 
     def start(self, value: NDArray) -> None:
         super().start(value)
@@ -329,7 +334,7 @@ class PlainSum(Broadcast):
 
 
 class Plain(SynchronousLoop):
-    """Rounds with plain sums, wrong as soon as weights change."""
+    """Rounds that use running sums, which are wrong once the weights change."""
 
     def _wire(self, name: str, seed: int) -> PlainSum:
         method = self.method
@@ -385,11 +390,11 @@ def changing(quick: bool) -> list[Row]:
 
 
 def distance(row: dict[str, float]) -> float:
-    """The root of mean_i ||x_i - x*||^2."""
+    """Return the square root of mean_i ||x_i - x*||^2."""
     return float(np.sqrt(row["distance2"] + row["consensus"] ** 2))
 
 
-# -- 7, 8: unequal speeds; what compression leaves ----------------------------------------------
+# -- 7, 8: unequal speeds; the error left by compression -------------------------------------------
 
 
 def unequal(quick: bool) -> list[Row]:
@@ -399,7 +404,7 @@ def unequal(quick: bool) -> list[Row]:
     if not quick:
         methods["BEER"] = f"beer(lr={lr}, gamma=0.2, compressor=topk(4))"
         methods["MoTEF"] = f"motef(lr={lr}, gamma=0.2, lam=0.2, compressor=topk(4))"
-    # Where each node counts as often as it answers: argmin sum_i f_i / seconds_i.
+    # The optimum when each node is weighted by its speed: argmin sum_i f_i / seconds_i.
     a = task.a / np.sqrt(np.arange(1, 9))[:, None, None]
     b = task.b / np.sqrt(np.arange(1, 9))[:, None]
     often = LeastSquares(a, b).optimum

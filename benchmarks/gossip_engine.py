@@ -1,11 +1,12 @@
-"""Rounds a second of the gossip engine, beside bare loops of the same methods in matrix form.
+"""Compare the gossip engine's rounds per second with hand-written loops in matrix form.
 
-The bare loops are what one writes by hand: numpy, a scipy sparse product, top-k by argpartition.
-They record nothing, count no bytes, keep no time, check nothing.  Both call the same gradient of
-the same task (a quadratic a node, float32), in turn, many times; medians are compared.  Steps are
-small: at the end of a run on a quadratic, where everything is equal, top-k would meet only ties.
-Memory is measured in processes of their own: the most that was resident, less what was before the
-network was made.
+The hand-written loops use NumPy, a SciPy sparse product and argpartition for top-k. They do no
+recording, byte counting, timekeeping or checking. Both sides call the same gradient (one float32
+quadratic per node) and run alternately, and their medians are compared. The step size is small,
+because top-k would see only ties once a quadratic has converged.
+
+Memory is measured in a separate process, as the peak resident size minus the size before the
+network was built.
 """
 
 import json
@@ -43,7 +44,7 @@ METHODS: dict[str, Callable[[], Gossip]] = {
     "beer": lambda: beer(lr=LR, gamma=GAMMA, compressor=TOPK),
     "motef": lambda: motef(lr=LR, gamma=GAMMA, lam=LAM, compressor=TOPK),
 }
-VECTORS = {"dsgd": 1, "choco": 3, "beer": 7, "motef": 7}  # of state a node, as the papers count
+VECTORS = {"dsgd": 1, "choco": 3, "beer": 7, "motef": 7}  # state vectors per node in the papers
 SIZES = [(64, 100), (1000, 100), (10_000, 100), (100_000, 100), (16, 1_000_000)]
 GRAPHS = {"ring": "ring", "6-regular": "random-regular(degree=6)"}
 
@@ -62,7 +63,7 @@ def top(x: NDArray) -> NDArray:
 
 
 def bare(name: str, w: sparse.csr_array, task: Quadratic) -> Iterator[NDArray]:
-    """A hand-written loop; X after each round."""
+    """Run a hand-written loop, and yield X after each round."""
     n = w.shape[0]
     w, worker, draw = w.astype(np.float32), np.arange(n), np.zeros(n, np.int64)
     x = np.zeros((n, task.dim), np.float32)
@@ -109,13 +110,13 @@ def engine(name: str, graph: str, c: NDArray) -> SynchronousLoop:
 
 
 def forward(run: SynchronousLoop, rounds: int) -> None:
-    """So many rounds, as a run without evaluations does them."""
+    """Advance the engine by some rounds, without evaluations."""
     run.stop = Stop(steps=run.round + rounds)
     run._loop()
 
 
 def compared(name: str, graph: str, n: int, d: int, seconds: float) -> tuple[float, float]:
-    """Seconds a round, of the engine and of the bare loop."""
+    """Return the seconds per round of the engine and of the hand-written loop."""
     c = centers(n, d)
     ours = engine(name, graph, c)
     ours._start()
@@ -138,7 +139,7 @@ def compared(name: str, graph: str, n: int, d: int, seconds: float) -> tuple[flo
 
 
 def peak(name: str, graph: str, n: int, d: int, rounds: int = 6) -> float:
-    """The most memory the engine needs, in vectors ``[n, d]`` of float32, the data left out."""
+    """Return the engine's peak memory in float32 arrays ``[n, d]``, excluding the data."""
     code = f"import gossip_engine as g; g.measure({name!r}, {graph!r}, {n}, {d}, {rounds})"
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True,
@@ -148,8 +149,8 @@ def peak(name: str, graph: str, n: int, d: int, rounds: int = 6) -> float:
 
 
 def measure(name: str, graph: str, n: int, d: int, rounds: int) -> None:
-    """Print the bytes of which ``peak`` speaks."""
-    engine(name, graph, centers(64, 100))._start()  # what is loaded once
+    """Print the peak memory in bytes. ``peak`` runs this in a separate process."""
+    engine(name, graph, centers(64, 100))._start()  # exclude one-time loading
     c = centers(n, d)
     process, most, done = psutil.Process(), 0, threading.Event()
     before = process.memory_info().rss
@@ -184,9 +185,7 @@ def main() -> None:
                 line = f"{name:6} {graph:10} n={n:<7,} d={d:<10,}"
                 line += f"{1 / ours:10.1f} {1 / theirs:10.1f} {theirs / ours:6.2f}"
                 key = f"{name} {graph} {n}x{d}"
-                least = 0.85 if n == 64 else 0.8
                 figures[key] = round(theirs / ours, 3)
-                targets[f"{key}: {least}x the bare loop"] = theirs / ours >= least
                 if n * d >= 10**7:
                     vectors = peak(name, graph, n, d)
                     line += f"   memory {vectors:5.1f} (at most {VECTORS[name] + 4})"

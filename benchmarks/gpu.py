@@ -1,13 +1,13 @@
-"""A worker on a GPU: what crosses, local steps beside a bare torch loop, updates compressed there.
+"""Measure a worker on a GPU: transfers, local steps, batched gradients and compression.
 
-*crossing*: a vector to the GPU and back, in the page-locked memory that workers use and in numpy's.
-*steps*: jobs of 20 local steps of AdamW on a language model, computed as a worker computes them,
-beside a bare torch loop (nn.Module, AdamW) of the same model and batches that sends nothing; then
-the same jobs in a run over ZeroMQ, server and one worker process on this machine.
-*fleet*: gradients of 64 workers, in one call as a run under the virtual clock asks, and one
-at a time; and rounds of D-SGD on a ring of them, mixed there.
-*compressed*: from an update on the GPU to the bytes that travel, with error feedback, compressed
-there and fetched to be compressed here.
+* *crossing*: copies a vector to the GPU and back, from the pinned memory that workers use and from
+  ordinary NumPy memory.
+* *steps*: times jobs of 20 local AdamW steps on a language model against a plain torch loop with
+  the same model and batches. It then times the same jobs in a ZeroMQ run with one local worker.
+* *fleet*: computes the gradients of 64 workers in one call, as a virtual-clock run does, and one at
+  a time. It also times D-SGD rounds on a ring that is mixed on the GPU.
+* *compressed*: times the path from an update on the GPU to its message with error feedback,
+  compressing on the GPU and on the CPU.
 """
 
 import copy
@@ -34,12 +34,12 @@ from offbeat.workers.work.compressed import SENT, Compressed
 from offbeat.workers.work.contract import WORK
 
 LENGTH, BATCH, STEPS = 128, 16, 20
-FLEET, RUN_S = 64, 5.0  # workers, and seconds of their run
+FLEET, RUN_S = 64, 5.0  # the number of workers, and the run's duration in seconds
 COMPRESSORS = ("topk(0.01)", "scaled-sign", "bf16")
 
 
 def ms(call: Callable[[], object], repeats: int) -> float:
-    """Median milliseconds of ``call``, until the GPU has done it; the first two are not timed."""
+    """Return the median milliseconds of ``call`` including GPU time, after two warm-up calls."""
     spent = []
     for _ in range(repeats + 2):
         began = time.perf_counter()
@@ -51,7 +51,7 @@ def ms(call: Callable[[], object], repeats: int) -> float:
 
 
 def crossing(device: Any, repeats: int) -> dict[str, float]:
-    """GB/s by size and way."""
+    """Measure GB/s by size and direction."""
     found = {}
     for mb in (1, 10, 100):
         d = mb * 10**6 // 4
@@ -72,7 +72,7 @@ def crossing(device: Any, repeats: int) -> dict[str, float]:
 
 
 def steps(device: Any, size: str, repeats: int) -> tuple[dict[str, float], dict[str, bool]]:
-    """Local steps a second, in turns."""
+    """Measure local steps per second, running the variants alternately."""
     task: Any = lm(
         size=size, length=LENGTH, batch=BATCH, workers=1, evaluated=1, device=str(device)
     )  # type: ignore[arg-type]
@@ -96,7 +96,7 @@ def steps(device: Any, size: str, repeats: int) -> tuple[dict[str, float], dict[
     def ours(kept: Any = None) -> None:
         runner.compute([Job(0, 0, 0, x).addressed(0, next(draw), STEPS, kept)])
 
-    ours(replace_with_stamps(work, work.keep(1, x)))  # from now on its moments stay
+    ours(replace_with_stamps(work, work.keep(1, x)))  # the moments stay on the worker from here on
 
     spent: dict[str, list[float]] = {"bare": [], "ours": []}
     for _ in range(repeats):
@@ -123,7 +123,7 @@ def steps(device: Any, size: str, repeats: int) -> tuple[dict[str, float], dict[
 
 
 class Given:
-    """Work whose update is there already."""
+    """Work that returns a precomputed update."""
 
     spec, steps = None, 1
 
@@ -139,7 +139,7 @@ class Given:
 
 
 def compressed(device: Any, d: int, repeats: int) -> tuple[dict[str, float], dict[str, bool]]:
-    """Milliseconds an update, compressed there and here."""
+    """Measure milliseconds per update when compressing on the GPU and on the CPU."""
     u = torch.randn(1, d, device=device)
     x, job = np.zeros((1, d), np.float32), (np.zeros(1, int), np.zeros(1, int), np.ones(1, int))
 
@@ -173,7 +173,7 @@ def compressed(device: Any, d: int, repeats: int) -> tuple[dict[str, float], dic
 
 
 def compiled(name: str, task: Any, job: Any, repeats: int) -> float:
-    """How many times as fast the gradients of all workers are with ``compile``."""
+    """Return the speed-up of the batched gradients from ``compile``."""
     began_s, other = time.perf_counter(), copy.copy(task)
     other._compiles = True
     same = np.array_equal(other.gradient(*job)[1], task.gradient(*job)[1])
@@ -184,7 +184,7 @@ def compiled(name: str, task: Any, job: Any, repeats: int) -> float:
 
 
 def fleet(device: Any, repeats: int, compiles: bool) -> tuple[dict[str, float], dict[str, bool]]:
-    """Gradients a second of 64 workers, of a perceptron and of a language model."""
+    """Measure gradients per second of 64 workers, for a perceptron and a language model."""
     torch.manual_seed(0)
     layers = torch.nn.Linear(784, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10)
     data = torch.utils.data.TensorDataset(torch.randn(6400, 784), torch.randint(10, (6400,)))

@@ -1,11 +1,11 @@
-"""Jobs a second of an honest worker, and a server's memory, while others misbehave.
+"""Measure an honest worker's job rate and the server's peak memory while other clients flood it.
 
-Server, worker and whoever floods are processes of this machine.  The worker's jobs take 10 ms, so
-that its rate shows what the server does, and the server evaluates often, 0.2 s each time, in which
-it reads nothing.  Before, beside and after each flood runs one without: its rate is the undisturbed
-one, and its model has to be the same to the last bit.  Memory is the most that the server ever had.
+The server, the worker and the flooding clients are local processes. Jobs take 10 ms, so the
+worker's rate reflects the server's load. The server evaluates often and reads nothing during each
+0.2 s evaluation. Undisturbed runs before, alongside and after each flood give the reference rate,
+and their models must match the flooded run's bit for bit.
 
-Floods are bounded, in bytes and seconds.  *Strangers* have no key, *members* one of their own.
+Floods are bounded in bytes and in time. *Strangers* have no key, and *members* have their own.
 """
 
 import itertools
@@ -31,16 +31,16 @@ from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
 from offbeat.runtime.engines.zmq.transport import keys
 
 JOB_S = 0.01
-BUSY_S = 0.2  # of an evaluation
-FILES = 1024  # descriptors that the server may have open
-MOST_BYTES = 2**30  # that one who floods sends at most,
-MOST_S = 60.0  # and so long
+BUSY_S = 0.2  # duration of an evaluation
+FILES = 1024  # the server's limit on open files
+MOST_BYTES = 2**30  # the most that one flooding client sends
+MOST_S = 60.0  # the longest that it floods
 MOST_MB = 400.0
 MEMBER = "mallory"
 Say = Callable[[zmq.Socket], Iterator[int]]
 
 
-# -- Who floods ----------------------------------------------------------------------------------
+# -- Flooding clients ------------------------------------------------------------------------------
 
 
 def address(endpoint: str) -> tuple[str, int]:
@@ -50,7 +50,7 @@ def address(endpoint: str) -> tuple[str, int]:
 
 @contextmanager
 def connection(endpoint: str, folder: Path | None) -> Iterator[zmq.Socket]:
-    """A member's, or where there are no keys anybody's."""
+    """Connect as a member, or anonymously if the run has no keys."""
     with zmq.Context() as context, context.socket(zmq.DEALER) as made:
         made.linger, made.sndhwm, made.sndtimeo, made.immediate = 0, 16, 100, 1
         if folder is not None:
@@ -60,7 +60,7 @@ def connection(endpoint: str, folder: Path | None) -> Iterator[zmq.Socket]:
 
 
 def flood(endpoint: str, folder: Path | None, saying: Say) -> None:
-    """Say it until it has been enough, over one connection that is begun again where it is cut."""
+    """Send messages until the flood's limit, reconnecting whenever the server disconnects."""
     sent, end_s = 0, time.monotonic() + MOST_S
     with connection(endpoint, folder) as made:
         while sent < MOST_BYTES and time.monotonic() < end_s:
@@ -72,32 +72,32 @@ def flood(endpoint: str, folder: Path | None, saying: Say) -> None:
 
 
 def frames(made: zmq.Socket) -> Iterator[int]:
-    """A message of 1,500 frames."""
+    """Flood with messages of 1,500 frames."""
     made.send_multipart([b"frame"] * 1500)
     yield 1500 * 5
 
 
 def large(made: zmq.Socket) -> Iterator[int]:
-    """Large messages, faster than they are read."""
+    """Flood with large messages, faster than the server reads them."""
     made.send(bytes(2**20))
     yield 2**20
 
 
 def unreadable(made: zmq.Socket) -> Iterator[int]:
-    """What is no header."""
+    """Flood with invalid headers."""
     made.send(b"no header")
     yield 9
 
 
 def stale(made: zmq.Socket) -> Iterator[int]:
-    """Beats of a process that nobody knows."""
+    """Flood with heartbeats from an unknown process."""
     (parcel,) = split_message("pulse", say.WorkerHeartbeat())
     made.send_multipart(pack(parcel, run="x", node=MEMBER, incarnation=7, to=9))
     yield 50
 
 
 def asking(made: zmq.Socket) -> Iterator[int]:
-    """How is the run?"""
+    """Flood with status requests."""
     (parcel,) = split_message("ask", say.StatusRequest())
     made.send_multipart(pack(parcel, run="", node=MEMBER, incarnation=0))
     while made.poll(0):
@@ -106,7 +106,7 @@ def asking(made: zmq.Socket) -> Iterator[int]:
 
 
 def endless(endpoint: str, folder: Path | None) -> None:
-    """Parts of one message, which has no last one; written by hand, as no library sends such."""
+    """Send a message that never ends. It is framed by hand, because no library would send it."""
     greeting = b"\xff" + bytes(8) + b"\x7f\x03\x00NULL".ljust(55, b"\0")
     ready = b"\x05READY\x0bSocket-Type" + (6).to_bytes(4) + b"DEALER"
     part = b"\x03" + (2**16).to_bytes(8) + bytes(2**16)
@@ -123,7 +123,7 @@ def endless(endpoint: str, folder: Path | None) -> None:
 
 
 def silent(endpoint: str, folder: Path | None) -> None:
-    """1,260 connections that say nothing, again and again."""
+    """Repeatedly open 1,260 connections that send nothing."""
     end_s = time.monotonic() + MOST_S
     while time.monotonic() < end_s:
         made = []
@@ -136,7 +136,7 @@ def silent(endpoint: str, folder: Path | None) -> None:
 
 
 def plan(quick: bool) -> dict[str, tuple[bool, Callable[[str, Path | None], None]]]:
-    """Name -> whether there are keys, and who floods."""
+    """Return, by scenario name, whether the run has keys and which clients flood it."""
     found: dict[str, tuple[bool, Callable[[str, Path | None], None]]] = {
         "1,260 silent connections of strangers": (True, silent),
         "messages without end, no keys": (False, endless),
@@ -161,13 +161,13 @@ def plan(quick: bool) -> dict[str, tuple[bool, Callable[[str, Path | None], None
 
 
 def serve(endpoint: str, folder: Path | None, steps: int, told: Pipe) -> None:
-    """Run, and tell: arrivals a second, the model's bytes, MB at most."""
+    """Run the server, and report arrivals per second, the model's bytes and the peak MB."""
     resource.setrlimit(resource.RLIMIT_NOFILE, (FILES // 2, FILES))
     from offbeat.workers.tasks.quadratic import Quadratic
 
     evaluate = Quadratic.evaluate
 
-    def slowly(self: Any, x: Any) -> Any:  # in this forked process only
+    def slowly(self: Any, x: Any) -> Any:  # affects only this forked process
         time.sleep(BUSY_S)
         return evaluate(self, x)
 
@@ -183,7 +183,7 @@ def serve(endpoint: str, folder: Path | None, steps: int, told: Pipe) -> None:
 
 
 def once(steps: int, folder: Path | None, who: Callable[[str, Path | None], None] | None) -> Any:
-    """A run, flooded or not."""
+    """Perform one run, with or without a flood."""
     import multiprocessing
 
     endpoint = f"tcp://127.0.0.1:{port()}"
@@ -201,7 +201,6 @@ def once(steps: int, folder: Path | None, who: Callable[[str, Path | None], None
 
 
 def main() -> None:
-    """Run it."""
     given = arguments(str(__doc__).split("\n")[0], rounds={"type": int, "default": 3})
     rounds, steps = (1, 200) if given.quick else (given.rounds, 500)
     print(where())

@@ -1,10 +1,12 @@
-"""An island beside a single process: how long an exchange of models takes, and what memory.
+"""Compare the time and memory of a model exchange between an island and a single process.
 
-Two processes share out a model (``fully_shard``, over gloo) and join a server as one worker.  A job
-is a step that computes nothing: what is measured is what carries models.  *Alone* is the same model
-in one process.  Memory is what a process needs at most beyond its own part of the model, in models:
-by how much that grows from a tenth of the model to all of it, so that loaded code does not count.
-Nor does what is freed: glibc is told to give it back, which by default it keeps (up to 1.6 models).
+Two processes shard a model (``fully_shard`` over gloo) and join a server as one worker. A job is
+one step that computes nothing, so only the transfer is measured. *Alone* is the same model in one
+process.
+
+Memory is a process's peak beyond its own shard, in multiples of the model size. It is measured as
+the growth from a tenth of the model to the full model, so loaded code does not count. Freed memory
+does not count either, because glibc is told to return it (by default it keeps up to 1.6 models).
 """
 
 import ctypes
@@ -25,12 +27,12 @@ from zmq_engine import port
 import offbeat
 from offbeat.core.tensors import MMAP_THRESHOLD
 
-WIDTH = 1000  # of a layer, of WIDTH^2 numbers
+WIDTH = 1000  # a layer has WIDTH^2 values
 context = multiprocessing.get_context("fork")
 
 
 def memory(what: str) -> int:
-    """Bytes that this process has, "VmRSS", or had at most, "VmHWM"."""
+    """Return this process's current ("VmRSS") or peak ("VmHWM") resident bytes."""
     lines = Path("/proc/self/status").read_text().splitlines()
     return 1024 * int(next(line.split()[1] for line in lines if line.startswith(what)))
 
@@ -42,11 +44,11 @@ def serve(address: str, dim: int, jobs: int) -> None:
 
 
 def loop(rank: int, size: int, place: str, address: str, layers: int, pipe: Any) -> None:
-    """Join, and say how many seconds a job took, and how many bytes more it had at most."""
+    """Join the run, and report the seconds per job and the peak additional bytes."""
     ctypes.CDLL(None).mallopt(MMAP_THRESHOLD, 2**20)
     if size > 1:
         dist.init_process_group("gloo", init_method=place, rank=rank, world_size=size)
-    with torch.device("meta"):  # no process ever has all of it
+    with torch.device("meta"):  # no process ever holds the whole model
         model: nn.Module = nn.Sequential(
             *[nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(layers)]
         )
@@ -54,7 +56,7 @@ def loop(rank: int, size: int, place: str, address: str, layers: int, pipe: Any)
     for p in model.parameters():
         nn.init.ones_(p)
     steps = torch.optim.SGD(model.parameters(), lr=0.1)
-    Path("/proc/self/clear_refs").write_text("5")  # the most is counted from now on
+    Path("/proc/self/clear_refs").write_text("5")  # reset the peak
     before, seconds = memory("VmRSS"), []
     with offbeat.join(address, model, steps, suspect_after_s=10.0) as run:
         began_s = time.perf_counter()
@@ -65,7 +67,7 @@ def loop(rank: int, size: int, place: str, address: str, layers: int, pipe: Any)
 
 
 def measured(size: int, layers: int, jobs: int) -> list[tuple[float, float]]:
-    """Seconds a job, and bytes, of every process."""
+    """Return the seconds per job and the bytes of every process."""
     address = f"tcp://127.0.0.1:{port()}"
     with tempfile.TemporaryDirectory() as folder:
         server = context.Process(target=serve, args=(address, layers * WIDTH**2, jobs))
@@ -79,7 +81,7 @@ def measured(size: int, layers: int, jobs: int) -> list[tuple[float, float]]:
         for one in members:
             one.start()
         for _, there in pipes:
-            there.close()  # so that one that fails is an error, not a wait
+            there.close()  # so that a failed process raises an error instead of hanging
         found = [here.recv() for here, _ in pipes]
         for one in (*members, server):
             one.join()

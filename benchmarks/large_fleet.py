@@ -1,10 +1,9 @@
-"""Very many workers that fail, are repaired and have spares: what a run of them takes.
+"""Measure the cost of simulating a very large fleet with failures, repairs and spares.
 
     python benchmarks/large_fleet.py --workers 1000000
 
-Every worker has a job of two minutes, on average.  Each fails once an hour, and a spare, of
-which there is one for a hundred, stands in after a minute; a repair takes ten.  What was under way
-is lost.
+Jobs take two minutes on average. Each worker fails once an hour and loses its current job. There is
+one spare per hundred workers, and it takes over after a minute. A repair takes ten minutes.
 """
 
 import resource
@@ -25,7 +24,7 @@ def main() -> None:
     began_s = time.perf_counter()
     run = offbeat.run(
         "quadratic(16)",
-        f"pure(lr={0.1 / n})",  # as stale as there are workers
+        f"pure(lr={0.1 / n})",  # the staleness equals the number of workers
         {
             "workers": n,
             "speeds": "lognormal(0.5, mean=120)",

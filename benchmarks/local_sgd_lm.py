@@ -1,19 +1,21 @@
-"""A language model by asynchronous Local-SGD (arXiv:2401.09135, Tables 1 and Figure 2, small).
+"""Train a small language model with asynchronous Local-SGD (arXiv:2401.09135, Table 1, Figure 2).
 
-Four workers, H local steps of AdamW, the texts of Python's help; all start from a model that one
-worker trained for a while, as in the paper.  Four levels of unevenness, from equal devices to the
-released profile (0.58, 0.75, 1.51 and 3.33 s a step; its geometric interpolations towards equal
-ones are ours, the paper's are in a figure).  All arms make the same number of local steps and have
-the same steady outer step, lr weight updates / (1 - beta) by four pseudo-gradients.  Reported:
-perplexity on held-out text at the end, its spread over seeds, and local steps a virtual second;
-under the released profile also on the way, by local step and by virtual second (and drawn, with
-``--picture``).
+Four workers take H local AdamW steps on Python's help texts. As in the paper, all start from a
+model that one worker has pretrained. There are four levels of heterogeneity, from equal devices to
+the released profile (0.58, 0.75, 1.51 and 3.33 s per step). The intermediate levels are our own
+geometric interpolation, because the paper gives them only in a figure. All arms take the same
+number of local steps and have the same steady outer step, which is lr weight updates / (1 - beta)
+per four pseudo-gradients.
 
-Then the later methods under that profile, at the best of three outer learning rates, beside the
-same of the methods above: one seed, not a comparison of papers.
+The first part reports the final held-out perplexity, its spread over seeds, and local steps per
+virtual second. For the released profile it also reports the perplexity by local step and by virtual
+second, which ``--picture`` plots.
 
-Then throughput: local steps a second of the engine on the 1M model, beside a bare torch loop
-(nn.Module, AdamW) of the same model and batch, interleaved.
+The second part runs later methods under that profile, each at the best of three outer learning
+rates. It uses one seed, so it is not a comparison of the papers.
+
+The third part compares the engine's local steps per second on the 1M model with a plain torch loop
+that uses the same model and batch size.
 """
 
 import statistics
@@ -44,7 +46,7 @@ ARMS = {
 }
 
 
-# Methods that came later; asynchronous Nesterov and the synchronous round are tried as they are.
+# Later methods. Asynchronous Nesterov and the synchronous round are tuned in the same way.
 RATES = (0.7, 0.3, 0.1)
 LATER = {
     "sync DiLoCo": "diloco(lr=%s)",
@@ -63,13 +65,13 @@ INNER = "adamw(lr=0.001, weight_decay=0.1)"
 
 
 def seconds(level: str) -> list[float]:
-    """Seconds a step at a level: the profile's spread around its harmonic mean, to a power."""
+    """Return the step times at a level: the ratios to the harmonic mean, raised to a power."""
     made = PROFILE ** LEVELS[level]
     return [float(s) for s in np.round(made * np.mean(1 / made) / np.mean(1 / PROFILE), 4)]
 
 
 def start(task: LanguageModel, steps: int) -> NDArray:
-    """A model to begin with: one worker's AdamW."""
+    """Return the initial model, pretrained by one worker with AdamW."""
     result = offbeat.run(
         task, "sgd(lr=1.0)", offbeat.Fleet(workers=4),
         work=f"local-steps(adamw(lr=0.003, weight_decay=0.1), steps={steps}, clip=1.0, warmup=20)",
@@ -82,7 +84,7 @@ def train(
     task: LanguageModel, method: str, times: list[float], budget: int, seed: int,
     inner: str = INNER, steps: int = H, topology: str | None = None,
 ) -> offbeat.Result:  # fmt: skip
-    """One run, evaluated at twenty points."""
+    """Perform one run with twenty evaluations."""
     work = f"local-steps({inner}, steps={steps}, clip=1.0, total={budget // 4}, last_lr=0.0001)"
     if method.startswith("muloco"):
         work = f"compressed('layerwise(statistical)', '{work}', feedback='ef14(decay=0.9)')"
@@ -93,7 +95,7 @@ def train(
 
 
 def tasks(seeds: int) -> list[LanguageModel]:
-    """One a seed, each beginning with a model of its own."""
+    """Return one task per seed, each with its own initial model."""
     made = []
     for seed in range(seeds):
         task = lm(size="0.1M", length=32, batch=8, workers=4, seed=seed, evaluated=256)
@@ -125,7 +127,7 @@ def quality(
             figures[f"{arm}, {level}, steps/s"] = rate
             half = (max(found) - min(found)) / 2
             line += f"{np.mean(found):>13.3f} ({half:.3f}) {rate:>4.2f}"
-        drawn[arm] = runs  # of the last level
+        drawn[arm] = runs  # from the last level
         print(line, flush=True)
     print(f"# perplexity on the way, {levels[-1]}: by local step, and by virtual second")
     at = {"gradients": [budget * k // 8 for k in (1, 2, 4, 6, 8)], "time_s": [50, 100, 200, 400]}
@@ -157,12 +159,12 @@ def quality(
 
 
 def between(run: offbeat.Result, key: str, mark: float) -> float:
-    """Perplexity where ``key`` is ``mark``, on the line between evaluations; nan beyond the end."""
+    """Interpolate the perplexity where ``key`` equals ``mark``. Return nan beyond the end."""
     return float(np.interp(mark, run.column(key), run.column("perplexity"), right=np.nan))
 
 
 def draw(drawn: dict[str, list[offbeat.Result]], path: str) -> None:
-    """Perplexity by local step and by virtual second: means of the seeds, and their range."""
+    """Plot the mean and range over seeds of the perplexity, by local step and virtual second."""
     import matplotlib
 
     matplotlib.use("Agg")

@@ -1,12 +1,14 @@
-"""The toy of asynchronous Local-SGD (google-deepmind/asyncdiloco): sync, async, buffer, delayed.
+"""Reproduce the toy example of asynchronous Local-SGD (google-deepmind/asyncdiloco).
 
-Four workers of 0.58, 0.75, 1.51 and 3.33 s a step, H = 20 steps of AdamW, 8,000 local steps in
-all.  "step" is the steady displacement by four pseudo-gradients, lr weight updates / (1 - beta):
-only arms of like step can be compared, which is why ``async Nesterov`` is here twice.  Beside the
-losses stand those of an independent program written from the released code's definition (seeds
-42 to 44), where one was run.  As released: AdamW begins anew in every job, and its first step has
-the full learning rate; the window's rest is not waited out.  Not as released: shards are drawn by
-how far they lag behind, not the least visited; other random numbers, so seeds differ.
+Four workers with 0.58, 0.75, 1.51 and 3.33 s per step run jobs of H = 20 AdamW steps, for 8,000
+local steps in total. The column "step" is the steady displacement per four pseudo-gradients, lr
+weight updates / (1 - beta). Only arms with equal steps are comparable, so ``async Nesterov``
+appears twice. Where available, the losses are shown next to those of an independent program that
+follows the released code (seeds 42 to 44).
+
+As in the released code, AdamW restarts in every job, its first step uses the full learning rate,
+and the server does not wait out the rest of the window. Unlike in the released code, shards are
+sampled by how far they lag instead of by fewest visits. The random numbers also differ.
 """
 
 import time
@@ -23,7 +25,7 @@ SECONDS = [0.58, 0.75, 1.51, 3.33]
 H, ALL = 20, 8000
 WINDOW = "grace_s=0.5, charged=false, sample_shards=true"
 DYLU = f"dylu=true, seconds={SECONDS}"
-# Arm -> method, step, and the other program's final loss by hidden width.
+# Arm -> the method, its step, and the independent program's final loss by hidden width.
 ARMS = {
     "sync DiLoCo": ("diloco(lr=0.7, sample_shards=true)", 7.0, {2048: 1.1356, 16384: 1.028}),
     "async Nesterov, tuned": (
@@ -46,7 +48,7 @@ ARMS = {
 
 
 class Released(LocalSteps):
-    """Local steps whose first has the full learning rate, as in the released code."""
+    """Local steps whose first step uses the full learning rate, as in the released code."""
 
     def rate(self, position: int, step: int) -> float:
         return super().rate(position, step) if step else self.inner.lr

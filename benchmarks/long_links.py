@@ -1,13 +1,12 @@
-"""A line of 1 Gbit/s and 50 ms each way: how much of it models of 100 MB use, by number of streams.
+"""Measure how well 100 MB models fill a 1 Gbit/s link with 50 ms delay, by number of streams.
 
-Server and worker are in network namespaces of this machine.  Between them is a process for each
-direction that has packets leave at the line's rate and arrive later, and drops what would wait for
-longer than 100 ms; so TCP is the kernel's own, set as Linux comes.  The worker computes nothing and
-has three jobs at a time: models go out while updates come back, and one is at either end.  Needs
-root and ``ip``.
+The server and the worker run in separate network namespaces on this machine. One process per
+direction paces and delays the packets, and drops those that would queue for more than 100 ms. TCP
+is the kernel's own with default settings. The worker computes nothing and has three jobs
+outstanding, so models and updates travel at the same time. This needs root and ``ip``.
 
-*Share* is that of the line which is models, each way, headers of packets being the line's, too;
-*bytes* those on the line, beside those that the run counts.
+*Share* is the fraction of the link's raw rate that carries models, in each direction. *Bytes*
+compares the bytes on the link with those that the run counts.
 """
 
 import ctypes
@@ -45,18 +44,18 @@ from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.loading import from_table
 
-RATE, DELAY_S, QUEUE_S = 125e6, 0.05, 0.1  # bytes a second; one way; until what comes is dropped
+RATE, DELAY_S, QUEUE_S = 125e6, 0.05, 0.1  # bytes per second, one-way delay, queue limit
 SERVER, WORKER = "10.98.0.1", "10.98.0.2"
-AT_ONCE = 3  # jobs of the worker: on their way out, back, and at either end
-BEGUN_S, BARE_S = 4.0, 5.0  # to find the pace; and for bare sockets to be measured
+AT_ONCE = 3  # outstanding jobs: one in each direction and one being handled
+BEGUN_S, BARE_S = 4.0, 5.0  # warm-up time, and measurement time for the plain sockets
 NAMESPACE = 0x40000000  # CLONE_NEWNET
-WITH_PARENT = 1, signal.SIGKILL  # for prctl: end when it does
+WITH_PARENT = 1, signal.SIGKILL  # prctl: exit with the parent
 libc = ctypes.CDLL(None)
-# Of linux/if_tun.h: a device of packets without a link's headers, with those of virtio, by which
-# the kernel hands over many segments of TCP as one.
+# From linux/if_tun.h: a TUN device without link headers and with virtio headers, which let
+# the kernel pass many TCP segments as one packet.
 TUNSETIFF, TUNSETOFFLOAD = 0x400454CA, 0x400454D0
 PACKETS, SEGMENTS = 0x1 | 0x1000 | 0x4000, 0x1 | 0x2 | 0x4
-VIRTIO = struct.Struct("=BBHHHH")  # flags, kind of segments, header's length, segment's, two more
+VIRTIO = struct.Struct("=BBHHHH")  # flags, GSO type, header length, segment size, checksum fields
 LINUX = {"tcp_rmem": "4096 131072 6291456", "tcp_wmem": "4096 16384 4194304"}
 UP = (
     "link set lo up",
@@ -67,7 +66,7 @@ UP = (
 
 
 def host(address: str) -> int:
-    """Move this process to a new network namespace; answers the end of the line there."""
+    """Move this process to a new network namespace, and return its end of the link."""
     assert not libc.unshare(NAMESPACE), "only root may make network namespaces"
     end = os.open("/dev/net/tun", os.O_RDWR)
     fcntl.ioctl(end, TUNSETIFF, struct.pack("16sH22x", b"line", PACKETS))
@@ -80,7 +79,7 @@ def host(address: str) -> int:
 
 
 def on_line(packet: bytes) -> int:
-    """Bytes of the packets that ``packet`` is there."""
+    """Return the bytes that ``packet`` occupies on the link after segmentation."""
     _, segments, header, size, *_ = VIRTIO.unpack_from(packet)
     length = len(packet) - VIRTIO.size
     return length + (math.ceil((length - header) / size) - 1) * header if segments else length
@@ -89,10 +88,10 @@ def on_line(packet: bytes) -> int:
 def carry(
     source: int, sink: int, seen: Any, loss: float, slower: float, delay_s: float = DELAY_S
 ) -> None:
-    """One direction of the line, for ever; ``seen``: bytes, and packets that were dropped."""
+    """Forward one direction of the link forever, counting bytes and drops in ``seen``."""
     libc.prctl(*WITH_PARENT)
     under_way: deque[tuple[float, bytes]] = deque()
-    free_s = 0.0  # when the line is
+    free_s = 0.0  # when the link is next free
     while True:
         now_s = time.monotonic()
         while under_way and under_way[0][0] <= now_s:
@@ -111,11 +110,11 @@ def carry(
 
 
 def bare(streams: int, there: int, seen: Any) -> float:
-    """The share of the line that sockets without any protocol use, each way."""
+    """Return the share of the link that plain sockets achieve in each direction."""
 
     def pump(one: socket.socket) -> None:
         def send() -> None:
-            with suppress(OSError):  # its end
+            with suppress(OSError):  # the connection was closed
                 while True:
                     one.sendall(bytes(2**20))
 
@@ -146,7 +145,7 @@ def bare(streams: int, there: int, seen: Any) -> float:
 
 
 class Compressing(Echo):
-    """A runner that computes nothing, and compresses each result anew."""
+    """A runner that computes nothing but compresses every result."""
 
     def __init__(self, d: int, compressor: str) -> None:
         super().__init__(d)
@@ -160,7 +159,7 @@ class Compressing(Echo):
 def exchanged(
     streams: int, d: int, jobs: int, there: int, folder: Path, compressor: str
 ) -> tuple[float, int]:
-    """Bytes of models a second, each way, and all that the run counted; 0 streams: by a relay."""
+    """Return the model bytes per second each way and the run's byte count. 0 streams: a relay."""
     address = f"tcp://{SERVER}:5555?streams={streams}" if streams else f"relay://{SERVER}:5556"
     relay = [] if streams else [forked(lambda: Relay(f"tcp://{SERVER}:5556", folder).run())]
 
@@ -168,7 +167,7 @@ def exchanged(
         libc.prctl(*WITH_PARENT)
         libc.setns(there, NAMESPACE)
         runner = Compressing(d, compressor) if compressor else Echo(d)
-        # In this forked process only: messages are to be timed, not a task.
+        # Replace the task in this forked process, so that only messages are timed.
         worker.build_from_welcome = lambda text, device: (runner, kinds(np.zeros(d), {}))  # type: ignore[assignment]
         worker.Worker(address, "w", folder).run()
 
@@ -179,7 +178,7 @@ def exchanged(
     backend = ZmqBackend(experiment, engine, None)
     while not any(isinstance(event, ProcessReady) for event in backend.collect(1.0)):
         pass
-    models = [np.zeros(d) for _ in range(AT_ONCE + 1)]  # it is not sent one twice in a row
+    models = [np.zeros(d) for _ in range(AT_ONCE + 1)]  # a repeated model would not be sent again
 
     def give(serial: int) -> None:
         backend.submit(Job(serial, 0, serial, models[serial % len(models)], serial))
@@ -187,7 +186,7 @@ def exchanged(
     for serial in range(AT_ONCE):
         give(serial)
     came: list[float] = []
-    begun_s, before = time.perf_counter() + BEGUN_S, 0  # results until TCP has found its pace
+    begun_s, before = time.perf_counter() + BEGUN_S, 0  # warm-up results while TCP ramps up
     while len(came) <= before + jobs:
         for _ in backend.collect(1.0):
             came.append(time.perf_counter())
@@ -201,7 +200,6 @@ def exchanged(
 
 
 def main() -> None:
-    """Run it."""
     asked = arguments(
         str(__doc__).split("\n")[0],
         streams={"type": int, "nargs": "+", "default": [1, 8], "help": "0: a relay"},

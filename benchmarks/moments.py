@@ -1,7 +1,7 @@
-"""What it costs that AdamW's moments travel: seconds a job over ZeroMQ, with them and without.
+"""Measure the seconds per job over ZeroMQ with and without sending AdamW's moments.
 
-One worker on this machine makes one local step a job, on a quadratic of 100 MB.  Expected: a third
-of the bytes come back, and a job takes two thirds of the time.
+One local worker takes one step per job on a 100 MB quadratic. Without the moments, results should
+be a third of the size and a job should take two thirds of the time.
 """
 
 import statistics
@@ -17,14 +17,14 @@ D, JOBS = 10**8 // 8, 10
 
 
 class Counted(offbeat.Callback):
-    """Keeps the bytes that came for each result."""
+    """Records the bytes received for each result."""
 
     def on_progress(self, status: Any) -> None:
         self.each = status["bytes_in"] / max(1, status["jobs"])
 
 
 def job(travel: bool) -> tuple[float, float]:
-    """Its seconds, and the vectors in its result."""
+    """Return the seconds per job and the number of vectors in a result."""
     result = offbeat.run(
         f"quadratic({D})", "pure", "1 real", work="local-steps(adamw, steps=1)", engine="zmq",
         record={"moments": travel}, stop={"steps": JOBS}, evaluate={"steps": JOBS},

@@ -1,15 +1,15 @@
-"""Whole runs of PyTorch networks with default settings, beside hand-written loops.
+"""Compare whole runs of PyTorch networks at default settings with hand-written loops.
 
     python benchmarks/networks.py [--quick] [--models mlp cnn] [--methods dsgd fedavg]
 
-Sixteen workers train on Fashion-MNIST with batch 32. A run is timed from the making of its task
-to its result, so trials and evaluations count. Each loop computes as many gradients, evaluates ten
-times on so many test images that this costs at most a tenth of its training, and runs at its best
-thread count. Ratios above 1 favour offbeat:
+Sixteen workers train on Fashion-MNIST with batch size 32. A run is timed from the creation of its
+task to its result, so trials and evaluations count. Each loop computes the same number of gradients
+and runs at its best thread count. It evaluates ten times, on few enough test images that this costs
+at most a tenth of its training. Ratios above 1 favour offbeat.
 
-- "same method": the method in plain PyTorch, without clocks, byte counts or checks.
-- "one model": SGD on a single model, which does not even mix; beside dsgd.
-- "pfl": Apple's federated-learning simulator, for FedAvg; it needs ``pip install pfl``.
+* "same method": the method in plain PyTorch, without clocks, byte counts or checks.
+* "one model": SGD on a single model with no mixing, compared with dsgd.
+* "pfl": Apple's federated-learning simulator, for FedAvg. It needs ``pip install pfl``.
 """
 
 import copy
@@ -35,7 +35,7 @@ from offbeat.workers.tasks.convnets import build_cnn, build_resnet
 N, BATCH, LOCAL_STEPS, LR = 16, 32, 5, 0.01
 MAX_TEST_SAMPLES = 1000
 SHAPE = (1, 28, 28)
-# Name -> the network, gradients per worker in a run, and the aim against the same method.
+# Name -> the network, gradients per worker in a run, and the target ratio to the same method.
 MODELS = {
     "mlp": (
         lambda: nn.Sequential(nn.Flatten(), nn.Linear(784, 64), nn.ReLU(), nn.Linear(64, 10)),
@@ -49,7 +49,7 @@ MODELS = {
 
 
 class Loop:
-    """What the hand-written loops share."""
+    """The code that the hand-written loops share."""
 
     def __init__(self, model, train, test, gradients):
         self.model = copy.deepcopy(model)
@@ -238,7 +238,7 @@ def time_loop(method, model, train, test, rounds, threads):
 
 
 def find_best_threads(method, model, train, test, rounds):
-    """By a short run at one thread and at all."""
+    """Return the faster of one thread and all threads, judged by a short run."""
     few = TensorDataset(*test[:10])
     short = max(LOCAL_STEPS, rounds // 10)
     counts = sorted({1, torch.get_num_threads()})
@@ -270,7 +270,7 @@ def main():
         samples = min(MAX_TEST_SAMPLES, 3 * rounds * N * BATCH // 100)
         parts = build(), train, TensorDataset(*test[:samples]), rounds
         best = {}
-        time_loop(one_model, *parts[:3], 1, torch.get_num_threads())  # to warm up
+        time_loop(one_model, *parts[:3], 1, torch.get_num_threads())  # warm up
         for method in args.methods:
             loop, options = METHODS[method]
             peers = {"same method": loop}

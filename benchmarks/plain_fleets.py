@@ -1,7 +1,7 @@
-"""Gradients a second of fleets without links, on a task that costs next to nothing.
+"""Measure gradients per second for fleets without links, on a task that costs almost nothing.
 
-For ``against.py``: what a mechanism costs who does not use it.  Seconds are those of the processor;
-the best of many short runs in turn.
+Use it with ``against.py`` to see what a new feature costs runs that do not use it. It reports the
+best CPU time of many short, alternating runs.
 """
 
 import time

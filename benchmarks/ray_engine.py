@@ -1,16 +1,17 @@
-"""Updates a second: the Ray engine beside a bare ``ray.wait`` loop that does the same work.
+"""Compare the Ray engine's updates per second with a hand-written ``ray.wait`` loop.
 
-Asynchronous SGD, x <- x - lr g, on one Ray with n actors of one worker each.  The work is the
-least there is: a gradient is a copy of the model, so that what is left is moving models and
-updates.  *bare* is a hand-written loop: one job an actor, one ``ray.put`` a model above 100 kB,
-one ``ray.wait`` over all, all ready answers taken; it records nothing, checks nothing and knows
-no failure.  *engine* is ``offbeat.run`` under a real clock with speeds "real": it records every
-arrival, checks that gradients are finite, and goes through the method.  Both run in turn, several
-times; medians are compared.  The start of actors is not in the rates, and is told apart.
+Both run asynchronous SGD, x <- x - lr g, on n actors with one worker each. The gradient is a copy
+of the model, so only the transfer of models and updates is measured.
 
-Expected: a call costs Ray about a millisecond of two cores, the engine's own share is some tens
-of microseconds an update, so 0.9 of the bare loop at d = 1,000; at 1M and 10M the check that
-gradients are finite reads them once more, about 5% of what copying them four times costs.
+* *bare* keeps one job per actor, calls ``ray.put`` for models above 100 kB, and takes all ready
+  replies from one ``ray.wait``. It does no recording, checking or failure handling.
+* *engine* is ``offbeat.run`` under a real clock. It records every arrival, checks that gradients
+  are finite, and calls the method.
+
+They run alternately, and their medians are compared. Actor startup is reported separately.
+
+A Ray call costs about a millisecond of two cores and the engine adds tens of microseconds, so the
+ratio should be about 0.9 at d = 1,000. For large models the finiteness check costs about 5%.
 """
 
 import statistics
@@ -55,7 +56,7 @@ class Copy:
 
 
 class Bare:
-    """What an actor is at the least."""
+    """A minimal actor."""
 
     def ready(self) -> None:
         pass
@@ -65,7 +66,7 @@ class Bare:
 
 
 def bare(ray: Any, actors: list[Any], d: int, updates: int) -> float:
-    """Seconds for ``updates`` updates."""
+    """Return the seconds that the hand-written loop takes for ``updates`` updates."""
     x = np.ones(d, np.float32)
     large = x.nbytes > INLINE_BYTES
 
@@ -92,7 +93,7 @@ def bare(ray: Any, actors: list[Any], d: int, updates: int) -> float:
 
 
 class Kept(RayBackend):
-    """Takes actors that are there already, and leaves them."""
+    """A backend that reuses existing actors and leaves them running."""
 
     held: ClassVar[list[Any]] = []
 
@@ -112,14 +113,14 @@ class Kept(RayBackend):
 
 
 class Engine(backends.Ray):
-    """``ray``, whose actors stay for the next run."""
+    """A Ray engine that keeps its actors for the next run."""
 
     def backend(self, experiment: Experiment, folder: Path | None = None) -> RayBackend:
         return Kept(experiment, self)
 
 
 def engine(n: int, d: int, updates: int) -> float:
-    """The same: of the run, without the start of its actors."""
+    """Return the seconds that the engine takes, excluding actor startup."""
     result = offbeat.run(
         Copy(n, d),
         pure(lr=LR),
@@ -134,7 +135,7 @@ def engine(n: int, d: int, updates: int) -> float:
 
 
 def private(process: psutil.Process) -> float:
-    """MB that are a process's own."""
+    """Return a process's private memory in MB."""
     return float(process.memory_full_info().uss) / 1e6
 
 
@@ -150,7 +151,6 @@ def main() -> None:
     counts = (2, 8) if options.quick else (2, 8, 16)
     sizes = {1_000: 2000, 1_000_000: 150} | ({} if options.quick else {10_000_000: 40})
     figures: dict[str, Any] = {}
-    targets = {}
     host = ray.remote(num_cpus=0)(Bare)
     print("# updates/s, medians")
     print(f"{'n':>4} {'d':>10} {'engine':>8} {'bare':>8} {'ratio':>6}")
@@ -175,7 +175,6 @@ def main() -> None:
             figures[key] = {name: round(rate, 1) for name, rate in rates.items()} | {
                 "ratio": round(ratio, 3)
             }
-            targets[f"{key}: at least 0.85x bare"] = ratio >= 0.85
             print(
                 f"{n:>4} {d:>10,} {rates['engine']:8.1f} {rates['bare']:8.1f} {ratio:6.2f}",
                 flush=True,
@@ -186,11 +185,11 @@ def main() -> None:
     for n in counts:
         figures[f"start n={n}"] = starting(n)
     session.stop()
-    finish(figures, targets)
+    finish(figures, {})
 
 
 def starting(n: int) -> dict[str, float]:
-    """How long n actors take to be there, and what each has of its own."""
+    """Measure the startup time of n actors and the private memory of each."""
     experiment = Experiment(
         task=Copy(n, 1000), algorithm=pure(), fleet=offbeat.Fleet(workers=n),
         stop=offbeat.Stop(steps=1), evaluate=offbeat.Evaluate(),

@@ -1,21 +1,20 @@
-"""Faults by the hour: what runs of real processes lose to them, and how soon they are whole again.
+"""Inject faults into runs of real processes, and measure the lost work and the recovery time.
 
-A run is a server with 32 workers, or with two islands (two processes each, under torchrun), or a
-ring of 16 gossip peers that do not wait for each other, each on a host of its own (a network
-namespace; without root all are on this one, and nothing parts them).  Runs go on side by side, one
-of each kind for every rate of faults, the first of which has none.  Faults come as a Poisson
-process, drawn from the seed: a process is killed and begun again after a second, or stopped, or its
-host cut off, for up to ten seconds.  A fault costs its host's share of the run, all of it at the
-server: the fewer hosts, the more.  Jobs take an emulated second and no processor's, so that many
-hosts fit on this machine, and goodput, the updates that last beside those of the run without
-faults, is about faults.  A run has recovered when every member has done more since the fault was
-over.
+There are three kinds of run: a server with 32 workers, a server with two islands of two torchrun
+processes each, and a ring of 16 asynchronous gossip peers. Each host is a network namespace.
+Without root, all hosts share this machine's network and cannot be partitioned. One run of each kind
+goes on in parallel for every fault rate, and the first rate is zero.
 
-Every fault is in ``faults.jsonl`` of a run's folder, every update that was applied in its traces.
-Afterwards they are compared: no update counts twice, none is gone but those that a killed server
-said it lost, and the run's replay ends with the same bits.  Islands train by loops of their own,
-which nobody can replay, nor peers that were begun again: there, copies of models have to be equal
-and tracked sums kept, as in ``tests/support/peering.py``.
+Faults follow a seeded Poisson process. A fault kills a process and restarts it after a second, or
+stops it or partitions its host for up to ten seconds. It costs that host's share of the run, or all
+of it at the server. Jobs take one emulated second and no CPU time, so goodput (lasting updates
+relative to the fault-free run) reflects only the faults. A run has recovered when every member has
+made progress since the fault ended.
+
+Faults are logged in ``faults.jsonl`` and applied updates in the run's traces. The final check
+requires that no update counts twice, that none is missing except those a killed server reported as
+lost, and that a replay ends with the same bits. Islands and restarted peers cannot be replayed. For
+them, model copies must be equal and tracked sums preserved, as in ``tests/support/peering.py``.
 """
 
 import json
@@ -53,20 +52,20 @@ from offbeat.runtime.cli import status as status_command
 from offbeat.runtime.run.records import TRACE_COLUMNS, column, hashed, read_trace
 
 JOB = TRACE_COLUMNS.index("job")
-JOB_S = 1.0  # of a job, emulated
-AGAIN_S = 1.0  # until who died is begun again
-SHORTEST_S, LONGEST_S = 0.5, 10.0  # of a stop or a cut
-LOOK_S = 0.5  # between two looks at how it goes
-LAG_S = 0.75  # what is seen so soon after a fault may have been done before it
-SAVE_S = 5.0  # between checkpoints: what a server or peer may lose
-SUSPECT_S = "2"  # see offbeat serve and peer; half the beats
-LIMIT_S = 600.0  # for a run to begin, to be whole again, to end
+JOB_S = 1.0  # emulated duration of a job
+AGAIN_S = 1.0  # delay before a killed process restarts
+SHORTEST_S, LONGEST_S = 0.5, 10.0  # duration of a stop or a partition
+LOOK_S = 0.5  # interval between status polls
+LAG_S = 0.75  # progress seen this soon after a fault may predate it
+SAVE_S = 5.0  # checkpoint interval, which bounds the work that a server or peer can lose
+SUSPECT_S = "2"  # the failure timeout of serve and peer
+LIMIT_S = 600.0  # timeout for a run to start, recover or end
 ENDLESS = 10**8  # steps
-CALM = 30  # rounds that peers make together after the last fault
+CALM = 30  # rounds that the peers complete together after the last fault
 
 
 class Fault(NamedTuple):
-    """What befalls a host: "kill", "stop" or "cut"."""
+    """A fault on one host: "kill", "stop" or "cut"."""
 
     at_s: float
     what: str
@@ -75,7 +74,7 @@ class Fault(NamedTuple):
 
 
 def storm(seed: int, an_hour: float, seconds: float, hosts: int, kinds: Sequence[str]) -> list[Any]:
-    """So many faults an hour on average, the same for the same seed."""
+    """Draw faults at a mean hourly rate, deterministically for a seed."""
     g, found, at_s = random.Random(f"{seed} {an_hour}"), [], 0.0
     while an_hour and (at_s := at_s + g.expovariate(an_hour / 3600)) < seconds:
         what, host, lasts_s = g.choice(kinds), g.randrange(hosts), g.uniform(SHORTEST_S, LONGEST_S)
@@ -84,16 +83,16 @@ def storm(seed: int, an_hour: float, seconds: float, hosts: int, kinds: Sequence
 
 
 def unsound(trace: NDArray, state: Mapping[str, Any]) -> list[str]:
-    """What is wrong with the updates of a run with a server: one counts twice, or is gone.
+    """Describe the updates of a server run that were counted twice or lost.
 
     Args:
-        trace: its arrivals, ``[k, 7]``.
-        state: its last checkpoint.
+        trace: The run's arrivals, ``[k, 7]``.
+        state: The run's last checkpoint.
     """
     workers = state["loop"]["workers"]["state"]
     numbers = (column(trace, name).astype(int).tolist() for name in ("worker", "job"))
     seen = Counter(zip(*numbers, strict=True))
-    seen.update((job["worker"], job["number"]) for job in workers["jobs"])  # still out
+    seen.update((job["worker"], job["number"]) for job in workers["jobs"])  # still outstanding
     assigned = Counter(
         (worker, number)
         for worker, count in enumerate(workers["counters"]["_numbers"])
@@ -106,20 +105,20 @@ def unsound(trace: NDArray, state: Mapping[str, Any]) -> list[str]:
 
 
 class Cluster(ABC):
-    """The processes of a run, one on each host; who dies is begun again.
+    """The processes of a run, one per host. Dead processes are restarted.
 
     Args:
-        folder: of all they write.
-        stack: what is to be ended with it.
+        folder: The folder for everything that they write.
+        stack: Collects the resources to release afterwards.
     """
 
-    size, letter = 0, ""  # members, hosts whose work counts; each is called this and its number
-    first: tuple[str, ...] = ()  # hosts before them
+    size, letter = 0, ""  # the number of members, and the prefix of their names
+    first: tuple[str, ...] = ()  # the number of hosts before the members
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self.members = tuple(f"{self.letter}{number}" for number in range(self.size))
         self.names = self.first + self.members
-        self.asked = range(len(self.first) or self.size)  # hosts that tell of members
+        self.asked = range(len(self.first) or self.size)  # the hosts that report on members
         self.folder, count = folder, len(self.names)
         self.net = None if namespaces.WHY else stack.enter_context(namespaces.Net(count))
         self.places = [
@@ -130,10 +129,10 @@ class Cluster(ABC):
         peering.keyring(folder / "keys", self.names)
         self.write(None)
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
-        self.said: list[list[Path]] = [[] for _ in self.names]  # a file for each process
+        self.said: list[list[Path]] = [[] for _ in self.names]  # one file per process
         self._died_s: dict[int, float] = {}
         self._counts: dict[str, int] = {}
-        self._moved_s: dict[str, float] = {}  # member -> when it was last seen to have done more
+        self._moved_s: dict[str, float] = {}  # member -> when it last made progress
         self.wrong: list[str] = []
         self._log = stack.enter_context((folder / "faults.jsonl").open("w", buffering=1))
         self._over = threading.Event()
@@ -143,20 +142,20 @@ class Cluster(ABC):
 
     @abstractmethod
     def write(self, steps: int | None) -> None:
-        """Write the experiment, which ends with ``steps``, or when it is asked to."""
+        """Write the experiment, which ends after ``steps`` or on request."""
 
     @abstractmethod
     def words(self, host: int) -> tuple[str, ...]:
-        """What Python is to run on a host."""
+        """Return the Python arguments for a host's process."""
 
     def offbeat(self, host: int, *words: str) -> tuple[str, ...]:
-        """A command of the package, with the keys of a host."""
+        """Return an offbeat command line that uses a host's keys."""
         own = "--keys", str(self.keys(host)), "--log", "json"
         return "-m", "offbeat.runtime.cli.start", *words, *own
 
     @abstractmethod
     def counts(self, status: Mapping[str, Any]) -> dict[str, int]:
-        """What each member has done."""
+        """Return each member's progress."""
 
     def endpoint(self, host: int) -> str:
         return "tcp://{}:{}".format(*self.places[host])
@@ -165,11 +164,11 @@ class Cluster(ABC):
         return self.folder / "keys" / self.names[host]
 
     def on(self, host: int) -> Any:
-        """What is begun in this is on that host."""
+        """Return a context in which new processes start on the given host."""
         return nullcontext() if self.net is None else self.net[host].entered()
 
     def tell(self, **row: Any) -> None:
-        """Log it."""
+        """Log an event."""
         self._log.write(json.dumps({"at_s": time.monotonic() - self._began_s, **row}) + "\n")
 
     # -- Processes -------------------------------------------------------------------------------
@@ -183,7 +182,7 @@ class Cluster(ABC):
             )
 
     def begin_all(self) -> None:
-        """Return when all members have done something."""
+        """Start all processes, and wait until every member has made progress."""
         for host in range(len(self.names)):
             self.begin(host)
         for thread in self._threads:
@@ -195,7 +194,7 @@ class Cluster(ABC):
             time.sleep(LOOK_S)
 
     def _tend(self, now_s: float) -> None:
-        """Begin again who has died."""
+        """Restart dead processes."""
         for host, process in self.processes.items():
             if process.poll() is None:
                 continue
@@ -211,11 +210,14 @@ class Cluster(ABC):
                 self.begin(host)
 
     def _follow(self, host: int) -> None:
-        """See how it goes, by asking ``host`` as the one before it."""
+        """Poll the status of ``host`` with the keys of the preceding host."""
         with self.on(host):
             while not self._over.is_set():
                 of = self.endpoint(host), self.keys(host - 1), self.names[host - 1]
-                with suppress(offbeat.OffbeatError), status_command.asking(*of, self.names[host]) as ask:
+                with (
+                    suppress(offbeat.OffbeatError),
+                    status_command.asking(*of, self.names[host]) as ask,
+                ):
                     while not self._over.wait(LOOK_S):
                         for member, count in self.counts(ask()).items():
                             if count and count != self._counts.get(member):
@@ -234,13 +236,13 @@ class Cluster(ABC):
             process.wait()
 
     def stop_all(self, hosts: Sequence[int]) -> None:
-        """Ask processes to end, and let them."""
+        """Ask processes to stop, and wait for them."""
         for host in hosts:
             self.processes[host].send_signal(signal.SIGTERM)
         self.ended(hosts, 130)
 
     def ended(self, hosts: Sequence[int], code: int) -> None:
-        """Wait for their end, which is to be with ``code``."""
+        """Wait for processes to exit with status ``code``."""
         for host in hosts:
             try:
                 found: Any = self.processes[host].wait(LIMIT_S)
@@ -252,7 +254,7 @@ class Cluster(ABC):
     # -- Faults ----------------------------------------------------------------------------------
 
     def victims(self, host: int) -> list[Any]:
-        """The processes of a host that faults befall."""
+        """Return the processes of a host that faults apply to."""
         return [self.processes[host]]
 
     def _befall(self, fault: Fault) -> None:
@@ -274,7 +276,7 @@ class Cluster(ABC):
                 one.send_signal(signal.SIGCONT)
 
     def suffer(self, faults: Sequence[Fault], seconds: float) -> list[float]:
-        """All that, and until the run is whole again; answers how long each recovery took."""
+        """Inject all faults, wait for the run to recover, and return each recovery time."""
         coming, lasting, over = deque(faults), dict[Fault, float](), dict[Fault, float]()
         took: list[float] = []
         began_s = self._began_s = now_s = time.monotonic()
@@ -311,8 +313,9 @@ class Served(Cluster):
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         super().__init__(folder, stack)
         self.out = folder / "run"
-        self.left: list[tuple[int, str, int]] = []  # by servers that died; see ``begin``
-        self._steps = deque([0, 0], maxlen=2)  # of the server, at the last two looks
+        # Left by servers that died, as recorded by ``begin``.
+        self.left: list[tuple[int, str, int]] = []
+        self._steps = deque([0, 0], maxlen=2)  # the server's status at the last two polls
 
     def write(self, steps: int | None) -> None:
         ends = {"stop": {"steps": steps or ENDLESS}, "evaluate": {"steps": 1000}}
@@ -332,9 +335,9 @@ class Served(Cluster):
         return {row["node"]: row["jobs"] for row in status["workers"]}
 
     def begin(self, host: int) -> None:
-        """Look at what a server has left before the next one does.
+        """Record what a dead server left behind, then start the next one.
 
-        It is the length of the trace at its checkpoint, the digest of that, and results behind it.
+        The record holds the trace length at the checkpoint, its digest, and the results after it.
         """
         if host == 0 and self.said[0]:
             trace = self.out / "trace.jsonl"
@@ -350,12 +353,12 @@ class Served(Cluster):
         super().begin(host)
 
     def end(self) -> int:
-        """End it; answers how many updates last."""
+        """End the run, and return the number of lasting updates."""
         self.stop_all([0])
         return int(api.checkpointed(self.out)["records"]["flushed"])
 
     def judge(self) -> Iterator[str]:
-        """What is wrong with what it left."""
+        """Return the problems found in the run's records."""
         trace, state = self.out / "trace.jsonl", api.checkpointed(self.out)
         yield from unsound(read_trace(trace), state)
         for (length, digest, lost), path in zip(self.left, self.said[0][1:], strict=True):
@@ -368,7 +371,7 @@ class Served(Cluster):
         yield from self.replay(state["x"])
 
     def replay(self, x: NDArray) -> Iterator[str]:
-        """Compare with the model ``x [d]``."""
+        """Replay the run, and compare the outcome with the model ``x [d]``."""
         if not np.array_equal(offbeat.replay(self.out).x, x):
             yield "its replay ends with another model"
 
@@ -397,7 +400,7 @@ with offbeat.join(address, model, steps, name=name, keys=keys, patience_s=None) 
 
 
 class Islands(Served):
-    """A server, and workers of two processes that hold one model."""
+    """A server with workers of two processes each, which share one model."""
 
     size, letter = 2, "i"
     parts: Mapping[str, str] = {
@@ -414,7 +417,7 @@ class Islands(Served):
         return "-m", "torch.distributed.run", *how, str(file), *own
 
     def victims(self, host: int) -> list[Any]:
-        """Not torchrun, which begins the others again."""
+        """Spare torchrun, which restarts the other processes."""
         process = self.processes[host]
         if host == 0 or process.poll() is not None:
             return [process]
@@ -450,7 +453,7 @@ class Peers(Cluster):
         return {status["node"]: status["round"]}
 
     def end(self) -> int:
-        """End it, and let all do some more rounds together; answers the jobs before these."""
+        """End the run after some joint rounds, and return the number of jobs before those."""
         self.stop_all(self.asked)
         states = [api.checkpointed(self.folder / name) for name in self.names]
         self.steps = max(state["step"] for state in states) + CALM
@@ -461,7 +464,7 @@ class Peers(Cluster):
         return sum(state["records"]["flushed"] for state in states)
 
     def judge(self) -> Iterator[str]:
-        """What is wrong with what they left."""
+        """Return the problems found in the peers' records."""
         for name in self.names:
             seen: set[int] = set()
             for line in (self.folder / name / "trace.jsonl").read_text().splitlines()[1:]:
@@ -470,7 +473,7 @@ class Peers(Cluster):
                         yield f"job {row[JOB]} of {name} counts twice"
                     seen.add(row[JOB])
                 elif any(i[0] == "start" and i[2] for i in row.get("inputs", {}).get(name[1:], ())):
-                    seen.clear()  # it has begun anew, with its neighbours' model
+                    seen.clear()  # it restarted from its neighbours' model
         try:
             peering.sound(peering.Ring(self.table, self.folder, len(self.names)), self.steps)
         except AssertionError as error:
@@ -478,10 +481,10 @@ class Peers(Cluster):
 
 
 class Outcome(NamedTuple):
-    """What came of a run."""
+    """The outcome of one run."""
 
     faults: Counter[str]
-    a_second: float  # updates that last
+    a_second: float  # lasting updates
     recoveries: list[float]
     wrong: list[str]
 
@@ -494,12 +497,12 @@ def once(
     folder: Path,
     others: threading.Barrier,
 ) -> Outcome:
-    """A run with so many faults an hour.
+    """Perform one run at a fault rate.
 
-    It is timed only while none of the ``others`` begins or ends: that takes all processors.
+    Timing pauses while one of the ``others`` starts or ends, because that uses every core.
     """
     with ExitStack() as stack:
-        stack.callback(others.abort)  # nobody waits for a run that failed
+        stack.callback(others.abort)  # do not keep the others waiting for a failed run
         folder.mkdir(parents=True)
         cluster: Any = kind(folder, stack)
         kinds = ("kill", "stop") if cluster.net is None else ("kill", "stop", "cut")
@@ -507,7 +510,7 @@ def once(
         cluster.begin_all()
         with suppress(threading.BrokenBarrierError):
             others.wait()
-        time.sleep(4 * LOOK_S)  # until counts are of now
+        time.sleep(4 * LOOK_S)  # wait for fresh counts
         before, began_s = sum(cluster._counts.values()), time.monotonic()
         recoveries = cluster.suffer(faults, seconds)
         with suppress(threading.BrokenBarrierError):
@@ -519,7 +522,7 @@ def once(
 
 
 def outcome(run: Future[Outcome]) -> Outcome:
-    """Of one that failed, too: the others are worth an hour."""
+    """Return a run's outcome even if it failed, so that the other runs are not lost."""
     if (error := run.exception()) is None:
         return run.result()
     return Outcome(Counter(), math.nan, [], [repr(error)])
@@ -529,7 +532,6 @@ RUNS: dict[str, type[Cluster]] = {"workers": Served, "islands": Islands, "peers"
 
 
 def main() -> None:
-    """Run it."""
     given = arguments(
         str(__doc__).split("\n")[0],
         runs={"nargs": "+", "choices": RUNS, "default": [*RUNS], "help": "of which kinds"},
@@ -538,8 +540,9 @@ def main() -> None:
         seed={"type": int, "default": 0},
         out={"type": Path, "help": "a new folder for all runs"},
     )
-    status_command.STATUS_TIMEOUT_S = 1.0  # who was killed does not answer
-    os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"  # else islands look for their dead
+    status_command.STATUS_TIMEOUT_S = 1.0  # killed processes do not answer
+    # Otherwise islands try to reach their dead processes.
+    os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
     minutes, rates = (0.5, [600.0]) if given.quick else (given.minutes, given.rates)
     out = given.out or Path(tempfile.mkdtemp(prefix="offbeat-storm-"))
     print(f"{where()}\n{minutes:g} minutes, seed {given.seed}, in {out}")
@@ -564,7 +567,7 @@ def main() -> None:
             about = f"{name}, {an_hour:g} an hour"
             figures[about] = [dict(faults), a_second, goodput, median, worst]
             targets[f"{about}: nothing twice, nothing lost"] = not wrong
-            if 0 < an_hour <= 120 and name != "islands":  # of two, each is half of the run
+            if 0 < an_hour <= 120 and name != "islands":  # each of two islands is half of the run
                 targets[f"{about}: 0.97 of the run without faults"] = goodput >= 0.97
             print(
                 f"{about:20s} {faults.total():4d} faults  {a_second:5.1f}/s  {goodput:.3f}x  "

@@ -1,9 +1,9 @@
-"""The studies that come along, and which claims of the papers they bear out.
+"""Run the bundled studies, and check which published claims they confirm.
 
     python benchmarks/studies.py --out runs/studies [--w7a w7a.svm.bz2] [--only straggler]
 
-Each study of examples/studies is run (what is done stays), its figures are drawn, and what theory
-and papers say of it is compared with what was found.
+Each study in examples/studies is run or resumed, its figures are drawn, and its results are
+compared with the theory and the papers.
 """
 
 import math
@@ -130,9 +130,9 @@ def topology(rows: Rows) -> list[Claim]:
 
 
 def gap_law(rows: Rows) -> dict[str, Any] | None:
-    """Rounds against the gap, at gaps where every graph gets there.
+    """Fit rounds against the spectral gap, over the gaps at which every graph reaches the target.
 
-    Where some do not, the quick ones alone would flatten the line.
+    Including the other gaps would keep only the fast runs and flatten the line.
     """
     least = max((r["gap"] for r in rows if not r["steps_to_target"]), default=0.0)
     marks = [r for r in rows if r["gap"] > least]
@@ -320,7 +320,7 @@ def private(rows: Rows) -> list[Claim]:
 def private_clip(rows: Rows) -> list[Claim]:
     names = values(rows, "work.feedback")
     left = np.array([middle(rows, "floor", work__feedback=name) for name in names]).reshape(-1, 3)
-    clipped, feedback = left[:, 0], left[:, 1:].min(axis=1)  # by clip; the better b
+    clipped, feedback = left[:, 0], left[:, 1:].min(axis=1)  # for each clip, at the better b
     found = ", ".join(f"{a:.2g} against {b:.2g}" for a, b in zip(feedback, clipped, strict=True))
     # The first two clips are shorter than the outliers' gradients.
     holds = bool((feedback[:2] < clipped[:2]).all())
@@ -376,7 +376,7 @@ def attackers(rows: Rows) -> list[Claim]:
         np.array([middle(rows, "floor", algorithm=name, algorithm__cohort=c) for c in cohorts])
         for name in values(rows, "algorithm")
     )
-    # Of 5 among 20, more than half of a cohort.
+    # The chance that 5 attackers among 20 are the majority of a cohort.
     most = np.array([hypergeom.sf(c // 2, 20, 5, c) for c in cohorts])
     often = most > 0.01
     left = ", ".join(f"{m:.1%}: {loss:.2g}" for m, loss in zip(most, bare, strict=True))

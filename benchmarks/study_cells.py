@@ -1,7 +1,8 @@
-"""Cells a second of a study on two cores: digits, 16 workers, five step sizes, many seeds.
+"""Measure a study's cells per second on two cores: digits, 16 workers, five step sizes.
 
-A cell is 2,000 arrivals and the hundred evaluations that a run makes where nothing is said.
-``python benchmarks/against.py REVISION study_cells.py`` compares with another build.
+A cell has 2,000 arrivals and the default hundred evaluations. To compare with another revision, run
+
+    python benchmarks/against.py REVISION study_cells.py
 """
 
 import tempfile
@@ -33,7 +34,7 @@ def rate(seeds: int) -> float:
 def main() -> None:
     seeds = 10 if arguments(str(__doc__)).quick else 40
     print(where())
-    rate(1)  # what is loaded once
+    rate(1)  # exclude one-time loading
     finish({"cells a second": round(rate(seeds), 2)}, {})
 
 

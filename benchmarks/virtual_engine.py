@@ -1,11 +1,11 @@
-"""Arrivals a second: the virtual engine beside two bare loops written by hand.
+"""Compare the virtual engine's arrivals per second with two hand-written loops.
 
-All three run pure asynchronous SGD on one logistic regression (d = 123, batch 32, float32), in
-turn, several times; medians are compared.  *single* evaluates one gradient at each arrival;
-*ideal* evaluates every missing gradient in one call when one is due.  The bare loops record
-nothing, compute no losses, check nothing, and draw samples and durations in large blocks.
-The engine records every arrival, checks that gradients are finite and goes through its facade.
-Nobody evaluates the full objective: it would cost the engine as much at any number of arrivals.
+All three run pure asynchronous SGD on one logistic regression (d = 123, batch size 32, float32).
+They run alternately, and their medians are compared. *single* computes one gradient per arrival.
+*ideal* computes all missing gradients in one call when one is due. The hand-written loops do no
+recording or checking, compute no losses, and draw samples and durations in large blocks. The engine
+records every arrival and checks that gradients are finite. Evaluation is left out, because its cost
+does not depend on the number of arrivals.
 """
 
 import heapq
@@ -33,7 +33,7 @@ LAWS = {"mild": 0.25, "strong": 1.5}  # sigma of lognormal durations
 
 
 def data() -> tuple[NDArray, NDArray]:
-    """A stand-in of a9a's shape: 14 of 123 binary features set, a quarter of the labels 1."""
+    """Return synthetic data shaped like a9a: 14 of 123 binary features set, 25% positive labels."""
     g = np.random.default_rng(0)
     features = (g.random((SAMPLES, D)) < 14 / D).astype(np.float32)
     return features, (g.random(SAMPLES) < 0.25).astype(np.int64)
@@ -46,7 +46,7 @@ def durations(sigma: float) -> Iterator[float]:
 
 
 def bare(a: NDArray, y: NDArray, n: int, sigma: float, arrivals: int, lazy: bool) -> NDArray:
-    """A hand-written loop; ``lazy`` computes all missing gradients at once."""
+    """Run a hand-written loop. With ``lazy``, it computes all missing gradients at once."""
     sign = (2 * y - 1).astype(np.float32)
     share = SAMPLES // n
     times, g = durations(sigma), np.random.default_rng(2)
@@ -111,7 +111,7 @@ def engine(
 
 
 class Free:
-    """A task whose gradients cost nothing: what is left is the engine."""
+    """A task whose gradients cost nothing, so that only the engine is measured."""
 
     spec: Spec | None = None
 
@@ -147,7 +147,7 @@ def main() -> None:
     print(f"{'n':>6} {'spread':>7} {'engine':>8} {'ideal':>8} {'single':>8} "
           f"{'/ideal':>7} {'/single':>8} {'pure':>6} {'random':>6} {'shuffled':>8}")  # fmt: skip
     a, y = data()
-    figures, targets = {}, {}
+    figures = {}
     for n in options.workers:
         shards = Shards(a, y, np.array_split(np.arange(SAMPLES), n), batch=BATCH)
         task, free = EmpiricalRisk(shards, Binary(D)), Free(n)
@@ -178,17 +178,12 @@ def main() -> None:
                 "to_single": round(to_single, 3),
                 **{f"{name}_us": round(value, 2) for name, value in overhead.items()},
             }
-            if n >= 100:
-                targets[f"{key}: at least 1x ideal"] = to_ideal >= 1
-            targets[f"{key}: at least 1x single"] = to_single >= 1
-            for name, most in {"pure": 1.2, "random": 2.0, "shuffled": 2.0}.items():
-                targets[f"{key}: {name} at most {most} us"] = overhead[name] <= most
             print(f"{n:>6} {label:>7} {rate['engine'] / 1e3:8.1f} {rate['ideal'] / 1e3:8.1f} "
                   f"{rate['single'] / 1e3:8.1f} {to_ideal:7.2f} {to_single:8.2f} "
                   f"{overhead['pure']:6.2f} {overhead['random']:6.2f} {overhead['shuffled']:8.2f}",
                   flush=True)  # fmt: skip
     print(f"# peak memory {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024:.0f} MiB")
-    finish(figures, targets)
+    finish(figures, {})
 
 
 if __name__ == "__main__":

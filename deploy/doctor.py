@@ -364,7 +364,10 @@ def _check_mailbox(notes: Found, hosts: Hosts, here: Host | None) -> None:
     except Exception as error:  # each object store has its own exception classes
         text = f"{where}: cannot be used as a mailbox ({type(error).__name__}: {error})"
         return notes.wrong("mailbox", text, "create it where all hosts can read and write it")
-    text = f"{where}: a message takes {took_s:.2g} s; suspect_after_s has to be {MIN_DELIVERIES * took_s:.2g}"
+    text = (
+        f"{where}: a message takes {took_s:.2g} s; suspect_after_s has to be "
+        f"{MIN_DELIVERIES * took_s:.2g}"
+    )
     notes.good("mailbox", f"{text} or more")
     if served is not None:
         if served:

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.workers.tasks.isolation import is_builtin
-from offbeat.workers.work.contract import Kept, as_work
+from offbeat.workers.work.contract import Kept, Work, as_work
 from offbeat.workers.work.steps import LocalSteps
 
 # Keys in the worker state.
@@ -22,7 +22,7 @@ LOST = "moments.lost"  # 1 if the last job started without the moments it should
 LOST_EVENT = "moments_lost"
 
 
-def list_moment_names(work: object) -> tuple[str, ...]:
+def list_moment_names(work: Work) -> tuple[str, ...]:
     """Return the state keys that belong to the inner optimiser; none for a custom work."""
     if not is_builtin(work):
         return ()
@@ -32,7 +32,7 @@ def list_moment_names(work: object) -> tuple[str, ...]:
     return work.optimizer_state_names
 
 
-def replace_with_stamps(work: object, state: Kept) -> Kept:
+def replace_with_stamps(work: Work, state: Kept) -> Kept:
     """Return the initial ``state`` of all workers with stamps instead of the moments."""
     moment_names = list_moment_names(work)
     if not moment_names:

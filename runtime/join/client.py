@@ -95,8 +95,9 @@ class BackgroundClient(Worker):
                 alone_s = now_s - self._heard_s if self._has_no_server else 0.0
                 if timeout_s is not None and alone_s > timeout_s:
                     raise ComputeError(
-                        f"no server at {self.endpoint} for {alone_s:.0f} s{self._explain_absence()}. Start it "
-                        "with offbeat serve EXPERIMENT.toml, or pass a longer patience_s to join."
+                        f"no server at {self.endpoint} for {alone_s:.0f} "
+                        f"s{self._explain_absence()}. Start it with offbeat serve EXPERIMENT.toml, "
+                        "or pass a longer patience_s to join."
                     )
                 if now_s >= remind_s and (alone_s or now_s >= began_s + REMIND_S):
                     remind_s = now_s + REMIND_S

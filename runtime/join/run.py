@@ -124,7 +124,7 @@ class Run:
 
     @property
     def shard(self) -> int:
-        """The data shard of the current job: usually ``worker``, but a method may assign another."""
+        """The current job's data shard: usually ``worker``, but a method may assign another."""
         return 0 if self._job is None else self._job.shard
 
     @property

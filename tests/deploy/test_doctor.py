@@ -374,7 +374,7 @@ def test_a_mailbox_must_be_shared_by_all_hosts(tmp_path):
 
 def test_an_unknown_bucket_scheme_is_reported(tmp_path):
     ((state, said, _),) = of(look(through(tmp_path, "s4://bucket/run"), "cpu1"), "mailbox")
-    assert (state, "no mailbox can be there" in said) == ("wrong", True)
+    assert (state, "cannot open a mailbox there" in said) == ("wrong", True)
 
 
 def test_a_relay_must_be_listening(tmp_path, router):

@@ -218,8 +218,8 @@ def copies_agree(simulation, i):
                 if mine.q is None and theirs.q is None and mine.h is not None:
                     assert np.array_equal(theirs.copies.get(i, theirs.first), mine.h)
                     simulation.counts["copies compared"] += 1
-            elif isinstance(mine, LinkCopyChannel) and j in mine.pop_due:
-                assert np.array_equal(mine.pop_due[j], theirs.back[i])
+            elif isinstance(mine, LinkCopyChannel) and j in mine.out:
+                assert np.array_equal(mine.out[j], theirs.back[i])
                 simulation.counts["copies compared"] += 1
 
 

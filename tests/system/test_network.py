@@ -191,7 +191,7 @@ def test_two_servers_on_one_folder(tmp_path, stack):
 def test_nobody_comes(tmp_path, stack):
     site = Site(tmp_path, stack)
     out = done(site.serve("--max-idle-s", "1"), code=5)
-    assert "no worker has been here for 1 s" in out
+    assert "no worker has been connected for 1 s" in out
     assert f"offbeat join {site.address}" in out
 
 
@@ -575,9 +575,9 @@ def test_only_listed_keys_take_part(guarded):
     keys.authorize(aside, keys.SERVER, keys.show(site.keys, "stranger"))
     (site.keys / "careless.key_secret").chmod(0o644)
     refused = {
-        "wants keys; give --keys": site.start("join", site.address, secure=None),
-        "this node's key is not in the run's list": site.join("stranger"),
-        "has another key than the one in": site.start(
+        "requires keys. Pass --keys": site.start("join", site.address, secure=None),
+        "this node's key is not authorised": site.join("stranger"),
+        "has a different key than the one in": site.start(
             "join", site.address, "--name", "mislead", secure=aside
         ),
         "run: chmod 600": site.join("careless"),
@@ -616,9 +616,9 @@ def test_a_key_is_revoked_and_authorized_again(guarded):
     site, server, worker = guarded
     (site.keys / "authorized" / "good.key").unlink()
     cut_s = time.monotonic()
-    assert "not in the run's list" in done(worker, code=4)
+    assert "key is not authorised" in done(worker, code=4)
     assert time.monotonic() - cut_s < 10.0  # a process that ends takes its time
-    assert "this node's key is not in the run's list" in done(site.join("good"), code=4)
+    assert "this node's key is not authorised" in done(site.join("good"), code=4)
     assert site.ask()["workers"] == []
     keys.authorize(site.keys, "good", keys.show(site.keys, "good"))
     time.sleep(0.5)  # the server reads its list anew every quarter of a second

@@ -95,7 +95,7 @@ def test_a_second_process_under_a_name_is_refused_and_cuts_nobody_off(tmp_path, 
         second = ring.begun(0, "n0-again", bind=f"tcp://127.0.0.1:{free_port()}", **folders[0])
         second.join(LIMIT_S)
         assert second.exitcode == 4
-        assert "another process is here as n0" in (tmp_path / "n0-again" / "error.txt").read_text()
+        assert "another process is connected as n0" in (tmp_path / "n0-again" / "error.txt").read_text()
         assert ring.join() == [0] * 3
         assert not [row for i in range(3) for row in ring.events(i, "down")]
 
@@ -137,7 +137,7 @@ def test_kill_9_of_a_peer_and_its_return(tmp_path):
         assert json.loads((tmp_path / "n1" / "peer.json").read_text())["incarnation"] == 2
         assert all(ring.events(i, "up") for i in (0, 2))
         sound(ring, steps)
-    with pytest.raises(ConfigError, match="n1: was stopped or started again"):
+    with pytest.raises(ConfigError, match="n1: this peer was stopped or restarted"):
         api.replay(tmp_path)
 
 
@@ -311,7 +311,7 @@ def test_what_asynchronous_peers_did_is_replayed_from_their_traces(tmp_path):
         for i in range(4):
             np.testing.assert_array_equal(again.nodes[i].model, ring.state(i)["x"])
     np.testing.assert_array_equal(api.replay(tmp_path).x, api.recorded(tmp_path))
-    with pytest.raises(ConfigError, match=r"is the folder of one peer.*put the folders of all"):
+    with pytest.raises(ConfigError, match=r"is the folder of one peer.*Put the folders of all"):
         api.replay(tmp_path / "n2")
     (tmp_path / "n2").rename(tmp_path.parent / f"{tmp_path.name}-n2")
     with pytest.raises(ConfigError, match="has the folders of 3 of 4 peers"):

@@ -177,8 +177,8 @@ def test_kill_9_then_resume_under_a_real_clock(tmp_path):
         assert (code, err) == (0, "")
         warning, *losses, head, row, picture = out.strip().split("\n")
         told = " ".join(losses)
-        assert told.count("WARNING") == told.count("has lost its optimiser's moments") == 8, out
-        assert "RAY_ADDRESS is not followed" in warning
+        assert told.count("WARNING") == told.count("lost its optimiser's moments") == 8, out
+        assert "RAY_ADDRESS is ignored" in warning
         assert [line.split()[0] for line in (head, row, picture)] == ["method", "run", "picture:"]
         assert run.left(limit_s=5.0) == []
     assert kills == 1
@@ -199,7 +199,7 @@ def test_ray_itself_dies(name, tmp_path):
         assert len(killed) == 1
         assert code == 5
         assert err == (
-            f"offbeat: Ray is gone: process {killed[0].pid} of it died\n"
+            f"offbeat: Ray is gone: its process {killed[0].pid} of it died\n"
             f"the last checkpoint is intact: offbeat resume {tmp_path / 'run'}\n"
         )
 
@@ -225,7 +225,7 @@ def test_actors_of_a_run_that_uv_began_work_in_its_folder(monkeypatch, caplog):
     context = types.SimpleNamespace(runtime_env=inits[0])
     monkeypatch.setattr(ray, "get_runtime_context", lambda: context)
     begin("auto").stop()  # a cluster's machines have no other way to the folder
-    assert f"Ray sends {os.getcwd()} to the cluster's machines, without what" in caplog.text
+    assert f"Ray copies {os.getcwd()} to the cluster's machines, without the" in caplog.text
 
 
 class Scribbling:

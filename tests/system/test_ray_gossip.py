@@ -250,9 +250,9 @@ def test_an_actor_dies_while_a_checkpoint_is_taken(mode, tmp_path, monkeypatch):
 
 @pytest.mark.wide
 def test_what_cannot_go_on_says_so():
-    with pytest.raises(ComputeError, match="cannot go on without it here; resume"):
+    with pytest.raises(ComputeError, match="cannot continue without it on this graph"):
         run(METHODS["cedas"], Deadly([(2, 0)], N // 2), fleet=f"{N} 0.01", steps=200)
-    with pytest.raises(ComputeError, match="all nodes that had the run's model are gone"):
+    with pytest.raises(ComputeError, match="all nodes that had the run's model have failed"):
         run(METHODS["dsgd"], Deadly([(2, 0)], N), fleet=f"{N} 0.01", steps=200)
     with pytest.raises(ComputeError, match="was replaced 0 times already"):
         run(METHODS["dsgd"], Deadly([(2, 0)], 4, restarts=0), fleet=f"{N} 0.01", steps=200)

@@ -197,7 +197,7 @@ def forgets(address):
         (OwnLoop(5, forgets), EXTERNAL, "the loop ended without offbeat.join"),
         (OwnLoop(5, external()), "external(7)", r"float32\[29\], not float32\[7\]"),
         ("own-loop(loop='no_such:thing')", EXTERNAL, 'there is no "no_such:thing" here'),
-        ("own-loop", EXTERNAL, r"name it, as work = \"own-loop\(loop="),
+        ("own-loop", EXTERNAL, r"set work = \"own-loop\(loop="),
     ],
 )
 @pytest.mark.parametrize(("method", "topology"), [("diloco", None), ("dsgd", "ring")])
@@ -220,7 +220,7 @@ def dies(address):
 
 @pytest.mark.wide
 @pytest.mark.parametrize(
-    ("loop", "said"), [(waits, "did not join within 5 s"), (dies, "the loop's process dies")]
+    ("loop", "said"), [(waits, "did not join within 5 s"), (dies, "the loop's process died")]
 )
 def test_loops_that_never_join(loop, said, monkeypatch):
     if loop is waits:
@@ -234,7 +234,7 @@ def test_loops_that_never_join(loop, said, monkeypatch):
 def test_a_loop_that_nobody_runs():
     net = little()
     with (
-        pytest.raises(offbeat.ConfigError, match="belongs into a function that Ray runs"),
+        pytest.raises(offbeat.ConfigError, match="must be called in a function that Ray runs"),
         offbeat.join("ray", net, torch.optim.SGD(net.parameters(), lr=0.01)),
     ):
         assert not net

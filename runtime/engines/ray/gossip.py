@@ -85,9 +85,7 @@ class GossipActor:
     def deliver(self, pickled: bytes, *large: Any) -> None:
         """Deliver pickled envelopes, in which an integer item is an index into ``large``."""
         envelopes = [
-            Envelope._actor_class(
-                (*head, tuple(large[x] if type(x) is int else x for x in items), again)
-            )
+            Envelope._make((*head, tuple(large[x] if type(x) is int else x for x in items), again))
             for *head, items, again in pickle.loads(pickled)
         ]
         self._node_loop.deliver_and_process(envelopes)

@@ -83,8 +83,8 @@ class ServerActor:
         if "torch" in sys.modules:
             sys.modules["torch"].set_num_threads(1)
         task, work = parts
-        kind = LoopRunner if isinstance(work, OwnLoop) else Runner
-        self._runner = kind(devices.placed(task, device), work)
+        task = devices.placed(task, device)
+        self._runner = LoopRunner(task, work) if isinstance(work, OwnLoop) else Runner(task, work)
 
     def ready(self) -> None:
         """Do nothing. The reply shows that the actor has started."""

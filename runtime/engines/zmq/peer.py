@@ -162,7 +162,10 @@ class PeerProcess:
 
     def _make_protocol(self, node: GossipNode, kinds: dict[str, Kind]) -> PeerProtocol:
         suspect_after_s = self.liveness.suspect_after_s
-        text = f"{describe_settings(self.experiment, self._peers)}\nsuspect_after_s = {suspect_after_s:g}"
+        text = (
+            f"{describe_settings(self.experiment, self._peers)}\nsuspect_after_s = "
+            f"{suspect_after_s:g}"
+        )
         return PeerProtocol(
             hashlib.blake2b(text.encode(), digest_size=8).hexdigest(),
             text,
@@ -224,7 +227,7 @@ class PeerProcess:
         self.leaving = True
 
     def serve(self) -> str:
-        """Like ``run``, but on any thread and without signal handlers. The caller must ``close``."""
+        """Like ``run``, but on any thread and without signals. The caller must ``close``."""
         name = self.seat.name
         tell("listens", f"{name} listens at {self.endpoint}", endpoint=self.endpoint)
         if self._state is not None:

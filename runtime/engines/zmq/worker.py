@@ -236,8 +236,8 @@ class Worker:
             self._logged_reason = ""
         if self._max_wait_s is not None and now_s - self._waiting_since_s > self._max_wait_s:
             raise ComputeError(
-                f"no server at {self.endpoint} for {self._max_wait_s:.0f} s{self._explain_absence()}. Is it "
-                "running?"
+                f"no server at {self.endpoint} for {self._max_wait_s:.0f} "
+                f"s{self._explain_absence()}. Is it running?"
             )
         if now_s >= self._remind_s or self.protocol.last_said != self._logged_reason:
             self._remind_s, self._logged_reason = now_s + REMIND_S, self.protocol.last_said

@@ -162,11 +162,10 @@ class ArrivalBlocks:
         self.loss = np.array([job.loss for job in computed], float)
         self._skipped_losses = False  # whether the task left out losses that it knew were finite
 
+        schedule = self._method.schedule
+        assert isinstance(schedule, Schedule)
         draw_durations = getattr(self._scheduler.clock, "ahead", None)  # optional in custom clocks
-        if (
-            draw_durations is not None
-            and type(cast(Schedule, self._method.schedule).order) is Finisher
-        ):
+        if draw_durations is not None and type(schedule.order) is Finisher:
             by_worker = np.argsort(self.worker)
             if np.array_equal(self.worker[by_worker], np.arange(self._scheduler.n)):
                 self._timeline = Timeline(
@@ -373,7 +372,9 @@ class ArrivalBlocks:
         server = cast(Server, self._server)
         job_end_s = self._scheduler.job_end_s
         assert job_end_s is not None
-        pick_worker = cast(Schedule, self._method.schedule).order.next
+        schedule = self._method.schedule
+        assert isinstance(schedule, Schedule)
+        pick_worker = schedule.order.next
 
         running = np.flatnonzero(self.order >= 0)
         waiting = np.flatnonzero(self.order < 0)

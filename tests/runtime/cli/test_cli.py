@@ -209,7 +209,7 @@ def test_resuming_a_served_run_logs_what_it_waits_for(offbeat_, tmp_path, caplog
     code, _, err = offbeat_("resume", "run")
     assert code == 5, err
     assert "server 1 listens at tcp://127.0.0.1" in caplog.text
-    assert "waiting for workers; let some join with: offbeat join tcp://127.0.0.1" in caplog.text
+    assert "waiting for workers; start some with: offbeat join tcp://127.0.0.1" in caplog.text
 
 
 TWICE = [

@@ -136,7 +136,7 @@ def test_processes_that_have_yet_to_join_are_not_the_run():
     reports(other, other.nodes)
     driver._on_process_lost(one, "killed")
     reports(one, [])
-    with pytest.raises(ComputeError, match="all nodes that had the run's model are gone"):
+    with pytest.raises(ComputeError, match="all nodes that had the run's model have failed"):
         driver._on_process_lost(other, "killed")
 
 
@@ -192,7 +192,7 @@ class Mute(GossipDriver):
 
 def test_a_process_that_says_nothing_is_not_waited_for(monkeypatch):
     monkeypatch.setattr("offbeat.runtime.gossip.driver.MAX_SILENCE_S", 0.2)
-    with pytest.raises(ComputeError, match="node 3 did not come to rest: its process said nothing"):
+    with pytest.raises(ComputeError, match="node 3 did not pause: its process has been silent"):
         run("dsgd(lr=0.03)", Threads(N, watch_s=0.02, driver=Mute))
 
 

@@ -156,7 +156,7 @@ def test_metrics_are_of_the_mean_and_the_worst():
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
 @pytest.mark.parametrize("method", ["dsgd(lr=50.0)", "motef(lr=50.0)"])
 def test_too_large_steps_are_one_sentence(method, mode):
-    with pytest.raises(Diverged, match="take a smaller step size"):
+    with pytest.raises(Diverged, match="a smaller step size"):
         offbeat.run("quadratic(4, spread=1.0)", method, "6", "ring", mode=mode)
 
 

@@ -59,9 +59,9 @@ def test_an_island_rounds_as_a_built_in_worker_does():
 
 
 FATES = {
-    "killed": "a process is gone",
+    "killed": "a process has died",
     "raises": "process 1 has failed",
-    "stopped": "a process is gone",
+    "stopped": "a process has died",
 }
 
 

@@ -115,7 +115,7 @@ def test_a_run_of_external_loops_and_a_node_that_returns_after_its_end(tmp_path,
     assert time.monotonic() - began_s < 3
     said = [record.getMessage() for record in caplog.records]
     assert said[0] == f"the run in {tmp_path / 'n1'} is over: its 6 rounds are done"
-    assert "was over before this loop joined it" in said[1]
+    assert "was over before this loop joined" in said[1]
 
 
 def sgd(net):
@@ -195,9 +195,9 @@ def test_neighbours_that_are_not_there(tmp_path, caplog):
     address, hosts = written(tmp_path, EXTERNAL, "dsgd(lr=1.0)")
     net = little()
     run = offbeat.join(address, net, sgd(net), patience_s=1.5, **place(tmp_path, "n0", hosts))
-    with pytest.raises(ComputeError, match="nobody of the neighbours of n0 was heard"), run:
+    with pytest.raises(ComputeError, match="no message from the neighbours of n0"), run:
         assert not run
-    assert "waiting for the neighbours of n0; after the end of a run" in caplog.text
+    assert "waiting for the neighbours of n0; they may already have finished" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -207,9 +207,9 @@ def test_neighbours_that_are_not_there(tmp_path, caplog):
         ({"work": "gradient"}, {}, 'needs work = "own-loop'),
         ({"task": "external(7)"}, {}, r"float32\[29\], not float32\[7\]"),
         ({}, {"name": "n7"}, 'no node is called "n7"'),
-        ({}, {"hosts": None}, "with hosts = "),
-        ({}, {"bf16": True}, "a gossip method has a compressor"),
-        ({}, {"bits": 8}, "a gossip method has a compressor"),
+        ({}, {"hosts": None}, "with hosts="),
+        ({}, {"bf16": True}, "use the method's compressor"),
+        ({}, {"bits": 8}, "use the method's compressor"),
         ({"algorithm": "diloco", "topology": None}, {}, "no peers; see offbeat serve"),
         ({"algorithm": ["dsgd", "dsgt"]}, {}, "is a comparison of 2 runs"),
     ],

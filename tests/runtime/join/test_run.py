@@ -314,7 +314,7 @@ def test_a_server_with_other_work():
 
 def test_the_command_that_joins_is_told_to_be_a_loop():
     text = tomli_w.dumps({"work": {"name": "own-loop"}})
-    with pytest.raises(offbeat.ConfigError, match=r"join it from one, with offbeat\.join"):
+    with pytest.raises(offbeat.ConfigError, match=r"Join it from one, with offbeat\.join"):
         build_from_welcome(text, "cpu")
 
 
@@ -322,18 +322,18 @@ def test_steps_outside_of_a_run():
     net = little()
     with serving(f"external({len(flat(net))})", "diloco", "1 real") as (at, _):
         run = offbeat.join(at, net, sgd(net))
-        with pytest.raises(offbeat.ConfigError, match="belongs into the block"):
+        with pytest.raises(offbeat.ConfigError, match="inside the block"):
             run.step()
         with run:
             again = offbeat.join(at, net, sgd(net))
-            with pytest.raises(offbeat.ConfigError, match="takes part in a run already"):
+            with pytest.raises(offbeat.ConfigError, match="is already in a run"):
                 again.__enter__()
             while run.step(1.0):
                 pass
             assert run.over
-            with pytest.raises(offbeat.ConfigError, match="the run is over: end the loop"):
+            with pytest.raises(offbeat.ConfigError, match="the run is over. End the loop"):
                 run.step()
-        with pytest.raises(offbeat.ConfigError, match="belongs into the block"):
+        with pytest.raises(offbeat.ConfigError, match="inside the block"):
             run.step()
 
 

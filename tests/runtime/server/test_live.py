@@ -310,7 +310,7 @@ def test_a_worker_that_dies_loses_its_moments_and_the_run_says_so(work, policy, 
     engine, fleet = here(kills=0.03, seed=3), f"{N} uniform(0.5) on_outage={policy}"
     result = run("pure", engine, fleet, **LIVE | {"work": work}, folder=tmp_path)
     assert Counter() < Counter(without_moments(result)) <= Counter(engine.made.killed)
-    assert caplog.text.count("has lost its optimiser's moments") == len(without_moments(result))
+    assert caplog.text.count("lost its optimiser's moments") == len(without_moments(result))
     np.testing.assert_array_equal(offbeat.replay(tmp_path).x, result.x)
 
 

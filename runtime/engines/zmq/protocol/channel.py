@@ -8,7 +8,8 @@ incarnation of each side, and is replaced when either restarts.
 from collections import deque
 from typing import Generic, TypeVar
 
-T = TypeVar("T")
+T = TypeVar("T")  # a sent item
+R = TypeVar("R")  # a received item
 WINDOW = 64  # the most messages in flight, and the most that are buffered out of order
 MAX_QUEUED = 2**16  # messages waiting for room in the window
 AHEAD = 1  # messages queued on each stream, if a channel uses several
@@ -21,7 +22,7 @@ class Full(RuntimeError):
     """A channel's send queue is full, because the other side is not acknowledging."""
 
 
-class ReliableChannel(Generic[T]):
+class ReliableChannel(Generic[T, R]):
     """One end of a reliable channel, for both directions.
 
     Args:
@@ -58,7 +59,7 @@ class ReliableChannel(Generic[T]):
         self._recover_until = 0  # the newest message in flight when a loss was detected
         # Receiving
         self.acknowledged = 0  # the last sequence number delivered in order
-        self._early: dict[int, T] = {}
+        self._early: dict[int, R] = {}
         self._unacknowledged = 0  # messages received since the last acknowledgement
         self._unacknowledged_since_s = 0.0
         self.resends = 0
@@ -177,7 +178,7 @@ class ReliableChannel(Generic[T]):
         self._timeout_s = self._initial_timeout_s
         self._resend_at_s = now_s + self._timeout_s
 
-    def receive(self, sequence: int, item: T, now_s: float) -> list[T]:
+    def receive(self, sequence: int, item: R, now_s: float) -> list[R]:
         """Take an incoming message, and return those that can now be delivered in order."""
         if not self._unacknowledged:
             self._unacknowledged_since_s = now_s

@@ -458,8 +458,8 @@ class PeerProtocol(PacedSender[Neighbour]):
         if isinstance(refusal, messages.Refusal) and refusal.nonce == neighbour.mine:
             error_class = errors.Fenced if self.begun else errors.Refused
             self.error = error_class(
-                f"{neighbour.name} reports that {refusal.why}, and cannot reach this one. Stop one of "
-                "them, or give it the name and address of another node."
+                f"{neighbour.name} reports that {refusal.why}, and cannot reach this one. Stop one "
+                "of them, or give it the name and address of another node."
             )
 
     def _on_heartbeat(

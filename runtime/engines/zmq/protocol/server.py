@@ -246,8 +246,8 @@ class ServerProtocol(PacedSender[Member]):
             self._on_hello(address, head, message.body, now_s)
             return
         if head.kind == "ask":
-            if why := self.membership.quarantined.get(node or ""):
-                raise errors.WrongNode(why)
+            if ban := self.membership.quarantined.get(node or ""):
+                raise errors.WrongNode(ban)
             if now_s >= self._status_expires_s:  # cached, so that frequent requests cost little
                 self._status_expires_s = now_s + self.liveness.tick_s
                 self._cached_status = messages.Status(json.dumps(self.status(now_s)))

@@ -43,7 +43,7 @@ class Member:
         self.address = b""  # of its last message
         self.streams: deque[bytes] = deque()  # all its addresses; the next to be used is first
         self.most_streams = 1
-        self.link: ReliableChannel[Frames | Received] = ReliableChannel(resend_s=1.0)
+        self.link: ReliableChannel[Frames, Received] = ReliableChannel(resend_s=1.0)
         self.assembly = Assembly({})
         self.last: NDArray | None = None  # the last model that it was sent
         self.forgets = False  # whether it needs the model with every job
@@ -94,10 +94,9 @@ class Member:
 
     def row(self, *, suspected: bool) -> dict[str, Any]:
         """Return this member's entry in the server's status."""
+        state = "suspected" if suspected else "here"
         if not self.ready:
             state = "building"
-        else:
-            state = "suspected" if suspected else "here"
         return {
             "worker": self.slot,
             "node": self.node,
@@ -138,7 +137,7 @@ class Neighbour:
         self.number = number
         self.name = name
         self.assembly = assembly
-        self.link: ReliableChannel[Frames | Received] = ReliableChannel(resend_s=1.0)
+        self.link: ReliableChannel[Frames, Received] = ReliableChannel(resend_s=1.0)
         self.address = b""  # of its messages
         self.offences = 0  # invalid messages
 

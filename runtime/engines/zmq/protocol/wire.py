@@ -152,7 +152,8 @@ def split_message(
     for name, value in (arrays or {}).items():
         if isinstance(value, np.ndarray):
             flat = np.ascontiguousarray(value).data.cast("B")
-            header = Array(name, value.dtype.str, value.shape, "raw", flat.nbytes)
+            dtype: Any = value.dtype.str  # the receiver checks that it is one of DTYPES
+            header = Array(name, dtype, value.shape, "raw", flat.nbytes)
         else:
             flat = memoryview(value)
             header = Array(name, "|u1", (flat.nbytes,), "coded", flat.nbytes)
@@ -304,7 +305,8 @@ def check(header: Array, spec: ArraySpec, kind: str) -> None:
         spec = ArraySpec(header.dtype, (min(header.shape[0], spec.shape[0]),))
     if header.dtype != spec.dtype or header.shape != spec.shape:
         raise BadArray(
-            f"{kind}.{header.name} is {header.dtype}{list(header.shape)}, not {spec.dtype}{list(spec.shape)}"
+            f"{kind}.{header.name} is {header.dtype}{list(header.shape)}, not "
+            f"{spec.dtype}{list(spec.shape)}"
         )
     if header.nbytes != spec.nbytes:
         raise BadArray(f"{kind}.{header.name} has {header.nbytes} bytes, not {spec.nbytes}")

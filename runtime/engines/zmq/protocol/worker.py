@@ -101,7 +101,7 @@ class WorkerProtocol:
         self.last_said = ""  # the server's last reason for not admitting it
         self._kinds: Mapping[str, Kind] = messages.HANDSHAKE_KINDS
         self._reader = Reader("", self._kinds)
-        self._link: ReliableChannel[Frames | Received] = ReliableChannel(resend_s=1.0)
+        self._link: ReliableChannel[Frames, Received] = ReliableChannel(resend_s=1.0)
         self.room: Callable[[], bool] = lambda: True  # whether a stream can take a message
         self.memory: Memory = make_blank  # allocates buffers for models
         self._assembly = Assembly(self._kinds)

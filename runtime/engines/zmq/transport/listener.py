@@ -114,7 +114,7 @@ class Listener:
             penalty = protocol.receive(address, node, frames, time.monotonic())
             if send_replies is not None and protocol.outbox:
                 send_replies()  # acknowledgements keep the other side's window open
-            if connection is not None and (penalty or connection.wrong or not connection.heard):
+            if connection is not None and (penalty or connection.invalid or not connection.heard):
                 limiter.record_penalty(connection, node, penalty)
             if protocol.cuts:
                 limiter.cut(protocol.cuts)

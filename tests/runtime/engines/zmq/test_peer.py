@@ -149,5 +149,5 @@ def test_where_there_are_no_keys_none_is_asked_about(tmp_path, caplog):
             thread.join(LIMIT_S)
             peer.close()
     name = seats[1].name
-    assert f"handshake with {name} fails; does it run with keys? Here are none" in caplog.text
+    assert f"handshake with {name} fails; does it run with keys? This peer has none" in caplog.text
     assert "is its key right" not in caplog.text

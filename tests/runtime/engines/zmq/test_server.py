@@ -49,11 +49,11 @@ def test_who_waits_says_soon_for_what(caplog):
     """Well before the first half minute is over."""
     with pytest.raises(ComputeError, match=r"no server at tcp://127\.0\.0\.1:9 for"):
         Worker("tcp://127.0.0.1:9", most_wait_s=FIRST_S + 0.5).run()
-    assert "waiting for the server at tcp://127.0.0.1:9: nobody answers there" in caplog.text
+    assert "waiting for the server at tcp://127.0.0.1:9: no response" in caplog.text
     engine = f"zmq(processes=0, most_idle_s={FIRST_S + 0.5})"
-    with pytest.raises(ComputeError, match="no worker has been here"):
+    with pytest.raises(ComputeError, match="no worker has been connected"):
         offbeat.run("quadratic", "pure", "2 real", stop={"steps": 10}, engine=engine)
-    assert "waiting for workers; let some join with: offbeat join tcp://127" in caplog.text
+    assert "waiting for workers; start some with: offbeat join tcp://127" in caplog.text
 
 
 def test_too_many_open_files_are_no_lost_storage(tmp_path, monkeypatch):

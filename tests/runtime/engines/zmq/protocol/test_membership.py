@@ -106,7 +106,7 @@ def test_a_server_that_is_away_again_and_again_finds_out_who_is_dead():
 def test_a_second_process_waits_while_the_first_is_heard_and_then_fences_it():
     r = roster()
     a = join(r, "a", 1)
-    with pytest.raises(RetryLater, match="another process is here as a") as wait:
+    with pytest.raises(RetryLater, match="another process is connected as a") as wait:
         r.hello("a", 2, 0.5)
     assert wait.value.retry_s > 0
     r.drop(a)
@@ -141,7 +141,7 @@ def test_who_restarts_all_the_time_waits_longer_and_is_shut_out():
             member = join(r, "a", nonce, now_s)
         r.drop(member)
     assert waits == [1.0, 2.0, 4.0, 8.0, 16.0][: MAX_RESTARTS - FREE_RESTARTS - 1]
-    with pytest.raises(RetryLater, match="a is shut out: it restarted 9 times in 120 s") as shut:
+    with pytest.raises(RetryLater, match="a is banned: it restarted 9 times in 120 s") as shut:
         r.hello("a", 99, now_s + 40.0)
     assert shut.value.retry_s is None
     with pytest.raises(RetryLater):
@@ -153,7 +153,7 @@ def test_slots_are_taken_kept_and_given_on():
     r = roster(2)
     a, b = join(r, "a", 1), join(r, "b", 2)
     assert {a.slot, b.slot} == {0, 1}
-    with pytest.raises(RetryLater, match="all 2 places are taken"):
+    with pytest.raises(RetryLater, match="all 2 slots are taken"):
         r.hello("c", 3, 0.0)
     r.drop(a)
     c = join(r, "c", 3)
@@ -166,7 +166,7 @@ def test_nothing_is_kept_of_who_finds_no_place():
     r = roster(1)
     join(r, "a", 1)
     for nonce in range(2, 50):
-        with pytest.raises(RetryLater, match="all 1 places are taken"):
+        with pytest.raises(RetryLater, match="all 1 slots are taken"):
             r.hello(f"guest {nonce}", nonce, 1.0)
     tables = (r._nonces, r._joins, r._incarnations, r._slots, r.members)
     assert [list(table) for table in tables] == [["a"]] * len(tables)

@@ -186,7 +186,7 @@ def test_who_is_heard_at_its_address_keeps_its_name_and_a_second_process_is_refu
     second = live.elsewhere(3)
     live.run(until_s=40.0)
     assert isinstance(second.error, Refused)
-    assert "another process is here as n3" in str(second.error)
+    assert "another process is connected as n3" in str(second.error)
     live.run()
     assert live.settled
     assert all(party.mesh.counts["down"] == 0 for party in live.parties.values())

@@ -216,7 +216,7 @@ def test_who_waits_for_a_place_is_told_of_the_end(done):
     """Also who asks only then."""
     site = Site("abc", 2)
     (waits,) = [spoke for spoke in site.spokes.values() if spoke.state == "calling"]
-    assert waits.last_said == "all 2 places are taken"
+    assert waits.last_said == "all 2 slots are taken"
     site.hub.over("the run is over", done, site.now_s)
     site.spokes["late"] = WorkerProtocol("late", 10, "1", "late:1", site.now_s)
     site.settle()
@@ -692,7 +692,7 @@ def test_whose_key_is_listed_under_another_name_is_told_and_may_come_back_under_
         if address == b"there":
             spoke.receive([bytes(frame) for frame in frames], site.now_s)
     assert isinstance(spoke.error, Refused)
-    assert "its key is listed as ann, and it says that it is a" in str(spoke.error)
+    assert "its key is listed as ann, but it is named a" in str(spoke.error)
     assert site.hub.membership.quarantined == {}
     assert list(site.hub.members) == ["b"]
 

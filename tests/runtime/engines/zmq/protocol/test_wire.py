@@ -131,7 +131,7 @@ def test_pieces_out_of_place(monkeypatch):
     monkeypatch.setattr(wire, "PIECE_BYTES", 8)
     source, sent = reader(), posts(arrays={"x": X})
     first, *pieces = sent
-    with pytest.raises(BadArray, match="a piece of nothing"):
+    with pytest.raises(BadArray, match="a piece without a message"):
         wire.Assembly(KINDS).take(source.read(pieces[0]))
     assembly = wire.Assembly(KINDS)
     assembly.take(source.read(first))
@@ -215,7 +215,7 @@ BAD = {
     "one frame more": ([*GOOD, b""], BadArray),
     "coded, and too large": ([header(**one(codec="coded", nbytes=10**9)), b""], TooLarge),
     "coded, and nonsense": ([header(**one(codec="coded", nbytes=5)), b"12345"], PeerError),
-    "piece of nothing": ([header(kind="piece", arrays=[], body=b"\x91\x00"), b""], TooLarge),
+    "piece without a message": ([header(kind="piece", arrays=[], body=b"\x91\x00"), b""], TooLarge),
     "piece in two frames": (
         [header(kind="piece", arrays=[], body=b"\x91\x00"), b"a", b"b"],
         BadArray,
@@ -380,7 +380,7 @@ def test_pieces_are_of_what_is_large():
     piece = wire.Frames("piece", wire._encode(wire.Piece(0)), (), (b"part",))
     frames = wire.pack(piece, run="r", node="a", incarnation=1)
     assert wire.Reader("r", large).read(frames).piece == b"part"
-    with pytest.raises(BadArray, match="nothing is so large here that it comes in pieces"):
+    with pytest.raises(BadArray, match="no array of this run is large enough to come in pieces"):
         wire.Reader("r", small).read(frames)
 
 

@@ -181,14 +181,14 @@ def test_where_nothing_can_be_written_or_read(tmp_path, hub):
 
 
 def test_what_can_be_no_mailbox_is_refused(tmp_path, hub):
-    for address, why in {"s4://b/run": "Protocol not known", "/tmp/a[1]": "has none of"}.items():
+    for address, why in {"s4://b/run": "Protocol not known", "/tmp/a[1]": "must not contain"}.items():
         with pytest.raises(ConfigError, match=why):
             make_outgoing_route(address)
     with pytest.raises(ConfigError, match="a mailbox has no keys"):
         make_incoming_route(str(tmp_path), tmp_path, "server")
     with pytest.raises(ConfigError, match="a mailbox has no keys"):
         make_outgoing_route(str(tmp_path), tmp_path, "w1")
-    with pytest.raises(ConfigError, match="bear more silence than 1e-06 s"):
+    with pytest.raises(ConfigError, match="too slow for a timeout of 1e-06 s"):
         hub(str(tmp_path), suspect_after_s=1e-6)
 
 

@@ -169,7 +169,7 @@ def test_a_relay_that_is_not_there_is_said(tmp_path, monkeypatch, caplog):
     while not caplog.records and time.monotonic() < end_s:
         time.sleep(0.01)
     way.close()
-    assert "nobody is led here: the relay does not answer" in caplog.text
+    assert "this process is unreachable: the relay does not answer" in caplog.text
 
 
 def test_who_connects_anew_waits_for_its_name(tmp_path):
@@ -183,7 +183,7 @@ def test_who_connects_anew_waits_for_its_name(tmp_path):
     way.check()
     way._held_s -= 4 * GONE_S
     asyncio.run(way._told(b"", b"", HELD, b"another"))
-    with pytest.raises(Fenced, match="another process is reached there"):
+    with pytest.raises(Fenced, match="another process is using this address"):
         way.check()
 
 

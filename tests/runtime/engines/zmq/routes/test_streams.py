@@ -101,5 +101,5 @@ def test_peers_speak_over_streams(tmp_path):
     ["tcp://host:5555?streams=0", "tcp://host:5555?streams=17", "relay://host:5556?streams=8"],
 )
 def test_streams_that_cannot_be(address, tmp_path):
-    with pytest.raises(ConfigError, match="1 to 16, over TCP alone; write it as"):
+    with pytest.raises(ConfigError, match="1 to 16 and need TCP; write it as"):
         make_outgoing_route(address, tmp_path)

@@ -44,11 +44,11 @@ def test_secrets_are_for_their_owner_alone(folder):
 def test_mistakes_are_told(folder):
     with pytest.raises(ConfigError, match="exists; remove it first"):
         keys.new(folder, "a")
-    with pytest.raises(ConfigError, match="make it with: offbeat keys new carl"):
+    with pytest.raises(ConfigError, match="Create it with: offbeat keys new carl"):
         keys.identity(folder, "carl")
-    with pytest.raises(ConfigError, match=r'"\.\./x" is no name for a key'):
+    with pytest.raises(ConfigError, match=r'"\.\./x" is not a valid key name'):
         keys.new(folder, "../x")
-    with pytest.raises(ConfigError, match="the key: is no CURVE key of 40 characters"):
+    with pytest.raises(ConfigError, match="the key: is not a CURVE key of 40 characters"):
         keys.authorize(folder, "carl", "short")
     with pytest.raises(ConfigError, match="that key is authorized already, as ann"):
         keys.authorize(folder, "carl", keys.show(folder, "a"))
@@ -62,7 +62,7 @@ def test_the_only_keys_of_a_folder_need_no_name(tmp_path):
     keys.new(tmp_path, "w1")
     assert keys.identity(tmp_path, "") == keys.identity(tmp_path, "w1")
     keys.new(tmp_path, "w2")
-    with pytest.raises(ConfigError, match="has the keys of w1, w2; say whose"):
+    with pytest.raises(ConfigError, match="has the keys of w1, w2. Select one"):
         keys.identity(tmp_path, "")
 
 
@@ -76,13 +76,13 @@ def test_only_loopback_goes_without_keys(endpoint, alone, folder):
     assert keys.loopback(endpoint) == alone
     keys.check_bind(endpoint, folder)
     if not alone:
-        with pytest.raises(ConfigError, match="make keys with offbeat keys new server"):
+        with pytest.raises(ConfigError, match="Create them with offbeat keys new server"):
             keys.check_bind(endpoint, None)
 
 
 @pytest.mark.parametrize("bad", ["127.0.0.1:5555", "node7"])
 def test_what_is_no_address_is_not_called_one_of_the_network(bad):
-    with pytest.raises(ConfigError, match=f'{bad}: is no address; write it as "tcp://host:5555"'):
+    with pytest.raises(ConfigError, match=f'{bad}: is not a valid address. Write it as "tcp://host:5555"'):
         keys.check_bind(bad, None)
 
 
@@ -153,7 +153,7 @@ def test_a_server_whose_keys_are_not_checked_finds_out(folder, context):
     own = keys.identity(folder, keys.SERVER)
     socket.curve_secretkey, socket.curve_server = own.secret, True  # as many examples have it
     endpoint = f"tcp://127.0.0.1:{socket.bind_to_random_port('tcp://127.0.0.1')}"
-    with pytest.raises(Refused, match="lets in a key that nobody listed"):
+    with pytest.raises(Refused, match="admits a key that is not listed"):
         keys.Authenticator.self_test(SimpleNamespace(_context=context.zmq), endpoint, own.public)
 
 
@@ -192,7 +192,7 @@ def test_a_list_that_cannot_be_read_lets_nobody_in_and_ends_nothing(folder, cont
     good = path.read_text()
     path.write_text("half a ")
     assert gate.revoked() == {"ann"}
-    assert "nobody comes in under that name" in caplog.text
+    assert "that name is not admitted" in caplog.text
     path.write_text(good)
     assert gate.revoked() == set()
     assert gate._thread.names == keys.authorized(folder)

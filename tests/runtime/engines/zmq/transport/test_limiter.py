@@ -148,7 +148,7 @@ def test_a_message_that_does_not_end_is_cut_and_honest_ones_are_read(stack):
     until(lambda: not open_(mallory))
     ((whence, why),) = place.limiter.pop_disconnects()
     assert whence == "127.0.0.1"
-    assert why.endswith("bytes wait that nobody needs")
+    assert why.endswith("bytes are more than the run can need")
     honest.send(b"second")
     assert place.read() is one
     assert not one.cut
@@ -323,7 +323,7 @@ def test_a_process_that_nobody_guards_any_more_ends(stack, monkeypatch):
     assert list(place.limiter.pop_disconnects()) == []
     monkeypatch.setattr(place.limiter, "_poll", lambda: 1 / 0)
     place.limiter._thread.join(LIMIT_S)
-    with pytest.raises(Refused, match="it goes on where it was"):
+    with pytest.raises(Refused, match="restart this process to resume"):
         list(place.limiter.pop_disconnects())
 
 

@@ -64,7 +64,7 @@ def test_a_port_that_is_none_is_not_taken_for_another(use):
     with (
         zmq.Context() as context,
         context.socket(zmq.DEALER) as socket,
-        pytest.raises(ConfigError, match="71071: ports end with 65535"),
+        pytest.raises(ConfigError, match="71071: the port must be at most 65535"),
     ):
         use(socket, "tcp://127.0.0.1:71071")
 
