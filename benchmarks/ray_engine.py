@@ -97,18 +97,18 @@ class Kept(RayBackend):
 
     held: ClassVar[list[Any]] = []
 
-    def _fill(self, seat: ActorSlot) -> None:
+    def _start_actor(self, slot: ActorSlot) -> None:
         if not self.held:
-            super()._fill(seat)
+            super()._start_actor(slot)
             return
-        seat.actor = self.held.pop()
-        seat.ready = seat.actor.__ray_call__.remote(ServerActor.__init__, *self._parts)
+        slot.actor = self.held.pop()
+        slot.ready = slot.actor.__ray_call__.remote(ServerActor.__init__, *self._parts)
 
     def close(self) -> None:
-        for seat in self._seats:
-            if seat.actor is not None and seat.ready is None:
-                self.held.append(seat.actor)
-                seat.actor = None
+        for slot in self._slots:
+            if slot.actor is not None and slot.ready is None:
+                self.held.append(slot.actor)
+                slot.actor = None
         super().close()
 
 

@@ -14,8 +14,8 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Reads
 from offbeat.core.tables import read_text
 from offbeat.runtime.engines.zmq.hosts import (
-    MOST_HOSTS,
-    MOST_NAME,
+    MAX_HOSTS,
+    MAX_NAME_LENGTH,
     PORT,
     Hosts,
     endpoint,
@@ -244,8 +244,8 @@ def _name_participants(
     else:
         each = settings.engine.spec.options["workers_per_actor"] if on_ray else 1  # type: ignore[union-attr]
         count = math.ceil(size / each) if nodes is None else nodes
-        if not 1 <= count <= MOST_HOSTS:
-            raise ConfigError(f"--nodes must be from 1 to {MOST_HOSTS}, not {count}")
+        if not 1 <= count <= MAX_HOSTS:
+            raise ConfigError(f"--nodes must be from 1 to {MAX_HOSTS}, not {count}")
         names = tuple(f"{stem}{number}" for number in range(count))
         _check_name(names[-1])
     if peers and not on_ray:
@@ -343,7 +343,7 @@ def _derive_name(file: Path) -> str:
     >>> _derive_name(Path("examples/Async_Local.toml"))
     'async-local'
     """
-    return re.sub(r"[^a-z0-9]+", "-", file.stem.lower()).strip("-")[:MOST_NAME].rstrip("-")
+    return re.sub(r"[^a-z0-9]+", "-", file.stem.lower()).strip("-")[:MAX_NAME_LENGTH].rstrip("-")
 
 
 def _check_name(text: str) -> str:

@@ -188,7 +188,7 @@ def test_the_server_tracks_the_sum_of_the_workers_duals(options, monkeypatch):
     class Watching(type(fivegcs())):
         def close(self, server, got):
             super().close(server, got)
-            apart.append(np.abs(self.v - server._workers.watched).max())
+            apart.append(np.abs(self.v - server._scheduler.watched).max())
 
     made = fivegcs(1.0, 0.1, compressor="randk(5, unbiased=true)", **options)
     made.__class__ = Watching

@@ -56,7 +56,7 @@ def test_a_worker_adds_the_advice_that_an_old_server_omits():
     worker = WorkerProtocol("w", 7, "0.2.0", "here", 0.0)
     (refusal,) = wire.split_message("refusal", (7, "it runs offbeat 0.2.0, the server 0.1.0", -1.0))
     worker.receive(wire.pack(refusal, "run", "server", 1), 0.0)
-    assert str(worker.fate).endswith("Upgrade the server to 0.2.0.")
+    assert str(worker.error).endswith("Upgrade the server to 0.2.0.")
 
 
 def start(environment, folder, *words):

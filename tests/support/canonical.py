@@ -1,4 +1,4 @@
-"""The canonical problem on which gossip methods are compared, and ways to run them on it."""
+"""The canonical problem for comparing gossip methods, and helpers to run them on it."""
 
 from functools import cache
 
@@ -57,7 +57,7 @@ def ctad(lr, **more):
     return dsgd(lr=lr, order="combine-then-adapt", **more)
 
 
-# One of each, stable on the canonical problem with noise 0.1.
+# One configuration per method, stable on the canonical problem with noise 0.1.
 METHODS = {
     "dsgd": dsgd(lr=0.03),
     "dsgd, combine first": ctad(0.03, momentum=0.9),
@@ -88,12 +88,12 @@ GRAPHS = (
 
 @cache
 def on(graph):
-    """The graph of the canonical problem's nodes."""
+    """Return the named graph on the canonical problem's nodes."""
     return TOPOLOGIES.parse(graph, n=N)
 
 
 def bears(method, graph, loss=0.0):
-    """Whether a method is right there; else it refuses, which its conformance tests hold."""
+    """Return whether a method supports the setting. Conformance tests check that it refuses others."""
     if not method.varying and (on(graph).period != 1 or on(graph).directed or loss):
         return False
     return not (loss and on(graph).directed and not method.pushes)
@@ -116,7 +116,7 @@ def engine(kind, *parts, steps=10**6, every=None, initial=None, **more):
 
 
 def rounds(task, method, topology="ring", fleet=None, **more):
-    """A synchronous engine, begun."""
+    """Return a started synchronous engine."""
     made = engine(SynchronousLoop, task, method, topology, fleet or f"{task.workers}", **more)
     made._start()
     return made
@@ -127,7 +127,7 @@ def pairs(task, method, topology="ring", fleet=None, **more):
 
 
 def under_way(made, name):
-    """What exchanges, or shares, that one end knows of will still move at the other."""
+    """Return the amounts that half-finished exchanges or shares will still move."""
     total = np.zeros(1)
     for i, node in enumerate(made.nodes):
         if made.method.pushes:
@@ -142,7 +142,7 @@ def under_way(made, name):
 
 
 def mixed(made):
-    """X of a run as papers count it: after the messages of the last round are mixed in."""
+    """Return X as papers define it, after mixing in the last round's messages."""
     node, (name, channel) = made.node, next(iter(made.method.channels.items()))
     late = made.method.spec.options.get("order") in ("adapt-then-combine", "paper")
     if not late and made.method.spec.name != "deepsqueeze":
@@ -152,7 +152,7 @@ def mixed(made):
 
 
 class Peers:
-    """All nodes of a run, each on its own, with messages carried between them."""
+    """All nodes of a run as separate objects, with messages passed between them."""
 
     def __init__(self, task, method, topology="ring", loss=0.0, initial=None):
         n = task.workers
@@ -178,7 +178,7 @@ class Peers:
 
     def advance(self):
         now = self.network.round(self.k)
-        self.k += 1  # of the draw
+        self.k += 1  # indexed by draw
         links = [LocalView.of(now, i) for i in range(len(self.nodes))]
         sent = [node.outbox(mine) for node, mine in zip(self.nodes, links, strict=True)]
         for i, node in enumerate(self.nodes):

@@ -1,4 +1,4 @@
-"""Work for the processes of studies, good and bad; a task that is made in Python."""
+"""Working and failing jobs for study processes, and a task defined in Python."""
 
 import os
 import signal
@@ -19,7 +19,7 @@ def work(item):
 
 
 class Scored:
-    """A quadratic with two scores of its own: one that rises to 1, one that falls to 0."""
+    """A quadratic with two extra metrics: one that rises to 1 and one that falls to 0."""
 
     def __init__(self, better):
         self._task, self.better, self.spec = quadratic(3, workers=4), better, None

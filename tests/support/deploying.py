@@ -1,4 +1,4 @@
-"""What tests of deployment share: experiments, host files, and a stand-in for the program."""
+"""Shared by the deployment tests: experiments, host files and a stub for the program."""
 
 import sys
 from pathlib import Path
@@ -42,7 +42,7 @@ address = "fd00::3"
 BY_HOSTS = ("systemd", "ssh")
 BY_COUNT = ("slurm", "compose", "kubernetes")
 
-# Stands in for `offbeat`: makes keys that are none, writes down what else it is told, and waits.
+# A stub for `offbeat` that makes fake keys, logs all other commands, and waits.
 STUB = f"""#!{sys.executable}
 import os, signal, sys, time
 from pathlib import Path
@@ -83,7 +83,7 @@ log.write(node + " done\\n")
 
 
 def deploy(folder: Path, recipe: str, shape: str, *options: str, text: str | None = None) -> Path:
-    """The folder that ``offbeat deploy RECIPE`` writes, in ``folder``."""
+    """Run ``offbeat deploy RECIPE`` in ``folder``, and return the folder that it writes."""
     file, hosts, out = folder / "run.toml", folder / "hosts.toml", folder / recipe
     if not hosts.exists():
         hosts.write_text(HOSTS)
@@ -98,7 +98,7 @@ def deploy(folder: Path, recipe: str, shape: str, *options: str, text: str | Non
 
 
 def program(folder: Path, name: str, text: str) -> Path:
-    """An executable ``name`` in ``folder``."""
+    """Create an executable ``name`` in ``folder``."""
     folder.mkdir(exist_ok=True)
     path = folder / name
     path.write_text(text)

@@ -1,4 +1,4 @@
-"""Devices that tests compute on: "cpu:0" takes every line that a GPU takes."""
+"""The devices that tests use. "cpu:0" runs the same code as a GPU."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""Tasks with faults of their own, which leave a mark when they happen."""
+"""Tasks that fail on purpose and leave a marker file each time."""
 
 import os
 import signal
@@ -9,11 +9,11 @@ from offbeat.workers.tasks import quadratic
 
 
 class Faulty:
-    """A quadratic; some of its gradients do something else first, each as often as it may.
+    """A quadratic whose chosen gradients trigger a fault a limited number of times.
 
     Args:
-        faults: (worker, draw) -> what happens ("die", "raise" or "sleep"), and how often at most.
-        marks: a folder in which each fault that happened leaves a file.
+        faults: (worker, draw) -> the fault ("die", "raise" or "sleep") and its maximum count.
+        marks: The folder in which each triggered fault leaves a file.
     """
 
     spec, better = None, {"deaths": "higher"}

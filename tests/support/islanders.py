@@ -1,4 +1,4 @@
-"""Processes of torch.distributed that join a run together, begun from one that has torch loaded."""
+"""Groups of torch.distributed processes that join a run, forked from one with torch loaded."""
 
 import multiprocessing
 import os
@@ -30,7 +30,7 @@ DIGITS = "mlp(digits, hidden=[16], batch=16, dtype=float64)"
 _context = multiprocessing.get_context("forkserver")
 _context.set_forkserver_preload(
     [
-        "torch._dynamo",  # which every optimiser loads
+        "torch._dynamo",  # every optimiser imports this
         "torch.distributed.fsdp",
         "torch.distributed.tensor.parallel",
         "sklearn.datasets",
@@ -53,8 +53,10 @@ def _one(rank, size, port, pipe, loop, arguments, options):
 
 @contextmanager
 def island(size, loop, *arguments, **options):
-    """``size`` processes that run ``loop``; gives a function that answers what each returned,
-    raised (an exception), or that it was killed (None)."""
+    """Start ``size`` processes that run ``loop``, and yield a function that collects the outcomes.
+
+    Each outcome is a return value, an exception, or None if the process was killed.
+    """
     port, members = free_port(), []
     for rank in range(size):
         here, there = _context.Pipe(duplex=False)
@@ -85,7 +87,7 @@ def island(size, loop, *arguments, **options):
 
 
 def tensor(net):
-    """Tensor parallel in pairs, and shared out over two of these."""
+    """Make the model tensor parallel within pairs, and shard it across two pairs."""
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))
     plan = {
         "0": ColwiseParallel(output_layouts=Replicate()),
@@ -103,7 +105,7 @@ WRAPS = {
 
 
 def whole(net):
-    """The model ``[d]``, in the order of the parameters' names."""
+    """Return the model ``[d]``, ordered by parameter name."""
     parts = [p.full_tensor() if hasattr(p, "full_tensor") else p for _, p in named(net)]
     return np.concatenate([p.detach().numpy().ravel() for p in parts])
 
@@ -113,7 +115,7 @@ def named(net):
 
 
 def digits(address, wrap="ddp", **options):
-    """Train on a half of every batch that a built-in worker would draw."""
+    """Train on half of every batch that a built-in worker would draw."""
     task, rank = TASKS.parse(DIGITS, workers=2), dist.get_rank()
     net = WRAPS[wrap](Net(task))
     steps = torch.optim.SGD(net.parameters(), lr=0.1)
@@ -132,9 +134,9 @@ def digits(address, wrap="ddp", **options):
 
 
 def idle(address, wrap="none", fate="", seed=False, lr=0.01, **options):
-    """Steps of noise that is alike everywhere; the second process meets its ``fate`` in job 3."""
+    """Take identical noise steps in all processes. The second suffers ``fate`` in job 3."""
     if fate == "stopped":
-        bond.PARTING_S = 1.0  # then it ends itself, in an operation that waits for the other
+        bond.PARTING_S = 1.0  # it then exits from an operation that waits for the other
     net = little()
     if seed:
         torch.manual_seed(dist.get_rank())
@@ -163,7 +165,7 @@ def train_saved_loop(address, wrap):
 
 
 def trained(address, package):
-    """A trainer's callback, as the package or its stub calls it."""
+    """Run a trainer's callback through the real package or its stub."""
     sys.modules.setdefault(package, SimpleNamespace())
     model = nn.parallel.DistributedDataParallel(nn.Linear(3, 2))
     options = {"patience_s": 20.0, "suspect_after_s": 10.0}

@@ -24,7 +24,7 @@ def listens(address):
 
 @contextmanager
 def serving(task, algorithm, fleet, work="own-loop(steps=5)", processes=0, **options):
-    """Gives the server's address, and a dictionary that has the result once the run is over."""
+    """Yield the server's address, and a dictionary that holds the result after the run."""
     address, ended = f"tcp://127.0.0.1:{free_port()}", {}
     engine = f"zmq({address!r}, most_idle_s=20.0, processes={processes})"
 
@@ -51,11 +51,11 @@ def serving(task, algorithm, fleet, work="own-loop(steps=5)", processes=0, **opt
 
 @contextmanager
 def working(address, name="", folder=None):
-    """A worker in a thread: what it computes takes no process of its own."""
+    """Run a worker in a thread instead of a process."""
     worker = Worker(address, name, folder)
 
     def work():
-        worker._pulse.start()
+        worker._heartbeat_thread.start()
         worker._work()
 
     thread = threading.Thread(target=work)
@@ -69,7 +69,7 @@ def working(address, name="", folder=None):
 
 
 def together(*loops):
-    """Run every loop in a thread; answers what they return, or raises what one raised."""
+    """Run each loop in a thread, and return their results or raise the first error."""
     found = [None] * len(loops)
 
     def call(at):
@@ -90,7 +90,7 @@ def together(*loops):
 
 
 class Net(nn.Module):
-    """The built-in perceptron with one hidden layer, its parameters in its order."""
+    """The built-in perceptron with one hidden layer, with the same parameter order."""
 
     def __init__(self, task):
         super().__init__()
@@ -104,7 +104,7 @@ class Net(nn.Module):
 
 
 def digits_loop(address, task, optimizer, exact=False, join=offbeat.join, **options):
-    """Train on the samples that the built-in worker would draw; answers the run's counts."""
+    """Train on the samples that the built-in worker would draw, and return the run's counts."""
     net = Net(task)
     steps = optimizer(net.parameters())
     with join(address, net, steps, **options) as run:
@@ -137,7 +137,7 @@ def little(width=4):
 
 
 class StubTrainer:
-    """Calls a callback as transformers.Trainer does, and stops where it is told to."""
+    """Calls a callback as transformers.Trainer does, and stops when asked to."""
 
     def __init__(self, model, steps, callback):
         self.model, self.steps, self.callback = model, steps, callback
@@ -161,7 +161,7 @@ class StubTrainer:
 
 
 class StubLightning:
-    """Calls a callback as lightning's Trainer does; two batches make a step of the optimiser."""
+    """Calls a callback as Lightning's Trainer does, with two batches per optimiser step."""
 
     def __init__(self, model, steps, callback):
         self.model, self.steps, self.callback = model, steps, callback

@@ -1,6 +1,6 @@
-"""Peers, each a mesh and its node, under a network that delays, doubles, reorders and drops.
+"""Simulated peers on a network that delays, duplicates, reorders and drops messages.
 
-Everything comes from one seed: the same seed, the same bits.
+A seed determines the whole simulation bit for bit.
 """
 
 import heapq
@@ -18,14 +18,14 @@ from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Compute, Send
 from offbeat.runtime.gossip.node.make import make_node
 
-MOST_EVENTS = 400_000  # of one run: beyond, it hangs
+MOST_EVENTS = 400_000  # a run with more events counts as hung
 LIVENESS = Liveness(4.0)
-AGAIN_S = 20.0  # without a new round, before a node repeats what may not have arrived
+AGAIN_S = 20.0  # a node retransmits after this long without a new round
 COMPUTE_S = 1.0
 
 
 class Party:
-    """One process: a mesh, and its node once it has begun."""
+    """One simulated process: a peer protocol and, once started, its node."""
 
     def __init__(self, net, i, incarnation, state):
         self.net, self.i, self.state = net, i, state
@@ -39,7 +39,7 @@ class Party:
         self.address = b"%d" % i
 
     def turn(self):
-        """What a process does over and over."""
+        """Perform one iteration of the process's main loop."""
         net, m = self.net, self.mesh
         m.tick(net.now)
         if self.node is None and (how := m.decide(net.now)) is not None:
@@ -114,7 +114,7 @@ class Party:
 
 
 class Net:
-    """All peers of an experiment, from ``seed``; ``drop`` and ``double`` are probabilities."""
+    """All peers of an experiment. ``drop`` and ``double`` are probabilities per message."""
 
     def __init__(self, task, method, topology, seed, limit, drop=0.0, double=0.0, texts=None):
         self.experiment = experiment(task, method, topology)
@@ -154,7 +154,7 @@ class Net:
             self._tick(i, self.parties[i])
 
     def elsewhere(self, i):
-        """A second process begins as node ``i``, at an address where nobody speaks to it."""
+        """Start a second process as node ``i``, at an address that no peer connects to."""
         self.stray = Party(self, i, 1, None)
         self.stray.address = b"elsewhere"
         self._tick(i, self.stray)
@@ -216,7 +216,7 @@ class Net:
         self.cut.discard(frozenset((i, j)))
 
     def faults(self, count, until_s):
-        """Kills, stops and cuts at random times, each of which ends."""
+        """Schedule temporary kills, stops and partitions at random times."""
         for _ in range(count):
             at, lasts = self.rng.uniform(5, until_s), self.rng.exponential(until_s / 5)
             i, j = (int(k) for k in self.rng.choice(self.n, 2, replace=False))

@@ -1,4 +1,4 @@
-"""A small torch task, as a user would make it."""
+"""A small torch task, as a user would write it."""
 
 import torch
 from torch import nn

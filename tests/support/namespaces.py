@@ -1,7 +1,7 @@
-"""Hosts on a switch, for tests: each a network namespace of this machine, with faults to order.
+"""Network namespaces connected by a switch, with injectable faults.
 
-A namespace lives as long as this process holds it open, or another one runs in it: whatever happens
-to a test, nothing is left behind.  Needs root, ``ip``, ``tc`` and ``nft``.
+A namespace exists only while this process holds it open or another process runs in it, so a failed
+test leaves nothing behind. This needs root, ``ip``, ``tc`` and ``nft``.
 """
 
 import ctypes
@@ -37,7 +37,7 @@ def _enter(namespace):
 
 
 def lacking():
-    """Why there can be no hosts here, or ""."""
+    """Return why namespaces are unavailable here, or ""."""
     if missing := [name for name in ("ip", "tc", "nft") if not shutil.which(name)]:
         return f"not installed: {', '.join(missing)} (Debian: apt install iproute2 nftables)"
     try:
@@ -52,7 +52,7 @@ def lacking():
 
 
 class Namespace:
-    """A network namespace; whatever is started or opened in ``entered`` belongs to it."""
+    """A network namespace. Processes and sockets created inside ``entered`` belong to it."""
 
     def __init__(self):
         before = os.open(OURS, os.O_RDONLY)
@@ -66,7 +66,7 @@ class Namespace:
 
     @contextmanager
     def entered(self):
-        """Of this thread alone."""
+        """Move the calling thread into the namespace."""
         before = os.open(OURS, os.O_RDONLY)
         _enter(self.descriptor)
         try:
@@ -83,7 +83,7 @@ class Namespace:
 
 
 class Host(Namespace):
-    """A host, ``eth0`` of which leads to port ``p<number>`` of a switch."""
+    """A host whose ``eth0`` is connected to port ``p<number>`` of a switch."""
 
     def __init__(self, number, switch):
         super().__init__()
@@ -98,32 +98,32 @@ class Host(Namespace):
         self.run("nft", "-f", "-", text=TABLE)
 
     def fault(self, way, match="", verdict="drop"):
-        """What goes "in" or "out" by ``eth0`` and matches is counted, and dropped or rejected."""
+        """Count and drop or reject the matching packets that go "in" or "out" on ``eth0``."""
         door = "iifname" if way == "in" else "oifname"
         rule = f"add rule inet faults {way} {door} eth0 {match} counter name hit {verdict}"
         self.run("nft", rule)
 
     def heal(self):
-        """No faults any more."""
+        """Remove all faults."""
         self.run("nft", "flush table inet faults")
 
     @property
     def hits(self):
-        """Packets that met with a fault so far."""
+        """Return the number of packets affected by faults so far."""
         (counter,) = json.loads(self.run("nft", "-j", "list counter inet faults hit"))["nftables"][
             1:
         ]
         return counter["counter"]["packets"]
 
     def limit(self, rate):
-        """Let ``rate`` through, each way."""
+        """Limit each direction to ``rate``."""
         for place, device in ((self, "eth0"), (self._switch, self._port)):
             words = f"tc qdisc replace dev {device} root tbf rate {rate} burst 32kbit latency 400ms"
             place.run(*words.split())
 
     @property
     def held_up(self):
-        """Packets that had to wait, or were dropped, since they were too many for the limit."""
+        """Return the number of packets that the rate limit delayed or dropped."""
         held = 0
         for place, device in ((self, "eth0"), (self._switch, self._port)):
             (row,) = json.loads(place.run("tc", "-s", "-j", "qdisc", "show", "dev", device))
@@ -132,7 +132,7 @@ class Host(Namespace):
 
 
 class Net:
-    """So many hosts that reach each other; as a context, which lets go of them."""
+    """A group of connected hosts. As a context manager, it releases them on exit."""
 
     def __init__(self, count):
         self._switch = Namespace()
@@ -157,7 +157,7 @@ class Net:
         return f"tcp://{self[number].address}:{PORT}"
 
     def cut(self, here, there):
-        """Nothing passes between these hosts and those, either way, until both heal."""
+        """Partition two groups of hosts in both directions until both are healed."""
         for one, others in ((here, there), (there, here)):
             for number in one:
                 addresses = ", ".join(self[other].address for other in others)

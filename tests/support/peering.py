@@ -1,4 +1,4 @@
-"""Peer processes for tests: forked from one that has loaded all they need."""
+"""Peer processes for tests, forked from a process that has already imported everything."""
 
 import json
 import multiprocessing
@@ -26,10 +26,10 @@ from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.node import OPEN
 from offbeat.runtime.run import checkpoint
 
-LIMIT_S = 60.0  # of anything that a test waits for
+LIMIT_S = 60.0  # timeout for anything that a test waits for
 SUSPECT_S = 0.4
 context = multiprocessing.get_context("forkserver")
-# Not this module: a fork server does not look where tests are.
+# This module is left out, because the fork server cannot import from the tests folder.
 context.set_forkserver_preload(["offbeat.runtime.engines.zmq.peer", "offbeat.runtime.cli.network"])
 
 MOTEF = "motef(lr=0.05, gamma=0.5, lam=0.5, compressor='topk(10)')"
@@ -44,7 +44,7 @@ def table(steps, algorithm=MOTEF, topology="ring", seconds=0.002, **more):
 
 
 def keyring(folder, names):
-    """A folder of keys for each name, in which all others are listed."""
+    """Create a key folder for each name that authorises all the other names."""
     for name in names:
         keys.new(folder / name, name)
     for name in names:
@@ -72,7 +72,7 @@ def serve(table, seats, me, folder, options):
 
 
 class Ring:
-    """Four peers of an experiment; as a context, which ends them."""
+    """Four peers of an experiment. As a context manager, it ends them on exit."""
 
     def __init__(self, table, folder, n=4, **options):
         self.table, self.folder, self.options = table, folder, options
@@ -94,7 +94,7 @@ class Ring:
         return self
 
     def begun(self, i, folder, table=None, **options):
-        """A process that speaks as node ``i``."""
+        """Start a process as node ``i``."""
         args = (table or self.table, self.seats, i, str(self.folder / folder))
         process = context.Process(target=serve, args=(*args, {**self.options, **options}))
         process.start()
@@ -106,7 +106,7 @@ class Ring:
             self.processes[i].join()
 
     def join(self):
-        """Exit codes."""
+        """Wait for the peers, and return their exit codes."""
         until_s = time.monotonic() + LIMIT_S
         for process in self.processes.values():
             process.join(until_s - time.monotonic())
@@ -122,7 +122,7 @@ class Ring:
         with asking(self.seats[i][1], None, "test") as ask:
             until_s = time.monotonic() + LIMIT_S
             while time.monotonic() < until_s:
-                with suppress(ComputeError):  # on a busy machine it may have yet to listen
+                with suppress(ComputeError):  # on a busy machine it may not be listening yet
                     return ask()
             return ask()
 
@@ -136,7 +136,7 @@ class Ring:
         return api.checkpointed(self.folder / self.names[i])
 
     def nodes(self):
-        """All nodes as their last checkpoints have them."""
+        """Return all nodes, restored from their last checkpoints."""
         nodes = {}
         for i in range(len(self.names)):
             nodes[i] = make_node(made(self.table), i)
@@ -154,7 +154,7 @@ class Ring:
 
 
 def sound(ring, steps):
-    """All did their rounds; copies are equal, and sums are what was put in (I3, I4)."""
+    """Check that all rounds finished, copies are equal and sums are preserved (I3, I4)."""
     nodes = ring.nodes()
     assert {node.round for node in nodes.values()} == {steps}
     if ring.table.get("mode") == "asynchronous":

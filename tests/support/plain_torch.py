@@ -117,7 +117,7 @@ def motef(workers, rounds, rates, gamma, lam, weight_decay):
 
 
 def asynchronous_sgd(workers, trace, rates, weight_decay):
-    """Follows a run's arrivals: which worker, its how-manieth job, at the model of which step."""
+    """Follow a run's arrivals, each given as a worker, its job number and its model's step."""
     versions = [workers[0].get()]
     for step, (worker, job, read) in enumerate(trace[:, 1:4].astype(int).tolist()):
         gradient = workers[worker].gradient(versions[read], job) + weight_decay * versions[read]

@@ -1,4 +1,4 @@
-"""The command line in a process of its own."""
+"""Run the command line in a separate process."""
 
 import json
 import socket
@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from offbeat.core import logs
 
-LIMIT_S = 90.0  # of anything that is waited for
+LIMIT_S = 90.0  # timeout for anything that a test waits for
 
 
 def free_port():
@@ -44,7 +44,7 @@ def checkpoints(folder):
 
 
 class Told:
-    """What a process logs with ``--log json``, as it comes; other lines are an error."""
+    """Collects a process's ``--log json`` events as they arrive. Any other line is an error."""
 
     def __init__(self, process):
         self.process, self.rows = process, []
@@ -67,7 +67,7 @@ class Told:
         return self.of(event)[-1]
 
     def end(self, code):
-        """All that was told, once the process has ended."""
+        """Wait for the process to end, and return all its events."""
         with self.process:
             self.process.stdout.read()
             assert self.process.wait(LIMIT_S) == code, self.rows

@@ -1,7 +1,7 @@
-"""The reference machine of the AsGrad family, written straight down and slowly.
+"""A slow, literal implementation of the AsGrad family, as an oracle for order, times and models.
 
-One gradient per arrival, plain lists, no shared code with the engine but the addressed random
-streams: an oracle for order, times and models.
+It computes one gradient per arrival and uses plain lists. It shares only the addressed random
+streams with the engine.
 """
 
 import heapq
@@ -89,7 +89,7 @@ def shuffled(n: int, seed: int, once: bool = False) -> Schedule:
 
 
 def one_by_one(task) -> Callable:
-    """The task's gradient, one job a call."""
+    """Return the task's gradient function, computing one job per call."""
 
     def gradient(x: NDArray, worker: int, number: int) -> NDArray:
         return task.gradient(x[None], np.array([worker]), np.array([number]))[1][0]

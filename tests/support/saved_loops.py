@@ -6,7 +6,7 @@ from torch import nn
 import offbeat
 
 TASK = "external(21)"
-STEPS = 5  # of a job
+STEPS = 5  # per job
 
 
 def make_model(seed=0):
@@ -15,7 +15,7 @@ def make_model(seed=0):
     net = nn.Sequential(nn.BatchNorm1d(3, momentum=1.0), *(nn.Linear(3, 3) for _ in range(3)))
     net[1].requires_grad_(False)
     net[3].weight = net[2].weight
-    net.register_buffer("table", torch.rand(300_000))  # constant, and more than one message
+    net.register_buffer("table", torch.rand(300_000))  # constant, and larger than one message
     return net
 
 

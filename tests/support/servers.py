@@ -1,9 +1,9 @@
-"""One table of all server methods: the options under which tests run each."""
+"""The options with which tests run each server method."""
 
 from offbeat.algorithms.server import ALGORITHMS
 
 N = 8
-# Options under which a method is run here; every registered method has a row.
+# Every registered method must have a row.
 METHODS = {
     "pure": {},
     "random": {},
@@ -71,7 +71,7 @@ METHODS = {
     },
     "halos": {"region_lr": 0.1, "region_momentum": 0.5, "region_buffer": 2, "push": 3, "lr": 0.5},
 }  # fmt: skip
-# What workers do with a job, where it is more than a gradient.
+# The work for methods whose job is more than one gradient.
 WORKS = {
     name: "local-steps(momentum(lr=0.2, beta=0.3), steps=3)"
     for name in (

@@ -1,9 +1,8 @@
-"""A server and workers on a simulated network: the production hub and spokes, and one seed.
+"""The real server and worker protocols on a simulated network, determined by one seed.
 
-Every message is packed, travels as bytes, and may be dropped, doubled, delayed, overtaken or
-stopped at a partition; processes are killed, frozen and restarted, the server too, from its last
-checkpoint.  The faults are data: ``python tests/support/simnet.py SEED`` prints and
-repeats them.
+Every message travels as bytes and may be dropped, duplicated, delayed, reordered or blocked by a
+partition. Workers and the server are killed, frozen and restarted, the server from its last
+checkpoint. ``python tests/support/simnet.py SEED`` prints a seed's faults and repeats its run.
 """
 
 import copy
@@ -28,14 +27,14 @@ from offbeat.workers.work.compressed import SENT
 D = 6
 X0 = np.zeros(D)
 TOP = COMPRESSORS.parse("topk(2)")
-STEP_S = 0.1  # how often a process looks at the clock
+STEP_S = 0.1  # interval between a process's timer ticks
 MOST_EVENTS = 200_000
 PIECE_BYTES, INLINE_BYTES = wire.PIECE_BYTES, wire.INLINE_BYTES
-CALM_S = 90.0  # seconds within which a run is done once the last fault is over
+CALM_S = 90.0  # a run must finish within this many seconds of the last fault
 
 
 class Fault(NamedTuple):
-    """What happens, when, to whom, for how long."""
+    """A fault's kind, start time, target and duration."""
 
     at_s: float
     kind: str
@@ -44,17 +43,17 @@ class Fault(NamedTuple):
 
 
 def gradient(x, shard, draw, memory):
-    """What a job makes of a model, with the same bits wherever it is computed."""
+    """Return a job's result, which is the same wherever it is computed."""
     return 0.25 * x + np.sin(1.0 + shard + 10.0 * draw + np.arange(D)) + 0.125 * memory
 
 
 def difference(x, shard, draw, sent):
-    """The compressed difference of that to what was sent."""
+    """Return the compressed difference between the result and what was already sent."""
     return TOP.compress(gradient(x, shard, draw, 0.0) - sent)
 
 
 class Run:
-    """The server's application: applies what arrives, hands out what comes next, keeps a log."""
+    """The server's application, which applies results, assigns jobs and keeps a log."""
 
     def __init__(self, n, target, kept):
         self.n, self.target, self.name = n, target, kept
@@ -63,7 +62,7 @@ class Run:
         self.sent = {}  # serial -> job
         self.kept = {}  # worker -> memory
         self.unaware = set(range(n))
-        self.applied = []  # (job, what its worker had kept, payload)
+        self.applied = []  # (job, worker state, payload)
         self.cancelled = set()
 
     def begin(self, hub, now_s):
@@ -93,7 +92,7 @@ class Run:
             assert np.isfinite(event.loss)
             memory = self.kept.get(event.worker, np.zeros((1, D)))
             update = event.payload
-            if self.name == SENT:  # nothing comes back but what was sent
+            if self.name == SENT:  # every result belongs to a job that was sent
                 assert not event.kept
                 self.kept[event.worker] = memory + update
                 update = self.kept[event.worker][0]
@@ -114,7 +113,7 @@ class Run:
             self.unaware.add(event.worker)
             mine = [job for _, job in sorted(self.sent.items()) if job.worker == event.worker]
             for job in mine:
-                if g.random() < 0.2:  # given up, as by a method that cancels
+                if g.random() < 0.2:  # as a method that cancels jobs would
                     del self.sent[job.serial]
                     hub.cancel(job, now_s)
                     self.cancelled.add(job.serial)
@@ -124,7 +123,7 @@ class Run:
 
 
 class Process:
-    """A worker: computes one job at a time."""
+    """A worker that computes one job at a time."""
 
     def __init__(self, world, node):
         world.nonces += 1
@@ -136,11 +135,7 @@ class Process:
 
 
 class World:
-    """One simulated run.
-
-    Args:
-        seed: of everything.
-    """
+    """One simulated run, fully determined by ``seed``."""
 
     def __init__(self, seed):
         g = self.g = random.Random(seed)
@@ -152,7 +147,7 @@ class World:
         self.compute_s = g.choice([0.01, 0.3, 2.0])
         wire.PIECE_BYTES = g.choice([20, PIECE_BYTES])  # half of the runs have large models
         self.nodes = [f"w{i}" for i in range(self.n + g.randint(0, 1))]
-        # Half of the runs have compressed updates, half of them arrays in frames of their own.
+        # Half of the runs compress updates, and half of those send arrays in separate frames.
         self.name = random.Random(seed + 0.5).choice(["memory", SENT])
         wire.INLINE_BYTES = random.Random(seed + 0.25).choice([0, INLINE_BYTES])
         self.kinds = kinds(X0, {self.name: np.zeros((1, D))})
@@ -160,14 +155,14 @@ class World:
         self.offsets = {node: g.uniform(0, 1e5) for node in [SERVER, *self.nodes]}
         self.blocked = set()  # (from, to)
         self.frozen = {}  # node -> until
-        self.links = {}  # id of a link -> what it had acknowledged
+        self.links = {}  # id of a channel -> its last acknowledged number
         self.happened = dict.fromkeys(("drop", "double", "kill", "server", "freeze", "cut"), 0)
         self.run, self.saved = Run(self.n, g.randint(20, 60), self.name), None
         self.incarnations = {}
         self.hub = None
         self.processes = {}
         self.seen = set()  # incarnations of members
-        self.totals = {}  # of hubs that are no more
+        self.totals = {}  # from earlier servers
 
     def plan(self):
         g, faults, at_s = self.g, [], 1.0
@@ -180,7 +175,7 @@ class World:
             faults.append(Fault(at_s, kind, node, g.choice([0.3, 1.2, 4.0, 10.0])))
         return faults
 
-    # -- The machinery ---------------------------------------------------------------------------
+    # -- The event loop ----------------------------------------------------------------------------
 
     def local_s(self, node):
         return self.now_s + self.offsets[node]
@@ -190,7 +185,7 @@ class World:
         heapq.heappush(self.events, (self.now_s + delay_s, self.count, node, call, args))
 
     def go(self):
-        """Events until the run is at its target."""
+        """Process events until the run reaches its target."""
         self.boot_server()
         for node in self.nodes:
             self.at(self.g.random(), node, self.boot, node)
@@ -250,10 +245,10 @@ class World:
         self.work(process)
         self.at(STEP_S, process.node, self.worker_tick, process)
 
-    # -- What processes do -----------------------------------------------------------------------
+    # -- Processes ---------------------------------------------------------------------------------
 
     def serve(self):
-        """The server's application hears what happened, and its post leaves."""
+        """Pass events to the server's application, and send its messages."""
         hub = self.hub
         while hub.events:
             events, hub.events = hub.events, []
@@ -305,7 +300,7 @@ class World:
         self.work(process)
 
     def garble(self, process):
-        """Bytes that mean nothing, sent by someone who is not part of the run."""
+        """Send random bytes from a client that is not part of the run."""
         before = self.run.x.tobytes()
         hub, now_s = self.hub, self.local_s(SERVER)
         hub.receive(b"nobody", None, [self.g.randbytes(self.g.randint(0, 40))], now_s)
@@ -358,7 +353,7 @@ class World:
             self.happened["freeze"] += 1
             self.frozen[node] = max(self.now_s + fault.for_s, self.frozen.get(node, 0.0))
             self.at(fault.for_s, None, self.thaw, node)
-        else:  # "clog" of some links; released in any order, since each has its own length
+        else:  # clog some links, each for its own duration
             self.happened["cut"] += 1
             both = {(node, SERVER), (SERVER, node)}
             ways = {"deaf": {(SERVER, node)}, "mute": {(node, SERVER)}}.get(kind, both)
@@ -377,23 +372,23 @@ class World:
 
     def check(self):
         hub, run, jobs = self.hub, self.run, self.hub.jobs
-        # I1: every job is accepted, taken back or out; every order is applied, given up or out.
+        # I1: every job is accepted, cancelled or outstanding, in the protocol and in the run.
         assert jobs.assigned == jobs.counts["accepted"] + jobs.counts["taken back"] + len(
             jobs.outstanding
         )
         assert run.serial == len(run.applied) + len(run.sent) + len(run.cancelled)
-        # I2: the number in the system is the concurrency.
+        # I2: the number of jobs in the system equals the concurrency.
         assert len(jobs.outstanding) <= len(run.sent) <= self.n
         # I5: the model is finite.
         assert np.isfinite(run.x).all()
         ends = [(s.link, s.node) for s in hub.members.values()]
         ends += [(p.spoke._link, p.node) for p in self.processes.values()]
         for link, _ in ends:
-            # I6: what a link passed on only grows.
+            # I6: a channel's delivered count never decreases.
             assert link.acknowledged >= self.links.get(id(link), (0, None))[0]
             self.links[id(link)] = link.acknowledged, link
             # I7: nothing grows without limit.
-            assert len(link._flight) <= WINDOW
+            assert len(link._in_flight) <= WINDOW
             assert link.held <= WINDOW
             assert len(link._queue) <= MAX_QUEUED
         for seat in hub.members.values():
@@ -404,7 +399,7 @@ class World:
             assert len(process.spoke.jobs) <= self.n
 
     def check_replay(self):
-        """I8: the applied updates, computed again without faults, make the same model."""
+        """I8: recomputing the applied updates without faults gives the same model."""
         serials = [job.serial for job, *_ in self.run.applied]
         assert len(set(serials)) == len(serials)  # nothing was applied twice
         x, sent = X0.copy(), {}
@@ -421,7 +416,7 @@ class World:
 
 
 def simulate(seed):
-    """One run; where it fails, the command that repeats it is told."""
+    """Perform one run. On failure, report the command that repeats it."""
     world = World(seed)
     try:
         return world.go()

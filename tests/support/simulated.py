@@ -1,6 +1,6 @@
-"""Gossip nodes under a network that delays, reorders, doubles and drops, and under faults.
+"""Gossip nodes under faults, on a network that delays, reorders, duplicates and drops messages.
 
-Everything comes from one seed: the same seed, the same bits.
+A seed determines the whole simulation bit for bit.
 """
 
 import copy
@@ -22,9 +22,9 @@ from offbeat.runtime.gossip.node.node import OPEN
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import Fleet
 
-MOST_EVENTS = 200_000  # of one run: beyond, it hangs
-AGAIN_S = 20.0  # between repetitions of what may not have arrived
-NOTICED_S = 5.0  # within which a fault is noticed, and its end
+MOST_EVENTS = 200_000  # a run with more events counts as hung
+AGAIN_S = 20.0  # interval between retransmissions
+NOTICED_S = 5.0  # the longest delay before a fault or its end is noticed
 
 
 def experiment(task, method, topology="ring", loss=0.0, mode=None, seed=0):
@@ -39,12 +39,12 @@ class Simulation:
     """All nodes of an experiment.
 
     Args:
-        experiment: whose.
-        seed: of everything that happens.
-        limit: rounds each node does.
-        drop, double: probabilities, of each message.
-        check: called with this and a node, after every event at that node.
-        start: ``[n, d]``, where the nodes begin, if not at one point.
+        experiment: The experiment to simulate.
+        seed: Seeds every random event.
+        limit: The number of rounds per node.
+        drop, double: The probabilities of dropping and of duplicating a message.
+        check: Called with the simulation and a node after every event at that node.
+        start: Initial models ``[n, d]``, if the nodes do not start at one point.
     """
 
     def __init__(self, experiment, seed, limit, drop=0.0, double=0.0, check=None, start=None):
@@ -53,8 +53,8 @@ class Simulation:
         self.drop, self.double, self.check = drop, double, check
         self.now, self.order, self.heap = 0.0, itertools.count(), []
         self.n = experiment.task.workers
-        self.cut = set()  # links that carry nothing
-        self.epoch = Counter()  # of each link: what is noticed is of the newest
+        self.cut = set()  # links that are cut
+        self.epoch = Counter()  # per link; only the newest change is noticed
         self.counts = Counter()
         self.nodes = {i: self._made(i, 0, False) for i in range(self.n)}
         self.dead = {}
@@ -87,9 +87,10 @@ class Simulation:
 
     @property
     def settled(self):
-        """Whether all is done and nothing under way that matters.
+        """Return whether all nodes have finished and no relevant message is in flight.
 
-        While a link is not open at both ends, one may have given back what the other has not.
+        While a link is open at only one end, one node may have undone exchanges that the other has
+        not.
         """
         if self.dead or self.cut or not all(node.is_paused for node in self.nodes.values()):
             return False
@@ -135,12 +136,12 @@ class Simulation:
     # -- Faults --------------------------------------------------------------------------------
 
     def _notice(self, i, j, epoch, what):
-        """A node is told of its neighbour, unless that is no longer so."""
+        """Notify a node about its neighbour, unless the news is out of date."""
         if i in self.nodes and self.epoch[frozenset((i, j))] == epoch:
             self._do(i, getattr(self.nodes[i], what)(j))
 
     def tell(self, i, j, what):
-        """Both ends notice, each in its time."""
+        """Notify both ends of a link, each after its own delay."""
         link = frozenset((i, j))
         self.epoch[link] += 1
         for one, other in ((i, j), (j, i)):
@@ -177,7 +178,7 @@ class Simulation:
                 self.tell(i, j, "up")
 
     def faults(self, count, until_s):
-        """Kills and cuts at random times, each of which ends."""
+        """Schedule temporary kills and cuts at random times."""
         for _ in range(count):
             at, lasts = self.rng.uniform(0, until_s), self.rng.exponential(until_s / 10)
             i, j = (int(k) for k in self.rng.choice(self.n, 2, replace=False))
@@ -199,7 +200,7 @@ def is_open(node, j):
 
 
 def copies_agree(simulation, i):
-    """At equal rounds, every copy is its owner's vector, bit for bit."""
+    """Check that at equal rounds every copy equals its owner's vector bit for bit."""
     node = simulation.nodes[i]
     for j, link in node.links.items():
         other = simulation.nodes.get(j)
@@ -224,7 +225,7 @@ def copies_agree(simulation, i):
 
 
 def sums_are_kept(simulation, i):
-    """What a node tracks is what it put in and what it took; rows of weights sum to 1."""
+    """Check that tracked values equal inputs plus exchanges, and that weight rows sum to 1."""
     method, node = simulation.experiment.algorithm, simulation.nodes[i]
     if node.joining or not node.begun:
         return
@@ -239,7 +240,7 @@ def sums_are_kept(simulation, i):
 
 
 def ends_agree(simulation, i):
-    """Where nothing is under way, both ends of a link know the same, and took the same."""
+    """Check that both ends of an idle link agree on its state and its exchanges."""
     node = simulation.nodes[i]
     for j, at in node.exchanges.items():
         other = simulation.nodes.get(j)
@@ -253,7 +254,7 @@ def ends_agree(simulation, i):
             continue
         if node.method.pushes:
             if at.phase is not IDLE or other.seen.get(i) != at.number - 1 or mine.mine:
-                continue  # nothing is known of what was under way when a link closed
+                continue  # messages in flight when a link closed are unaccounted for
             tables = [(node.node._out, other.node._back)]
         elif at.phase is not IDLE or back.phase is not IDLE or at.number != back.number:
             continue
@@ -270,7 +271,7 @@ def ends_agree(simulation, i):
 
 
 def moves_are_kept(simulation, i):
-    """What a node tracks, and has got, is what it put in and what it took."""
+    """Check that a node's tracked and received values equal its inputs plus its exchanges."""
     method, node = simulation.experiment.algorithm, simulation.nodes[i]
     if node.joining or not node.begun or "v" not in method.channels:
         return
@@ -282,6 +283,6 @@ def moves_are_kept(simulation, i):
 
 
 def put_in(node):
-    """What a node's tracked variable follows: its momentum, or its last gradient."""
+    """Return what a node's tracked variable follows: its momentum or its last gradient."""
     fields = node.node.fields()
     return fields["m"] if "m" in fields else fields["u"]

@@ -34,11 +34,11 @@ save_every_s = 0.1
 """
 PLAIN = "local-steps(sgd(lr=0.01), steps=10)"
 COMPRESSED = "compressed(topk(3), local-steps(momentum(lr=0.001), steps=10))"
-LIMIT_S = 90.0  # of anything that is waited for
+LIMIT_S = 90.0  # timeout for anything that a test waits for
 
 
 class Site:
-    """A server, its workers, and a way to ask how they are."""
+    """A server, its workers, and a way to request their status."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Site:
         task="quadratic(20, noise=0.3)",
         work=PLAIN,
         every=100,
-        seconds=0.001,  # of a gradient, emulated: who begins is not kept from the cores
+        seconds=0.001,  # emulated gradient time, which leaves the cores free for starting processes
     ):
         self.folder, self.stack, self.out = folder, stack, folder / "run"
         self.file = folder / "run.toml"
@@ -73,7 +73,7 @@ class Site:
     def start(self, *words, secure="as the site"):
         folder = self.keys if secure == "as the site" else secure
         option = ("--keys", str(folder)) if folder else ()
-        # A pipe only where ``Told`` reads it: whoever fills one that nobody reads stands still.
+        # Use a pipe only if ``Told`` reads it, because a full pipe blocks the process.
         said = self.folder / f"{len(self.processes)}.said"
         with said.open("w") as file:
             to = subprocess.PIPE if "--log" in words else file
@@ -97,7 +97,7 @@ class Site:
         return self.start("join", address or self.address, "--name", name)
 
     def ask(self):
-        """The server's own account; None where nobody answers."""
+        """Return the server's status, or None if it does not answer."""
         if self._ask is None:
             self._ask = self.stack.enter_context(asking(self.address, self.keys, "boss"))
         try:
@@ -106,7 +106,7 @@ class Site:
             return None
 
     def until(self, condition, process, limit_s=LIMIT_S):
-        """The server's account, once it meets ``condition``."""
+        """Wait until the server's status meets ``condition``, and return it."""
         end_s = time.monotonic() + limit_s
         while True:
             status = self.ask()
@@ -125,7 +125,7 @@ class Site:
 
 
 class Proxy:
-    """Passes bytes on, late if it is told to; keeps what went to the server; ends connections."""
+    """A TCP proxy that can delay bytes, record what goes to the server, and reset connections."""
 
     def __init__(self, address, stack, delay_s=0.0):
         self.to, self.delay_s = int(address.rsplit(":", 1)[1]), delay_s
@@ -221,7 +221,7 @@ def done(process, code=0, limit_s=LIMIT_S):
 
 
 def sound(site):
-    """A finished run: nothing was applied twice, and its replay ends with the same bits."""
+    """Check that a finished run applied nothing twice and replays bit for bit."""
     trace = api.read_trace(site.out / "trace.jsonl")
     jobs = [tuple(row) for row in trace[:, 1:3].astype(int).tolist()]
     assert len(set(jobs)) == len(jobs)

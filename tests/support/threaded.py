@@ -1,4 +1,4 @@
-"""Gossip in one process as actors have it: messages and reports come from other threads."""
+"""Gossip in one process, with messages and reports on separate threads as on Ray."""
 
 import queue
 import threading
@@ -10,7 +10,7 @@ from offbeat.runtime.gossip.node_loop import NodeLoop
 
 
 class Threaded(GossipBackend):
-    """A process is a node loop, a thread that brings its mail, one that takes its reports."""
+    """A backend whose "process" is a node loop, a delivery thread and a report thread."""
 
     def __init__(self, experiment, actors, watch_s):
         n = experiment.task.workers
@@ -63,7 +63,7 @@ class Threaded(GossipBackend):
 
 
 class Threads:
-    """The engine of it; ``loop`` is its last run."""
+    """An engine that uses ``Threaded``. ``loop`` is its latest run."""
 
     def __init__(self, actors=2, watch_s=0.1, carrier=Threaded, driver=GossipDriver):
         self.made = ENGINES["ray"]()

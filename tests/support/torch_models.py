@@ -25,7 +25,7 @@ def images(count=SAMPLES, seed=0):
 
 
 def tokens(count=SAMPLES, seed=0):
-    """Dicts as a tokenizer makes them, with padding whose labels are ignored."""
+    """Dicts in a tokenizer's format, with padding whose labels are ignored."""
     generator = torch.Generator().manual_seed(seed)
     samples = []
     for _ in range(count):

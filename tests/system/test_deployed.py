@@ -1,4 +1,4 @@
-"""Rendered scripts at work, on this machine; the cluster's programs are stand-ins on PATH."""
+"""Rendered deployment scripts, run on this machine with stubs for the cluster's programs."""
 
 import os
 import re
@@ -31,7 +31,7 @@ def until(what, most_s=WAIT_S):
 
 
 class Machine:
-    """Programs, a home folder, and the log in which the stand-in for offbeat writes."""
+    """Stub programs, a home folder, and the log that the offbeat stub writes."""
 
     def __init__(self, folder):
         self.bin, self.home, self.log = folder / "bin", folder / "home", folder / "log"
@@ -61,7 +61,7 @@ class Machine:
 def machine(tmp_path):
     made = Machine(tmp_path)
     yield made
-    for process in psutil.process_iter(["cwd"]):  # only what a test left running
+    for process in psutil.process_iter(["cwd"]):  # only processes that a test left running
         if (process.info["cwd"] or "").startswith(f"{made.home}/"):
             process.terminate()
 
@@ -75,13 +75,13 @@ def keep(tmp_path):
 
 
 @pytest.mark.parametrize("status", [0, 2, 3, 4, 7, 126, 127, 130])
-def test_what_would_not_get_better_is_not_tried_again(status, keep, machine):
+def test_permanent_failures_are_not_retried(status, keep, machine):
     code, _, said = machine.call(keep, "bash", "-c", f"exit {status}")
     assert (code, said) == (status, "")
 
 
 @pytest.mark.wide
-def test_what_dies_is_started_again(keep, machine, tmp_path):
+def test_a_process_that_dies_is_restarted(keep, machine, tmp_path):
     script = f"echo x >>{tmp_path}/tries; [ $(wc -l <{tmp_path}/tries) -ge 3 ] || kill -KILL $$"
     code, _, said = machine.call(keep, "bash", "-c", script)
     assert code == 0
@@ -92,7 +92,7 @@ def test_what_dies_is_started_again(keep, machine, tmp_path):
     ]
 
 
-def test_sigterm_is_handed_on_once_and_the_status_handed_back(keep, machine, tmp_path):
+def test_sigterm_is_forwarded_once_and_the_exit_status_returned(keep, machine, tmp_path):
     script = (
         f"trap 'echo t >>{tmp_path}/terms; exit 5' TERM; echo up >{tmp_path}/up; sleep 60 & wait"
     )
@@ -103,7 +103,7 @@ def test_sigterm_is_handed_on_once_and_the_status_handed_back(keep, machine, tmp
     assert (tmp_path / "terms").read_text() == "t\n"
 
 
-def test_what_does_not_leave_is_killed(keep, machine, tmp_path):
+def test_a_process_that_ignores_sigterm_is_killed(keep, machine, tmp_path):
     keep.write_text(keep.read_text().replace("patience_s=60", "patience_s=1"))
     script = f"trap '' TERM; echo $$ >{tmp_path}/pid; while :; do sleep 0.1; done"
     with subprocess.Popen([keep, "bash", "-c", script], env=machine.env) as process:
@@ -115,7 +115,7 @@ def test_what_does_not_leave_is_killed(keep, machine, tmp_path):
 
 # -- ssh -------------------------------------------------------------------------------------------
 
-# Runs the command here, in a home folder of the target's own, and notes whom it was for.
+# Runs the command locally in a home folder for the target, and logs the target.
 SSH = """#!/usr/bin/env bash
 while [[ $1 == -o ]]; do shift 2; done
 target=$1
@@ -178,7 +178,7 @@ def test_a_launch_from_keys_to_stop(launch, machine):
     assert machine.lines("^gpu1-1 started: (.*)") == [
         "join tcp://10.0.0.1:5555 --keys keys/gpu1-1 --name gpu1-1 --device cuda:1"
     ]
-    code, said, _ = call("start")  # again: nothing happens
+    code, said, _ = call("start")  # a second start does nothing
     assert code == 0
     assert len(re.findall("is already running, as", said)) == 4
     code, said, _ = call("status")
@@ -196,7 +196,8 @@ def test_a_launch_from_keys_to_stop(launch, machine):
     code, said, _ = call("stop")
     assert code == 0
     assert len(re.findall(": stopped", said)) == 4
-    assert machine.lines("^(.*) stopped")[-1] == "server"  # last: jobs are handed back to it
+    # The server stops last, so that jobs can be returned to it.
+    assert machine.lines("^(.*) stopped")[-1] == "server"
     assert len(machine.lines("stopped")) == 5
     code, said, _ = call("stop")
     assert code == 0
@@ -204,7 +205,7 @@ def test_a_launch_from_keys_to_stop(launch, machine):
     assert len(machine.lines("started: ")) == 5
 
 
-def test_what_is_pushed_again_replaces_what_was(launch, machine, tmp_path):
+def test_pushing_again_replaces_the_files(launch, machine, tmp_path):
     call = launch()
     assert call("keys")[0] == 0
     assert call("push")[::2] == (0, "")
@@ -219,14 +220,14 @@ def test_what_is_pushed_again_replaces_what_was(launch, machine, tmp_path):
     assert {path.name for path in run.iterdir()} == {"experiment.toml", "keep.sh", "keys", "run"}
 
 
-def test_a_program_that_is_not_there_is_said(launch, machine, tmp_path):
+def test_a_missing_program_is_reported(launch, machine, tmp_path):
     call = launch("server", "--offbeat", "~/offbeat/bin/offbeat", "--dir", "~/runs")
     machine.program("offbeat", deploying.STUB)
     assert [call(word)[0] for word in ("keys", "push")] == [0, 0]
     code, _, said = call("start", "cpu1")
     assert code == 1
     assert "cpu1: fd00::3 has no ~/offbeat/bin/offbeat; install offbeat there" in said
-    assert (machine.home / "fd00::3" / "runs" / "keys").is_dir()  # ~ is the home folder there
+    assert (machine.home / "fd00::3" / "runs" / "keys").is_dir()  # ~ is the remote home folder
     code, said, _ = call("logs", "cpu1")
     assert (code, said) == (0, "cpu1: no log yet\n")
 
@@ -259,7 +260,7 @@ def test_a_launch_over_a_mailbox_has_no_keys(launch, machine, tmp_path):
 
 
 @pytest.mark.wide
-def test_a_worker_that_dies_comes_back(launch, machine):
+def test_a_worker_that_dies_is_restarted(launch, machine):
     call = launch()
     assert [call(word)[0] for word in ("keys", "push", "start")] == [0, 0, 0]
     until(lambda: len(machine.lines("started: ")) == 4)
@@ -286,7 +287,7 @@ def _words(process):
 
 
 @pytest.mark.wide
-def test_what_a_killed_keeper_left_is_found_and_stopped(launch, machine):
+def test_a_process_left_by_a_killed_supervisor_is_found_and_stopped(launch, machine):
     call = launch()
     assert [call(word)[0] for word in ("keys", "push", "start")] == [0, 0, 0]
     until(lambda: len(machine.lines("started: ")) == 4)
@@ -300,7 +301,7 @@ def test_what_a_killed_keeper_left_is_found_and_stopped(launch, machine):
 
 
 @pytest.mark.wide
-def test_a_process_that_is_somebody_elses_is_left_alone(launch, machine):
+def test_an_unrelated_process_is_left_alone(launch, machine):
     call = launch()
     assert [call(word)[0] for word in ("keys", "push")] == [0, 0]
     there = machine.home / "fd00::3" / "offbeat-run"
@@ -315,7 +316,7 @@ def test_a_process_that_is_somebody_elses_is_left_alone(launch, machine):
     assert call("stop", "cpu1")[0] == 0
 
 
-def test_one_machine_that_cannot_be_reached(launch, machine, tmp_path):
+def test_an_unreachable_machine_is_reported(launch, machine, tmp_path):
     (tmp_path / "hosts.toml").write_text(deploying.HOSTS.replace("ops@gpu1", "ops@unreachable"))
     call = launch()
     assert call("keys")[0] == 0
@@ -335,7 +336,7 @@ def test_unknown_nodes_and_commands(launch):
     assert "start    start what is not running" in said
 
 
-# The program itself, over the loopback device.
+# The real program, over the loopback interface.
 REAL = {"server": ("serve", "join", "keys"), "peers": ("peer", "keys")}
 
 
@@ -373,7 +374,7 @@ speeds = "trace('{tmp_path}/times.csv')\"""",
     data = f'name = "logistic"\ndata = "{tmp_path}/a.svm"\n'
     call = launch(shape, text=text.replace(deploying.QUADRATIC, data))
     for name in read:
-        (tmp_path / name).unlink()  # they are brought
+        (tmp_path / name).unlink()  # they are fetched
     assert [call(word)[0] for word in ("keys", "push", "start")] == [0, 0, 0]
     runs = {"server": 4, "peers": 3}[shape]
     try:
@@ -388,7 +389,7 @@ speeds = "trace('{tmp_path}/times.csv')\"""",
 
 # -- Slurm -----------------------------------------------------------------------------------------
 
-# One machine with as many tasks as are asked for; signals reach all of them.
+# One machine that runs as many tasks as requested. Signals reach all of them.
 SRUN = """#!/usr/bin/env bash
 tasks=$SLURM_NTASKS
 while [[ $1 == --* ]]; do
@@ -442,7 +443,7 @@ def sbatch(machine, tmp_path):
 
 
 def port_of(local, each):
-    """The first port of a job with ``each`` of them on a machine."""
+    """Return the first port of a job that uses ``each`` ports per machine."""
     return render.FIRST_PORT + int(local.name.split("-")[1]) % (render.PORTS // each) * each
 
 
@@ -471,7 +472,7 @@ def test_a_slurm_job_runs_to_its_end_and_leaves_no_keys(shape, device, sbatch, m
 
 
 @pytest.mark.parametrize("shape", deploying.SHAPES)
-def test_a_slurm_job_passes_over_ports_that_are_taken(shape, sbatch, machine):
+def test_a_slurm_job_skips_ports_in_use(shape, sbatch, machine):
     first = port_of(Path(f"/tmp/offbeat-{10_000_000 + os.getpid()}-0"), 3)
     with ExitStack() as taken:
         for port in (first, first + 1):
@@ -487,7 +488,7 @@ def test_a_slurm_job_passes_over_ports_that_are_taken(shape, sbatch, machine):
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
-def test_a_slurm_job_at_its_limit_is_queued_again(device, sbatch, machine, tmp_path):
+def test_a_slurm_job_is_requeued_at_its_time_limit(device, sbatch, machine, tmp_path):
     process, local, _ = sbatch("server", "--device", device)
     until(lambda: len(machine.lines("started: ")) == 4)
     process.send_signal(signal.SIGUSR1)
@@ -499,11 +500,11 @@ def test_a_slurm_job_at_its_limit_is_queued_again(device, sbatch, machine, tmp_p
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
-def test_a_server_that_cannot_serve_ends_the_slurm_job(device, sbatch, machine, tmp_path):
+def test_a_server_that_cannot_start_ends_the_slurm_job(device, sbatch, machine, tmp_path):
     process, local, _ = sbatch("server", "--device", device, STUB_CODE_server="2")
     said = process.communicate(timeout=60)[0]
     assert process.returncode != 0, said
-    assert not (tmp_path / "scontrol").exists()  # it is not queued again
+    assert not (tmp_path / "scontrol").exists()  # it is not requeued
     if device == "cpu":
         assert (tmp_path / "scancel").read_text().startswith(local.name.split("-")[1] + ".")
     assert not local.exists()
@@ -512,7 +513,7 @@ def test_a_server_that_cannot_serve_ends_the_slurm_job(device, sbatch, machine, 
 # -- systemd, Kubernetes, Compose ------------------------------------------------------------------
 
 
-def test_units_are_installed_on_the_hosts_they_are_for(machine, tmp_path, monkeypatch):
+def test_units_are_installed_on_their_own_hosts(machine, tmp_path, monkeypatch):
     temporary = tmp_path / "temporary"
     temporary.mkdir()
     machine.env["TMPDIR"] = str(temporary)
@@ -521,12 +522,12 @@ def test_units_are_installed_on_the_hosts_they_are_for(machine, tmp_path, monkey
     for name in ("install", "systemctl", "useradd"):
         machine.program(name, f'#!/bin/sh\necho {name} "$@" >>{tmp_path}/done\n')
     program = str(machine.bin / "offbeat")
-    monkeypatch.setattr(render, "HIDDEN", ("/home/",))  # of which this is none
+    monkeypatch.setattr(render, "HIDDEN", ("/home/",))  # this machine is not one of them
     out = deploying.deploy(tmp_path, "systemd", "server", "--offbeat", program)
     code, _, told = machine.call(out / "push.sh")
     assert (code, told) == (2, "server: has no keys; make them first: ./keys.sh\n")
     assert machine.call(out / "keys.sh")[0] == 0
-    mine = machine.home / "10.0.0.1" / "offbeat-run"  # where the ssh launcher has its runs
+    mine = machine.home / "10.0.0.1" / "offbeat-run"  # where the ssh launcher keeps its runs
     mine.mkdir(parents=True)
     code, said, told = machine.call(out / "push.sh")
     assert code == 0, told
@@ -542,7 +543,7 @@ def test_units_are_installed_on_the_hosts_they_are_for(machine, tmp_path, monkey
     )
     assert private == [(f"keys/{node}/{node}.key_secret", node) for node in NODES]
     assert mine.is_dir()
-    assert not list(temporary.iterdir())  # what was brought was removed
+    assert not list(temporary.iterdir())  # the uploaded files were removed
     machine.program("sudo", "#!/bin/sh\nexit 1\n")
     assert machine.call(out / "push.sh")[0] == 1
     assert not list(temporary.iterdir())
@@ -551,7 +552,7 @@ def test_units_are_installed_on_the_hosts_they_are_for(machine, tmp_path, monkey
 
 
 @pytest.mark.parametrize("shape", deploying.SHAPES)
-def test_secrets_are_applied_before_what_needs_them(shape, machine, tmp_path):
+def test_secrets_are_applied_before_their_users(shape, machine, tmp_path):
     real = shutil.which("kubectl")
     if real is None:
         pytest.skip("kubectl is not installed")
@@ -597,7 +598,7 @@ def stay(tmp_path):
     ), done
 
 
-def test_a_pod_that_is_done_stays_until_it_is_stopped(stay, machine):
+def test_a_finished_pod_stays_until_it_is_stopped(stay, machine):
     script, done = stay
     with subprocess.Popen([script, "true"], env=machine.env, stdout=subprocess.DEVNULL) as process:
         until(done.exists)
@@ -606,7 +607,7 @@ def test_a_pod_that_is_done_stays_until_it_is_stopped(stay, machine):
         assert process.wait(WAIT_S) == 0
 
 
-def test_a_pod_that_fails_or_is_stopped_says_so(stay, machine):
+def test_a_pod_reports_that_it_failed_or_was_stopped(stay, machine):
     script, done = stay
     assert machine.call(script, "sh", "-c", "exit 6")[0] == 6
     command = "trap 'kill $! 2>&1; exit 130' TERM; kill -TERM $PPID; sleep 60 >&- 2>&- & wait"

@@ -1,7 +1,7 @@
-"""Devices of workers that are elsewhere.
+"""Devices of remote workers.
 
-"cpu:0" has torch do what it would on a GPU.  AdamW shows that it was so: torch's square roots are
-not numpy's to the last bit.
+"cpu:0" makes torch take the same code path as on a GPU. AdamW reveals which path ran, because
+torch's square roots differ from NumPy's in the last bit.
 """
 
 import socket
@@ -22,7 +22,7 @@ RUN = {
     "fleet": "2 1..2",
     "stop": {"gradients": 12},
 }
-LIMIT_S = 180.0  # of a process
+LIMIT_S = 180.0  # per process
 FILE = """
 task = {task}
 algorithm = "delayed-nesterov"
@@ -42,7 +42,7 @@ def free():
 
 
 def on_the_device(x):
-    """Whether the run that ended in ``x`` was computed there."""
+    """Return whether the run that ended at ``x`` was computed on the torch device."""
     there = offbeat.run(**(RUN | {"task": {**TASK, "device": "cpu:0"}})).x
     assert not np.array_equal(there, offbeat.run(**RUN).x)
     return np.array_equal(x, there)
@@ -67,7 +67,7 @@ def test_workers_that_join_with_a_device(tmp_path):
 
 
 @pytest.mark.wide
-def test_a_device_that_no_worker_can_have(tmp_path):
+def test_an_unavailable_device_is_refused(tmp_path):
     address = free()
     (tmp_path / "a.toml").write_text(FILE.format(task='"quadratic(5)"', address=address))
     server = start("serve", str(tmp_path / "a.toml"), "--out", str(tmp_path / "run"))

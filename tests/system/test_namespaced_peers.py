@@ -1,5 +1,6 @@
-"""Gossip between hosts: ``offbeat peer`` in namespaces of their own, with keys, and what befalls
-the network.  Each test proves that the fault happened.
+"""Gossip under network faults, with each ``offbeat peer`` in its own namespace and with keys.
+
+Each test also checks that its fault happened.
 """
 
 import subprocess
@@ -21,7 +22,7 @@ pytestmark = needed
 
 
 class Wide(Ring):
-    """A ring with every peer on a host of its own."""
+    """A ring with each peer on its own host."""
 
     def __init__(self, table, folder, suspect_after_s=SUSPECT_S):
         self.stack = ExitStack()
@@ -48,7 +49,7 @@ class Wide(Ring):
         return self
 
     def begun(self, i, host, folder, *more):
-        """A process that speaks as node ``i``, on ``host``."""
+        """Start a process as node ``i`` on ``host``."""
         words = [
             *("peer", str(self.folder / "run.toml"), "--hosts", str(self.folder / "hosts.toml")),
             *("--node", self.names[i], "--keys", str(self.folder / "keys" / self.names[i])),
@@ -67,10 +68,10 @@ class Wide(Ring):
         return [p.wait(until_s - time.monotonic()) for p in self.processes.values()]
 
     def ask(self, i):
-        """From its own host, as one of its neighbours."""
+        """Request a peer's status from its own host, using a neighbour's key."""
         if i not in self._asks:
             name, other = self.names[i - 1], self.names[i]
-            with self.net[i].entered():  # as do the threads of its sockets
+            with self.net[i].entered():  # the sockets' threads also run in the namespace
                 of = asking(self.seats[i][1], self.folder / "keys" / name, name, other)
                 self._asks[i] = self.stack.enter_context(of)
         return self._asks[i]()
@@ -79,14 +80,14 @@ class Wide(Ring):
         return [self.round(i) for i in range(4)]
 
     def begun_all(self, rounds=5):
-        """All have done so many rounds."""
+        """Wait until all peers have done some rounds."""
         self.await_(lambda: self.begins() and min(self.rounds()) >= rounds)
 
     def begins(self):
         return all((self.folder / name / "experiment.toml").exists() for name in self.names)
 
     def goes_on(self, rounds=10):
-        """All do so many rounds more."""
+        """Wait until all peers have done some more rounds."""
         before = self.rounds()
         self.await_(
             lambda: all(b - a >= rounds for a, b in zip(before, self.rounds(), strict=True))
@@ -100,14 +101,14 @@ class Wide(Ring):
 
 
 def equal(ring, of):
-    """Nobody was given up, and the models are those of the virtual clock."""
+    """Check that no peer was given up and that the models match the virtual run."""
     assert not [row for i in range(4) for row in ring.events(i, "down")]
     np.testing.assert_allclose(ring.mean(), offbeat.run(**of).x, rtol=0, atol=1e-12)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("percent", [2, 20])
-def test_packets_are_lost(tmp_path, percent):
+def test_peers_survive_packet_loss(tmp_path, percent):
     of = table(40)
     with Wide(of, tmp_path, suspect_after_s=10.0) as ring:
         for i in range(4):
@@ -118,13 +119,13 @@ def test_packets_are_lost(tmp_path, percent):
 
 
 @pytest.mark.wide
-def test_the_graph_is_cut_in_two_and_heals(tmp_path):
+def test_a_partitioned_graph_heals(tmp_path):
     steps = 300
     with Wide(table(steps, seconds=0.02), tmp_path) as ring:
         ring.start().begun_all()
         ring.net.cut([0, 1], [2, 3])
         ring.await_(lambda: all(ring.events(i, "down") for i in range(4)))
-        ring.goes_on()  # each half by itself
+        ring.goes_on()  # each half continues alone
         assert ring.hits() > 0
         ring.net.heal()
         assert ring.join() == [0] * 4
@@ -136,14 +137,14 @@ def test_the_graph_is_cut_in_two_and_heals(tmp_path):
 
 
 def spread(ring):
-    """Of the models around their mean."""
+    """Return the spread of the models around their mean."""
     x = np.array([ring.state(i)["x"] for i in range(4)])
     return np.square(x - x.mean(axis=0)).sum() / 4
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("way", ["in", "out"])
-def test_a_peer_is_heard_or_hears_alone(tmp_path, way):
+def test_peers_survive_a_one_way_partition(tmp_path, way):
     steps = 300
     with Wide(table(steps, seconds=0.02), tmp_path) as ring:
         ring.start().begun_all()
@@ -172,7 +173,7 @@ def test_a_second_process_of_a_node_on_another_host_is_refused(tmp_path):
 
 
 @pytest.mark.wide
-def test_connections_are_reset(tmp_path):
+def test_peers_survive_connection_resets(tmp_path):
     of = table(100, seconds=0.02)
     with Wide(of, tmp_path, suspect_after_s=4.0) as ring:
         ring.start().begun_all()
@@ -186,9 +187,9 @@ def test_connections_are_reset(tmp_path):
 
 
 @pytest.mark.soak
-def test_links_come_and_go_every_second(tmp_path):
+def test_peers_survive_links_that_flap_every_second(tmp_path):
     steps = 4000
-    # Above 0.6 a cut of a second may pass unseen; below, a busy machine is taken for a cut.
+    # Above 0.6, a one-second cut can go unnoticed. Below it, machine load looks like a cut.
     with Wide(table(steps, seconds=0.02), tmp_path, suspect_after_s=0.6) as ring:
         ring.start().begun_all()
         opened = [psutil.Process(p.pid).num_fds() for p in ring.processes.values()]
@@ -201,7 +202,7 @@ def test_links_come_and_go_every_second(tmp_path):
         ring.goes_on()
         for most, p in zip(opened, ring.processes.values(), strict=True):
             ring.await_(lambda: psutil.Process(p.pid).num_fds() <= most + 4)  # noqa: B023
-        assert all(p.poll() is None for p in ring.processes.values())  # who has ended has none
+        assert all(p.poll() is None for p in ring.processes.values())  # a finished peer has none
         for i in range(4):
             assert 0 < len(ring.events(i, "down")) <= 30
         assert ring.join(limit_s=180.0) == [0] * 4
@@ -212,8 +213,8 @@ def test_links_come_and_go_every_second(tmp_path):
 @pytest.mark.parametrize(
     ("rate", "dim", "suspect_after_s"), [("1mbit", 2**16, 3.0), ("8mbit", 250_000, 1.0)]
 )
-def test_a_narrow_line_kills_nobody(tmp_path, rate, dim, suspect_after_s):
-    """Models of 0.5 and 2 MB, of which a round takes many seconds."""
+def test_a_slow_link_causes_no_false_failures(tmp_path, rate, dim, suspect_after_s):
+    """With models of 0.5 and 2 MB, a round takes many seconds."""
     of = table(3, "dsgd(lr=0.1)", task=f"quadratic({dim}, noise=0.1, workers=4)")
     with Wide(of, tmp_path, suspect_after_s) as ring:
         for i in range(4):

@@ -1,5 +1,6 @@
-"""Network faults between hosts: servers and workers, and peers, in namespaces of their own, with
-keys.  Each test proves that the fault happened: nftables count what they drop, tbf what it held up.
+"""Server runs under network faults, with each process in its own namespace and with keys.
+
+Each test also checks that its fault happened: nftables counts drops, and tbf counts delays.
 """
 
 import socket
@@ -49,7 +50,7 @@ class Wide(Site):
             return super().serve(*words)
 
     def ask(self):
-        with self.net[0].entered():  # from the server's own host, which no fault is in the way of
+        with self.net[0].entered():  # from the server's own host, which faults do not affect
             return super().ask()
 
     def until(self, condition, process=None, limit_s=LIMIT_S):
@@ -59,12 +60,12 @@ class Wide(Site):
         return self.until(here(len(self.workers)))
 
     def goes_on(self, jobs=20):
-        """So many more results come in."""
+        """Wait for some more results."""
         before = self.ask()["jobs"]
         return self.until(lambda status: status["jobs"] >= before + jobs)
 
     def goes_on_for_all(self, jobs=5):
-        """So many more results of every worker come in."""
+        """Wait for some more results from every worker."""
         before = {row["node"]: row["jobs"] for row in self.all_here()["workers"]}
         return self.until(
             lambda status: (
@@ -74,19 +75,19 @@ class Wide(Site):
         )
 
     def ends(self):
-        """End the run: it is sound, and all workers lived to hear of it."""
+        """End the run, and check that it is consistent and that all workers heard of the end."""
         assert all(worker.poll() is None for worker in self.workers)
         return self.stopped(self.server)
 
 
 def state(status, node):
-    """Of a worker: None where it is not there."""
+    """Return a worker's state, or None if it is not connected."""
     return {row["node"]: row["state"] for row in status["workers"]}.get(node)
 
 
 @pytest.mark.wide
 @pytest.mark.parametrize("percent", [pytest.param(2, marks=pytest.mark.soak), 20])
-def test_packets_are_lost(tmp_path, stack, net, percent):
+def test_a_run_survives_packet_loss(tmp_path, stack, net, percent):
     for way in ("in", "out"):
         net[0].fault(way, f"numgen random mod 100 < {percent}")
     site = Wide(tmp_path, stack, net, steps=150)
@@ -98,7 +99,7 @@ def test_packets_are_lost(tmp_path, stack, net, percent):
 
 
 @pytest.mark.wide
-def test_a_server_and_a_worker_are_parted_and_meet_again(tmp_path, stack, net):
+def test_a_partitioned_worker_rejoins(tmp_path, stack, net):
     site = Wide(tmp_path, stack, net)
     site.all_here()
     net.cut([0], [1])
@@ -114,8 +115,8 @@ def test_a_server_and_a_worker_are_parted_and_meet_again(tmp_path, stack, net):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("way", ["in", "out"])
-def test_a_worker_is_heard_or_hears_alone(tmp_path, stack, net, way):
-    """Without acknowledgements a TCP connection carries nothing for long, either way."""
+def test_a_run_survives_a_one_way_partition(tmp_path, stack, net, way):
+    """Without acknowledgements, TCP soon stops carrying data in either direction."""
     site = Wide(tmp_path, stack, net)
     site.all_here()
     net[1].fault(way)
@@ -130,7 +131,7 @@ def test_a_worker_is_heard_or_hears_alone(tmp_path, stack, net, way):
 
 
 @pytest.mark.wide
-def test_connections_are_reset(tmp_path, stack, net):
+def test_a_run_survives_connection_resets(tmp_path, stack, net):
     site = Wide(tmp_path, stack, net)
     for _ in range(3):
         site.all_here()
@@ -144,7 +145,7 @@ def test_connections_are_reset(tmp_path, stack, net):
 
 
 @pytest.mark.soak
-def test_a_link_comes_and_goes_every_second(tmp_path, stack, net):
+def test_a_run_survives_a_link_that_flaps_every_second(tmp_path, stack, net):
     site = Wide(tmp_path, stack, net)
     site.all_here()
     server = psutil.Process(site.server.pid)
@@ -163,8 +164,8 @@ def test_a_link_comes_and_goes_every_second(tmp_path, stack, net):
 
 
 @pytest.mark.soak
-def test_a_long_partition_heals_at_once(tmp_path, stack, net):
-    """What tries to connect meanwhile does not wait as long again."""
+def test_a_long_partition_heals_promptly(tmp_path, stack, net):
+    """The reconnection delay must not grow with the length of the partition."""
     site = Wide(tmp_path, stack, net, seconds=0.02)
     site.all_here()
     net.cut([0], [1])
@@ -180,8 +181,8 @@ def test_a_long_partition_heals_at_once(tmp_path, stack, net):
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("rate", "dim"), [("1mbit", 2**16), ("8mbit", 250_000)])
-def test_a_narrow_line_kills_nobody(tmp_path, stack, net, rate, dim):
-    """Models of 0.5 and 2 MB, each of which takes seconds."""
+def test_a_slow_link_causes_no_false_failures(tmp_path, stack, net, rate, dim):
+    """Models of 0.5 and 2 MB each take seconds to transfer."""
     for host in (1, 2):
         net[host].limit(rate)
     task = f"quadratic({dim}, noise=0.3, workers=3)"
@@ -189,7 +190,7 @@ def test_a_narrow_line_kills_nobody(tmp_path, stack, net, rate, dim):
     status = site.all_here()
     assert min(net[1].held_up, net[2].held_up) > 100
     assert status["counts"].get("gone", 0) == 0
-    assert status["resends"] == 0  # nothing was repeated that was on its way
+    assert status["resends"] == 0  # nothing in flight was retransmitted
     site.ends()
 
 
@@ -205,7 +206,7 @@ with offbeat.join({address!r}, model, steps, name={name!r}, keys={keys!r}) as ru
 
 
 class Loop(Wide):
-    """A training loop of its own, whose model is ``dim`` numbers of four bytes."""
+    """A training loop whose model has ``dim`` four-byte values."""
 
     dim = 2**18
 
@@ -217,8 +218,8 @@ class Loop(Wide):
 
 
 @pytest.mark.wide
-def test_a_narrow_line_keeps_no_loop_from_its_run(tmp_path, stack):
-    """A piece of its model takes longer than a silence that is borne."""
+def test_a_training_loop_can_join_over_a_slow_link(tmp_path, stack):
+    """One chunk of its model takes longer than the silence timeout."""
     net = stack.enter_context(Net(2))
     net[1].limit("4mbit")
     site = Loop(tmp_path, stack, net, task=f"external({Loop.dim})", work="own-loop(steps=2)")
@@ -229,7 +230,7 @@ def test_a_narrow_line_keeps_no_loop_from_its_run(tmp_path, stack):
 
 
 @pytest.mark.soak
-def test_a_worker_that_reads_slowly_is_in_nobodys_way(tmp_path, stack, net):
+def test_a_slow_reader_blocks_nobody(tmp_path, stack, net):
     task = f"quadratic({2**16}, noise=0.3, workers=3)"
     site = Wide(tmp_path, stack, net, task=task, work=ONE_STEP, every=10_000)
     site.all_here()
@@ -252,7 +253,7 @@ def test_five_hundred_silent_connections_from_another_host(tmp_path, stack, net)
     for one in silent:
         stack.callback(one.close)
     end_s = time.monotonic() + 10.0
-    for one in silent:  # each is ended by the server
+    for one in silent:  # the server closes each one
         one.settimeout(max(0.01, end_s - time.monotonic()))
         while one.recv(4096):
             pass
@@ -272,11 +273,11 @@ def tired(self, orders):
 Runner.compute = tired
 worker.Worker({address!r}, {name!r}, Path({keys!r})).run()
 """
-MBIT = 125_000 * 1448 / (1514 + 33)  # bytes a second, but for headers and acknowledgements
+MBIT = 125_000 * 1448 / (1514 + 33)  # bytes per second, excluding headers and acknowledgements
 
 
 class Unequal(Wide):
-    """Workers that take so many ``seconds`` a job."""
+    """Workers with the given ``seconds`` per job."""
 
     seconds = 0.3, 0.2, 0.5
 
@@ -290,7 +291,7 @@ class Unequal(Wide):
 
 @pytest.mark.soak
 def test_emulated_links_take_as_long_as_real_ones(tmp_path, stack):
-    """A hundred updates of 256 KiB, over unequal lines and the server's port, which all share."""
+    """A hundred 256 KiB updates travel over unequal links and the server's shared port."""
     net, rates, port = stack.enter_context(Net(4)), [16, 8, 4], 12
     for host, rate in enumerate([port, *rates]):
         net[host].limit(f"{rate}mbit")

@@ -1,4 +1,4 @@
-"""Servers and workers as real processes, and what befalls them; each test proves that it did."""
+"""Servers and workers as real processes under faults. Each test checks that its fault happened."""
 
 import json
 import os
@@ -109,7 +109,7 @@ def test_a_worker_dies_while_it_sends(tmp_path, stack, how):
 
 
 @pytest.mark.wide
-def test_a_worker_sleeps_for_longer_than_anyone_waits(tmp_path, stack):
+def test_a_worker_stalls_for_longer_than_every_timeout(tmp_path, stack):
     site = Site(tmp_path, stack)
     server = site.serve("--processes", "3")
     status = site.until(here(3), server)
@@ -118,7 +118,7 @@ def test_a_worker_sleeps_for_longer_than_anyone_waits(tmp_path, stack):
     status = site.until(lambda s: len(s["workers"]) == 2, server)
     assert status["counts"]["gone"] == 1
     assert sleeper not in [pid(row) for row in status["workers"]]
-    before = status["jobs"]  # nobody waits for who does not read
+    before = status["jobs"]  # a worker that does not read blocks nobody
     site.until(lambda s: s["jobs"] > before + 50, server)
     os.kill(sleeper, signal.SIGCONT)
     status = site.until(here(3), server)
@@ -154,7 +154,7 @@ def test_the_server_is_killed_and_comes_back(tmp_path, stack, work):
 
 
 @pytest.mark.wide
-def test_nothing_is_left_of_a_server_that_is_killed(tmp_path, stack):
+def test_a_killed_server_leaves_no_processes(tmp_path, stack):
     site = Site(tmp_path, stack)
     server = site.serve("--processes", "2")
     status = site.until(here(2), server)
@@ -183,12 +183,12 @@ def test_two_servers_on_one_folder(tmp_path, stack):
     assert "another server runs it" in done(other, code=3)
     assert site.ask()["incarnation"] == 1
     taken = json.loads((site.out / "server.json").read_text()) | {"incarnation": 7}
-    # From where locks do not reach, and at once, as a server does it.
+    # Take over immediately, as a server on a host without shared locks would.
     checkpoint.write_whole(site.out / "server.json", json.dumps(taken).encode())
     assert "another server has taken this run over" in done(first, code=3)
 
 
-def test_nobody_comes(tmp_path, stack):
+def test_a_run_without_workers_times_out(tmp_path, stack):
     site = Site(tmp_path, stack)
     out = done(site.serve("--max-idle-s", "1"), code=5)
     assert "no worker has been connected for 1 s" in out
@@ -196,13 +196,14 @@ def test_nobody_comes(tmp_path, stack):
 
 
 @pytest.mark.wide
-def test_a_server_that_waits_for_workers_takes_no_time(tmp_path, stack):
+def test_an_idle_server_uses_little_cpu(tmp_path, stack):
     site = Site(tmp_path, stack)
     server = site.serve()
     site.until(lambda s: True, server)
     process = psutil.Process(server.pid)
     spent_s = []
-    time.sleep(sockets.HANDSHAKE_MS / 1000)  # so long its guard looks often at who has just asked
+    # The limiter polls rapidly for this long after a new connection.
+    time.sleep(sockets.HANDSHAKE_MS / 1000)
     for _ in range(3):
         before = process.cpu_times()
         time.sleep(2.0)
@@ -235,7 +236,7 @@ worker.Worker({address!r}, "hungry").run()
 
 @pytest.mark.wide
 def test_a_worker_runs_out_of_memory(tmp_path, stack):
-    """The system refuses it what its job needs; it is told, and the job is done again."""
+    """The allocation fails, the failure is reported, and the job is retried."""
     site = Site(tmp_path, stack)
     server = site.serve("--log", "json")
     told = Told(server)
@@ -269,8 +270,8 @@ worker.Worker({address!r}, "stuck").run()
 
 
 @pytest.mark.wide
-def test_a_call_that_lets_nothing_else_run_costs_its_job(tmp_path, stack):
-    """Its process cannot say that it is alive; it is taken back once it can."""
+def test_a_call_that_holds_the_gil_loses_its_job(tmp_path, stack):
+    """The process cannot send heartbeats. It is readmitted once it can."""
     site = Site(tmp_path, stack)
     server = site.serve("--suspect-after-s", "0.4")
     code = STUCK.format(address=site.address)
@@ -284,7 +285,7 @@ def test_a_call_that_lets_nothing_else_run_costs_its_job(tmp_path, stack):
 
 
 @pytest.mark.wide
-def test_a_worker_gives_up_where_the_server_was_killed(tmp_path, stack):
+def test_a_worker_gives_up_on_a_killed_server(tmp_path, stack):
     site = Site(tmp_path, stack)
     server = site.serve()
     worker = site.start("join", site.address, "--name", "guest", "--max-wait-s", "2")
@@ -295,7 +296,7 @@ def test_a_worker_gives_up_where_the_server_was_killed(tmp_path, stack):
 
 @pytest.mark.wide
 def test_without_standard_streams(tmp_path, stack):
-    """As under a daemon that closes them: no socket may take their numbers."""
+    """A daemon may close them, and no socket must then take their descriptors."""
     site = Site(tmp_path, stack)
 
     def close():
@@ -359,12 +360,11 @@ def test_a_worker_is_asked_to_leave_while_it_builds_its_task(tmp_path, stack):
 
 
 @pytest.mark.soak
-def test_a_worker_that_computes_hears_later_that_the_run_is_over(tmp_path, stack):
-    """The run ends in the midst of its first job, which takes longer than a goodbye to others.
+def test_a_busy_worker_learns_later_that_the_run_is_over(tmp_path, stack):
+    """The run ends during the worker's first job, which outlasts the server's usual goodbye.
 
-    It lasts longer than a worker waits before it looks for a server again.
-
-    So does one that waits for its place, and was never a member.
+    The job also outlasts the worker's reconnection delay. A second worker, which is waiting for a
+    slot and was never a member, must learn of the end as well.
     """
     site = Site(tmp_path, stack)
     site.file.write_text(site.file.read_text().replace("steps=10)", "steps=250000)"))
@@ -373,10 +373,11 @@ def test_a_worker_that_computes_hears_later_that_the_run_is_over(tmp_path, stack
         assert all(worker.poll() is None for worker in workers)
         time.sleep(0.05)
     done(site.serve("--set", "stop.seconds=8", "--set", "fleet=1 real"))
-    for worker in workers:  # one makes its job to the end, however slow the machine is
+    for worker in workers:  # one finishes its job, however slow the machine is
         done(worker, limit_s=5 * LIMIT_S)
     rows = [json.loads(line) for line in (site.out / "trace.jsonl").read_text().splitlines()]
-    assert len([row for row in rows if isinstance(row, list)]) == 1  # the heads: no job was done
+    # Only headers: no job was completed.
+    assert len([row for row in rows if isinstance(row, list)]) == 1
 
 
 @pytest.mark.wide
@@ -388,8 +389,10 @@ def test_a_worker_that_computes_hears_later_that_the_run_is_over(tmp_path, stack
         ("topk(2)", "'econtrol'"),
     ],
 )
-def test_the_virtual_clock_does_not_notice(tmp_path, stack, compressor, feedback):
-    """A worker killed in mid-run: the same bits as in one process."""
+def test_a_killed_worker_changes_nothing_under_the_virtual_clock(
+    tmp_path, stack, compressor, feedback
+):
+    """The result is bit-identical to a run in one process."""
     work = "local-steps(momentum, steps=100)"
     work = f"compressed({compressor}, {work}, feedback={feedback})" if compressor else work
     options = {"stop": {"steps": 400}, "seed": 4, "work": work}
@@ -422,15 +425,15 @@ offbeat.run(*{parts!r}, **{options!r}, folder={str(tmp_path / "run")!r}, clock="
 
 
 @pytest.mark.wide
-def test_the_bytes_that_are_told_are_those_on_the_wire(monkeypatch):
-    sizes, take = {}, ServerProtocol._take
+def test_reported_bytes_match_the_bytes_on_the_wire(monkeypatch):
+    sizes, take = {}, ServerProtocol._dispatch
 
     def taken(self, address, node, message, now_s):
-        for update in message.head.arrays:  # of one that is sent again, one counts
+        for update in message.head.arrays:  # a retransmitted update counts once
             sizes[bytes(update.data)] = len(update.data)
         take(self, address, node, message, now_s)
 
-    monkeypatch.setattr(ServerProtocol, "_take", taken)
+    monkeypatch.setattr(ServerProtocol, "_dispatch", taken)
     options = {"work": "compressed(topk(10))", "stop": {"steps": 200}, "evaluate": {"steps": 200}}
     task = "quadratic(1000, noise=0.3)"
     result = offbeat.run(task, "pure(lr=0.01)", "3 real", engine="zmq", **options)
@@ -450,15 +453,15 @@ cli.main()
 
 
 def faked():
-    """How to shift the clock of a process with libfaketime; None: it is not here."""
+    """Return how to shift a process's clock with libfaketime, or None if it is not installed."""
     places = Path("/usr/lib").glob("*/faketime/libfaketime.so.1")
     return next(({"LD_PRELOAD": str(place)} for place in places), None)
 
 
 @pytest.mark.wide
 @pytest.mark.parametrize("how", ["in the process", "libfaketime"])
-def test_clocks_jump_and_differ(tmp_path, stack, how):
-    """Wall clocks by hours, at both ends; nobody is suspected and nothing is lost."""
+def test_a_run_survives_wall_clock_jumps(tmp_path, stack, how):
+    """Both clocks jump by hours. No worker is suspected and nothing is lost."""
     site = Site(tmp_path, stack, steps=300)
     if how == "libfaketime":
         if (shift := faked()) is None:
@@ -487,11 +490,11 @@ def test_clocks_jump_and_differ(tmp_path, stack, how):
     assert sound(site)["step"] == 300
 
 
-# -- What lies between them -----------------------------------------------------------------------
+# -- Network faults --------------------------------------------------------------------------------
 
 
 @pytest.mark.soak
-def test_connections_are_reset_again_and_again(tmp_path, stack):
+def test_a_run_survives_repeated_connection_resets(tmp_path, stack):
     site = Site(tmp_path, stack)
     server = site.serve()
     proxy = Proxy(site.address, stack)
@@ -503,12 +506,13 @@ def test_connections_are_reset_again_and_again(tmp_path, stack):
         status = site.until(lambda s: s["jobs"] > jobs + 20, server)  # noqa: B023
     assert proxy.cuts >= 16
     assert all(worker.poll() is None for worker in workers)
-    assert status["resends"] + status["counts"].get("gone", 0) > 0  # something was lost, and mended
+    # Something was lost and retransmitted.
+    assert status["resends"] + status["counts"].get("gone", 0) > 0
     site.stopped(server)
 
 
 @pytest.mark.soak
-def test_a_slow_network_kills_nobody(tmp_path, stack):
+def test_a_slow_network_causes_no_false_failures(tmp_path, stack):
     site = Site(tmp_path, stack)
     server = site.serve()
     site.join("far", Proxy(site.address, stack, delay_s=0.2).address)
@@ -517,8 +521,8 @@ def test_a_slow_network_kills_nobody(tmp_path, stack):
 
 
 @pytest.mark.wide
-def test_a_handshake_over_a_long_line_takes_seconds(tmp_path, stack):
-    """Eight times as long as a message: to somewhere behind a satellite, more than three."""
+def test_a_handshake_succeeds_over_a_long_link(tmp_path, stack):
+    """It takes eight one-way delays, which is over three seconds on a satellite link."""
     site = Site(tmp_path, stack, secure=True)
     site.key("far")
     server = site.serve()
@@ -529,7 +533,7 @@ def test_a_handshake_over_a_long_line_takes_seconds(tmp_path, stack):
 
 
 @pytest.mark.soak
-def test_what_was_recorded_is_of_no_use(tmp_path, stack):
+def test_replaying_recorded_traffic_has_no_effect(tmp_path, stack):
     site = Site(tmp_path, stack, secure=True)
     site.key("good")
     server = site.serve()
@@ -544,18 +548,18 @@ def test_what_was_recorded_is_of_no_use(tmp_path, stack):
             liar.settimeout(10.0)
             with suppress(ConnectionResetError):
                 while liar.recv(4096):
-                    pass  # until it is hung up on
+                    pass  # until the server disconnects
     after = site.until(lambda s: s["counts"].get("handshakes_refused", 0) > 0, server)
     assert after["counts"]["joined"] == before["counts"]["joined"] == 1
     assert worker.poll() is None
 
 
-# -- Who is let in -------------------------------------------------------------------------------
+# -- Authentication --------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def guarded(tmp_path, stack):
-    """A server with keys, and one worker that has the right one."""
+    """A server with keys, and one worker whose key is authorised."""
     site = Site(tmp_path, stack, secure=True)
     site.key("good")
     server = site.serve()
@@ -593,11 +597,11 @@ def test_only_listed_keys_take_part(guarded):
 
 
 @pytest.mark.wide
-def test_a_node_is_who_its_key_says(guarded):
-    """It sends what "good" would send, with a key of its own."""
+def test_a_node_is_identified_by_its_key(guarded):
+    """It sends what "good" would send, but with its own key."""
     site, server, worker = guarded
     site.key("liar")
-    time.sleep(0.5)  # the server reads its list anew every quarter of a second
+    time.sleep(0.5)  # the server rereads its list every quarter of a second
     with zmq.Context() as context, context.socket(zmq.DEALER) as liar:
         liar.linger = 0
         keys.as_client(liar, keys.identity(site.keys, "liar"), keys.public(site.keys, keys.SERVER))
@@ -617,11 +621,11 @@ def test_a_key_is_revoked_and_authorized_again(guarded):
     (site.keys / "authorized" / "good.key").unlink()
     cut_s = time.monotonic()
     assert "key is not authorised" in done(worker, code=4)
-    assert time.monotonic() - cut_s < 10.0  # a process that ends takes its time
+    assert time.monotonic() - cut_s < 10.0  # exiting takes a while
     assert "this node's key is not authorised" in done(site.join("good"), code=4)
     assert site.ask()["workers"] == []
     keys.authorize(site.keys, "good", keys.show(site.keys, "good"))
-    time.sleep(0.5)  # the server reads its list anew every quarter of a second
+    time.sleep(0.5)  # the server rereads its list every quarter of a second
     worker = site.join("good")
     status = site.until(here(1), server)
     assert [row["node"] for row in status["workers"]] == ["good"]
@@ -645,7 +649,7 @@ cli.main()
 
 
 @pytest.mark.wide
-def test_the_thread_that_checks_keys_dies(tmp_path, stack):
+def test_the_server_ends_if_its_authenticator_dies(tmp_path, stack):
     site = Site(tmp_path, stack, secure=True)
     words = ("serve", str(site.file), "--out", str(site.out), "--bind", site.address)
     line = [sys.executable, "-c", UNGUARDED, *words, "--keys", str(site.keys)]
@@ -659,7 +663,7 @@ def test_the_thread_that_checks_keys_dies(tmp_path, stack):
 
 
 @pytest.mark.wide
-def test_garbage_costs_who_sends_it_its_connection(tmp_path, stack):
+def test_garbage_closes_its_senders_connection(tmp_path, stack):
     site = Site(tmp_path, stack)
     server = site.serve("--processes", "2")
     status = site.until(here(2), server)
@@ -684,7 +688,7 @@ def test_garbage_costs_who_sends_it_its_connection(tmp_path, stack):
             monitor.close()
     after = site.until(lambda s: s["counts"].get("bad_header", 0) >= 3, server)
     assert after["counts"]["bad_header"] == 3
-    assert "too_large" not in after["counts"]  # nothing of that frame came so far
+    assert "too_large" not in after["counts"]  # no part of that frame was delivered
     assert after["counts"].get("gone", 0) == 0
     site.until(lambda s: s["jobs"] > status["jobs"] + 20, server)
 
@@ -700,7 +704,7 @@ def test_five_hundred_silent_connections(tmp_path, stack):
         stack.callback(one.close)
     jobs = site.until(lambda s: True, server)["jobs"]
     end_s = time.monotonic() + 10.0
-    for one in silent:  # each is ended by the server
+    for one in silent:  # the server closes each one
         one.settimeout(max(0.01, end_s - time.monotonic()))
         while one.recv(4096):
             pass
@@ -713,7 +717,7 @@ def test_five_hundred_silent_connections(tmp_path, stack):
 
 
 @pytest.mark.wide
-def test_logs_and_metrics_tell_of_a_worker_that_is_killed(tmp_path, stack):
+def test_logs_and_metrics_report_a_killed_worker(tmp_path, stack):
     site = Site(tmp_path, stack)
     server = site.serve("--processes", "2", "--log", "json", "--metrics", "0")
     told = Told(server)
@@ -733,9 +737,9 @@ def test_logs_and_metrics_tell_of_a_worker_that_is_killed(tmp_path, stack):
     gone = told.until("gone")
     assert (gone["member"], gone["worker"]) == ("local-0", victim["worker"])
     assert (gone["run"], gone["node"], gone["incarnation"]) == (status["run"], "server", 1)
-    told.until("joined", 4)  # it is begun again
+    told.until("joined", 4)  # it is restarted
     before = site.until(here(3), server)
-    time.sleep(2 * 0.25)  # as often as metrics are renewed
+    time.sleep(2 * 0.25)  # the metrics' refresh interval
     found, after = metrics(endpoint), site.ask()
     assert before["jobs"] <= found["offbeat_updates_total"][()] <= after["jobs"]
     assert found["offbeat_job_seconds_count"][()] >= found["offbeat_updates_total"][()]
@@ -748,7 +752,7 @@ def test_logs_and_metrics_tell_of_a_worker_that_is_killed(tmp_path, stack):
     assert found["offbeat_run_info"]["server", status["run"], version("offbeat")] == 1
     guest.send_signal(signal.SIGTERM)
     events = {row["event"] for row in heard.end(0)}
-    assert events - {"waiting"} == {"metrics", "joined", "ended"}  # the server may be slow to begin
+    assert events - {"waiting"} == {"metrics", "joined", "ended"}  # the server may be slow to start
     assert told.until("left")["member"] == "guest"
     server.send_signal(signal.SIGTERM)
     rows = told.end(130)
@@ -764,8 +768,8 @@ def test_logs_and_metrics_tell_of_a_worker_that_is_killed(tmp_path, stack):
 
 
 @pytest.mark.wide
-def test_a_full_disk_is_borne_until_there_is_room_again(tmp_path, stack):
-    """A limit on file size stands in for a full disk; not a line of the trace is lost."""
+def test_a_run_survives_a_temporarily_full_disk(tmp_path, stack):
+    """A file size limit stands in for a full disk. No line of the trace is lost."""
     site = Site(tmp_path, stack)
     server = site.serve("--processes", "2", "--log", "json", "--max-failed-saves", "1000")
     told = Told(server)
@@ -779,7 +783,7 @@ def test_a_full_disk_is_borne_until_there_is_room_again(tmp_path, stack):
     assert "cannot be written (File too large)" in failed["why"]
     assert trace.stat().st_size == full
     kept = checkpoint.read(site.out / "checkpoint")[0]["step"]
-    site.until(lambda s: s["step"] > kept + 50, server)  # training goes on
+    site.until(lambda s: s["step"] > kept + 50, server)  # training continues
     saves = len(told.of("saved"))
     resource.prlimit(server.pid, resource.RLIMIT_FSIZE, (hard, hard))
     assert told.until("saved", saves + 1)["step"] > kept + 50
@@ -797,8 +801,8 @@ def test_a_full_disk_is_borne_until_there_is_room_again(tmp_path, stack):
 
 
 @pytest.mark.soak
-def test_all_that_is_shared_is_a_folder(tmp_path, stack):
-    """A worker is killed, then the server; what it had not read is torn."""
+def test_a_run_over_a_mailbox_survives_kills(tmp_path, stack):
+    """A worker is killed, then the server, and the server's unread files are corrupted."""
     site = Site(tmp_path, stack, steps=4000, address=str(tmp_path / "box"))
     server = site.serve("--suspect-after-s", "2")
     workers = [site.join(name) for name in "abc"]

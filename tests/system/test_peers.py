@@ -1,4 +1,4 @@
-"""Gossip among real processes: the virtual run, whoever is killed, stopped or not let in."""
+"""Gossip among real processes, including killed, stopped and unauthorised peers."""
 
 import json
 import resource
@@ -30,7 +30,7 @@ def virtual(of):
 @pytest.mark.parametrize(
     ("algorithm", "topology"), [(MOTEF, "ring"), ("dsgt(lr=0.05)", "matching")]
 )
-def test_peers_end_where_the_virtual_run_does(tmp_path, algorithm, topology):
+def test_peers_match_the_virtual_run(tmp_path, algorithm, topology):
     of = table(40, algorithm, topology)
     with Ring(of, tmp_path) as ring:
         assert ring.start().join() == [0] * 4
@@ -42,7 +42,7 @@ def test_peers_end_where_the_virtual_run_does(tmp_path, algorithm, topology):
 
 
 @pytest.mark.wide
-def test_peers_with_keys_and_one_whose_key_nobody_knows(tmp_path):
+def test_peers_with_keys_refuse_an_unknown_key(tmp_path):
     of = table(20)
     with Ring(of, tmp_path) as ring:
         folder = tmp_path / "keys"
@@ -63,7 +63,7 @@ def test_peers_with_keys_and_one_whose_key_nobody_knows(tmp_path):
 
 
 @pytest.mark.soak
-def test_a_peer_whose_key_is_revoked_is_mixed_around_until_it_is_listed_again(tmp_path):
+def test_a_revoked_peer_is_bypassed_until_it_is_listed_again(tmp_path):
     with Ring(table(100_000, seconds=0.02), tmp_path) as ring:
         folder = tmp_path / "keys"
         keyring(folder, ring.names)
@@ -84,7 +84,7 @@ def test_a_peer_whose_key_is_revoked_is_mixed_around_until_it_is_listed_again(tm
 
 @pytest.mark.wide
 @pytest.mark.parametrize("keyed", [False, pytest.param(True, marks=pytest.mark.soak)])
-def test_a_second_process_under_a_name_is_refused_and_cuts_nobody_off(tmp_path, keyed):
+def test_a_second_process_with_the_same_name_is_refused_harmlessly(tmp_path, keyed):
     with Ring({**table(150, seconds=0.02), "fleet": "3 0.02"}, tmp_path, n=3) as ring:
         if keyed:
             keyring(tmp_path / "keys", ring.names)
@@ -95,13 +95,16 @@ def test_a_second_process_under_a_name_is_refused_and_cuts_nobody_off(tmp_path, 
         second = ring.begun(0, "n0-again", bind=f"tcp://127.0.0.1:{free_port()}", **folders[0])
         second.join(LIMIT_S)
         assert second.exitcode == 4
-        assert "another process is connected as n0" in (tmp_path / "n0-again" / "error.txt").read_text()
+        assert (
+            "another process is connected as n0"
+            in (tmp_path / "n0-again" / "error.txt").read_text()
+        )
         assert ring.join() == [0] * 3
         assert not [row for i in range(3) for row in ring.events(i, "down")]
 
 
 @pytest.mark.wide
-def test_a_peer_that_is_started_again_at_once_is_taken_back(tmp_path):
+def test_a_peer_that_restarts_immediately_is_readmitted(tmp_path):
     with Ring(table(100, seconds=0.02), tmp_path) as ring:
         ring.start()
         ring.await_(lambda: ring.round(1) > 10)
@@ -111,7 +114,7 @@ def test_a_peer_that_is_started_again_at_once_is_taken_back(tmp_path):
         sound(ring, 100)
 
 
-def test_who_ends_without_its_neighbours_says_so(tmp_path):
+def test_a_peer_that_ends_without_its_neighbours_reports_it(tmp_path):
     of = {**table(None, seconds=0.02), "fleet": "2 0.02", "stop": {"seconds": 2.0}}
     with Ring(of, tmp_path, n=2) as ring:
         ring.start()
@@ -131,7 +134,7 @@ def test_kill_9_of_a_peer_and_its_return(tmp_path):
         assert ring.processes[1].exitcode == -signal.SIGKILL
         ring.await_(lambda: all(ring.events(i, "down") for i in (0, 2)))
         before = ring.round(3)
-        ring.await_(lambda: ring.round(3) > before + 10)  # the others go on
+        ring.await_(lambda: ring.round(3) > before + 10)  # the others continue
         ring.start(1)
         assert ring.join() == [0] * 4
         assert json.loads((tmp_path / "n1" / "peer.json").read_text())["incarnation"] == 2
@@ -142,7 +145,7 @@ def test_kill_9_of_a_peer_and_its_return(tmp_path):
 
 
 @pytest.mark.wide
-def test_a_peer_that_comes_back_after_the_run_learns_what_came_of_it(tmp_path):
+def test_a_peer_that_returns_after_the_end_learns_the_outcome(tmp_path):
     with Ring(table(60, seconds=0.02), tmp_path) as ring:
         ring.start()
         ring.await_(lambda: ring.round(1) > 10)
@@ -157,7 +160,7 @@ def test_a_peer_that_comes_back_after_the_run_learns_what_came_of_it(tmp_path):
 
 
 @pytest.mark.wide
-def test_a_peer_that_is_stopped_is_mixed_around_and_comes_back(tmp_path):
+def test_a_stopped_peer_is_bypassed_and_returns(tmp_path):
     steps = 200
     with Ring(table(steps, seconds=0.02), tmp_path) as ring:
         ring.start()
@@ -173,8 +176,8 @@ def test_a_peer_that_is_stopped_is_mixed_around_and_comes_back(tmp_path):
 
 
 @pytest.mark.wide
-def test_a_full_disk_of_one_peer_is_borne_until_there_is_room_again(tmp_path):
-    """A limit on file size stands in for it; not a line of the trace is lost."""
+def test_a_peer_survives_a_temporarily_full_disk(tmp_path):
+    """A file size limit stands in for a full disk. No line of the trace is lost."""
     record = {"save_every_s": 0.2, "max_failed_saves": 1000}
     with Ring(table(100_000, seconds=0.02, record=record), tmp_path) as ring:
         ring.start()
@@ -185,7 +188,7 @@ def test_a_full_disk_of_one_peer_is_borne_until_there_is_room_again(tmp_path):
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (full, hard))
         ring.await_(lambda: trace.stat().st_size == full)
         kept = ring.state(1)["step"]
-        ring.await_(lambda: ring.round(1) > kept + 50)  # it goes on, and so do its neighbours
+        ring.await_(lambda: ring.round(1) > kept + 50)  # the peer and its neighbours continue
         assert ring.state(1)["step"] <= kept + 20
         assert not ring.events(0, "down")
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (hard, hard))
@@ -199,7 +202,7 @@ def test_a_full_disk_of_one_peer_is_borne_until_there_is_room_again(tmp_path):
 
 
 @pytest.mark.wide
-def test_who_is_down_again_and_again_leaves_no_connections(tmp_path):
+def test_repeated_failures_leak_no_connections(tmp_path):
     with Ring(table(100_000, seconds=0.02), tmp_path) as ring:
         ring.start()
         ring.await_(lambda: min(ring.round(i) for i in range(4)) > 10)
@@ -218,7 +221,7 @@ def test_who_is_down_again_and_again_leaves_no_connections(tmp_path):
 
 
 @pytest.mark.wide
-def test_all_leave_when_asked_and_go_on_from_their_checkpoints(tmp_path):
+def test_peers_stop_on_request_and_resume_from_their_checkpoints(tmp_path):
     steps = 120
     with Ring(table(steps, seconds=0.02), tmp_path) as ring:
         ring.start()
@@ -242,7 +245,7 @@ def test_another_experiment_is_refused_with_its_difference(tmp_path):
 
 
 @pytest.mark.wide
-def test_peers_have_to_agree_when_silence_is_suspect(tmp_path):
+def test_peers_must_agree_on_the_failure_timeout(tmp_path):
     with Ring({**table(20), "fleet": "2 0.002"}, tmp_path, n=2) as ring:
         ring.start(0)
         ring.start(1, suspect_after_s=3 * SUSPECT_S)
@@ -258,7 +261,9 @@ def test_peers_have_to_agree_when_silence_is_suspect(tmp_path):
         ('engine = {name = "zmq", suspect_after_s = 3.0}', ["--suspect-after-s", "2"], 2.0),
     ],
 )
-def test_a_peer_takes_its_times_from_the_experiment(engine, options, taken, tmp_path, monkeypatch):
+def test_a_peer_takes_its_timeouts_from_the_experiment(
+    engine, options, taken, tmp_path, monkeypatch
+):
     monkeypatch.setattr("offbeat.runtime.engines.zmq.peer.PeerProcess", seen := Mock())
     file, hosts = tmp_path / "run.toml", tmp_path / "hosts.toml"
     file.write_text(f"{engine}\n{deploying.PEERS}")
@@ -269,7 +274,7 @@ def test_a_peer_takes_its_times_from_the_experiment(engine, options, taken, tmp_
 
 
 @pytest.mark.wide
-def test_offbeat_run_watches_peers_of_its_own_and_goes_on_where_it_was(tmp_path):
+def test_offbeat_run_starts_its_own_peers_and_resumes_them(tmp_path):
     of, longer = table(40), table(60)
     here, there = virtual(of), offbeat.run(**of, engine="zmq", folder=tmp_path / "run")
     np.testing.assert_allclose(there.x, here.x, rtol=0, atol=1e-12)
@@ -289,7 +294,7 @@ def test_offbeat_run_watches_peers_of_its_own_and_goes_on_where_it_was(tmp_path)
 
 @pytest.mark.wide
 @pytest.mark.parametrize("dim", [200_000, pytest.param(600_000, marks=pytest.mark.soak)])
-def test_models_of_several_pieces(tmp_path, dim):
+def test_large_models_travel_in_pieces(tmp_path, dim):
     of = table(4, "dsgd(lr=0.1)", task=f"quadratic({dim}, workers=4)", evaluate={"steps": 4})
     there = offbeat.run(**of, engine="zmq", folder=tmp_path / "run")
     here = virtual(of)
@@ -297,7 +302,7 @@ def test_models_of_several_pieces(tmp_path, dim):
     assert there.facts["bytes"] == here.facts["bytes"] > 4 * PIECE_BYTES
 
 
-def test_what_asynchronous_peers_did_is_replayed_from_their_traces(tmp_path):
+def test_asynchronous_peers_are_replayed_from_their_traces(tmp_path):
     of = table(30, mode="asynchronous")
     with Ring(of, tmp_path) as ring:
         assert ring.start().join() == [0] * 4
@@ -319,7 +324,7 @@ def test_what_asynchronous_peers_did_is_replayed_from_their_traces(tmp_path):
 
 
 @pytest.mark.wide
-def test_an_asynchronous_run_is_replayed_to_the_bit(tmp_path):
+def test_an_asynchronous_run_replays_bit_identically(tmp_path):
     of = table(40, mode="asynchronous")
     live = offbeat.run(**of, engine="zmq", folder=tmp_path / "run")
     np.testing.assert_array_equal(api.replay(tmp_path / "run").x, live.x)
@@ -380,7 +385,7 @@ def test_logs_and_metrics_of_peers(tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("algorithm", ["dsgd(lr=0.1)", "dsgt(lr=0.05)", MOTEF])
-def test_a_watched_peer_that_is_killed_is_begun_again(algorithm):
+def test_a_killed_peer_is_restarted_by_its_driver(algorithm):
     killed = []
 
     def progress(fraction):
@@ -397,5 +402,5 @@ def test_a_watched_peer_that_is_killed_is_begun_again(algorithm):
     )
     assert len(killed) == 1
     assert result.facts["joined"] == result.facts["restarts"] == 1
-    assert (np.diff(result.trace[:, 0]) >= 0).all()  # its clock is the run's
+    assert (np.diff(result.trace[:, 0]) >= 0).all()  # it uses the run's clock
     assert result.final["loss"] < 0.05

@@ -1,4 +1,7 @@
-"""Real processes: killed, interrupted, out of disk; each test proves that its fault happened."""
+"""Real processes that are killed, interrupted or out of disk space.
+
+Each test also checks that its fault happened.
+"""
 
 import json
 import os
@@ -57,7 +60,7 @@ def same(folder, undisturbed):
 
 
 def kill(process):
-    """SIGKILL; answers whether it was that which ended the process."""
+    """Send SIGKILL, and return whether that is what ended the process."""
     process.kill()
     process.communicate()
     return process.returncode == -signal.SIGKILL
@@ -115,12 +118,12 @@ def test_ctrl_c_writes_a_checkpoint(file, tmp_path, undisturbed, number):
 
 
 @pytest.mark.wide
-def test_a_full_disk_ends_the_run_with_one_sentence(file, tmp_path, undisturbed):
-    """A limit on file size stands in for a full disk; the last good checkpoint survives it."""
+def test_a_full_disk_ends_the_run_with_a_one_line_error(file, tmp_path, undisturbed):
+    """A file size limit stands in for a full disk. The last good checkpoint survives."""
     folder = tmp_path / "run"
 
     def limited():
-        signal.signal(signal.SIGXFSZ, signal.SIG_IGN)  # so that write answers EFBIG
+        signal.signal(signal.SIGXFSZ, signal.SIG_IGN)  # so that write fails with EFBIG
         resource.setrlimit(resource.RLIMIT_FSIZE, (200_000, 200_000))
 
     words = ("run", str(file), "--set", "record.max_failed_saves=2", "--out", str(folder))

@@ -1,4 +1,4 @@
-"""Ray actors: the same runs as without them, whatever dies meanwhile."""
+"""Runs on Ray actors match local runs, even when actors die."""
 
 import threading
 import time
@@ -24,13 +24,13 @@ from offbeat.workers.tasks import TASKS, Quadratic, TorchTask, quadratic
 from offbeat.workers.work.contract import WORK
 
 EVERY = pytest.mark.parametrize("name", METHODS)
-register_pickle_by_value(faulty)  # actors cannot import from here
-ACTORS = []  # that are there, for tests that do not kill them
+register_pickle_by_value(faulty)  # actors cannot import this module
+ACTORS = []  # running actors, shared by tests that do not kill them
 
 
 @pytest.fixture(scope="module", autouse=True)
 def ray():
-    """One Ray, which runs find and leave as it is."""
+    """One Ray for all tests. Runs use it and leave it running."""
     session = start()
     yield
     ACTORS.clear()
@@ -38,25 +38,25 @@ def ray():
 
 
 class Borrowing(RayBackend):
-    """Takes actors that are there already, and leaves them."""
+    """A backend that reuses existing actors and leaves them running."""
 
-    def _fill(self, seat):
+    def _start_actor(self, slot):
         if not ACTORS:
-            super()._fill(seat)
+            super()._start_actor(slot)
             return
-        seat.actor = ACTORS.pop()
-        seat.ready = seat.actor.__ray_call__.remote(ServerActor.__init__, *self._parts)
+        slot.actor = ACTORS.pop()
+        slot.ready = slot.actor.__ray_call__.remote(ServerActor.__init__, *self._parts)
 
     def close(self):
-        for seat in self._seats:
-            if seat.actor is not None and seat.ready is None:
-                ACTORS.append(seat.actor)
-                seat.actor = None
+        for slot in self._slots:
+            if slot.actor is not None and slot.ready is None:
+                ACTORS.append(slot.actor)
+                slot.actor = None
         super().close()
 
 
 class Borrowed:
-    """``ray``, with the actors of earlier runs."""
+    """A Ray engine that reuses the actors of earlier runs."""
 
     def __init__(self, workers_per_actor=N // 2):
         self.made = ENGINES["ray"](workers_per_actor)
@@ -82,14 +82,15 @@ def same(one, other):
 
 @pytest.mark.each(15)
 @EVERY
-def test_every_method_under_the_virtual_clock_is_the_same_to_the_bit(name):
+def test_every_method_is_bit_identical_under_the_virtual_clock(name):
     same(run(name, Borrowed(), clock="virtual"), run(name, "virtual"))
 
 
 @pytest.mark.each(15)
 @EVERY
 def test_every_method_under_a_real_clock_converges_and_is_replayed(name, tmp_path):
-    alike = Quadratic(np.ones((N, 5)), noise=0.03, seed=2)  # so any order of arrivals will do
+    # So that any order of arrivals converges.
+    alike = Quadratic(np.ones((N, 5)), noise=0.03, seed=2)
     result = run(name, Borrowed(), task=alike, clock="real", pace=1e-3, folder=tmp_path / "run")
     assert result.reason == "steps"
     assert result.final["loss"] < 0.2 * result.column("loss")[0]
@@ -121,7 +122,7 @@ def test_compressed_updates_travel(work, tmp_path):
     assert again.final["bytes"] == result.final["bytes"] > 0
 
 
-ELSEWHERE = {"external", "torch", "paths"}  # a loop's, of a file, for ``dipaco`` alone
+ELSEWHERE = {"external", "torch", "paths"}  # only for loops, for files, or for ``dipaco``
 
 
 @pytest.mark.each(9)
@@ -139,9 +140,9 @@ def test_every_task_travels(name, tmp_path):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("width", [6, 50_000])  # in the call, and in the store
-def test_a_module_that_changes_its_parameters_in_place_is_the_same(width):
-    """It is the actor's own copy that it changes."""
+@pytest.mark.parametrize("width", [6, 50_000])  # inline, and through the object store
+def test_a_module_may_change_its_parameters_in_place(width):
+    """It changes only the actor's own copy."""
 
     class Positive(torch.nn.Linear):
         def forward(self, a):
@@ -157,12 +158,12 @@ def test_a_module_that_changes_its_parameters_in_place_is_the_same(width):
         options = {"stop": {"steps": 30}, "evaluate": {"steps": 10}, "clock": "virtual"}
         runs.append(offbeat.run(task, "pure(lr=1e-5)", "4 1..4", engine=engine, **options))
     same(*runs)
-    assert (runs[0].x < 0).any()  # what a server's step left, nobody clamped
+    assert (runs[0].x < 0).any()  # the server's own step is not clamped
 
 
 @pytest.mark.each(3)
 @pytest.mark.parametrize("dim", [12_000, 13_000, 140_000])
-def test_models_inline_in_the_store_and_alone(dim):
+def test_models_travel_inline_through_the_store_and_unbatched(dim):
     task = quadratic(dim, workers=N, noise=0.3)
     for name in ("minibatch", "random", "local-sgd"):
         same(
@@ -185,11 +186,11 @@ def test_a_thousand_workers_on_two_actors():
 
 @pytest.mark.each(4)
 @pytest.mark.parametrize("name", ["pure", "delayed-nesterov", "shuffled", "minibatch"])
-def test_a_straggler_holds_up_whom_it_does_under_the_virtual_clock(name):
-    """One worker is five times slower: that is nothing to those who need not wait for it.
+def test_a_straggler_delays_the_same_workers_as_under_the_virtual_clock(name):
+    """One worker is five times slower, which does not affect workers that need not wait for it.
 
-    A shuffled method gives every worker as many jobs: those in flight gather in the straggler's
-    queue, until it has the straggler's pace, as a synchronous one has from the beginning.
+    A shuffled method gives every worker the same number of jobs. Outstanding jobs collect in the
+    straggler's queue until the run has its pace, which a synchronous method has from the start.
     """
     options = {"fleet": f"{N} 1.0 stragglers=1x5", "stop": {"seconds": 10.5}}
     if name == "delayed-nesterov":
@@ -199,20 +200,20 @@ def test_a_straggler_holds_up_whom_it_does_under_the_virtual_clock(name):
     ours, theirs = (
         np.bincount(result.trace[:, 1].astype(int), minlength=N)[:-1].sum() / 10 / (N - 1)
         for result in (real, ideal)
-    )  # jobs a second of the other workers, which could have done one
+    )  # jobs per second of the other workers, out of a possible one
     assert theirs * 0.9 < ours <= theirs * 1.01
     assert (ours > 0.9) == (name in ("pure", "delayed-nesterov"))
     assert (ours < 0.3) == (name == "minibatch")
 
 
-# -- What dies -------------------------------------------------------------------------------------
+# -- Failures --------------------------------------------------------------------------------------
 
 DEATHS = {(2, 3): ("die", 1), (5, 4): ("die", 2)}
 
 
 @pytest.mark.wide
 def test_processes_that_die_change_nothing_under_the_virtual_clock(tmp_path):
-    """What workers keep between jobs is restored from what the run last accepted."""
+    """Worker state is restored from the last result that the run accepted."""
     task, work = Faulty(tmp_path, DEATHS), COMPRESSED[0]
     result = run("local-sgd", "ray(4)", task=task, clock="virtual", work=work)
     assert task.happened("die") == 3
@@ -228,14 +229,14 @@ def test_processes_that_die_under_a_real_clock(policy, tmp_path):
     task = Faulty(tmp_path, DEATHS)
     fleet = f"{N} uniform(0.5) on_outage={policy}"
     options = {"clock": "real", "pace": 0.02, "folder": tmp_path / "run"}
-    if policy == "pause":  # processes may take long to start again
+    if policy == "pause":  # restarts can be slow
         options |= {"stop": {"deaths": 3, "steps": 20_000}, "evaluate": {"steps": 40}}
     result = run("delayed-nesterov", "ray(4)", fleet, task, 200, **options)
     assert result.reason == ("target deaths" if policy == "pause" else "steps")
     deaths = task.happened("die")
-    assert deaths == 3 if policy == "pause" else deaths in (1, 2)  # what is lost is not repeated
+    assert deaths == 3 if policy == "pause" else deaths in (1, 2)  # lost jobs are not repeated
     told = [event["event"] for event in result.events]
-    gone = told.count("gone")  # the run may end before the last of them are told of, or back
+    gone = told.count("gone")  # the run may end before the last deaths or returns are reported
     assert deaths * N // 2 - gone in (0, N // 2)
     assert gone - result.facts["restarts"] in (0, N // 2)
     assert told.count("left") == (0 if policy == "pause" else gone)
@@ -255,12 +256,12 @@ def test_others_take_over_when_an_actor_was_replaced_too_often(tmp_path):
 
 
 @pytest.mark.wide
-def test_others_take_over_when_an_actor_does_not_live_to_begin():
+def test_others_take_over_when_an_actor_dies_during_startup():
     class Stillborn(RayBackend):
-        def _fill(self, seat):
-            super()._fill(seat)
-            if seat is self._seats[0]:
-                self._kill(seat)
+        def _start_actor(self, slot):
+            super()._start_actor(slot)
+            if slot is self._slots[0]:
+                self._kill(slot)
 
     engine = Borrowed()
     made = ENGINES["ray"](N // 2, restarts=0)
@@ -278,12 +279,12 @@ def test_others_take_over_when_an_actor_does_not_live_to_begin():
         ("The actor is dead because it was killed by `ray.kill`.", "its Ray actor was killed"),
     ],
 )
-def test_what_became_of_an_actor(error, said):
+def test_actor_deaths_are_described(error, said):
     assert said in describe_death(RuntimeError(error))
 
 
 @pytest.mark.wide
-def test_what_a_worker_keeps_does_not_keep_what_others_do(monkeypatch):
+def test_worker_state_does_not_keep_its_whole_batch_alive(monkeypatch):
     sizes, hear = [], JobScheduler._handle_backend_event
 
     def heard(self, event):
@@ -297,7 +298,7 @@ def test_what_a_worker_keeps_does_not_keep_what_others_do(monkeypatch):
 
 
 @pytest.mark.wide
-def test_nobody_is_left(tmp_path):
+def test_the_run_fails_when_no_actor_is_left(tmp_path):
     task = Faulty(tmp_path, {(2, 3): ("die", 99)})
     with pytest.raises(
         ComputeError, match=r"no Ray actor is left: each was replaced 1 times; .* died"
@@ -307,7 +308,7 @@ def test_nobody_is_left(tmp_path):
 
 
 @pytest.mark.wide
-def test_ray_kill_counts_too(tmp_path):
+def test_ray_kill_counts_as_a_death(tmp_path):
     kills, answered = [], [0]
 
     class Killed(RayBackend):
@@ -315,7 +316,7 @@ def test_ray_kill_counts_too(tmp_path):
             events = super().collect(timeout_s)
             answered[0] += len(events)
             if not kills and answered[0] > 40:
-                self._ray.kill(self._seats[1].actor)
+                self._ray.kill(self._slots[1].actor)
                 kills.append(answered[0])
             return events
 
@@ -327,14 +328,14 @@ def test_ray_kill_counts_too(tmp_path):
     same(result, run("pure", "virtual", steps=400))
 
 
-def test_code_that_raises_is_told_with_its_traceback(tmp_path, caplog):
+def test_an_exception_is_reported_with_its_traceback(tmp_path, caplog):
     task = Faulty(tmp_path, {(3, 2): ("raise", 2)})
     result = run("pure", Borrowed(), task=task, clock="virtual")
     assert task.happened("raise") == 2
     (told,) = [r.getMessage() for r in caplog.records if r.levelname == "WARNING"]
     assert "job 2 of worker 3 (shard 3, draw 2) failed and will be retried:" in told
     assert "ZeroDivisionError: division at (3, 2)" in told
-    assert result.facts["failures"] in (1, 2)  # of a batch, each order is computed again alone
+    assert result.facts["failures"] in (1, 2)  # each job of the batch is retried alone
     same(result, run("pure", "virtual"))
     task = Faulty(tmp_path, {(3, 3): ("raise", 9)})
     said = r"job 3 of worker 3 .* failed 3 times; (.|\n)*ZeroDivisionError: division at \(3, 3\)"
@@ -356,12 +357,12 @@ def test_code_that_raises_is_told_with_its_traceback(tmp_path, caplog):
         ("rey", 'unknown engine "rey"; did you mean "ray"'),
     ],
 )
-def test_mistakes_are_one_sentence(engine, said):
+def test_mistakes_give_a_one_line_error(engine, said):
     with pytest.raises(offbeat.ConfigError, match=said):
         run("pure", engine)
 
 
-def test_a_task_that_cannot_travel():
+def test_an_unpicklable_task_is_refused():
     task = quadratic(5, workers=N)
     task.lock = threading.Lock()
     with pytest.raises(
@@ -371,7 +372,7 @@ def test_a_task_that_cannot_travel():
 
 
 def hosts():
-    """Process ids of actors."""
+    """Return the process ids of the actors."""
     found = set()
     for process in psutil.Process().children(recursive=True):
         with suppress(psutil.Error):  # it ended meanwhile
@@ -397,7 +398,7 @@ def test_actors_are_gone_after_a_run_that_failed(monkeypatch):
     assert not hosts() & seen
 
 
-def test_a_job_that_fails_does_not_have_those_before_it_computed_twice(tmp_path):
+def test_a_failed_job_does_not_recompute_the_jobs_before_it(tmp_path):
     def first(faults):
         actor = ServerActor((Faulty(tmp_path, faults), WORK.parse("compressed(topk(2))")), "cpu")
         jobs = [(0, 0, draw, 1, 0, None, None) for draw in (0, 1)]

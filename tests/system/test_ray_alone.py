@@ -1,4 +1,4 @@
-"""A Ray of a run's own: quiet, gone with the run however that ends, found out when it dies."""
+"""A run's private Ray is quiet, always ends with the run, and is noticed when it dies."""
 
 import json
 import os
@@ -55,7 +55,7 @@ def test_folders_of_processes_that_were_killed_are_removed(tmp_path):
         return process, folder
 
     strange, elsewhere = tmp_path / "offbeat-ray-strange", tmp_path / "elsewhere"
-    strange.mkdir()  # nobody has said whose it is
+    strange.mkdir()  # it has no owner file
     elsewhere.mkdir()
     (elsewhere / "owner").touch()
     (tmp_path / "offbeat-ray-link").symlink_to(elsewhere)
@@ -72,7 +72,7 @@ def test_folders_of_processes_that_were_killed_are_removed(tmp_path):
 
 
 class Run:
-    """``offbeat run`` on two actors in a process that can be told by a mark, like its children."""
+    """``offbeat run`` on two actors, in a process that carries a marker, as its children do."""
 
     def __init__(self, folder, *words, steps=100_000):
         self.folder, self.mark = folder, uuid.uuid4().hex
@@ -109,9 +109,9 @@ class Run:
         return found
 
     def left(self, limit_s=90.0):
-        """Processes that are still there a while after the run.
+        """Return the processes that still exist a while after the run.
 
-        After a kill -9 Ray's own agent, if it was just beginning, was seen to stay for over 40 s.
+        After a kill -9, a Ray agent that was just starting has been seen to stay for over 40 s.
         """
         until = time.monotonic() + limit_s
         while (found := self.processes()) and time.monotonic() < until:
@@ -146,7 +146,7 @@ def test_ctrl_c_then_another_engine(tmp_path):
 
 
 @pytest.mark.wide
-def test_ctrl_c_again_and_again_leaves_nothing_behind(tmp_path):
+def test_repeated_ctrl_c_leaves_nothing_behind(tmp_path):
     with Run(tmp_path / "run", "--clock", "real", "--pace", "0.01") as run:
         run.wait()
         (raylet,) = [process for process in run.processes() if process.name() == "raylet"]
@@ -163,7 +163,7 @@ def test_ctrl_c_again_and_again_leaves_nothing_behind(tmp_path):
 
 @pytest.mark.wide
 def test_kill_9_then_resume_under_a_real_clock(tmp_path):
-    """The resumed run ends by itself: with no word but of its moments, and nothing left of Ray."""
+    """The resumed run finishes, warns only about its moments, and leaves no Ray process."""
     folder, kills = tmp_path / "run", 0
     with Run(folder, "--clock", "real", "--pace", "0.01") as run:
         run.wait()
@@ -205,8 +205,8 @@ def test_ray_itself_dies(name, tmp_path):
 
 
 @pytest.mark.wide
-def test_actors_of_a_run_that_uv_began_work_in_its_folder(monkeypatch, caplog):
-    """Ray sees that by the command line of a process above it."""
+def test_actors_of_a_run_started_by_uv_work_in_its_folder(monkeypatch, caplog):
+    """Ray detects uv from the command line of a parent process."""
     ray, inits = load(), []
     hook = "ray._private.runtime_env.uv_runtime_env_hook."
     monkeypatch.setattr(f"{hook}_get_uv_run_cmdline", lambda: ["uv", "run", "offbeat"])
@@ -224,12 +224,12 @@ def test_actors_of_a_run_that_uv_began_work_in_its_folder(monkeypatch, caplog):
     assert inits[1:] == [{}]
     context = types.SimpleNamespace(runtime_env=inits[0])
     monkeypatch.setattr(ray, "get_runtime_context", lambda: context)
-    begin("auto").stop()  # a cluster's machines have no other way to the folder
+    begin("auto").stop()  # a cluster's machines cannot reach the folder otherwise
     assert f"Ray copies {os.getcwd()} to the cluster's machines, without the" in caplog.text
 
 
 class Scribbling:
-    """A task of a user's own, which computes in memory that came with it."""
+    """A custom task that writes into an array that was pickled with it."""
 
     def __init__(self):
         self.pad = np.zeros(4)
@@ -237,21 +237,21 @@ class Scribbling:
 
 @pytest.mark.wide
 @pytest.mark.parametrize("sent", [lambda task: task, lambda task: copy_if_mutable(task, task)])
-def test_what_code_of_ones_own_writes_no_other_actor_reads(sent):
-    """As actors of a machine get it from Ray's store, where arrays are outside of the pickle."""
+def test_custom_code_writes_to_a_private_copy(sent):
+    """Actors on one machine share arrays through Ray's store, outside the pickle."""
     task, buffers = Scribbling(), []
     text = pickle.dumps(sent(task), 5, buffer_callback=buffers.append)
     stored = [bytearray(buffer) for buffer in buffers]
     one, other = (pickle.loads(text, buffers=stored) for _ in range(2))
     torch.from_numpy(one.pad).add_(1)
-    assert other.pad[0] == len(stored)  # 1 where it is sent as it is
+    assert other.pad[0] == len(stored)  # 1 if it is sent without a private copy
 
 
 # -- Mistakes --------------------------------------------------------------------------------------
 
 
 @pytest.mark.wide
-def test_actors_need_not_import_a_file_of_ones_own(tmp_path):
+def test_actors_need_not_import_the_users_file(tmp_path):
     (tmp_path / "task.py").write_text("class Bowl:\n    dim = 3\n")
     made = defined(tmp_path / "task.py", "Bowl")
     sent = load().cloudpickle.dumps(made())

@@ -1,4 +1,4 @@
-"""Two machines, both of them here."""
+"""A Ray cluster of two nodes, both on this machine."""
 
 import sys
 from types import SimpleNamespace
@@ -19,12 +19,12 @@ from offbeat.workers.work.contract import gradient
 
 N = 8
 FAR = {"num_cpus": 1, "resources": {"far": 4}}
-register_pickle_by_value(sys.modules[__name__])  # actors cannot import from here
+register_pickle_by_value(sys.modules[__name__])  # actors cannot import this module
 
 
 @pytest.fixture(scope="module")
 def cluster():
-    """A head with one CPU, and another machine with one and something of its own."""
+    """A head with one CPU, and a second node with one CPU and a custom resource."""
     with loopback_only():  # also for the nodes that tests add
         made = Cluster(initialize_head=True, head_node_args={"num_cpus": 1})
         made.far = made.add_node(**FAR)
@@ -35,7 +35,7 @@ def cluster():
 
 
 def where(host):
-    """The machine an actor is on, and the package it runs."""
+    """Return the node that an actor runs on, and the location of its package."""
     return ray.get_runtime_context().get_node_id(), sys.modules["offbeat"].__file__
 
 
@@ -45,13 +45,13 @@ def whereabouts(engine):
     parts = SimpleNamespace(task=task, work=gradient(), fleet=fleet, own_loops=False)
     backend = RayBackend(parts, ENGINES.parse(engine))
     try:
-        return ray.get([seat.actor.__ray_call__.remote(where) for seat in backend._seats])
+        return ray.get([slot.actor.__ray_call__.remote(where) for slot in backend._slots])
     finally:
         backend.close()
 
 
 @pytest.mark.wide
-def test_actors_go_where_they_are_sent_and_find_the_package_there(cluster):
+def test_actors_are_placed_as_requested_and_find_the_package(cluster):
     here, far = ray.get_runtime_context().get_node_id(), cluster.far.node_id
     spread = whereabouts("ray(4)")
     assert {node for node, _ in spread} == {here, far}
@@ -83,7 +83,7 @@ def test_a_machine_is_lost(cluster, monkeypatch):
     whole = offbeat.run(*parts, stop={"steps": 6000})
     np.testing.assert_array_equal(result.x, whole.x)
     np.testing.assert_array_equal(result.trace, whole.trace)
-    cluster.far = cluster.add_node(**FAR)  # for others
+    cluster.far = cluster.add_node(**FAR)  # for the other tests
     cluster.wait_for_nodes()
 
 
@@ -94,4 +94,4 @@ def test_no_such_cluster(cluster):
         with pytest.raises(offbeat.ConfigError, match=r'cannot join a cluster at "127.0.0.1:9"'):
             offbeat.run("quadratic", "pure", "4 1.0", engine='ray(4, address="127.0.0.1:9")')
     finally:
-        start(cluster.address)  # for others
+        start(cluster.address)  # for the other tests

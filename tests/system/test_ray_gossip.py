@@ -1,4 +1,4 @@
-"""Gossip on Ray actors: the same runs as without them where nobody dies, and sound ones where."""
+"""Gossip on Ray matches local runs without failures, and stays consistent with them."""
 
 import os
 import signal
@@ -24,12 +24,12 @@ APACE = {"ad-psgd": ad_psgd(lr=0.03)} | {n: m for n, m in METHODS.items() if m.a
 
 
 SLOW = pytest.param("synchronous", marks=pytest.mark.soak)
-ACTORS = []  # that are there, for tests that do not kill them
+ACTORS = []  # running actors, shared by tests that do not kill them
 
 
 @pytest.fixture(scope="module", autouse=True)
 def one_ray():
-    """One Ray, which runs find and leave as it is."""
+    """One Ray for all tests. Runs use it and leave it running."""
     session = start()
     yield
     ACTORS.clear()
@@ -37,11 +37,11 @@ def one_ray():
 
 
 class Borrowing(RayGossip):
-    """Takes actors that are there already, and leaves them."""
+    """A backend that reuses existing actors and leaves them running."""
 
-    def _fill(self, process, **options):
+    def _start_actor(self, process, **options):
         if not ACTORS:
-            super()._fill(process, **options)
+            super()._start_actor(process, **options)
             return
         slot = self._slots[process]
         slot.actor = ACTORS.pop()
@@ -58,7 +58,7 @@ class Borrowing(RayGossip):
 
 
 class Borrowed:
-    """``ray``, with the actors of earlier runs."""
+    """A Ray engine that reuses the actors of earlier runs."""
 
     def __init__(self, workers_per_actor=N // 2):
         self.made = ENGINES["ray"](workers_per_actor)
@@ -87,7 +87,7 @@ def replayed(result, folder):
 
 @pytest.mark.each(2)
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
-def test_under_the_virtual_clock_it_is_the_same_to_the_bit(mode):
+def test_runs_are_bit_identical_under_the_virtual_clock(mode):
     for method in (METHODS["motef"], METHODS["motef-vr"]):
         ours, whole = (
             run(method, engine, mode=mode, clock="virtual") for engine in (Borrowed(), "virtual")
@@ -98,7 +98,7 @@ def test_under_the_virtual_clock_it_is_the_same_to_the_bit(mode):
 
 @pytest.mark.each(20)
 @pytest.mark.parametrize("name", METHODS)
-def test_every_synchronous_method_is_the_virtual_run_however_long_it_takes(name, tmp_path):
+def test_every_synchronous_method_matches_the_virtual_run(name, tmp_path):
     graph = "base" if METHODS[name].varying else "ring"
     for topology in {"ring", graph}:
         folder = tmp_path / topology
@@ -124,14 +124,14 @@ def test_every_asynchronous_method_converges_and_is_replayed(name, tmp_path):
 
 @pytest.mark.wide
 def test_a_straggler_slows_synchronous_nodes_only():
-    """Real seconds: rounds of 20 ms, and of 100 ms at one node of four."""
+    """Rounds take 20 ms of real time, and 100 ms at one of the four nodes."""
     task, fleet = offbeat.workers.tasks.quadratic(5, workers=4), "4 0.02 stragglers=1x5"
     together, apart = (
         run("dsgd(lr=0.01)", Borrowed(2), fleet=fleet, task=task, mode=mode, stop={"seconds": 2.0})
         for mode in ("synchronous", "asynchronous")
     )
     paces = [np.bincount(r.trace[:, 1].astype(int)) / r.final["time_s"] for r in (together, apart)]
-    assert paces[0].max() < 11  # the straggler's 10 a second
+    assert paces[0].max() < 11  # the straggler's 10 rounds per second
     assert paces[1][3] < 11
     assert paces[1][:3].min() > 2 * paces[1][3]
 
@@ -167,17 +167,17 @@ class Killing(GossipDriver):
 
     def _on_process_lost(self, slot, why):
         super()._on_process_lost(slot, why)
-        self._extend(max(self._rounds.values()) + 30)  # the others go on, but not to the end
+        self._set_limit(max(self._rounds.values()) + 30)  # the others continue, but not to the end
 
-    def _begun(self, slot):
+    def _on_nodes_started(self, slot):
         returned = slot.lost
-        super()._begun(slot)
+        super()._on_nodes_started(slot)
         if returned:
-            self._go()
+            self._unpause()
 
 
 class Deadly:
-    """``ray`` that kills."""
+    """A Ray engine that kills actors."""
 
     def __init__(self, kills, workers_per_actor=2, **more):
         self.made = ENGINES["ray"](workers_per_actor, **more)
@@ -196,7 +196,8 @@ def test_an_actor_that_is_killed_joins_again(mode, tmp_path):
     task, method = canonical(), dsgt(lr=0.05)
     engine = Deadly([(20, 1), (60, 2)])
     options = {"mode": mode, "evaluate": {"steps": 100}, "folder": tmp_path / "run"}
-    options["record"] = {"save_every_s": 1e6}  # to save would let go those whom Killing holds back
+    # Saving would release the nodes that Killing holds back.
+    options["record"] = {"save_every_s": 1e6}
     result = run(method, engine, "random-regular", f"{N} 0.01", 450, task, **options)
     assert len(set(engine.loop.killed)) == 2
     told = [event["event"] for event in result.events]
@@ -204,15 +205,15 @@ def test_an_actor_that_is_killed_joins_again(mode, tmp_path):
     assert result.facts["restarts"] == 2
     assert result.facts["joined"] == 4
     assert result.facts["links_closed"] > 0
-    # No bias is left of those that died: 0.4 where what they had moved is not given back.
+    # The dead nodes leave no bias. It would be 0.4 if their exchanges were not undone.
     assert result.final["grad_norm"] < 5e-3
     if mode == "synchronous":
         replayed(result, tmp_path / "run")
 
 
 @pytest.mark.wide
-def test_several_actors_that_start_again_have_more_time(monkeypatch):
-    """Each takes its share of the machine's time from the others."""
+def test_actors_that_restart_together_get_more_time(monkeypatch):
+    """They compete for the machine's cores."""
     monkeypatch.setattr("offbeat.runtime.engines.ray.gossip.START_S", 0.0)
     engine = Deadly([(20, 1), (20, 2)])
     result = run(dsgt(lr=0.05), engine, "random-regular", f"{N} 0.01", 80, canonical())
@@ -249,7 +250,7 @@ def test_an_actor_dies_while_a_checkpoint_is_taken(mode, tmp_path, monkeypatch):
 
 
 @pytest.mark.wide
-def test_what_cannot_go_on_says_so():
+def test_unrecoverable_failures_are_reported():
     with pytest.raises(ComputeError, match="cannot continue without it on this graph"):
         run(METHODS["cedas"], Deadly([(2, 0)], N // 2), fleet=f"{N} 0.01", steps=200)
     with pytest.raises(ComputeError, match="all nodes that had the run's model have failed"):
@@ -282,7 +283,7 @@ def test_a_driver_that_is_killed_is_resumed(method, mode, tmp_path):
     driver = subprocess.Popen([sys.executable, "-c", script], stderr=subprocess.DEVNULL)
     until_s = time.monotonic() + 120
     try:
-        while len(list(folder.glob("checkpoint/*.safetensors"))) < 2:  # one of the middle
+        while len(list(folder.glob("checkpoint/*.safetensors"))) < 2:  # an intermediate checkpoint
             assert time.monotonic() < until_s
             assert driver.poll() is None
             time.sleep(0.05)

@@ -1,4 +1,4 @@
-"""Training loops of the user's own on Ray actors, which are killed meanwhile."""
+"""Users' training loops on Ray actors, including actors that are killed."""
 
 import json
 import os
@@ -23,25 +23,25 @@ from offbeat.runtime.engines.ray.start import start
 from offbeat.workers.tasks import TASKS
 from offbeat.workers.work.contract import OwnLoop
 
-register_pickle_by_value(sys.modules[__name__])  # actors cannot import from here
+register_pickle_by_value(sys.modules[__name__])  # actors cannot import this module
 register_pickle_by_value(loops)
 register_pickle_by_value(saved_loops)
 EXAMPLES = Path(__file__).parents[2] / "examples"
-LIMIT_S = 120.0  # for an actor to be there again
+LIMIT_S = 120.0  # timeout for an actor to restart
 DIGITS = "mlp(digits, hidden=[16], batch=16, dtype=float64)"
 STEPS = {"steps": 6}
 
 
 @pytest.fixture(scope="module", autouse=True)
 def ray():
-    """One Ray, which runs find and leave as it is."""
+    """One Ray for all tests. Runs use it and leave it running."""
     session = start()
     yield
     session.stop()
 
 
 def digits(address):
-    """What the built-in worker does, with its samples."""
+    """A loop that does what the built-in worker does, on the same samples."""
     digits_loop(address, TASKS.parse(DIGITS, workers=2), lambda p: torch.optim.SGD(p, lr=0.1))
 
 
@@ -58,7 +58,7 @@ LOCAL = "local-steps(sgd(lr=0.1), steps=5)"
         pytest.param("dsgt(lr=0.5)", "ring", 2, marks=pytest.mark.soak),
     ],
 )
-def test_loops_on_actors_are_the_built_in_workers(method, topology, workers_per_actor):
+def test_loops_on_actors_match_the_builtin_workers(method, topology, workers_per_actor):
     around = {"topology": topology, "stop": STEPS}
     engine = f"ray({workers_per_actor})"
     here = offbeat.run(DIGITS, method, "2 1", work=LOCAL, **around)
@@ -68,9 +68,9 @@ def test_loops_on_actors_are_the_built_in_workers(method, topology, workers_per_
 
 
 class Place:
-    """A folder by which loops know that one was killed, and that another came.
+    """A folder through which loops learn that one was killed and that its replacement started.
 
-    A node that comes back has work only when its neighbours go on: they are slow, and do not wait.
+    A returning node has work only while its neighbours continue, so they slow down but never wait.
     """
 
     def __init__(self, folder, slow):
@@ -96,7 +96,7 @@ class Place:
 
 
 def external(place=None):
-    """A loop on noise; the first process that has made twelve steps is killed, if anywhere."""
+    """A loop on noise. If a place is given, the first process to take twelve steps is killed."""
 
     def loop(address):
         net, at = little(), 0
@@ -135,7 +135,8 @@ EXTERNAL = f"external({sum(p.numel() for p in little().parameters())})"
 def test_an_actor_is_killed_in_its_loop(tmp_path, method, topology):
     place = Place(tmp_path, slow=topology is not None)
     options = {"stop": {"steps": 30}, "evaluate": {"steps": 5}, "folder": tmp_path / "run"}
-    options["record"] = {"save_every_s": 1000.0}  # nodes rest for it, which loops that wait cannot
+    # Nodes must pause for it, which waiting loops cannot do.
+    options["record"] = {"save_every_s": 1000.0}
     options |= {"topology": topology, "work": OwnLoop(5, external(place)), "engine": "ray"}
     result = offbeat.run(EXTERNAL, method, "3 real", **options)
     assert (tmp_path / "killed").exists()
@@ -144,8 +145,8 @@ def test_an_actor_is_killed_in_its_loop(tmp_path, method, topology):
     assert 0 < result.final["loss"] < 10
     assert [event["event"] for event in result.events] == ["gone", "back"]
     jobs = [json.loads(path.read_text()) for path in tmp_path.glob("*.json")]
-    assert len(jobs) == 3  # the loops went on after the block, and ended by themselves
-    assert sum(jobs) >= 28  # the one that was killed had answered two
+    assert len(jobs) == 3  # the loops continued after the block and ended normally
+    assert sum(jobs) >= 28  # the killed loop had completed two jobs
     little().load_state_dict(offbeat.weights(tmp_path / "run"), strict=True)
 
 
@@ -201,7 +202,7 @@ def forgets(address):
     ],
 )
 @pytest.mark.parametrize(("method", "topology"), [("diloco", None), ("dsgd", "ring")])
-def test_loops_that_cannot_be(work, task, said, method, topology):
+def test_invalid_loops_are_refused(work, task, said, method, topology):
     with pytest.raises(offbeat.OffbeatError, match=said):
         offbeat.run(
             task, method, "2 real", work=work, topology=topology, engine="ray", stop={"steps": 3}
@@ -231,7 +232,7 @@ def test_loops_that_never_join(loop, said, monkeypatch):
 
 
 @pytest.mark.wide
-def test_a_loop_that_nobody_runs():
+def test_join_ray_outside_an_actor_is_refused():
     net = little()
     with (
         pytest.raises(offbeat.ConfigError, match="must be called in a function that Ray runs"),

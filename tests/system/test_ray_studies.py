@@ -1,4 +1,4 @@
-"""Cells as Ray tasks: the same lines as from processes, and the same patience with bad ones."""
+"""Study cells as Ray tasks give the same results and tolerate the same failures as processes."""
 
 import cells
 import pytest
@@ -9,7 +9,7 @@ from offbeat.runtime.studies import pool
 from offbeat.runtime.studies.runner import run_study
 from offbeat.runtime.studies.study import Study
 
-register_pickle_by_value(cells)  # tasks cannot import from here
+register_pickle_by_value(cells)  # tasks cannot import this module
 
 SMALL = {
     "seeds": 3,

@@ -37,11 +37,11 @@ def fleet(g, n, own_data):
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_cut_anywhere_replay_anything(seed, tmp_path):
-    """Random method, fleet and cuts: resumed and replayed runs end with the same bits."""
+def test_random_runs_resume_and_replay_bit_identically(seed, tmp_path):
+    """The method, the fleet and the interruption points are all random."""
     g = random.Random(seed)
     name = g.choice(list(METHODS))
-    n = N if METHODS[name] else g.randrange(2, N + 1)  # options are for so many
+    n = N if METHODS[name] else g.randrange(2, N + 1)  # its options assume this many workers
     task = quadratic(6, workers=n, noise=0.3, seed=seed)
     method = make(name)
     options = {"fleet": fleet(g, n, method.own_data), "work": WORKS.get(name), "seed": seed}
@@ -63,5 +63,5 @@ def test_cut_anywhere_replay_anything(seed, tmp_path):
         assert whole_bytes == (tmp_path / "cut" / file).read_bytes()
     replayed = offbeat.replay(tmp_path / "cut", task=task, algorithm=method)
     np.testing.assert_array_equal(whole.x, replayed.x)
-    if whole.experiment.work.spec.name == "gradient":  # a job of several steps may go beyond
+    if whole.experiment.work.spec.name == "gradient":  # a job of several steps may overshoot
         assert whole.final["gradients"] <= ends[-1]

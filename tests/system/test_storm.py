@@ -1,4 +1,4 @@
-"""What `make storm` judges runs by: it can fail, and does."""
+"""The checks of `make storm` detect the faults that they are meant to detect."""
 
 import sys
 from pathlib import Path
@@ -13,7 +13,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
 import storm
 
 
-def test_an_update_that_counts_twice_or_is_gone_is_found(tmp_path):
+def test_a_duplicated_or_missing_update_is_detected(tmp_path):
     offbeat.run("quadratic(5)", "pure(lr=0.01)", "3 1..3", stop={"steps": 50}, folder=tmp_path)
     trace, state = read_trace(tmp_path / "trace.jsonl"), api.checkpointed(tmp_path)
     worker, job = trace[7, 1:3].astype(int)
@@ -24,7 +24,7 @@ def test_an_update_that_counts_twice_or_is_gone_is_found(tmp_path):
     assert gone == f"job {job} of worker {worker} is gone without a word"
 
 
-def test_faults_are_as_many_as_asked_for_and_the_same_for_a_seed():
+def test_faults_have_the_requested_rate_and_are_reproducible():
     one, same, other = (storm.storm(seed, 60.0, 36_000.0, 4, ("kill", "cut")) for seed in (1, 1, 2))
     assert one == same != other
     assert 500 < len(one) < 700

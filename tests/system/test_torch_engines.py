@@ -1,4 +1,4 @@
-"""Buffers and optimiser state on Ray and ZeroMQ: the virtual run's model, replayed and resumed."""
+"""Buffers and optimiser state on Ray and ZeroMQ match the virtual run, also after a resume."""
 
 from functools import partial
 
@@ -60,7 +60,7 @@ def assert_same_model(found, expected, tolerance):
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("engine", ENGINES, indirect=True)
 @pytest.mark.wide
-def test_a_synchronous_run_is_the_virtual_one_also_after_a_resume(engine, case, task, tmp_path):
+def test_a_synchronous_run_matches_the_virtual_one_after_a_resume(engine, case, task, tmp_path):
     options = COMMON | CASES[case] | {"evaluate": {"steps": 2}}
     virtual = offbeat.run(task, **options, stop={"steps": 6})
     folder, record = tmp_path / "run", {"moments": True}
@@ -90,7 +90,7 @@ def test_an_asynchronous_run_is_replayed_bitwise(engine, case, task, tmp_path):
 @pytest.mark.wide
 @pytest.mark.parametrize("case", ["gossip, averaged", "server, averaged"])
 @pytest.mark.parametrize("engine", ENGINES, indirect=True)
-def test_under_the_virtual_clock_workers_elsewhere_give_the_same_bits(engine, case, task):
+def test_remote_workers_are_bit_identical_under_the_virtual_clock(engine, case, task):
     options = COMMON | CASES[case] | {"stop": {"epochs": 2}}
     elsewhere = offbeat.run(task, **options, engine=engine, clock="virtual")
     assert_same_model(elsewhere, offbeat.run(task, **options), 0)

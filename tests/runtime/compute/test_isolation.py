@@ -1,4 +1,4 @@
-"""Code of a user's own, in place and with torch: nobody else's memory changes."""
+"""User code that computes in place, with NumPy or torch, must not change shared memory."""
 
 import copy
 import time
@@ -32,7 +32,7 @@ Q = "quadratic(10, noise=0.1)"
 
 
 class Positive(nn.Module):
-    """Non-negative weights, as they are usually written."""
+    """A task that clamps its weights in place, as users commonly write it."""
 
     def __init__(self, graph=False):
         super().__init__()
@@ -54,7 +54,7 @@ def in_place(outputs, targets):
 
 
 class Rude:
-    """A numpy task whose torch computes on what it is given, and which answers what it keeps."""
+    """A NumPy task that runs torch on its input and returns an array that it keeps."""
 
     spec, workers, dim = None, 3, 4
 
@@ -81,14 +81,14 @@ class Forgetful(Rude):
 
 
 @pytest.mark.parametrize("more", [{}, {"topology": "ring"}, {"engine": "ray"}])
-def test_a_task_of_ones_own_whose_jobs_do_not_repeat_is_refused(more):
+def test_a_custom_task_with_unrepeatable_jobs_is_refused(more):
     method = "dsgd" if "topology" in more else "pure"
     with pytest.raises(offbeat.ConfigError, match="Forgetful: computing the same job again"):
         offbeat.run(Forgetful(), method, "3 1..3", stop={"steps": 5}, **more)
 
 
 class Lacking(Rude):
-    """It needs what this machine does not have."""
+    """A task that needs something this machine does not have."""
 
     def gradient(self, x, worker, draw):
         raise RuntimeError("no GPU")
@@ -102,13 +102,13 @@ class Elsewhere:
 
 
 @pytest.mark.parametrize(("engine", "met"), [("virtual", RuntimeError), (Elsewhere(), LookupError)])
-def test_a_task_need_not_compute_here_what_others_compute(engine, met):
+def test_a_task_need_not_be_computable_on_the_server(engine, met):
     with pytest.raises(met):
         offbeat.run(Lacking(), "pure", "3", stop={"steps": 5}, engine=engine)
 
 
 class Halving(Gradient):
-    """A work that changes the model it is given."""
+    """A work that modifies the model it is given."""
 
     def update(self, task, x, worker, draw, steps, kept):
         torch.from_numpy(x).mul_(0.5)
@@ -116,7 +116,7 @@ class Halving(Gradient):
 
 
 class Pure(Algorithm):
-    """Whose author computes in place."""
+    """A method that computes in place."""
 
     def arrive(self, server, update):
         torch.from_numpy(update.x).fill_(100.0)
@@ -127,7 +127,7 @@ class Pure(Algorithm):
 
 
 class Handing(Algorithm):
-    """Hands out models, which it then changes if it is ``rude``."""
+    """Hands out models, and modifies them afterwards if ``rude``."""
 
     def __init__(self, how, rude):
         self.how, self.rude, self.held = how, rude, None
@@ -144,7 +144,7 @@ class Handing(Algorithm):
 
 
 @pytest.mark.parametrize("how", ["at", "like"])
-def test_models_that_a_method_hands_out_are_what_they_were(how):
+def test_models_handed_out_by_a_method_are_not_changed_later(how):
     runs = [offbeat.run(Q, Handing(how, rude), "4 1..4", stop={"steps": 50}) for rude in (0, 1)]
     np.testing.assert_array_equal(runs[0].x, runs[1].x)
 
@@ -165,14 +165,14 @@ def by(does):
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-def test_what_a_method_cannot_do_is_said(wrong):
+def test_misuse_of_the_server_is_reported(wrong):
     does, sentence = WRONG[wrong]
     with pytest.raises(offbeat.ConfigError, match=sentence):
         offbeat.run(Q, by(does)(), "4 1..4", stop={"steps": 50, "wall_s": 5})
 
 
 @pytest.mark.wide
-def test_steps_of_another_precision_leave_the_models():
+def test_a_step_of_another_precision_keeps_the_model_dtype():
     def apply(server, update):
         server.apply(torch.from_numpy(np.float64(0.1) * update.payload))
         server.assign(update.worker)
@@ -185,7 +185,7 @@ def test_steps_of_another_precision_leave_the_models():
 
 
 def derived(method):
-    """As a user would derive it, changing nothing."""
+    """Return a subclass that overrides nothing."""
     method = copy.deepcopy(method)
     method.__class__ = type("Mine", (type(method),), {"__module__": "mine"})
     return method
@@ -193,7 +193,7 @@ def derived(method):
 
 @pytest.mark.wide
 @pytest.mark.parametrize("name", [*METHODS, *GOSSIP])
-def test_a_method_that_is_derived_from_ours_is_it(name):
+def test_a_subclass_of_a_builtin_method_gives_the_same_result(name):
     method = make(name) if name in METHODS else GOSSIP[name]
     more = {"work": WORKS.get(name)} if name in METHODS else {"topology": "complete"}
     modes = [{}] if name in METHODS else [{"mode": "synchronous"}, {"mode": "asynchronous"}]
@@ -210,7 +210,7 @@ def test_a_method_that_is_derived_from_ours_is_it(name):
 
 
 class Dsgd(Gossip):
-    """Whose author computes in place if it is ``rude``, else as the contract wants it."""
+    """D-SGD that computes in place if ``rude``, and otherwise follows the contract."""
 
     def __init__(self, rude):
         super().__init__({"x": Channel()})
@@ -240,7 +240,7 @@ class Dsgd(Gossip):
 
 
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
-def test_a_gossip_method_of_ones_own_may_compute_in_place(mode):
+def test_a_custom_gossip_method_may_compute_in_place(mode):
     one, other = (
         offbeat.run(Q, Dsgd(rude), "4 1..4", topology="ring", mode=mode, stop={"steps": 50})
         for rude in (True, False)
@@ -256,14 +256,14 @@ class Emptying(Identity):
         return message
 
 
-def test_a_compressor_of_ones_own_leaves_what_it_compresses():
+def test_a_custom_compressor_cannot_modify_its_input():
     for x in (np.ones((2, 3)), torch.ones(2, 3)):
         np.testing.assert_array_equal(Emptying().compress(x).dense(), np.ones((2, 3)))
         np.testing.assert_array_equal(x, np.ones((2, 3)))
 
 
 class Shouting(MLP):
-    """A model of a user's own, which changes the samples it is given."""
+    """A custom model that modifies the samples it is given."""
 
     def gradient(self, x, a, y, c):
         a *= 0.5
@@ -271,7 +271,7 @@ class Shouting(MLP):
         return super().gradient(x, a, y, c)
 
 
-def test_a_model_of_ones_own_leaves_the_data_as_they_are():
+def test_a_custom_model_cannot_modify_the_data():
     a, y = np.random.default_rng(0).random((30, 4)), np.arange(30) % 3
     shards = Shards(a, y, [np.arange(15), np.arange(15, 30)], batch="full")
     task = EmpiricalRisk(shards, Shouting([4, 5, 3]))
@@ -284,7 +284,7 @@ def test_a_model_of_ones_own_leaves_the_data_as_they_are():
     np.testing.assert_array_equal(shards.labels, y)
 
 
-def test_what_is_derived_from_a_fast_path_is_asked_itself():
+def test_a_subclass_is_not_bypassed_by_its_parents_fast_path():
     class Late(Constant):
         def finish(self, worker, number, start_s, steps=1):
             return super().finish(worker, number, start_s, steps) + 5
@@ -327,7 +327,7 @@ RUDE = {
 @pytest.mark.wide
 @pytest.mark.filterwarnings("ignore:The given NumPy array is not writable")
 @pytest.mark.parametrize("kind", RUDE)
-def test_looking_more_often_changes_nothing(kind):
+def test_more_frequent_evaluation_changes_nothing(kind):
     task, work, method = RUDE[kind]
     gossip = {"topology": "ring"} if "dsgd" in str(method) else {}
     options = {"work": work, "stop": {"steps": 120}, **gossip}
@@ -346,8 +346,8 @@ def test_looking_more_often_changes_nothing(kind):
 @pytest.mark.filterwarnings("ignore:The given NumPy array is not writable")
 @pytest.mark.parametrize("work", ["gradient", "local-steps(sgd, steps=3)", Halving()])
 @pytest.mark.parametrize("task", [Rude, lambda: regressing(Positive())])
-def test_a_process_that_computes_leaves_the_model_as_it_is(task, work):
-    """As on Ray, where it is other processes' too: one job and several, twice the same."""
+def test_a_runner_does_not_modify_the_model(task, work):
+    """On Ray the model is shared between processes. Checks one job and a batch, twice each."""
     work = WORK.parse(work) if isinstance(work, str) else work
     runner = Runner(task(), work)
     x = runner.task.initial(0) - 1
@@ -366,7 +366,7 @@ def test_a_process_that_computes_leaves_the_model_as_it_is(task, work):
 
 
 class Slow(nn.Module):
-    """Between its two looks at its parameters there is time for another thread."""
+    """A model that lets another thread run between two reads of its parameters."""
 
     def __init__(self):
         super().__init__()
@@ -379,8 +379,8 @@ class Slow(nn.Module):
         return first + self.inner(a)
 
 
-def test_a_task_that_is_evaluated_meanwhile_computes_the_same():
-    """As a peer does, whose evaluations have a thread of their own."""
+def test_concurrent_evaluation_does_not_change_gradients():
+    """A peer evaluates in a separate thread."""
 
     class Own:
         spec, workers, dim = None, 3, 4

@@ -1,4 +1,4 @@
-"""Nodes of one process, as several threads speak to them."""
+"""The node loop, driven by several threads."""
 
 import sys
 import threading
@@ -25,7 +25,7 @@ NOISY = canonical(noise=0.1)
 
 @pytest.fixture
 def often():
-    """Threads take turns wherever they can."""
+    """Make threads switch as often as possible."""
     before_s = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield
@@ -39,7 +39,7 @@ def run(method, engine, fleet=f"{N} 1..3", topology="ring", task=NOISY, **more):
 
 @pytest.mark.each(4)
 @pytest.mark.parametrize("name", METHODS)
-def test_however_threads_take_turns_it_is_the_virtual_run(name, often):
+def test_any_thread_interleaving_matches_the_virtual_run(name, often):
     whole = run(METHODS[name], "virtual", pace=1.0)
     for actors in (2, N):
         ours = run(METHODS[name], Threads(actors))
@@ -49,7 +49,7 @@ def test_however_threads_take_turns_it_is_the_virtual_run(name, often):
 
 
 class Resting(GossipDriver):
-    """Counts nodes that have something under way when all are said to rest."""
+    """Counts the nodes that still have messages in flight when all are reported as paused."""
 
     rested = busy = 0
 
@@ -60,8 +60,8 @@ class Resting(GossipDriver):
         self.busy += sum(not node.is_paused for node in nodes)
 
 
-def test_who_rested_before_others_offered_an_exchange_rests_again(tmp_path):
-    """One node rests; the other is done later, and turns to it: the answer is on its way."""
+def test_a_paused_node_pauses_again_after_answering_an_exchange(tmp_path):
+    """One node pauses first. The other then offers an exchange, so a reply is in flight."""
     engine = Threads(2, watch_s=1.0, driver=Resting)
     task = offbeat.workers.tasks.quadratic(5, workers=2, noise=0.1)
     fleet = offbeat.Fleet(workers=2, speeds=[0.03, 0.3], latency_s=0.05)
@@ -75,7 +75,7 @@ def test_who_rested_before_others_offered_an_exchange_rests_again(tmp_path):
 
 
 class Bringing(Threaded):
-    """Counts the gradients that a thread which brings mail computes before it brings more."""
+    """Counts the gradients that a delivering thread computes during each delivery."""
 
     computed = ()
 
@@ -88,7 +88,7 @@ class Bringing(Threaded):
 
 
 class Long:
-    """A task whose gradients take a while; ``by`` are the threads that computed them."""
+    """A task with slow gradients. ``by`` lists the threads that computed them."""
 
     spec = None
     workers, dim = N, NOISY.dim
@@ -112,15 +112,15 @@ LONG = Long()
 
 
 @pytest.mark.wide
-def test_who_brings_mail_is_not_kept_for_several_jobs():
-    """What is told and asked meanwhile waits behind it."""
+def test_a_delivering_thread_is_not_borrowed_for_several_jobs():
+    """Commands and queries would have to wait for it."""
     engine = Threads(2, carrier=Bringing)
     run("dsgd(lr=0.03)", engine, f"{N} real", "complete", LONG, pace=1.0)
     assert max(engine.carrier.computed) == 1
 
 
-def test_processes_that_have_yet_to_join_are_not_the_run():
-    """Each of two is replaced; the second dies before the first has the run's model."""
+def test_the_run_fails_if_only_joining_processes_remain():
+    """Both processes are replaced, and the second dies before the first has the run's model."""
     made = experiment(NOISY, METHODS["dsgd"], "ring")
     carrier = Threaded(made, 2, 0.1)
     carrier.send = lambda process, *commands: None
@@ -140,8 +140,8 @@ def test_processes_that_have_yet_to_join_are_not_the_run():
         driver._on_process_lost(other, "killed")
 
 
-def test_what_a_dead_process_sent_leaves_shared_links_to_others():
-    """Two messages of 100 bytes share 100 a second; after 1 s, who sent the first is gone."""
+def test_a_dead_process_frees_its_share_of_shared_links():
+    """Two 100-byte messages share 100 bytes per second. The first one's sender dies after 1 s."""
     links = f"direct(regions={{'a': [0], 'b': {[*range(1, N)]}}}, shared={{'a': 100.0}})"
     fleet = offbeat.Fleet(workers=N, links=links)
     made = replace(experiment(NOISY, METHODS["dsgd"], "complete"), fleet=fleet)
@@ -161,11 +161,11 @@ def test_what_a_dead_process_sent_leaves_shared_links_to_others():
             driver._on_process_lost(driver._slots[1], "killed")
 
 
-# -- Nodes that are to rest ------------------------------------------------------------------------
+# -- Pausing ---------------------------------------------------------------------------------------
 
 
 class Slow(Long):
-    """A task whose gradients take longer than a process may be silent."""
+    """A task whose gradients take longer than the silence timeout."""
 
     def gradient(self, x, worker, draw):
         time.sleep(0.3)
@@ -173,7 +173,7 @@ class Slow(Long):
 
 
 @pytest.mark.wide
-def test_a_checkpoint_waits_for_as_long_as_a_job_takes(monkeypatch, tmp_path):
+def test_a_checkpoint_waits_for_a_slow_job(monkeypatch, tmp_path):
     monkeypatch.setattr("offbeat.runtime.gossip.driver.MAX_SILENCE_S", 0.2)
     engine = Threads(N, watch_s=0.02, driver=Resting)
     saved = {"folder": tmp_path / "run", "record": {"save_every_s": 0.1}, "stop": {"steps": 3}}
@@ -183,24 +183,24 @@ def test_a_checkpoint_waits_for_as_long_as_a_job_takes(monkeypatch, tmp_path):
 
 
 class Mute(GossipDriver):
-    """Node 3 says nothing any more, though it is there."""
+    """A backend on which node 3 is alive but stops reporting."""
 
     def _on_report(self, slot, report):
         if slot.nodes != [3]:
             super()._on_report(slot, report)
 
 
-def test_a_process_that_says_nothing_is_not_waited_for(monkeypatch):
+def test_a_silent_process_times_out(monkeypatch):
     monkeypatch.setattr("offbeat.runtime.gossip.driver.MAX_SILENCE_S", 0.2)
     with pytest.raises(ComputeError, match="node 3 did not pause: its process has been silent"):
         run("dsgd(lr=0.03)", Threads(N, watch_s=0.02, driver=Mute))
 
 
-# -- What is lost ----------------------------------------------------------------------------------
+# -- Lost messages ---------------------------------------------------------------------------------
 
 
 class Pair:
-    """Two nodes, each in a process of its own, at the end of their rounds; ``lose`` is asked."""
+    """Two nodes in separate loops that have finished their rounds. ``lose`` drops messages."""
 
     def __init__(self, lose):
         self.lost, self.lose = [], lose
@@ -235,12 +235,12 @@ def rests(end, i):
 @pytest.fixture
 def soon(monkeypatch):
     monkeypatch.setattr("offbeat.runtime.gossip.node_loop.RETRANSMIT_S", 0.2)
-    monkeypatch.setattr("offbeat.runtime.gossip.node_loop.MOST_WAIT_S", 0.05)
+    monkeypatch.setattr("offbeat.runtime.gossip.node_loop.MAX_SLEEP_S", 0.05)
 
 
 @pytest.mark.parametrize("far", [1, 2])
-def test_a_greeting_that_was_lost_is_said_again_by_who_is_done(soon, far):
-    """Else one end would have given back what the other has not, for as long as both rest."""
+def test_a_finished_node_retransmits_a_lost_greeting(soon, far):
+    """Otherwise one end would have undone the exchanges and the other would not."""
     pair = Pair(lambda parcel: parcel.kind == HELLO and parcel.items[0][2] == far)
     pair.until(rests)
     pair.ends[0].notify("down", 1)
@@ -250,7 +250,7 @@ def test_a_greeting_that_was_lost_is_said_again_by_who_is_done(soon, far):
     assert len(pair.lost) == 1
 
 
-def test_the_last_mail_that_was_lost_is_sent_again_by_who_is_done(soon):
+def test_a_finished_node_retransmits_its_last_mail(soon):
     pair = Pair(lambda parcel: parcel.kind == MAIL and parcel.number == 2)
     pair.until(rests)
     pair.end()
@@ -258,7 +258,7 @@ def test_the_last_mail_that_was_lost_is_sent_again_by_who_is_done(soon):
     assert [end.nodes[i].round for i, end in enumerate(pair.ends)] == [3, 3]
 
 
-# -- The end ---------------------------------------------------------------------------------------
+# -- Ending ----------------------------------------------------------------------------------------
 
 
 def alone(carry):
@@ -271,8 +271,8 @@ def test_nothing_is_handled_or_sent_after_the_end():
     ours.begin(0.0, 2)
     assert begun.wait(10.0)
     mail = [Envelope(0, 1, 0, 0, "mail", 0, (NOISY.initial(0),))]
-    with ours._turns:  # while it sleeps
-        ours._put("end")
+    with ours._turn_lock:  # while it sleeps
+        ours._put(ours._end)
         ours.deliver(mail)
     ours.end(10.0)
     ours.deliver_and_process(mail)
@@ -281,14 +281,14 @@ def test_nothing_is_handled_or_sent_after_the_end():
     assert len(sent) == 1
 
 
-def test_what_never_began_can_end():
+def test_a_loop_that_never_began_can_end():
     ours = alone(lambda parcels: None)
     ours.end(1.0)
     assert not ours._thread.is_alive()
 
 
-def test_a_state_has_all_jobs_that_are_told_with_it():
-    """Else who goes on from it does the last of them again."""
+def test_a_state_includes_all_jobs_reported_with_it():
+    """Otherwise a resumed run would repeat the last job."""
     made = experiment(NOISY, METHODS["dsgd"], "ring", mode="asynchronous")
     loop = NodeLoop(made, range(N), lambda parcels: None)
     loop.query(0, "state")

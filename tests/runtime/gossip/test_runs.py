@@ -1,4 +1,4 @@
-"""Gossip runs as users have them: folders, resuming, replaying, the command line."""
+"""Whole gossip runs: folders, resuming, replaying and the command line."""
 
 import json
 import tomllib
@@ -40,7 +40,7 @@ def run(name, mode, fleet, steps, **more):
 
 @pytest.mark.each(9)
 @pytest.mark.parametrize(("name", "mode", "fleet"), CASES)
-def test_resume_and_replay_to_the_bit(name, mode, fleet, tmp_path):
+def test_resume_and_replay_are_bit_identical(name, mode, fleet, tmp_path):
     whole = run(name, mode, fleet, 40, folder=tmp_path / "whole")
     again = run(name, mode, fleet, 40)
     np.testing.assert_array_equal(whole.x, again.x)
@@ -56,7 +56,7 @@ def test_resume_and_replay_to_the_bit(name, mode, fleet, tmp_path):
     assert any(last[loss] < first[loss] for loss in ("loss", "loss_worst"))
 
 
-def test_a_folder_is_enough(tmp_path):
+def test_a_run_resumes_from_its_folder_alone(tmp_path):
     run("motef", "asynchronous", "rough", 10, folder=tmp_path / "run")
     table = tomllib.loads((tmp_path / "run" / "experiment.toml").read_text())
     assert table["mode"] == "asynchronous"
@@ -72,7 +72,7 @@ def test_a_folder_is_enough(tmp_path):
 
 
 @pytest.mark.wide
-def test_outages_resume_to_the_bit(tmp_path):
+def test_runs_with_outages_resume_bit_identically(tmp_path):
     fleet = offbeat.Fleet(
         workers=6,
         speeds="lognormal(0.5)",
@@ -90,8 +90,8 @@ def test_outages_resume_to_the_bit(tmp_path):
 
 
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
-def test_messages_under_way_when_a_node_leaves_are_resumed(mode, tmp_path):
-    """Who is away depends on when messages come, of which a checkpoint knows the bytes."""
+def test_messages_in_flight_when_a_node_leaves_are_resumed(mode, tmp_path):
+    """Absences depend on arrival times, which a checkpoint derives from the message sizes."""
     away = [Outage(worker=1, from_s=t, to_s=t + 3.0) for t in range(10, 150, 7)]
     fleet = offbeat.Fleet(
         workers=6, speeds="lognormal(0.5)", bandwidth=20.0, on_outage="lose", outages=away
@@ -125,7 +125,7 @@ def test_the_command_line_compares_graphs_and_modes(tmp_path):
         assert word in done.output
 
 
-def test_the_graph_says_how_many_nodes_there_are():
+def test_the_graph_sets_the_number_of_nodes():
     (experiment,) = api_from("dsgd", "ring:6")
     assert experiment.fleet.workers == 6
     with pytest.raises(ConfigError, match="6 nodes, but the fleet has 4 workers"):
@@ -141,7 +141,7 @@ def api_from(algorithm, topology, fleet=None):
 
 
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
-def test_time_that_stands_still_is_noticed(mode, monkeypatch):
+def test_a_clock_that_does_not_advance_is_detected(mode, monkeypatch):
     from offbeat.runtime.run import loop
 
     monkeypatch.setattr(loop, "MAX_INSTANT_JOBS", 500)
@@ -151,13 +151,13 @@ def test_time_that_stands_still_is_noticed(mode, monkeypatch):
         )
 
 
-def test_marks_closer_than_time_can_tell_are_passed():
+def test_evaluation_marks_below_the_clock_resolution_are_skipped():
     ends = {"stop": {"steps": 5}, "evaluate": {"seconds": 1e-300}}
     result = offbeat.run("quadratic(3)", "dsgd", "4", "ring", **ends)
     assert len(result.metrics) == 6
 
 
-def test_a_run_on_a_graph_from_a_file_goes_on_from_anywhere(tmp_path, monkeypatch):
+def test_a_run_on_a_graph_file_resumes_from_any_directory(tmp_path, monkeypatch):
     (tmp_path / "graph.txt").write_text("0 1\n1 2\n2 0\n")
     monkeypatch.chdir(tmp_path)
     more = {"fleet": "3", "topology": "file('graph.txt')", "stop": {"steps": 5}}
@@ -167,15 +167,15 @@ def test_a_run_on_a_graph_from_a_file_goes_on_from_anywhere(tmp_path, monkeypatc
     assert offbeat.resume(tmp_path / "run", overrides=["stop.steps=9"]).final["step"] == 9
 
 
-def test_gradients_alone_say_how_often_to_evaluate():
+def test_a_gradient_budget_alone_sets_the_evaluation_interval():
     """A round of eight nodes is eight gradients."""
     result = offbeat.run("quadratic(5)", "dsgd", "8", "ring", stop={"gradients": 8000})
     assert result.final["gradients"] == 8000
     assert 100 <= len(result.metrics) <= 102
 
 
-def test_a_graph_of_networkx_and_a_matrix_are_topologies():
-    """The same run, whichever way its ring is given."""
+def test_networkx_graphs_and_matrices_are_accepted_as_topologies():
+    """The run is the same however its ring is given."""
     ring = nx.cycle_graph(6)
     given = ("ring:6", ring, from_networkx(ring).matrix().toarray())
     results = [
@@ -189,7 +189,7 @@ def test_a_graph_of_networkx_and_a_matrix_are_topologies():
 @pytest.mark.parametrize(
     ("written", "here"), [("DIGing", "dsgt"), ("push_sum", "gradient-push"), ("svrg", "l-svrg")]
 )
-def test_a_name_of_the_literature_finds_its_method(written, here):
+def test_method_names_from_the_literature_are_resolved(written, here):
     with pytest.raises(ConfigError, match=f'"{written}"; did you mean "{here}"'):
         ALGORITHMS.parse(written)
     assert here in ALGORITHMS

@@ -1,4 +1,4 @@
-"""Synchronous gossip under the virtual clock: who waits for whom, and for how long."""
+"""Synchronous gossip under the virtual clock: which nodes wait, and for how long."""
 
 import numpy as np
 import pytest
@@ -19,7 +19,7 @@ TASK = canonical()
 
 
 def ends(method, topology, fleet, steps=30):
-    """``[steps, n]``: when each node ends each round."""
+    """Return the time at which each node ends each round, ``[steps, n]``."""
     made, found = rounds(TASK, method, topology, fleet), []
     for _ in range(steps):
         made._advance()
@@ -27,8 +27,8 @@ def ends(method, topology, fleet, steps=30):
     return np.array(found)
 
 
-def test_a_straggler_slows_its_neighbours_then_theirs():
-    """start_i(k) = max of the ends of i and of whom it hears, one round before."""
+def test_a_stragglers_delay_spreads_one_hop_per_round():
+    """A node starts a round when it and its in-neighbours have ended the previous one."""
     found = ends(dsgd(), "path", "8 1..1 stragglers=1x5", steps=8)
     # Node 7 takes 5 s a round; a node at distance r is held up from round r on.
     for k in range(8):
@@ -39,7 +39,7 @@ def test_a_straggler_slows_its_neighbours_then_theirs():
             assert found[k, i] == pytest.approx(waited)
 
 
-def test_the_recursion_by_hand():
+def test_round_times_match_the_recursion_computed_by_hand():
     fleet = Fleet.parse("8 lognormal(1.0) latency_s=0.2 bandwidth=1000.0 jitter_s=0.1")
     found = ends(dsgd(), "random-regular", fleet)
     timing = fleet.timing(0, 0)
@@ -55,7 +55,7 @@ def test_the_recursion_by_hand():
         arrives = end + 0.2 + timing.jitters(k + 1) + bytes_ / 1000.0
 
 
-def test_messages_travel_during_the_gradient_where_the_method_lets_them():
+def test_messages_overlap_the_gradient_if_the_method_allows_it():
     fleet = "8 latency_s=0.8"
     assert ends(dsgd(), "ring", fleet)[-1].max() == pytest.approx(30 + 29 * 0.8)
     assert ends(ctad(0.01), "ring", fleet)[-1].max() == pytest.approx(30.0)
@@ -66,7 +66,7 @@ def test_the_first_gradient_takes_time():
     assert ends(dsgt(), "ring", "8")[0].tolist() == [2.0] * 8
 
 
-def test_nodes_sit_rounds_out():
+def test_absent_nodes_skip_rounds():
     away = [Outage(worker=3, from_s=4.5, to_s=10.5), Outage(worker=0, from_s=20.5)]
     fleet = Fleet(workers=8, outages=away, on_outage="lose")
     made = rounds(TASK, dsgd(lr=0.01), "ring", fleet)
@@ -82,7 +82,7 @@ def test_nodes_sit_rounds_out():
     assert made.records.done.tolist() == [21, 30, 30, 24, 30, 30, 30, 30]
 
 
-def test_a_short_absence_is_no_wait_for_the_slowest():
+def test_a_short_absence_does_not_wait_for_the_slowest_node():
     away = [Outage(worker=3, from_s=0.5, to_s=1.5)]
     fleet = Fleet(workers=8, speeds=[1.0] * 7 + [100.0], on_outage="lose", outages=away)
     found = ends(dsgd(lr=0.01), "path", fleet, steps=4)
@@ -90,7 +90,7 @@ def test_a_short_absence_is_no_wait_for_the_slowest():
     assert found[:, 2].tolist() == [1.0, 2.0, 3.0, 4.0]
 
 
-def test_what_a_node_sends_on_its_return_is_counted_as_it_was():
+def test_bytes_sent_by_a_returning_node_are_counted():
     away = [Outage(worker=3, from_s=4.5, to_s=10.5)]
     fleet = Fleet(workers=8, outages=away, on_outage="lose")
     made = rounds(TASK, deepsqueeze(lr=0.05, compressor="threshold(0.2)"), "ring", fleet)
@@ -103,7 +103,7 @@ def test_what_a_node_sends_on_its_return_is_counted_as_it_was():
     assert len(set(sizes)) > 3
 
 
-def test_everybody_away_at_once_is_waited_out():
+def test_the_run_waits_while_all_nodes_are_absent():
     away = [Outage(worker=i, from_s=4.5, to_s=9.0 + i) for i in range(8)]
     fleet = Fleet(workers=8, outages=away, on_outage="lose")
     made = rounds(TASK, dsgd(lr=0.01), "ring", fleet)
@@ -126,7 +126,7 @@ def test_paused_nodes_are_waited_for():
 @pytest.mark.parametrize("stop", [{"steps": 90}, {"seconds": 150.5}, {"gradients": 700}])
 @pytest.mark.parametrize("fleet", ["8 latency_s=0.3", "8 1..2 latency_s=0.3"])
 @pytest.mark.parametrize("method", [dsgd(lr=0.01), choco(lr=0.01, order="overlapped")])
-def test_rounds_that_are_counted_together_are_as_those_counted_one_by_one(method, fleet, stop):
+def test_counting_rounds_in_blocks_matches_counting_one_by_one(method, fleet, stop):
     def run(steps):
         return offbeat.run(
             TASK, method, topology="star", fleet=fleet, stop=stop, evaluate={"steps": steps}
@@ -139,7 +139,7 @@ def test_rounds_that_are_counted_together_are_as_those_counted_one_by_one(method
     assert one_by_one.metrics[64] == together.metrics[1]
 
 
-def test_metrics_are_of_the_mean_and_the_worst():
+def test_metrics_cover_the_mean_model_and_the_worst_node():
     made = rounds(TASK, dsgd(lr=0.02), "ring")
     for _ in range(20):
         made._advance()
@@ -155,7 +155,7 @@ def test_metrics_are_of_the_mean_and_the_worst():
 @pytest.mark.wide
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
 @pytest.mark.parametrize("method", ["dsgd(lr=50.0)", "motef(lr=50.0)"])
-def test_too_large_steps_are_one_sentence(method, mode):
+def test_divergence_gives_a_one_line_error(method, mode):
     with pytest.raises(Diverged, match="a smaller step size"):
         offbeat.run("quadratic(4, spread=1.0)", method, "6", "ring", mode=mode)
 
@@ -186,7 +186,7 @@ def test_too_large_steps_are_one_sentence(method, mode):
         ({"algorithm": "choco(compressor='topkk')", "topology": "ring"}, 'mean "topk"'),
     ],
 )  # fmt: skip
-def test_mistakes_are_one_sentence(wrong, said):
+def test_invalid_settings_give_a_one_line_error(wrong, said):
     given = {"fleet": "8", **wrong}
     with pytest.raises(ConfigError, match=said):
         offbeat.run("quadratic(4)", stop={"steps": 1}, **given)
@@ -196,7 +196,7 @@ def test_mistakes_are_one_sentence(wrong, said):
     ("algorithm", "sums", "said"),
     [("gradient-push", 0, "columns"), ("dsgd", 0, "columns"), ("dsgd", 1, "rows")],
 )
-def test_weights_that_lose_the_mean_are_refused(algorithm, sums, said):
+def test_weights_that_do_not_preserve_the_mean_are_refused(algorithm, sums, said):
     """Rows (1) or columns (0) of the weights do not sum to 1."""
     w = sparse.csr_array([[0.5, 0.5], [0.2, 0.8]])
     made = Topology(2, lambda k: w if sums == 0 else w.T, directed=True)
@@ -204,13 +204,13 @@ def test_weights_that_lose_the_mean_are_refused(algorithm, sums, said):
         offbeat.run("quadratic(4)", algorithm, "2", made, stop={"steps": 1})
 
 
-def test_reassigning_is_for_servers():
+def test_reassigning_is_refused_for_gossip():
     fleet = Fleet(workers=8, outages=[Outage(worker=0, from_s=1.0)], on_outage="reassign")
     with pytest.raises(ConfigError, match="reassign"):
         offbeat.run(Quadratic(np.zeros((8, 3))), "dsgd", fleet, "ring")
 
 
-def test_nobody_can_wait_for_ever():
+def test_waiting_forever_is_refused():
     fleet = Fleet(workers=8, outages=[Outage(worker=3, from_s=4.5)])
     with pytest.raises(ConfigError, match="worker 3 pauses for ever"):
         rounds(TASK, dsgd(), "ring", fleet)
@@ -219,7 +219,7 @@ def test_nobody_can_wait_for_ever():
 
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
 def test_local_steps_between_rounds(mode):
-    """What they moved takes the gradient's place; one step is a gradient times its rate."""
+    """The local displacement replaces the gradient. One step equals the gradient times its rate."""
     task, more = "quadratic(4, noise=0.1)", {"topology": "ring", "mode": mode}
 
     def run(method, work, steps=30):
@@ -240,8 +240,8 @@ def test_local_steps_between_rounds(mode):
     assert not np.array_equal(kept.x, fresh.x)
 
 
-def test_what_nodes_keep_between_rounds_is_theirs_as_it_is_of_workers():
-    """Averaged with everybody, local AdamW is Local-SGD with a server, moments and all."""
+def test_node_state_persists_between_rounds_like_worker_state():
+    """On the complete graph, local AdamW equals Local-SGD with a server, including the moments."""
     task = logistic("digits", workers=4, batch="full")
     options = {"work": "local-steps(adamw(lr=0.01), steps=3)", "stop": {"steps": 20}}
     gossip = offbeat.run(task, "dsgd(lr=1.0)", "4", "complete", **options)
@@ -250,7 +250,7 @@ def test_what_nodes_keep_between_rounds_is_theirs_as_it_is_of_workers():
 
 
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
-def test_what_nodes_keep_is_resumed_and_theirs_while_they_are_away(mode, tmp_path):
+def test_node_state_survives_absences_and_resuming(mode, tmp_path):
     away = [offbeat.Outage(worker=2, from_s=9.5, to_s=40.0)]
     fleet = offbeat.Fleet(workers=4, speeds="lognormal(0.5)", on_outage="lose", outages=away)
     experiment = {
@@ -282,10 +282,10 @@ def test_large_networks_run():
     method, graph = "choco(compressor='qsgd(4)')", "random-regular(degree=4)"
     result = offbeat.run(task, method, "3000 exponential", graph, stop={"steps": 20})
     assert result.final["gradients"] == 60_000
-    assert len(result.trace) == 0  # beyond a thousand nodes, jobs are counted only
+    assert len(result.trace) == 0  # above a thousand nodes, jobs are counted but not traced
 
 
-def test_a_run_may_end_at_a_level_of_any_metric():
+def test_a_run_can_stop_at_a_target_for_any_metric():
     stop = {"steps": 500, "loss_worst": 0.1}
     result = offbeat.run("least-squares(5)", "dsgt(lr=0.01)", topology="ring:6", stop=stop)
     *before, last = result.column("loss_worst")
@@ -295,8 +295,8 @@ def test_a_run_may_end_at_a_level_of_any_metric():
         offbeat.run("least-squares(5)", "dsgt", topology="ring:6", stop={**stop, "loss_wrost": 1})
 
 
-def test_a_block_looks_no_further_than_the_next_evaluation(monkeypatch):
-    """Else runs that are evaluated by the second take a hundred times as long."""
+def test_a_block_of_rounds_ends_at_the_next_evaluation(monkeypatch):
+    """Otherwise runs that evaluate by time would take a hundred times as long."""
     asked, spans = [], SynchronousLoop._plan_times
     monkeypatch.setattr(
         SynchronousLoop,

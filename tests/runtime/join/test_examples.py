@@ -1,4 +1,4 @@
-"""The examples of loops: real processes against a real server, and a trainer's callback."""
+"""The training loop examples, run as real processes and through trainer callbacks."""
 
 import importlib
 import json
@@ -68,7 +68,7 @@ def test_two_processes_and_a_server(tmp_path, processes):
 
 @pytest.fixture
 def stub(monkeypatch):
-    """Has a package that is not there, of which the stubs below play the part."""
+    """Install a fake package that is made of the stubs below."""
     return lambda name: monkeypatch.setitem(sys.modules, name, SimpleNamespace())
 
 
@@ -78,7 +78,7 @@ def test_a_trainer_with_the_callback(stub):
     model = nn.Linear(3, 2)
     with serving("external(8)", "local-sgd", "1 real") as (address, ended):
         made = StubTrainer(model, 10_000, TransformersCallback(address, patience_s=20.0)).train()
-    assert 15 <= made < 10_000  # three jobs of five steps; then it was stopped
+    assert 15 <= made < 10_000  # stopped after three jobs of five steps
     assert ended["result"].final["loss"] < ended["result"].metrics[-2]["loss"]
 
 
@@ -89,11 +89,11 @@ def test_lightning_with_its_callback(stub):
     with serving("external(8)", "local-sgd", "1 real") as (address, ended):
         made = LightningCallback(address, patience_s=20.0)
         steps = StubLightning(model, 10_000, made).fit()
-    assert 15 <= steps < 10_000  # three jobs of five steps; then it was stopped
+    assert 15 <= steps < 10_000  # stopped after three jobs of five steps
     assert ended["result"].final["loss"] < ended["result"].metrics[-2]["loss"]
 
 
-REAL = {  # package -> example, and parameters of its model
+REAL = {  # package -> its example, and the size of its model
     "transformers": ("trainer_callback", 21_984),
     "lightning": ("lightning_callback", 2410),
     "accelerate": ("accelerate_loop", 2410),
@@ -101,7 +101,7 @@ REAL = {  # package -> example, and parameters of its model
 
 
 @pytest.mark.parametrize("package", REAL)
-@pytest.mark.filterwarnings("default")  # theirs
+@pytest.mark.filterwarnings("default")  # the packages' own warnings
 def test_an_example_trains_with_the_real_package(package, monkeypatch):
     pytest.importorskip(package)
     file, dim = REAL[package]
@@ -112,22 +112,22 @@ def test_an_example_trains_with_the_real_package(package, monkeypatch):
     steps = made
     if not isinstance(made, int):  # a Trainer
         steps = getattr(made, "global_step", None) or made.state.global_step
-    assert 15 <= steps < 1000  # three jobs of five steps; then it was stopped
+    assert 15 <= steps < 1000  # stopped after three jobs of five steps
     assert ended["result"].final["loss"] < ended["result"].metrics[1]["loss"]
 
 
 @pytest.mark.parametrize(
     ("package", "made"), [("transformers", TransformersCallback), ("lightning", LightningCallback)]
 )
-def test_a_callback_says_what_it_lacks(package, made, monkeypatch):
+def test_a_callback_names_its_missing_package(package, made, monkeypatch):
     monkeypatch.setitem(sys.modules, package, None)
     with pytest.raises(offbeat.ConfigError, match=rf"needs {package}.*install .*\[{package}\]"):
         made("tcp://127.0.0.1:5555")
 
 
 @pytest.mark.wide
-def test_three_processes_that_gossip_one_of_them_killed(tmp_path, processes):
-    """Nobody serves; the one that is killed in mid-run is started again, and returns to it."""
+def test_three_gossip_processes_survive_a_kill(tmp_path, processes):
+    """There is no server. The killed process is restarted and rejoins the run."""
     ports = [free_port() for _ in range(3)]
     hosts = "".join(
         f'[[hosts]]\nname = "n{i}"\naddress = "127.0.0.1"\nport = {port}\n'

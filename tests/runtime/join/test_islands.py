@@ -1,4 +1,4 @@
-"""Islands: processes that hold one model take part as one worker, fail as one, and never differ."""
+"""Islands: processes that share one model act as one worker, fail together and stay equal."""
 
 from contextlib import ExitStack
 
@@ -19,15 +19,15 @@ EXTERNAL = f"external({sum(p.numel() for p in little().parameters())})"
 
 @pytest.fixture(scope="module", autouse=True)
 def _loaded():
-    """Where processes come from is there before a server waits for them."""
+    """Start the process launcher before a server begins waiting for workers."""
     with island(1, dist.get_world_size) as answers:
         assert answers() == [1]
 
 
 @pytest.mark.wide
 @pytest.mark.parametrize(("wrap", "clock"), [("ddp", "real"), ("fsdp", "virtual")])
-def test_two_islands_of_two_processes_are_two_built_in_workers(wrap, clock):
-    """Each process has a half of the batch, and all of them have the same model."""
+def test_two_islands_of_two_processes_match_two_builtin_workers(wrap, clock):
+    """Each process has half of the batch, and all hold the same model."""
     work = "local-steps(sgd(lr=0.1), steps=5)"
     built_in = offbeat.run(DIGITS, OUTER, "2", work=work, **ROUNDS)
     fleet = "2 real" if clock == "real" else "2"
@@ -46,7 +46,7 @@ def test_two_islands_of_two_processes_are_two_built_in_workers(wrap, clock):
 
 
 @pytest.mark.wide
-def test_an_island_rounds_as_a_built_in_worker_does():
+def test_an_island_quantises_like_a_builtin_worker():
     work = "compressed(absmax(4), local-steps(sgd(lr=0.1), steps=5), feedback=false)"
     built_in = offbeat.run(DIGITS, OUTER, "2", work=work, **ROUNDS)
     with (
@@ -75,7 +75,7 @@ def test_an_island_fails_as_one_and_another_takes_its_jobs(fate):
             if fate == "raises":
                 assert isinstance(answers(1)[0], ZeroDivisionError)
         if fate == "stopped":
-            assert survivor is None  # it waited for the other, and ended itself
+            assert survivor is None  # it waited for the other process and then exited
         else:
             assert isinstance(survivor, ComputeError), survivor
         with island(2, idle, at) as answers:
@@ -88,8 +88,8 @@ def test_an_island_fails_as_one_and_another_takes_its_jobs(fate):
 
 
 @pytest.mark.wide
-def test_a_model_of_sharded_and_parallel_parts_is_read_and_given_as_it_is():
-    """Nothing is moved: the run's model is, to the bit, that of one process that holds all."""
+def test_a_model_with_sharded_and_parallel_parts_round_trips():
+    """Without training, the run's model is bit-identical to that of a single process."""
     plain = little()
     begin = np.concatenate([p.detach().numpy().ravel() for _, p in named(plain)])
     with (
@@ -104,8 +104,8 @@ def test_a_model_of_sharded_and_parallel_parts_is_read_and_given_as_it_is():
 
 
 @pytest.mark.wide
-def test_gossip_nodes_that_are_islands(tmp_path):
-    """Two nodes of two processes are the virtual run's two nodes."""
+def test_gossip_nodes_can_be_islands(tmp_path):
+    """Two nodes of two processes each match the virtual run's two nodes."""
     table = {
         "task": DIGITS, "algorithm": "dsgd(lr=1.0)", "topology": "complete", "stop": {"steps": 4},
     }  # fmt: skip
@@ -139,7 +139,7 @@ def test_trainers_in_islands(package):
         island(2, trained, at, package) as answers,
     ):
         steps = answers()
-    assert steps[0] == steps[1] >= 15  # three jobs of five steps; then both were stopped
+    assert steps[0] == steps[1] >= 15  # both stopped after three jobs of five steps
     assert ended["result"].reason == "steps"
 
 

@@ -1,4 +1,4 @@
-"""Training loops that are the nodes of a gossip run: what they compute, and what they are told."""
+"""Training loops as the nodes of a gossip run: their results and their error messages."""
 
 import json
 import threading
@@ -21,11 +21,11 @@ from offbeat.workers.tasks import TASKS
 
 N = 3
 DIGITS = "mlp(digits, hidden=[16], batch=16, dtype=float64)"
-QUIET = {"suspect_after_s": 5.0}  # nobody is slow enough here to be suspected
+QUIET = {"suspect_after_s": 5.0}  # long enough that no node is suspected
 
 
 def written(folder, task, algorithm, steps=6, **more):
-    """An experiment of loops, and its hosts: the ``address`` and ``hosts`` of ``offbeat.join``."""
+    """Write an experiment and its hosts file, and return them as arguments for ``offbeat.join``."""
     table = {
         "task": task, "algorithm": algorithm, "topology": "ring", "work": "own-loop(steps=5)",
         "fleet": {"workers": N, "speeds": "real"}, "stop": {"steps": steps}, "clock": "real",
@@ -61,8 +61,8 @@ METHODS = [
 
 @pytest.mark.each(4)
 @pytest.mark.parametrize("method", METHODS)
-def test_loops_are_the_built_in_nodes(tmp_path, method):
-    """Same draws, same optimiser: every node's model is the virtual run's."""
+def test_loops_match_the_builtin_nodes(tmp_path, method):
+    """With the same draws and optimiser, every node's model matches the virtual run."""
     options = {"work": "local-steps(sgd(lr=0.1), steps=5)", "stop": {"steps": 6}}
     built_in = offbeat.run(DIGITS, method, f"{N} 1", topology="ring", **options)
     task = TASKS.parse(DIGITS, workers=N)
@@ -79,7 +79,7 @@ def test_loops_are_the_built_in_nodes(tmp_path, method):
             for name in hosts
         ]
     )
-    first = 1 if method.startswith(("dsgt", "motef")) else 0  # they begin with a gradient
+    first = 1 if method.startswith(("dsgt", "motef")) else 0  # they start with an extra gradient
     assert jobs == [6 + first] * N
     ends = [
         np.concatenate([p.ravel() for p in offbeat.weights(tmp_path / name).values()])
@@ -102,10 +102,10 @@ def test_a_run_of_external_loops_and_a_node_that_returns_after_its_end(tmp_path,
     rows = (tmp_path / "n1" / "metrics.jsonl").read_text().splitlines()
     told = [json.loads(row) for row in rows]
     assert told[-1]["step"] == 6
-    assert told[-1]["loss"] == 2.0  # as the loops said
+    assert told[-1]["loss"] == 2.0  # as reported by the loops
     assert not caplog.records
     assert report.collect_data([tmp_path / "n1"])["curves"][0]["bands"]["loss"][0][-1] == 2.0
-    shown = report.collect_data([tmp_path])["settings"]  # a folder of all their folders
+    shown = report.collect_data([tmp_path])["settings"]  # the parent of all their folders
     assert sum(one["runs"] for one in shown) == N
     net, began_s = little(), time.monotonic()
     with offbeat.join(address, net, sgd(net), **place(tmp_path, "n1", hosts)) as late:
@@ -123,7 +123,7 @@ def sgd(net):
 
 
 def train(run):
-    """Say steps that change nothing, until the run is over."""
+    """Take steps that change nothing until the run is over."""
     with run:
         while run.step(2.0):
             pass
@@ -131,8 +131,8 @@ def train(run):
 
 
 @pytest.mark.wide
-def test_a_loop_that_leaves_comes_back_to_its_place(tmp_path):
-    """It fails in the middle of a job; its neighbours go on, and it goes on from there."""
+def test_a_loop_that_leaves_can_rejoin(tmp_path):
+    """It fails during a job. Its neighbours continue, and it resumes where it stopped."""
     address, hosts = written(tmp_path, EXTERNAL, "dsgd(lr=1.0)", steps=60)
 
     def joined(name):
@@ -173,7 +173,7 @@ def test_a_loop_that_leaves_comes_back_to_its_place(tmp_path):
 
 
 @pytest.mark.wide
-def test_models_that_begin_otherwise_are_refused_with_the_difference(tmp_path):
+def test_different_initial_models_are_refused_with_the_difference(tmp_path):
     address, hosts = written(tmp_path, EXTERNAL, "dsgd(lr=1.0)")
     nets = [little(), little()]
     with torch.no_grad():
@@ -191,7 +191,7 @@ def test_models_that_begin_otherwise_are_refused_with_the_difference(tmp_path):
     assert together(*[lambda run=run: refused(run) for run in runs]) == [True, True]
 
 
-def test_neighbours_that_are_not_there(tmp_path, caplog):
+def test_absent_neighbours_time_out(tmp_path, caplog):
     address, hosts = written(tmp_path, EXTERNAL, "dsgd(lr=1.0)")
     net = little()
     run = offbeat.join(address, net, sgd(net), patience_s=1.5, **place(tmp_path, "n0", hosts))
@@ -214,7 +214,7 @@ def test_neighbours_that_are_not_there(tmp_path, caplog):
         ({"algorithm": ["dsgd", "dsgt"]}, {}, "is a comparison of 2 runs"),
     ],
 )
-def test_runs_that_no_loop_can_be_a_node_of(tmp_path, change, options, said):
+def test_runs_that_a_loop_cannot_join_are_refused(tmp_path, change, options, said):
     table = {"task": EXTERNAL, "algorithm": "dsgd(lr=1.0)"} | change
     more = {key: value for key, value in table.items() if key not in ("task", "algorithm")}
     address, hosts = written(tmp_path, table["task"], table["algorithm"], **more)
@@ -226,7 +226,7 @@ def test_runs_that_no_loop_can_be_a_node_of(tmp_path, change, options, said):
         assert not said
 
 
-def test_the_command_cannot_be_a_node_of_loops(tmp_path):
+def test_the_peer_command_refuses_a_run_of_loops(tmp_path):
     address, hosts = written(tmp_path, EXTERNAL, "dsgd(lr=1.0)")
     (experiment,) = read(Path(address))
     with pytest.raises(offbeat.ConfigError, match="gossip needs no server"):

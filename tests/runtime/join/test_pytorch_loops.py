@@ -1,4 +1,4 @@
-"""What ordinary PyTorch loops do to their models, each against the same loop without offbeat."""
+"""Common PyTorch loop patterns, each compared with the same loop without offbeat."""
 
 import copy
 import logging
@@ -17,7 +17,7 @@ from torch.nn.utils import parameters_to_vector, prune, vector_to_parameters
 import offbeat
 from offbeat.runtime.compute.flat import FlatParameters
 
-STEPS = 15  # three jobs of five
+STEPS = 15  # three jobs of five steps
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
 
@@ -193,7 +193,7 @@ def test_a_loop_whose_update_ends_the_run_is_told_at_once():
     assert isinstance(ended["error"], offbeat.Diverged)
 
 
-def test_a_loop_whose_update_another_repeats_is_told_at_once(caplog):
+def test_a_loop_whose_update_is_duplicated_by_another_is_told_at_once(caplog):
     nets, both_work = [make_net(), make_net()], threading.Barrier(2, timeout=20)
     with serving("external(44)", "async-local-sgd", "2 real", stop={"steps": 8}) as (at, ended):
 

@@ -1,4 +1,4 @@
-"""Training loops that join a run: what they compute, and what they are told when it goes wrong."""
+"""Training loops that join a server run: their results and their error messages."""
 
 import time
 
@@ -26,7 +26,7 @@ ROUNDS = {"stop": {"steps": 6}, "evaluate": {"steps": 2}, "clock": "real"}
 
 
 class Plain(torch.optim.Optimizer):
-    """p -= lr g, rounded as the built-in inner optimiser does."""
+    """p -= lr g, with the same rounding as the built-in inner optimiser."""
 
     def __init__(self, parameters):
         super().__init__(parameters, {"lr": 0.1})
@@ -61,8 +61,8 @@ CASES = {
 
 @pytest.mark.each(2)
 @pytest.mark.parametrize("case", CASES)
-def test_a_loop_of_ones_own_is_the_built_in_worker(case):
-    """Same draws, same optimiser: the same models, to the bit where the arithmetic is the same."""
+def test_a_custom_loop_matches_the_builtin_worker(case):
+    """The same draws and optimiser give the same models, bit for bit if the arithmetic is equal."""
     dtype, inner, optimizer, exact, apart = CASES[case]
     text = DIGITS.format(dtype)
     built_in = offbeat.run(
@@ -71,7 +71,7 @@ def test_a_loop_of_ones_own_is_the_built_in_worker(case):
     task = TASKS.parse(text, workers=2)
     with serving(text, OUTER, "2 real", **ROUNDS) as (address, ended):
         jobs = together(*[lambda: digits_loop(address, task, optimizer, exact)] * 2)
-    assert min(jobs) >= 6  # a job that was begun when the run ended may be done, too
+    assert min(jobs) >= 6  # a job that started as the run ended may also have finished
     result = ended["result"]
     assert result.reason == "steps"
     np.testing.assert_allclose(result.x, built_in.x, rtol=apart, atol=apart)
@@ -80,7 +80,7 @@ def test_a_loop_of_ones_own_is_the_built_in_worker(case):
 
 
 def fit(address, net, **options):
-    """A loop on noise; answers its run."""
+    """Train on noise, and return the run."""
     steps = torch.optim.SGD(net.parameters(), lr=0.01)
     with offbeat.join(address, net, steps, **{"patience_s": 20.0, **options}) as run:
         while not run.over:
@@ -99,7 +99,7 @@ def flat(net):
 
 
 @pytest.mark.wide
-def test_the_first_loop_brings_the_model(tmp_path):
+def test_the_first_loop_supplies_the_model(tmp_path):
     net, folder = little(), tmp_path / "run"
     begin = flat(net)
     task = f"external({len(begin)})"
@@ -107,10 +107,10 @@ def test_the_first_loop_brings_the_model(tmp_path):
         run = fit(at, net)
     result = ended["result"]
     assert (run.jobs >= 3, run.over, result.reason) == (True, True, "steps")
-    assert "loss" not in result.metrics[0]  # nobody had said anything yet
+    assert "loss" not in result.metrics[0]  # no loss had been reported yet
     assert 0 < result.final["loss"] < 10
     shift = np.abs(result.x - begin).max()
-    assert 0 < shift < 0.5  # 15 small steps from where the loop began
+    assert 0 < shift < 0.5  # 15 small steps from the loop's initial model
     last = offbeat.weights(folder)
     assert {name: part.shape for name, part in last.items()} == {
         name: tuple(value.shape) for name, value in net.state_dict().items()
@@ -127,8 +127,8 @@ def test_the_first_loop_brings_the_model(tmp_path):
 
 
 @pytest.mark.wide
-def test_a_newborn_loop_is_given_the_runs_model_and_does_not_bring_its_own(tmp_path):
-    """The server and all loops are gone; a new server, and a loop with other weights, go on."""
+def test_a_new_loop_receives_the_model_of_a_resumed_run(tmp_path):
+    """After the server and all loops end, a new server resumes with a different initial model."""
     net, folder, seen = little(), tmp_path / "run", []
     with serving(f"external({len(flat(net))})", "diloco", "1 real", folder=folder) as (at, ended):
         fit(at, net)
@@ -147,7 +147,7 @@ def test_a_newborn_loop_is_given_the_runs_model_and_does_not_bring_its_own(tmp_p
     np.testing.assert_array_equal(seen[0], ended["result"].x)
 
 
-def test_the_server_brings_the_model(tmp_path):
+def test_the_server_can_supply_the_model(tmp_path):
     torch.manual_seed(1)
     theirs = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
     path = tmp_path / "model.safetensors"
@@ -161,8 +161,8 @@ def test_the_server_brings_the_model(tmp_path):
         while run.step():
             pass
     np.testing.assert_array_equal(seen[0], flat(theirs))
-    assert "loss" not in ended["result"].final  # nobody ever said
-    np.testing.assert_array_equal(ended["result"].x, seen[0])  # nor moved
+    assert "loss" not in ended["result"].final  # no loss was reported
+    np.testing.assert_array_equal(ended["result"].x, seen[0])  # and the model did not change
 
 
 WRAPPERS = {
@@ -175,8 +175,8 @@ WRAPPERS = {
 
 @pytest.mark.each(2)
 @pytest.mark.parametrize("wrap", WRAPPERS)
-def test_names_are_those_of_the_module_that_was_wrapped(wrap, tmp_path):
-    """What is recorded loads strictly into the plain module, and by name into the wrapped one."""
+def test_parameter_names_are_those_of_the_wrapped_module(wrap, tmp_path):
+    """The saved model loads strictly into the plain module, and by name into the wrapped one."""
     plain, folder = little(), tmp_path / "run"
     wrapped = WRAPPERS[wrap](little())
     save_file({k: p.detach().clone() for k, p in wrapped.named_parameters()}, tmp_path / "begin")
@@ -201,7 +201,7 @@ def test_names_are_those_of_the_module_that_was_wrapped(wrap, tmp_path):
         offbeat.weights(folder, nn.Linear(1, 1))
 
 
-def test_only_what_wrappers_add_is_left_out_of_names():
+def test_only_wrapper_prefixes_are_removed_from_names():
     class Holder(nn.Module):
         def __init__(self):
             super().__init__()
@@ -213,7 +213,7 @@ def test_only_what_wrappers_add_is_left_out_of_names():
         FlatParameters(nn.LazyLinear(2))
 
 
-def test_bfloat16_halves_what_travels():
+def test_bfloat16_halves_the_traffic():
     net = little(64)
     with serving(f"external({len(flat(net))})", "local-sgd", "1 real") as (at, ended):
         run = fit(at, net, bf16=True)
@@ -231,7 +231,7 @@ def test_bfloat16_halves_what_travels():
 @pytest.mark.parametrize(
     ("options", "text"), [({"bf16": True}, "bf16"), ({"bits": 4}, "absmax(4)")], ids=str
 )
-def test_differences_are_rounded_and_the_first_model_is_not(monkeypatch, options, text):
+def test_differences_are_quantised_and_the_first_model_is_not(monkeypatch, options, text):
     monkeypatch.setattr("offbeat.runtime.engines.zmq.protocol.wire.PIECE_BYTES", 100)
     net = little(64)
     begin, steps = flat(net), torch.optim.SGD(net.parameters(), lr=0.1)
@@ -291,7 +291,7 @@ def test_another_model_is_refused_with_the_difference(tmp_path):
     assert ended["result"].reason == "steps"
 
 
-def test_no_server():
+def test_a_missing_server_times_out():
     net = little()
     began_s = time.monotonic()
     with pytest.raises(
@@ -301,7 +301,7 @@ def test_no_server():
     assert time.monotonic() - began_s < 5
 
 
-def test_a_server_with_other_work():
+def test_a_server_with_other_work_is_refused():
     like, table = np.zeros(3, np.float32), {"work": {"name": "local-steps"}}
     courier = BackgroundClient(
         "tcp://127.0.0.1:1", "me", None, like, "", lambda n: np.empty(n, np.uint8)
@@ -312,13 +312,13 @@ def test_a_server_with_other_work():
     courier.leave("the test is done")
 
 
-def test_the_command_that_joins_is_told_to_be_a_loop():
+def test_the_join_command_refuses_a_run_of_loops():
     text = tomli_w.dumps({"work": {"name": "own-loop"}})
     with pytest.raises(offbeat.ConfigError, match=r"Join it from one, with offbeat\.join"):
         build_from_welcome(text, "cpu")
 
 
-def test_steps_outside_of_a_run():
+def test_steps_outside_a_run_are_refused():
     net = little()
     with serving(f"external({len(flat(net))})", "diloco", "1 real") as (at, _):
         run = offbeat.join(at, net, sgd(net))
@@ -331,7 +331,7 @@ def test_steps_outside_of_a_run():
             while run.step(1.0):
                 pass
             assert run.over
-            with pytest.raises(offbeat.ConfigError, match="the run is over. End the loop"):
+            with pytest.raises(offbeat.ConfigError, match=r"the run is over\. End the loop"):
                 run.step()
         with pytest.raises(offbeat.ConfigError, match="inside the block"):
             run.step()
@@ -347,7 +347,7 @@ def test_steps_outside_of_a_run():
         (lambda net: [sgd(net), net[0].double()][0], "several dtypes"),
     ],
 )
-def test_models_that_cannot_take_part(change, said):
+def test_unsupported_models_are_refused(change, said):
     net = little()
     optimizer = change(net)
     with (
@@ -368,7 +368,7 @@ def test_models_that_cannot_take_part(change, said):
         ("external(file=no.safetensors)", "own-loop", "zmq", "no.safetensors: cannot be read"),
     ],
 )
-def test_runs_that_no_loop_can_join(task, work, engine, said):
+def test_runs_that_a_loop_cannot_join_are_refused(task, work, engine, said):
     with pytest.raises(offbeat.ConfigError, match=said):
         offbeat.run(task, "local-sgd", "2", work=work, engine=engine, clock=None, stop={"steps": 2})
 
@@ -386,15 +386,15 @@ def test_runs_that_no_loop_can_join(task, work, engine, said):
         ),
     ],
 )
-def test_loops_of_ones_own_are_as_fast_as_they_are(more, law):
-    """Unless a speed is asked for, none is emulated: else every step would be made to last 1 s."""
+def test_custom_loops_run_at_their_real_speed(more, law):
+    """No speed is emulated by default, because every step would otherwise take 1 s."""
     table = {"task": "external(5)", "algorithm": "diloco", "work": "own-loop"}
     (experiment,) = from_table({**table, "fleet": {"workers": 2}, **more})
     assert experiment.fleet.law().spec.name == law
 
 
-def test_a_loop_that_leaves_and_one_that_fails():
-    """What they had is somebody else's; the run goes on."""
+def test_a_run_survives_loops_that_leave_or_fail():
+    """Their jobs go to another loop."""
     net, task = little(), f"external({len(flat(little()))})"
     with serving(task, "async-local-sgd(lr=0.5)", "1 real", stop={"steps": 6}) as (at, ended):
         with offbeat.join(at, net, sgd(net), name="first") as run:

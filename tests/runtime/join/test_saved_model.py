@@ -50,7 +50,7 @@ def test_a_resumed_run_keeps_its_buffers_and_checks_frozen_weights(tmp_path):
     folder = tmp_path / "run"
     with serving(TASK, "local-sgd", "1 real", folder=folder) as (at, _):
         train(at, **PATIENT)
-    loaded = resume(folder, at, 3)  # it is over, and no loop comes
+    loaded = resume(folder, at, 3)  # the run is over, so no loop joins
     assert_complete(loaded.model(make_model(seed=2)).state_dict(), [0], loaded.x)
 
     def loops():
@@ -63,7 +63,7 @@ def test_a_resumed_run_keeps_its_buffers_and_checks_frozen_weights(tmp_path):
     assert_complete(offbeat.weights(folder), [0], result.x)
 
 
-def test_frozen_parameters_and_large_buffers_that_change_are_saved_as_they_end(tmp_path, caplog):
+def test_changing_frozen_parameters_and_large_buffers_are_saved_with_final_values(tmp_path, caplog):
     net = make_model()
     with (
         serving(TASK, "local-sgd", "1 real", folder=tmp_path / "run") as (at, _),
@@ -71,7 +71,7 @@ def test_frozen_parameters_and_large_buffers_that_change_are_saved_as_they_end(t
     ):
         while not run.over:
             if run.jobs == 1:
-                net[1].bias.data.add_(1.0)  # as an exponential moving average is updated
+                net[1].bias.data.add_(1.0)  # like an update of an exponential moving average
                 net.table[7] += 1
             run.step()
     loaded = make_model(seed=1)

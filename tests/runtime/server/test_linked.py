@@ -1,4 +1,4 @@
-"""Runs over a fleet's links: servers and gossip, virtual and real clocks."""
+"""Runs with simulated links: server and gossip methods, under virtual and real clocks."""
 
 import time
 
@@ -34,7 +34,7 @@ GOSSIP = [
 
 @pytest.mark.parametrize(("method", "options"), [("pure", {}), ("rennala(batch=3)", {}), *GOSSIP])
 @pytest.mark.parametrize("wide", ["", ", shared={'a': 1e15}"])
-def test_a_fleet_of_one_class_is_that_of_single_numbers(method, options, wide):
+def test_one_link_class_matches_scalar_latency_and_bandwidth(method, options, wide):
     links = f"direct({ALIKE.format(', ')}, {REGIONS}{wide})"
     fleets = f"8 1..4 {ALIKE.format(' ')}", f"8 1..4 links={links}"
     old, new = (offbeat.run(TASK, method, f, stop={"steps": 40}, **options) for f in fleets)
@@ -43,7 +43,7 @@ def test_a_fleet_of_one_class_is_that_of_single_numbers(method, options, wide):
 
 
 @pytest.mark.parametrize("wide", ["", ", shared={'a': 1e15}"])
-def test_who_sits_rounds_out_does_so_over_links_as_over_single_numbers(wide):
+def test_absences_over_links_match_those_with_scalar_settings(wide):
     links = f"direct({ALIKE.format(', ')}, {REGIONS}{wide})"
     away = "availability=failures(20, 5) on_outage=lose"
     fleets = f"8 1..4 {ALIKE.format(' ')} {away}", f"8 1..4 links={links} {away}"
@@ -54,8 +54,8 @@ def test_who_sits_rounds_out_does_so_over_links_as_over_single_numbers(wide):
     np.testing.assert_allclose(new.trace, old.trace, rtol=1e-12, atol=1e-12)
 
 
-def test_who_sits_a_round_out_leaves_shared_links_to_others():
-    """48 bytes each over a border of 20 a second, either way: two take 4.8 s together, one 2.4."""
+def test_an_absent_node_frees_its_share_of_shared_links():
+    """48-byte messages cross a 20 bytes/s border each way: two take 4.8 s, and one takes 2.4 s."""
     graph = nx.empty_graph(4)
     graph.add_edges_from([(0, 2), (1, 3)])
     pairs = offbeat.topologies.from_networkx(graph, allow_disconnected=True)
@@ -64,23 +64,23 @@ def test_who_sits_a_round_out_leaves_shared_links_to_others():
     fleet = offbeat.Fleet(workers=4, speeds=1.0, links=links, outages=away, on_outage="lose")
     trace = offbeat.run(TASK, "dsgd", fleet, pairs, stop={"steps": 4}).trace
     starts = {(int(row[2]), int(row[1])): row[5] for row in trace}
-    # Node 1 would have begun job 3 at 11.6: 0 and 2 have the border to themselves, 3 is alone.
+    # Node 1 would have started job 3 at 11.6. Nodes 0 and 2 use the border, and 3 is isolated.
     third, fourth = ({i: s for (k, i), s in starts.items() if k == job} for job in (3, 4))
     assert third == pytest.approx({0: 9.2, 2: 9.2, 3: 6.8})
-    # Then it sends from 11.6 on, when 0 has 20 bytes to go; the other way 3 began at 7.8.
+    # Node 1 sends from 11.6, when node 0 has 20 bytes left. In the other direction, 3 began at 7.8.
     assert fourth == pytest.approx({0: 14.0, 1: 13.0, 2: 13.6, 3: 15.0})
 
 
-def test_what_was_on_its_way_cannot_be_changed_later():
-    """A window's workers would begin again as if at its last result."""
+def test_jobs_cannot_be_backdated_over_links():
+    """A window would restart its workers at the time of its last result."""
     method = "async-local-sgd(grace_s=5.0, charged=false)"
     options = {"work": WORKS["local-sgd"], "stop": {"steps": 8}}
     with pytest.raises(offbeat.ConfigError, match="cannot be backdated"):
         offbeat.run(TASK, method, "3 [1.0, 1.0, 9.0] links=direct(latency_s=0.1)", **options)
 
 
-def test_a_port_is_what_all_wait_for():
-    """Eight quick workers: their models travel together, then their updates, 40 bytes each."""
+def test_workers_share_the_server_port():
+    """Eight fast workers: their 40-byte models travel together, and then their updates."""
     fleet = "8 0.01 links=direct(shared={'server': 600.0})"
     trace = offbeat.run(TASK, "pure(lr=0.01)", fleet, stop={"steps": 400}).trace
     assert np.diff(column(trace, "time_s")[100:]).mean() == pytest.approx(2 * 40 / 600, rel=0.01)
@@ -89,16 +89,16 @@ def test_a_port_is_what_all_wait_for():
 SERVED = [
     ("random", {}),
     ("ringmaster", {}),
-    ("scaffold", {}),  # which tells its workers something
+    ("scaffold", {}),  # sends extra inputs to its workers
     ("fedbuff", {"work": "compressed(bernoulli(0.5))"}),
     ("local-sgd", {"work": WORKS["local-sgd"]}),
-    ("halos", {"work": WORKS["halos"]}),  # whose regions have servers that talk
+    ("halos", {"work": WORKS["halos"]}),  # its regional servers exchange messages
 ]
 
 
 @pytest.mark.parametrize("away", ["", "lose", "pause"])
 @pytest.mark.parametrize(("method", "options"), [*SERVED, *GOSSIP])
-def test_resumed_and_replayed_runs_are_equal_to_the_byte(method, options, away, tmp_path):
+def test_resumed_and_replayed_runs_are_byte_identical(method, options, away, tmp_path):
     whole = run(method, options, away, tmp_path / "whole", 90)
     run(method, options, away, tmp_path / "cut", 31)
     for steps in (32, 90):
@@ -121,15 +121,15 @@ def run(method, options, away, folder, gradients):
     return offbeat.run(TASK, made, fleet, folder=folder, **ends, **options)
 
 
-def test_a_push_of_halos_takes_its_way_there_and_back():
-    """40 bytes at 20 a second between regions, at once within them; every update is pushed."""
+def test_a_halos_push_takes_a_round_trip():
+    """40 bytes at 20 bytes/s between regions, instant within them. Every update is pushed."""
     lines = "bandwidth=[[1e9, 20.0], [10.0, 1e9]], regions={'a': [1], 'b': [0]}, server='a'"
     method = "halos(push=1, region_lr=0.1, region_buffer=1, region_momentum=0.0, buffer=1)"
     options = {"work": "local-steps(sgd, steps=1)", "stop": {"seconds": 7.5}}
     fleet = f"2 [1.0, 100.0] links=direct({lines})"
     result = offbeat.run(TASK, method, fleet, evaluate={"seconds": 0.25}, **options)
     steps = np.array([row["step"] for row in result.metrics])
-    # Worker 0 is in b: pushed at 1 s, 4 s up and 2 s back; the next push is that of its merge.
+    # Worker 0 is in b: pushed at 1 s, 4 s up and 2 s back. The next push follows its merge.
     times = np.array([row["time_s"] for row in result.metrics])
     assert times[steps.argmax()] == pytest.approx(5.0, abs=0.26)
     assert steps.max() == 1
@@ -138,7 +138,7 @@ def test_a_push_of_halos_takes_its_way_there_and_back():
 
 
 class Prompt(ComputeBackend):
-    """Has every result at once, whatever the emulated time."""
+    """A backend that returns every result immediately."""
 
     def __init__(self, task, work):
         self.runner, self.given = Runner(task, work), []
@@ -157,8 +157,8 @@ class Prompt(ComputeBackend):
 
 
 @pytest.mark.parametrize("speeds", [1.0, "real"])
-def test_a_real_clock_withholds_what_the_links_would_not_have_brought_yet(speeds):
-    """Two models of 40 bytes over a port of 40 a second: there after 2 s, updates 3 s later."""
+def test_a_real_clock_withholds_results_until_the_links_deliver_them(speeds):
+    """Two 40-byte models over a 40 bytes/s port arrive after 2 s, and the updates 3 s later."""
     task, clock = quadratic(5, workers=2), [0.0]
     fleet = offbeat.Fleet(workers=2, speeds=speeds, links="direct(shared={'server': 40.0})")
     ends = {"stop": Stop(steps=1), "evaluate": Evaluate(steps=1), "engine": ENGINES.parse("zmq")}
@@ -177,7 +177,7 @@ def test_a_real_clock_withholds_what_the_links_would_not_have_brought_yet(speeds
 
 
 class Here(Engine):
-    """Results are computed at once, and the clock is real."""
+    """An engine that computes immediately under a real clock."""
 
     clocks = ("real",)
 
@@ -187,25 +187,25 @@ class Here(Engine):
 
 @pytest.mark.parametrize("method", ["pure", "halos"])
 def test_a_real_run_takes_the_time_of_its_links(method):
-    """Two models of 40 bytes share a port of 4000 a second, and regions are 20 ms apart."""
+    """Two 40-byte models share a port of 4000 bytes/s, and the regions are 20 ms apart."""
     lines = "latency_s=[[0.0, 0.02], [0.02, 0.0]], regions={'a': 0, 'b': 1}, server='a'"
     fleet = f"2 0.001 links=direct({lines}, shared={{'server': 4000.0}})"
     options = {"stop": {"steps": 8}, "work": WORKS["halos"] if method == "halos" else None}
     live, virtual = (
         offbeat.run(TASK, method, fleet, engine=engine, **options) for engine in (Here(), "virtual")
     )
-    # Who is late leaves the port to the other: so it may be sooner, but the port's bytes take half.
+    # A late worker leaves the port to the other, so only half of the shared time is guaranteed.
     assert virtual.final["time_s"] / 2 < live.final["time_s"] < 60
 
 
-# -- Live nodes ------------------------------------------------------------------------------------
+# -- Gossip under a real clock ---------------------------------------------------------------------
 
 BORDER = "4 0.01 links=direct(regions={'a': [0, 1], 'b': [2, 3]}, shared={'a': 4000.0})"
 
 
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
-def test_live_nodes_send_no_sooner_than_shared_links_are_through(mode, tmp_path):
-    """Four messages of 48 bytes cross a border of 4000 a second in each round."""
+def test_real_time_nodes_wait_for_shared_links(mode, tmp_path):
+    """Four 48-byte messages cross a border of 4000 bytes/s in each round."""
     options = {"mode": mode, "stop": {"steps": 4}, "evaluate": {"steps": 4}}
     made = TASK, "dsgd(lr=0.02)", BORDER, "complete"
     virtual = offbeat.run(*made, **options)
@@ -213,7 +213,7 @@ def test_live_nodes_send_no_sooner_than_shared_links_are_through(mode, tmp_path)
     if mode == "synchronous":
         np.testing.assert_allclose(live.x, virtual.x, rtol=0, atol=1e-12)
         assert live.final["time_s"] > 0.99 * virtual.final["time_s"] > 3 * 96 / 4000
-    steps = live.final["step"] + 8  # who stops late has done more
+    steps = live.final["step"] + 8  # a node that stops late has done more rounds
     more = offbeat.resume(tmp_path / "run", engine=Threads(4), overrides=[f"stop.steps={steps}"])
     assert more.final["step"] >= steps
     np.testing.assert_array_equal(offbeat.replay(tmp_path / "run").x, more.x)

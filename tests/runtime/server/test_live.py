@@ -1,4 +1,4 @@
-"""Jobs computed by a backend: the same run in virtual time, a replayable one in real time."""
+"""Runs on a backend: identical under the virtual clock, and replayable under the real one."""
 
 import shutil
 import time
@@ -29,13 +29,13 @@ from offbeat.workers.work.contract import WORK
 EVERY = pytest.mark.parametrize("name", METHODS)
 
 
-class HereCrew(ComputeBackend):
-    """Computes in this process, one job a call, of an arbitrary worker; loses processes.
+class LocalBackend(ComputeBackend):
+    """Computes one random worker's job per call in this process, and simulates process deaths.
 
     Args:
-        experiment: what to run.
-        seed: of whose turn it is, and who is killed.
-        kills: probability that a call ends a process instead; it is back at a later call.
+        experiment: The experiment to run.
+        seed: Seeds the order of the jobs and the deaths.
+        kills: The probability that a call kills a process, which returns at a later call.
     """
 
     def __init__(self, experiment, seed=0, kills=0.0):
@@ -47,7 +47,7 @@ class HereCrew(ComputeBackend):
 
     def submit(self, job):
         assert not job.x.flags.writeable
-        if job.worker not in self.away:  # else it is forgotten
+        if job.worker not in self.away:  # otherwise the job is dropped
             self.pending[job.serial] = job
 
     def cancel(self, job):
@@ -77,7 +77,7 @@ class HereCrew(ComputeBackend):
 
 
 class Here(Virtual):
-    """An engine whose backends are ``HereCrew``, or of another class."""
+    """An engine that uses ``LocalBackend`` or another given backend class."""
 
     clocks = ("virtual", "real")
 
@@ -91,8 +91,8 @@ class Here(Virtual):
 
 @ENGINES.register("here")
 def here(kills: float = 0.0, seed: int = 0) -> Here:
-    """For tests: this process, as if it were others."""
-    return Here(HereCrew, kills=kills, seed=seed)
+    """A test engine that simulates remote processes in this one."""
+    return Here(LocalBackend, kills=kills, seed=seed)
 
 
 def run(name, engine, fleet=f"{N} lognormal(1.0)", steps=120, **more):
@@ -103,7 +103,7 @@ def run(name, engine, fleet=f"{N} lognormal(1.0)", steps=120, **more):
 
 @pytest.mark.each(7)
 @EVERY
-def test_a_crew_under_the_virtual_clock_changes_nothing(name):
+def test_a_backend_under_the_virtual_clock_changes_nothing(name):
     engine = here(kills=0.05, seed=1)
     ours, plain = run(name, engine), run(name, "virtual")
     np.testing.assert_array_equal(ours.x, plain.x)
@@ -132,7 +132,7 @@ def test_a_real_run_replays_to_the_same_bits(name, speeds, tmp_path):
 
 @pytest.mark.parametrize("policy", ["lose", "reassign"])
 @pytest.mark.parametrize("name", ["pure", "random", "ringleader", "delayed-nesterov"])
-def test_what_a_dead_process_had_is_lost_or_reassigned(name, policy, tmp_path):
+def test_jobs_of_a_dead_process_are_lost_or_reassigned(name, policy, tmp_path):
     fleet = f"{N} uniform(0.5) on_outage={policy}"
     engine = here(kills=0.03, seed=3)
     result = run(name, engine, fleet, clock="real", pace=1e-4, folder=tmp_path / "run", steps=200)
@@ -145,8 +145,8 @@ def test_what_a_dead_process_had_is_lost_or_reassigned(name, policy, tmp_path):
     np.testing.assert_array_equal(again.trace, result.trace)
 
 
-class AllAtOnce(HereCrew):
-    """Every process is lost at once, once."""
+class AllAtOnce(LocalBackend):
+    """A backend that loses all processes together, once."""
 
     def collect(self, timeout_s):
         if len(self.pending) < N or self.killed or self.random.random() < 0.9:
@@ -157,7 +157,7 @@ class AllAtOnce(HereCrew):
 
 
 @pytest.mark.parametrize("policy", ["pause", "lose", "reassign"])
-def test_a_run_waits_for_processes_to_be_back(policy):
+def test_a_run_waits_for_processes_to_return(policy):
     engine = Here(AllAtOnce)
     result = run("pure", engine, f"{N} 1.0 on_outage={policy}", clock="real", pace=1e-4)
     assert engine.made.killed
@@ -165,8 +165,8 @@ def test_a_run_waits_for_processes_to_be_back(policy):
     assert result.facts["restarts"] == N
 
 
-class Two(HereCrew):
-    """The last two processes are gone, and stay away."""
+class Two(LocalBackend):
+    """A backend whose last two processes never return."""
 
     def collect(self, timeout_s):
         if not self.killed:
@@ -176,7 +176,7 @@ class Two(HereCrew):
 
 
 class Half(Algorithm):
-    """Gives jobs to a half of the workers."""
+    """Gives jobs to half of the workers."""
 
     def start(self, server):
         for worker in range(server.n // 2):
@@ -187,7 +187,7 @@ class Half(Algorithm):
         server.assign(update.worker)
 
 
-def test_a_run_says_how_many_workers_are_alive_and_how_many_take_part():
+def test_the_status_counts_alive_and_participating_workers():
     task = quadratic(5, workers=N, noise=0.3, seed=2)
     with closing(Exporter("0", "run")) as exporter:
         told = {"stop": {"steps": 40}, "callbacks": [exporter]}
@@ -198,7 +198,7 @@ def test_a_run_says_how_many_workers_are_alive_and_how_many_take_part():
     assert found["offbeat_workers_taking_part"][()] == N // 2
 
 
-def test_a_real_run_takes_the_time_its_fleet_would(tmp_path):
+def test_a_real_run_takes_the_time_its_fleet_specifies(tmp_path):
     began_s = time.monotonic()
     result = run("pure", here(), "8 0.02 stragglers=1x5", clock="real", steps=100)
     taken_s = time.monotonic() - began_s
@@ -208,9 +208,9 @@ def test_a_real_run_takes_the_time_its_fleet_would(tmp_path):
     assert (counts[:7] <= taken_s / 0.02).all()
 
 
-def test_a_real_run_that_is_killed_tells_what_it_lost(tmp_path, caplog):
+def test_a_killed_real_run_reports_its_lost_updates(tmp_path, caplog):
     class Left(offbeat.Callback):
-        """Keeps what a kill would leave."""
+        """Copies the files that a kill would leave behind."""
 
         step = 0
 
@@ -231,7 +231,7 @@ def test_a_real_run_is_resumed_and_replayed(speeds, tmp_path, caplog):
     options = {"clock": "real", "pace": 1e-4, "folder": tmp_path / "run"}
     run("delayed-nesterov", here(kills=0.02), f"{N} {speeds}", steps=60, **options)
     with (tmp_path / "run" / "trace.jsonl").open("a") as file:
-        file.write("[0, 0]\n")  # as of a run that was killed after its last checkpoint
+        file.write("[0, 0]\n")  # as if the run was killed after its last checkpoint
     with caplog.at_level("INFO", "offbeat"):
         for steps in (61, 130):
             result = offbeat.resume(tmp_path / "run", overrides=[f"stop.steps={steps}"])
@@ -245,8 +245,8 @@ def test_a_real_run_is_resumed_and_replayed(speeds, tmp_path, caplog):
     np.testing.assert_array_equal(again.trace, result.trace)
 
 
-class Broken(HereCrew):
-    """Whose task raises at one worker."""
+class Broken(LocalBackend):
+    """A backend whose task raises an error at one worker."""
 
     def collect(self, timeout_s):
         for job in self.pending.values():
@@ -257,7 +257,7 @@ class Broken(HereCrew):
 
 
 @pytest.mark.parametrize("clock", ["virtual", "real"])
-def test_code_that_raises_again_and_again_ends_the_run(clock):
+def test_repeated_job_failures_end_the_run(clock):
     engine = Here(Broken)
     with pytest.raises(ComputeError, match=r"job 0 of worker 3 .* failed 3 times.*\nZeroDivision"):
         run("pure", engine, clock=clock, pace=1e-5)
@@ -275,12 +275,12 @@ def test_code_that_raises_again_and_again_ends_the_run(clock):
         ({"engine": "here", "clock": "real", "fleet": "8 real stragglers=1x5"}, "nothing is emu"),
     ],
 )
-def test_mistakes_about_engines_and_clocks(options, said):
+def test_invalid_engine_and_clock_settings_are_refused(options, said):
     with pytest.raises(offbeat.ConfigError, match=said):
         offbeat.run("quadratic(5)", "pure", **{"fleet": "8 1.0", **options})
 
 
-def test_a_run_may_go_on_with_another_engine(tmp_path):
+def test_a_run_can_resume_with_another_engine(tmp_path):
     options = {"work": WORKS["local-sgd"], "seed": 4}
     parts = "quadratic(5, noise=0.3)", "local-sgd(lr=0.05)", f"{N} lognormal(1.0)"
     whole = offbeat.run(*parts, **options, stop={"steps": 90})
@@ -306,7 +306,7 @@ def without_moments(result):
     "work", [ADAMW, f"compressed(topk(2), {ADAMW})", f"personal('3:5', {ADAMW})"]
 )
 @pytest.mark.parametrize("policy", ["pause", "lose"])
-def test_a_worker_that_dies_loses_its_moments_and_the_run_says_so(work, policy, tmp_path, caplog):
+def test_a_dead_worker_loses_its_moments_and_the_run_reports_it(work, policy, tmp_path, caplog):
     engine, fleet = here(kills=0.03, seed=3), f"{N} uniform(0.5) on_outage={policy}"
     result = run("pure", engine, fleet, **LIVE | {"work": work}, folder=tmp_path)
     assert Counter() < Counter(without_moments(result)) <= Counter(engine.made.killed)
@@ -314,7 +314,7 @@ def test_a_worker_that_dies_loses_its_moments_and_the_run_says_so(work, policy, 
     np.testing.assert_array_equal(offbeat.replay(tmp_path).x, result.x)
 
 
-def test_a_job_that_is_taken_back_leaves_the_moments_as_they_were(tmp_path):
+def test_a_cancelled_job_leaves_the_moments_unchanged(tmp_path):
     class Impatient(Half):
         def arrive(self, server, update):
             super().arrive(server, update)
@@ -329,7 +329,7 @@ def test_a_job_that_is_taken_back_leaves_the_moments_as_they_were(tmp_path):
 
 
 @pytest.mark.parametrize("kept", [False, True])
-def test_moments_outlive_their_processes_only_where_they_are_recorded(kept, tmp_path):
+def test_moments_survive_a_process_only_if_they_are_recorded(kept, tmp_path):
     run("pure", here(), f"{N} 1.0", **LIVE, record={"moments": kept}, folder=tmp_path)
     result = offbeat.resume(tmp_path, overrides=["stop.steps=300"])
     assert sorted(without_moments(result)) == ([] if kept else [*range(N)])
@@ -341,7 +341,7 @@ def test_moments_outlive_their_processes_only_where_they_are_recorded(kept, tmp_
         offbeat.resume(tmp_path, overrides=["stop.steps=400"])
 
 
-def test_a_run_folder_that_does_not_speak_of_moments_has_them(tmp_path):
+def test_an_old_run_folder_without_the_moments_option_records_them(tmp_path):
     run("pure", here(), f"{N} 1.0", **LIVE, record={"moments": True}, folder=tmp_path)
     file = tmp_path / "experiment.toml"
     file.write_text(file.read_text().replace("moments = true\n", "").replace("format = 2\n", ""))
@@ -349,12 +349,12 @@ def test_a_run_folder_that_does_not_speak_of_moments_has_them(tmp_path):
 
 
 @pytest.mark.parametrize(("kept", "vectors"), [(False, 1), (True, 3)])
-def test_a_result_over_zeromq_is_one_vector_where_moments_stay(
+def test_a_zeromq_result_is_one_vector_if_moments_stay_on_the_worker(
     kept, vectors, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(
-        "offbeat.runtime.engines.zmq.transport.launcher.HEAVY", ()
-    )  # other tests' torch
+        "offbeat.runtime.engines.zmq.transport.launcher.SLOW_IMPORTS", ()
+    )  # do not preload torch for other tests' sake
 
     class Seen(offbeat.Callback):
         def on_progress(self, status):
@@ -382,7 +382,7 @@ OVER_LINKS = f"{N} lognormal(1.0) latency_s=0.1 bandwidth=50.0"
 
 @pytest.fixture
 def both_ends(monkeypatch):
-    """How often a worker was trusted to have h; whenever it is, both ends have the same."""
+    """Count how often a worker is assumed to have h, and check that both ends then agree."""
     seen, hand = [], JobScheduler._submit_with_state
 
     def handed(self, job):
@@ -433,7 +433,7 @@ def test_a_real_run_with_compressed_updates_is_resumed_and_replayed(
     assert both_ends or "false" in work
 
 
-def test_a_withheld_result_takes_the_time_of_its_bytes():
+def test_a_withheld_result_is_delayed_by_its_size():
     workers, clock = live("lose", work="compressed(topk(2))")
     workers._upload_byte_s = 0.5
     workers.assign(0, workers.task.initial(0), 0)
@@ -445,11 +445,11 @@ def test_a_withheld_result_takes_the_time_of_its_bytes():
     assert (job.end_s, job.time_s) == (1.0, clock[0])
 
 
-# -- Outages, and processes that die in them -------------------------------------------------------
+# -- Process deaths during outages -----------------------------------------------------------------
 
 
 class Scripted(ComputeBackend):
-    """Says what a test has it say."""
+    """A backend that returns the events that the test gives it."""
 
     def __init__(self):
         self.events = []
@@ -466,7 +466,7 @@ class Scripted(ComputeBackend):
 
 
 def live(policy, *outages, work="gradient", n=1):
-    """Live workers, and the clock ``[seconds]`` they read."""
+    """Return a live scheduler, and the one-element list that it uses as its clock."""
     task, clock = quadratic(5, workers=n), [0.0]
     spans = [offbeat.Outage(worker=0, from_s=begin, to_s=end) for begin, end in outages]
     fleet = offbeat.Fleet(workers=n, outages=spans, on_outage=policy)
@@ -478,7 +478,7 @@ def live(policy, *outages, work="gradient", n=1):
 
 
 def happens(workers, *events):
-    """What the run is told when its backend says ``events``: kinds, without notes."""
+    """Return the kinds of event that the run sees when its backend returns ``events``."""
     workers.backend.events += events
     told = []
     while (event := workers.pop_event(np.inf)) is not None or workers._deferred:
@@ -486,7 +486,7 @@ def happens(workers, *events):
     return [name for name in told if name not in ("TraceNote", "NoneType")]
 
 
-def test_a_worker_is_back_when_its_outage_is_over_and_its_process_is_there():
+def test_a_worker_returns_when_its_outage_is_over_and_its_process_is_ready():
     workers, clock = live("lose", (1.0, 2.0), (5.0, 6.0), (7.0, 8.0))
     workers.assign(0, workers.task.initial(0), 0)
     gone, back = ProcessLost(0, "the test killed it"), ProcessReady(0)
@@ -506,17 +506,17 @@ def test_a_worker_is_back_when_its_outage_is_over_and_its_process_is_there():
     assert workers.restarts == 5
 
 
-def test_a_run_in_which_nothing_can_happen_any_more_is_idle():
+def test_a_run_with_no_possible_events_is_idle():
     workers, clock = live("pause", (0.5, None))
     workers.assign(0, workers.task.initial(0), 0)
     assert happens(workers) == []
-    assert not workers.is_idle()  # an answer is awaited
+    assert not workers.is_idle()  # a result is outstanding
     clock[0] = 9.0
     assert happens(workers, workers.jobs()[0].answered(1.0, np.zeros(5))) == []
     assert workers.is_idle()
 
 
-def test_jobs_that_were_taken_back_leave_nothing():
+def test_cancelled_jobs_leave_no_state_behind():
     workers, _ = live("lose", work="local-steps(momentum(lr=0.2), steps=3)")
     for _ in range(3):
         workers.assign(0, workers.task.initial(0), 0)
@@ -527,8 +527,8 @@ def test_jobs_that_were_taken_back_leave_nothing():
     assert workers._failure_counts == {}
 
 
-class Leaving(HereCrew):
-    """The process of worker 3 is gone soon, and for good."""
+class Leaving(LocalBackend):
+    """A backend that soon loses the process of worker 3 for good."""
 
     def collect(self, timeout_s):
         if not self.killed and 40 in self.pending:
@@ -543,12 +543,12 @@ class Leaving(HereCrew):
 
 @ENGINES.register("leaving")
 def leaving() -> Here:
-    """For tests: a process is gone soon, and for good."""
+    """A test engine that soon loses one process for good."""
     return Here(Leaving)
 
 
 @pytest.mark.parametrize("policy", ["pause", "lose", "reassign"])
-def test_a_run_that_ended_without_a_process_is_resumed_with_it(policy, tmp_path):
+def test_a_process_missing_at_the_end_is_back_after_resuming(policy, tmp_path):
     options = {"clock": "real", "pace": 1e-4, "folder": tmp_path / "run"}
     fleet = f"{N} 1.0 on_outage={policy}"
     first = run("pure", ENGINES["leaving"](), fleet, steps=200, **options)
@@ -560,7 +560,7 @@ def test_a_run_that_ended_without_a_process_is_resumed_with_it(policy, tmp_path)
 
 @pytest.mark.soak
 @EVERY
-def test_over_zeromq_it_is_the_same_to_the_bit(name):
+def test_a_zeromq_run_is_bit_identical(name):
     task, options = quadratic(5, workers=N, noise=0.3), {"clock": "virtual", "stop": {"steps": 20}}
     ours, plain = (
         offbeat.run(

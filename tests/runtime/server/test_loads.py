@@ -1,11 +1,11 @@
-"""Who has the fewest jobs: as a look at everybody would say."""
+"""The index of the least loaded worker agrees with a linear search."""
 
 from random import Random
 
 from offbeat.runtime.server.loads import WorkerLoads
 
 
-def test_the_least_is_that_of_all_who_are_there():
+def test_the_least_loaded_worker_matches_a_linear_search():
     draw, jobs, away = Random(0), [0] * 9, set()
     loads = WorkerLoads(lambda worker: range(jobs[worker]), range(9))
     for _ in range(3000):

@@ -36,14 +36,14 @@ class OneAtATime:
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("speeds", ["lognormal(0.3)", "exponential", "1..10"])
 @pytest.mark.parametrize("kind", [logistic, mlp])
-def test_lazy_batches_keep_every_bit(kind, speeds, dtype):
+def test_lazy_batches_are_bit_identical(kind, speeds, dtype):
     task = kind("digits", workers=20, dtype=dtype, batch=8)
     sizes = []
     once = task.gradient
     task.gradient = lambda x, w, d: sizes.append(len(x)) or once(x, w, d)
     fleet = offbeat.Fleet(workers=20, speeds=speeds)
     batched = offbeat.run(task, "pure", fleet, stop={"steps": 400})
-    assert max(sizes) >= 15  # they were batches
+    assert max(sizes) >= 15  # batching did happen
     task.gradient = once
     single = offbeat.run(OneAtATime(task), "pure", fleet, stop={"steps": 400})
     np.testing.assert_array_equal(batched.x, single.x)
@@ -83,12 +83,12 @@ def test_stop_rules(stop, reason):
         assert result.metrics[-1]["loss"] <= 0.5 < result.metrics[-2]["loss"]
 
 
-def test_a_target_needs_a_bound():
+def test_a_target_needs_another_stop_rule():
     with pytest.raises(ConfigError, match="may never be reached"):
         Stop(loss=0.1)
 
 
-def test_evaluations_are_at_their_steps_and_seconds():
+def test_evaluations_happen_at_their_steps_and_times():
     task = quadratic(3, workers=4)
     by_step = offbeat.run(task, "pure", "4 1..4", stop={"steps": 100}, evaluate={"steps": 30})
     assert [row["step"] for row in by_step.metrics] == [0, 30, 60, 90]
@@ -101,7 +101,7 @@ def test_evaluations_are_at_their_steps_and_seconds():
 
 
 class Poisoned:
-    """Gradients that stop being finite for one worker's later jobs."""
+    """A task whose gradients become non-finite in one worker's later jobs."""
 
     spec = None
 
@@ -117,7 +117,7 @@ class Poisoned:
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-def test_a_gradient_that_is_not_finite_stops_the_run_at_its_arrival(value, tmp_path):
+def test_a_non_finite_gradient_stops_the_run_at_its_arrival(value, tmp_path):
     folder = tmp_path / "run"
     with pytest.raises(Diverged, match=r"worker 2's job 5 .* at step \d+ .*smaller step") as caught:
         offbeat.run(Poisoned(value), "pure", "4 1..4", stop={"steps": 100}, folder=folder)
@@ -126,20 +126,20 @@ def test_a_gradient_that_is_not_finite_stops_the_run_at_its_arrival(value, tmp_p
     clean = offbeat.run(task, "pure", "4 1..4", stop={"steps": 100})
     at = np.flatnonzero((clean.trace[:, 1] == 2) & (clean.trace[:, 2] == 5))[0]
     assert f"at step {int(clean.trace[at, 4])} " in str(caught.value)
-    # The checkpoint before it is kept and good.
+    # The previous checkpoint is kept and valid.
     again = offbeat.resume(folder, task=task)
     np.testing.assert_array_equal(again.x, clean.x)
 
 
 def test_large_finite_gradients_are_not_mistaken_for_infinite_ones():
-    """Their squares overflow; they do not."""
+    """Their squares overflow, but the values are finite."""
     result = offbeat.run(Poisoned(1e200), "pure(lr=1e-300)", "4 1..4", stop={"steps": 100})
     assert result.reason == "steps"
     assert result.x[1] < 0
 
 
 def test_memory_is_linear_in_jobs_in_flight():
-    """A slow worker's result does not keep its whole batch alive, nor old models."""
+    """A slow worker's result must not keep its whole batch or old models alive."""
     n, d = 200, 1000
     task = quadratic(d, workers=n)
     fleet = offbeat.Fleet(workers=n, speeds="lognormal(2.0, per=worker)")
@@ -150,7 +150,7 @@ def test_memory_is_linear_in_jobs_in_flight():
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert peak < 8 * (n * d * 8)  # a model, a gradient, and room for a batch in the making
+    assert peak < 8 * (n * d * 8)  # a model, a gradient, and room for one batch
 
 
 def test_jobs_are_small():
@@ -158,7 +158,7 @@ def test_jobs_are_small():
 
 
 class Greedy(Algorithm):
-    """Keeps two jobs at each worker and cancels one worker's jobs now and then."""
+    """Keeps two jobs at each worker, and occasionally cancels one worker's jobs."""
 
     def __init__(self):
         self.count = 0
@@ -194,7 +194,7 @@ def test_cancelled_jobs_never_arrive_and_the_next_starts_at_once(tmp_path):
 
 
 class Hoarding(Algorithm):
-    """From 3 s on, worker 0 is given two jobs at a time; nobody else any."""
+    """From 3 s on, gives two jobs at a time to worker 0 and none to the others."""
 
     def arrive(self, server, update):
         server.apply(0.1 * update.payload)
@@ -205,14 +205,14 @@ class Hoarding(Algorithm):
             server.assign(0)
 
 
-def test_who_comes_back_to_no_job_gets_the_next_that_would_wait(tmp_path):
+def test_a_worker_that_returns_idle_gets_the_next_job_that_would_queue(tmp_path):
     fleet = offbeat.Fleet(
         workers=2, on_outage="lose", outages=[offbeat.Outage(worker=1, from_s=1.5, to_s=2.5)]
     )
     task, method = quadratic(3, workers=2), Hoarding()
     result = offbeat.run(task, method, fleet, stop={"steps": 9}, folder=tmp_path / "r")
     rows = [(row[0], int(row[1])) for row in result.trace]
-    # At 3 s the second of two jobs is for worker 1, which then has had its turn.
+    # At 3 s the second of two jobs goes to worker 1, and this happens only once.
     assert rows[:6] == [(1.0, 0), (1.0, 1), (2.0, 0), (3.0, 0), (4.0, 0), (4.0, 1)]
     assert {worker for _, worker in rows[6:]} == {0}
     np.testing.assert_array_equal(
@@ -220,8 +220,8 @@ def test_who_comes_back_to_no_job_gets_the_next_that_would_wait(tmp_path):
     )
 
 
-def test_what_was_on_its_way_when_a_run_ended_is_not_lost_in_its_replay(tmp_path):
-    """It is not in the trace, as little as what the worker that left had not finished."""
+def test_jobs_in_flight_at_the_end_are_not_counted_as_lost_in_a_replay(tmp_path):
+    """They are absent from the trace, just like the unfinished job of the worker that left."""
     outages = [offbeat.Outage(worker=0, from_s=6.11, to_s=26.0)]
     fleet = offbeat.Fleet(
         workers=3, speeds=0.1, jitter_s=1.0, outages=outages, on_outage="reassign"
@@ -235,7 +235,7 @@ def test_what_was_on_its_way_when_a_run_ended_is_not_lost_in_its_replay(tmp_path
     np.testing.assert_array_equal(again.x, result.x)
 
 
-def test_results_are_shown_in_a_line_and_compared_in_a_picture(tmp_path):
+def test_results_have_a_one_line_repr_and_a_comparison_plot(tmp_path):
     one, other = (
         offbeat.run("quadratic(5)", method, "4 1..4", stop={"steps": 40})
         for method in ("pure", "shuffled")
@@ -247,10 +247,10 @@ def test_results_are_shown_in_a_line_and_compared_in_a_picture(tmp_path):
     assert (alone != both).any()
 
 
-def test_several_methods_at_once_are_refused_with_what_to_do():
+def test_a_list_of_methods_is_refused_with_advice():
     with pytest.raises(offbeat.ConfigError, match=r"one algorithm, not a list.*results\[0\].plot"):
         offbeat.run("quadratic(5)", ["pure", "shuffled"])
 
 
-def test_what_offbeat_offers_is_listed():
+def test_available_components_are_listed():
     assert set(offbeat.__all__) == set(dir(offbeat))

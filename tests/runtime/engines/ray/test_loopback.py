@@ -16,7 +16,7 @@ from offbeat.runtime.engines.ray.loopback import ENVIRONMENT
 
 @pytest.fixture
 def calls(monkeypatch):
-    """Replace each of Ray's ways to another host by a stub; return the recorded calls."""
+    """Replace each of Ray's calls to other hosts with a stub, and return the recorded calls."""
     ray, recorded = start.load(), []
     from ray._private.accelerators import tpu
 
@@ -55,7 +55,7 @@ def test_a_local_start_reaches_none_of_the_stubs(calls):
     assert calls == ["127.0.0.1"]
 
 
-def test_ray_is_left_as_it_was_for_the_users_own_cluster(calls):
+def test_ray_is_restored_for_the_users_own_cluster(calls):
     before = {name: os.environ.get(name) for name in ENVIRONMENT}
     start.start().stop()
     calls.clear()

@@ -1,4 +1,4 @@
-"""Training loops in this process, as actors run them: what they are given, and when again."""
+"""Training loops as Ray actors run them, tested in this process."""
 
 import queue
 
@@ -27,7 +27,7 @@ def leaves_and_returns(address):
             pass
 
 
-def test_a_loop_that_leaves_with_a_job_is_given_it_again():
+def test_a_loop_that_leaves_during_a_job_gets_it_again():
     came = queue.SimpleQueue()
     loops = ActorLoops(OwnLoop(5, leaves_and_returns), lambda worker, job: came.put((worker, job)))
     x = np.ones(DIM, np.float32)

@@ -1,4 +1,4 @@
-"""How Ray is started."""
+"""Starting Ray."""
 
 from types import SimpleNamespace
 
@@ -11,7 +11,7 @@ from offbeat.runtime.engines.ray import start
 @pytest.mark.parametrize(
     ("errors", "tried"), [(["timed out"], 2), (["timed out"] * 3, 2), (["no memory"], 1)]
 )
-def test_ray_that_is_late_is_started_again(monkeypatch, errors, tried):
+def test_a_start_that_times_out_is_retried(monkeypatch, errors, tried):
     calls = []
 
     def init(*args, _temp_dir, **options):
@@ -29,4 +29,4 @@ def test_ray_that_is_late_is_started_again(monkeypatch, errors, tried):
     else:
         with pytest.raises(offbeat.ConfigError, match=f"does not start .*{errors[-1]}"):
             start.start()
-    assert len(set(calls)) == tried  # each in a folder of its own
+    assert len(set(calls)) == tried  # each attempt has its own folder

@@ -15,7 +15,7 @@ from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.loading import from_table
 
 TABLE = {"task": "quadratic(2)", "algorithm": "pure", "fleet": "3"}
-ARRIVED_S = 0.3  # after which what was sent on this machine is there
+ARRIVED_S = 0.3  # long enough for a local message to arrive
 
 
 def job(serial):
@@ -24,7 +24,7 @@ def job(serial):
 
 @pytest.fixture
 def answered(monkeypatch):
-    """A server, and three workers of this thread whose results it has not read."""
+    """A server and three workers in this thread, whose results the server has not read yet."""
     monkeypatch.setattr(server, "GOODBYE_S", 0.0)
     (experiment,) = from_table(TABLE)
     with ExitStack() as stack:
@@ -34,20 +34,20 @@ def answered(monkeypatch):
         here = 0
         while here < 3:
             for worker in workers:
-                worker._listen(time.monotonic())
-                worker.spoke.tick(time.monotonic())
+                worker._read_monitor(time.monotonic())
+                worker.protocol.tick(time.monotonic())
                 worker._drain(wait=False)
-                if worker.spoke.welcome is not None:
-                    worker._build(worker.spoke.welcome)
+                if worker.protocol.welcome is not None:
+                    worker._build(worker.protocol.welcome)
                 worker._send()
             here += sum(isinstance(event, ProcessReady) for event in backend.collect(0.01))
         assert not backend.collect(ARRIVED_S)
         for serial in range(3):
             backend.submit(job(serial))
         for worker in workers:
-            while not worker.spoke.jobs:
+            while not worker.protocol.jobs:
                 worker._drain(wait=True)
-            worker._compute(worker.spoke.take())
+            worker._compute(worker.protocol.take())
             worker._send()
         time.sleep(ARRIVED_S)
         yield backend, workers
@@ -64,18 +64,18 @@ def test_each_result_is_returned_and_each_job_sent_at_once(answered):
     assert not backend._protocol.outbox
 
 
-def test_the_last_result_of_who_leaves_is_told_before_that(answered):
+def test_a_last_result_is_reported_before_its_worker_leaves(answered):
     backend, workers = answered
-    workers[0].spoke.leave("it is done", time.monotonic())
+    workers[0].protocol.leave("it is done", time.monotonic())
     workers[0]._send()
     time.sleep(ARRIVED_S)
     events = [event for _ in range(4) for event in backend.collect(1.0)]
     assert [type(event) for event in events if event.worker == 0] == [Job, ProcessLost]
 
 
-def test_results_do_not_wait_for_who_talks_on(answered):
+def test_results_are_not_delayed_by_a_worker_that_keeps_sending(answered):
     backend, workers = answered
-    workers[0].spoke.outbox += 50 * [workers[0].spoke.heartbeat]
+    workers[0].protocol.outbox += 50 * [workers[0].protocol.heartbeat]
     workers[0]._send()
     time.sleep(ARRIVED_S)
     with patch.object(backend._protocol, "receive", wraps=backend._protocol.receive) as heard:
@@ -83,14 +83,14 @@ def test_results_do_not_wait_for_who_talks_on(answered):
     assert heard.call_count < 10
 
 
-def test_who_is_back_is_told_before_it_can_be_given_a_job(answered):
-    """Else that job would go without what its worker has kept."""
+def test_a_returning_worker_is_reported_before_it_gets_a_job(answered):
+    """Otherwise the job would be sent without the worker's state."""
     backend, _ = answered
     backend._protocol.events = [*collect_results(backend), ProcessReady(1)]
     assert [*map(type, backend.collect(0.0))] == [Job, Job, Job, ProcessReady]
 
 
-def test_the_run_hears_of_who_leaves_right_after_the_first_model(answered):
+def test_a_worker_that_leaves_right_after_the_first_model_is_reported(answered):
     backend, _ = answered
     hub, gone = backend._protocol, ProcessLost(0, "it is done")
     results = collect_results(backend)

@@ -1,4 +1,4 @@
-"""Host files: what they say, and what is said of wrong ones."""
+"""Host files: their meaning, and the errors for invalid ones."""
 
 import re
 
@@ -9,9 +9,9 @@ from typer.testing import CliRunner
 from offbeat.core.errors import ConfigError
 from offbeat.deploy.plan import plan
 from offbeat.runtime.cli.commands import app
-from offbeat.runtime.engines.zmq.hosts import MOST_HOSTS, read_hosts
+from offbeat.runtime.engines.zmq.hosts import MAX_HOSTS, read_hosts
 from offbeat.runtime.join import peering
-from offbeat.runtime.join.run import _peering
+from offbeat.runtime.join.run import _prepare_peer
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def test_hosts_are_the_nodes_of_a_graph_by_name(hosts, tmp_path, monkeypatch):
     row = '[[hosts]]\nname = "{0}"\naddress = "{0}"\n'
     listed = hosts("".join(map(row.format, ["bern", "oslo", "rome"])))
     assert plan(file, nodes=listed).participants == ("oslo", "bern", "rome")
-    assert plan(file, nodes=3).participants == ("n0", "n1", "n2")  # machines made for the run
+    assert plan(file, nodes=3).participants == ("n0", "n1", "n2")  # machines created for the run
     seen = []
 
     class Peer:
@@ -65,7 +65,7 @@ def test_hosts_are_the_nodes_of_a_graph_by_name(hosts, tmp_path, monkeypatch):
     assert 'no host is called "rome", as a node of the graph is' in str(done.exception)
     monkeypatch.setattr(peering, "LoopSource", Peer)
     ears = {name: f"tcp://127.0.0.1:{port}" for port, name in enumerate(["bern", "oslo", "rome"])}
-    _peering(file, ears, "rome", tmp_path, {"bind": "", "keys_folder": None})(None)
+    _prepare_peer(file, ears, "rome", tmp_path, {"bind": "", "keys_folder": None})(None)
     assert seen[1] == (["oslo", "bern", "rome"], 2)
 
 
@@ -103,20 +103,20 @@ ONE = '[[hosts]]\nname = "a"\naddress = "10.0.0.1"\n'
         ("server = 'server'\n" + ONE.replace('"a"', '"server"'), 'no node can be called "server"'),
     ],
 )
-def test_mistakes_are_one_sentence_each(text, said, hosts):
+def test_each_mistake_gives_a_one_line_error(text, said, hosts):
     with pytest.raises(ConfigError, match=re.escape(said)) as error:
         hosts(text)
     assert "hosts.toml: " in str(error.value)
 
 
-def test_all_mistakes_at_once(hosts):
+def test_all_mistakes_are_reported_together(hosts):
     text = "sever = 1\n" + ONE.replace("10.0.0.1", "a b") + ONE.replace('"a"', '"B"')
     with pytest.raises(ConfigError) as error:
         hosts(text)
     assert len(str(error.value).splitlines()) == 3
 
 
-def test_files_that_cannot_be_read(tmp_path):
+def test_unreadable_files_are_refused(tmp_path):
     with pytest.raises(ConfigError, match="cannot be read"):
         read_hosts(tmp_path / "absent.toml")
     (tmp_path / "latin.toml").write_bytes(b"# caf\xe9")
@@ -124,7 +124,7 @@ def test_files_that_cannot_be_read(tmp_path):
         read_hosts(tmp_path / "latin.toml")
 
 
-def test_there_is_a_limit(hosts):
-    each = "".join(f'[[hosts]]\nname = "h{i}"\naddress = "h{i}"\n' for i in range(MOST_HOSTS + 1))
-    with pytest.raises(ConfigError, match=f"{MOST_HOSTS + 1} hosts; at most {MOST_HOSTS}"):
+def test_the_number_of_hosts_is_limited(hosts):
+    each = "".join(f'[[hosts]]\nname = "h{i}"\naddress = "h{i}"\n' for i in range(MAX_HOSTS + 1))
+    with pytest.raises(ConfigError, match=f"{MAX_HOSTS + 1} hosts; at most {MAX_HOSTS}"):
         hosts(each)

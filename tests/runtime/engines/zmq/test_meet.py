@@ -1,4 +1,4 @@
-"""How a run of training loops begins, where its first one is not what was hoped for."""
+"""How a run of training loops gets its initial model when the first loop fails to supply it."""
 
 from collections import deque
 from types import SimpleNamespace
@@ -9,7 +9,7 @@ import pytest
 from offbeat.core import shapes
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.zmq.server import FIRST, ZmqBackend
+from offbeat.runtime.engines.zmq.server import MODEL_REQUEST, ZmqBackend
 from offbeat.runtime.run import checkpoint
 from offbeat.workers.tasks.external import External
 
@@ -17,7 +17,7 @@ TEXT = '[["w",[2]]]'
 
 
 def meeting(events, shapes_told=TEXT):
-    """A server that hears ``events``, a list a time; and whom it asks."""
+    """Return a backend that receives one list of ``events`` per poll and records whom it asks."""
     backend = object.__new__(ZmqBackend)
     backend._protocol = SimpleNamespace(shapes=shapes_told, events=[], dim=None)
     backend.asked, left = [], deque(events)
@@ -33,17 +33,17 @@ def begun(backend, folder=None):
 
 
 def model(x):
-    return Job(FIRST, 0, 0, None).answered(None, -np.array(x, float))
+    return Job(MODEL_REQUEST, 0, 0, None).answered(None, -np.array(x, float))
 
 
-def test_one_loop_is_asked_and_another_where_it_goes():
+def test_another_loop_is_asked_if_the_first_is_lost():
     backend = meeting([[ProcessReady(0)], [ProcessReady(1)], [ProcessLost(0, "")], [model([1, 2])]])
     np.testing.assert_array_equal(begun(backend), [1, 2])
-    assert backend.asked == [(FIRST, 0, 0), (FIRST, 1, 0)]
+    assert backend.asked == [(MODEL_REQUEST, 0, 0), (MODEL_REQUEST, 1, 0)]
     assert backend._protocol.dim == 2
 
 
-def test_a_model_that_is_not_finite_is_not_begun_with(caplog):
+def test_a_non_finite_initial_model_is_rejected(caplog):
     backend = meeting(
         [
             [ProcessReady(0)],

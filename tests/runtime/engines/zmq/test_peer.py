@@ -1,4 +1,4 @@
-"""Peers in threads of one process, where a test can hold up what they do."""
+"""Peers in threads of one process, where a test can delay their work."""
 
 import json
 import socket
@@ -23,19 +23,19 @@ STEPS = 8
 
 
 class Late(StandalonePolicy):
-    """Evaluations take until all rounds are done, and the last until nobody needs this peer."""
+    """Delays evaluations until all rounds are done, and the last until the peer is not needed."""
 
     def _evaluate(self, k, time_s, x):
         until_s = time.monotonic() + LIMIT_S
-        while self.peer.mesh.standing < DONE or (
-            k == STEPS and not self.peer.mesh.finished(time.monotonic())
+        while self.peer.protocol.standing < DONE or (
+            k == STEPS and not self.peer.protocol.finished(time.monotonic())
         ):
             assert time.monotonic() < until_s, "it did not happen in time"
             time.sleep(0.01)
         return super()._evaluate(k, time_s, x)
 
 
-def test_a_peer_stays_until_its_last_model_was_evaluated(tmp_path):
+def test_a_peer_stays_until_its_last_model_is_evaluated(tmp_path):
     of = {**table(STEPS, "dsgd(lr=0.1)", evaluate={"steps": 1}), "fleet": "2 0.2"}
     seats = [PeerAddress(*seat) for seat in Ring(of, tmp_path, n=2).seats]
     peers = [
@@ -50,12 +50,12 @@ def test_a_peer_stays_until_its_last_model_was_evaluated(tmp_path):
     for seat in seats:
         rows = (tmp_path / seat.name / "metrics.jsonl").read_text().splitlines()
         seen = [json.loads(row)["step"] for row in rows]
-        assert len(seen) == 2  # an early one; those between were too many for this machine
+        assert len(seen) == 2  # an early one; the ones in between were skipped
         assert seen[0] < seen[1] == STEPS
         assert json.loads((tmp_path / seat.name / "summary.json").read_text())["step"] == STEPS
 
 
-def test_a_peer_goes_on_with_its_own_run_alone(tmp_path):
+def test_a_peer_resumes_only_its_own_run(tmp_path):
     of = {**table(STEPS, "dsgd(lr=0.1)"), "fleet": "2 0.2"}
     seats = [PeerAddress(*seat) for seat in Ring(of, tmp_path, n=2).seats]
     peers = [PeerProcess(made(of), seats, i, tmp_path / seats[i].name) for i in range(2)]
@@ -69,19 +69,19 @@ def test_a_peer_goes_on_with_its_own_run_alone(tmp_path):
         PeerProcess(made({**of, "algorithm": "dsgd(lr=0.2)"}), seats, 0, folder)
     before = (folder / "trace.jsonl").read_bytes()
     (folder / "checkpoint").rename(tmp_path / "gone")
-    peer = PeerProcess(made(of), seats, 0, folder)  # another life of it
+    peer = PeerProcess(made(of), seats, 0, folder)  # another incarnation
     peer.policy.begin(None)
     peer.close()
     assert (folder / "trace.jsonl").read_bytes().splitlines() == before.splitlines()[:1]
     assert (folder / "trace-1.jsonl").read_bytes() == before
 
 
-ASKED = 10_000  # answers that no buffers between two processes hold
+ASKED = 10_000  # more replies than the buffers between two processes hold
 
 
 @pytest.fixture
 def waiting(tmp_path):
-    """A peer whose neighbour does not come; it ends with the test."""
+    """A peer whose neighbour never connects. It ends with the test."""
     of = {**table(STEPS, "dsgd(lr=0.1)"), "fleet": "2 0.2"}
     seats = [PeerAddress(*seat) for seat in Ring(of, tmp_path, n=2).seats]
     peer = PeerProcess(made(of), seats, 0, tmp_path / seats[0].name)
@@ -94,7 +94,7 @@ def waiting(tmp_path):
     assert not thread.is_alive()
 
 
-def test_who_asks_and_does_not_read_is_in_nobodys_way(waiting):
+def test_a_client_that_does_not_read_blocks_nobody(waiting):
     ask = pack(split_message("ask", say.StatusRequest())[0], run="", node="deaf", incarnation=0)
     with zmq.Context() as context, context.socket(zmq.DEALER) as deaf:
         deaf.linger, deaf.rcvhwm = 0, 1
@@ -102,7 +102,7 @@ def test_who_asks_and_does_not_read_is_in_nobodys_way(waiting):
         for _ in range(ASKED):
             deaf.send_multipart(ask)
         until_s = time.monotonic() + LIMIT_S
-        while waiting.mesh.bytes_in < ASKED * len(ask[0]):
+        while waiting.protocol.bytes_in < ASKED * len(ask[0]):
             assert time.monotonic() < until_s, "it does not hear all that is asked"
             time.sleep(0.01)
         with asking(waiting.sockets.endpoint, None, "test") as status:
@@ -117,7 +117,7 @@ def test_a_status_is_json_before_there_is_a_loss(waiting):
     assert str(shown(row).title) == "n0: gathering, round 0, 0 MB sent, incarnation 1"
 
 
-def test_who_says_what_cannot_be_read_is_cut_and_others_are_heard(waiting):
+def test_an_invalid_sender_is_disconnected_and_others_are_served(waiting):
     with zmq.Context() as context, context.socket(zmq.DEALER) as stranger:
         stranger.linger = 0
         stranger.connect(waiting.sockets.endpoint)
@@ -130,7 +130,7 @@ def test_who_says_what_cannot_be_read_is_cut_and_others_are_heard(waiting):
     assert (counts["cut"], counts["bad_header"]) == (1, 1)
 
 
-def test_where_there_are_no_keys_none_is_asked_about(tmp_path, caplog):
+def test_the_handshake_hint_fits_a_peer_without_keys(tmp_path, caplog):
     of = {**table(STEPS, "dsgd(lr=0.1)"), "fleet": "2 0.2"}
     seats = [PeerAddress(*seat) for seat in Ring(of, tmp_path, n=2).seats]
     port = int(seats[1].endpoint.rpartition(":")[2])

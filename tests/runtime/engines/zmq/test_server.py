@@ -1,4 +1,4 @@
-"""What a server does beside moving bytes."""
+"""The ZeroMQ server's behaviour apart from moving messages."""
 
 import errno
 import json
@@ -21,13 +21,13 @@ from offbeat.runtime.run.lock import Claim
 
 
 @pytest.mark.wide
-def test_a_server_that_was_replaced_while_it_slept_saves_nothing(tmp_path, monkeypatch):
-    """It wakes in the midst of a step, and a checkpoint is due before it has looked around."""
+def test_a_server_replaced_during_a_stall_saves_nothing(tmp_path, monkeypatch):
+    """It wakes during a step, and a checkpoint is due before its next ownership check."""
     folder = tmp_path / "run"
     steps = []
 
     def take_over(backend):
-        """From where locks do not reach, after the run's first checkpoint."""
+        """Take the folder over after the first checkpoint, as a host without shared locks would."""
         steps.append(True)
         if len(steps) == 2:
             mine = json.loads((folder / "server.json").read_text())
@@ -45,8 +45,8 @@ def test_a_server_that_was_replaced_while_it_slept_saves_nothing(tmp_path, monke
     assert len(list((folder / "checkpoint").iterdir())) == 1
 
 
-def test_who_waits_says_soon_for_what(caplog):
-    """Well before the first half minute is over."""
+def test_waiting_is_logged_promptly(caplog):
+    """The first message must come well within half a minute."""
     with pytest.raises(ComputeError, match=r"no server at tcp://127\.0\.0\.1:9 for"):
         Worker("tcp://127.0.0.1:9", most_wait_s=FIRST_S + 0.5).run()
     assert "waiting for the server at tcp://127.0.0.1:9: no response" in caplog.text
@@ -56,7 +56,7 @@ def test_who_waits_says_soon_for_what(caplog):
     assert "waiting for workers; start some with: offbeat join tcp://127" in caplog.text
 
 
-def test_too_many_open_files_are_no_lost_storage(tmp_path, monkeypatch):
+def test_too_many_open_files_is_not_treated_as_lost_storage(tmp_path, monkeypatch):
     claim = Claim(tmp_path)
     read = type(tmp_path).read_bytes
 
@@ -64,11 +64,11 @@ def test_too_many_open_files_are_no_lost_storage(tmp_path, monkeypatch):
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(type(tmp_path), "read_bytes", short)
-    claim.check(surely=False)  # the next look tells
+    claim.check(surely=False)  # the next check decides
     saves = Attempts(2, 1.0)
     for _ in range(5):
         with saves.bear():
-            claim.check()  # nothing is saved before it is known whose the folder is
+            claim.check()  # nothing is saved until the folder's owner is known
     assert saves.failed == 0
     monkeypatch.setattr(type(tmp_path), "read_bytes", read)
     mine = json.loads((tmp_path / "server.json").read_text())
@@ -91,8 +91,8 @@ print(result.reason, len(result.notes), flush=True)
 
 
 @pytest.mark.wide
-def test_strangers_that_say_nothing_do_not_end_a_server_with_few_descriptors(tmp_path):
-    """Before and after an honest worker joins."""
+def test_silent_connections_do_not_exhaust_a_server_with_few_descriptors(tmp_path):
+    """This is checked before and after a real worker joins."""
     port = free_port()
     endpoint = f"tcp://127.0.0.1:{port}"
     server = subprocess.Popen(

@@ -1,4 +1,4 @@
-"""One live node among others: the stacked run without faults, and what holds with them."""
+"""Gossip nodes match the stacked run without faults, and keep their invariants with faults."""
 
 import copy
 import pickle
@@ -26,7 +26,7 @@ from offbeat.runtime.gossip.node.synchronous import MAX_EARLY
 from offbeat.workers.fleet.fleet import Fleet
 
 NOISY = canonical(noise=0.1)
-SEEDS = 120  # of each kind of run with faults
+SEEDS = 120  # per kind of faulty run
 
 
 CASES = [
@@ -40,8 +40,8 @@ CASES = [
 
 @pytest.mark.each(37)
 @pytest.mark.parametrize(("name", "graph", "loss"), CASES)
-def test_without_faults_it_is_the_stacked_run(name, graph, loss):
-    """Late, reordered, doubled and lost messages that are sent again change nothing."""
+def test_without_faults_nodes_match_the_stacked_run(name, graph, loss):
+    """Late, reordered, duplicated and retransmitted messages change nothing."""
     whole = rounds(NOISY, METHODS[name], graph, Fleet(workers=8, loss=loss))
     for _ in range(20):
         whole._advance()
@@ -56,7 +56,7 @@ def test_without_faults_it_is_the_stacked_run(name, graph, loss):
 
 
 @pytest.mark.parametrize("name", ["dsgd", "dsgt"])
-def test_mixing_in_pieces_has_the_same_bits(name, monkeypatch):
+def test_mixing_in_chunks_is_bit_identical(name, monkeypatch):
     whole, pieces = (Simulation(experiment(NOISY, METHODS[name]), 1, 5) for _ in range(2))
     whole.run()
     monkeypatch.setattr("offbeat.core.tensors.PIECE", 3)
@@ -78,7 +78,7 @@ def check(simulation, i):
 
 
 def faulty(seed, drop=0.05, **more):
-    """A run with faults, to its end."""
+    """Run a simulation with faults to its end."""
     name, graph = BEARS[seed % len(BEARS)]
     live = Simulation(
         experiment(NOISY, METHODS[name], graph), seed, 20, drop=drop, double=0.05, **more
@@ -87,8 +87,8 @@ def faulty(seed, drop=0.05, **more):
     live.run()
     assert live.settled, f"tests/runtime/gossip/node/test_node.py: faulty({seed})"
     assert {node.round for node in live.nodes.values()} == {20}
-    if "v" in (channels := METHODS[name].channels):  # of all nodes, whoever died
-        nodes = live.nodes.values()  # a link that closed after the last round is still owed
+    if "v" in (channels := METHODS[name].channels):  # over all nodes, including those that died
+        nodes = live.nodes.values()  # a link that closed after the last round is not settled yet
         v = sum(node.node.v + channels["v"].gain * node.node._lines["v"].owed for node in nodes)
         np.testing.assert_allclose(v, sum(map(put_in, nodes)), atol=1e-9)
     return live
@@ -96,8 +96,8 @@ def faulty(seed, drop=0.05, **more):
 
 @pytest.mark.each(10)
 @pytest.mark.parametrize("first", range(10))
-def test_with_faults_what_must_hold_holds(first):
-    """A seed that fails is named, and does the same again."""
+def test_invariants_hold_under_faults(first):
+    """A failure names its seed, which reproduces it."""
     runs = (faulty(seed, check=check) for seed in range(first, SEEDS, 10))
     counts = sum((run.counts for run in runs), Counter())
     for happened in ("killed", "restarted", "parted", "lost", "doubled"):
@@ -106,12 +106,12 @@ def test_with_faults_what_must_hold_holds(first):
     assert counts["sums compared"] > 6
 
 
-def test_a_seed_of_which_mail_of_a_former_incarnation_was_once_mixed():
+def test_regression_seed_for_mail_from_an_earlier_incarnation():
     assert faulty(1333, drop=0.2, check=check).settled
 
 
-def test_mail_of_a_former_incarnation_is_forgotten():
-    """It came while the link was opening; the next incarnation does the same round again."""
+def test_mail_from_an_earlier_incarnation_is_discarded():
+    """The mail arrived while the link was opening, and the next incarnation repeats the round."""
     node = make_node(experiment(NOISY, METHODS["dsgd"]), 0)
     node.start()
     node.down(1)
@@ -123,14 +123,14 @@ def test_mail_of_a_former_incarnation_is_forgotten():
     assert 1 not in node.mail[1]
 
 
-def test_a_greeting_that_is_late_opens_nothing():
+def test_a_late_greeting_does_not_open_the_link():
     node = make_node(experiment(NOISY, METHODS["dsgd"]), 0)
     node.start()
     node.down(1)
     node.up(1)
     mine = node.links[1].mine
     node.receive(1, "open", 1, (np.array([7, 0, 1, 0]), None))
-    node.receive(1, "open", 1, (np.array([6, mine, 1, 0]), None))  # of an opening before that
+    node.receive(1, "open", 1, (np.array([6, mine, 1, 0]), None))  # from an earlier opening
     assert node.links[1].state is OPENING
     node.receive(1, "open", 1, (np.array([7, mine, 1, 0]), None))
     assert node.links[1].state is OPEN
@@ -138,7 +138,7 @@ def test_a_greeting_that_is_late_opens_nothing():
 
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(SEEDS, 5000, 100))
-def test_with_faults_what_must_hold_holds_for_long(first):
+def test_invariants_hold_under_faults_for_many_seeds(first):
     assert all(faulty(first + k, drop=0.2, check=check).settled for k in range(100))
 
 
@@ -153,8 +153,8 @@ def test_the_same_seed_gives_the_same_bits():
     ("method", "steps"),
     [(dsgt(lr=0.05), 700), (motef(lr=0.05, gamma=0.5, lam=0.5, compressor="topk(10)"), 600)],
 )
-def test_tracking_ends_at_the_optimum_whoever_died(method, steps):
-    """The others give back what the dead had moved to them: no bias is left."""
+def test_gradient_tracking_reaches_the_optimum_despite_failures(method, steps):
+    """Survivors undo their exchanges with dead nodes, so no bias remains."""
     task = canonical()
     live = Simulation(experiment(task, method, "random-regular"), 3, steps)
     live.later(30.0, live.kill, 5)
@@ -167,7 +167,7 @@ def test_tracking_ends_at_the_optimum_whoever_died(method, steps):
 
 
 @pytest.mark.parametrize("name", ["cedas", "exact-diffusion"])
-def test_a_method_whose_weights_may_not_change_waits(name):
+def test_a_method_with_fixed_weights_waits_for_a_dead_neighbour(name):
     live = Simulation(experiment(NOISY, METHODS[name]), 0, 10)
     live.later(5.0, live.kill, 3)
     live.run(until_s=200.0)
@@ -179,8 +179,8 @@ def test_a_method_whose_weights_may_not_change_waits(name):
 @pytest.mark.each(3)
 @pytest.mark.parametrize("name", ["motef", "gradient-push", "deepsqueeze", "dsgd, combine first"])
 @pytest.mark.parametrize("graph", ["ring", "matching"])
-def test_a_node_goes_on_from_its_state(name, graph):
-    """All nodes, with what is under way, through a checkpoint's tree: the same bits."""
+def test_nodes_resume_bit_identically_from_their_state(name, graph):
+    """The state of all nodes, including messages in flight, passes through a checkpoint tree."""
 
     def run(cuts):
         live = Simulation(experiment(NOISY, METHODS[name], graph), 5, 20)
@@ -217,7 +217,7 @@ BAD = [
 
 
 @pytest.mark.parametrize("bad", BAD)
-def test_what_no_node_sends_is_refused_and_changes_nothing(bad):
+def test_invalid_messages_are_rejected_without_effect(bad):
     node = make_node(experiment(NOISY, METHODS["dsgd"]), 0)
     node.start()
     before = pickle.dumps(node.state())
@@ -235,7 +235,7 @@ def test_a_neighbour_cannot_be_far_ahead():
         node.receive(1, "mail", MAX_EARLY, (np.zeros(20),))
 
 
-# -- At their own pace ---------------------------------------------------------------------------
+# -- Asynchronous nodes ----------------------------------------------------------------------------
 
 APACE = [
     (name, graph)
@@ -251,7 +251,7 @@ def check_apace(simulation, i):
 
 
 def apace(seed, drop=0.05, **more):
-    """An asynchronous run with faults, to its end."""
+    """Run an asynchronous simulation with faults to its end."""
     name, graph = APACE[seed % len(APACE)]
     method = METHODS.get(name, ad_psgd(lr=0.03))
     setting = experiment(NOISY, method, graph, mode="asynchronous")
@@ -260,7 +260,8 @@ def apace(seed, drop=0.05, **more):
     live.run()
     assert live.settled, f"tests/runtime/gossip/node/test_node.py: apace({seed})"
     nodes = live.nodes.values()
-    assert min(node.round for node in nodes) >= 20  # who joins does its first gradient, too
+    # A joining node also computes its initial gradient.
+    assert min(node.round for node in nodes) >= 20
     if "v" in method.channels:
         gain = method.channels["v"].gain
         v = sum(node.node.v + gain * node.node._got.get("v", 0.0) for node in nodes)
@@ -270,7 +271,7 @@ def apace(seed, drop=0.05, **more):
 
 @pytest.mark.each(11)
 @pytest.mark.parametrize("first", range(11))
-def test_at_their_own_pace_what_must_hold_holds(first):
+def test_asynchronous_invariants_hold_under_faults(first):
     runs = (apace(seed, check=check_apace) for seed in range(first, SEEDS, 11))
     counts = sum((run.counts for run in runs), Counter())
     for happened in ("killed", "restarted", "parted", "lost", "doubled"):
@@ -280,20 +281,20 @@ def test_at_their_own_pace_what_must_hold_holds(first):
 
 
 @pytest.mark.parametrize("seed", [3266, 4293])
-def test_seeds_of_which_a_run_once_ended_while_a_link_was_open_at_one_end(seed):
+def test_regression_seeds_for_ending_with_a_half_open_link(seed):
     assert apace(seed, drop=0.2, check=check_apace).settled
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(SEEDS, 5000, 100))
-def test_at_their_own_pace_what_must_hold_holds_for_long(first):
+def test_asynchronous_invariants_hold_for_many_seeds(first):
     assert all(apace(first + k, drop=0.2, check=check_apace).settled for k in range(100))
 
 
 @pytest.mark.each(4)
 @pytest.mark.parametrize("seed", range(len(APACE)))
-def test_messages_that_are_lost_move_nothing(seed):
-    """Nodes start apart and only mix: with what they got, the sum stays, whatever is lost."""
+def test_lost_messages_preserve_the_sum(seed):
+    """Nodes start from different models and only mix, so their sum must not change."""
     name, graph = APACE[seed]
     method = copy.copy(METHODS.get(name, ad_psgd()))
     method.lr = 0.0
@@ -313,8 +314,8 @@ def test_messages_that_are_lost_move_nothing(seed):
 @pytest.mark.each(3)
 @pytest.mark.parametrize("name", ["motef", "gradient-push", "deepsqueeze", "dsgd, combine first"])
 @pytest.mark.parametrize("graph", ["ring", "matching"])
-def test_at_its_own_pace_a_node_goes_on_from_its_state(name, graph):
-    """All nodes, when nothing is under way: the same bits."""
+def test_asynchronous_nodes_resume_bit_identically(name, graph):
+    """The state is taken while no message is in flight."""
 
     def run(cut):
         live = Simulation(experiment(NOISY, METHODS[name], graph, mode="asynchronous"), 5, 10)

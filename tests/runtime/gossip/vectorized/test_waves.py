@@ -1,4 +1,4 @@
-"""Asynchronous gossip in waves is the run of live nodes, to the bit."""
+"""Vectorised asynchronous gossip is bit-identical to the reference path."""
 
 import numpy as np
 import pytest
@@ -14,7 +14,7 @@ PLANNED = [
 ]
 FLEETS = (
     "12 1.0",
-    "12 1..3 latency_s=0.5",  # messages and gradients at one instant
+    "12 1..3 latency_s=0.5",  # messages and gradients at the same instant
     "12 lognormal(1.0) stragglers=1x5",
     "12 lognormal(0.5) latency_s=0.3",
     "12 poisson(1.0) latency_s=1.0",  # some jobs take no time
@@ -24,7 +24,7 @@ TASK = "least-squares(20, noise=0.1)"
 
 @pytest.fixture
 def run(monkeypatch):
-    """Runs with waves or without, and sees that it was so."""
+    """Run on the vectorised or the reference path, and check that this path was taken."""
     monkeypatch.setattr(planned, "MIN_NODES", 0)
     computed, compute = [], ExchangeWaves.compute
     monkeypatch.setattr(ExchangeWaves, "compute", lambda self: computed.append(compute(self)))
@@ -51,13 +51,13 @@ def assert_same(one, other):
 @pytest.mark.parametrize("fleet", FLEETS)
 @pytest.mark.parametrize("graph", ["ring", "star", "random-regular", "base"])
 @pytest.mark.parametrize("name", [*PLANNED, "ad-psgd(lr=0.03)"])
-def test_waves_change_nothing(name, graph, fleet, run):
+def test_waves_match_the_reference_path(name, graph, fleet, run):
     parts = TASK, METHODS.get(name, name), fleet, graph
     assert_same(run(True, *parts), run(False, *parts))
 
 
 @pytest.mark.parametrize("work", ["gradient", "local-steps(adamw, steps=2)"])
-def test_single_precision_and_what_nodes_keep(work, run):
+def test_waves_match_in_single_precision_and_with_node_state(work, run):
     parts = "logistic:digits", "choco(gamma=0.3, compressor='topk(0.1)')", FLEETS[3], "ring"
     assert_same(run(True, *parts, work=work), run(False, *parts, work=work))
 
@@ -65,7 +65,7 @@ def test_single_precision_and_what_nodes_keep(work, run):
 @pytest.mark.each(3)
 @pytest.mark.parametrize("fleet", FLEETS)
 @pytest.mark.parametrize("name", ["dsgt", "motef-vr", "gradient-push"])
-def test_either_goes_on_from_a_checkpoint_of_the_other(name, fleet, run, tmp_path, monkeypatch):
+def test_each_path_resumes_from_a_checkpoint_of_the_other(name, fleet, run, tmp_path, monkeypatch):
     parts = TASK, METHODS[name], fleet, "ring"
     whole = run(False, *parts)
     run(True, *parts, stop={"steps": 17}, folder=tmp_path)
@@ -75,14 +75,14 @@ def test_either_goes_on_from_a_checkpoint_of_the_other(name, fleet, run, tmp_pat
     assert_same(result, whole)
 
 
-def test_checkpoints_on_the_way_change_nothing(run, tmp_path):
+def test_intermediate_checkpoints_change_nothing(run, tmp_path):
     parts = TASK, METHODS["beer"], FLEETS[3], "ring"
     saved = run(True, *parts, folder=tmp_path, record={"save_every_s": 1e-6})
     assert_same(saved, run(False, *parts))
 
 
 @pytest.mark.parametrize("method", ["dsgd(lr=1e9)", "choco(lr=1e9)", "gradient-push(lr=1e9)"])
-def test_a_run_that_diverges_says_so(method, run):
+def test_divergence_is_reported(method, run):
     with pytest.raises(offbeat.Diverged, match=r"of node \d+ is not finite"):
         run(True, TASK, method, FLEETS[0], "ring", stop={"steps": 99}, evaluate={"steps": 99})
 
@@ -90,7 +90,7 @@ def test_a_run_that_diverges_says_so(method, run):
 @pytest.mark.each(3)
 @pytest.mark.parametrize("fleet", FLEETS)
 @pytest.mark.parametrize("graph", ["exponential", "one-peer-exponential"])
-def test_shares_over_directed_links_in_single_precision(graph, fleet, run, tmp_path):
+def test_push_sum_matches_on_directed_links_in_single_precision(graph, fleet, run, tmp_path):
     parts = "logistic:digits", "gradient-push", fleet, graph
     alone = run(False, *parts)
     assert_same(run(True, *parts), alone)

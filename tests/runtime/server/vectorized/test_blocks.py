@@ -1,4 +1,4 @@
-"""Many arrivals at once are what they are one by one: bits, records, checkpoints, errors."""
+"""Vectorised arrivals match the reference path in bits, records, checkpoints and errors."""
 
 import numpy as np
 import pytest
@@ -14,7 +14,7 @@ TASK = "logistic(batch=4)"
 
 
 def recorded(folder):
-    """What a run left, by name; safetensors writes the keys of a header in any order."""
+    """Return a run's parsed files by name. safetensors writes header keys in any order."""
     files = {f.name: f.read_bytes() for f in folder.glob("*.jsonl")}
     last = max((folder / "checkpoint").iterdir())
     with safe_open(last, "numpy") as held:
@@ -29,11 +29,11 @@ def singly(monkeypatch):
 @pytest.mark.parametrize(
     ("method", "speeds", "marks"),
     [
-        ("pure", "1", {"steps": 40}),  # all arrive at once
+        ("pure", "1", {"steps": 40}),  # all jobs end together
         ("pure", "poisson", {"steps": 40}),  # many do, and some jobs take no time
         ("pure", "lognormal", {"seconds": 7.5}),
         ("pure", "1..10", {"seconds": 7.5}),
-        ("pure", "1", {"seconds": 0.5, "steps": 7}),  # looks at arrivals' instants, and between
+        ("pure", "1", {"seconds": 0.5, "steps": 7}),  # evaluations at and between arrival times
         ("random", "poisson", {"seconds": 1.0, "gradients": 1}),
         ("random", "exponential", {"steps": 40}),
         ("shuffled", "markov", {"seconds": 7.5}),
@@ -57,7 +57,7 @@ def test_run_folders_are_equal(tmp_path, monkeypatch, method, speeds, marks):
     assert blocks == one_by_one
 
 
-def test_what_is_not_finite_is_told_at_its_arrival(monkeypatch):
+def test_a_non_finite_gradient_is_reported_at_its_arrival(monkeypatch):
     said = []
     for _ in range(2):
         with pytest.raises(Diverged) as told:
@@ -68,7 +68,7 @@ def test_what_is_not_finite_is_told_at_its_arrival(monkeypatch):
 
 
 @pytest.mark.parametrize("stop", [{"seconds": 50.0}, {"steps": 9000, "loss": 1.0}])
-def test_a_run_ends_where_it_would_one_by_one(monkeypatch, stop):
+def test_a_run_ends_at_the_same_step_as_on_the_reference_path(monkeypatch, stop):
     parts, ends = (TASK, "random", "10 lognormal"), {"stop": stop, "evaluate": {"seconds": 2.5}}
     blocks = offbeat.run(*parts, **ends)
     singly(monkeypatch)
@@ -77,7 +77,7 @@ def test_a_run_ends_where_it_would_one_by_one(monkeypatch, stop):
     assert (blocks.metrics, blocks.final) == (one_by_one.metrics, one_by_one.final)
 
 
-def test_rules_of_ones_own_are_called_one_by_one():
+def test_custom_rules_are_called_for_each_arrival():
     class Half(StepSize):
         def __call__(self, server, update, g):
             return 0.5 * super().__call__(server, update, g)
@@ -91,7 +91,7 @@ def test_rules_of_ones_own_are_called_one_by_one():
 
 
 class Own:
-    """A task that writes into what it is given, and refuses what is not finite."""
+    """A task that writes into its input and rejects non-finite models."""
 
     workers, dim = 10, 3
 
@@ -112,7 +112,7 @@ class Own:
         return {"loss": float((x**2).sum())}
 
 
-def test_tasks_of_ones_own_see_what_they_would_one_by_one(monkeypatch):
+def test_custom_tasks_see_the_same_inputs_as_on_the_reference_path(monkeypatch):
     traces, said = [], []
     for _ in range(2):
         ends = {"stop": {"steps": 300}, "evaluate": {"steps": 300}}

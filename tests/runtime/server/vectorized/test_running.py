@@ -1,4 +1,4 @@
-"""Steps in a row have the bits of one at a time, whichever kernel makes them."""
+"""Every kernel for running differences is bit-identical to a step-by-step loop."""
 
 import numpy as np
 import pytest
@@ -13,7 +13,7 @@ from offbeat.runtime.server.vectorized.running import (
 
 @pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
 @pytest.mark.parametrize("shape", [(1, 4), (2, 123), (50, 1), (50, 3), (2 * ROWS_PER_CALL + 2, 17)])
-def test_the_bits_are_those_of_one_at_a_time(shape, dtype):
+def test_kernels_match_a_step_by_step_loop(shape, dtype):
     draw = np.random.default_rng(0)
     x = draw.standard_normal(shape).astype(dtype)
     x[:, 1::2] *= 0  # of either sign
@@ -24,7 +24,7 @@ def test_the_bits_are_those_of_one_at_a_time(shape, dtype):
     assert x.tobytes() == wanted.tobytes()
 
 
-def test_a_kernel_that_is_gone_or_copies_its_input_is_not_used(monkeypatch):
+def test_a_kernel_that_is_missing_or_copies_its_input_is_not_used(monkeypatch):
     choose, kernel, double = (
         choose_running_difference.__wrapped__,
         _sparsetools.csr_matvecs,

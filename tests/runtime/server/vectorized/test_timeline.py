@@ -1,4 +1,4 @@
-"""Arrivals in blocks are those of a heap, ties and all."""
+"""The timeline orders arrivals exactly as a heap does, including ties."""
 
 from heapq import heapify, heapreplace
 
@@ -9,7 +9,7 @@ from offbeat.runtime.server.vectorized.timeline import Timeline
 
 
 def one_by_one(seconds, arrivals):
-    """(worker, time) of each arrival; of jobs that end at once the one that began first."""
+    """Return each arrival's (worker, time). Ties go to the job that started first."""
     heap = [(mine[0], worker, worker) for worker, mine in enumerate(seconds)]
     heapify(heap)
     done, found = [0] * len(heap), []
@@ -21,9 +21,9 @@ def one_by_one(seconds, arrivals):
     return found
 
 
-@pytest.mark.parametrize("kinds", [1, 2, 3, 100])  # the fewer, the more jobs end at once
+@pytest.mark.parametrize("kinds", [1, 2, 3, 100])  # fewer distinct durations give more ties
 @pytest.mark.parametrize("most", [1, 7, 1000])
-def test_it_has_the_order_of_a_heap(kinds, most):
+def test_arrivals_are_in_heap_order(kinds, most):
     n, arrivals = 9, 300
     seconds = np.random.default_rng(kinds).integers(1, kinds + 1, (n, 400)).astype(float)
 
@@ -32,7 +32,7 @@ def test_it_has_the_order_of_a_heap(kinds, most):
         return seconds[worker[:, None], jobs]
 
     timeline = Timeline(ahead, np.zeros(n, int), np.zeros(n), seconds[:, 0].copy())
-    found, place = [], np.arange(n)  # of workers' jobs among all, by when they began
+    found, place = [], np.arange(n)  # the rank of each worker's job by start order
     while len(found) < arrivals:
         who, _, time_s = timeline.take(most, np.inf, place.argsort().argsort())
         for worker in who.tolist():
@@ -41,7 +41,7 @@ def test_it_has_the_order_of_a_heap(kinds, most):
     assert found[:arrivals] == one_by_one(seconds, arrivals)
 
 
-def test_it_ends_where_time_stands_still():
+def test_the_timeline_ends_where_time_stops_advancing():
     timeline = Timeline(
         lambda worker, number: np.zeros((len(worker), 4)), np.zeros(2, int), np.zeros(2), np.ones(2)
     )

@@ -1,4 +1,4 @@
-"""A link: whatever is lost, doubled or overtaken, everything is passed on once and in order."""
+"""The reliable channel delivers once and in order despite loss, duplication and reordering."""
 
 import heapq
 import random
@@ -11,7 +11,7 @@ from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, Full, ReliableC
 
 
 def exchange(seed, drop, double, count=300):
-    """Two ends send ``count`` numbers each; answers what each passed on, and the links."""
+    """Send ``count`` numbers each way, and return what each end delivered and the channels."""
     g = random.Random(seed)
     ends = [ReliableChannel(resend_s=0.2) for _ in range(2)]
     got = [[], []]
@@ -50,7 +50,7 @@ def test_everything_arrives_once_and_in_order(seed, drop, double):
         assert sum(end.duplicates for end in ends) > 0
 
 
-def test_nothing_is_sent_again_where_nothing_is_lost():
+def test_nothing_is_retransmitted_without_loss():
     link, other, now_s = ReliableChannel(resend_s=0.2), ReliableChannel(resend_s=0.2), 0.0
     for number in range(1000):
         link.send(number)
@@ -66,7 +66,7 @@ def test_nothing_is_sent_again_where_nothing_is_lost():
 
 
 def test_the_window_and_the_queue_have_limits():
-    link = ReliableChannel(resend_s=1.0, most=100)
+    link = ReliableChannel(resend_s=1.0, max_queued=100)
     for number in range(100):
         link.send(number)
     assert len(link.pop_due(0.0)) == WINDOW
@@ -74,23 +74,24 @@ def test_the_window_and_the_queue_have_limits():
         link.send(number)
     with pytest.raises(Full):
         link.send(0)
-    assert link.pop_due(0.5) == []  # nothing more, until something is acknowledged
+    assert link.pop_due(0.5) == []  # nothing more until an acknowledgement arrives
     link.acknowledge(3, 0.5)
     assert [sequence for sequence, _ in link.pop_due(0.5)] == [65, 66, 67]
 
 
-def test_waiting_doubles_and_starts_afresh():
+def test_the_timeout_doubles_and_then_resets():
     link = ReliableChannel(resend_s=1.0)
     link.send("x")
     times = [t / 10 for t in range(800) if link.pop_due(t / 10)]
-    assert times == [0.0, 1.0, 3.0, 7.0, 15.0, 31.0, 47.0, 63.0, 79.0]  # at most 16 times the first
+    # At most 16 times the initial timeout.
+    assert times == [0.0, 1.0, 3.0, 7.0, 15.0, 31.0, 47.0, 63.0, 79.0]
     link.acknowledge(1, 80.0)
     link.send("y")
     assert len(link.pop_due(80.0)) == 1
     assert len(link.pop_due(81.0)) == 1
 
 
-def test_words_of_a_liar_change_nothing():
+def test_invalid_acknowledgements_change_nothing():
     link = ReliableChannel(resend_s=1.0)
     link.send("x")
     link.pop_due(0.0)
@@ -109,20 +110,20 @@ def flying(count):
     return link
 
 
-def test_what_was_lost_is_sent_again_as_there_is_room():
-    """A stream takes one message at a time; what it refused would wait for a minute."""
+def test_lost_messages_are_retransmitted_as_room_allows():
+    """A stream takes one message at a time, and a refused message would wait for a minute."""
     link = flying(5)
     link.lost(1.0)
     assert link.pop_due(1.0, 0) == []
     assert link.pop_due(1.0, 1) == [(1, 0)]
-    link.acknowledge(3, 1.1)  # two had come over other streams
+    link.acknowledge(3, 1.1)  # two arrived over other streams
     link.send(5)
     assert (link.open, link.queued) == (True, 3)
     assert [link.pop_due(1.1, 1) for _ in range(4)] == [[(4, 3)], [(5, 4)], [(6, 5)], []]
 
 
 @pytest.mark.parametrize("broke", [False, True])
-def test_what_is_sent_after_a_loss_is_sent_once(broke):
+def test_messages_queued_after_a_loss_are_sent_once(broke):
     link = flying(1000)
     if broke:
         link.lost(61.0)

@@ -1,4 +1,4 @@
-"""Membership and the job table, with time as an argument."""
+"""The membership and job tables, with time passed as an argument."""
 
 import pytest
 from deploying import SERVER
@@ -26,7 +26,7 @@ def join(roster, node, nonce, now_s=0.0):
     return member
 
 
-def test_one_setting_makes_every_time():
+def test_one_setting_determines_all_timeouts():
     times = Liveness(1.0)
     assert times.down_after_s == 1.5
     assert 4 * times.heartbeat_s <= times.suspect_after_s < times.down_after_s
@@ -35,7 +35,7 @@ def test_one_setting_makes_every_time():
             Liveness(bad)
 
 
-def test_a_result_counts_once_and_from_who_has_the_job():
+def test_a_result_counts_once_and_only_from_its_assignee():
     r, jobs = roster(), JobTable()
     a, b = join(r, "a", 1), join(r, "b", 2)
     first, second = jobs.assign(70, a), jobs.assign(71, b)
@@ -55,7 +55,7 @@ def test_a_result_counts_once_and_from_who_has_the_job():
     assert jobs.assigned == jobs.counts["accepted"] + jobs.counts["taken back"] == 3
 
 
-def test_an_order_given_again_takes_the_first_back():
+def test_reassigning_a_job_cancels_the_first_assignment():
     r, jobs = roster(), JobTable()
     a, b = join(r, "a", 1), join(r, "b", 2)
     first = jobs.assign(5, a)
@@ -67,7 +67,7 @@ def test_an_order_given_again_takes_the_first_back():
     assert not a.jobs
 
 
-def test_who_is_silent_is_down_and_comes_back_as_another_incarnation():
+def test_a_silent_member_is_dropped_and_returns_as_a_new_incarnation():
     r = roster()
     a = join(r, "a", 1)
     r.silent(0.5)
@@ -83,7 +83,7 @@ def test_who_is_silent_is_down_and_comes_back_as_another_incarnation():
     assert again.slot == a.slot
 
 
-def test_what_was_not_heard_while_the_server_was_away_is_nobodys_fault():
+def test_a_server_stall_does_not_count_as_worker_silence():
     r = roster()
     a = join(r, "a", 1)
     r.silent(0.1)
@@ -93,8 +93,8 @@ def test_what_was_not_heard_while_the_server_was_away_is_nobodys_fault():
     assert [r.silent(t) for t in times][-1] == [a]
 
 
-def test_a_server_that_is_away_again_and_again_finds_out_who_is_dead():
-    """Each event takes it longer than two heartbeats, and others keep it busy."""
+def test_a_repeatedly_stalled_server_still_detects_dead_workers():
+    """Each event takes longer than two heartbeats, and other workers keep the server busy."""
     r = roster()
     a, b = join(r, "a", 1), join(r, "b", 2)
     for k in range(1, 5):
@@ -103,7 +103,7 @@ def test_a_server_that_is_away_again_and_again_finds_out_who_is_dead():
     assert silent == [a]
 
 
-def test_a_second_process_waits_while_the_first_is_heard_and_then_fences_it():
+def test_a_second_process_waits_while_the_first_is_alive_and_then_fences_it():
     r = roster()
     a = join(r, "a", 1)
     with pytest.raises(RetryLater, match="another process is connected as a") as wait:
@@ -119,9 +119,9 @@ def test_a_second_process_waits_while_the_first_is_heard_and_then_fences_it():
     assert fenced.value.retry_s is None
 
 
-def test_a_dead_ones_greeting_replaces_nobody():
+def test_a_stale_hello_replaces_nobody():
     r = roster()
-    ghost = r.hello("a", 1, 0.0)  # and never a word more
+    ghost = r.hello("a", 1, 0.0)  # and nothing after it
     r.drop(ghost)
     join(r, "a", 2, 2.0)
     r.drop(r.members["a"])
@@ -130,7 +130,7 @@ def test_a_dead_ones_greeting_replaces_nobody():
     assert r.hello("a", 2, 6.0).incarnation == 4
 
 
-def test_who_restarts_all_the_time_waits_longer_and_is_shut_out():
+def test_frequent_restarts_are_throttled_and_then_banned():
     r, now_s, waits = roster(), 0.0, []
     for nonce in range(1, MAX_RESTARTS + 1):
         try:
@@ -146,10 +146,10 @@ def test_who_restarts_all_the_time_waits_longer_and_is_shut_out():
     assert shut.value.retry_s is None
     with pytest.raises(RetryLater):
         r.hello("a", 100, now_s + 1e6)
-    assert join(r, "b", 1, now_s).node == "b"  # nobody else is concerned
+    assert join(r, "b", 1, now_s).node == "b"  # other nodes are unaffected
 
 
-def test_slots_are_taken_kept_and_given_on():
+def test_slots_are_assigned_kept_and_reassigned():
     r = roster(2)
     a, b = join(r, "a", 1), join(r, "b", 2)
     assert {a.slot, b.slot} == {0, 1}
@@ -159,10 +159,10 @@ def test_slots_are_taken_kept_and_given_on():
     c = join(r, "c", 3)
     assert c.slot == a.slot
     r.drop(b)
-    assert join(r, "a", 1, 1.0).slot == b.slot  # its own is taken
+    assert join(r, "a", 1, 1.0).slot == b.slot  # its old slot is taken
 
 
-def test_nothing_is_kept_of_who_finds_no_place():
+def test_a_worker_without_a_slot_leaves_no_state():
     r = roster(1)
     join(r, "a", 1)
     for nonce in range(2, 50):
@@ -172,7 +172,7 @@ def test_nothing_is_kept_of_who_finds_no_place():
     assert [list(table) for table in tables] == [["a"]] * len(tables)
 
 
-def test_an_experiments_nonsense_is_not_passed_over(tmp_path):
+def test_invalid_engine_options_are_refused(tmp_path):
     (tmp_path / "run.toml").write_text(f"engine = 'zmq(suspect_after_s=7200)'\n{SERVER}")
     with pytest.raises(ConfigError, match=r"run\.toml: suspect_after_s must be from 0\.05"):
         serving(tmp_path / "run.toml", {}, [])

@@ -1,4 +1,4 @@
-"""Peers without sockets: what they compute, whatever the network does, and whom they believe."""
+"""The peer protocol without sockets: its results under network faults, and whom it trusts."""
 
 from collections import Counter
 
@@ -32,8 +32,8 @@ SEEDS = 16
     ("name", "graph"),
     [("dsgd", "ring"), ("motef", "ring"), ("motef", "matching"), ("gradient-push", "exponential")],
 )
-def test_without_faults_it_is_the_stacked_run(name, graph):
-    """Lost, doubled, late and reordered frames change nothing."""
+def test_without_faults_peers_match_the_stacked_run(name, graph):
+    """Lost, duplicated, late and reordered frames change nothing."""
     whole = rounds(NOISY, METHODS[name], graph, Fleet(workers=8))
     for _ in range(15):
         whole._advance()
@@ -64,8 +64,8 @@ def faulty(seed):
 
 @pytest.mark.each(2)
 @pytest.mark.parametrize("first", range(0, SEEDS, 8))
-def test_with_faults_all_do_their_rounds_and_sums_are_kept(first):
-    """A seed that fails is named, and does the same again."""
+def test_with_faults_all_rounds_finish_and_sums_are_preserved(first):
+    """A failure names its seed, which reproduces it."""
     counts = sum((faulty(seed).counts for seed in range(first, first + 8)), Counter())
     for happened in ("killed", "frozen", "parted", "join"):
         assert counts[happened] > 3
@@ -73,11 +73,11 @@ def test_with_faults_all_do_their_rounds_and_sums_are_kept(first):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(SEEDS, 2000, 20))
-def test_with_faults_all_do_their_rounds_for_long(first):
+def test_with_faults_all_rounds_finish_for_many_seeds(first):
     assert all(faulty(first + k).settled for k in range(20))
 
 
-def test_all_die_and_go_on_from_their_checkpoints_of_different_moments():
+def test_all_peers_die_and_resume_from_checkpoints_of_different_times():
     live = Net(NOISY, METHODS["dsgt"], "ring", seed=4, limit=60)
     states = {}
     for i in range(8):
@@ -98,8 +98,8 @@ def test_all_die_and_go_on_from_their_checkpoints_of_different_moments():
     np.testing.assert_allclose(v, sum(map(put_in, nodes)), atol=1e-9)
 
 
-def test_who_has_yet_to_join_is_nobodys_run_when_all_others_die(monkeypatch):
-    """It does not begin anew, and those that come back do not give up their checkpoints for it."""
+def test_a_joining_peer_does_not_restart_the_run_when_all_others_die(monkeypatch):
+    """It keeps waiting, and returning peers do not give up their checkpoints for its model."""
     monkeypatch.setattr("offbeat.runtime.engines.zmq.protocol.peer.WAIT_S", 20.0)
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=60).run(until_s=20.0)
     states = {i: party.node.state() for i, party in live.parties.items() if i != 3}
@@ -122,7 +122,7 @@ def test_who_has_yet_to_join_is_nobodys_run_when_all_others_die(monkeypatch):
 
 
 @pytest.mark.parametrize(("there", "begin"), [(4, 0), (5, 5)])
-def test_without_a_checkpoint_a_run_begins_with_half_of_the_neighbours(there, begin, monkeypatch):
+def test_a_new_run_starts_with_half_of_the_neighbours(there, begin, monkeypatch):
     monkeypatch.setattr("offbeat.runtime.engines.zmq.protocol.peer.WAIT_S", 20.0)
     live = Net(NOISY, METHODS["dsgd"], "complete", seed=4, limit=5)
     live.heap.clear()
@@ -132,11 +132,11 @@ def test_without_a_checkpoint_a_run_begins_with_half_of_the_neighbours(there, be
     assert live.counts["start"] == begin
 
 
-def test_who_lost_its_disk_takes_the_next_incarnation_and_joins():
+def test_a_peer_that_lost_its_disk_joins_with_the_next_incarnation():
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=60).run(until_s=20.0)
     live.kill(3)
     live.run(until_s=22.0)
-    live.incarnations[3] = 0  # it does not remember that it was here
+    live.incarnations[3] = 0  # it has no record of its earlier life
     live.start(3)
     live.run()
     assert live.settled
@@ -144,7 +144,7 @@ def test_who_lost_its_disk_takes_the_next_incarnation_and_joins():
     assert live.parties[3].mesh.incarnation == 2
 
 
-def test_who_comes_after_the_run_and_cannot_join_learns_that_it_is_over():
+def test_a_peer_that_arrives_after_the_end_learns_that_the_run_is_over():
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=10).run(until_s=8.0)
     live.kill(3)
     live.run(until_s=60.0)
@@ -156,7 +156,7 @@ def test_who_comes_after_the_run_and_cannot_join_learns_that_it_is_over():
     assert live.parties[3].node is None
 
 
-def test_who_is_done_waits_only_so_long_for_one_that_is_gone():
+def test_a_finished_peer_stops_waiting_for_a_dead_one():
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=10).run(until_s=8.0)
     live.kill(3)
     meshes = [party.mesh for party in live.parties.values()]
@@ -168,7 +168,7 @@ def test_who_is_done_waits_only_so_long_for_one_that_is_gone():
     assert neighbour.finished(neighbour._left_s + LATE_S)
 
 
-def test_a_younger_process_of_the_same_name_ends_the_older():
+def test_a_newer_process_with_the_same_name_ends_the_older():
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=400).run(until_s=20.0)
     old = live.parties.pop(3)
     live.start(3)
@@ -180,8 +180,8 @@ def test_a_younger_process_of_the_same_name_ends_the_older():
     assert young.mesh.error is None
 
 
-@pytest.mark.parametrize("seed", range(8))  # either process has the larger number
-def test_who_is_heard_at_its_address_keeps_its_name_and_a_second_process_is_refused(seed):
+@pytest.mark.parametrize("seed", range(8))  # each process has the larger number in some seeds
+def test_a_live_peer_keeps_its_name_and_a_second_process_is_refused(seed):
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=seed, limit=60).run(until_s=20.0)
     second = live.elsewhere(3)
     live.run(until_s=40.0)
@@ -193,8 +193,8 @@ def test_who_is_heard_at_its_address_keeps_its_name_and_a_second_process_is_refu
 
 
 @pytest.mark.parametrize("kill", [False, True])
-def test_a_second_process_takes_no_name_whose_own_is_silent_for_a_while(kill):
-    """Parted from its neighbours, or killed and started again at once."""
+def test_a_second_process_cannot_take_the_name_of_a_briefly_silent_peer(kill):
+    """The peer is partitioned from its neighbours, or killed and restarted immediately."""
     live = Net(NOISY, METHODS["dsgt"], "ring", seed=4, limit=60).run(until_s=20.0)
     if kill:
         live.kill(3)
@@ -212,8 +212,8 @@ def test_a_second_process_takes_no_name_whose_own_is_silent_for_a_while(kill):
     assert {party.node.round for party in live.parties.values()} == {60}
 
 
-def test_who_is_away_again_and_again_finds_out_who_is_dead():
-    """As on a machine with too much to do, where each turn takes longer than two heartbeats."""
+def test_a_repeatedly_stalled_peer_still_detects_dead_neighbours():
+    """As on an overloaded machine, each turn takes longer than two heartbeats."""
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=400).run(until_s=20.0)
     m = live.parties[1].mesh
     for j, n in m.neighbours.items():
@@ -225,7 +225,7 @@ def test_who_is_away_again_and_again_finds_out_who_is_dead():
     assert [m.neighbours[j].up for j in (0, 2)] == [False, True]
 
 
-def test_another_experiment_is_told_with_its_difference():
+def test_a_different_experiment_is_reported_with_the_difference():
     texts = ["seed = 0\nalgorithm.lr = 0.1"] * 8
     texts[3] = "seed = 0\nalgorithm.lr = 0.2"
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=5, texts=texts)
@@ -234,7 +234,7 @@ def test_another_experiment_is_told_with_its_difference():
     fate = live.parties[3].mesh.error
     assert isinstance(fate, ConfigError)
     assert "here algorithm.lr = 0.2; there algorithm.lr = 0.1" in str(fate)
-    for i in (2, 4):  # which hear others of their own run
+    for i in (2, 4):  # they still hear peers of their own run
         assert live.parties[i].mesh.error is None
         assert live.parties[i].mesh.counts["wrong_run"] > 0
 
@@ -263,7 +263,7 @@ BAD = [
 
 
 @pytest.mark.parametrize("bad", BAD, ids=lambda bad: bad[4])
-def test_what_no_peer_says_is_counted_and_changes_nothing(bad):
+def test_invalid_messages_are_counted_and_change_nothing(bad):
     frm, kind, body, arrays, name = bad
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=400).run(until_s=20.0)
     m = live.parties[1].mesh
@@ -279,11 +279,11 @@ def test_what_no_peer_says_is_counted_and_changes_nothing(bad):
 
 @pytest.fixture
 def heard():
-    """A peer in the midst of a run, its neighbour 0, and what makes messages of that one."""
+    """A running peer, its neighbour 0, and a function that builds messages from that neighbour."""
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=400).run(until_s=20.0)
     m = live.parties[1].mesh
     n = m.neighbours[0]
-    n.link.acknowledge(n.link._base + len(n.link._flight), live.now)
+    n.link.acknowledge(n.link._base + len(n.link._in_flight), live.now)
     m.mail.clear()
     m.counts.clear()
 
@@ -300,7 +300,7 @@ def heard():
 MAIL = GossipMessage("mail", 7, 0, 0)
 
 
-def test_a_message_counts_in_the_session_of_both_ends(heard):
+def test_a_message_must_match_the_session_of_both_ends(heard):
     m, n, says = heard
     first = n.link.acknowledged + 1
     says(MAIL, first, incarnation=n.theirs - 1)
@@ -311,7 +311,7 @@ def test_a_message_counts_in_the_session_of_both_ends(heard):
     assert ([p.number for p in m.mail], n.link.acknowledged) == ([7], first)
 
 
-def test_what_came_over_a_link_is_forgotten_with_it(heard):
+def test_buffered_messages_are_discarded_with_their_link(heard):
     m, n, says = heard
     says(MAIL, n.link.acknowledged + 1)
     assert len(m.mail) == 1
@@ -325,7 +325,7 @@ def test_what_came_over_a_link_is_forgotten_with_it(heard):
     assert (n.mine, n.link.acknowledged) == (before + 1, 0)
 
 
-def test_who_has_left_is_not_heard(heard):
+def test_messages_from_a_peer_that_left_are_ignored(heard):
     m, n, says = heard
     says(PeerHeartbeat(n.beats + 1, n.mine, 0, True, LEFT, True, 3))
     assert not n.up
@@ -333,21 +333,21 @@ def test_who_has_left_is_not_heard(heard):
     assert (m.counts["old_incarnation"], m.mail) == (1, [])
 
 
-def test_a_link_that_takes_nothing_more_is_given_up(heard):
+def test_a_link_with_a_full_queue_is_given_up(heard):
     m, n, _ = heard
     n.link._queue.extend([None] * MAX_QUEUED)
     m.send(Envelope(0, 1, 1, 0, "mail", 7, ()), 0.0)
     assert (n.up, m.events, n.link.pending) == (False, [("down", 0)], 0)
 
 
-def test_what_a_neighbour_says_wrong_again_and_again_is_told_now_and_then(heard):
+def test_repeated_invalid_messages_are_logged_at_a_limited_rate(heard):
     m = heard[0]
     for _ in range(3 * MAX_OFFENCES):
         m.receive(b"x", "n0", [b"garbage"], 0.0)
     assert len([note for note in m.notes if note.event == "rejected"]) == 3
 
 
-def test_a_peer_is_who_its_key_says():
+def test_a_peer_is_identified_by_its_key():
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=400).run(until_s=20.0)
     m = live.parties[1].mesh
     n = m.neighbours[0]
@@ -364,7 +364,7 @@ def test_a_peer_is_who_its_key_says():
     assert (n.heard_s, n.beats, n.standing) == (live.now, before[1] + 1, DONE)
 
 
-def test_who_says_such_things_again_and_again_is_cut_off():
+def test_a_repeat_offender_is_disconnected():
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=400).run(until_s=20.0)
     m = live.parties[1].mesh
     for _ in range(MAX_OFFENCES):
@@ -374,7 +374,7 @@ def test_who_says_such_things_again_and_again_is_cut_off():
     assert not m.neighbours[0].up
 
 
-def test_a_neighbour_that_is_dead_is_not_here():
+def test_a_dead_neighbour_is_not_reported_as_connected():
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=400).run(until_s=20.0)
     m = live.parties[1].mesh
     assert {n.number for n in m.here(live.now)} == {0, 2}

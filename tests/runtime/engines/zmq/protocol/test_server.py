@@ -1,4 +1,4 @@
-"""A server and its workers, message by message, without a network between them."""
+"""The server and worker protocols, message by message, without a network."""
 
 import json
 import resource
@@ -35,7 +35,7 @@ KINDS = say.kinds(X, {})
 
 
 class Site:
-    """A hub, spokes by name, and messages that all arrive."""
+    """A server protocol and named worker protocols, connected without loss."""
 
     def __init__(self, names="ab", slots=2, kinds=KINDS, incarnation=1, package="1"):
         self.kinds, self.now_s, self.events = kinds, 0.0, []
@@ -46,7 +46,7 @@ class Site:
         self.settle()
 
     def settle(self):
-        """Until nobody has anything to say."""
+        """Deliver messages until none is pending."""
         for _ in range(50):
             self.hub.tick(self.now_s)
             for name, spoke in self.spokes.items():
@@ -89,7 +89,7 @@ def slot(site, name):
     return site.hub.members[name].slot
 
 
-def test_an_order_is_answered():
+def test_a_job_is_answered():
     site = Site()
     assert [gone.worker for gone in site.heard(ProcessLost)] == [0, 1]
     assert {back.worker for back in site.heard(ProcessReady)} == {0, 1}
@@ -125,7 +125,7 @@ CONSTANTS = safetensors.numpy.save({"frozen": X}, {"keys": '["frozen"]'})
     ],
     ids=["buffers", "header", "truncated", "too large"],
 )
-def test_a_bad_attachment_shuts_its_sender_out(name, data, why, monkeypatch):
+def test_a_bad_attachment_bans_its_sender(name, data, why, monkeypatch):
     monkeypatch.setattr(model_state, "MAX_STATE_BYTES", 1000)
     site = Site("a", 1, kinds=KINDS | say.LOOP_KINDS)
     site.order(0, 0)
@@ -136,7 +136,7 @@ def test_a_bad_attachment_shuts_its_sender_out(name, data, why, monkeypatch):
     assert isinstance(site.spokes["a"].error, Refused)
 
 
-def test_a_model_travels_once(monkeypatch):
+def test_a_model_is_sent_once(monkeypatch):
     monkeypatch.setattr(wire, "INLINE_BYTES", 0)
     site = Site("a", 1)
     sent = []
@@ -152,8 +152,8 @@ def test_a_model_travels_once(monkeypatch):
         np.testing.assert_array_equal(answer.payload, 2 * X)
 
 
-def test_a_large_result_is_out_before_the_next_job_is_begun(monkeypatch):
-    """The window is full: what waits for it would wait for the next job's end, too."""
+def test_a_large_result_is_sent_before_the_next_job_starts(monkeypatch):
+    """The window is full, so queued pieces would otherwise wait for the next job to finish."""
     monkeypatch.setattr(wire, "PIECE_BYTES", 8)
     x = np.arange(2.0 * WINDOW)
     site = Site("a", 1, kinds=say.kinds(x, {}))
@@ -168,11 +168,11 @@ def test_a_large_result_is_out_before_the_next_job_is_begun(monkeypatch):
     site.settle()
     assert not spoke.is_congested
     np.testing.assert_array_equal(site.heard(Job)[0].payload, 2 * x)
-    assert spoke.take().serial == 2  # which came meanwhile
+    assert spoke.take().serial == 2  # it arrived meanwhile
 
 
-def test_large_models_come_into_memory_that_was_used_before():
-    """To touch new pages costs as much as to fill them."""
+def test_large_models_reuse_their_buffers():
+    """Touching new pages costs as much as filling them."""
     assert keep_freed()
     x = np.zeros(2**18)
     site, faults = Site("a", 1, kinds=say.kinds(x, {})), []
@@ -185,10 +185,10 @@ def test_large_models_come_into_memory_that_was_used_before():
         site.settle()
         assert site.heard(Job)[0].payload[-1] == serial + 1
         faults.append(resource.getrusage(resource.RUSAGE_SELF).ru_minflt)
-    assert faults[-1] - faults[5] < x.nbytes / resource.getpagesize()  # of 6 models and results
+    assert faults[-1] - faults[5] < x.nbytes / resource.getpagesize()  # for 6 models and results
 
 
-def test_code_that_raises_is_told():
+def test_an_exception_in_a_job_is_reported():
     site = Site()
     site.order(7, slot(site, "a"))
     spoke = site.spokes["a"]
@@ -197,7 +197,7 @@ def test_code_that_raises_is_told():
     assert [(f.job.serial, f.why) for f in site.heard(JobFailed)] == [(7, "Traceback: here")]
 
 
-def test_who_leaves_hands_back():
+def test_a_leaving_worker_returns_its_jobs():
     site = Site()
     site.heard(ProcessLost)
     mine = slot(site, "a")
@@ -212,15 +212,15 @@ def test_who_leaves_hands_back():
 
 
 @pytest.mark.parametrize("done", [True, False])
-def test_who_waits_for_a_place_is_told_of_the_end(done):
-    """Also who asks only then."""
+def test_a_worker_waiting_for_a_slot_learns_of_the_end(done):
+    """This includes a worker that first connects after the end."""
     site = Site("abc", 2)
     (waits,) = [spoke for spoke in site.spokes.values() if spoke.state == "calling"]
     assert waits.last_said == "all 2 slots are taken"
     site.hub.over("the run is over", done, site.now_s)
     site.spokes["late"] = WorkerProtocol("late", 10, "1", "late:1", site.now_s)
     site.settle()
-    assert site.hub.pending() == 0  # so that it need not wait until they are silent
+    assert site.hub.pending() == 0  # so that the server need not wait for their silence
     assert {spoke.state for spoke in site.spokes.values()} == {"over" if done else "calling"}
     assert {waits.last_said, site.spokes["late"].last_said} == {"the run is over"}
 
@@ -235,14 +235,14 @@ def test_a_cancelled_job_is_not_computed():
     assert [answer.serial for answer in site.heard(Job)] == [1]
 
 
-# -- Results that are not finite -----------------------------------------------------------------
+# -- Non-finite results ----------------------------------------------------------------------------
 
 
-def test_what_two_nodes_find_not_finite_is_the_runs_fault():
+def test_a_result_that_is_non_finite_on_two_nodes_ends_the_run():
     site = Site()
     site.order(7, slot(site, "a"))
     site.answer("a", X * np.nan)
-    assert site.heard(Job) == []  # b is asked
+    assert site.heard(Job) == []  # the job is repeated on b
     site.answer("b", np.full(D, np.inf))
     (answer,) = site.heard(Job)
     assert answer.serial == 7
@@ -251,8 +251,8 @@ def test_what_two_nodes_find_not_finite_is_the_runs_fault():
     assert site.hub.membership.quarantined == {}
 
 
-def test_what_is_not_finite_is_computed_again_where_the_second_node_is_gone():
-    """It may have been the first one's own fault: the run does not end for it yet."""
+def test_a_non_finite_job_is_repeated_if_the_second_node_is_lost():
+    """The first node may be faulty, so the run does not end yet."""
     site = Site("abc", 3)
     site.order(7, slot(site, "a"))
     site.answer("a", X * np.nan)
@@ -274,7 +274,7 @@ def test_what_is_not_finite_is_computed_again_where_the_second_node_is_gone():
     np.testing.assert_array_equal(answer.payload, 2 * X)
 
 
-def test_one_node_twice_is_no_second_opinion():
+def test_the_same_node_twice_is_no_second_opinion():
     site = Site()
     for _ in range(2):
         site.order(7, slot(site, "a"))
@@ -286,7 +286,7 @@ def test_one_node_twice_is_no_second_opinion():
         assert [(f.job.serial, f.why) for f in site.heard(JobFailed)] == [(7, "Traceback: here")]
 
 
-def test_a_node_whose_results_alone_are_not_finite_is_shut_out():
+def test_a_node_with_uniquely_non_finite_results_is_banned():
     site = Site()
     for serial in range(MAX_STRIKES):
         assert "a" in site.hub.members
@@ -300,30 +300,30 @@ def test_a_node_whose_results_alone_are_not_finite_is_shut_out():
     assert "b" in site.hub.members
 
 
-def test_large_but_finite_is_finite():
+def test_large_finite_values_are_accepted():
     site = Site("a", 1)
     site.order(7, 0)
     site.answer("a", np.full(D, 1e200))
     assert site.heard(Job)[0].loss == 1.0
 
 
-def test_a_lonely_nodes_nan_is_told_at_once():
+def test_a_nan_from_the_only_node_is_reported_at_once():
     site = Site("a", 1)
     site.order(7, 0)
     site.answer("a", X * np.nan)
     assert np.isnan(site.heard(Job)[0].loss)
 
 
-# -- Peers that do wrong -------------------------------------------------------------------------
+# -- Misbehaving workers ---------------------------------------------------------------------------
 
 
 def forged(site, name, kind, body, arrays=None, **changes):
-    """A message in place of ``name``'s next one."""
+    """Send a forged message in place of the next one from ``name``."""
     spoke = site.spokes[name]
     (parcel,) = wire.split_message(kind, body, arrays)
     said = {
         "run": "r", "node": name, "incarnation": spoke.incarnation, "to": 1,
-        "sequence": spoke._link._base + len(spoke._link._flight) + 1, "acknowledged": 0,
+        "sequence": spoke._link._base + len(spoke._link._in_flight) + 1, "acknowledged": 0,
     }  # fmt: skip
     site.receive(name, wire.pack(parcel, **(said | changes)))
     site.settle()
@@ -343,7 +343,7 @@ RESULT = {"payload": X}
         ("stale_job", {}, 1),
     ],
 )
-def test_a_result_that_does_not_count_has_a_name(name, changes, job):
+def test_each_rejected_result_is_counted_by_reason(name, changes, job):
     site = Site()
     given = site.order(7, slot(site, "a"))
     if name == "stale_job":
@@ -355,7 +355,7 @@ def test_a_result_that_does_not_count_has_a_name(name, changes, job):
 
 
 @pytest.mark.parametrize("payload", [X.astype(np.float32), np.ones(D + 1), np.ones((1, D))])
-def test_wrong_arrays_are_counted_and_at_last_cost_the_connection(payload):
+def test_invalid_arrays_are_counted_and_eventually_close_the_connection(payload):
     site = Site()
     site.order(7, slot(site, "a"))
     for count in range(1, MAX_OFFENCES + 1):
@@ -374,7 +374,7 @@ CODED = say.kinds(X, {SENT: np.zeros((1, D)), "momentum": np.zeros((1, D))})
 (FRAME,) = COMPRESSORS.parse("topk(1)").compress(X).encode()
 
 
-def test_of_a_compressed_update_the_frame_travels_and_not_what_was_sent():
+def test_a_compressed_update_travels_as_its_encoded_frame():
     site, momentum = Site("a", 1, CODED), np.ones((1, D))
     site.order(7, 0)
     spoke = site.spokes["a"]
@@ -401,7 +401,7 @@ def test_of_a_compressed_update_the_frame_travels_and_not_what_was_sent():
         ("too_large", {"payload": bytes(2**16 + 60)}),
     ],
 )
-def test_wrong_frames_cost_the_connection(name, arrays):
+def test_invalid_frames_close_the_connection(name, arrays):
     site, momentum = Site(kinds=CODED), {"kept.momentum": np.ones((1, D))}
     site.order(7, slot(site, "a"))
     for count in range(1, MAX_OFFENCES + 1):
@@ -414,7 +414,7 @@ def test_wrong_frames_cost_the_connection(name, arrays):
     assert "b" in site.hub.members
 
 
-def test_nobody_else_is_asked_about_what_follows_from_what_a_worker_keeps():
+def test_a_stateful_job_is_not_repeated_on_another_worker():
     site = Site(kinds=say.kinds(X, {SENT: np.zeros((1, D))}))
     site.order(7, slot(site, "a"))
     site.answer("a", FRAME, loss=np.nan)
@@ -423,7 +423,7 @@ def test_nobody_else_is_asked_about_what_follows_from_what_a_worker_keeps():
     assert not site.spokes["b"].jobs
 
 
-def test_another_nodes_job():
+def test_a_result_for_another_nodes_job_is_rejected():
     site = Site()
     site.order(7, slot(site, "b"))
     forged(site, "a", "result", say.ResultMessage(1, 1.0, 0.1), RESULT)
@@ -433,7 +433,7 @@ def test_another_nodes_job():
     assert [answer.serial for answer in site.heard(Job)] == [7]
 
 
-def test_what_a_worker_may_not_say():
+def test_server_messages_from_a_worker_are_rejected():
     site = Site()
     for kind, body in (("cancel", say.Cancel(1)), ("over", say.Over("", True))):
         forged(site, "a", kind, body, sequence=site.hub.members["a"].link.acknowledged + 1)
@@ -488,25 +488,25 @@ def test_another_task_is_refused_with_the_difference():
     assert "a" not in site.hub.members
 
 
-# -- Servers that are replaced -------------------------------------------------------------------
+# -- Replaced servers ------------------------------------------------------------------------------
 
 
-def test_words_of_a_server_that_was_replaced_are_not_heard():
+def test_messages_from_a_replaced_server_are_ignored():
     old, new = Site("a", 1), Site("", 1, incarnation=2)
     spoke = new.spokes["a"] = old.spokes["a"]
     new.now_s = old.now_s
     new.order(3, 0)
-    spoke.outbox.append(spoke._unordered("pulse", say.WorkerHeartbeat(), 0))
+    spoke.outbox.append(spoke._pack_unsequenced("pulse", say.WorkerHeartbeat(), 0))
     new.settle()
     assert (spoke.server, spoke.state) == (2, "working")
     old.hub.submit(Job(9, 0, 0, X), old.now_s)
     for _, frames in old.hub.outbox:
         spoke.receive([bytes(frame) for frame in frames], old.now_s)
     assert not spoke.jobs
-    assert (spoke.server, spoke.state) == (2, "working")  # nor is it led astray by them
+    assert (spoke.server, spoke.state) == (2, "working")  # the server is not misled by them either
 
 
-def test_a_process_whose_place_was_taken_ends():
+def test_a_replaced_worker_process_ends():
     site = Site("a", 1)
     first = site.spokes.pop("a")
     for _ in range(40):
@@ -524,7 +524,7 @@ def test_a_process_whose_place_was_taken_ends():
     assert isinstance(first.error, Fenced)
 
 
-def test_a_server_that_talks_nonsense_is_left():
+def test_a_worker_leaves_a_server_that_sends_invalid_messages():
     site = Site("a", 1)
     for _ in range(MAX_OFFENCES):
         site.spokes["a"].receive([b"nonsense"], site.now_s)
@@ -550,27 +550,27 @@ def test_status():
 
 
 @pytest.mark.parametrize("before", [1, 5])
-def test_a_worker_goes_on_with_another_run_at_the_same_address(before):
+def test_a_worker_continues_with_another_run_at_the_same_address(before):
     site = Site("a", 1, incarnation=before)
     spoke = site.spokes["a"]
     site.order(1, 0)
     assert (spoke.state, spoke.incarnation, spoke.server) == ("working", 1, before)
     site.hub = ServerProtocol("another", "text", KINDS, 1, 1, Liveness(1.0), "1")
-    spoke.receive(site.hub._packed(AGAIN, 0, 0), site.now_s)
+    spoke.receive(site.hub._pack(AGAIN, 0, 0), site.now_s)
     site.now_s += 10
     site.settle()
     assert (spoke.state, spoke.run, spoke.incarnation) == ("working", "another", 1)
-    assert spoke.take() is None  # what it was to do is forgotten
+    assert spoke.take() is None  # its old jobs are dropped
     site.order(7, 0)
     site.answer("a")
     assert [answer.serial for answer in site.heard(Job)] == [7]
 
 
-def test_an_idle_worker_is_found_where_it_connected_anew():
+def test_an_idle_worker_is_found_after_reconnecting():
     site = Site("a", 1)
     site.order(1, 0)
-    site.answer("a")  # and now it waits
-    site.spokes["elsewhere"] = site.spokes.pop("a")  # its connection broke, and is made again
+    site.answer("a")  # the worker is now idle
+    site.spokes["elsewhere"] = site.spokes.pop("a")  # its connection broke and was re-established
 
     def receive(name, frames):
         site.hub.receive(name.encode(), "a", [bytes(frame) for frame in frames], site.now_s)
@@ -582,12 +582,12 @@ def test_an_idle_worker_is_found_where_it_connected_anew():
     assert [job.serial for job in site.spokes["elsewhere"].jobs] == [2]
 
 
-def test_a_model_comes_over_several_streams_of_which_one_breaks(monkeypatch):
+def test_a_model_arrives_although_one_of_its_streams_breaks(monkeypatch):
     monkeypatch.setattr(wire, "PIECE_BYTES", 8)
     x = np.arange(2.0 * WINDOW)
     site, alive, far_s = Site("", 1, kinds=say.kinds(x, {})), deque("012"), 1e6
     spoke = WorkerProtocol("a", 1, "1", "a:1", 0.0, far_s, streams=3)
-    site.hub._resend_s = far_s  # nothing is sent again but what was lost with a stream
+    site.hub._resend_s = far_s  # only messages lost with a stream are retransmitted
     site.spokes = dict.fromkeys(alive, spoke)
 
     def receive(_, frames):
@@ -611,8 +611,8 @@ def test_a_model_comes_over_several_streams_of_which_one_breaks(monkeypatch):
     np.testing.assert_array_equal(spoke.jobs[1].x, -x)
 
 
-def test_who_was_welcomed_meanwhile_does_not_ask_again():
-    """What a server says of a message to the one before it may come after its welcome."""
+def test_a_late_rejoin_request_after_a_welcome_is_ignored():
+    """The server's reply to the previous incarnation can arrive after the welcome."""
     spoke = Site("a", 1, incarnation=2).spokes["a"]
     for server, state in ((1, "working"), (2, "calling")):
         (parcel,) = wire.split_message("again", say.RejoinRequest(server))
@@ -621,14 +621,14 @@ def test_who_was_welcomed_meanwhile_does_not_ask_again():
         assert spoke.state == state
 
 
-def test_what_is_no_offence_does_not_count_as_one():
+def test_harmless_errors_do_not_count_as_offences():
     spoke = Site("a", 1).spokes["a"]
     spoke.counts.update(rejoins=5, in_vain=5, unsent=50)
     spoke.receive([b"x"], 0.0)
     assert spoke.error is None
 
 
-def test_in_a_run_without_loops_nobody_says_what_a_model_is():
+def test_a_training_loop_is_refused_by_a_run_of_ordinary_workers():
     site = Site("", 2)
     site.spokes = {n: WorkerProtocol(n, i, "1", n, 0.0) for i, n in enumerate("ab", 1)}
     liar = site.spokes["a"]
@@ -636,10 +636,10 @@ def test_in_a_run_without_loops_nobody_says_what_a_model_is():
     liar.ready = lambda kinds, now_s: ready(kinds, now_s, '[["w",[7]]]')
     site.settle()
     assert site.spokes["b"].state == "working"
-    assert "here is none" in str(liar.error)
+    assert "this run has ordinary workers" in str(liar.error)
 
 
-def test_the_shapes_of_a_loop_make_its_model():
+def test_the_shapes_of_a_loop_define_the_model():
     for text in ("", '[["w",[7]]]', '[["w",[2]],["w",[2]]]', '[["w",[4]],'):
         site = Site("", 1)
         site.hub.dim = D
@@ -651,7 +651,7 @@ def test_the_shapes_of_a_loop_make_its_model():
 
 
 @pytest.mark.parametrize("spent_s", [float("nan"), float("inf"), -1.0])
-def test_time_that_nobody_can_have_spent(spent_s):
+def test_an_impossible_compute_time_is_rejected(spent_s):
     site = Site("a", 1)
     site.order(1, 0)
     job = site.spokes["a"].take()
@@ -660,7 +660,7 @@ def test_time_that_nobody_can_have_spent(spent_s):
     assert not site.heard(Job)
 
 
-def test_a_status_is_json_and_says_nothing_to_a_terminal():
+def test_the_status_is_json_without_terminal_control_codes():
     site = Site(["a[/x]\x1b[2J"], 1)
     text = json.dumps(site.hub.status(site.now_s))
     (row,) = json.loads(text, parse_constant=pytest.fail)["workers"]
@@ -672,22 +672,23 @@ def test_a_status_is_json_and_says_nothing_to_a_terminal():
     assert "a[/x]?[2J" in said.get()
 
 
-def test_who_was_shut_out_is_told_nothing():
+def test_a_banned_node_gets_no_status():
     site = Site("a", 1)
-    site.hub._shut_out(site.hub.members["a"], "it misbehaves")
+    site.hub._ban(site.hub.members["a"], "it misbehaves")
     site.hub.outbox.clear()
     forged(site, "a", "ask", say.StatusRequest(), run="", sequence=0)
     assert site.hub.counts["wrong_node"] == 1
     assert (b"a", "wrong_node") in site.hub.cuts
 
 
-def test_whose_key_is_listed_under_another_name_is_told_and_may_come_back_under_it():
+def test_a_worker_with_a_mismatched_key_name_is_told_and_can_rejoin():
     site = Site("b", 2)
     spoke = WorkerProtocol("a", 7, "1", "there", site.now_s)
     spoke.tick(site.now_s)
     ((hello,), site.hub.cuts) = spoke.outbox, []
     site.hub.receive(b"there", "ann", [bytes(frame) for frame in hello], site.now_s)
-    assert (site.hub.counts["wrong_node"], site.hub.cuts) == (1, [])  # it is to read the answer
+    # It must be able to read the reply.
+    assert (site.hub.counts["wrong_node"], site.hub.cuts) == (1, [])
     for address, frames in site.hub.outbox:
         if address == b"there":
             spoke.receive([bytes(frame) for frame in frames], site.now_s)
@@ -697,7 +698,7 @@ def test_whose_key_is_listed_under_another_name_is_told_and_may_come_back_under_
     assert list(site.hub.members) == ["b"]
 
 
-def test_who_is_not_listed_any_more_is_nobody_until_it_is_again():
+def test_a_revoked_worker_is_ignored_until_it_is_listed_again():
     site = Site("ab", 2)
     site.hub.revoke("a")
     assert list(site.hub.members) == ["b"]
@@ -707,12 +708,12 @@ def test_who_is_not_listed_any_more_is_nobody_until_it_is_again():
     site.hub.receive(b"anew", "", hello, site.now_s)  # its key is not in the list
     assert list(site.hub.members) == ["b"]
     assert site.hub.cuts == [(b"anew", "wrong_node")]
-    site.hub.receive(b"anew", "a", hello, site.now_s)  # it is again
+    site.hub.receive(b"anew", "a", hello, site.now_s)  # its key is listed again
     assert sorted(site.hub.members) == ["a", "b"]
 
 
-def test_how_much_a_message_speaks_against_its_connection():
-    """What an honest node may have on its way is borne longer than what only others say."""
+def test_penalties_depend_on_the_kind_of_error():
+    """Messages that a correct node could have in flight are tolerated longer than others."""
     site = Site("a", 1)
     (parcel,) = wire.split_message("pulse", say.WorkerHeartbeat())
     late = wire.pack(parcel, run="r", node="a", incarnation=1, to=site.hub.incarnation + 1)
@@ -726,7 +727,7 @@ def test_how_much_a_message_speaks_against_its_connection():
     assert blames == [1, 1, GRAVE, 0]
 
 
-def test_who_asks_all_the_time_is_not_looked_up_all_the_time(monkeypatch):
+def test_frequent_status_requests_are_answered_from_a_cache(monkeypatch):
     site, looked = Site("a", 1), []
     status = site.hub.status
     monkeypatch.setattr(site.hub, "status", lambda now_s: looked.append(now_s) or status(now_s))

@@ -21,7 +21,7 @@ def test_a_few_hundred_seeds(first):
 
 
 @pytest.mark.parametrize("seed", [2674, 6682])
-def test_seeds_of_which_a_worker_once_called_for_ever(seed):
+def test_regression_seeds_for_a_worker_that_reconnected_forever(seed):
     assert simulate(seed).run.step > 0
 
 

@@ -1,4 +1,4 @@
-"""What is read is what was written; anything else is a ``PeerError`` with a name."""
+"""The wire format round-trips, and anything invalid raises a named ``PeerError``."""
 
 import random
 import resource
@@ -57,8 +57,8 @@ VALUES = {"IntType": 3, "FloatType": 0.5, "StrType": "é", "BoolType": True, "Un
 
 
 @pytest.mark.parametrize("kind", SPOKEN)
-def test_the_reference_implementation_reads_and_writes_the_same(kind):
-    """msgpack's own package, for every kind of message."""
+def test_the_reference_msgpack_implementation_agrees(kind):
+    """Compares with the msgpack package for every kind of message."""
     made, bare = SPOKEN[kind].body, {kind: wire.Kind(SPOKEN[kind].body)}
     values = [VALUES[type(f.type).__name__] for f in msgspec.inspect.type_info(made).fields]
     ((frame,),) = posts(kind, made(*values), {})
@@ -69,7 +69,7 @@ def test_the_reference_implementation_reads_and_writes_the_same(kind):
 
 
 @pytest.mark.parametrize(("few", "count"), [(0, 4), (4 * D, 1), (8, 3)])
-def test_what_is_read_is_what_was_written(few, count):
+def test_messages_round_trip(few, count):
     (frames,) = posts(few=few)
     assert len(frames) == count
     message = reader().read([bytearray(frame) for frame in frames])
@@ -78,11 +78,11 @@ def test_what_is_read_is_what_was_written(few, count):
     for name, array in {"x": X, **KEPT}.items():
         np.testing.assert_array_equal(message.arrays[name], array)
         assert message.arrays[name].dtype == array.dtype
-        message.arrays[name][:] = 0  # it may be written to
+        message.arrays[name][:] = 0  # the array is writable
         assert array.any()
 
 
-def test_a_header_of_as_many_arrays_as_may_be_is_read():
+def test_a_header_with_the_maximum_number_of_arrays_is_read():
     many = {str(k): np.full(wire.INLINE_BYTES, k, np.uint8) for k in range(wire.MAX_ARRAYS)}
     spec = wire.ArraySpec("|u1", (wire.INLINE_BYTES,))
     source = wire.Reader("r", {"work": wire.Kind(say.JobMessage, dict.fromkeys(many, spec))})
@@ -99,7 +99,7 @@ def test_large_arrays_are_not_copied():
     assert np.shares_memory(message.arrays["x"], raw)
 
 
-def test_no_pickle_is_near_the_wire():
+def test_the_wire_code_does_not_use_pickle():
     import offbeat.runtime.engines.zmq.protocol as package
 
     for file in __import__("pathlib").Path(package.__file__).parent.glob("*.py"):
@@ -127,7 +127,7 @@ def test_large_arrays_travel_in_pieces(size, piece):
         wire.PIECE_BYTES = before
 
 
-def test_pieces_out_of_place(monkeypatch):
+def test_misplaced_pieces_are_rejected(monkeypatch):
     monkeypatch.setattr(wire, "PIECE_BYTES", 8)
     source, sent = reader(), posts(arrays={"x": X})
     first, *pieces = sent
@@ -142,7 +142,7 @@ def test_pieces_out_of_place(monkeypatch):
 
 
 @pytest.mark.parametrize("text", ["topk(3)", "qsgd(4)", "sign"])
-def test_a_compressors_frame_is_an_array(text):
+def test_a_compressed_frame_travels_as_an_array(text):
     message = COMPRESSORS.parse(text).compress(X, np.random.default_rng(0))
     (frame,) = message.encode()
     (frames,) = posts("result", say.ResultMessage(1, 0.5, 0.1), {"payload": frame, **KEPT})
@@ -223,12 +223,12 @@ BAD = {
 }
 
 
-def test_the_good_one_is_good():
+def test_the_unmodified_message_is_valid():
     np.testing.assert_array_equal(reader().read(GOOD).arrays["x"], X)
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_each_wrong_message_has_a_name(case):
+def test_each_invalid_message_raises_its_named_error(case):
     frames, error = BAD[case]
     with pytest.raises(error) as told:
         reader().read(frames)
@@ -236,13 +236,13 @@ def test_each_wrong_message_has_a_name(case):
     assert told.value.name in {e.name for e in (*PeerError.__subclasses__(), PeerError)}
 
 
-def test_many_frames_are_refused_before_anything_is_made_of_them():
+def test_too_many_frames_are_refused_before_decoding():
     with pytest.raises(BadArray, match="has 1001 frames for 1 arrays"):
         reader().read([GOOD[0], *[GOOD[1]] * 1001])
 
 
 def mutated(g, frames):
-    """``frames`` with something wrong."""
+    """Return ``frames`` with one random corruption."""
     frames = [bytearray(frame) for frame in frames]
     for _ in range(g.randint(1, 3)):
         how = g.randrange(8)
@@ -283,7 +283,7 @@ def samples():
 
 
 def fuzz(seed, count):
-    """Mutated messages for a reader, a server and a worker; only PeerErrors come out."""
+    """Feed corrupted messages to a reader, a server and a worker. Only PeerErrors may escape."""
     g, source, wrong = random.Random(seed), reader(), 0
     good = [[bytes(frame) for frame in frames] for frames in samples()]
     hub = ServerProtocol("r", "e", KINDS, 2, 1, Liveness(1.0), "1")
@@ -325,7 +325,7 @@ def test_a_million_mutated_frames(block):
 
 @settings(deadline=None, max_examples=300)
 @given(st.lists(st.binary(max_size=60), max_size=4))
-def test_no_bytes_raise_anything_else(frames):
+def test_arbitrary_bytes_raise_only_peer_errors(frames):
     assert not frames or frames[0] != header()
     with pytest.raises(PeerError, match=r"."):
         reader().read(frames)
@@ -333,7 +333,7 @@ def test_no_bytes_raise_anything_else(frames):
 
 @settings(deadline=None)
 @given(st.data())
-def test_a_message_cut_anywhere(data):
+def test_a_message_truncated_anywhere_is_rejected(data):
     (frames,) = posts(few=data.draw(st.sampled_from([0, wire.INLINE_BYTES])))
     whole = [bytes(frame) for frame in frames]
     place = data.draw(st.integers(0, len(whole) - 1))
@@ -358,10 +358,10 @@ def test_coded_arrays_of_all_lengths_share_a_buffer(monkeypatch):
             frames = wire.pack(parcel, run="r", node="a", incarnation=1)
             found = assembly.take(reader.read([bytes(frame) for frame in frames]))
         np.testing.assert_array_equal(found.arrays["payload"], row)
-    assert made == 4 * [2000 + 2**16]  # so the allocator has one for the next
+    assert made == 4 * [2000 + 2**16]  # so that the allocator can reuse it
 
 
-def test_of_a_message_of_many_frames_few_are_kept():
+def test_excess_frames_are_not_kept():
     context = zmq.Context()
     one, other = context.socket(zmq.PAIR), context.socket(zmq.PAIR)
     one.bind("inproc://frames")
@@ -373,8 +373,8 @@ def test_of_a_message_of_many_frames_few_are_kept():
     context.destroy(0)
 
 
-def test_pieces_are_of_what_is_large():
-    """In a run of small models nobody can have them held for what never comes."""
+def test_pieces_are_refused_in_a_run_of_small_models():
+    """Otherwise a peer could make the receiver hold buffers for pieces that never arrive."""
     small = {"result": wire.Kind(wire.Piece, {"x": wire.ArraySpec("<f8", (10,))})}
     large = {"result": wire.Kind(wire.Piece, {"x": wire.ArraySpec("<f8", (10**6,))})}
     piece = wire.Frames("piece", wire._encode(wire.Piece(0)), (), (b"part",))
@@ -390,7 +390,7 @@ LONG = np.random.default_rng(0).standard_normal(5 * SPAN + 3, np.float32)
 
 
 def rounded(monkeypatch, payload):
-    """The messages of a result, and what takes them one by one."""
+    """Return the messages of a quantised result, and a function that receives them."""
     monkeypatch.setattr(wire, "PIECE_BYTES", 50_001)
     kinds = say.kinds(LONG, {})
     read, assembly = wire.Reader("r", kinds).read, wire.Assembly(kinds)

@@ -1,4 +1,4 @@
-"""What can go wrong with a folder that several machines write to."""
+"""The mailbox route under the faults of a shared folder."""
 
 import errno
 import os
@@ -37,7 +37,7 @@ def until(condition):
     return found
 
 
-def test_a_letter_that_is_torn_or_doubled_changes_nothing(tmp_path, monkeypatch):
+def test_a_torn_or_duplicated_file_changes_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr(letters, "TORN_S", 0.1)
     reader, writer = Letters(str(tmp_path)), Letters(str(tmp_path))
     writer.write({reader.box: [(b"1", [b"head", b"frame"])]})
@@ -48,7 +48,7 @@ def test_a_letter_that_is_torn_or_doubled_changes_nothing(tmp_path, monkeypatch)
     second.write_bytes(whole[:-3])
     assert reader.read() == [(writer.box, [(b"1", [b"head", b"frame"])])]
     assert reader.read() == []
-    second.write_bytes(whole)  # its writer was not done
+    second.write_bytes(whole)  # its writer had not finished
     assert reader.read() == [(writer.box, [(b"1", [b"next"])])]
     first.write_bytes(whole[:-3])  # its writer is dead
     until(lambda: not reader.read() and reader.torn)
@@ -57,7 +57,7 @@ def test_a_letter_that_is_torn_or_doubled_changes_nothing(tmp_path, monkeypatch)
 
 @pytest.fixture
 def hub():
-    """Makes a ROUTER that is reached over a mailbox; answers it, and its end of the way."""
+    """Return a factory for a ROUTER behind a mailbox, with its end of the route."""
     with ExitStack() as stack:
 
         def made(address, run="a", incarnation=1, suspect_after_s=0.5):
@@ -73,8 +73,8 @@ def hub():
         yield made
 
 
-def test_a_lease_that_is_being_written_is_one(tmp_path, monkeypatch):
-    """Else a second run would take over the mailbox of one that is served."""
+def test_a_lease_that_is_being_written_still_counts(tmp_path, monkeypatch):
+    """Otherwise a second run could take over a mailbox that is in use."""
     box, lease = Letters(str(tmp_path)), Lease("0" * 16, "a", 1, 0.75)
     box.take(lease)
     whole = (tmp_path / "lease").read_bytes()
@@ -83,10 +83,10 @@ def test_a_lease_that_is_being_written_is_one(tmp_path, monkeypatch):
     assert box.lease() == lease
 
 
-def test_letters_that_take_long_do_not_end_the_lease(tmp_path, hub):
+def test_slow_writes_do_not_expire_the_lease(tmp_path, hub):
     _, held = hub(str(tmp_path / "box"))
     read, over = held.letters.read, threading.Event()
-    held.letters.read = lambda: read() if over.wait(LIMIT_S) else []  # a slow line
+    held.letters.read = lambda: read() if over.wait(LIMIT_S) else []  # a slow link
     count = held.letters.lease().count
     try:
         until(lambda: held.letters.lease().count > count + 4)
@@ -94,10 +94,10 @@ def test_letters_that_take_long_do_not_end_the_lease(tmp_path, hub):
         over.set()
 
 
-def test_a_server_that_was_taken_over_does_not_take_back(tmp_path, hub):
+def test_a_replaced_server_does_not_reclaim_the_mailbox(tmp_path, hub):
     _, held = hub(str(tmp_path / "box"), incarnation=2)
     old = Lease("0" * 16, "a", 1, 0.75)
-    held.letters.take(old)  # it had looked before it was taken over
+    held.letters.take(old)  # it read the lease before the takeover
     until(lambda: (there := held.letters.lease()) and there != old)
     held.check()
     held.letters.take(new := Lease("0" * 16, "a", 3, 0.75))
@@ -105,7 +105,7 @@ def test_a_server_that_was_taken_over_does_not_take_back(tmp_path, hub):
     assert held.letters.lease() == new
 
 
-def test_a_letter_that_may_not_be_read_is_said(tmp_path):
+def test_an_unreadable_file_is_reported(tmp_path):
     reader = Letters(str(tmp_path))
     (tmp_path / reader.box / f"{reader.box}-{1:012}").mkdir(parents=True)
     assert reader.read() == []
@@ -113,11 +113,11 @@ def test_a_letter_that_may_not_be_read_is_said(tmp_path):
 
 
 class LateStore(Letters):
-    """Lists letters only when it was asked some times, and still when they are gone."""
+    """A store that lists files late, and keeps listing them after they are removed."""
 
-    def _listed(self, box):
+    def _list(self, box):
         self.asked = getattr(self, "asked", {})
-        for entry in super()._listed(box):
+        for entry in super()._list(box):
             self.asked.setdefault(entry, 0)
         for entry in self.asked:
             self.asked[entry] += 1
@@ -125,7 +125,7 @@ class LateStore(Letters):
 
 
 @pytest.mark.parametrize("store", [Letters, LateStore])
-def test_messages_arrive_and_a_server_that_is_gone_is_not_there(tmp_path, monkeypatch, store, hub):
+def test_messages_arrive_and_a_dead_server_is_unreachable(tmp_path, monkeypatch, store, hub):
     monkeypatch.setattr("offbeat.runtime.engines.zmq.routes.mailbox.Letters", store)
     address = str(tmp_path / "box")
     router, held = hub(address)
@@ -153,8 +153,10 @@ def test_messages_arrive_and_a_server_that_is_gone_is_not_there(tmp_path, monkey
         dealer.close()
 
 
-def test_where_nothing_can_be_written_or_read(tmp_path, hub):
-    """Letters are read on a full disk, which makes room; a store that is away is a server's end."""
+def test_write_and_read_failures(tmp_path, hub):
+    """Reading continues on a full disk, which frees space. An unreachable store looks like a dead
+    server.
+    """
     router, held = hub(str(tmp_path / "box"))
     with closing(make_outgoing_route(str(tmp_path / "box"))) as way, zmq.Context() as context:
         dealer = context.socket(zmq.DEALER)
@@ -180,8 +182,11 @@ def test_where_nothing_can_be_written_or_read(tmp_path, hub):
         dealer.close()
 
 
-def test_what_can_be_no_mailbox_is_refused(tmp_path, hub):
-    for address, why in {"s4://b/run": "Protocol not known", "/tmp/a[1]": "must not contain"}.items():
+def test_invalid_mailbox_addresses_are_refused(tmp_path, hub):
+    for address, why in {
+        "s4://b/run": "Protocol not known",
+        "/tmp/a[1]": "must not contain",
+    }.items():
         with pytest.raises(ConfigError, match=why):
             make_outgoing_route(address)
     with pytest.raises(ConfigError, match="a mailbox has no keys"):
@@ -193,8 +198,8 @@ def test_what_can_be_no_mailbox_is_refused(tmp_path, hub):
 
 
 @pytest.mark.wide
-def test_what_letters_said_that_are_lost_is_said_again_soon(tmp_path, monkeypatch):
-    """Much sooner than a piece of a model may take on a slow line."""
+def test_messages_in_lost_files_are_retransmitted_soon(tmp_path, monkeypatch):
+    """They must not wait for the timeout that a model chunk gets on a slow link."""
     write, written, lost = Letters.write, Counter(), []
 
     def loses(box, posts):
@@ -206,13 +211,13 @@ def test_what_letters_said_that_are_lost_is_said_again_soon(tmp_path, monkeypatc
 
     monkeypatch.setattr(Letters, "write", loses)
     began_s = time.monotonic()
-    test_a_run_over_a_folder_is_the_run(tmp_path)
+    test_a_run_over_a_folder_matches_the_virtual_run(tmp_path)
     assert len(lost) > 1
     assert time.monotonic() - began_s < sockets.PIECE_S
 
 
-def test_a_run_over_a_folder_is_the_run(tmp_path):
-    """Whoever computes, and however it travels."""
+def test_a_run_over_a_folder_matches_the_virtual_run(tmp_path):
+    """The result does not depend on the worker or on the route."""
     task = "quadratic(5, noise=0.3)", "pure(lr=0.05)", "1 lognormal(1.0)"
     address, options = str(tmp_path / "box"), {"stop": {"steps": 40}, "seed": 3}
     engine = {"name": "zmq", "bind": address, "processes": 0}
@@ -221,8 +226,8 @@ def test_a_run_over_a_folder_is_the_run(tmp_path):
     np.testing.assert_array_equal(result.x, offbeat.run(*task, **options).x)
 
 
-def test_a_folder_that_is_emptied_in_a_run_changes_nothing(tmp_path):
-    """What was in it is sent again, as soon as the lease is missed."""
+def test_emptying_the_folder_during_a_run_changes_nothing(tmp_path):
+    """Its messages are retransmitted as soon as the lease is found missing."""
     task, address = ("quadratic(5, noise=0.3)", "pure(lr=0.05)", "1 0.01"), str(tmp_path / "box")
     options = {"stop": {"steps": 40}, "evaluate": {"steps": 10}, "seed": 3}
 
@@ -237,7 +242,7 @@ def test_a_folder_that_is_emptied_in_a_run_changes_nothing(tmp_path):
     np.testing.assert_array_equal(result.x, offbeat.run(*task, **options).x)
 
 
-def test_peers_that_share_only_a_folder_end_where_the_virtual_run_does(tmp_path):
+def test_peers_over_a_folder_match_the_virtual_run(tmp_path):
     of = {**table(8, "dsgd(lr=0.1)"), "fleet": "2 0.002"}
     ring = Ring(of, tmp_path, n=2)
     (tmp_path / "box").mkdir()
@@ -252,7 +257,7 @@ def test_peers_that_share_only_a_folder_end_where_the_virtual_run_does(tmp_path)
     np.testing.assert_allclose(x, offbeat.run(**of).x, rtol=0, atol=1e-12)
 
 
-def test_an_end_that_is_seen_before_its_thread_is_woken(tmp_path, monkeypatch):
+def test_the_thread_can_see_the_close_before_it_is_woken(tmp_path, monkeypatch):
     end, write, raised = Sender(str(tmp_path)), os.eventfd_write, []
 
     def late(*words):

@@ -1,4 +1,4 @@
-"""Processes that only dial out, and what the relay between them sees."""
+"""The relay route, and what the relay can see."""
 
 import asyncio
 import socket
@@ -34,7 +34,7 @@ from offbeat.runtime.engines.zmq.worker import Worker
 RUN = {"stop": {"steps": 50}, "clock": "virtual", "seed": 3}
 
 
-def test_a_run_through_a_relay_that_cannot_read_it(tmp_path):
+def test_the_relay_cannot_read_the_run(tmp_path):
     for name in ("relay", "server", "w0"):
         keys.new(tmp_path, name)
         keys.authorize(tmp_path, name, keys.show(tmp_path, name))
@@ -71,13 +71,13 @@ def test_a_run_through_a_relay_that_cannot_read_it(tmp_path):
         relay.close()
     np.testing.assert_array_equal(result.x, offbeat.run(*task, **RUN).x)
     told = b"".join(said)
-    assert b"CURVE" in told  # how the two ends begin,
-    assert b"quadratic" not in told  # and what the server tells each worker
+    assert b"CURVE" in told  # the handshake of the two ends
+    assert b"quadratic" not in told  # the server's welcome to each worker
 
 
 @pytest.mark.wide
-def test_a_relay_that_is_begun_again_in_a_run(tmp_path):
-    """What was on its way through the old one is lost, and said again at once."""
+def test_a_run_survives_a_relay_restart(tmp_path):
+    """Messages lost with the old relay are retransmitted immediately."""
     for name in ("relay", "server", "w0"):
         keys.new(tmp_path, name)
         keys.authorize(tmp_path, name, keys.show(tmp_path, name))
@@ -113,7 +113,7 @@ def test_a_relay_that_is_begun_again_in_a_run(tmp_path):
     np.testing.assert_array_equal(result.x, offbeat.run(*task, **options).x)
 
 
-def test_a_name_is_its_key_s_and_one_process_has_it():
+def test_a_name_belongs_to_its_key_and_to_one_process():
     switch = Switch()
 
     def says(address, node, *frames, now_s=0.0):
@@ -132,7 +132,7 @@ def test_a_name_is_its_key_s_and_one_process_has_it():
     assert [address for address, _ in switch.cuts] == [b"\0w"]
 
 
-def test_a_relay_wants_keys(tmp_path):
+def test_a_relay_requires_keys(tmp_path):
     with pytest.raises(ConfigError, match="give --keys FOLDER"):
         make_incoming_route("relay://host:5556", None, "server")
     for address in ("relay://host", "relay://host:port"):
@@ -140,7 +140,7 @@ def test_a_relay_wants_keys(tmp_path):
             make_incoming_route(address, tmp_path, "server")
 
 
-def test_a_connection_that_lacks_a_piece_ends_on_both_sides(tmp_path, monkeypatch):
+def test_a_connection_with_dropped_data_closes_on_both_sides(tmp_path, monkeypatch):
     keys.new(tmp_path, "relay")
     relay = Relay("tcp://127.0.0.1:*", tmp_path)
     monkeypatch.setattr(relay._listener, "route", lambda *_: "slow")
@@ -151,11 +151,11 @@ def test_a_connection_that_lacks_a_piece_ends_on_both_sides(tmp_path, monkeypatc
             relay._send()
     finally:
         relay.close()
-    assert [frames[2] for frames in relay._late[b"\0a"]] == [DATA, CLOSE]
+    assert [frames[2] for frames in relay._queues[b"\0a"]] == [DATA, CLOSE]
     assert relay.switch.outbox == [(b"\0w", [b"\0a", b"1", CLOSE, b""])]
 
 
-def test_a_relay_that_is_not_there_is_said(tmp_path, monkeypatch, caplog):
+def test_an_unreachable_relay_is_reported(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(tunnel, "GONE_S", 0.1)
     monkeypatch.setattr(tunnel, "HOLD_S", 0.05)
     for name in ("relay", "server"):
@@ -172,29 +172,29 @@ def test_a_relay_that_is_not_there_is_said(tmp_path, monkeypatch, caplog):
     assert "this process is unreachable: the relay does not answer" in caplog.text
 
 
-def test_who_connects_anew_waits_for_its_name(tmp_path):
-    """The relay takes a lost connection for another process, for a while."""
+def test_a_reconnecting_process_waits_for_its_name(tmp_path):
+    """For a while, the relay mistakes the lost connection for another process."""
     for name in ("relay", "server"):
         keys.new(tmp_path, name)
         keys.authorize(tmp_path, name, keys.show(tmp_path, name))
     way = make_incoming_route("relay://127.0.0.1:9", tmp_path, "server")
     way._held_s = time.monotonic()
-    asyncio.run(way._told(b"", b"", HELD, b"another"))
+    asyncio.run(way._on_control(b"", b"", HELD, b"another"))
     way.check()
     way._held_s -= 4 * GONE_S
-    asyncio.run(way._told(b"", b"", HELD, b"another"))
+    asyncio.run(way._on_control(b"", b"", HELD, b"another"))
     with pytest.raises(Fenced, match="another process is using this address"):
         way.check()
 
 
 @pytest.mark.wide
 @pytest.mark.parametrize("slow", ["server", "w0"])
-def test_a_line_that_is_slow_is_not_gone(slow, tmp_path, monkeypatch):
-    """What says that the other side is there waits behind a window of data, longer than counts."""
+def test_a_slow_link_is_not_mistaken_for_a_dead_one(slow, tmp_path, monkeypatch):
+    """The heartbeat queues behind a window of data for longer than the timeout."""
     for module in (relays, tunnel):
         monkeypatch.setattr(module, "GONE_S", 0.4)
         monkeypatch.setattr(module, "HOLD_S", 0.1)
-    names, rate, sent = ("relay", "server", "w0"), 2**21, bytes(2**22)  # 1 s a window
+    names, rate, sent = ("relay", "server", "w0"), 2**21, bytes(2**22)  # one window per second
     for name in names:
         keys.new(tmp_path, name)
         keys.authorize(tmp_path, name, keys.show(tmp_path, name))
@@ -249,7 +249,7 @@ def test_a_line_that_is_slow_is_not_gone(slow, tmp_path, monkeypatch):
 
 
 @pytest.mark.soak
-def test_peers_through_a_relay_end_where_the_virtual_run_does(tmp_path):
+def test_peers_over_a_relay_match_the_virtual_run(tmp_path):
     of = {**table(8, "dsgd(lr=0.1)"), "fleet": "2 0.002"}
     ring = Ring(of, tmp_path, n=2)
     folder = tmp_path / "keys"

@@ -8,7 +8,7 @@ import offbeat
 
 
 @pytest.mark.soak
-def test_a_run_over_a_bucket_is_the_run(monkeypatch):
+def test_a_run_over_a_bucket_matches_the_virtual_run(monkeypatch):
     pytest.importorskip("s3fs")
     server = pytest.importorskip("moto.server").ThreadedMotoServer(port=0)
     server.start()

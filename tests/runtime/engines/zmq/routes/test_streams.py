@@ -24,7 +24,7 @@ RUN = {"stop": {"steps": 9}, "evaluate": {"steps": 3}, "clock": "virtual", "seed
 
 @pytest.mark.wide
 @pytest.mark.parametrize("work", ["gradient", "compressed(absmax(block=2))"])
-def test_models_of_several_pieces_go_over_streams_that_break(work):
+def test_large_models_survive_broken_streams(work):
     address = f"tcp://127.0.0.1:{free_port()}"
     engine = {"name": "zmq", "bind": address, "processes": 0}
     task = "quadratic(300_000, noise=0.3)", "pure(lr=0.05)", "1 lognormal(1.0)"
@@ -53,7 +53,7 @@ def test_no_piece_is_refused_after_a_stream_broke_with_a_window_in_flight(monkey
         why = send(one, frames)
         if len(frames[-1]) == 2**12:
             answers.append(why)
-            if len(answers) == 700:  # in the first update
+            if len(answers) == 700:  # during the first update
                 proxy.cut(1 if streams > 1 else None)
         return why
 
@@ -74,7 +74,7 @@ def test_no_piece_is_refused_after_a_stream_broke_with_a_window_in_flight(monkey
     assert len(answers) <= 7 * 500 + len(since) * WINDOW
 
 
-def test_peers_speak_over_streams(tmp_path):
+def test_peers_use_several_streams(tmp_path):
     of = {**table(8, "dsgd(lr=0.1)"), "fleet": "2 0.002", "task": "quadratic(300_000)"}
     folders = [tmp_path / f"n{i}" for i in range(2)]
     seats = [
@@ -87,11 +87,11 @@ def test_peers_speak_over_streams(tmp_path):
             stack.callback(peers[i].close)
         assert together(*[peer.serve for peer in peers]) == ["steps"] * 2
         spoke = [len(peer.sockets.limiter._by_address) for peer in peers]
-        list(peers[0].sockets.probe(0.0))  # the run may be over before it has looked
+        list(peers[0].sockets.probe(0.0))  # the run may end before the next poll
         ours = [one.socket for one in peers[0].sockets.limiter._table.values()]
         unsent = [one.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT) for one in ours]
     assert unsent.count(UNSENT_BYTES) == 3
-    assert spoke == [4, 4]  # three streams, and beats
+    assert spoke == [4, 4]  # three streams and the heartbeat connection
     x = np.mean([api.checkpointed(folder)["x"] for folder in folders], axis=0)
     np.testing.assert_allclose(x, offbeat.run(**of).x, rtol=0, atol=1e-12)
 
@@ -100,6 +100,6 @@ def test_peers_speak_over_streams(tmp_path):
     "address",
     ["tcp://host:5555?streams=0", "tcp://host:5555?streams=17", "relay://host:5556?streams=8"],
 )
-def test_streams_that_cannot_be(address, tmp_path):
+def test_invalid_stream_counts_are_refused(address, tmp_path):
     with pytest.raises(ConfigError, match="1 to 16 and need TCP; write it as"):
         make_outgoing_route(address, tmp_path)

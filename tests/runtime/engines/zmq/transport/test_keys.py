@@ -1,4 +1,4 @@
-"""Keys: who is let in, who is not, and what is never shown."""
+"""Keys: who is admitted, who is refused, and what stays secret."""
 
 import errno
 import stat
@@ -23,14 +23,14 @@ def folder(tmp_path):
 
 @pytest.fixture
 def context():
-    """A context, and a stack on which sockets and gates are closed before it."""
+    """A context, and a stack that closes sockets and authenticators before it."""
     with zmq.Context() as context, ExitStack() as stack:
         yield SimpleNamespace(
             zmq=context, stack=stack, socket=lambda kind: stack.enter_context(context.socket(kind))
         )
 
 
-def test_secrets_are_for_their_owner_alone(folder):
+def test_secret_keys_are_readable_only_by_their_owner(folder):
     path = folder / "a.key_secret"
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     own = keys.identity(folder, "a")
@@ -41,7 +41,7 @@ def test_secrets_are_for_their_owner_alone(folder):
         keys.identity(folder, "a")
 
 
-def test_mistakes_are_told(folder):
+def test_mistakes_are_reported(folder):
     with pytest.raises(ConfigError, match="exists; remove it first"):
         keys.new(folder, "a")
     with pytest.raises(ConfigError, match="Create it with: offbeat keys new carl"):
@@ -56,13 +56,13 @@ def test_mistakes_are_told(folder):
         keys.public(folder / "elsewhere", keys.SERVER)
 
 
-def test_the_only_keys_of_a_folder_need_no_name(tmp_path):
-    with pytest.raises(ConfigError, match="has no secret key; say whose"):
+def test_the_only_key_in_a_folder_needs_no_name(tmp_path):
+    with pytest.raises(ConfigError, match=r"has no secret key\. Select one"):
         keys.identity(tmp_path, "")
     keys.new(tmp_path, "w1")
     assert keys.identity(tmp_path, "") == keys.identity(tmp_path, "w1")
     keys.new(tmp_path, "w2")
-    with pytest.raises(ConfigError, match="has the keys of w1, w2. Select one"):
+    with pytest.raises(ConfigError, match=r"has the keys of w1, w2\. Select one"):
         keys.identity(tmp_path, "")
 
 
@@ -72,7 +72,7 @@ def test_the_only_keys_of_a_folder_need_no_name(tmp_path):
      ("ipc:///tmp/x", True), ("tcp://0.0.0.0:1", False), ("tcp://*:1", False),
      ("tcp://10.0.0.1:1", False), ("tcp://example.org:1", False)],
 )  # fmt: skip
-def test_only_loopback_goes_without_keys(endpoint, alone, folder):
+def test_only_loopback_works_without_keys(endpoint, alone, folder):
     assert keys.loopback(endpoint) == alone
     keys.check_bind(endpoint, folder)
     if not alone:
@@ -81,8 +81,10 @@ def test_only_loopback_goes_without_keys(endpoint, alone, folder):
 
 
 @pytest.mark.parametrize("bad", ["127.0.0.1:5555", "node7"])
-def test_what_is_no_address_is_not_called_one_of_the_network(bad):
-    with pytest.raises(ConfigError, match=f'{bad}: is not a valid address. Write it as "tcp://host:5555"'):
+def test_an_invalid_address_is_not_reported_as_a_network_address(bad):
+    with pytest.raises(
+        ConfigError, match=f'{bad}: is not a valid address. Write it as "tcp://host:5555"'
+    ):
         keys.check_bind(bad, None)
 
 
@@ -98,7 +100,7 @@ def serve(context, folder):
 
 
 def knock(context, endpoint, own=None, server=None):
-    """The first word of the handshake's end, as the client's monitor has it."""
+    """Return the handshake's outcome as the client's monitor reports it."""
     socket = context.socket(zmq.DEALER)
     socket.linger = 0
     if own is not None:
@@ -116,7 +118,7 @@ def knock(context, endpoint, own=None, server=None):
     return event
 
 
-def test_who_is_listed_comes_in_under_the_name_of_its_key(folder, context):
+def test_a_listed_key_is_admitted_under_its_name(folder, context):
     gate, socket, endpoint, server = serve(context, folder)
     gate.self_test(endpoint, server)
     event = knock(context, endpoint, keys.identity(folder, "a"), server)
@@ -126,10 +128,10 @@ def test_who_is_listed_comes_in_under_the_name_of_its_key(folder, context):
     assert {gate.who(frame) for frame in frames} == {"ann"}
     (folder / keys.AUTHORIZED / "ann.key").unlink()
     assert gate.revoked() == {"ann"}
-    assert gate.who(frames[0]) == ""  # also where the connection is still there
+    assert gate.who(frames[0]) == ""  # even if the connection is still open
     keys.authorize(folder, "ann", keys.show(folder, "b"))
     gate.revoked()
-    assert gate.who(frames[0]) == ""  # the name is another key's now
+    assert gate.who(frames[0]) == ""  # the name now belongs to another key
     keys.authorize(folder, "anna", keys.show(folder, "a"))
     gate.revoked()
     assert gate.who(frames[0]) == "anna"
@@ -139,25 +141,26 @@ def test_others_are_refused(folder, context):
     _, socket, endpoint, server = serve(context, folder)
     for own, key, expected in [
         (keys.identity(folder, "b"), server, zmq.EVENT_HANDSHAKE_FAILED_AUTH),  # not listed
-        (keys.identity(folder, "a"), keys.identity(folder, "b").public, None),  # another server's
+        # Another server's key.
+        (keys.identity(folder, "a"), keys.identity(folder, "b").public, None),
         (None, None, None),  # no keys at all
     ]:
         event = knock(context, endpoint, own, key)
         assert event != zmq.EVENT_HANDSHAKE_SUCCEEDED
         assert expected in (None, event)
-    assert not socket.poll(200)  # nothing of it came here
+    assert not socket.poll(200)  # none of their messages arrived
 
 
-def test_a_server_whose_keys_are_not_checked_finds_out(folder, context):
+def test_the_self_test_detects_unchecked_keys(folder, context):
     socket = context.socket(zmq.ROUTER)
     own = keys.identity(folder, keys.SERVER)
-    socket.curve_secretkey, socket.curve_server = own.secret, True  # as many examples have it
+    socket.curve_secretkey, socket.curve_server = own.secret, True  # a common mistake in examples
     endpoint = f"tcp://127.0.0.1:{socket.bind_to_random_port('tcp://127.0.0.1')}"
     with pytest.raises(Refused, match="admits a key that is not listed"):
         keys.Authenticator.self_test(SimpleNamespace(_context=context.zmq), endpoint, own.public)
 
 
-def test_where_nothing_checks_keys_nobody_comes_in(folder, context):
+def test_without_an_authenticator_nobody_is_admitted(folder, context):
     socket = context.socket(zmq.ROUTER)
     own = keys.identity(folder, keys.SERVER)
     keys.as_server(socket, own)
@@ -167,7 +170,7 @@ def test_where_nothing_checks_keys_nobody_comes_in(folder, context):
     assert not socket.poll(200)
 
 
-def test_a_key_taken_off_the_list_is_told_once_and_not_let_in_again(folder, context):
+def test_a_revoked_key_is_reported_once_and_refused(folder, context):
     gate, _, endpoint, server = serve(context, folder)
     assert gate.revoked() == set()
     (folder / keys.AUTHORIZED / "ann.key").unlink()
@@ -186,7 +189,7 @@ def test_a_dead_authenticator_is_noticed(folder, context):
         gate.revoked()
 
 
-def test_a_list_that_cannot_be_read_lets_nobody_in_and_ends_nothing(folder, context, caplog):
+def test_an_unreadable_list_admits_nobody_and_is_not_fatal(folder, context, caplog):
     gate, _, _, _ = serve(context, folder)
     path = folder / keys.AUTHORIZED / "ann.key"
     good = path.read_text()
@@ -198,12 +201,12 @@ def test_a_list_that_cannot_be_read_lets_nobody_in_and_ends_nothing(folder, cont
     assert gate._thread.names == keys.authorized(folder)
 
 
-def test_no_key_that_is_made_begins_with_a_dash(tmp_path, monkeypatch):
+def test_generated_keys_never_start_with_a_dash(tmp_path, monkeypatch):
     made, make = [], keys.create_certificates
 
     def create(folder, name):
         path = make(folder, name)
-        first = "-" if len(made) < 2 else "a"  # one of ninety has a dash by itself
+        first = "-" if len(made) < 2 else "a"  # one random key in ninety would
         text, public = Path(path[0]).read_text(), keys.show(folder, name)
         Path(path[0]).write_text(text.replace(public, first + public[1:]))
         made.append(path)
@@ -216,7 +219,7 @@ def test_no_key_that_is_made_begins_with_a_dash(tmp_path, monkeypatch):
     assert (tmp_path / "a.key_secret").stat().st_mode & 0o777 == 0o600
 
 
-def test_where_no_file_can_be_opened_nobody_is_revoked(folder, context, monkeypatch):
+def test_running_out_of_descriptors_revokes_nobody(folder, context, monkeypatch):
     gate = keys.Authenticator(context.zmq, folder)
     context.stack.callback(gate.close)
     keys.authorize(folder, "bob", keys.show(folder, "b"))
@@ -230,4 +233,4 @@ def test_where_no_file_can_be_opened_nobody_is_revoked(folder, context, monkeypa
     assert set(gate._thread.names.values()) == {"ann"}
     monkeypatch.setattr(keys, "load_certificate", load)
     assert gate.revoked() == set()
-    assert set(gate._thread.names.values()) == {"ann", "bob"}  # looked at again
+    assert set(gate._thread.names.values()) == {"ann", "bob"}  # checked again

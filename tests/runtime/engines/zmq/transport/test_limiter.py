@@ -1,4 +1,4 @@
-"""What a process bears of those who talk to it: counted by the byte, few at a time."""
+"""The connection limiter: exact byte counts, and limits on unread data and connections."""
 
 import os
 import socket
@@ -34,7 +34,7 @@ def until(condition):
 
 
 class Place:
-    """A guarded socket, and whoever talks to it."""
+    """A watched socket and its clients."""
 
     def __init__(self, stack, folder=None, heartbeat_s=0.25):
         self.stack, self.folder = stack, folder
@@ -69,7 +69,7 @@ class Place:
         return made
 
     def read(self, judge=0):
-        """The next message; answers over which connection it came."""
+        """Read the next message, and return its connection."""
         assert self.router.poll(LIMIT_S * 1000)
         address, frames = sockets.receive_address(self.router), sockets.receive(self.router)
         one = self.limiter.count_received(self.router, address, frames, sockets.size(frames))
@@ -93,7 +93,7 @@ def folder(tmp_path):
 
 
 def open_(made):
-    """Whether the other side has not hung up; its greeting is read over."""
+    """Return whether the other side is still connected, skipping its greeting."""
     made.setblocking(False)
     try:
         while made.recv(4096):
@@ -106,21 +106,21 @@ def open_(made):
 
 
 @pytest.mark.parametrize("keyed", [False, True])
-def test_bytes_are_counted_to_the_last_one(stack, folder, keyed):
+def test_bytes_are_counted_exactly(stack, folder, keyed):
     place = Place(stack, folder if keyed else None)
     dealer = place.dealer()
     dealer.send(b"first")
     one = place.read()
     began = time.monotonic()
     time.sleep(0.1)
-    one.poll(time.monotonic(), rate=1e9)  # the handshake is no message
+    one.poll(time.monotonic(), rate=1e9)  # the handshake is not a message
     besides = one.received - one.read
     for size in SIZES:
         dealer.send_multipart([bytes(size)] * 3)
         assert place.read() is one
     one.poll(time.monotonic(), rate=0.0)
     assert one.received > 3 * sum(SIZES)
-    beats = 100 * (1 + (time.monotonic() - began) / 0.5)  # of ZeroMQ's own
+    beats = 100 * (1 + (time.monotonic() - began) / 0.5)  # ZeroMQ's own traffic
     assert 0 <= one.received - one.read - besides <= beats
 
 
@@ -128,7 +128,7 @@ GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00NULL".ljust(55, b"\0")
 READY = b"\x05READY\x0bSocket-Type" + (6).to_bytes(4) + b"DEALER"
 
 
-def test_a_message_that_does_not_end_is_cut_and_honest_ones_are_read(stack):
+def test_an_endless_message_is_cut_off_and_valid_ones_are_read(stack):
     place = Place(stack)
     honest = place.dealer()
     honest.send(b"first")
@@ -154,7 +154,7 @@ def test_a_message_that_does_not_end_is_cut_and_honest_ones_are_read(stack):
     assert not one.cut
 
 
-def test_messages_that_nobody_reads_yet_are_bounded(stack):
+def test_unread_messages_are_bounded(stack):
     place = Place(stack)
     dealer = place.dealer()
     dealer.send(b"first")
@@ -162,14 +162,14 @@ def test_messages_that_nobody_reads_yet_are_bounded(stack):
     for _ in range(NEEDS // 1000 - 1):
         dealer.send(bytes(1000))
     time.sleep(3 * limits.POLL_INTERVAL_S)
-    assert 0 < one.unread <= NEEDS  # as much as it may need
+    assert 0 < one.unread <= NEEDS  # the most that it can need
     assert not one.cut
     for _ in range(limits.EXTRA_BYTES // 1000 + 100):
         dealer.send(bytes(1000))
     until(lambda: one.cut)
 
 
-def test_of_silent_connections_the_oldest_go_and_who_speaks_stays(stack):
+def test_the_oldest_silent_connections_are_closed_and_active_ones_stay(stack):
     place = Place(stack)
     place.limiter._max_silent = 3
     speaker = place.dealer()
@@ -188,7 +188,7 @@ def test_of_silent_connections_the_oldest_go_and_who_speaks_stays(stack):
     assert not one.cut
 
 
-def test_one_key_has_so_many_connections(stack, folder, monkeypatch):
+def test_connections_per_key_are_limited(stack, folder, monkeypatch):
     monkeypatch.setattr(limits, "MAX_CONNECTIONS_PER_KEY", 2)
     place = Place(stack, folder)
     ones = []
@@ -198,8 +198,8 @@ def test_one_key_has_so_many_connections(stack, folder, monkeypatch):
     assert [one.cut for one in ones] == [True, False, False]
 
 
-def test_who_spoke_lately_stays(stack):
-    """Also without keys there are not more than can be borne."""
+def test_recently_active_connections_stay(stack):
+    """The number of connections is also limited without keys."""
     place = Place(stack)
     place.limiter._max_silent = 2
     first, ones = place.dealer(), []
@@ -208,7 +208,7 @@ def test_who_spoke_lately_stays(stack):
     for _ in range(2):
         place.dealer().send(b"here")
         ones.append(place.read())
-        until(lambda: ones[-1]._last_read)  # else one look may see both, as of one moment
+        until(lambda: ones[-1]._last_read)  # otherwise one poll could give both the same time
         first.send(b"again")
         assert place.read() is ones[0]
         until(lambda: ones[0]._last_read == ones[0].read)
@@ -216,7 +216,7 @@ def test_who_spoke_lately_stays(stack):
 
 
 @pytest.mark.parametrize(("blame", "most"), [(1, MAX_INVALID), (GRAVE, MAX_OFFENCES + 1)])
-def test_who_says_nothing_of_use_is_cut(stack, blame, most):
+def test_a_connection_with_only_invalid_messages_is_closed(stack, blame, most):
     place = Place(stack)
     dealer = place.dealer()
     for k in range(most):
@@ -225,7 +225,7 @@ def test_who_says_nothing_of_use_is_cut(stack, blame, most):
         assert one.cut == (k == most - 1)
 
 
-def test_what_is_of_use_excuses_what_was_not(stack):
+def test_a_valid_message_resets_the_penalty(stack):
     place = Place(stack)
     dealer = place.dealer()
     for k in range(2 * MAX_INVALID):
@@ -234,22 +234,22 @@ def test_what_is_of_use_excuses_what_was_not(stack):
     assert not one.cut
 
 
-def test_a_descriptor_that_is_another_s_is_left_alone(stack):
-    """The number of a connection that is closed may be a file's, or another socket's."""
+def test_a_reused_descriptor_is_left_alone(stack):
+    """A closed connection's descriptor may now belong to a file or another socket."""
     with socket.create_server(("127.0.0.1", 0)) as other, socket.socket() as mine:
         mine.connect(other.getsockname())
-        with pytest.raises(OSError, match=r"another's"):
+        with pytest.raises(OSError, match="another connection"):
             limits.Connection(mine.fileno(), other.getsockname()[1], ours=False)
         limits.Connection(mine.fileno(), other.getsockname()[1], ours=True).socket.close()
     left, right = socket.socketpair()
-    with left, right, pytest.raises(OSError, match=r"another's"):
+    with left, right, pytest.raises(OSError, match="another connection"):
         limits.Connection(left.fileno(), "/run/offbeat", ours=False)
     with open(__file__) as file, pytest.raises(OSError, match="Socket operation on non-socket"):
         limits.Connection(file.fileno(), 1, ours=False)
 
 
-def test_a_duplicate_is_no_connection(stack):
-    """A number that is told late may be one of the guard's own by then."""
+def test_a_duplicate_descriptor_is_not_a_connection(stack):
+    """A descriptor that is reported late may now be one of the limiter's own duplicates."""
     place = Place(stack)
     place.dealer().send(b"first")
     one = place.read()
@@ -260,30 +260,31 @@ def test_a_duplicate_is_no_connection(stack):
 
 
 def leave(place, *messages):
-    """Say ``messages`` over a connection that is closed then."""
+    """Send ``messages`` over a connection, then close it."""
     with place.context.socket(zmq.DEALER) as made:
         made.linger = -1
         made.connect(place.endpoint)
-        until(lambda: place.limiter._table)  # who is gone before anybody looks is not counted
+        # A connection that closes before the first poll is not counted.
+        until(lambda: place.limiter._table)
         for message in messages:
             made.send(message)
     until(lambda: place.limiter._closed_with_data and not place.limiter._table)
 
 
-def test_what_closed_connections_left_counts_until_it_is_read(stack):
+def test_data_from_closed_connections_counts_until_it_is_read(stack):
     place = Place(stack)
     for k in range(4):
         leave(place, *[bytes(NEEDS // 4)] * 3)
         until(lambda k=k: place.limiter._total_unread > (k + 1) * NEEDS * 3 // 4)
     for _ in range(3 * 4):
-        assert place.read() is None  # whose it was, nobody knows any more
+        assert place.read() is None  # its connection is no longer known
     for _ in range(2):
         place.limiter.drained()
     until(lambda: not place.limiter._closed_with_data and place.limiter._total_unread == 0)
     assert place.limiter._by_address == {}
 
 
-def test_a_number_that_is_another_connection_s_by_now_is_not_counted_to_it(stack):
+def test_leftover_data_is_not_charged_to_a_reused_descriptor(stack):
     place = Place(stack)
     place.router.poll(0)
     leave(place, b"the first")
@@ -305,7 +306,7 @@ def test_a_number_that_is_another_connection_s_by_now_is_not_counted_to_it(stack
     assert one.heard
 
 
-def test_zeromq_s_own_beats_are_no_messages_however_slow_the_run_s_are(stack):
+def test_zeromq_heartbeats_never_count_as_unread_messages(stack):
     place = Place(stack, heartbeat_s=900.0)
     dealer = place.stack.enter_context(place.context.socket(zmq.DEALER))
     dealer.linger, dealer.heartbeat_ivl = 0, 10
@@ -318,7 +319,7 @@ def test_zeromq_s_own_beats_are_no_messages_however_slow_the_run_s_are(stack):
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_a_process_that_nobody_guards_any_more_ends(stack, monkeypatch):
+def test_a_process_ends_if_its_limiter_thread_dies(stack, monkeypatch):
     place = Place(stack)
     assert list(place.limiter.pop_disconnects()) == []
     monkeypatch.setattr(place.limiter, "_poll", lambda: 1 / 0)
@@ -327,8 +328,8 @@ def test_a_process_that_nobody_guards_any_more_ends(stack, monkeypatch):
         list(place.limiter.pop_disconnects())
 
 
-def test_a_connection_of_our_own_ends_when_it_is_given_up(stack):
-    """The guard's duplicate does not keep it open."""
+def test_an_outgoing_connection_ends_when_it_is_closed(stack):
+    """The limiter's duplicate descriptor must not keep it open."""
     place = Place(stack)
     with socket.create_server(("127.0.0.1", 0)) as other:
         other.settimeout(LIMIT_S)
@@ -346,7 +347,7 @@ def test_a_connection_of_our_own_ends_when_it_is_given_up(stack):
         until(lambda: (dealer.getsockopt(zmq.EVENTS), not open_(theirs))[1])
 
 
-def test_who_is_busy_for_hours_is_sent_no_more_than_is_needed():
+def test_retransmissions_to_a_busy_process_stay_within_the_allowance():
     link, now_s, sent = ReliableChannel(resend_s=sockets.PIECE_S), 0.0, 0
     for _ in range(400):
         link.send(b"piece")
@@ -357,7 +358,7 @@ def test_who_is_busy_for_hours_is_sent_no_more_than_is_needed():
     assert 64 * 2**20 < sent <= limits.count_inflight_bytes(large)
 
 
-def test_what_a_node_may_need_follows_the_run():
+def test_the_allowance_depends_on_the_run():
     small = {"result": wire.Kind(limits.Connection, {"payload": wire.ArraySpec("<f8", (10,))})}
     large = {"result": wire.Kind(limits.Connection, {"payload": wire.ArraySpec("<f8", (10**7,))})}
     assert limits.count_inflight_bytes(say.make_peer_kinds(np.zeros(10))) == 80 * (
@@ -368,7 +369,7 @@ def test_what_a_node_may_need_follows_the_run():
     assert limits.count_inflight_bytes(large) == 80 * (wire.PIECE_BYTES + wire.INLINE_BYTES)
 
 
-def test_as_many_files_may_be_open_as_the_system_allows():
+def test_the_open_file_limit_is_raised_to_its_maximum():
     script = (
         "import resource as r\n"
         "from offbeat.runtime.engines.zmq.transport.limiter import raise_limit\n"

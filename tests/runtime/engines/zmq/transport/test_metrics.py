@@ -1,4 +1,4 @@
-"""Metrics: where they are, what they say, and who cannot hold them up."""
+"""The metrics endpoint: its address, its contents and its handling of idle clients."""
 
 import json
 import re
@@ -18,19 +18,19 @@ from offbeat.runtime.engines.zmq.transport import metrics as served
 
 
 @pytest.mark.parametrize("where", ["", "x", "9464/x", "1:2:3", "host:99999", "u@host:1", ":9464"])
-def test_what_is_no_address_is_refused(where):
+def test_an_invalid_address_is_refused(where):
     with pytest.raises(ConfigError, match="is neither a port nor host:port"):
         served.address(where)
 
 
-def test_a_port_that_is_taken():
+def test_a_port_in_use_is_refused():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         with pytest.raises(ConfigError, match=f"--metrics: {port}: cannot listen"):
             served.Exporter(str(port), "server")
 
 
-def test_who_connects_and_says_nothing_is_not_waited_for():
+def test_a_silent_client_blocks_nothing():
     with closing(served.Exporter("0", "server")) as exporter:
         exporter.show({"run": "r", "jobs": 7, "counts": {"stale_job": 2, "gone": 1}})
         port = urlsplit(exporter.endpoint).port
@@ -42,7 +42,7 @@ def test_who_connects_and_says_nothing_is_not_waited_for():
 
 
 def run(exporter, engine):
-    """A run that is read at its end."""
+    """Perform a run, and scrape its metrics at the end."""
     told = {"callbacks": [exporter], "stop": {"steps": 30}}
     result = offbeat.run("logistic:iris", "pure(lr=0.1)", "2 0.001", engine=engine, **told)
     found, taus = metrics(exporter.endpoint), result.histogram
@@ -55,12 +55,12 @@ def run(exporter, engine):
     assert found["offbeat_step"][()] == 30
 
 
-def test_every_run_can_be_read():
+def test_every_run_serves_metrics():
     with closing(served.Exporter("0", "run")) as exporter:
         run(exporter, "virtual")
 
 
-def test_gossip_has_rounds():
+def test_gossip_reports_rounds():
     with closing(served.Exporter("0", "run")) as exporter:
         offbeat.run("quadratic", "dsgd", 4, "ring", stop={"steps": 9}, callbacks=[exporter])
         found = metrics(exporter.endpoint)
@@ -69,8 +69,8 @@ def test_gossip_has_rounds():
 
 
 @pytest.mark.wide
-def test_each_panel_of_the_board_asks_for_what_is_served():
-    """By a run and its server, a worker and a peer."""
+def test_every_dashboard_panel_queries_a_served_metric():
+    """The metrics come from a run with its server, a worker and a peer."""
     neighbour = {"node": "a", "state": "up", "round": 1, "silent_s": 0.0, "waiting": 0}
     there = ""
     with closing(served.Exporter("0", "run")) as exporter:

@@ -1,4 +1,4 @@
-"""What ZeroMQ itself does with the limits that are set."""
+"""How ZeroMQ behaves with the socket limits that we set."""
 
 import signal
 import subprocess
@@ -48,8 +48,8 @@ time.sleep(60.0)
 
 
 @pytest.mark.wide
-def test_who_talks_to_a_busy_server_and_dies_does_not_take_it_along():
-    """While a model is evaluated nobody reads; that must not stop libzmq from reading."""
+def test_a_client_that_dies_does_not_crash_a_busy_server():
+    """Nothing is read during an evaluation, and libzmq must keep receiving meanwhile."""
     busy = subprocess.run(
         [sys.executable, "-c", BUSY, TALKS], capture_output=True, text=True, timeout=120
     )
@@ -59,8 +59,8 @@ def test_who_talks_to_a_busy_server_and_dies_does_not_take_it_along():
 
 
 @pytest.mark.parametrize("use", [sockets.bind, sockets.connect])
-def test_a_port_that_is_none_is_not_taken_for_another(use):
-    """ZeroMQ would take what is left of it modulo 65536."""
+def test_an_out_of_range_port_is_refused(use):
+    """ZeroMQ would use it modulo 65536."""
     with (
         zmq.Context() as context,
         context.socket(zmq.DEALER) as socket,
@@ -69,8 +69,8 @@ def test_a_port_that_is_none_is_not_taken_for_another(use):
         use(socket, "tcp://127.0.0.1:71071")
 
 
-def test_nobody_takes_a_path_that_somebody_listens_at(tmp_path):
-    """ZeroMQ itself would, and the first would hear nothing any more."""
+def test_an_ipc_path_in_use_is_not_taken_over(tmp_path):
+    """ZeroMQ would take it over, and the first listener would stop receiving."""
     endpoint = f"ipc://{tmp_path}/run"
     with zmq.Context() as context, context.socket(zmq.ROUTER) as first:
         assert sockets.bind(first, endpoint) == endpoint
@@ -83,7 +83,7 @@ def test_nobody_takes_a_path_that_somebody_listens_at(tmp_path):
             sockets.connect(dealer, endpoint)
             dealer.send(b"here")
             assert first.poll(10_000)
-    (tmp_path / "run").touch()  # as one that was killed leaves it
+    (tmp_path / "run").touch()  # as a killed process leaves it
     with zmq.Context() as context, context.socket(zmq.ROUTER) as third:
         assert sockets.bind(third, endpoint) == endpoint
 
