@@ -33,9 +33,9 @@ from offbeat.runtime.engines.zmq.transport import keys
 JOB_S = 0.01
 BUSY_S = 0.2  # duration of an evaluation
 FILES = 1024  # the server's limit on open files
-MOST_BYTES = 2**30  # the most that one flooding client sends
-MOST_S = 60.0  # the longest that it floods
-MOST_MB = 400.0
+MAX_BYTES = 2**30  # the most that one flooding client sends
+MAX_S = 60.0  # the longest that it floods
+MAX_MB = 400.0
 MEMBER = "mallory"
 Say = Callable[[zmq.Socket], Iterator[int]]
 
@@ -61,13 +61,13 @@ def connection(endpoint: str, folder: Path | None) -> Iterator[zmq.Socket]:
 
 def flood(endpoint: str, folder: Path | None, saying: Say) -> None:
     """Send messages until the flood's limit, reconnecting whenever the server disconnects."""
-    sent, end_s = 0, time.monotonic() + MOST_S
+    sent, end_s = 0, time.monotonic() + MAX_S
     with connection(endpoint, folder) as made:
-        while sent < MOST_BYTES and time.monotonic() < end_s:
+        while sent < MAX_BYTES and time.monotonic() < end_s:
             with suppress(zmq.Again):
                 for nbytes in saying(made):
                     sent += nbytes
-                    if sent >= MOST_BYTES:
+                    if sent >= MAX_BYTES:
                         break
 
 
@@ -110,21 +110,21 @@ def endless(endpoint: str, folder: Path | None) -> None:
     greeting = b"\xff" + bytes(8) + b"\x7f\x03\x00NULL".ljust(55, b"\0")
     ready = b"\x05READY\x0bSocket-Type" + (6).to_bytes(4) + b"DEALER"
     part = b"\x03" + (2**16).to_bytes(8) + bytes(2**16)
-    sent, end_s = 0, time.monotonic() + MOST_S
-    while sent < MOST_BYTES and time.monotonic() < end_s:
+    sent, end_s = 0, time.monotonic() + MAX_S
+    while sent < MAX_BYTES and time.monotonic() < end_s:
         with suppress(OSError), socket.create_connection(address(endpoint), 1.0) as made:
             made.sendall(greeting + bytes([4, len(ready)]) + ready)
             said = b""
             while b"READY" not in said:
                 said += made.recv(4096) or b"READY"
-            while sent < MOST_BYTES:
+            while sent < MAX_BYTES:
                 made.sendall(part)
                 sent += len(part)
 
 
 def silent(endpoint: str, folder: Path | None) -> None:
     """Repeatedly open 1,260 connections that send nothing."""
-    end_s = time.monotonic() + MOST_S
+    end_s = time.monotonic() + MAX_S
     while time.monotonic() < end_s:
         made = []
         for _ in range(1260):
@@ -193,7 +193,7 @@ def once(steps: int, folder: Path | None, who: Callable[[str, Path | None], None
     if who is not None:
         pids.append(forked(lambda: who(endpoint, folder)))
     try:
-        if not ours.poll(MOST_S + JOB_S * steps):
+        if not ours.poll(MAX_S + JOB_S * steps):
             raise TimeoutError("the run does not end")
         return ours.recv()
     finally:
@@ -224,7 +224,7 @@ def main() -> None:
             alike = len({model for _, model, _ in [*calm, *hit]}) == 1
             figures[about] = [rate, ratio, mb, alike]
             targets[f"{about}: 0.8 of undisturbed"] = ratio >= 0.8
-            targets[f"{about}: below {MOST_MB:.0f} MB"] = mb < MOST_MB
+            targets[f"{about}: below {MAX_MB:.0f} MB"] = mb < MAX_MB
             targets[f"{about}: the same model"] = alike
             same = "the same model" if alike else "ANOTHER MODEL"
             print(f"{about:42s} {rate:6.1f}/s  {ratio:.2f}x  {mb:4.0f} MB  {same}", flush=True)

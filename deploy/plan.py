@@ -350,7 +350,7 @@ def _check_name(text: str) -> str:
     try:
         return name(text)
     except ConfigError as error:
-        raise ConfigError(f"{error}; choose another with --name") from None
+        raise ConfigError(f"{error} Choose another with --name.") from None
 
 
 def word(text: str, option: str) -> str:

@@ -533,8 +533,8 @@ def test_keys_are_created_by_the_script_and_never_rendered(recipe, shape, tmp_pa
         ("slurm", ["--per-machine", "0"], "--per-machine must be from 1 to 100, not 0"),
         ("slurm", ["--time", "soon"], '"soon" is not a Slurm time; write 12:00:00'),
         ("slurm", ["--partition", "a b"], '"a b" is not a partition name'),
-        ("slurm", ["--name", "My run"], '"My run" is no name; take lower-case'),
-        ("kubernetes", ["--name", "a" * 40], 'a-worker-2" is no name; take lower-case'),
+        ("slurm", ["--name", "My run"], '"My run" is not a valid name. Use lower-case'),
+        ("kubernetes", ["--name", "a" * 40], 'a-worker-2" is not a valid name. Use lower-case'),
         ("systemd", ["--offbeat", "/home/me/offbeat"], "so not /home/me/offbeat; install it"),
         ("slurm", ["--offbeat", "a; rm b"], "characters that scripts would have to quote"),
         ("slurm", ["--device", "tpu"], '--device must be cpu or cuda, not "tpu"'),
@@ -576,7 +576,9 @@ def test_the_run_name_is_derived_from_the_file_name(tmp_path, capsys):
         cli.slurm(file, out=tmp_path / made)
         assert f"--job-name={made}\n" in (tmp_path / made / "offbeat.sbatch").read_text()
     (tmp_path / "2024.toml").write_text(deploying.SERVER)
-    with pytest.raises(ConfigError, match=r'"2024" is no name; .*; choose another with --name'):
+    with pytest.raises(
+        ConfigError, match=r'"2024" is not a valid name\. .* Choose another with --name'
+    ):
         cli.slurm(tmp_path / "2024.toml")
     capsys.readouterr()
     cli.slurm(file, out=tmp_path / "my runs")
@@ -625,7 +627,7 @@ def test_a_file_of_several_runs_is_refused(tmp_path):
 
 def test_a_server_method_needs_a_server_host(tmp_path):
     (tmp_path / "hosts.toml").write_text(deploying.HOSTS.replace('server = "head"', ""))
-    with pytest.raises(ConfigError, match='say on which host it runs, as server = "head"'):
+    with pytest.raises(ConfigError, match='Specify the host that it runs on, as server = "head"'):
         deploying.deploy(tmp_path, "ssh", "server")
 
 

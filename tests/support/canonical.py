@@ -93,7 +93,7 @@ def on(graph):
 
 
 def bears(method, graph, loss=0.0):
-    """Return whether a method supports the setting. Conformance tests check that it refuses others."""
+    """Return whether a method supports the setting. Conformance tests cover its refusals."""
     if not method.varying and (on(graph).period != 1 or on(graph).directed or loss):
         return False
     return not (loss and on(graph).directed and not method.pushes)

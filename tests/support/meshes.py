@@ -18,7 +18,7 @@ from offbeat.runtime.gossip.messages import Envelope
 from offbeat.runtime.gossip.node.effects import Compute, Send
 from offbeat.runtime.gossip.node.make import make_node
 
-MOST_EVENTS = 400_000  # a run with more events counts as hung
+MAX_EVENTS = 400_000  # a run with more events counts as hung
 LIVENESS = Liveness(4.0)
 AGAIN_S = 20.0  # a node retransmits after this long without a new round
 COMPUTE_S = 1.0
@@ -138,7 +138,7 @@ class Net:
             self.now, _, do, what = heapq.heappop(self.heap)
             do(*what)
             self.counts["events"] += 1
-            assert self.counts["events"] < MOST_EVENTS, "it hangs"
+            assert self.counts["events"] < MAX_EVENTS, "it hangs"
         return self
 
     @property

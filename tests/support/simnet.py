@@ -28,7 +28,7 @@ D = 6
 X0 = np.zeros(D)
 TOP = COMPRESSORS.parse("topk(2)")
 STEP_S = 0.1  # interval between a process's timer ticks
-MOST_EVENTS = 200_000
+MAX_EVENTS = 200_000
 PIECE_BYTES, INLINE_BYTES = wire.PIECE_BYTES, wire.INLINE_BYTES
 CALM_S = 90.0  # a run must finish within this many seconds of the last fault
 
@@ -197,7 +197,7 @@ class World:
         handled = 0
         while self.run.step < self.run.target:
             handled += 1
-            assert handled < MOST_EVENTS, "events without end"
+            assert handled < MAX_EVENTS, "events without end"
             self.now_s, _, node, call, args = heapq.heappop(self.events)
             assert self.now_s < end_s, f"{self.run.step} of {self.run.target} by {end_s:.0f} s"
             if node in self.frozen:

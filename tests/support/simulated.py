@@ -22,7 +22,7 @@ from offbeat.runtime.gossip.node.node import OPEN
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.fleet.fleet import Fleet
 
-MOST_EVENTS = 200_000  # a run with more events counts as hung
+MAX_EVENTS = 200_000  # a run with more events counts as hung
 AGAIN_S = 20.0  # interval between retransmissions
 NOTICED_S = 5.0  # the longest delay before a fault or its end is noticed
 
@@ -82,7 +82,7 @@ class Simulation:
             self.now, _, do, what = heapq.heappop(self.heap)
             do(*what)
             self.counts["events"] += 1
-            assert self.counts["events"] < MOST_EVENTS, "it hangs"
+            assert self.counts["events"] < MAX_EVENTS, "it hangs"
         return self
 
     @property
@@ -209,7 +209,7 @@ def copies_agree(simulation, i):
         back = other.links.get(i)
         if link.state is not OPEN or back is None or back.state is not OPEN:
             continue
-        last, theirs_last = (n.round - (n.now is None or not n.full) for n in (node, other))
+        last, theirs_last = (n.round - (n.current is None or not n.full) for n in (node, other))
         if last != theirs_last or (link.theirs, link.mine) != (back.mine, back.theirs):
             continue
         if last < link.since or link.anew or back.anew:
@@ -229,7 +229,7 @@ def sums_are_kept(simulation, i):
     method, node = simulation.experiment.algorithm, simulation.nodes[i]
     if node.joining or not node.begun:
         return
-    now = node.now
+    now = node.current
     if now is not None and not method.pushes:
         assert abs(now.own + sum(now.takes.values()) - 1) < 1e-12
     if now is None and "v" in method.channels:

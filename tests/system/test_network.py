@@ -73,9 +73,9 @@ from offbeat.runtime.engines.zmq import worker
 wire.INLINE_BYTES = 0
 send = worker.Worker._send
 def die(self):
-    if self.spoke.outbox and any(len(frames) > 1 for frames in self.spoke.outbox):
+    if self.protocol.outbox and any(len(frames) > 1 for frames in self.protocol.outbox):
         if "{how}" == "part":
-            self._socket.send(bytes(self.spoke.outbox[-1][0]), worker.zmq.SNDMORE)
+            self._socket.send(bytes(self.protocol.outbox[-1][0]), worker.zmq.SNDMORE)
         else:
             send(self)
         print("dies", flush=True)
@@ -639,11 +639,11 @@ from offbeat.runtime.engines.zmq.transport import keys
 def end(gate):
     sys.stdin.readline()
     gate._thread.pipe.send(b"TERMINATE")
-made = keys.Gate.__init__
+made = keys.Authenticator.__init__
 def make(gate, *args):
     made(gate, *args)
     threading.Thread(target=end, args=(gate,), daemon=True).start()
-keys.Gate.__init__ = make
+keys.Authenticator.__init__ = make
 cli.main()
 """
 

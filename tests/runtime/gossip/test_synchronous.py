@@ -170,7 +170,7 @@ def test_divergence_gives_a_one_line_error(method, mode):
         ({"algorithm": "dsgd", "topology": "ring:7"}, "7 nodes, but the fleet has 8"),
         ({"algorithm": "dsgd", "topology": "ring", "mode": "sync"}, "mode must be one of"),
         ({"algorithm": "dsgd", "topology": "ring", "replicas": "sum"}, "replicas must be one of"),
-        ({"algorithm": "ad-psgd", "topology": "ring", "mode": "synchronous"}, "always asynchronous"),
+        ({"algorithm": "ad-psgd", "topology": "ring", "mode": "synchronous"}, "always async"),
         ({"algorithm": "cedas(compressor='topk(2)')", "topology": "ring"}, "needs an unbiased"),
         ({"algorithm": "cedas", "topology": "base"}, "here the graph does"),
         ({"algorithm": "cedas", "topology": "ring", "fleet": "8 loss=0.1"}, "messages are lost"),

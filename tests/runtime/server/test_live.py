@@ -390,7 +390,7 @@ def both_ends(monkeypatch):
         if (
             hasattr(self.backend, "runners")
             and sure
-            and (mine := self.backend.runners[job.worker]._kept.get(job.worker)) is not None
+            and (mine := self.backend.runners[job.worker]._states.get(job.worker)) is not None
         ):
             np.testing.assert_array_equal(mine[SENT][0], self.store.rows[SENT][job.worker])
             seen.append(job.worker)

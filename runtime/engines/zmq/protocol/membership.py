@@ -71,7 +71,7 @@ class MembershipTable:
         even if it is a restart that came before the first was declared dead.
 
         Raises:
-            NotNow: The node is banned or restarts too often, or no slot is free.
+            RetryLater: The node is banned or restarts too often, or no slot is free.
         """
         if why := self.quarantined.get(node):
             raise RetryLater(why, None)

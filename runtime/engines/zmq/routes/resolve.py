@@ -33,7 +33,7 @@ def make_outgoing_route(address: str, folder: Path | None = None, name: str = ""
 def make_incoming_route(address: str, folder: Path | None, name: str) -> TransportRoute:
     """Return the route that makes this process reachable at ``address``.
 
-    The arguments are those of ``outward``.
+    The arguments are those of ``make_outgoing_route``.
 
     Raises:
         ConfigError: The address would be open to unauthenticated hosts.

@@ -311,7 +311,7 @@ class ConnectionLimiter:
         self._drains += 1
 
     def record_penalty(self, connection: Connection, node: str | None, penalty: int) -> None:
-        """Record the penalty ``blame`` for a message, which is 0 if it was valid.
+        """Record the ``penalty`` for a message, which is 0 if it was valid.
 
         ``node`` is the name of the sender's key, if it has one.
         """

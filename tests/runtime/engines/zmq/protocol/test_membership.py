@@ -42,7 +42,7 @@ def test_a_result_counts_once_and_only_from_its_assignee():
     assert jobs.accept(a, first) == 70
     with pytest.raises(StaleJob):
         jobs.accept(a, first)
-    with pytest.raises(WrongNode, match="a answers job 2, which b has"):
+    with pytest.raises(WrongNode, match="a sent a result for job 2, which b has"):
         jobs.accept(a, second)
     for never in (0, 3, 10**9):
         with pytest.raises(UnknownJob):

@@ -150,7 +150,7 @@ def test_a_peer_that_arrives_after_the_end_learns_that_the_run_is_over():
     live.run(until_s=60.0)
     assert all(live.parties[i].mesh.standing == DONE for i in (2, 4))
     live.start(3)
-    live.parties[3].mesh._joins = False
+    live.parties[3].mesh._may_join = False
     live.run(until_s=64.0)
     assert live.counts["over"] > 0
     assert live.parties[3].node is None

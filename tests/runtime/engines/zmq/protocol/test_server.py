@@ -481,7 +481,7 @@ def test_another_task_is_refused_with_the_difference():
             break
         site.now_s += 1
     other = say.kinds(np.zeros(D + 1), {})
-    with pytest.raises(ConfigError, match=r"work\.x <f8\[5\].* here, work\.x <f8\[4\].* there"):
+    with pytest.raises(ConfigError, match=r"work\.x <f8\[5\].*server has .*work\.x <f8\[4\]"):
         spoke.ready(other, site.now_s)
     for frames in spoke.outbox:
         site.receive("a", frames)

@@ -416,7 +416,7 @@ def test_a_quantised_update_is_reassembled_from_pieces(monkeypatch, bits, block)
     [
         (slice(8, 9), b"\x05", "5 bits"),
         (slice(13, 17), struct.pack("<f", np.inf), "not finite"),
-        (slice(9000, 9001), b"\x80", "-128 steps"),
+        (slice(9000, 9001), b"\x80", "level -128"),
         (slice(-1, None), b"", "early"),
         (slice(10**9, None), b"\x00", "too many"),
     ],
