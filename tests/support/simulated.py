@@ -215,7 +215,7 @@ def copies_agree(simulation, i):
         if last < link.since or link.anew or back.anew:
             continue
         for mine, theirs in zip(node.node._lines.values(), other.node._lines.values(), strict=True):
-            if isinstance(mine, PublicCopyChannel) and i in other._view(last).takes:
+            if isinstance(mine, PublicCopyChannel) and i in other.view(last).takes:
                 if mine.q is None and theirs.q is None and mine.h is not None:
                     assert np.array_equal(theirs.copies.get(i, theirs.first), mine.h)
                     simulation.counts["copies compared"] += 1

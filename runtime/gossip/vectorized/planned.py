@@ -69,7 +69,7 @@ PlannedMessage = tuple[Any, ...]
 class VectorizedPairLoop(AsynchronousLoop):
     """An asynchronous run that vectorises pairwise exchanges where it can.
 
-    It takes the arguments of ``VirtualGossip``.
+    It takes the arguments of ``VirtualGossipLoop``.
     """
 
     _waves_class = ExchangeWaves

@@ -37,7 +37,7 @@ def test_the_switch_forces_the_reference_path_with_the_same_result(name, caplog)
     assert f"{name}: enabled" not in caplog.messages
     assert f"{name}: disabled because {REFERENCE_PATH_VARIABLE} is set" in caplog.messages
     np.testing.assert_array_equal(fast.x, reference.x)
-    assert fast.summary["time_s"] == reference.summary["time_s"]
+    assert fast.final["time_s"] == reference.final["time_s"]
 
 
 @pytest.mark.parametrize(

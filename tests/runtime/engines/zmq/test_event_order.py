@@ -70,7 +70,8 @@ def test_a_last_result_is_reported_before_its_worker_leaves(answered):
     workers[0]._send()
     time.sleep(ARRIVED_S)
     events = [event for _ in range(4) for event in backend.collect(1.0)]
-    assert [type(event) for event in events if event.worker == 0] == [Job, ProcessLost]
+    (slot,) = [event.worker for event in events if isinstance(event, ProcessLost)]
+    assert [type(event) for event in events if event.worker == slot] == [Job, ProcessLost]
 
 
 def test_results_are_not_delayed_by_a_worker_that_keeps_sending(answered):
