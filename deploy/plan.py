@@ -25,6 +25,7 @@ from offbeat.runtime.engines.zmq.hosts import (
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
 from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
 from offbeat.runtime.experiment import files
+from offbeat.runtime.experiment.checks import find_remote_worker_errors, refuse
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import read, read_toml
 from offbeat.topologies.saved import PICKLE_SUFFIX, SAVED
@@ -145,14 +146,18 @@ def as_run(file: Path) -> tuple[str, list[Experiment]]:
     A file with the virtual engine, or with none, is read as if it had ZeroMQ.
 
     Raises:
-        ConfigError: The file is invalid.
+        ConfigError: The file is invalid, or workers on other machines could not run it.
     """
     try:
         given = read_toml(file).get("engine", "virtual")
     except (OSError, ValueError):
         return "virtual", read(file)  # which raises the proper error
     named = str(given.get("name") if isinstance(given, Mapping) else given).partition("(")[0]
-    return named, read(file, {"engine": "zmq"} if named == "virtual" else None)
+    experiments = read(file, {"engine": "zmq"} if named == "virtual" else None)
+    if named in ("virtual", "zmq"):
+        for experiment in experiments:
+            refuse(find_remote_worker_errors(experiment))
+    return named, experiments
 
 
 def plan(

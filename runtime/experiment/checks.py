@@ -57,15 +57,8 @@ def of_experiment(experiment: Experiment) -> Messages:
             + (hint if parts > workers and any_shard is False else "")
         )
     yield from find_clock_errors(experiment)
-    spec = getattr(experiment.task, "spec", None)
-    has_zmq_server = isinstance(experiment.engine, Zmq) and not isinstance(
-        experiment.algorithm, Gossip
-    )
-    if has_zmq_server and spec and spec.name == OWN_FILE and not experiment.own_loops:
-        yield (
-            f'task "{OWN_FILE}": workers over ZeroMQ run no file that a server names; use '
-            'work = "own-loop", and let your loops join with offbeat.join'
-        )
+    if isinstance(experiment.engine, Zmq) and not experiment.engine.starts_all(workers):
+        yield from find_remote_worker_errors(experiment)
     for metric in experiment.stop.targets:
         try:
             metrics.better(metric, metrics.own(experiment.task), BOUNDS)
@@ -93,6 +86,28 @@ def of_experiment(experiment: Experiment) -> Messages:
         yield f"record.nodes is for gossip on at most {MAX_RECORDED_NODES} nodes; remove it"
 
 
+def find_remote_worker_errors(experiment: Experiment) -> Messages:
+    """Yield an error for each setting that a worker started with ``offbeat join`` would refuse."""
+    if isinstance(experiment.algorithm, Gossip) or experiment.own_loops:
+        return
+    spec = getattr(experiment.task, "spec", None)
+    if spec and spec.name == OWN_FILE:
+        yield (
+            f'task "{OWN_FILE}": remote workers over ZeroMQ run no file that a server names. Let '
+            'the run start all its workers on this machine, use engine = "ray", or set '
+            'work = "own-loop" and let your loops join with offbeat.join.'
+        )
+    for setting in ("optimizer", "scheduler"):
+        given = getattr(experiment, setting)
+        # Only the server needs the schedule of its own steps, but workers read the whole table.
+        if given is not None and not given.portable:
+            yield (
+                f"{setting}: remote workers over ZeroMQ run no Python code that a server names. "
+                "Use a torch.optim class with plain options, such as "
+                "partial(torch.optim.SGD, lr=0.1), or its text."
+            )
+
+
 def of_seed(seed: object) -> Messages:
     """Yield an error if ``seed`` is not a valid seed."""
     if isinstance(seed, bool) or not isinstance(seed, int):
@@ -114,15 +129,6 @@ def find_training_errors(experiment: Experiment) -> Messages:
             yield f"{setting}: a training loop that joins has its own. Remove it from the run."
     if experiment.own_loops and experiment.buffers == "average":
         yield 'buffers = "average": training loops that join keep their buffers local. Remove it.'
-    for setting in ("optimizer", "scheduler"):
-        given = getattr(experiment, setting)
-        # Only the server needs the schedule of its own steps, but workers read the whole table.
-        if isinstance(experiment.engine, Zmq) and given is not None and not given.portable:
-            yield (
-                f"{setting}: workers over ZeroMQ run no Python code that a server names. Use a "
-                "torch.optim class with plain options, such as partial(torch.optim.SGD, lr=0.1), "
-                "or its text."
-            )
     if experiment.scheduler is not None:
         lacks_lr = isinstance(experiment.algorithm, Gossip) and not hasattr(
             experiment.algorithm, "lr"

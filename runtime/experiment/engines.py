@@ -191,6 +191,10 @@ class Zmq(Engine):
     def __post_init__(self) -> None:
         Liveness(self.suspect_after_s)  # validates the range
 
+    def starts_all(self, workers: int) -> bool:
+        """Return whether the run itself starts a process for each of ``workers`` workers."""
+        return self.processes is None or self.processes >= workers
+
     def backend(self, experiment: "Experiment", folder: Path | None = None) -> "ComputeBackend":
         return _import_backend("zmq.server", "ZmqBackend")(experiment, self, folder)
 

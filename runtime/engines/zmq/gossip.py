@@ -10,7 +10,6 @@ import math
 import shutil
 import tempfile
 import time
-import tomllib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -22,6 +21,12 @@ import zmq
 from offbeat.core import state as trees
 from offbeat.core.errors import ComputeError, ConfigError, StorageError
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
+from offbeat.runtime.engines.zmq.local_objects import (
+    PEER_PARTS,
+    dump_objects,
+    has_python_objects,
+    load_objects,
+)
 from offbeat.runtime.engines.zmq.protocol.messages import REPORT_KINDS, ReportChunk, ReportRequest
 from offbeat.runtime.engines.zmq.protocol.wire import Buffer, Reader, pack, split_message
 from offbeat.runtime.engines.zmq.transport import sockets
@@ -48,8 +53,11 @@ WATCHER = "watcher"
 Event = NodeReport | ProcessLost | ProcessReady
 
 
-def plan_peer(folder: Path) -> tuple[list[str], Callable[[str], object]]:
-    """Return the names of the peers in ``folder``'s plan, and a function that runs one."""
+def plan_peer(folder: Path, objects: bytes = b"") -> tuple[list[str], Callable[[str], object]]:
+    """Return the names of the peers in ``folder``'s plan, and a function that runs one.
+
+    ``objects`` is the pickled experiment, if it cannot be read from the folder.
+    """
     from offbeat.runtime.engines.zmq.peer import PeerProcess
     from offbeat.runtime.engines.zmq.peer_config import PeerAddress
     from offbeat.runtime.engines.zmq.policies import DrivenPolicy
@@ -57,14 +65,14 @@ def plan_peer(folder: Path) -> tuple[list[str], Callable[[str], object]]:
 
     plan = json.loads((folder / PLAN).read_text())
     file = folder / "experiment.toml"
-    device = tomllib.loads(file.read_text())["task"].get("device", "cpu")
-    # Build the experiment once before forking, unless that initialises CUDA, which forks break.
-    shared = read(file) if device == "cpu" else None
+    # Build the experiment once before forking, unless it uses torch: CUDA and the threads of
+    # autograd do not survive a fork.
+    shared = None if objects or plan["uses_torch"] else read(file)
     peers = [PeerAddress(*peer) for peer in plan["seats"]]
     names = [peer.name for peer in peers]
 
     def run(name: str) -> None:
-        (experiment,) = shared or read(file)
+        (experiment,) = [load_objects(objects)] if objects else shared or read(file)
         PeerProcess(
             experiment,
             peers,
@@ -100,11 +108,11 @@ class ZmqGossip(GossipBackend):
         options: The engine's options.
 
     Raises:
-        ConfigError: The task has no spec string, or the options ask for other machines.
+        ConfigError: The experiment cannot be pickled, or the options ask for other machines.
     """
 
     def __init__(self, experiment: "Experiment", options: "Zmq") -> None:
-        from offbeat.runtime.engines.zmq.peer_config import PeerAddress, describe_settings
+        from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 
         n = experiment.fleet.workers
         if options.keys or not options.bind.startswith("tcp://127.0.0.1:"):
@@ -130,8 +138,13 @@ class ZmqGossip(GossipBackend):
         try:
             names = [f"node-{i}" for i in range(n)]
             peers = [PeerAddress(name, f"ipc://{self._folder}/{name}.ipc") for name in names]
-            describe_settings(experiment, peers)  # raises if peers could not rebuild the experiment
-            plan = {"seats": peers, "suspect_after_s": options.suspect_after_s}
+            needs_objects = has_python_objects(experiment, PEER_PARTS)
+            self._objects = dump_objects(experiment) if needs_objects else b""
+            plan = {
+                "seats": peers,
+                "suspect_after_s": options.suspect_after_s,
+                "uses_torch": hasattr(experiment.task, "to"),
+            }
             (self._folder / PLAN).write_text(json.dumps(plan))
             table, graph_files = experiment.serialize()
             for name, data in graph_files.items():
@@ -162,7 +175,8 @@ class ZmqGossip(GossipBackend):
             unused = {"step": 0, "time_s": 0.0, "records": {"flushed": 0}}  # the format needs them
             checkpoint.write(folder / "checkpoint", 0, {"node": state, **unused})
             (folder / "exact").touch()
-        self._launcher = ProcessLauncher("peer", str(self._folder))
+        self._launcher = ProcessLauncher("peer", str(self._folder), objects=self._objects)
+        self._objects = b""  # the supervisor keeps them for restarts
         end_s = time.monotonic() + START_S
         while absent := [slot.name for slot in self._slots if not slot.incarnation]:
             if time.monotonic() > end_s:

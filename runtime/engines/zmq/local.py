@@ -3,9 +3,9 @@
     python -m offbeat.runtime.engines.zmq.local MODULES worker ENDPOINT COUNT KEYS
     python -m offbeat.runtime.engines.zmq.local MODULES peer FOLDER
 
-MODULES is a comma-separated list of slow imports to do before forking. This process and all its
-children exit when its standard input closes, so none is left behind whatever happens to the
-caller.
+MODULES is a comma-separated list of slow imports to do before forking. Standard input carries the
+pickled objects of ``local_objects``, after their length. This process and all its children exit
+when it closes, so none is left behind whatever happens to the caller.
 """
 
 import ctypes
@@ -21,7 +21,7 @@ from pathlib import Path
 
 from offbeat.core import logs
 from offbeat.core.errors import OffbeatError
-from offbeat.runtime.engines.zmq.transport.launcher import END_S
+from offbeat.runtime.engines.zmq.transport.launcher import END_S, LENGTH_BYTES
 
 log = getLogger("offbeat.net")
 MAX_RESTARTS = 10  # per child
@@ -64,21 +64,21 @@ def _fork(run: Callable[[str], object], name: str) -> int:
 
 
 def _prepare_workers(
-    endpoint: str, count: str, keys: str
+    objects: bytes, endpoint: str, count: str, keys: str
 ) -> tuple[list[str], Callable[[str], object]]:
     import offbeat.runtime.experiment.experiment  # noqa: F401 - imported once, before forking
     from offbeat.runtime.engines.zmq.worker import Worker
 
     def run(name: str) -> None:
-        Worker(endpoint, name, Path(keys) if keys else None).run()
+        Worker(endpoint, name, Path(keys) if keys else None, objects=objects).run()
 
     return [f"local-{i}" for i in range(int(count))], run
 
 
-def _prepare_peers(folder: str) -> tuple[list[str], Callable[[str], object]]:
+def _prepare_peers(objects: bytes, folder: str) -> tuple[list[str], Callable[[str], object]]:
     from offbeat.runtime.engines.zmq.gossip import plan_peer
 
-    return plan_peer(Path(folder))
+    return plan_peer(Path(folder), objects)
 
 
 def main() -> None:
@@ -87,13 +87,17 @@ def main() -> None:
     _die_with_parent()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    length = int.from_bytes(sys.stdin.buffer.read(LENGTH_BYTES), "big")
+    objects = sys.stdin.buffer.read(length)  # unpickled after the fork, which CUDA requires
     for name in filter(None, modules.split(",")):
         __import__(name)
     if logs.in_json():
         logs.as_json()
     else:
         logging.basicConfig(level="WARNING", format="%(message)s")
-    names, run = _prepare_workers(*arguments) if role == "worker" else _prepare_peers(*arguments)
+    prepare: Callable[..., tuple[list[str], Callable[[str], object]]]
+    prepare = _prepare_workers if role == "worker" else _prepare_peers
+    names, run = prepare(objects, *arguments)
     pids = {_fork(run, name): name for name in names}
     restart_at_s: dict[str, float] = {}  # when to restart each dead child
     restarts = dict.fromkeys(names, 0)

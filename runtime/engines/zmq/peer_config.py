@@ -49,17 +49,13 @@ def check_portable(experiment: Experiment, others: str) -> None:
         if spec is None or not spec.portable():
             raise ConfigError(
                 f'engine = "zmq": the {key} is a Python object ({MADE_BY_HAND}...), which remote '
-                f"{others} cannot rebuild. Register it and pass its name."
+                f"{others} cannot rebuild. Register it and pass its name, or let the run start all "
+                f"{others} on this machine."
             )
 
 
 def describe_settings(experiment: Experiment, peers: Sequence[PeerAddress]) -> str:
-    """Return the settings that all peers must share, one per line.
-
-    Raises:
-        ConfigError: The task or the work has no spec string.
-    """
-    check_portable(experiment, "peers")
+    """Return the settings that all peers must share, one per line."""
     # Files are compared by content, since their paths may differ between machines.
     table = files.rewritten(experiment.table(), files.content)
     settings = [f"offbeat {version('offbeat')}"]

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from offbeat.core import state as trees
 from offbeat.core.errors import StorageError
 from offbeat.core.logs import Note, tell
+from offbeat.runtime.engines.zmq.peer_config import check_portable
 from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
 from offbeat.runtime.experiment.checks import of_peers, refuse
@@ -158,6 +159,7 @@ class StandalonePolicy(DrivenPolicy):
     @staticmethod
     def check(experiment: Experiment) -> None:
         refuse(of_peers(experiment))
+        check_portable(experiment, "peers")
 
     def now_s(self, state: dict[str, Any] | None) -> float | None:
         return 0.0 if state is None else state["time_s"]

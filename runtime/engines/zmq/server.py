@@ -21,6 +21,7 @@ from offbeat.core.logs import REMIND_S, Reminder, identify, tell
 from offbeat.core.tensors import finite
 from offbeat.runtime.compute.backend import ComputeBackend, ComputeEvent, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.engines.zmq.local_objects import dump_objects, workers_need_objects
 from offbeat.runtime.engines.zmq.peer_config import check_portable
 from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
 from offbeat.runtime.engines.zmq.protocol.messages import make_work_kinds
@@ -58,7 +59,7 @@ class ZmqBackend(ComputeBackend):
         folder: The run directory, if there is one.
 
     Raises:
-        ConfigError: The task has no spec string, or the address is unavailable or needs keys.
+        ConfigError: Workers cannot get the task, or the address is unavailable or needs keys.
         Fenced: Another server is using the folder.
         Refused: Authentication is not being enforced.
     """
@@ -67,7 +68,11 @@ class ZmqBackend(ComputeBackend):
         liveness = Liveness(options.suspect_after_s)
         key_folder = Path(options.keys).expanduser() if options.keys else None
         self._route = make_incoming_route(options.bind, key_folder, keys.SERVER)
-        check_portable(experiment, "workers")
+        self._objects = b""
+        if experiment.own_loops or not options.starts_all(experiment.fleet.workers):
+            check_portable(experiment, "workers")
+        elif workers_need_objects(experiment):
+            self._objects = dump_objects((experiment.task, experiment.work))
         x = experiment.task.initial(experiment.seed)
         kinds = make_work_kinds(experiment.task, x, experiment.work, experiment.moments_stay)
         self._launcher: ProcessLauncher | None = None
@@ -121,9 +126,11 @@ class ZmqBackend(ComputeBackend):
         if count is None:
             count = 0 if loops else slots
         if count:
+            address = keys.make_local_address(self.endpoint)
             self._launcher = ProcessLauncher(
-                "worker", keys.make_local_address(self.endpoint), str(count), options.keys
+                "worker", address, str(count), options.keys, objects=self._objects
             )
+            self._objects = b""  # the supervisor keeps them for restarts
             self._wait_for_workers(min(count, slots))
         if loops:
             self._meet(experiment, folder)

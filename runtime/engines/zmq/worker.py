@@ -36,7 +36,9 @@ from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.engines.zmq.transport.metrics import Exporter
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.torch import device as devices
+from offbeat.workers.work.contract import Work
 
 LEAVE_S = 10.0  # to finish the current job after SIGTERM or SIGINT
 FAREWELL_S = 2.0  # for the server to acknowledge that the worker leaves
@@ -57,6 +59,8 @@ class Worker:
         device: Where a torch task computes.
         most_wait_s: How long to wait for a server; None waits forever.
         metrics: The address to serve Prometheus metrics at; "" for none.
+        objects: The pickled task and work, from the run that started this process. If empty, they
+            are built from the server's settings.
 
     Raises:
         ConfigError: The device, the key or the address is invalid.
@@ -70,11 +74,14 @@ class Worker:
         device: str = "cpu",
         most_wait_s: float | None = None,
         metrics: str = "",
+        *,
+        objects: bytes = b"",
     ) -> None:
         if device != "cpu":
             devices.found(device)
         self.endpoint = endpoint
         self._device = device
+        self._objects = objects
         self._max_wait_s = most_wait_s
         self._waiting_since_s: float | None = None  # since when there has been no server
         self.own = keys.identity(folder, name) if folder is not None else None
@@ -288,7 +295,11 @@ class Worker:
         if self._runner is None or self._built_from != welcome.experiment:
             self._computing = True  # it may take long, so it can be abandoned like a job
             try:
-                self._runner, self._kinds = build_from_welcome(welcome.experiment, self._device)
+                if self._objects:
+                    built = build_from_objects(welcome.experiment, self._objects)
+                else:
+                    built = build_from_welcome(welcome.experiment, self._device)
+                self._runner, self._kinds = built
             except Abandoned:
                 return
             finally:
@@ -426,7 +437,18 @@ def build_from_welcome(text: str, device: str) -> tuple[Runner, dict[str, Kind]]
         task, work = for_worker(table)
     except OffbeatError as error:
         raise ConfigError(f"the server's experiment cannot be built here: {error}") from None
-    task = devices.placed(task, device)
+    return _make_runner(table, devices.placed(task, device), work)
+
+
+def build_from_objects(text: str, objects: bytes) -> tuple[Runner, dict[str, Kind]]:
+    """Like ``build_from_welcome``, with the task and the work that the parent process pickled."""
+    from offbeat.runtime.engines.zmq.local_objects import load_objects
+
+    task, work = load_objects(objects)
+    return _make_runner(tomllib.loads(text), task, work)
+
+
+def _make_runner(table: dict[str, Any], task: Task, work: Work) -> tuple[Runner, dict[str, Kind]]:
     if "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(1)
     x = task.initial(table["seed"])

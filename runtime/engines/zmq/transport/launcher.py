@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from contextlib import suppress
 
 from offbeat.core.errors import ComputeError
 
@@ -10,6 +11,7 @@ SLOW_IMPORTS = (
     "torch",
     "sklearn",
 )  # imported once before forking, if this process has imported them
+LENGTH_BYTES = 8  # of the length that precedes the pickled objects
 END_S = 5.0  # for the processes to exit by themselves
 
 
@@ -20,13 +22,19 @@ class ProcessLauncher:
         *arguments: Either "worker", the server's address, the number of workers and the folder
             of keys or "", which starts local-0, local-1 and so on; or "peer" and the folder with
             their plan.
+        objects: Pickled objects for the children; see ``local_objects``.
     """
 
-    def __init__(self, *arguments: str) -> None:
+    def __init__(self, *arguments: str, objects: bytes = b"") -> None:
         heavy = [name for name in SLOW_IMPORTS if name in sys.modules]
         program = [sys.executable, "-m", PROGRAM, ",".join(heavy)]
         self._role = arguments[0]
         self._process = subprocess.Popen([*program, *arguments], stdin=subprocess.PIPE)
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):  # it has exited, which check() reports
+            self._process.stdin.write(len(objects).to_bytes(LENGTH_BYTES, "big"))
+            self._process.stdin.write(objects)
+            self._process.stdin.flush()
 
     def check(self) -> None:
         """Raise ComputeError if the supervisor has exited."""
@@ -39,7 +47,8 @@ class ProcessLauncher:
     def close(self) -> None:
         """Stop the supervisor and its children."""
         assert self._process.stdin is not None
-        self._process.stdin.close()
+        with suppress(BrokenPipeError):  # it exited before it had read the objects
+            self._process.stdin.close()
         try:
             self._process.wait(2 * END_S)
         except subprocess.TimeoutExpired:

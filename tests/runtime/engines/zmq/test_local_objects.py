@@ -1,0 +1,115 @@
+"""A user's model and method reach the ZeroMQ processes that a run starts, and no others."""
+
+import subprocess
+import sys
+import threading
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import offbeat
+from offbeat.core.errors import ConfigError
+from offbeat.deploy.plan import plan
+
+MODEL_FILE = """
+import torch
+from layers import Net
+
+def make():
+    data = torch.utils.data.TensorDataset(torch.randn(64, 4), torch.randint(2, (64,)))
+    return Net(), torch.nn.functional.cross_entropy, data
+"""
+LAYERS_FILE = """
+import torch
+
+class Net(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(4, 2)
+"""
+SCRIPT = """
+import numpy as np
+import offbeat
+from model import make
+
+module, loss, data = make()
+task = offbeat.TorchTask(module, lambda output, target: loss(output, target), data)
+ends = [
+    offbeat.run(task, "minibatch(lr=0.1)", 2, stop={"steps": 4}, engine=engine, clock="virtual").x
+    for engine in ("virtual", "zmq")
+]
+np.testing.assert_allclose(*ends, atol=1e-6)
+"""
+
+
+def make_task(module=None):
+    torch.manual_seed(0)
+    data = torch.utils.data.TensorDataset(torch.randn(96, 4), torch.randint(3, (96,)))
+    if module is None:
+        module = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 3))
+    return offbeat.TorchTask(module, nn.CrossEntropyLoss(), data, batch=8)
+
+
+@pytest.fixture
+def model_file(tmp_path):
+    (tmp_path / "layers.py").write_text(LAYERS_FILE)
+    (tmp_path / "model.py").write_text(MODEL_FILE)
+    return tmp_path / "model.py"
+
+
+def test_a_server_run_of_a_python_model_matches_the_simulator():
+    class Halved(torch.optim.SGD):  # defined here, so no worker could import it
+        def __init__(self, parameters, lr):
+            super().__init__(parameters, lr=lr / 2, momentum=0.9)
+
+    settings = {"stop": {"steps": 4}, "optimizer": partial(Halved, lr=0.1), "clock": "virtual"}
+    simulated = offbeat.run(make_task(), "diloco", 2, **settings)
+    real = offbeat.run(make_task(), "diloco", 2, engine="zmq", **settings)
+    assert np.abs(simulated.x - make_task().initial(0)).max() > 1e-2
+    expected = simulated.model().state_dict()
+    torch.testing.assert_close(real.model().state_dict(), expected, atol=1e-5, rtol=1e-5)
+
+
+def test_synchronous_gossip_of_a_python_model_matches_the_simulator():
+    settings = {"stop": {"steps": 4}, "topology": "ring", "mode": "synchronous"}
+    simulated = offbeat.run(make_task(), "dsgd(lr=0.1)", 3, **settings)
+    engine = "zmq(suspect_after_s=10)"
+    real = offbeat.run(make_task(), "dsgd(lr=0.1)", 3, engine=engine, pace=0.01, **settings)
+    np.testing.assert_allclose(real.x, simulated.x, atol=1e-5)
+
+
+def test_a_model_file_with_a_helper_module_matches_the_simulator(model_file):
+    run = partial(offbeat.run, f"torch:{model_file}", "minibatch(lr=0.1)", 2, stop={"steps": 4})
+    np.testing.assert_allclose(run(engine="zmq", clock="virtual").x, run().x, atol=1e-6)
+
+
+@pytest.mark.wide
+def test_a_script_imports_from_its_own_folder_whatever_the_working_directory(model_file):
+    script = model_file.with_name("train.py")
+    script.write_text(SCRIPT)
+    done = subprocess.run([sys.executable, script], cwd="/", capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+def test_a_model_that_cannot_be_pickled_is_refused():
+    task = make_task()
+    task.lock = threading.Condition()
+    with pytest.raises(ConfigError, match="cannot be sent to a worker process"):
+        offbeat.run(task, "pure", 2, engine="zmq", stop={"steps": 1})
+
+
+def test_python_objects_are_refused_when_some_workers_are_remote(model_file):
+    remote = {"engine": "zmq(processes=1)", "stop": {"steps": 1}}
+    with pytest.raises(ConfigError, match="remote workers cannot rebuild"):
+        offbeat.run(make_task(), "pure", 2, **remote)
+    with pytest.raises(ConfigError, match="run no file that a server names"):
+        offbeat.run(f"torch:{model_file}", "pure", 2, **remote)
+
+
+def test_a_deployment_refuses_a_model_file_that_its_workers_would_not_run(model_file):
+    file = model_file.with_name("run.toml")
+    file.write_text(f'task = "torch:{model_file}"\nalgorithm = "pure"\nfleet = "2"\n')
+    with pytest.raises(ConfigError, match="run no file that a server names"):
+        plan(file)
