@@ -7,7 +7,6 @@ returns a transformed update, or None to skip the server step.
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any, Protocol
 
@@ -266,17 +265,11 @@ class StepSize(Rule):
     scale: NDArray | None = field(default=None, init=False)
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
-        return _to_array(self.lr, g.dtype) * g
+        return np.asarray(self.lr, g.dtype) * g
 
     def rows(self, server: Server, g: NDArray, tau: NDArray) -> None:
         """Transform the updates ``g [k, d]``, of staleness ``tau [k]``, in place."""
-        g *= _to_array(self.lr, g.dtype)
-
-
-@lru_cache(maxsize=64)
-def _to_array(lr: float, dtype: np.dtype) -> NDArray:
-    """Return ``lr`` as a 0-d array, which multiplies faster than a Python float."""
-    return np.array(lr, dtype)
+        g *= np.asarray(self.lr, g.dtype)
 
 
 @dataclass

@@ -61,7 +61,7 @@ def apply_method_options(
     after = _select_options(experiment.identity())
     if before == after:
         return []
-    name = before[f"{PREFIX}name"]
+    name = str(before[f"{PREFIX}name"])
     if name.startswith(MADE_BY_HAND):
         return [KEEPS_ATTRIBUTES]
     edited = {

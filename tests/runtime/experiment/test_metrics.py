@@ -102,7 +102,7 @@ def test_falling_metrics_interpolate_geometrically_and_rising_ones_linearly():
     ("command", "text", "said"),
     [
         ("run", 'experiment.task = "quadratic(3)"', "is a study; run it with: offbeat study"),
-        ("study", 'task = "quadratic(3)"', "is an experiment; begin it with: offbeat run"),
+        ("study", 'task = "quadratic(3)"', "is an experiment, not a study. Start it with: offbeat run"),
     ],
 )
 def test_a_study_passed_to_run_or_the_reverse_is_explained(
