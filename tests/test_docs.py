@@ -211,7 +211,7 @@ def test_python_blocks_are_valid_syntax():
     for page in PAGES:
         for language, code in FENCED.findall(page.read_text()):
             if language == "python":
-                ast.parse(code, relative(page))
+                assert ast.parse(code, relative(page)).body, f"empty block in {relative(page)}"
 
 
 # -- Running them ----------------------------------------------------------------------------------

@@ -12,13 +12,16 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
+from numpy.typing import NDArray
 
 from offbeat.algorithms.server import ALGORITHMS
+from offbeat.algorithms.server.contract import Server, Update
 from offbeat.algorithms.server.delay_adaptive import DelayAdaptive
 from offbeat.algorithms.server.method import (
     Buffer,
     DiscardStale,
     Method,
+    Rule,
     Schedule,
     StalenessWeight,
     StepSize,
@@ -40,6 +43,20 @@ STACKABLE_KEYS = {"task", "algorithm", "fleet", "stop", "evaluate", "record", "s
 STACKABLE_BUDGETS = {"steps", "seconds", "gradients"}
 STACKABLE_TASKS = ("logistic", "mlp", "quadratic")  # their memory does not grow with the batch
 STACKABLE_RULES = (Buffer, DelayAdaptive, DiscardStale, StalenessWeight)  # all are elementwise
+
+
+class StepSizePerParameter(Rule):
+    """``StepSize`` with one learning rate for each parameter of the stacked model."""
+
+    def __init__(self, rates: NDArray) -> None:
+        self.rates = rates
+
+    def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
+        return self.rates.astype(g.dtype, copy=False) * g
+
+    def rows(self, server: Server, g: NDArray, tau: NDArray) -> None:
+        """Transform the updates ``g [k, d]`` in place."""
+        g *= self.rates.astype(g.dtype, copy=False)
 
 
 def group_into_stacks(cells: Sequence[CellJob], processes: int) -> list[list[CellJob]]:
@@ -122,7 +139,7 @@ def run_stack(stack: Sequence[CellJob]) -> dict[str, bytes]:
         task = SideBySide({experiment.seed: experiment.task}, [experiment.seed] * len(stack))
         methods = [make_part(ALGORITHMS, job.table["algorithm"]) for job in stack]
         rates = [method.rules[-1].lr for method in methods]
-        methods[0].rules[-1].lr = np.repeat(rates, dim)
+        methods[0].rules[-1] = StepSizePerParameter(np.repeat(rates, dim))
         result = api.execute(replace(experiment, task=task, algorithm=methods[0]))
     except OffbeatError:
         return {}
