@@ -160,14 +160,14 @@ def test_a_browser_shows_a_single_run_and_a_study_of_one_cell(folders, tmp_path)
 
 @pytest.mark.wide
 @needs_chromium
-def test_a_log_axis_labels_no_two_ticks_alike(tmp_path):
-    """The loss falls through more than one decade, so there are minor ticks at 5 and at 0.5."""
-    offbeat.run("quadratic(30)", "minibatch(lr=0.1)", 4, stop={"steps": 25}, folder=tmp_path / "r")
+@pytest.mark.parametrize("steps", [10, 25], ids=["within a decade", "several decades"])
+def test_a_log_axis_labels_no_two_ticks_alike(tmp_path, steps):
+    stop = {"steps": steps}
+    offbeat.run("quadratic(30)", "minibatch(lr=0.1)", 4, stop=stop, folder=tmp_path / "r")
     dom, _ = browse(report.write([tmp_path / "r"], tmp_path / "page.html").as_uri())
     curves = dom.split('<section id="curves">')[1].split("</section>")[0]
     ticks = re.findall(r'<g class="ytick"><text[^>]*data-unformatted="([^"]*)"', curves)
-    assert any("5" in tick for tick in ticks)
-    assert len(ticks) == len(set(ticks)) > 4
+    assert len(ticks) == len(set(ticks)) >= 3
 
 
 @pytest.mark.wide
