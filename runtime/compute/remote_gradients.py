@@ -47,9 +47,8 @@ class RemoteWork(Work):
             for event in self.backend.collect(POLL_S):
                 if isinstance(event, JobFailed):
                     raise ComputeError(f"a node's gradient failed with\n{event.why}")
-                if isinstance(
-                    event, ProcessReady
-                ):  # the new process does not have the worker's jobs
+                # The new process does not have the worker's jobs.
+                if isinstance(event, ProcessReady):
                     for job in missing:
                         if job.worker == event.worker and job.payload is None:
                             self.backend.submit(job)

@@ -420,9 +420,8 @@ class GossipDriver(GossipLoop):
                     self._paused_at_s = self._clock_s()
                     return
                 previous_incarnations = incarnations
-            limit = (
-                self._highest_round_begun()
-            )  # a node that has begun a round needs the others in it
+            # A node that has begun a round needs the others in it.
+            limit = self._highest_round_begun()
 
     def _highest_round_begun(self) -> int:
         return 0 if self.experiment.asynchronous else max(s.report.reached for s in self._slots)

@@ -52,9 +52,8 @@ log = logging.getLogger("offbeat")
 
 MAX_NODES_ON_DEVICE = 2**12  # the mixing matrix is dense there
 MIN_BLOCK_ROUNDS = 4  # fewer are not worth a block
-BLOCK_SIZE = (
-    16 * SMALL_MESSAGE_SIZE
-)  # model entries in a block; four times as many if it keeps no messages
+# Model entries in a block; four times as many if it keeps no messages.
+BLOCK_SIZE = 16 * SMALL_MESSAGE_SIZE
 
 
 class SynchronousLoop(VirtualGossipLoop):
@@ -200,9 +199,8 @@ class SynchronousLoop(VirtualGossipLoop):
                 return True
         graph = self.network.round(k, present)
         self._send(graph)
-        ready = self._find_ready_times(
-            graph
-        )  # before computing, so its caches do not split a freed [n, d]
+        # Before computing, so its caches do not split a freed [n, d].
+        ready = self._find_ready_times(graph)
         before = None
         kept = {}
         if present is not None:  # an unavailable node's clock follows its neighbours'

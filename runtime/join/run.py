@@ -390,9 +390,8 @@ def _connect_to_server(
             f"bytes; at most {MAX_TEXT} can be sent"
         )
     like = np.broadcast_to(np.zeros((), flat.dtype), flat.dim)
-    forgets = isinstance(
-        flat, DistributedParameters
-    )  # it overwrites the received model with the result
+    # It overwrites the received model with the result.
+    forgets = isinstance(flat, DistributedParameters)
     digests = flat.local.digests
     return BackgroundClient(
         address, name, keys, like, text, flat.memory, forgets, compressor, digests

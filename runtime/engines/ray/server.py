@@ -46,9 +46,8 @@ MAX_BYTES_PER_CALL = 2**22  # model bytes per call, unless a single model is lar
 INLINE_BYTES = 100_000  # larger models go through Ray's object store
 START_S = 60.0  # timeout for actors to start
 START_EACH_S = 10.0  # added to that for each starting actor
-CONCURRENCY_GROUPS = {
-    "end": 1
-}  # a concurrency group, so that a busy actor can be told that the run is over
+# A concurrency group, so that a busy actor can be told that the run is over.
+CONCURRENCY_GROUPS = {"end": 1}
 MIN_WAIT_S = 1e-3  # Ray waits in whole milliseconds
 
 

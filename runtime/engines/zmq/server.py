@@ -99,9 +99,8 @@ class ZmqBackend(ComputeBackend):
             self.endpoint = self._route.open(
                 self._listener.endpoint, self._claim, options.suspect_after_s
             )
-            self._descriptor = (
-                self._listener.router.fileno()
-            )  # cached: it costs as much as a message
+            # Cached: it costs as much as a message.
+            self._descriptor = self._listener.router.fileno()
             # The authenticator's self-test causes one refused handshake, which is not reported.
             self._self_test_refusals = int(self._listener.authenticator is not None)
             now_s = time.monotonic()

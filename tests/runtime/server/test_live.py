@@ -352,9 +352,8 @@ def test_an_old_run_folder_without_the_moments_option_records_them(tmp_path):
 def test_a_zeromq_result_is_one_vector_if_moments_stay_on_the_worker(
     kept, vectors, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(
-        "offbeat.runtime.engines.zmq.transport.launcher.SLOW_IMPORTS", ()
-    )  # do not preload torch for other tests' sake
+    # Do not preload torch for other tests' sake.
+    monkeypatch.setattr("offbeat.runtime.engines.zmq.transport.launcher.SLOW_IMPORTS", ())
 
     class Seen(offbeat.Callback):
         def on_progress(self, status):

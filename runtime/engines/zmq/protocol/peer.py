@@ -311,9 +311,8 @@ class PeerProtocol(PacedSender[Neighbour]):
             return
         who = neighbour.name if neighbour else "an unknown sender"
         fields = {"member": neighbour and neighbour.name, "reason": error.name, "why": str(error)}
-        if (
-            neighbour is None or neighbour.offences % MAX_OFFENCES == 0
-        ):  # every heartbeat may repeat the error
+        # Every heartbeat may repeat the error.
+        if neighbour is None or neighbour.offences % MAX_OFFENCES == 0:
             self.notes.append(Note("rejected", f"{who}: {error.name}: {error}", fields))
         if neighbour is None:
             self.cuts.append((address, error.name))
@@ -370,9 +369,8 @@ class PeerProtocol(PacedSender[Neighbour]):
         neighbour.heard_s = now_s
         neighbour.excused = False
         neighbour.knows, neighbour.standing = True, max(neighbour.standing, RUNNING)
-        neighbour.counts = (
-            neighbour.counts or not self.begun
-        )  # it only sends to peers that it relies on
+        # It only sends to peers that it relies on.
+        neighbour.counts = neighbour.counts or not self.begun
         self._update_link(neighbour, now_s)
         neighbour.link.acknowledge(head.acknowledged, now_s)
         for delivered in neighbour.link.receive(head.sequence, message, now_s):
@@ -424,9 +422,8 @@ class PeerProtocol(PacedSender[Neighbour]):
             if process(session) != process(neighbour.rival):
                 neighbour.rival = session
                 neighbour.rival_s = now_s
-            elif (
-                neighbour.heard_s > neighbour.rival_s + self.liveness.down_after_s
-            ):  # the known one is alive
+            elif neighbour.heard_s > neighbour.rival_s + self.liveness.down_after_s:
+                # The known one is alive.
                 why = f"another process is connected as {neighbour.name}"
                 self.notes.append(Note("refused", f"{why}; a second one is refused", {"why": why}))
                 (encoded,) = split_message("refusal", messages.Refusal(session, why, -1.0))

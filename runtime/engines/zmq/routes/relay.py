@@ -160,7 +160,7 @@ class Relay:
             while queue and (why := self._listener.route(address, queue[0])) != "slow":
                 sender, number, kind, _ = frames = queue.popleft()
                 self._waiting[address] -= sockets.size(frames)
-                if why and kind not in (CLOSE, HERE, HELD):  # it is gone, which the other is told
+                if why and kind not in (CLOSE, HERE, HELD):  # tell the sender that it failed
                     self.switch.outbox.append((sender, [address, number, CLOSE, b""]))
             if not queue:
                 del self._queues[address], self._waiting[address]

@@ -7,11 +7,9 @@ from contextlib import suppress
 from offbeat.core.errors import ComputeError
 
 PROGRAM = "offbeat.runtime.engines.zmq.local"  # the supervisor that forks them
-SLOW_IMPORTS = (
-    "torch",
-    "sklearn",
-)  # imported once before forking, if this process has imported them
 LENGTH_BYTES = 8  # of the length that precedes the pickled objects
+# Imported once before forking, if this process has imported them.
+SLOW_IMPORTS = ("torch", "sklearn")
 END_S = 5.0  # for the processes to exit by themselves
 
 

@@ -189,17 +189,14 @@ class ConnectionLimiter:
     ) -> None:
         self._context = context
         self._max_unread = needs + EXTRA_BYTES  # unread bytes of one connection
-        self._max_total_unread = (
-            nodes * needs + 2 * EXTRA_BYTES
-        )  # of all connections, including closed ones
+        # The total includes closed connections.
+        self._max_total_unread = nodes * needs + 2 * EXTRA_BYTES
         self._rate = HEARTBEAT_BYTES / min(heartbeat_s, DEFAULT_HEARTBEAT_S)
         self._encryption_bytes = 33 if keyed else 0  # encryption overhead per frame, in bytes
         self._max_silent = max(16, min(MAX_SILENT, (raise_limit() - _count_open_files()) // 4))
         self._table: dict[tuple[zmq.Socket, int], Connection] = {}  # open connections
         self._inodes: set[int] = set()  # of the open connections
-        self._closed_with_data: dict[
-            Connection, None
-        ] = {}  # closed connections with unread messages
+        self._closed_with_data: dict[Connection, None] = {}  # their messages are still unread
         # The last connection on each descriptor that closed before a message was read from it.
         self._previous: dict[tuple[zmq.Socket, int], Connection] = {}
         self._by_address: dict[bytes, Connection] = {}
@@ -213,7 +210,6 @@ class ConnectionLimiter:
         self._drains = 0  # how often the receive queues were read to the end
         self._total_unread = 0  # unread bytes of all connections
         self._alert_until_s = 0.0  # poll more often until this time
-        self._alert_until_s = 0.0  # until when somebody is new
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="limiter", daemon=True)
@@ -293,14 +289,12 @@ class ConnectionLimiter:
         except zmq.ZMQError:
             return None
         with self._lock:
-            connection = self._register(
-                socket, number
-            )  # the polling thread may not have seen it yet
+            # The polling thread may not have seen it yet.
+            connection = self._register(socket, number)
             before = self._previous.get((socket, number))
             if before is not None and before.drains > self._drains:
-                return (
-                    connection or before
-                )  # the frame may be from the descriptor's previous connection
+                # The frame may be from the descriptor's previous connection.
+                return connection or before
             if connection is not None and not connection.address:
                 connection.address = address
                 self._by_address[address] = connection

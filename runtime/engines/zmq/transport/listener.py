@@ -104,7 +104,7 @@ class Listener:
                 limiter.drained()
                 return True
             frames = sockets.receive(router)
-            assert frames is not None  # the address is never alone
+            assert frames is not None  # more frames always follow the address
             nbytes = sockets.size(frames)
             protocol.bytes_in += nbytes
             connection = limiter.count_received(router, address, frames, nbytes)

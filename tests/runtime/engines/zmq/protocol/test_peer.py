@@ -316,9 +316,8 @@ def test_buffered_messages_are_discarded_with_their_link(heard):
     says(MAIL, n.link.acknowledged + 1)
     assert len(m.mail) == 1
     before = n.mine
-    says(
-        PeerHeartbeat(n.beats + 1, before, 0, False, RUNNING, True, 3)
-    )  # it does not hear this peer
+    # It does not hear this peer.
+    says(PeerHeartbeat(n.beats + 1, before, 0, False, RUNNING, True, 3))
     assert not n.up
     assert m.events == [("down", 0)]
     assert m.mail == []
