@@ -126,9 +126,8 @@ class ReplayLoop(GossipLoop):
         self._inputs = inputs
         self.nodes: dict[int, GossipNode] = {}
         self._dead: list[GossipNode] = []  # earlier incarnations
-        self._fed_after_death: dict[
-            int, int
-        ] = {}  # id of a dead node -> messages fed to it after its death
+        # The id of a dead node -> the number of messages fed to it after its death.
+        self._fed_after_death: dict[int, int] = {}
         self._sent: defaultdict[int, dict[Key, Send]] = defaultdict(dict)  # by receiver
         # By sender, its incarnation and receiver.
         self._serials: defaultdict[Key, Iterator[int]] = defaultdict(count)

@@ -23,7 +23,7 @@ def deploy_at(tmp_path, address):
 
 @pytest.mark.parametrize("zone", COMMANDS)
 def test_an_ipv6_zone_is_the_name_of_an_interface(tmp_path, zone):
-    with pytest.raises(ConfigError, match="an IPv6 zone names an interface"):
+    with pytest.raises(ConfigError, match="An IPv6 zone names an interface"):
         deploy_at(tmp_path, f"::1%{zone}")
 
 

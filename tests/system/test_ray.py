@@ -333,7 +333,8 @@ def test_an_exception_is_reported_with_its_traceback(tmp_path, caplog):
     result = run("pure", Borrowed(), task=task, clock="virtual")
     assert task.happened("raise") == 2
     (told,) = [r.getMessage() for r in caplog.records if r.levelname == "WARNING"]
-    assert "job 2 of worker 3 (shard 3, draw 2) failed and will be retried:" in told
+    assert "job 2 of worker 3 (shard 3, draw 2, model of step" in told
+    assert "failed and will be retried:" in told
     assert "ZeroDivisionError: division at (3, 2)" in told
     assert result.facts["failures"] in (1, 2)  # each job of the batch is retried alone
     same(result, run("pure", "virtual"))

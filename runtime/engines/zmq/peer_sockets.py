@@ -47,9 +47,7 @@ class PeerSockets(Listener):
         super().__init__(liveness, most_bytes, neighbours, folder, peers[me].name)
         self._peers = peers
         self._dealers: dict[tuple[int, bool], zmq.Socket] = {}  # by neighbour and "for heartbeats"
-        self._retry_at_s: dict[
-            int, float
-        ] = {}  # when to retry each neighbour that rejected the key
+        self._retry_at_s: dict[int, float] = {}  # for neighbours that rejected the key
         self._routes: dict[int, TransportRoute] = {}
         self._broken: set[int] = set()  # neighbours whose messages in flight may have been lost
 

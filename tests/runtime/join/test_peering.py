@@ -204,14 +204,14 @@ def test_absent_neighbours_time_out(tmp_path, caplog):
     ("change", "options", "said"),
     [
         ({"algorithm": "motef-vr"}, {}, "at 2 points on one sample, .*; use motef"),
-        ({"work": "gradient"}, {}, 'needs work = "own-loop'),
+        ({"work": "gradient"}, {}, 'needs a run with work = "own-loop'),
         ({"task": "external(7)"}, {}, r"float32\[29\], not float32\[7\]"),
         ({}, {"name": "n7"}, 'no node is called "n7"'),
         ({}, {"hosts": None}, "with hosts="),
         ({}, {"bf16": True}, "use the method's compressor"),
         ({}, {"bits": 8}, "use the method's compressor"),
         ({"algorithm": "diloco", "topology": None}, {}, "no peers; see offbeat serve"),
-        ({"algorithm": ["dsgd", "dsgt"]}, {}, "is a comparison of 2 runs"),
+        ({"algorithm": ["dsgd", "dsgt"]}, {}, "describes 2 runs"),
     ],
 )
 def test_runs_that_a_loop_cannot_join_are_refused(tmp_path, change, options, said):
@@ -229,7 +229,7 @@ def test_runs_that_a_loop_cannot_join_are_refused(tmp_path, change, options, sai
 def test_the_peer_command_refuses_a_run_of_loops(tmp_path):
     address, hosts = written(tmp_path, EXTERNAL, "dsgd(lr=1.0)")
     (experiment,) = read(Path(address))
-    with pytest.raises(offbeat.ConfigError, match="gossip needs no server"):
+    with pytest.raises(offbeat.ConfigError, match="Gossip needs no server"):
         PeerProcess(
             make_standalone(experiment),
             [PeerAddress(*s) for s in hosts.items()],

@@ -282,7 +282,7 @@ def test_another_model_is_refused_with_the_difference(tmp_path):
     turned = nn.Sequential(nn.Linear(4, 1), nn.BatchNorm1d(4), nn.Linear(3, 4))
     wider = little(5)
     with serving(f"external(file='{path}')", "diloco", "1 real") as (at, ended):
-        with pytest.raises(offbeat.ConfigError, match=r"<f4\[36\] here, .*<f4\[29\] there"):
+        with pytest.raises(offbeat.ConfigError, match=r"<f4\[36\], the server has .*<f4\[29\]"):
             fit(at, wider)
         said = r"0\.bias is \[1\] here, \[4\] there; 0\.weight is \[1, 4\] here, \[4, 3\] there"
         with pytest.raises(Refused, match=said):
@@ -295,7 +295,7 @@ def test_a_missing_server_times_out():
     net = little()
     began_s = time.monotonic()
     with pytest.raises(
-        ComputeError, match=r"no server at tcp://127\.0\.0\.1:1 for \d+ s; begin it with"
+        ComputeError, match=r"no server at tcp://127\.0\.0\.1:1 for \d+ s\. Start it with"
     ):
         fit("tcp://127.0.0.1:1", net, patience_s=0.3)
     assert time.monotonic() - began_s < 5
@@ -342,7 +342,7 @@ def test_steps_outside_a_run_are_refused():
     [
         (lambda net: sgd(little()), "no optimiser steps 0.weight, 0.bias, 1.weight, 1.bias..."),
         (lambda net: [sgd(net), sgd(little())], "steps 6 tensors that are not the model's"),
-        (lambda net: sgd(net.half()), "keep them in torch.float32"),
+        (lambda net: sgd(net.half()), "Keep them in torch.float32"),
         (lambda net: sgd(net.requires_grad_(False)), "no trainable parameters"),
         (lambda net: [sgd(net), net[0].double()][0], "several dtypes"),
     ],
@@ -364,7 +364,7 @@ def test_unsupported_models_are_refused(change, said):
         ("external(5)", "own-loop", "zmq(processes=2)", "processes = 2: only training loops"),
         ("quadratic(5)", "own-loop", "virtual", "own-loop: only training loops"),
         ("external(5)", "gradient", "virtual", "external: only training loops"),
-        ("external", "own-loop", "zmq", "give either dim, .*parameters.*, or a file"),
+        ("external", "own-loop", "zmq", "pass either dim, .*parameters.*, or a file"),
         ("external(file=no.safetensors)", "own-loop", "zmq", "no.safetensors: cannot be read"),
     ],
 )

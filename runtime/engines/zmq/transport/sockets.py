@@ -109,8 +109,10 @@ def _check_port(endpoint: str) -> None:
 def describe_unknown_host(endpoint: str) -> str:
     """Return an error text if the endpoint's host name cannot be resolved, else "".
 
-    >>> describe_unknown_host("tcp://127.0.0.1:5555"), unknown("ipc:///tmp/run"), unknown("tcp://node..7:5555")
-    ('', '', 'cannot resolve node..7')
+    >>> describe_unknown_host("tcp://127.0.0.1:5555"), describe_unknown_host("ipc:///tmp/run")
+    ('', '')
+    >>> describe_unknown_host("tcp://node..7:5555")
+    'cannot resolve node..7'
     """
     host = urlsplit(endpoint).hostname
     if not host:
