@@ -25,7 +25,7 @@ from offbeat.core import tensors
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.moments import replace_with_stamps
 from offbeat.runtime.compute.runner import Runner
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.workers.tasks import TorchTask, lm
 from offbeat.workers.tasks.lm import BYTES, SHAPES
 from offbeat.workers.tasks.torch import device as devices
@@ -56,12 +56,12 @@ def crossing(device: Any, repeats: int) -> dict[str, float]:
     for mb in (1, 10, 100):
         d = mb * 10**6 // 4
         plain = np.ones(d, np.float32)
-        locked = tensors.memory(d, torch.float32, device).fill_(1).numpy()
-        there = tensors.load(plain, device)
+        locked = tensors.allocate_host(d, torch.float32, device).fill_(1).numpy()
+        there = tensors.to_device(plain, device)
         ways: dict[str, Callable[[], object]] = {
-            "there, page-locked": lambda x=locked: tensors.load(x, device),  # type: ignore[misc]
+            "there, page-locked": lambda x=locked: tensors.to_device(x, device),  # type: ignore[misc]
             "there, numpy's": lambda x=plain: torch.from_numpy(x).to(device),  # type: ignore[misc]
-            "back, page-locked": lambda x=there: tensors.fetch(x),  # type: ignore[misc]
+            "back, page-locked": lambda x=there: tensors.to_numpy(x),  # type: ignore[misc]
             "back, numpy's": lambda x=there: x.cpu(),  # type: ignore[misc]
         }
         for name, way in ways.items():
@@ -109,7 +109,7 @@ def steps(device: Any, size: str, repeats: int) -> tuple[dict[str, float], dict[
         task, "async-local-sgd", offbeat.Fleet(workers=1, speeds="real"), work=text,
         engine="zmq", stop={"steps": jobs + 5}, evaluate={"steps": jobs + 5},
     )  # fmt: skip
-    at = column(result.trace, "time_s")
+    at = get_column(result.trace, "time_s")
     rates["served"] = STEPS * jobs / float(at[-1] - at[-1 - jobs])
     print(
         f"# {task.dim:,} parameters, {BATCH} x {LENGTH} bytes: {rates['bare']:.1f} local steps/s "
@@ -135,7 +135,7 @@ class Given:
 
     def update(self, task: Any, x: Any, *job: Any) -> tuple[Any, Any]:
         u = self._update.clone()
-        return np.zeros(1), u if tensors.is_tensor(x) else tensors.fetch(u)
+        return np.zeros(1), u if tensors.is_tensor(x) else tensors.to_numpy(u)
 
 
 def compressed(device: Any, d: int, repeats: int) -> tuple[dict[str, float], dict[str, bool]]:
@@ -147,7 +147,7 @@ def compressed(device: Any, d: int, repeats: int) -> tuple[dict[str, float], dic
         apart = True
 
         def load(self, x: Any) -> Any:
-            return x if tensors.is_tensor(x) else tensors.load(x, device)
+            return x if tensors.is_tensor(x) else tensors.to_device(x, device)
 
     found, faster = {}, {}
     for text in COMPRESSORS:
@@ -156,7 +156,7 @@ def compressed(device: Any, d: int, repeats: int) -> tuple[dict[str, float], dic
             work.work = Given(u)
             kept = work.keep(1, x[0])
             if place == "there":
-                kept[SENT] = tensors.load(kept[SENT], device)
+                kept[SENT] = tensors.to_device(kept[SENT], device)
             else:
                 work.there = lambda task: False
 

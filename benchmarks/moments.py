@@ -11,7 +11,7 @@ import numpy as np
 from common import arguments, finish, where
 
 import offbeat
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 
 D, JOBS = 10**8 // 8, 10
 
@@ -30,7 +30,7 @@ def job(travel: bool) -> tuple[float, float]:
         record={"moments": travel}, stop={"steps": JOBS}, evaluate={"steps": JOBS},
         callbacks=[counted := Counted()],
     )  # fmt: skip
-    return float(np.median(np.diff(column(result.trace, "time_s")))), counted.each / (8 * D)
+    return float(np.median(np.diff(get_column(result.trace, "time_s")))), counted.each / (8 * D)
 
 
 def main() -> None:

@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 import offbeat
 from offbeat.algorithms.server import pure
 from offbeat.core.registry import Spec
-from offbeat.core.tensors import keep_freed
+from offbeat.core.tensors import retain_freed_memory
 from offbeat.runtime.engines.ray.server import INLINE_BYTES, ActorSlot, RayBackend, ServerActor
 from offbeat.runtime.engines.ray.start import load, start
 from offbeat.runtime.experiment import engines as backends
@@ -142,7 +142,7 @@ def private(process: psutil.Process) -> float:
 def main() -> None:
     options = arguments(str(__doc__))
     repeats = 3 if options.quick else 5
-    keep_freed()
+    retain_freed_memory()
     print(f"# Ray engine, {where()}, Ray {load().__version__}")
     began_s = time.perf_counter()
     session = start()

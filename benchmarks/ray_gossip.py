@@ -24,7 +24,7 @@ from common import arguments, finish, where
 from ray_engine import Copy
 
 import offbeat
-from offbeat.core.tensors import keep_freed
+from offbeat.core.tensors import retain_freed_memory
 from offbeat.runtime.engines.ray.server import INLINE_BYTES
 from offbeat.runtime.engines.ray.start import load, start
 
@@ -36,7 +36,7 @@ class Bare:
     """A node that mixes its vector with those of its neighbours in every round."""
 
     def __init__(self, d: int) -> None:
-        keep_freed()
+        retain_freed_memory()
         self.begun = False
         self.x, self.round = np.ones(d, np.float32), 0
         self.heard: dict[int, list[Any]] = defaultdict(list)

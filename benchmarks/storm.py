@@ -49,7 +49,7 @@ import peering
 import offbeat
 from offbeat.runtime.api import api
 from offbeat.runtime.cli import status as status_command
-from offbeat.runtime.run.records import TRACE_COLUMNS, column, hashed, read_trace
+from offbeat.runtime.run.records import TRACE_COLUMNS, get_column, hash_prefix, read_trace
 
 JOB = TRACE_COLUMNS.index("job")
 JOB_S = 1.0  # emulated duration of a job
@@ -90,7 +90,7 @@ def unsound(trace: NDArray, state: Mapping[str, Any]) -> list[str]:
         state: The run's last checkpoint.
     """
     workers = state["loop"]["workers"]["state"]
-    numbers = (column(trace, name).astype(int).tolist() for name in ("worker", "job"))
+    numbers = (get_column(trace, name).astype(int).tolist() for name in ("worker", "job"))
     seen = Counter(zip(*numbers, strict=True))
     seen.update((job["worker"], job["number"]) for job in workers["jobs"])  # still outstanding
     assigned = Counter(
@@ -216,7 +216,7 @@ class Cluster(ABC):
                 of = self.endpoint(host), self.keys(host - 1), self.names[host - 1]
                 with (
                     suppress(offbeat.OffbeatError),
-                    status_command.asking(*of, self.names[host]) as ask,
+                    status_command.StatusClient(*of, self.names[host]) as ask,
                 ):
                     while not self._over.wait(LOOK_S):
                         for member, count in self.counts(ask()).items():
@@ -341,11 +341,11 @@ class Served(Cluster):
         """
         if host == 0 and self.said[0]:
             trace = self.out / "trace.jsonl"
-            state = api.checkpointed(self.out)
+            state = api.read_checkpoint(self.out)
             length = state["records"]["lengths"][trace.name]
             behind = trace.read_bytes()[length:].splitlines()
             lost = sum(line.startswith(b"[") for line in behind)
-            self.left.append((length, hashed(trace, length).hexdigest(), lost))
+            self.left.append((length, hash_prefix(trace, length).hexdigest(), lost))
             self.tell(saved_bytes=length, results_lost=lost)
             if (seen := self._steps[0] - state["step"]) > lost:
                 self.wrong.append(f"{seen} steps were seen behind a checkpoint, {lost} are told")
@@ -355,14 +355,14 @@ class Served(Cluster):
     def end(self) -> int:
         """End the run, and return the number of lasting updates."""
         self.stop_all([0])
-        return int(api.checkpointed(self.out)["records"]["flushed"])
+        return int(api.read_checkpoint(self.out)["records"]["flushed"])
 
     def judge(self) -> Iterator[str]:
         """Return the problems found in the run's records."""
-        trace, state = self.out / "trace.jsonl", api.checkpointed(self.out)
+        trace, state = self.out / "trace.jsonl", api.read_checkpoint(self.out)
         yield from unsound(read_trace(trace), state)
         for (length, digest, lost), path in zip(self.left, self.said[0][1:], strict=True):
-            if hashed(trace, length).hexdigest() != digest:
+            if hash_prefix(trace, length).hexdigest() != digest:
                 yield f"of the {length} bytes of the trace that were saved, not all are there"
             lines = [line for line in path.read_text().splitlines() if line.startswith("{")]
             for row in map(json.loads, lines):
@@ -455,7 +455,7 @@ class Peers(Cluster):
     def end(self) -> int:
         """End the run after some joint rounds, and return the number of jobs before those."""
         self.stop_all(self.asked)
-        states = [api.checkpointed(self.folder / name) for name in self.names]
+        states = [api.read_checkpoint(self.folder / name) for name in self.names]
         self.steps = max(state["step"] for state in states) + CALM
         self.write(self.steps)
         for host in self.asked:

@@ -27,7 +27,7 @@ import numpy as np
 import zmq
 from common import arguments, finish, where
 
-from offbeat.core.tensors import keep_freed
+from offbeat.core.tensors import retain_freed_memory
 from offbeat.runtime.compute.backend import ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import Runner
@@ -246,7 +246,7 @@ def main() -> None:
     given = arguments(str(__doc__).split("\n")[0], rounds={"type": int, "default": 3})
     quick, rounds = given.quick, 1 if given.quick else given.rounds
     print(where())
-    keep_freed()  # every run does this, so the hand-written loops do too
+    retain_freed_memory()  # every run does this, so the hand-written loops do too
     figures: dict[str, Any] = {}
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)

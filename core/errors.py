@@ -140,17 +140,17 @@ for public in (
     public.__module__ = "offbeat"
 
 
-def not_finite(what: str, when: str) -> Diverged:
+def make_divergence_error(what: str, when: str) -> Diverged:
     """Return the error for a quantity that is not finite; ``when`` is such as "at step 5"."""
     return Diverged(f"{what} is not finite {when}; use a smaller learning rate")
 
 
-def passes(error: BaseException | None) -> bool:
+def is_transient(error: BaseException | None) -> bool:
     """Return whether ``error`` was caused by too many open files, so that a retry may succeed.
 
-    >>> passes(OSError(24, "Too many open files"))
+    >>> is_transient(OSError(24, "Too many open files"))
     True
-    >>> passes(OSError(28, "No space left on device"))
+    >>> is_transient(OSError(28, "No space left on device"))
     False
     """
     while error is not None:
@@ -160,7 +160,7 @@ def passes(error: BaseException | None) -> bool:
     return False
 
 
-def extra(module: str, name: str, purpose: str) -> Any:
+def import_optional(module: str, name: str, purpose: str) -> Any:
     """Import a module of an optional dependency.
 
     Args:
@@ -171,7 +171,7 @@ def extra(module: str, name: str, purpose: str) -> Any:
     Raises:
         ConfigError: It is not installed. The message has the command that installs it.
 
-    >>> extra("no_such.thing", "ray", "the engine ray")  # doctest: +ELLIPSIS
+    >>> import_optional("no_such.thing", "ray", "the engine ray")  # doctest: +ELLIPSIS
     Traceback (most recent call last):
     ...
     offbeat.ConfigError: the engine ray needs no_such, which is not installed: pip install ...
@@ -185,23 +185,25 @@ def extra(module: str, name: str, purpose: str) -> Any:
         ) from None
 
 
-RUN = "own_"  # prefix of the module name under which a user's file is run
-FOREIGN = ContextVar("code_forbidden", default=False)  # set while untrusted settings are built
+USER_MODULE_PREFIX = "own_"  # prefix of the module name under which a user's file is run
+CODE_FORBIDDEN = ContextVar(
+    "code_forbidden", default=False
+)  # set while untrusted settings are built
 
 
 @contextmanager
 def forbid_code() -> Iterator[None]:
     """Within the block, building a part that names a Python file raises CodeForbidden."""
-    token = FOREIGN.set(True)
+    token = CODE_FORBIDDEN.set(True)
     try:
         yield
     finally:
-        FOREIGN.reset(token)
+        CODE_FORBIDDEN.reset(token)
 
 
 def check_code(path: Path) -> None:
     """Raise ConfigError if the Python file ``path`` is missing, or running code is forbidden."""
-    if FOREIGN.get():
+    if CODE_FORBIDDEN.get():
         raise CodeForbidden(
             f"{path} is a Python file, and settings from another machine or a stored run may "
             "not run code here"
@@ -210,7 +212,7 @@ def check_code(path: Path) -> None:
         raise ConfigError(f"there is no file {path}")
 
 
-def defined(path: Path, name: str) -> Any:
+def load_from_file(path: Path, name: str) -> Any:
     """Run the Python file ``path`` and return its function or class ``name``.
 
     Raises:
@@ -219,7 +221,7 @@ def defined(path: Path, name: str) -> Any:
     """
     check_code(path)
     folder = get_folder(path.resolve().parent)
-    module_name = f"{RUN}{path.stem}_{zlib.crc32(bytes(path.resolve())):x}"
+    module_name = f"{USER_MODULE_PREFIX}{path.stem}_{zlib.crc32(bytes(path.resolve())):x}"
     spec = spec_from_file_location(module_name, path)
     assert spec is not None
     assert spec.loader is not None
@@ -232,16 +234,16 @@ def defined(path: Path, name: str) -> Any:
         raise ConfigError(f"{path} fails: {type(error).__name__}: {error}") from error
     if not callable(definition := getattr(module, name, None)):
         callables = [key for key, value in vars(module).items() if callable(value)]
-        raise ConfigError(f"{path} has no {name}{nearest(name, callables)}")
+        raise ConfigError(f"{path} has no {name}{suggest_name(name, callables)}")
     return definition
 
 
-def nearest(name: str, known: Iterable[str]) -> str:
+def suggest_name(name: str, known: Iterable[str]) -> str:
     """Return the end of an error message: the closest known name, or else all known names.
 
-    >>> nearest("shufled", ["pure", "shuffled"])
+    >>> suggest_name("shufled", ["pure", "shuffled"])
     '; did you mean "shuffled"?'
-    >>> nearest("zzz", ["pure", "shuffled"])
+    >>> suggest_name("zzz", ["pure", "shuffled"])
     '; known: pure, shuffled'
     """
     names = sorted(known)
@@ -249,7 +251,9 @@ def nearest(name: str, known: Iterable[str]) -> str:
     return f'; did you mean "{close[0]}"?' if close else f"; known: {', '.join(names)}"
 
 
-def explain(error: "ValidationError", where: str, known: Mapping[str, object]) -> str:
+def format_validation_error(
+    error: "ValidationError", where: str, known: Mapping[str, object]
+) -> str:
     """Turn a pydantic error into one message that names each invalid option and its problem.
 
     Args:
@@ -268,7 +272,7 @@ def explain(error: "ValidationError", where: str, known: Mapping[str, object]) -
         given = item["input"]
         reason = item.get("ctx", {}).get("error")
         if kind in ("unexpected_keyword_argument", "extra_forbidden"):
-            text = f'unknown key "{option}"{nearest(option, known)}'
+            text = f'unknown key "{option}"{suggest_name(option, known)}'
         elif kind in ("missing_argument", "missing", "missing_keyword_only_argument"):
             text = f'"{option}" is missing'
         elif kind in ("unexpected_positional_argument", "multiple_argument_values"):

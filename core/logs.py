@@ -15,10 +15,12 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
-from offbeat.core.errors import ConfigError, OffbeatError, nearest
+from offbeat.core.errors import ConfigError, OffbeatError, suggest_name
 
-FORM = "OFFBEAT_LOG"  # environment variable that passes the log format on to child processes
-FORMS = ("text", "json")
+FORMAT_VARIABLE = (
+    "OFFBEAT_LOG"  # environment variable that passes the log format on to child processes
+)
+LOG_FORMATS = ("text", "json")
 EVENTS = {  # name -> "meaning; fields"
     "listens": "a server or peer accepts connections; endpoint",
     "metrics": "the metrics endpoint is open; endpoint",
@@ -45,8 +47,8 @@ EVENTS = {  # name -> "meaning; fields"
     "ended": "the process finished; reason",
     "failed": "the process exits with an error; exit_code",
 }
-FIRST_S = 1.0  # a wait is first logged after this long,
-REMIND_S = 30.0  # and then at this interval
+FIRST_REMINDER_S = 1.0  # a wait is first logged after this long,
+REMINDER_INTERVAL_S = 30.0  # and then at this interval
 # Events that other processes can trigger at any rate, and the least time between two of a kind.
 RATE_LIMITED_EVENTS = {"refused", "rejected", "cut", "key_refused", "raised"}
 RATE_LIMIT_S = 1.0
@@ -54,12 +56,12 @@ log = logging.getLogger("offbeat.net")
 _identity: dict[str, str | int | None] = {"run": None, "node": None, "incarnation": None}
 
 
-def at_terminal() -> bool:
+def is_terminal() -> bool:
     """Return whether standard output is a terminal. A daemon may have none at all."""
     return sys.stdout is not None and sys.stdout.isatty()
 
 
-class Note(NamedTuple):
+class LogEvent(NamedTuple):
     """An event to be logged, as returned by protocol code that does no I/O itself."""
 
     event: str
@@ -68,13 +70,13 @@ class Note(NamedTuple):
     level: int = logging.INFO
 
 
-def tell(event: str, text: str, level: int = logging.INFO, **fields: Any) -> None:
+def log_event(event: str, text: str, level: int = logging.INFO, **fields: Any) -> None:
     """Log ``event``, one of ``EVENTS``, with the message ``text`` and its JSON ``fields``."""
     assert event in EVENTS, event
     log.log(level, "%s", text, extra={"event": event, "fields": fields})
 
 
-class Seldom:
+class RateLimitedLogger:
     """Logs the events of ``OFTEN`` at most once per second for each event and reason.
 
     The first is logged at once, and the next message says how many were suppressed. Other events
@@ -84,17 +86,17 @@ class Seldom:
 
     def __init__(self) -> None:
         # (event, reason) -> when it may be logged again, how many were suppressed, the latest.
-        self._suppressed: dict[tuple[str, object], tuple[float, int, Note]] = {}
+        self._suppressed: dict[tuple[str, object], tuple[float, int, LogEvent]] = {}
 
     def tell(self, event: str, text: str, level: int = logging.INFO, **fields: Any) -> None:
         """Log an event now, or count it if one of its kind was logged within the last second."""
         if event not in RATE_LIMITED_EVENTS:
-            tell(event, text, level, **fields)
+            log_event(event, text, level, **fields)
             return
         kind = (event, fields.get("reason"))
         now_s = time.monotonic()
         next_s, missed, _ = self._suppressed.get(kind, (now_s, 0, None))
-        note = Note(event, text, fields, level)
+        note = LogEvent(event, text, fields, level)
         if now_s < next_s:
             self._suppressed[kind] = next_s, missed + 1, note
             return
@@ -102,7 +104,7 @@ class Seldom:
         if missed:
             text = f"{text} (and {missed} more like it)"
             fields = {**fields, "more": missed}
-        tell(event, text, level, **fields)
+        log_event(event, text, level, **fields)
 
     def remind(self) -> None:
         """Log the suppressed events whose interval has passed. Call this regularly."""
@@ -124,7 +126,9 @@ class Reminder:
         every_s: Seconds between later ones.
     """
 
-    def __init__(self, first_s: float = FIRST_S, every_s: float = REMIND_S) -> None:
+    def __init__(
+        self, first_s: float = FIRST_REMINDER_S, every_s: float = REMINDER_INTERVAL_S
+    ) -> None:
         self._next_s = time.monotonic() + first_s
         self._every_s = every_s
 
@@ -136,7 +140,7 @@ class Reminder:
         return True
 
 
-def identify(**who: str | int | None) -> None:
+def set_log_identity(**who: str | int | None) -> None:
     """Set the ``run``, ``node`` or ``incarnation`` that this process's JSON records carry."""
     assert who.keys() <= _identity.keys()
     _identity.update(who)
@@ -160,20 +164,20 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(row)
 
 
-def as_json() -> None:
+def enable_json_logs() -> None:
     """Log as JSON on standard error from now on."""
     handler = logging.StreamHandler()
     handler.setFormatter(JsonFormatter())
     logging.basicConfig(level="WARNING", handlers=[handler], force=True)
 
 
-def in_json() -> bool:
+def wants_json_logs() -> bool:
     """Return whether the parent process asked for JSON logs through the environment."""
-    return os.environ.get(FORM) == "json"
+    return os.environ.get(FORMAT_VARIABLE) == "json"
 
 
 @contextmanager
-def telling(log_format: str) -> Iterator[None]:
+def log_events(log_format: str) -> Iterator[None]:
     """Within the block, log events as "text" or "json".
 
     Raises:
@@ -181,28 +185,30 @@ def telling(log_format: str) -> Iterator[None]:
         SystemExit: With JSON, in place of an ``OffbeatError``, which is logged as the event
             "failed".
     """
-    if log_format not in FORMS:
-        raise ConfigError(f'--log: unknown format "{log_format}"{nearest(log_format, FORMS)}')
+    if log_format not in LOG_FORMATS:
+        raise ConfigError(
+            f'--log: unknown format "{log_format}"{suggest_name(log_format, LOG_FORMATS)}'
+        )
     package = logging.getLogger("offbeat")
     root = logging.getLogger()
     level = package.level
     handlers = root.handlers[:]
-    inherited = os.environ.get(FORM)
+    inherited = os.environ.get(FORMAT_VARIABLE)
     package.setLevel("INFO")
     try:
         if log_format == "json":
             root.handlers.clear()  # else they would be closed
-            as_json()
-            os.environ[FORM] = log_format
+            enable_json_logs()
+            os.environ[FORMAT_VARIABLE] = log_format
         yield
     except OffbeatError as error:
         if log_format == "text":
             raise
-        tell("failed", str(error), logging.ERROR, exit_code=error.exit_code)
+        log_event("failed", str(error), logging.ERROR, exit_code=error.exit_code)
         raise SystemExit(error.exit_code) from None
     finally:
         package.setLevel(level)
         root.handlers[:] = handlers
-        os.environ.pop(FORM, None)
+        os.environ.pop(FORMAT_VARIABLE, None)
         if inherited is not None:
-            os.environ[FORM] = inherited
+            os.environ[FORMAT_VARIABLE] = inherited

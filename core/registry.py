@@ -23,7 +23,7 @@ import pydantic
 import pydantic.dataclasses
 from pydantic import ConfigDict, Field, ValidationError
 
-from offbeat.core.errors import ConfigError, defined, explain, nearest
+from offbeat.core.errors import ConfigError, format_validation_error, load_from_file, suggest_name
 from offbeat.core.limits import check_nesting
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -35,15 +35,17 @@ AtLeastOne = Annotated[float, Field(ge=1, allow_inf_nan=False)]
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 Count = Annotated[int, Field(ge=1)]
 Natural = Annotated[int, Field(ge=0)]
-MOST_SEEDS = 2**32
-Seed = Annotated[int, Field(ge=0, lt=MOST_SEEDS)]
+SEED_LIMIT = 2**32
+Seed = Annotated[int, Field(ge=0, lt=SEED_LIMIT)]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Share = Annotated[float, Field(gt=0, le=1)]
 
-MADE_BY_HAND = "python:"  # in a stored experiment, marks an object that was built in Python
+PYTHON_OBJECT_PREFIX = "python:"  # in a stored experiment, marks an object that was built in Python
 FILE = r"(?:[^()'\"=,:]|\([^()'\"=,:]*\))+\.py"  # a path in a spec string; brackets must balance
-OWN = re.compile(rf"({FILE}):([A-Za-z_]\w*)")  # "mine.py:Name" inside a spec string
-OWN_ALONE = re.compile(r"([^:]+\.py):([A-Za-z_]\w*)")  # the same as a whole name, with any path
+FILE_REFERENCE = re.compile(rf"({FILE}):([A-Za-z_]\w*)")  # "mine.py:Name" inside a spec string
+WHOLE_FILE_REFERENCE = re.compile(
+    r"([^:]+\.py):([A-Za-z_]\w*)"
+)  # the same as a whole name, with any path
 
 
 @dataclass(frozen=True)
@@ -87,7 +89,7 @@ class Reads:
         return folder
 
 
-Change = Callable[[str, Reads], str]  # rewrites the value of a file option
+PathRewriter = Callable[[str, Reads], str]  # rewrites the value of a file option
 File = Annotated[str, Reads()]
 
 
@@ -127,10 +129,10 @@ class Spec:
         return f"{self.name}({inner})" if inner else self.name
 
 
-def told_apart(specs: Sequence[Spec]) -> list[str]:
+def label_specs(specs: Sequence[Spec]) -> list[str]:
     """Return a label for each spec: its name, and the options that differ under that name.
 
-    >>> told_apart([Spec("ring", {"n": 4}), Spec("ring", {"n": 8}), Spec("star", {"n": 8})])
+    >>> label_specs([Spec("ring", {"n": 4}), Spec("ring", {"n": 8}), Spec("star", {"n": 8})])
     ['ring n=4', 'ring n=8', 'star']
     """
     labels = []
@@ -150,19 +152,19 @@ def _is_plain(value: object) -> bool:
     return value is None or isinstance(value, bool | int | float | str)
 
 
-def plain(value: Any) -> Any:
+def to_plain(value: Any) -> Any:
     """Convert paths, ranges, arrays and NumPy scalars in ``value`` to strings, lists and numbers.
 
     >>> from pathlib import Path
-    >>> plain({"lr": np.float64(0.5), "speeds": np.arange(3), "path": Path("a/b")})
+    >>> to_plain({"lr": np.float64(0.5), "speeds": np.arange(3), "path": Path("a/b")})
     {'lr': 0.5, 'speeds': [0, 1, 2], 'path': 'a/b'}
     """
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     if isinstance(value, Mapping):
-        return {key: plain(one) for key, one in value.items()}
+        return {key: to_plain(one) for key, one in value.items()}
     if type(value) in (list, tuple, range):
-        return [plain(one) for one in value]
+        return [to_plain(one) for one in value]
     return value.tolist() if hasattr(value, "tolist") else value  # NumPy, torch, pandas
 
 
@@ -191,7 +193,7 @@ class _ArgumentConverter:
         return (
             value
             if key in self._unconverted and not isinstance(value, np.generic)
-            else plain(value)
+            else to_plain(value)
         )
 
 
@@ -207,7 +209,7 @@ def _wrap_validation_errors(
         try:
             return call(*args, **kwargs)
         except ValidationError as error:
-            raise ConfigError(explain(error, where, known)) from None
+            raise ConfigError(format_validation_error(error, where, known)) from None
 
     return explained  # type: ignore[return-value]
 
@@ -325,8 +327,10 @@ class Registry:
 
     def __getitem__(self, name: str) -> Callable[..., Any]:
         name = self._find_registered_name(name)
-        if name not in self._factories and (in_file := OWN_ALONE.fullmatch(name)):
-            return self._wrap_factory(name, defined(Path(in_file[1]).expanduser(), in_file[2]))
+        if name not in self._factories and (in_file := WHOLE_FILE_REFERENCE.fullmatch(name)):
+            return self._wrap_factory(
+                name, load_from_file(Path(in_file[1]).expanduser(), in_file[2])
+            )
         if name not in self._factories and (point := self._installed.get(name)):
             try:
                 factory = point.load()
@@ -339,7 +343,7 @@ class Registry:
             self._factories.setdefault(name, self._wrap_factory(name, factory))
         if name not in self._factories:
             usual = self._suggestions.get(name.lower().replace("_", "-"))
-            hint = f'; did you mean "{usual}"?' if usual else nearest(name, self)
+            hint = f'; did you mean "{usual}"?' if usual else suggest_name(name, self)
             raise ConfigError(f'unknown {self.kind} "{name}"{hint}')
         return self._factories[name]
 
@@ -372,7 +376,7 @@ class Registry:
         options = dict(table)
         if not isinstance(name := options.pop("name", None), str):
             raise ConfigError(f'the {self.kind} table needs name = "..."; known: {", ".join(self)}')
-        if name.startswith(MADE_BY_HAND):
+        if name.startswith(PYTHON_OBJECT_PREFIX):
             raise ConfigError(
                 f'the {self.kind} "{name}" was built in Python and could not be stored in a '
                 f"file; pass it again, as in offbeat.resume(folder, {self.kind}=...)"
@@ -388,7 +392,7 @@ class Registry:
         fill = {k: v for k, v in extra.items() if k in parameters and k not in taken}
         return factory(*args, **kwargs, **fill)
 
-    def rewritten(self, given: Any, change: Change) -> Any:
+    def rewritten(self, given: Any, change: PathRewriter) -> Any:
         """Return a spec string or table with ``change`` applied to each of its file options.
 
         Anything else, and a malformed spec, is returned unchanged; building it reports the error.
@@ -438,7 +442,7 @@ def _find_marker(annotation: object) -> Reads | Holds | None:
     return next((one for one in inner if isinstance(one, Reads | Holds)), None)
 
 
-def _change_paths(value: object, mark: Reads | Holds, change: Change) -> object:
+def _change_paths(value: object, mark: Reads | Holds, change: PathRewriter) -> object:
     if isinstance(value, list):
         return [_change_paths(one, mark, change) for one in value]
     if isinstance(mark, Holds):

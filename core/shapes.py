@@ -10,10 +10,10 @@ from msgspec import Meta
 from offbeat.core.errors import BadHeader
 
 FILE = "shapes.json"  # in a run folder
-MOST_RANK = 16
+MAX_RANK = 16
 MAX_SHOWN = 4  # differences in an error message
 Size = Annotated[int, Meta(ge=0, lt=2**53)]
-Shape = Annotated[tuple[Size, ...], Meta(max_length=MOST_RANK)]
+Shape = Annotated[tuple[Size, ...], Meta(max_length=MAX_RANK)]
 Shapes = list[tuple[str, Shape]]
 _decoder = msgspec.json.Decoder(Shapes)
 # what torch.compile and DataParallel add to names
@@ -21,16 +21,16 @@ COMPILED = "_orig_mod."
 PARALLEL = "module."
 
 
-def write(shapes: Iterable[tuple[str, Iterable[int]]]) -> str:
+def encode_shapes(shapes: Iterable[tuple[str, Iterable[int]]]) -> str:
     """Encode ``(name, shape)`` pairs as JSON.
 
-    >>> read(write([("weight", (3, 2)), ("scale", ())]))
+    >>> decode_shapes(encode_shapes([("weight", (3, 2)), ("scale", ())]))
     [('weight', (3, 2)), ('scale', ())]
     """
     return msgspec.json.encode([(name, tuple(shape)) for name, shape in shapes]).decode()
 
 
-def read(text: str, dim: int | None = None) -> Shapes:
+def decode_shapes(text: str, dim: int | None = None) -> Shapes:
     """Decode ``(name, shape)`` pairs. An empty string gives an empty list.
 
     Args:
@@ -52,10 +52,10 @@ def read(text: str, dim: int | None = None) -> Shapes:
     return shapes
 
 
-def stripped(names: Sequence[str]) -> dict[str, str]:
+def strip_wrapper_prefixes(names: Sequence[str]) -> dict[str, str]:
     """Map each name to itself without the prefixes of ``torch.compile`` and ``DataParallel``.
 
-    >>> stripped(["module.a._orig_mod.b"]), stripped(["module.a", "b"])
+    >>> strip_wrapper_prefixes(["module.a._orig_mod.b"]), stripped(["module.a", "b"])
     ({'module.a._orig_mod.b': 'a.b'}, {'module.a': 'module.a', 'b': 'b'})
     """
     names_of = {name: name.replace(COMPILED, "") for name in names}
@@ -64,20 +64,20 @@ def stripped(names: Sequence[str]) -> dict[str, str]:
     return names_of
 
 
-def bare(shapes: Shapes) -> Shapes:
+def unwrap_shapes(shapes: Shapes) -> Shapes:
     """Return ``shapes`` with wrapper prefixes removed from the names."""
-    called = stripped([name for name, _ in shapes])
+    called = strip_wrapper_prefixes([name for name, _ in shapes])
     return [(called[name], shape) for name, shape in shapes]
 
 
-def difference(here: Shapes, there: Shapes) -> str:
+def describe_difference(here: Shapes, there: Shapes) -> str:
     """Describe how the parameters of two models differ; "" if they do not.
 
-    >>> difference([("a", (3,)), ("b", (2,))], [("a", (4,)), ("c", ())])
+    >>> describe_difference([("a", (3,)), ("b", (2,))], [("a", (4,)), ("c", ())])
     'a is [3] here, [4] there; b [2] is only here; c [] is only there'
     """
-    mine = dict(bare(here))
-    theirs = dict(bare(there))
+    mine = dict(unwrap_shapes(here))
+    theirs = dict(unwrap_shapes(there))
     lines = [
         f"{name} is {list(shape)} here, {list(theirs[name])} there"
         for name, shape in mine.items()
@@ -89,7 +89,7 @@ def difference(here: Shapes, there: Shapes) -> str:
     return "; ".join(lines[:MAX_SHOWN]) + rest
 
 
-def unlike(text: str, known: str, dim: int) -> str:
+def find_mismatch(text: str, known: str, dim: int) -> str:
     """Return why a worker's model does not match the run's, or "" if it does.
 
     Args:
@@ -98,10 +98,10 @@ def unlike(text: str, known: str, dim: int) -> str:
         dim: The run's number of parameters.
     """
     try:
-        theirs = read(text, dim)
+        theirs = decode_shapes(text, dim)
     except BadHeader as error:
         return str(error)
-    ours = read(known)
-    if ours and bare(theirs) != bare(ours):
-        return f"its model differs from the run's: {difference(theirs, ours)}"
+    ours = decode_shapes(known)
+    if ours and unwrap_shapes(theirs) != unwrap_shapes(ours):
+        return f"its model differs from the run's: {describe_difference(theirs, ours)}"
     return ""

@@ -18,12 +18,12 @@ import safetensors.numpy as safetensors
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, StorageError
-from offbeat.core.tensors import fetch, is_tensor
+from offbeat.core.tensors import is_tensor, to_numpy
 
 log = logging.getLogger("offbeat")
 
 LEAVES = (bool, int, float, str, type(None), np.ndarray)
-MARK = "\0array"  # key of an array's placeholder in JSON; no attribute can have this name
+ARRAY_KEY = "\0array"  # key of an array's placeholder in JSON; no attribute can have this name
 Tree = Any  # nested lists and dictionaries of LEAVES, whose structure depends on the object
 
 
@@ -39,7 +39,7 @@ class Stateful:
 
     def state(self) -> dict[str, Tree]:
         """Return the object's state as a tree."""
-        return {name: dump(getattr(self, name)) for name in self._list_state()}
+        return {name: dump_state(getattr(self, name)) for name in self._list_state()}
 
     def restore(self, state: Mapping[str, Tree]) -> Any:
         """Load what ``state`` returned; raises StorageError if its keys are not this class's."""
@@ -47,7 +47,7 @@ class Stateful:
         known = state if self._HAS_USER_FIELDS else declared
         check_keys(type(self).__name__, state, self._list_state(), known)
         for name, tree in state.items():
-            setattr(self, name, load(getattr(self, name, None), tree))
+            setattr(self, name, load_state(getattr(self, name, None), tree))
 
     def _list_state(self) -> Sequence[str]:
         return self._STATE or [name for name in vars(self) if not name.startswith("_")]
@@ -115,7 +115,7 @@ def _check_fields(target: object, stored: Collection[str]) -> None:
         )
 
 
-def dump(value: object, where: str = "the algorithm") -> Tree:
+def dump_state(value: object, where: str = "the algorithm") -> Tree:
     """Return ``value`` as a state tree. ``where`` names it in error messages.
 
     Raises:
@@ -126,15 +126,19 @@ def dump(value: object, where: str = "the algorithm") -> Tree:
     if isinstance(value, LEAVES):
         return value
     if is_tensor(value):
-        return fetch(value)
+        return to_numpy(value)
     if isinstance(value, bytes):
         return {"bytes": np.frombuffer(value, np.uint8)}
     if isinstance(value, tuple):
-        return {"tuple": [dump(item, where) for item in value]}
+        return {"tuple": [dump_state(item, where) for item in value]}
     if isinstance(value, list):
-        return [dump(item, where) for item in value]
+        return [dump_state(item, where) for item in value]
     if isinstance(value, dict):
-        return {"dict": [[dump(key, where), dump(item, where)] for key, item in value.items()]}
+        return {
+            "dict": [
+                [dump_state(key, where), dump_state(item, where)] for key, item in value.items()
+            ]
+        }
     if isinstance(value, Stateful):
         return {"state": value.state()}
     if not hasattr(value, "__dict__"):
@@ -142,20 +146,22 @@ def dump(value: object, where: str = "the algorithm") -> Tree:
             f"{where} holds a {type(value).__name__}, which cannot be written to a checkpoint; "
             "keep state in numbers, text, arrays, lists and dictionaries"
         )
-    return {"fields": {k: dump(v, f"{where}.{k}") for k, v in vars(value).items() if k != "spec"}}
+    return {
+        "fields": {k: dump_state(v, f"{where}.{k}") for k, v in vars(value).items() if k != "spec"}
+    }
 
 
-def digest(value: object) -> str:
+def hash_state(value: object) -> str:
     """Return a short hash of the state of ``value``; raises ConfigError if it cannot be stored."""
-    return hash_tree(dump(value))
+    return hash_tree(dump_state(value))
 
 
 def hash_tree(tree: Tree) -> str:
     """Return the digest of what ``dump`` returned."""
-    return hashlib.blake2b(dumps({"tree": tree}), digest_size=8).hexdigest()
+    return hashlib.blake2b(serialize_tree({"tree": tree}), digest_size=8).hexdigest()
 
 
-def load(target: Any, tree: Tree, where: str = "the algorithm", strict: bool = True) -> Any:
+def load_state(target: Any, tree: Tree, where: str = "the algorithm", strict: bool = True) -> Any:
     """Return the value that ``tree`` stores. Objects are filled in place; other values are new.
 
     Args:
@@ -171,7 +177,7 @@ def load(target: Any, tree: Tree, where: str = "the algorithm", strict: bool = T
     if isinstance(tree, list):
         olds = target if isinstance(target, list) else []
         pairs = zip_longest(olds[: len(tree)], tree)
-        return [load(old, item, where, strict) for old, item in pairs]
+        return [load_state(old, item, where, strict) for old, item in pairs]
     if not isinstance(tree, dict):
         return tree
     ((kind, inner),) = tree.items()
@@ -180,9 +186,9 @@ def load(target: Any, tree: Tree, where: str = "the algorithm", strict: bool = T
     if kind == "bytes":
         return inner.tobytes()
     if kind == "tuple":
-        return tuple(load(None, item, where) for item in inner)
+        return tuple(load_state(None, item, where) for item in inner)
     if kind == "dict":
-        return {load(None, key, where): load(None, item, where) for key, item in inner}
+        return {load_state(None, key, where): load_state(None, item, where) for key, item in inner}
     if target is None:
         raise ConfigError(
             f"{where} holds an object that was created during the run, which a resumed run "
@@ -194,11 +200,11 @@ def load(target: Any, tree: Tree, where: str = "the algorithm", strict: bool = T
     if strict:
         _check_fields(target, inner)
     for key, item in inner.items():
-        setattr(target, key, load(getattr(target, key, None), item, f"{where}.{key}", strict))
+        setattr(target, key, load_state(getattr(target, key, None), item, f"{where}.{key}", strict))
     return target
 
 
-def split(tree: Tree, arrays: dict[str, NDArray]) -> Tree:
+def extract_arrays(tree: Tree, arrays: dict[str, NDArray]) -> Tree:
     """Move the arrays of ``tree`` into ``arrays``, and return the tree with placeholders."""
     places: dict[int, str] = {}  # id -> key, so that a model shared by several jobs is stored once
 
@@ -207,7 +213,7 @@ def split(tree: Tree, arrays: dict[str, NDArray]) -> Tree:
             if id(tree) not in places:
                 key = places[id(tree)] = f"{len(arrays):06d}"
                 arrays[key] = np.asarray(tree, order="C")
-            return {MARK: places[id(tree)]}
+            return {ARRAY_KEY: places[id(tree)]}
         if isinstance(tree, dict):
             return {key: strip(item) for key, item in tree.items()}
         if isinstance(tree, list | tuple):
@@ -217,27 +223,27 @@ def split(tree: Tree, arrays: dict[str, NDArray]) -> Tree:
     return strip(tree)
 
 
-def fill(tree: Tree, arrays: dict[str, NDArray]) -> Tree:
+def insert_arrays(tree: Tree, arrays: dict[str, NDArray]) -> Tree:
     """Return ``tree`` with each placeholder replaced by its array from ``arrays``."""
     if isinstance(tree, dict):
-        if tree.keys() == {MARK}:
-            return arrays[tree[MARK]]
-        return {key: fill(item, arrays) for key, item in tree.items()}
+        if tree.keys() == {ARRAY_KEY}:
+            return arrays[tree[ARRAY_KEY]]
+        return {key: insert_arrays(item, arrays) for key, item in tree.items()}
     if isinstance(tree, list):
-        return [fill(item, arrays) for item in tree]
+        return [insert_arrays(item, arrays) for item in tree]
     return tree
 
 
-def dumps(state: dict[str, Tree]) -> bytes:
+def serialize_tree(state: dict[str, Tree]) -> bytes:
     """Serialise a tree as safetensors, for sending to another process."""
     arrays: dict[str, NDArray] = {}
-    tree = json.dumps(split(state, arrays)).encode()
-    return safetensors.save({MARK: np.frombuffer(tree, np.uint8), **arrays})
+    tree = json.dumps(extract_arrays(state, arrays)).encode()
+    return safetensors.save({ARRAY_KEY: np.frombuffer(tree, np.uint8), **arrays})
 
 
-def loads(data: bytes) -> dict[str, Tree]:
+def deserialize_tree(data: bytes) -> dict[str, Tree]:
     """Return the tree that was serialised as ``data``."""
     arrays = safetensors.load(data)
-    state = fill(json.loads(arrays.pop(MARK).tobytes()), arrays)
+    state = insert_arrays(json.loads(arrays.pop(ARRAY_KEY).tobytes()), arrays)
     assert isinstance(state, dict)
     return state

@@ -30,12 +30,12 @@ DECIMAL_COMMA = re.compile(
 QUOTED = re.compile(r'"[^"]*"')
 ERROR_CELL = re.compile(r"\s*#(DIV/0!|N/A|NAME\?|NULL!|NUM!|REF!|VALUE!)[,;\t]")  # of a spreadsheet
 COMMENT = re.compile(r"(^|\s)#.*")
-PACKED: dict[bytes, Callable[..., Any]] = {  # magic number -> how to open such a file
+DECOMPRESSORS: dict[bytes, Callable[..., Any]] = {  # magic number -> how to open such a file
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
     b"\xfd7zXZ\x00": lzma.open,
 }
-BROKEN = (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error)  # what reading may raise
+READ_ERRORS = (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error)  # what reading may raise
 UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 MAX_TITLE_LINES = 50  # above a header
 EMPTY_ROW = re.compile(r'(?:[,;\s]|"")*')
@@ -45,21 +45,21 @@ MAX_DIGITS = 60  # of an integer
 Roles = Mapping[str, Sequence[str]]  # the role of a column -> the header names that mean it
 
 
-def ending(path: str | Path) -> str:
+def get_suffix(path: str | Path) -> str:
     """Return a file's suffix in lower case, ignoring .gz, .bz2 and .xz.
 
-    >>> ending("a9a.T.bz2"), ending("w.npy"), ending("a.gz")
+    >>> get_suffix("a9a.T.bz2"), ending("w.npy"), ending("a.gz")
     ('.t', '.npy', '')
     """
     return Path(re.sub(r"\.(gz|bz2|xz)$", "", Path(path).name.lower())).suffix
 
 
-def unpacked(path: str | Path) -> BinaryIO:
+def open_decompressed(path: str | Path) -> BinaryIO:
     """Open a file for reading bytes, decompressing it if its contents are gzip, bzip2 or xz."""
     path = Path(path).expanduser()
     with path.open("rb") as file:
-        start = file.read(max(map(len, PACKED)))
-    opener = next((o for magic, o in PACKED.items() if start.startswith(magic)), open)
+        start = file.read(max(map(len, DECOMPRESSORS)))
+    opener = next((o for magic, o in DECOMPRESSORS.items() if start.startswith(magic)), open)
     stream: BinaryIO = opener(path, "rb")
     return stream
 
@@ -67,9 +67,9 @@ def unpacked(path: str | Path) -> BinaryIO:
 def read_bytes(path: str | Path) -> bytes:
     """Return a file's decompressed contents; raises ConfigError if it cannot be read."""
     try:
-        with unpacked(path) as file:
+        with open_decompressed(path) as file:
             return file.read()
-    except BROKEN as error:
+    except READ_ERRORS as error:
         raise ConfigError(f"{path}: cannot be read ({error})") from None
 
 
@@ -81,11 +81,11 @@ def read_utf8(path: str | Path) -> bytes:
 
 def open_utf8(path: str | Path) -> BinaryIO:
     """Open what ``read_utf8`` returns; a file in UTF-8 is not read into memory."""
-    with unpacked(path) as file:
+    with open_decompressed(path) as file:
         start = file.read(len(codecs.BOM_UTF8))
     if start[:2] in UTF16:
         return io.BytesIO(read_utf8(path))
-    file = unpacked(path)
+    file = open_decompressed(path)
     file.read(len(start) if start == codecs.BOM_UTF8 else 0)
     return file
 
@@ -106,10 +106,10 @@ def read_text(path: str | Path) -> str:
         raise ConfigError(f"{path}: cannot be read ({error})") from None
 
 
-def whole(word: str) -> int | None:
+def parse_integer(word: str) -> int | None:
     """Parse an integer, also if it is written as 2.0 or 2.000e+00; return None otherwise.
 
-    >>> whole("2.000e+00"), whole("2.5"), whole("two")
+    >>> parse_integer("2.000e+00"), whole("2.5"), whole("two")
     (2, None, None)
     """
     if not NUMBER.fullmatch(word):
@@ -121,14 +121,14 @@ def whole(word: str) -> int | None:
     return int(number) if number.denominator == 1 else None
 
 
-def wholes(words: Iterable[str]) -> list[int] | None:
+def parse_integers(words: Iterable[str]) -> list[int] | None:
     """Parse all words as integers; return None if one is not an integer."""
-    numbers = [whole(word) for word in words]
+    numbers = [parse_integer(word) for word in words]
     present = [number for number in numbers if number is not None]
     return present if len(present) == len(numbers) else None
 
 
-def natural(name: str) -> list[tuple[int, int, str]]:
+def natural_sort_key(name: str) -> list[tuple[int, int, str]]:
     """Return a sort key that orders digits by value, so that "w2" comes before "w10"."""
     parts = re.findall(r"\d+|\D+", name)
     return [(0, int(part), "") if part.isdecimal() else (1, 0, part) for part in parts]
@@ -236,7 +236,7 @@ class Table:
 
     def _is_index(self, place: int) -> bool:
         """Return whether a column holds consecutive integers."""
-        numbers = wholes(row[place] for row in self.rows)
+        numbers = parse_integers(row[place] for row in self.rows)
         return numbers is not None and all(b - 1 == a for a, b in pairwise(numbers))
 
 

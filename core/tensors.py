@@ -38,7 +38,7 @@ def is_tensor(x: object) -> bool:
     return "torch" in sys.modules and isinstance(x, sys.modules["torch"].Tensor)
 
 
-def library(x: Array) -> ModuleType:
+def get_namespace(x: Array) -> ModuleType:
     """Return the module that computes with ``x``: torch for a tensor, else numpy."""
     return sys.modules["torch"] if is_tensor(x) else np
 
@@ -52,19 +52,21 @@ def dtype_of(x: Array) -> np.dtype:
     return np.dtype(str(x.dtype).removeprefix("torch.")) if is_tensor(x) else x.dtype
 
 
-def joined(parts: Sequence[Array]) -> Array:
+def concatenate(parts: Sequence[Array]) -> Array:
     """Concatenate arrays, or tensors, along their first axis."""
-    return library(parts[0]).concatenate(parts)
+    return get_namespace(parts[0]).concatenate(parts)
 
 
-def memory(size: int | Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+def allocate_host(
+    size: int | Sequence[int], dtype: torch.dtype, device: torch.device
+) -> torch.Tensor:
     """Return an uninitialised CPU tensor for fast copies to and from ``device``."""
     import torch
 
     return torch.empty(size, dtype=dtype, pin_memory=device.type == "cuda")
 
 
-def load(x: NDArray, device: Any) -> Array:
+def to_device(x: NDArray, device: Any) -> Array:
     """Start copying ``x`` to ``device``, and return the tensor. On the CPU it shares memory.
 
     The copy finishes before the device's next computation; do not modify ``x`` until then.
@@ -82,7 +84,7 @@ def load(x: NDArray, device: Any) -> Array:
     return host.to(device, non_blocking=True)
 
 
-def fetch(x: Array) -> NDArray:
+def to_numpy(x: Array) -> NDArray:
     """Return ``x`` as a NumPy array, waiting for the device. Host memory is not copied."""
     if not is_tensor(x):
         array: NDArray = x
@@ -90,7 +92,7 @@ def fetch(x: Array) -> NDArray:
     if x.device.type == "cuda":
         import torch
 
-        host = memory(x.shape, x.dtype, x.device)
+        host = allocate_host(x.shape, x.dtype, x.device)
         host.copy_(x, non_blocking=True)
         torch.cuda.current_stream(x.device).synchronize()
         x = host
@@ -98,12 +100,12 @@ def fetch(x: Array) -> NDArray:
     return array
 
 
-def finite(x: Array) -> bool:
+def is_finite(x: Array) -> bool:
     """Return whether all entries of a contiguous array or a tensor are finite.
 
     The dot product of ``x`` with itself is the fastest test; only an overflow needs a second look.
 
-    >>> finite(np.full(10**5, 1e300)), finite(np.full(10**5, np.inf))
+    >>> is_finite(np.full(10**5, 1e300)), finite(np.full(10**5, np.inf))
     (True, False)
     """
     if is_tensor(x):
@@ -122,7 +124,7 @@ def finite(x: Array) -> bool:
     return bool(np.count_nonzero(np.isfinite(x)) == x.size)
 
 
-def in_pieces(function: Callable[..., NDArray], x: NDArray, *more: NDArray) -> NDArray:
+def apply_in_pieces(function: Callable[..., NDArray], x: NDArray, *more: NDArray) -> NDArray:
     """Return ``function(x, *more)``, elementwise, computed in cache-sized pieces."""
     if x.size <= PIECE:
         return function(x, *more)
@@ -133,7 +135,7 @@ def in_pieces(function: Callable[..., NDArray], x: NDArray, *more: NDArray) -> N
     return out
 
 
-def keep_freed() -> bool:
+def retain_freed_memory() -> bool:
     """Ask glibc to keep freed memory for reuse from now on; return whether it agreed.
 
     By default it returns each large block to the system and faults a new one in, page by page, for

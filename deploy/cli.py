@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.logs import at_terminal
+from offbeat.core.logs import is_terminal
 from offbeat.deploy import render
 from offbeat.deploy.plan import SHIPPED, Deployment, image, plan, word
 from offbeat.runtime.engines.zmq.hosts import PORT, read_hosts
@@ -20,7 +20,7 @@ __all__ = ["compose", "doctor", "kuberay", "kubernetes", "slurm", "ssh", "system
 deploy = typer.Typer(help="Write the files that launch a run on a cluster.", no_args_is_help=True)
 DEFAULT_WIDTH = 140  # characters per line, if the output is not a terminal
 console = Console(
-    width=None if at_terminal() else DEFAULT_WIDTH, highlight=False, markup=False, emoji=False
+    width=None if is_terminal() else DEFAULT_WIDTH, highlight=False, markup=False, emoji=False
 )
 
 File = Annotated[Path, typer.Argument(metavar="EXPERIMENT.toml", help="A file of a single run.")]

@@ -25,7 +25,7 @@ from zmq.auth import load_certificate
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.deprecation import accepts_old_arguments
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.deploy.plan import SERVER, as_run
 from offbeat.runtime.engines.zmq.hosts import Host, Hosts, endpoint
 from offbeat.runtime.engines.zmq.routes.mailbox import MIN_DELIVERIES
@@ -104,7 +104,7 @@ def this_host(hosts: Hosts, named: str | None) -> Host | None:
     if named is not None:
         names = {host.name: host for host in hosts.hosts}
         if named not in names:
-            raise ConfigError(f'no host is called "{named}"{nearest(named, names)}')
+            raise ConfigError(f'no host is called "{named}"{suggest_name(named, names)}')
         return names[named]
     local = {a.address for addresses in psutil.net_if_addrs().values() for a in addresses}
     local |= {socket.gethostname(), socket.getfqdn()}
@@ -192,8 +192,8 @@ def fingerprint(experiment: Path) -> dict[str, Any]:
     _, (one, *others) = as_run(experiment)
     if others:
         raise ConfigError(f"{experiment}: describes {1 + len(others)} runs; use a file of one run")
-    table = files.rewritten(one.table(), files.content)  # paths may differ between hosts
-    return {key: value for key, value in files.flat(table) if not key.startswith("files.")}
+    table = files.rewrite_paths(one.table(), files.hash_option)  # paths may differ between hosts
+    return {key: value for key, value in files.flatten(table) if not key.startswith("files.")}
 
 
 def is_gossip(experiment: Path) -> bool:

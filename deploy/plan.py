@@ -25,7 +25,7 @@ from offbeat.runtime.engines.zmq.hosts import (
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
 from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
 from offbeat.runtime.experiment import files
-from offbeat.runtime.experiment.checks import find_remote_worker_errors, refuse
+from offbeat.runtime.experiment.checks import find_remote_worker_errors, raise_first
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import read, read_toml
 from offbeat.topologies.saved import PICKLE_SUFFIX, SAVED
@@ -156,7 +156,7 @@ def as_run(file: Path) -> tuple[str, list[Experiment]]:
     experiments = read(file, {"engine": "zmq"} if named == "virtual" else None)
     if named in ("virtual", "zmq"):
         for experiment in experiments:
-            refuse(find_remote_worker_errors(experiment))
+            raise_first(find_remote_worker_errors(experiment))
     return named, experiments
 
 
@@ -281,12 +281,12 @@ def _collect_files(file: Path, place: str) -> tuple[str, dict[str, Path]]:
             return given  # its reader reports the missing file
         prefix, path = reads.parts(given)
         root = reads.root(given)
-        folder = files.content(given, reads)[:12]
+        folder = files.hash_option(given, reads)[:12]
         sources.update({f"{SHIPPED}/{folder}/{one.relative_to(root)}": one for one in paths})
         relative = Path(path).expanduser().absolute().relative_to(root)
         return f"{prefix}{Path(place, folder, relative)}"
 
-    table = files.rewritten(files.locate(read_toml(file), file.parent), moved)
+    table = files.rewrite_paths(files.resolve_relative_paths(read_toml(file), file.parent), moved)
     graph = table.get("topology")
     if isinstance(graph, dict) and graph.get("name") == SAVED:  # stored beside a run's settings
         table["topology"] = graph | {"path": moved(graph["path"], Reads())}

@@ -15,7 +15,7 @@ from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from offbeat.core.errors import ConfigError, StorageError, extra
+from offbeat.core.errors import ConfigError, StorageError, import_optional
 from offbeat.deploy.plan import IMAGE, SERVER, Deployment, checked, server_endpoint, word
 from offbeat.runtime.engines.zmq.hosts import THROUGH, Host, Hosts
 
@@ -49,7 +49,7 @@ _environment = Environment(
 
 def _to_yaml_block(text: str) -> str:
     """Return ``text`` as a YAML value indented by two spaces, as a literal block if possible."""
-    yaml = extra("yaml", "deploy", "a recipe for containers")
+    yaml = import_optional("yaml", "deploy", "a recipe for containers")
     value: str = yaml.safe_dump(text, default_style="|", width=math.inf)
     if value.endswith("\n...\n"):  # drop the end-of-document marker
         value = value[:-4]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from offbeat.core.errors import extra
+from offbeat.core.errors import import_optional
 from offbeat.integrations.shuffling import reseed_samplers
 from offbeat.runtime.join.run import Run, join
 
@@ -40,7 +40,7 @@ class LightningCallback(Callback):
     """
 
     def __init__(self, address: str, *, reseed: bool = True, **options: Any) -> None:
-        extra("lightning", "lightning", "a Lightning Trainer's callback")
+        import_optional("lightning", "lightning", "a Lightning Trainer's callback")
         self.address = address
         self.reseed = reseed
         self.options = options

@@ -16,7 +16,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
-from offbeat.core.errors import extra
+from offbeat.core.errors import import_optional
 from offbeat.integrations.shuffling import reseed_samplers
 from offbeat.runtime.join.run import Run, join
 
@@ -46,7 +46,7 @@ class TransformersCallback(TrainerCallback):
     """
 
     def __init__(self, address: str, *, reseed: bool = True, **options: Any) -> None:
-        extra("transformers", "transformers", "a Trainer's callback")
+        import_optional("transformers", "transformers", "a Trainer's callback")
         self.address = address
         self.reseed = reseed
         self.options = options

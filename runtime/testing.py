@@ -22,7 +22,7 @@ from offbeat.algorithms.server import ALGORITHMS, Algorithm
 from offbeat.core import state as trees
 from offbeat.runtime.api.verification import verify_capabilities
 from offbeat.runtime.experiment.components import make_part
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.topologies import Topology
 from offbeat.workers.tasks import Quadratic, Task, quadratic
 from offbeat.workers.work.contract import Work
@@ -69,10 +69,10 @@ class AnyMethod:
     def test_is_repeatable_and_leaves_the_method_alone(self) -> None:
         """A seed determines the run, and a run does not change the method object it is given."""
         task, made = quadratic(5, workers=N, noise=0.3), self.made()
-        before = copy.deepcopy(trees.dump(made))
+        before = copy.deepcopy(trees.dump_state(made))
         stop = {"steps": 60}
         runs = [self.run(task, SPEEDS, made, stop=stop, seed=seed) for seed in (5, 5, 6)]
-        assert trees.dump(made) == before
+        assert trees.dump_state(made) == before
         np.testing.assert_array_equal(runs[0].x, runs[1].x)
         np.testing.assert_array_equal(runs[0].trace, runs[1].trace)
         assert not np.array_equal(runs[0].trace, runs[2].trace)
@@ -135,10 +135,10 @@ class ServerMethod(AnyMethod):
         task, stop = quadratic(5, workers=N), {"seconds": 600}
         result = self.run(task, fleet, stop=stop, folder=folder / on_outage)
         assert result.reason == "seconds"
-        late = result.trace[column(result.trace, "time_s") > 400]
-        assert set(column(late, "worker")) == set(range(N))
+        late = result.trace[get_column(result.trace, "time_s") > 400]
+        assert set(get_column(late, "worker")) == set(range(N))
         if on_outage != "pause":
-            start = column(result.trace[column(result.trace, "worker") == 5], "start_s")
+            start = get_column(result.trace[get_column(result.trace, "worker") == 5], "start_s")
             assert not ((start >= 40.0) & (start < 200.0)).any()
             assert [row["event"] for row in result.events].count("left") == 3
         np.testing.assert_array_equal(result.x, offbeat.replay(folder / on_outage).x)

@@ -9,11 +9,11 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.names import normalize_name
 from offbeat.core.registry import Registry, Spec
-from offbeat.core.tables import wholes
+from offbeat.core.tables import parse_integers
 from offbeat.topologies.sizes import check_size
 
 __all__ = ["Topology", "finished", "graph_of"]
@@ -158,7 +158,7 @@ class Topology:
             are_numbered &= {name.casefold() for name in self.names}.isdisjoint(
                 map(str.casefold, hosts)
             )
-        if self.names is None or are_numbered or wholes(self.names) is not None:
+        if self.names is None or are_numbered or parse_integers(self.names) is not None:
             return list(hosts.values())
         by_name = {normalize_name(host).casefold(): value for host, value in hosts.items()}
         nodes = [normalize_name(name).casefold() for name in self.names]
@@ -169,7 +169,7 @@ class Topology:
             for name in ours:
                 if name not in theirs:
                     raise ConfigError(
-                        f"{text.format(name)}{nearest(name, theirs)}; hosts and nodes are "
+                        f"{text.format(name)}{suggest_name(name, theirs)}; hosts and nodes are "
                         "matched by name"
                     )
         return [by_name[node] for node in nodes]

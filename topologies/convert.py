@@ -14,8 +14,8 @@ from scipy import sparse
 from offbeat.core import input_rules
 from offbeat.core.errors import ConfigError
 from offbeat.core.names import list_names, match_names, normalize_name
-from offbeat.core.registry import plain
-from offbeat.core.tables import wholes
+from offbeat.core.registry import to_plain
+from offbeat.core.tables import parse_integers
 from offbeat.topologies.contract import TOPOLOGIES, Topology, finished
 from offbeat.topologies.spectral import WINDOW
 from offbeat.topologies.weights import (
@@ -137,7 +137,7 @@ def as_topology(given: object, workers: int | None = None) -> object:
         return _from_function(given, None, workers)
     if sparse.issparse(given):
         return from_matrix(given)
-    rows = plain(given)  # of an array, a tensor, a list
+    rows = to_plain(given)  # of an array, a tensor, a list
     if not isinstance(rows, list) or not any(isinstance(row, list) for row in rows):
         return given
     try:
@@ -195,7 +195,7 @@ def order_nodes(nodes: Iterable[Hashable]) -> list[Hashable]:
         return given
     if all(type(node) is int for node in given):
         return sorted(given)  # type: ignore[type-var]
-    numbers = wholes(str(node) for node in given)
+    numbers = parse_integers(str(node) for node in given)
     if numbers is None:
         return given
     return [given[at] for at in sorted(range(len(given)), key=numbers.__getitem__)]

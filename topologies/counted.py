@@ -6,7 +6,7 @@ import networkx as nx
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_WORKERS, check_limit, check_memory
-from offbeat.core.tables import wholes
+from offbeat.core.tables import parse_integers
 
 __all__: list[str] = []
 
@@ -41,7 +41,7 @@ def read_adjacency(text: str, n: int, is_edge_file: bool) -> nx.Graph | None:
     """
     lines = (line.partition("#")[0] for line in text.splitlines() if not line.startswith("%"))
     cells = (re.findall(r"[^\s,;]+", line) for line in lines)
-    rows = [wholes(row) or [-1] for row in cells if row]
+    rows = [parse_integers(row) or [-1] for row in cells if row]
     if len(rows) != n or not all(0 <= node < n for row in rows for node in row):
         return None
     widths = {len(row) for row in rows}

@@ -16,15 +16,15 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.names import warn_of_similar_names
 from offbeat.core.registry import File
 from offbeat.core.tables import (
-    BROKEN,
     NUMBER,
+    READ_ERRORS,
     Table,
-    ending,
+    get_suffix,
+    open_decompressed,
+    parse_integer,
+    parse_integers,
     read_table,
     read_text,
-    unpacked,
-    whole,
-    wholes,
 )
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.topologies.convert import from_matrix, from_networkx
@@ -72,7 +72,7 @@ def file(path: File, weights: Weights | None = None, allow_disconnected: bool = 
     """
     advice = ""
     try:
-        graph = _read_npy(path) if ending(path) == ".npy" else _read_text_file(path, weights)
+        graph = _read_npy(path) if get_suffix(path) == ".npy" else _read_text_file(path, weights)
         if isinstance(graph, tuple):
             if weights is not None:
                 raise ConfigError("is a mixing matrix already, n x n numbers; leave weights out")
@@ -93,9 +93,9 @@ def file(path: File, weights: Weights | None = None, allow_disconnected: bool = 
 
 def _read_npy(path: str) -> GraphOrMatrix:
     try:
-        with unpacked(path) as file:
+        with open_decompressed(path) as file:
             return np.load(file), None
-    except BROKEN as error:
+    except READ_ERRORS as error:
         raise ConfigError(f"cannot be read ({error})") from None
 
 
@@ -103,7 +103,9 @@ def _read_text_file(path: str, weights: Weights | None) -> GraphOrMatrix:
     """Detect the format of a text file and read it."""
     text = read_text(path).replace("\r\n", "\n").replace("\r", "\n")
     name = next((name for name, one in FORMATS.items() if one.pattern.search(text)), None)
-    by_suffix = next((name for name, one in FORMATS.items() if one.suffix == ending(path)), None)
+    by_suffix = next(
+        (name for name, one in FORMATS.items() if one.suffix == get_suffix(path)), None
+    )
     if by_suffix is not None and name != by_suffix:
         raise ConfigError(f"cannot be read as {by_suffix}, which its suffix suggests")
     if name is None:
@@ -111,9 +113,9 @@ def _read_text_file(path: str, weights: Weights | None) -> GraphOrMatrix:
             raise ConfigError(f"has an unknown format; {EXPECTED_FORMATS}")
         count, below = split_count(text)
         if count is not None:
-            graph = read_adjacency(below, count, ending(path) in (".edges", ".edgelist"))
+            graph = read_adjacency(below, count, get_suffix(path) in (".edges", ".edgelist"))
             return _parse_table(path, below, weights, count) if graph is None else graph
-        if (graph := parse_metis(text)) is None and ending(path) in (".graph", ".metis"):
+        if (graph := parse_metis(text)) is None and get_suffix(path) in (".graph", ".metis"):
             raise ConfigError(f"cannot be read as METIS without weights; {EXPECTED_FORMATS}")
         return _parse_table(path, text, weights) if graph is None else graph
     with warnings.catch_warnings():
@@ -148,7 +150,9 @@ def _parse_table(
             "declares directed edges (asym), or two kinds of nodes that are numbered separately "
             "(bip); use undirected edges between one kind of node (sym)"
         )
-    has_edges = count is not None and table.columns == 2 and wholes(table.rows[0]) is not None
+    has_edges = (
+        count is not None and table.columns == 2 and parse_integers(table.rows[0]) is not None
+    )
     if not attributes and not has_edges and (matrix := _parse_matrix(table)):
         return matrix
     header_names, _ = table.titles(COLUMNS)
@@ -180,8 +184,8 @@ def _check_first_line(table: Table, names: list[str], rest: set[int], pair: set[
     """Refuse a first line that could be a header: two names used nowhere else, or two counts."""
     first = table.rows[0]
     n = len(rest)
-    numbers = sorted(wholes(names[node] for node in rest) or ())
-    counts = wholes(first) == [n, len(table.rows) - 1] and numbers in (
+    numbers = sorted(parse_integers(names[node] for node in rest) or ())
+    counts = parse_integers(first) == [n, len(table.rows) - 1] and numbers in (
         [*range(n)],
         [*range(1, n + 1)],
     )
@@ -194,7 +198,7 @@ def _check_first_line(table: Table, names: list[str], rest: set[int], pair: set[
 
 def _check_third_column(table: Table, weights: Weights | None) -> None:
     """Refuse an unnamed third column of integers, which may be counts, times or nodes."""
-    first, second, third = (wholes(row[at] for row in table.rows) for at in range(3))
+    first, second, third = (parse_integers(row[at] for row in table.rows) for at in range(3))
     if third is None:
         return
     if weights is None:
@@ -220,10 +224,10 @@ def ends(table: Table) -> tuple[list[str], list[int], list[int]]:
     """
     pairs = list(zip(table.column("source"), table.column("target"), strict=True))
     words = list(dict.fromkeys(word for pair in pairs for word in pair))
-    numbers = wholes(words)
+    numbers = parse_integers(words)
     for candidate in words:
         if not candidate or (
-            numbers is None and NUMBER.fullmatch(candidate) and whole(candidate) is None
+            numbers is None and NUMBER.fullmatch(candidate) and parse_integer(candidate) is None
         ):
             at = next(at for at, pair in enumerate(pairs) if candidate in pair)
             raise ConfigError(f'{table.at(at)}: "{candidate}" is not a node; use names or integers')
@@ -274,7 +278,7 @@ def _parse_matrix(table: Table) -> GraphOrMatrix | None:
     if any(len(row) != n for row in rows) or not all(NUMBER.fullmatch(w) for r in rows for w in r):
         return None
     w = np.array(rows, float).reshape(n, n)
-    if n in (2, 3) and not sure and all(wholes(row[:2]) for row in rows):  # could be edges
+    if n in (2, 3) and not sure and all(parse_integers(row[:2]) for row in rows):  # could be edges
         if is_doubly_stochastic(w) or (n == 3 and (w == w.T).all() and np.isin(w, [0, 1]).all()):
             raise ConfigError(AMBIGUOUS_MATRIX)
         return None

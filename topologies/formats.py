@@ -21,7 +21,7 @@ from offbeat.core.limits import check_memory
 from offbeat.core.names import normalize_name
 from offbeat.core.tables import (
     NUMBER,
-    wholes,
+    parse_integers,
 )
 from offbeat.topologies.counted import NODE_BYTES
 from offbeat.topologies.weights import TOLERANCE
@@ -62,7 +62,7 @@ def _relabel_nodes(graph: nx.Graph) -> nx.Graph:
         raise ConfigError(f'two nodes are called "{Counter(names).most_common(1)[0][0]}"')
     order: Iterable[int] = range(len(names))
     for keys in (ids, names):  # the names win if both are numbers
-        if (numbers := wholes(keys)) is not None:
+        if (numbers := parse_integers(keys)) is not None:
             order = sorted(range(len(keys)), key=numbers.__getitem__)
     nodes = list(graph.nodes(data=True))
     rename = dict(zip(graph, names, strict=True))
@@ -166,7 +166,7 @@ def _parse_matrix_market(text: str) -> GraphOrMatrix:
         width = header_width if row is rows[0] else entry_width
         if len(row) != width or not all(map(NUMBER.fullmatch, row)):
             raise ConfigError(f'has a line "{" ".join(row)[:40]}", which is not a matrix entry')
-    (n, m, *rest) = wholes(rows[0]) or (0, 0, 0)
+    (n, m, *rest) = parse_integers(rows[0]) or (0, 0, 0)
     entries = rows[1:]
     if n != m or not 0 < n <= MAX_NODES:
         raise ConfigError(f"is a matrix of {n} x {m}, not n x n with at most {MAX_NODES:,} rows")

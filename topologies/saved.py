@@ -18,7 +18,7 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from offbeat.core.errors import FOREIGN, ConfigError, check_code
+from offbeat.core.errors import CODE_FORBIDDEN, ConfigError, check_code
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.limits import MAX_WORKERS, check_limit
 from offbeat.core.logs import log
@@ -122,7 +122,7 @@ class SavedTopology(Topology):
             n,
             self._find_matrix,
             graph=self._find_graph,
-            period=None if FOREIGN.get() and period != len(rounds) else period,
+            period=None if CODE_FORBIDDEN.get() and period != len(rounds) else period,
             directed=directed,
             names=table.get("names"),
         )

@@ -14,7 +14,7 @@ from scipy import sparse
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Count, File, Holds, Positive, Seed
-from offbeat.core.tables import read_table, whole, wholes
+from offbeat.core.tables import parse_integer, parse_integers, read_table
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.topologies.convert import alternate, as_topology, convert_rounds
 from offbeat.topologies.files import COLUMNS, ends
@@ -397,10 +397,10 @@ def _read_timed_edges(file: str, n: int | None) -> tuple[NDArray, list[str]]:
     if {*table.header} - {""} != {"time", "source", "target"}:
         raise ConfigError(f"{file}: has the columns {', '.join(table.header)}; {TIMED_FORMAT}")
     names, src, dst = ends(table)
-    numbers = wholes(names) or [-1] * len(names)
+    numbers = parse_integers(names) or [-1] * len(names)
     rows = []
     for at, (word, *edge) in enumerate(zip(table.column("time"), src, dst, strict=True)):
-        t = whole(word)
+        t = parse_integer(word)
         (i, j) = edge if n is None else [numbers[node] for node in edge]
         if t is None or t < 0 or i == j or (n is not None and not 0 <= min(i, j) <= max(i, j) < n):
             among = "" if n is None else f" among nodes 0..{n - 1}"
@@ -410,7 +410,7 @@ def _read_timed_edges(file: str, n: int | None) -> tuple[NDArray, list[str]]:
                 f"{table.at(at)}: round {t} is beyond {MAX_ROUNDS:,}; number rounds from 0"
             )
         rows.append((t, min(i, j), max(i, j)))
-    last = wholes(table.column("target"))
+    last = parse_integers(table.column("target"))
     if not words and last == sorted(last or ()) and rows != sorted(rows, key=itemgetter(0)):
         raise ConfigError(
             f"{table.at(0)}: its last column may be the time; name the columns in a header, as "

@@ -28,7 +28,7 @@ from offbeat.algorithms.compression.contract import (
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.registry import Count
-from offbeat.core.tensors import joined
+from offbeat.core.tensors import concatenate
 
 if TYPE_CHECKING:
     import torch
@@ -48,7 +48,7 @@ class Blocks(Coded):
         return np.concatenate([part._rows().ravel() for part in self.parts])[None]
 
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
-        return joined([part._rows_on_device(device).ravel() for part in self.parts])[None]
+        return concatenate([part._rows_on_device(device).ravel() for part in self.parts])[None]
 
     def _sizes(self) -> int:
         block_sizes = {part.d for part in self.parts}

@@ -12,7 +12,7 @@ from offbeat.algorithms.compression.contract import COMPRESSORS, PURE, Compresso
 from offbeat.algorithms.compression.identity import Dense
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Positive
-from offbeat.core.tensors import library
+from offbeat.core.tensors import get_namespace
 
 __all__ = ["NormClip", "clip", "clipped"]
 
@@ -27,7 +27,7 @@ class NormClip(Compressor):
         self.t = t
 
     def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
-        overflow(self, library(x).linalg.vecdot(x, x))  # an infinite norm would zero the row
+        overflow(self, get_namespace(x).linalg.vecdot(x, x))  # an infinite norm would zero the row
         return Dense(clipped(x, self.t))
 
 
@@ -37,7 +37,7 @@ def clipped(x: Array, t: float) -> Array:
     >>> clipped(np.array([[3.0, 4.0], [0.0, 0.0]]), 1.0).tolist()
     [[0.6000000000000001, 0.8], [0.0, 0.0]]
     """
-    lengths = library(x).linalg.vecdot(x, x) ** 0.5
+    lengths = get_namespace(x).linalg.vecdot(x, x) ** 0.5
     return x * (t / lengths.clip(min=t or 1.0))[..., None]
 
 

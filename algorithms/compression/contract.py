@@ -27,7 +27,15 @@ from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.deprecation import accepts_old_arguments
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.registry import Registry, Spec
-from offbeat.core.tensors import dtype_of, fetch, finite, is_tensor, joined, library, load
+from offbeat.core.tensors import (
+    concatenate,
+    dtype_of,
+    get_namespace,
+    is_finite,
+    is_tensor,
+    to_device,
+    to_numpy,
+)
 
 if TYPE_CHECKING:
     import torch
@@ -117,7 +125,7 @@ class Message(ABC):
 
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         """Return exactly the values of ``_rows`` as a tensor on ``device``."""
-        return load(self._rows(), device)
+        return to_device(self._rows(), device)
 
 
 class Coded(Message):
@@ -187,7 +195,7 @@ class Stack(Message):
         return np.concatenate([row._rows() for row in self.rows])
 
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
-        return joined([row._rows_on_device(device) for row in self.rows])
+        return concatenate([row._rows_on_device(device) for row in self.rows])
 
     @property
     def sizes(self) -> NDArray[np.int64]:
@@ -341,13 +349,13 @@ class Compressor(ABC):
                 f"{self} compresses rows of at most {MAX_PARAMETERS} entries, not {d}."
             )
         if not self.apart:
-            x = fetch(x)
+            x = to_numpy(x)
         rows = (x if is_tensor(x) else np.ascontiguousarray(x)).reshape(-1, d)
         declared = get_declared(self)
         if declared is None or declared.mutates_inputs:
-            rows = library(rows).asarray(rows, copy=True)
+            rows = get_namespace(rows).asarray(rows, copy=True)
         with np.errstate(all="ignore"):
-            if not finite(rows):
+            if not is_finite(rows):
                 raise ConfigError(f"{self} cannot compress values that are not finite.")
             if not self.draws:
                 message = self._compress(rows, _NO_RNG)
@@ -426,5 +434,5 @@ def pieces(n: int, d: int) -> Iterator[tuple[slice, slice]]:
 
 def overflow(compressor: Compressor, values: Array) -> None:
     """Raise ConfigError if intermediate ``values`` of ``compressor`` have overflowed."""
-    if not library(values).isfinite(values).all():
+    if not get_namespace(values).isfinite(values).all():
         raise ConfigError(f"{compressor} received numbers too large for {dtype_of(values)}.")

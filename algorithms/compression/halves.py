@@ -27,7 +27,7 @@ from offbeat.algorithms.compression.contract import (
 )
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
-from offbeat.core.tensors import dtype_of, fetch, is_tensor, library, load
+from offbeat.core.tensors import dtype_of, get_namespace, is_tensor, to_device, to_numpy
 
 if TYPE_CHECKING:
     import torch
@@ -49,8 +49,8 @@ class BFloat(Coded):
         return (self.upper.astype(np.uint32) << np.uint32(16)).view(np.float32).astype(self.dtype)
 
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
-        upper = load(self.upper.view(np.int16), device)
-        lib = library(upper)
+        upper = to_device(self.upper.view(np.int16), device)
+        lib = get_namespace(upper)
         return upper.view(lib.bfloat16).to(getattr(lib, self.dtype.name))
 
     def _sizes(self) -> int:
@@ -84,8 +84,8 @@ class BF16(Compressor):
             overflow(self, single)
             short = single.bfloat16()
             # Subtracting 1 from the bits of infinity gives the largest finite value.
-            rounded = short.view(library(x).int16) - short.isinf().short()
-            return BFloat(fetch(rounded).view(np.uint16), dtype_of(x))
+            rounded = short.view(get_namespace(x).int16) - short.isinf().short()
+            return BFloat(to_numpy(rounded).view(np.uint16), dtype_of(x))
         single = x.astype(np.float32, copy=False)
         overflow(self, single)
         bits = single.view(np.uint32)

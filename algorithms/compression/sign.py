@@ -25,7 +25,7 @@ from offbeat.algorithms.compression.contract import (
     pieces,
 )
 from offbeat.core.array_types import Array
-from offbeat.core.tensors import dtype_of, fetch, is_tensor, library, load
+from offbeat.core.tensors import dtype_of, get_namespace, is_tensor, to_device, to_numpy
 
 if TYPE_CHECKING:
     import torch
@@ -49,13 +49,13 @@ def sign_bits(x: NDArray) -> NDArray[np.uint8]:
 
 def sign_bits_there(x: "torch.Tensor") -> NDArray[np.uint8]:
     """Compute ``sign_bits`` on the device of ``x [n, d]``, and return them as a host array."""
-    bits = library(x).nn.functional.pad(x >= 0, (0, -x.shape[1] % 8))
-    return fetch((bits.reshape(len(x), -1, 8) * _make_bit_values(x.device)).sum(2).byte())
+    bits = get_namespace(x).nn.functional.pad(x >= 0, (0, -x.shape[1] % 8))
+    return to_numpy((bits.reshape(len(x), -1, 8) * _make_bit_values(x.device)).sum(2).byte())
 
 
 def _make_bit_values(device: "torch.device") -> "torch.Tensor":
     """Return the value of each bit of a byte, lowest first."""
-    return load(np.array([1, 2, 4, 8, 16, 32, 64, 128], np.uint8), device)
+    return to_device(np.array([1, 2, 4, 8, 16, 32, 64, 128], np.uint8), device)
 
 
 @codec(3)
@@ -78,8 +78,8 @@ class Signs(Coded):
         return out
 
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
-        bits = load(self.bits, device)
-        scale = load(self.scale, device)
+        bits = to_device(self.bits, device)
+        scale = to_device(self.scale, device)
         is_positive = (bits[:, :, None] & _make_bit_values(device)).reshape(self.n, -1)[
             :, : self.d
         ] != 0
@@ -130,7 +130,7 @@ class Sign(Compressor):
     def _scale(self, x: Array) -> NDArray[np.float64]:
         n, d = x.shape
         if is_tensor(x):
-            return fetch((x.abs().double() / d).sum(1))
+            return to_numpy((x.abs().double() / d).sum(1))
         scale = np.zeros(n)
         for rows, columns in pieces(n, d):
             # Divide first, since the sum of large values could overflow.

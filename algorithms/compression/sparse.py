@@ -31,7 +31,7 @@ from offbeat.algorithms.compression.contract import (
 )
 from offbeat.algorithms.compression.identity import Dense
 from offbeat.core.array_types import Array
-from offbeat.core.tensors import fetch, is_tensor, load
+from offbeat.core.tensors import is_tensor, to_device, to_numpy
 
 if TYPE_CHECKING:
     import torch
@@ -56,7 +56,7 @@ def _make_row_offsets(n: int, d: int) -> NDArray:
 def gather(x: Array, index: Array) -> NDArray:
     """Return the values of ``x [n, d]`` at ``index [n, k]`` as a host array ``[n, k]``."""
     if is_tensor(x):
-        return fetch(x.gather(1, index if is_tensor(index) else load(index, x.device)))
+        return to_numpy(x.gather(1, index if is_tensor(index) else to_device(index, x.device)))
     return x.reshape(-1).take(index + _make_row_offsets(*x.shape))
 
 
@@ -71,7 +71,7 @@ def scatter(index: NDArray, values: NDArray, d: int) -> NDArray:
 def scatter_there(index: NDArray, values: "torch.Tensor", d: int) -> "torch.Tensor":
     """Return a tensor ``[n, d]`` on the device of ``values``, which it holds at ``index``."""
     out = values.new_zeros(len(values), d)
-    return out.scatter_(1, load(index, values.device), values)
+    return out.scatter_(1, to_device(index, values.device), values)
 
 
 @codec(1)

@@ -19,7 +19,7 @@ from offbeat.algorithms.compression.contract import COMPRESSORS, PURE, Compresso
 from offbeat.algorithms.compression.sparse import Sparse, Sparsifier, carry
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Positive
-from offbeat.core.tensors import fetch, library
+from offbeat.core.tensors import get_namespace, to_numpy
 
 __all__ = ["Bernoulli", "Threshold", "bernoulli", "threshold"]
 
@@ -30,9 +30,9 @@ def _keep_masked(
     """Return the message of the entries of ``x`` where the mask ``keep`` is true."""
     rows: list[Message] = []
     for row, mask in zip(x, keep, strict=True):
-        index = library(mask).argwhere(mask)[:, 0]
-        held = fetch(row[index])
-        rows.append(Sparse(len(row), fetch(index)[None], carry(held[None], values, rng)))
+        index = get_namespace(mask).argwhere(mask)[:, 0]
+        held = to_numpy(row[index])
+        rows.append(Sparse(len(row), to_numpy(index)[None], carry(held[None], values, rng)))
     return rows[0] if len(rows) == 1 else Stack(rows)
 
 
@@ -53,7 +53,7 @@ class Threshold(Sparsifier):
         return d
 
     def sparsify(self, x: Array, rng: np.random.Generator, values: Compressor | None) -> Message:
-        return _keep_masked(x, library(x).abs(x) >= self.lam, values, rng)
+        return _keep_masked(x, get_namespace(x).abs(x) >= self.lam, values, rng)
 
 
 @COMPRESSORS.register("threshold")

@@ -22,7 +22,7 @@ from offbeat.algorithms.compression.contract import COMPRESSORS, PURE, Compresso
 from offbeat.algorithms.compression.sparse import Kept, Sparse, Sparsifier, carry, count, gather
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Count
-from offbeat.core.tensors import fetch, is_tensor, library
+from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
 
 if TYPE_CHECKING:
     import torch
@@ -146,11 +146,11 @@ class TopK(Sparsifier):
     def sparsify(self, x: Array, rng: np.random.Generator, values: Compressor | None) -> Message:
         d = x.shape[1]
         index = self._select(x, self.kept(d)) if self.chunk is None else self._select_per_chunk(x)
-        return Sparse(d, fetch(index), carry(gather(x, index), values, rng))
+        return Sparse(d, to_numpy(index), carry(gather(x, index), values, rng))
 
     def _select_per_chunk(self, x: Array) -> Array:
         n, d = x.shape
-        lib = library(x)
+        lib = get_namespace(x)
         found = []
         for first, num_chunks, size in self._list_chunks(d):
             chunks = x[:, first : first + num_chunks * size].reshape(n * num_chunks, size)

@@ -17,7 +17,7 @@ from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, Positive, Share
-from offbeat.core.tensors import library
+from offbeat.core.tensors import get_namespace
 
 __all__ = ["Innovation"]
 
@@ -53,7 +53,7 @@ class Innovation(Gossip):
         self.gain_fade = gain_fade
 
     def init(self, node: Node) -> None:
-        node.t = library(node.x).ones_like(node.x[..., :1])
+        node.t = get_namespace(node.x).ones_like(node.x[..., :1])
         node.publish("x", node.x)
 
     def ask(self, node: Node) -> NDArray:

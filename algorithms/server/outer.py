@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import Server, Update
 from offbeat.algorithms.server.method import Rule
-from offbeat.core.tensors import in_pieces
+from offbeat.core.tensors import apply_in_pieces
 
 __all__ = ["Adam", "Compensate", "DelayedNesterov", "Momentum"]
 
@@ -32,7 +32,7 @@ class Momentum(Rule):
         """Update the momentum with ``g [d]``, and return the step for a learning rate of 1."""
         if self.m is None:
             self.m = np.zeros_like(g)
-        return in_pieces(self._update_block, g, self.m)
+        return apply_in_pieces(self._update_block, g, self.m)
 
     def _update_block(self, g: NDArray, m: NDArray) -> NDArray:
         m *= self.beta
@@ -71,7 +71,7 @@ class Adam(Rule):
             self.m = np.zeros_like(g)
             self.v = np.zeros_like(g)
         self.t += 1
-        return in_pieces(self._update_block, g, self.m, self.v)
+        return apply_in_pieces(self._update_block, g, self.m, self.v)
 
     def _update_block(self, g: NDArray, m: NDArray, v: NDArray) -> NDArray:
         m *= self.beta1
@@ -115,7 +115,7 @@ class DelayedNesterov(Rule):
         if not isinstance(self.total, np.ndarray):
             self.total = np.full_like(g, self.total)
         self.t += 1
-        return in_pieces(self._update_block, g, self.m, self.total)
+        return apply_in_pieces(self._update_block, g, self.m, self.total)
 
     def _update_block(self, g: NDArray, m: NDArray, total: NDArray) -> NDArray:
         n = self.n

@@ -12,7 +12,7 @@ from drawing import COLOURS, GROUND, INK, SOFT, Panels, panel
 import offbeat
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.runtime.api.graph_plots import draw_class_counts
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.workers.tasks import logistic
 
 WIDE = 7.2  # inches
@@ -31,7 +31,9 @@ def run_three_workers(
 def draw_jobs(axes: plt.Axes, trace: np.ndarray, label: Callable[[np.void], str]) -> None:
     """Draw jobs as bars, with one lane per worker."""
     read = ("worker", "start_s", "end_s")
-    for row, worker, start, end in zip(trace, *(column(trace, key) for key in read), strict=True):
+    for row, worker, start, end in zip(
+        trace, *(get_column(trace, key) for key in read), strict=True
+    ):
         colour = COLOURS[int(worker)]
         axes.barh(worker, end - start, 0.62, start, color=colour, alpha=0.85, edgecolor=GROUND)
         axes.text((start + end) / 2, worker, label(row), ha="center", va="center", color=GROUND)
@@ -51,7 +53,7 @@ def virtual_time(panels: Panels) -> None:
     with panel(panels, WIDE, 2.4) as axes:
         draw_jobs(axes, trace, lambda row: "")
         for time, worker, step in zip(
-            *(column(trace, key) for key in ("time_s", "worker", "step")), strict=True
+            *(get_column(trace, key) for key in ("time_s", "worker", "step")), strict=True
         ):
             axes.plot([time, time], [worker, 3], color=COLOURS[int(worker)], lw=0.8)
             axes.text(time, 3.12, f"{step + 1:.0f}", ha="center", va="top")
@@ -61,12 +63,12 @@ def virtual_time(panels: Panels) -> None:
 def staleness(panels: Panels) -> None:
     """One job's staleness, and the histogram of a run's."""
     trace = run_three_workers("pure", 9.5).trace
-    slow = trace[column(trace, "worker") == 2][1]
-    read, step = (int(column(slow[None], key)[0]) for key in ("read_step", "step"))
+    slow = trace[get_column(trace, "worker") == 2][1]
+    read, step = (int(get_column(slow[None], key)[0]) for key in ("read_step", "step"))
     with panel(panels) as axes:
-        times = np.r_[0.0, column(trace, "time_s")]
+        times = np.r_[0.0, get_column(trace, "time_s")]
         axes.step(times, np.arange(len(times)), where="post", color=SOFT)
-        start, end = column(slow[None], "start_s")[0], column(slow[None], "end_s")[0]
+        start, end = get_column(slow[None], "start_s")[0], get_column(slow[None], "end_s")[0]
         axes.plot([start, end], [read, read], color=COLOURS[2], lw=5, solid_capstyle="butt")
         axes.annotate("", (end, step), (end, read), arrowprops=ARROW | {"color": COLOURS[1]})
         axes.text(end + 0.15, (read + step) / 2, f"tau = {step - read}", color=COLOURS[1])
@@ -83,16 +85,16 @@ def staleness(panels: Panels) -> None:
 def versions(panels: Panels) -> None:
     """A job carries the model of its assignment, however long it waits in its worker's queue."""
     trace = run_three_workers("random", 16, seed=1).trace
-    times = np.r_[0.0, column(trace, "time_s")]
+    times = np.r_[0.0, get_column(trace, "time_s")]
     with panel(panels, WIDE, 2.2) as axes:
-        draw_jobs(axes, trace, lambda row: f"{column(row[None], 'read_step')[0]:.0f}")
+        draw_jobs(axes, trace, lambda row: f"{get_column(row[None], 'read_step')[0]:.0f}")
         for row in trace:
             worker, read, start = (
-                column(row[None], key)[0] for key in ("worker", "read_step", "start_s")
+                get_column(row[None], key)[0] for key in ("worker", "read_step", "start_s")
             )
             given, above = (
                 times[int(read)],
-                worker - 0.39 - 0.08 * (column(row[None], "job")[0] % 3),
+                worker - 0.39 - 0.08 * (get_column(row[None], "job")[0] % 3),
             )
             axes.plot([given, start], [above] * 2, color=COLOURS[int(worker)], lw=1.2)
             axes.plot(given, above, ".", color=COLOURS[int(worker)])
@@ -104,9 +106,11 @@ def gossip_round(panels: Panels) -> None:
     for mode in ("synchronous", "asynchronous"):
         trace = run_three_workers("dsgd", 9.5, topology="path", mode=mode).trace
         with panel(panels, 3.7, 2.1) as axes:
-            draw_jobs(axes, trace[column(trace, "end_s") <= 9.5], lambda row: "")
+            draw_jobs(axes, trace[get_column(trace, "end_s") <= 9.5], lambda row: "")
             if mode == "synchronous":
-                for time, node in zip(column(trace, "end_s"), column(trace, "worker"), strict=True):
+                for time, node in zip(
+                    get_column(trace, "end_s"), get_column(trace, "worker"), strict=True
+                ):
                     for other in {node - 1, node + 1} & {0, 1, 2}:
                         towards = np.sign(other - node)
                         ends = (time, other - 0.34 * towards), (time, node + 0.34 * towards)
@@ -171,7 +175,7 @@ def replay(panels: Panels) -> None:
     if not np.array_equal(first.x, again.x):
         raise AssertionError("a replay differs from its run")
     with panel(panels) as axes:
-        draw_jobs(axes, trace[column(trace, "end_s") < 12], lambda row: "")
+        draw_jobs(axes, trace[get_column(trace, "end_s") < 12], lambda row: "")
         label_lanes(axes, [f"worker {worker}" for worker in range(6)], 12)
         axes.set_title("trace.jsonl: start and end of each job")
     with panel(panels) as axes:

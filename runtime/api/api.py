@@ -17,9 +17,9 @@ from offbeat.algorithms.server import Algorithm
 from offbeat.core import input_rules
 from offbeat.core.deadline import JobOverran, limit_jobs
 from offbeat.core.deprecation import load_wrapper
-from offbeat.core.errors import ConfigError, Diverged, StorageError, nearest
-from offbeat.core.logs import log, tell
-from offbeat.core.registry import plain
+from offbeat.core.errors import ConfigError, Diverged, StorageError, suggest_name
+from offbeat.core.logs import log, log_event
+from offbeat.core.registry import to_plain
 from offbeat.runtime.api.launch import Progress, loop
 from offbeat.runtime.api.plots import label_runs
 from offbeat.runtime.api.result import Result
@@ -28,7 +28,12 @@ from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.engines import ENGINES, Engine, Zmq
 from offbeat.runtime.experiment.experiment import GRAPH, Experiment, Record
-from offbeat.runtime.experiment.loading import SEVERAL, from_table, read_toml, with_more
+from offbeat.runtime.experiment.loading import (
+    SEVERAL,
+    apply_resume_overrides,
+    from_table,
+    read_toml,
+)
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
 from offbeat.runtime.experiment.sizes import check_run_memory
 from offbeat.runtime.experiment.splits import get_splits
@@ -46,8 +51,14 @@ from offbeat.runtime.gossip.replayed import (
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.callbacks import Callback, Callbacks
 from offbeat.runtime.run.changed_options import apply_method_options, read_method_options
-from offbeat.runtime.run.folders import begun, check_same, check_trace, check_whole, keep_old_files
-from offbeat.runtime.run.loop import Loop, uninterrupted
+from offbeat.runtime.run.folders import (
+    check_complete,
+    check_matches_checkpoint,
+    check_trace,
+    keep_old_files,
+    list_started_records,
+)
+from offbeat.runtime.run.loop import Loop, defer_interrupts
 from offbeat.runtime.run.model_files import CONSTANTS, write_task_files
 from offbeat.runtime.run.records import Records, Trace, read_timers, read_trace
 from offbeat.runtime.run.trackers import EVENTS, TRACKERS
@@ -59,9 +70,9 @@ from offbeat.workers.tasks import Task
 from offbeat.workers.tasks.torch.execution import Execution
 from offbeat.workers.work.contract import Work
 
-DRAWN = {"picture.png", "report.html", "report-figures"}
+FIGURE_FILES = {"picture.png", "report.html", "report-figures"}
 # What a run folder holds.
-WRITTEN = {
+RUN_FOLDER_FILES = {
     "experiment.toml",
     "metrics.jsonl",
     "trace.jsonl",
@@ -76,7 +87,7 @@ WRITTEN = {
     ORIGINALS,
     GRAPH,
     str(Path(GRAPH).with_suffix(saved.PICKLE_SUFFIX)),
-    *DRAWN,
+    *FIGURE_FILES,
 }
 
 
@@ -177,16 +188,16 @@ def run(
         "work": work,
         "optimizer": optimizer,
         "scheduler": scheduler,
-        "weight_decay": plain(weight_decay),
+        "weight_decay": to_plain(weight_decay),
         "buffers": buffers,
         "execution": execution,
         "stop": stop or {"steps": DEFAULT_STEPS},
         "evaluate": evaluate,
         "record": record or {},
-        "seed": plain(seed),
+        "seed": to_plain(seed),
         "engine": engine,
         "clock": clock,
-        "pace": plain(pace),
+        "pace": to_plain(pace),
     }
     given = {key: value for key, value in table.items() if value is not None}
     # Wrap each in a list, so that a list of graphs is not taken for a comparison of several runs.
@@ -201,7 +212,7 @@ def run(
     return result
 
 
-def trackers(experiment: Experiment) -> list[Callback]:
+def build_trackers(experiment: Experiment) -> list[Callback]:
     """Return the callbacks of the trackers that the experiment's settings name."""
     callbacks: list[Callback] = [TRACKERS[name]() for name in experiment.record.track]
     if isinstance(experiment.engine, Zmq) and experiment.engine.metrics:
@@ -219,7 +230,7 @@ def execute(
     """Run ``experiment`` from its beginning, recorded in ``folder`` if one is given."""
     stacked_nodes = experiment.topology is not None and not experiment.real
     check_run_memory(experiment.fleet.workers, experiment.task.dim, stacked_nodes)
-    hooks = Callbacks([*trackers(experiment), *callbacks])
+    hooks = Callbacks([*build_trackers(experiment), *callbacks])
     if folder is not None:
         prepare(experiment, folder)
     return _finish(loop(experiment, folder, progress), folder, hooks)
@@ -294,16 +305,16 @@ def resume(
     folder = Path(folder)
     overrides = [overrides] if isinstance(overrides, str) else list(overrides or [])
     experiment = load_experiment(folder, changed=changed, **objects)
-    experiment = with_more(experiment, overrides)
+    experiment = apply_resume_overrides(experiment, overrides)
     if engine is not None:
         clock = "real" if experiment.real else "virtual"
         experiment = replace(experiment, engine=make_part(ENGINES, engine), clock=clock)
-    hooks = Callbacks([*trackers(experiment), *callbacks])
+    hooks = Callbacks([*build_trackers(experiment), *callbacks])
     state = None
     notes = list[str]()
-    if checkpoint.exist(folder / "checkpoint"):
+    if checkpoint.has_checkpoint(folder / "checkpoint"):
         state, notes = checkpoint.read(folder / "checkpoint")
-        check_same(folder, state, experiment, changed=changed)
+        check_matches_checkpoint(folder, state, experiment, changed=changed)
         stored_options = read_method_options(state, experiment) if changed else {}
         upgrade_checkpoint(folder, state, experiment)
         experiment.notes.extend(apply_method_options(state, stored_options, experiment))
@@ -314,7 +325,9 @@ def resume(
                 f"{folder}: stop.steps={experiment.stop.steps} is behind the run, which has "
                 f"reached step {state['step']}"
             )
-    elif started := begun(folder):  # otherwise it was stopped before its first checkpoint
+    elif started := list_started_records(
+        folder
+    ):  # otherwise it was stopped before its first checkpoint
         raise StorageError(
             f"{folder}: has no checkpoint to resume from, but "
             f"{' and '.join(path.name for path in started)} of a run; restore the subfolder "
@@ -353,7 +366,7 @@ def replay(folder: str | Path, **objects: Unpack[Objects]) -> Result:
         if explanation is None:
             raise
         raise ReplayStalled(f"{folder}: {explanation}") from error
-    if explanation is not None and not np.array_equal(result.x, recorded(folder)):
+    if explanation is not None and not np.array_equal(result.x, read_recorded_model(folder)):
         log.warning("%s", explanation)
         result.notes.append(explanation)
     return result
@@ -363,16 +376,16 @@ def explain_replay(folder: Path) -> str | None:
     """Return why a replay of the run in ``folder`` may differ from it, or None if it must not."""
     first = (find_peer_folders(folder) or [folder])[0]
     path = first / "experiment.toml"
-    if not (path.exists() and checkpoint.exist(first / "checkpoint")):
+    if not (path.exists() and checkpoint.has_checkpoint(first / "checkpoint")):
         return None
-    check_whole(path)
+    check_complete(path)
     corrections = find_corrections(read_toml(path), read_revision(folder))
     return describe_replay(corrections) if corrections else None
 
 
 def read_revision(folder: Path) -> int:
     """Return the revision that a run, or the first of several peers, started with."""
-    revision: int = checkpointed((find_peer_folders(folder) or [folder])[0])["revision"]
+    revision: int = read_checkpoint((find_peer_folders(folder) or [folder])[0])["revision"]
     return revision
 
 
@@ -384,12 +397,12 @@ def _replay(folder: Path, objects: Objects) -> Result:
             ReplayLoop(experiment, inputs, Records(experiment.fleet, None, seed=experiment.seed))
         )
     experiment = load_experiment(folder, **objects)
-    if not checkpoint.exist(folder / "checkpoint"):
+    if not checkpoint.has_checkpoint(folder / "checkpoint"):
         raise ConfigError(f"{folder}: has not started; there is nothing to replay")
     if not (folder / "trace.jsonl").exists():
         raise ConfigError(f"{folder}: has no trace.jsonl; run with record.trace = true")
-    state = checkpointed(folder)
-    check_same(folder, state, experiment)
+    state = read_checkpoint(folder)
+    check_matches_checkpoint(folder, state, experiment)
     check_trace(folder, state)
     if experiment.real and isinstance(experiment.algorithm, Gossip):
         length = state["records"]["lengths"]["trace.jsonl"]
@@ -408,17 +421,17 @@ def _replay(folder: Path, objects: Objects) -> Result:
     return _finish(engine)
 
 
-def recorded(folder: Path) -> NDArray:
+def read_recorded_model(folder: Path) -> NDArray:
     """Return the model ``[d]`` in a run folder's checkpoint; for separate peers, their mean."""
     if parts := find_peer_folders(folder):
         n = load_experiment(parts[0]).fleet.workers
         models: NDArray = read_peer_inputs(parts, n)[1].mean(axis=0)
         return models
-    model: NDArray = checkpointed(folder)["x"]
+    model: NDArray = read_checkpoint(folder)["x"]
     return model
 
 
-def checkpointed(folder: Path) -> dict[str, Any]:
+def read_checkpoint(folder: Path) -> dict[str, Any]:
     """Return the state in a run folder's newest readable checkpoint; its "x" is the model."""
     return checkpoint.read(folder / "checkpoint")[0]
 
@@ -438,13 +451,13 @@ def load_experiment(folder: Path, *, changed: bool = False, **parts: Any) -> Exp
     known = Objects.__annotations__
     for unknown in parts.keys() - known.keys():
         raise ConfigError(
-            f'"{unknown}" cannot be given{nearest(unknown, known)}; resume takes new stop rules as '
+            f'"{unknown}" cannot be given{suggest_name(unknown, known)}; resume takes new stop rules as '
             'overrides=["stop.steps=20000"]'
         )
     path = folder / "experiment.toml"
     if not path.exists():
         raise ConfigError(f"{folder}: is not a run folder (it has no experiment.toml)")
-    check_whole(path)
+    check_complete(path)
     table = upgrade_settings(path, read_toml(path))
     if table.get(input_rules.KEY) == input_rules.LEGACY:
         parts = _apply_legacy_rules(parts)
@@ -471,7 +484,7 @@ def _apply_legacy_rules(parts: dict[str, Any]) -> dict[str, Any]:
 
 def _write(path: Path, data: str | bytes) -> None:
     try:
-        checkpoint.write_whole(path, data.encode() if isinstance(data, str) else data)
+        checkpoint.write_atomically(path, data.encode() if isinstance(data, str) else data)
     except OSError as error:
         raise StorageError(f"{path}: cannot be written ({error.strerror})") from None
 
@@ -535,21 +548,21 @@ def _run_loop(
                 text += f"; the {lost:,} or more results that came after it are lost"
             elif lost:
                 text += f"; the {lost:,} or more results that came after it are computed again"
-            tell("resumed", text, step=engine.step, skipped=notes, lost=lost)
+            log_event("resumed", text, step=engine.step, skipped=notes, lost=lost)
         elif folder is not None:
             records.begin()
         reason, final = _run_until_deadline(engine, notes)
         engine.shown(engine.status())
         if reason == "interrupted":  # warn, or a script that loops over runs takes it for complete
             text = "the run was interrupted; its result covers only the steps so far"
-            tell("ended", text, WARNING, reason=reason)
+            log_event("ended", text, WARNING, reason=reason)
         else:
-            tell("ended", f"the run has ended ({reason})", reason=reason)
+            log_event("ended", f"the run has ended ({reason})", reason=reason)
     except Diverged as error:
         engine.on_diverged(str(error))
         raise
     finally:
-        with uninterrupted():
+        with defer_interrupts():
             records.close()
             engine.close()
     facts = engine.facts()

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypedDict
 
-from offbeat.core.errors import ConfigError, StorageError, extra
+from offbeat.core.errors import ConfigError, StorageError, import_optional
 from offbeat.core.names import replace_unprintable
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class LineStyle(TypedDict):
 
 def new_figure(size: tuple[float, float]) -> "Figure":
     """Return a figure of ``size`` inches that is independent of pyplot's windows and backend."""
-    module = extra("matplotlib.figure", "report", "a picture")
+    module = import_optional("matplotlib.figure", "report", "a picture")
     figure: Figure = module.Figure(figsize=size, layout="constrained")
     return figure
 

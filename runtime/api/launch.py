@@ -8,7 +8,7 @@ from typing import Any, Unpack
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError, StorageError
-from offbeat.core.logs import tell
+from offbeat.core.logs import log_event
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.experiment.engines import Engine, LoopHooks, Ray, Virtual, Zmq
 from offbeat.runtime.experiment.experiment import Experiment
@@ -69,9 +69,9 @@ def _make_saver(experiment: Experiment, folder: Path) -> Save:
         keep_old_files(folder)
         try:
             checkpoint.write(path, state["records"]["flushed"], state)
-            tell("saved", f"saved a checkpoint of step {state['step']}", step=state["step"])
+            log_event("saved", f"saved a checkpoint of step {state['step']}", step=state["step"])
         except OSError as error:
-            if checkpoint.exist(path):
+            if checkpoint.has_checkpoint(path):
                 situation = "the last checkpoint is intact"
             else:
                 situation = "nothing is saved yet"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from offbeat.core.registry import Spec, told_apart
+from offbeat.core.registry import Spec, label_specs
 from offbeat.runtime.api.figure_style import (
     COLOURS,
     LineStyle,
@@ -168,12 +168,12 @@ def label_runs(experiments: Sequence["Experiment"]) -> list[str]:
 
     Runs that would still share a label get trailing apostrophes.
     """
-    methods = told_apart([_get_spec(run.algorithm) for run in experiments])
+    methods = label_specs([_get_spec(run.algorithm) for run in experiments])
     others = []
     if all(run.topology is not None for run in experiments):
-        others.append(told_apart([_get_spec(run.topology) for run in experiments]))
-    others.append(told_apart([_get_factory_spec(run.optimizer) for run in experiments]))
-    others.append(told_apart([_get_factory_spec(run.scheduler) for run in experiments]))
+        others.append(label_specs([_get_spec(run.topology) for run in experiments]))
+    others.append(label_specs([_get_factory_spec(run.optimizer) for run in experiments]))
+    others.append(label_specs([_get_factory_spec(run.scheduler) for run in experiments]))
     others.append(["asynchronous" if run.asynchronous else "synchronous" for run in experiments])
     differing = [column for column in others if len(set(column)) > 1]
     labels: list[str] = []

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import ConfigError, extra, nearest
-from offbeat.core.shapes import bare
+from offbeat.core.errors import ConfigError, import_optional, suggest_name
+from offbeat.core.shapes import unwrap_shapes
 from offbeat.runtime.api.plots import write_overview
 from offbeat.runtime.api.result_groups import check_labels, compare_results
 from offbeat.runtime.api.seed_groups import write_curves
@@ -132,17 +132,19 @@ class Result:
         >>> result.time_to("accuracy", 1.1)
         inf
         """
-        directions = metrics.own(self.experiment.task)
+        directions = metrics.get_custom_directions(self.experiment.task)
         if metric not in self.final:
-            hint = nearest(metric, metrics.directed(self.final, directions))
+            hint = suggest_name(metric, metrics.filter_targets(self.final, directions))
             raise ConfigError(f'the run has no metric "{metric}"{hint}')
         curve = {key: self.column(key).tolist() for key in ("time_s", metric)}
-        reached = metrics.reached(curve, metric, level, metrics.better(metric, directions))
+        reached = metrics.find_cost_to_level(
+            curve, metric, level, metrics.get_direction(metric, directions)
+        )
         return reached.get("time_s", math.inf)
 
     def frame(self) -> "pandas.DataFrame":
         """Return ``rows`` as a pandas ``DataFrame``."""
-        module = extra("pandas", "report", "Result.frame")
+        module = import_optional("pandas", "report", "Result.frame")
         frame: pandas.DataFrame = module.DataFrame([dict(row) for row in self.rows])
         if "grad_norm" in frame:  # a torch task computes it when it is read
             frame["grad_norm"] = self.column("grad_norm")
@@ -197,7 +199,11 @@ class Result:
             buffers = task.recompute_statistics(self.x, buffers)
         trained = task.copy_trained(self.x, buffers)
         loops = self._loop_model
-        if loops is not None and not recompute_buffers and loops.layout == bare(list(task.shapes)):
+        if (
+            loops is not None
+            and not recompute_buffers
+            and loops.layout == unwrap_shapes(list(task.shapes))
+        ):
             load_loop_model(trained, loops, self.x)  # the loops trained this very module
         if module is None:
             return trained

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import MADE_BY_HAND
+from offbeat.core.registry import PYTHON_OBJECT_PREFIX
 from offbeat.runtime.api.plots import label_runs
 from offbeat.runtime.api.seed_groups import Comparison, SeedGroup, add_epochs, name_steps
 from offbeat.runtime.experiment import metrics
@@ -28,7 +28,7 @@ def describe_without_seed(table: Mapping[str, object]) -> str | None:
         if key not in ("seed", "splits"):
             parts[key] = part
     text = json.dumps(parts, sort_keys=True, default=str)
-    return None if MADE_BY_HAND in text else text
+    return None if PYTHON_OBJECT_PREFIX in text else text
 
 
 def check_labels(results: Sequence["Result"], labels: Sequence[str] | None) -> None:
@@ -63,7 +63,11 @@ def compare_results(
     return Comparison(
         groups=list(groups.values()),
         splits=merge_splits(map(get_splits, experiments)),
-        better={key: way for run in experiments for key, way in metrics.own(run.task).items()},
+        better={
+            key: way
+            for run in experiments
+            for key, way in metrics.get_custom_directions(run.task).items()
+        },
         step_label=name_steps(run.topology is not None for run in experiments),
     )
 

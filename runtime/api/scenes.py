@@ -7,7 +7,7 @@ from typing import Any, NotRequired, TypedDict
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.topologies import Topology
 from offbeat.topologies.saved import SavedTopology
 from offbeat.topologies.spectral import facts
@@ -46,10 +46,10 @@ class GraphScene(TypedDict):
 
 def find_assignment_times(trace: NDArray) -> NDArray:
     """Return, for each row of a server's trace, when the model that its job read was created."""
-    order = np.argsort(column(trace, "time_s"), kind="stable")
-    steps = column(trace, "step")[order]
-    times_s = column(trace, "time_s")[order]
-    first_arrival = np.searchsorted(steps, column(trace, "read_step"))
+    order = np.argsort(get_column(trace, "time_s"), kind="stable")
+    steps = get_column(trace, "step")[order]
+    times_s = get_column(trace, "time_s")[order]
+    first_arrival = np.searchsorted(steps, get_column(trace, "read_step"))
     return np.concatenate([[0.0], times_s])[first_arrival]
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.runtime.api.figure_style import (
     add_legend,
     choose_line_styles,
@@ -189,8 +189,8 @@ def draw_curves(
             "Put it in a table instead."
         )
     if log is None:
-        has_direction = bool(metrics.directed([metric], comparison.better))
-        falls = has_direction and metrics.better(metric, comparison.better) == metrics.LOWER
+        has_direction = bool(metrics.filter_targets([metric], comparison.better))
+        falls = has_direction and metrics.get_direction(metric, comparison.better) == metrics.LOWER
         log = bool(falls and np.nanmin(means) > 0)
 
     figure = new_figure(size or FIGURE_SIZE)
@@ -239,7 +239,7 @@ def _check_recorded(groups: Sequence[SeedGroup], metric: str, x_key: str) -> Non
         for curve in group.curves:
             if metric not in curve:
                 raise ConfigError(
-                    f'metric: {group.label} has no curve of "{metric}"{nearest(metric, curve)}'
+                    f'metric: {group.label} has no curve of "{metric}"{suggest_name(metric, curve)}'
                 )
             if x_key not in curve:
                 name = next(name for name, key in X_AXES.items() if key == x_key)

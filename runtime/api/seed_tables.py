@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from offbeat.core.errors import ConfigError, StorageError, nearest
+from offbeat.core.errors import ConfigError, StorageError, suggest_name
 from offbeat.core.names import replace_unprintable
 from offbeat.core.tables import NUMBER
 from offbeat.runtime.api.seed_groups import Comparison, SeedGroup
@@ -96,7 +96,7 @@ def _choose_columns(comparison: Comparison, columns: str | Sequence[str] | None)
     chosen = [columns] if isinstance(columns, str) else list(dict.fromkeys(columns))
     for key in chosen:
         if key not in numeric:
-            raise ConfigError(f'metrics: no run has "{key}"{nearest(key, numeric)}')
+            raise ConfigError(f'metrics: no run has "{key}"{suggest_name(key, numeric)}')
     return chosen
 
 

@@ -23,7 +23,7 @@ from offbeat.runtime.api.figure_style import keep_text_literal
 from offbeat.runtime.api.launch import Progress
 from offbeat.runtime.api.plots import draw_overview
 from offbeat.runtime.experiment.divergence import DIVERGING
-from offbeat.runtime.experiment.metrics import columns, said
+from offbeat.runtime.experiment.metrics import format_value, list_columns
 from offbeat.runtime.experiment.splits import get_splits
 
 if TYPE_CHECKING:
@@ -187,9 +187,9 @@ def render_html_table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> st
 
 def render_result(result: "Result") -> str:
     """Return a result as HTML: its final metrics as a table, and its overview picture."""
-    titles = columns(result.final, splits=get_splits(result.experiment))
+    titles = list_columns(result.final, splits=get_splits(result.experiment))
     table = render_html_table(
-        [*titles.values()], [[said(key, result.final[key]) for key in titles]]
+        [*titles.values()], [[format_value(key, result.final[key]) for key in titles]]
     )
     status = f"{result.reason}, {DIVERGING}" if result.diverging else result.reason
     text = f"<b>{escape(result.name)}</b> ({escape(status)}){table}"

@@ -7,7 +7,7 @@ from typing import NotRequired, TypedDict
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.runtime.run.records import TRACE_COLUMNS, column
+from offbeat.runtime.run.records import TRACE_COLUMNS, get_column
 
 COMPUTE, COMMUNICATE, QUEUE = range(3)
 MAX_JOBS = 1000  # drawn one by one; a longer run shows its first jobs, and a summary of all
@@ -66,7 +66,7 @@ def summarize_timeline(
     load = _Load(drawn_workers, end_s)
     history = _StepTimes(extent.staleness)
     for chunk in filter(len, read_chunks()):
-        lanes.add(chunk, column(chunk, "start_s") if gossip else history.find_assigned(chunk))
+        lanes.add(chunk, get_column(chunk, "start_s") if gossip else history.find_assigned(chunk))
         load.add(chunk)
     compute = float(lanes.totals[COMPUTE]) / (workers * end_s) if busy is None else busy
     communicate = float(lanes.totals[COMMUNICATE]) / (workers * end_s)
@@ -91,7 +91,7 @@ def find_first_arrivals(chunks: Iterable[NDArray], count: int) -> NDArray:
     first = np.empty((0, len(TRACE_COLUMNS)))
     for chunk in chunks:
         first = np.concatenate([first, chunk])
-        first = first[np.argsort(column(first, "time_s"), kind="stable")[:count]]
+        first = first[np.argsort(get_column(first, "time_s"), kind="stable")[:count]]
     return first
 
 
@@ -106,14 +106,14 @@ class _Extent:
     drawn_starts: NDArray = field(default_factory=lambda: np.empty(0))  # of the drawn workers
 
     def add(self, chunk: NDArray) -> None:
-        start = column(chunk, "start_s")
-        end = column(chunk, "end_s")
+        start = get_column(chunk, "start_s")
+        end = get_column(chunk, "end_s")
         self.arrivals += len(chunk)
         self.longest_job_s = max(self.longest_job_s, float((end - start).max()))
-        self.last_arrival_s = max(self.last_arrival_s, float(column(chunk, "time_s").max()))
-        staleness = column(chunk, "step") - column(chunk, "read_step")
+        self.last_arrival_s = max(self.last_arrival_s, float(get_column(chunk, "time_s").max()))
+        staleness = get_column(chunk, "step") - get_column(chunk, "read_step")
         self.staleness = max(self.staleness, float(staleness.max()))
-        drawn = start[column(chunk, "worker") < MAX_WORKERS]
+        drawn = start[get_column(chunk, "worker") < MAX_WORKERS]
         self.drawn_starts = np.sort(np.append(self.drawn_starts, drawn))[: MAX_JOBS + 1]
 
     def choose_window_s(self, drawn_workers: int) -> float:
@@ -141,10 +141,10 @@ class _Load:
         self._sums_s = np.zeros((workers, LOAD_BINS + 2))
 
     def add(self, chunk: NDArray) -> None:
-        chunk = chunk[column(chunk, "worker") < len(self._counts)]
-        worker = column(chunk, "worker").astype(int)
+        chunk = chunk[get_column(chunk, "worker") < len(self._counts)]
+        worker = get_column(chunk, "worker").astype(int)
         for name, sign in (("start_s", 1), ("end_s", -1)):
-            times_s = column(chunk, name)
+            times_s = get_column(chunk, name)
             next_edge = np.searchsorted(self._edges_s, times_s)
             np.add.at(self._counts, (worker, next_edge), sign)
             np.add.at(self._sums_s, (worker, next_edge), sign * times_s)
@@ -166,10 +166,10 @@ class _StepTimes:
         self._times_s = np.zeros(1)
 
     def find_assigned(self, chunk: NDArray) -> NDArray:
-        order = np.argsort(column(chunk, "time_s"), kind="stable")
-        steps = np.append(self._steps, column(chunk, "step")[order])
-        times_s = np.append(self._times_s, column(chunk, "time_s")[order])
-        before = np.searchsorted(steps, column(chunk, "read_step")) - 1
+        order = np.argsort(get_column(chunk, "time_s"), kind="stable")
+        steps = np.append(self._steps, get_column(chunk, "step")[order])
+        times_s = np.append(self._times_s, get_column(chunk, "time_s")[order])
+        before = np.searchsorted(steps, get_column(chunk, "read_step")) - 1
         keep = np.append(steps[1:] != steps[:-1], True)  # the last arrival of each step
         keep[: max(0, int(np.searchsorted(steps, steps[-1] - self._staleness)) - 1)] = False
         self._steps = steps[keep]
@@ -188,10 +188,10 @@ class _Lanes:
         self._drawn = [0] * MAX_WORKERS  # the number of jobs drawn per worker
 
     def add(self, chunk: NDArray, assigned_s: NDArray) -> None:
-        order = np.lexsort((column(chunk, "start_s"), column(chunk, "worker")))
+        order = np.lexsort((get_column(chunk, "start_s"), get_column(chunk, "worker")))
         chunk = chunk[order]
-        worker = column(chunk, "worker").astype(int)
-        start, end, arrival = (column(chunk, name) for name in ("start_s", "end_s", "time_s"))
+        worker = get_column(chunk, "worker").astype(int)
+        start, end, arrival = (get_column(chunk, name) for name in ("start_s", "end_s", "time_s"))
         is_first = np.append(True, worker[1:] != worker[:-1])
         is_last = np.roll(is_first, -1)
         free = np.where(is_first, self._free_s[worker], np.roll(end, 1))

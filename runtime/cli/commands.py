@@ -21,8 +21,8 @@ from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.algorithms.manifolds import MANIFOLDS
 from offbeat.algorithms.robust import AGGREGATORS
 from offbeat.core.deprecation import show_deprecations
-from offbeat.core.errors import ConfigError, OffbeatError, StorageError, nearest
-from offbeat.core.logs import telling
+from offbeat.core.errors import ConfigError, OffbeatError, StorageError, suggest_name
+from offbeat.core.logs import log_events
 from offbeat.runtime.api import api
 from offbeat.runtime.cli import ABOUT, network
 from offbeat.runtime.cli.demo import demo
@@ -31,13 +31,13 @@ from offbeat.runtime.cli.new import new
 from offbeat.runtime.cli.options import Metrics
 from offbeat.runtime.cli.runs import (
     RUNS,
+    choose_run_folder,
     console,
-    fresh,
-    go_on,
-    parts_of,
-    prepare_all,
-    replaced,
-    say,
+    list_compared_runs,
+    prepare_comparison,
+    print_plain,
+    replace_run,
+    run_and_report,
 )
 from offbeat.runtime.cli.scale import scale
 from offbeat.runtime.cli.status import status
@@ -47,12 +47,12 @@ from offbeat.runtime.cli.threads import limit_threads, release_torch_threads
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.loading import from_table, read, read_toml
-from offbeat.runtime.experiment.overrides import change
+from offbeat.runtime.experiment.overrides import apply_overrides
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.gossip.replayed import ReplayStalled
 from offbeat.topologies import TOPOLOGIES, WEIGHTS, facts
 from offbeat.workers.data import images
-from offbeat.workers.data.datasets import BUNDLED, TAKEN
+from offbeat.workers.data.datasets import ACCEPTED_SOURCES, BUNDLED
 from offbeat.workers.data.hub import KNOWN
 from offbeat.workers.data.partition import PARTITIONS
 from offbeat.workers.feedback import FEEDBACK
@@ -167,7 +167,7 @@ def run(
     given = {key: value for key, value in named.items() if value is not None}
     if file is None:
         table: dict[str, Any] = {}
-        change(table, given, overrides or [])
+        apply_overrides(table, given, overrides or [])
         experiments = from_table(table)
         stem = "run"
     else:
@@ -178,13 +178,13 @@ def run(
         stem = file.stem
     if overwrite and out is None:
         raise ConfigError("--overwrite needs --out, the folder to replace")
-    folder = out or fresh(stem)
-    with replaced(folder) if overwrite else nullcontext():
+    folder = out or choose_run_folder(stem)
+    with replace_run(folder) if overwrite else nullcontext():
         if len(experiments) == 1:
             label = str(experiments[0].algorithm.spec.called)  # type: ignore[union-attr]
-            go_on({label: folder}, folder, experiments[0], metrics)
+            run_and_report({label: folder}, folder, experiments[0], metrics)
         else:
-            go_on(prepare_all(experiments, folder), folder, metrics=metrics)
+            run_and_report(prepare_comparison(experiments, folder), folder, metrics=metrics)
 
 
 @app.command()
@@ -201,18 +201,22 @@ def resume(
     metrics: Metrics = "",
 ) -> None:
     """Continue a stopped run from its last checkpoint."""
-    parts = parts_of(folder)
+    parts = list_compared_runs(folder)
     _restore_threads(parts or [folder])
     labels = {part.name: part for part in parts} or {folder.name: folder}
-    served = network.own_engine(folder / "experiment.toml") and engine is None
-    with telling("text") if served else nullcontext():  # a server logs while it waits for workers
-        go_on(labels, folder, metrics=metrics, overrides=overrides, engine=engine, changed=changed)
+    served = network.read_zmq_engine(folder / "experiment.toml") and engine is None
+    with (
+        log_events("text") if served else nullcontext()
+    ):  # a server logs while it waits for workers
+        run_and_report(
+            labels, folder, metrics=metrics, overrides=overrides, engine=engine, changed=changed
+        )
 
 
 @app.command()
 def replay(folder: Annotated[Path, typer.Argument(help="The run folder.")]) -> None:
     """Recompute a run from its trace, and check that the model is bitwise identical."""
-    parts = parts_of(folder) or [folder]
+    parts = list_compared_runs(folder) or [folder]
     _restore_threads(parts)
     for part in parts:
         _compare_replay(part)
@@ -226,16 +230,16 @@ def _compare_replay(folder: Path) -> None:
     except ReplayStalled as error:
         if not is_corrected:
             raise
-        say(str(error))
+        print_plain(str(error))
         return
-    recorded = api.recorded(folder)
+    recorded = api.read_recorded_model(folder)
     if np.array_equal(recorded, replayed):
-        say(f"{folder}: the replay is bitwise identical ({len(replayed)} parameters)")
+        print_plain(f"{folder}: the replay is bitwise identical ({len(replayed)} parameters)")
         return
     max_error = float(np.abs(recorded - replayed).max())
     difference = f"{folder}: the replay differs from the run (by up to {max_error:.3g})"
     if is_corrected:
-        say(f"{difference}, as expected after that correction")
+        print_plain(f"{difference}, as expected after that correction")
     elif api.read_revision(folder) < REVISION:
         raise StorageError(
             f"{difference}. An earlier release started it: see the corrected results in "
@@ -282,7 +286,7 @@ def topology(
 
     path = out or RUNS / f"topology-{graph.spec.called}-{graph.n}.png"
     drawn = draw_topology(graph, path, rounds)
-    say(f"picture: {drawn}")
+    print_plain(f"picture: {drawn}")
 
 
 @app.command()
@@ -302,11 +306,17 @@ def partition(
     shares = held / held.sum(axis=1, keepdims=True)
     skew = abs(shares - held.sum(axis=0) / held.sum()).sum(axis=1) / 2  # total variation distance
     for key, values in {"samples": sizes, "classes": (held > 0).sum(axis=1)}.items():
-        say(f"{key} per worker: {values.min():,} to {values.max():,}, mean {values.mean():,.1f}")
-    say(f"distance of a worker's class distribution from the whole: {skew.mean():.2f} of at most 1")
+        print_plain(
+            f"{key} per worker: {values.min():,} to {values.max():,}, mean {values.mean():,.1f}"
+        )
+    print_plain(
+        f"distance of a worker's class distribution from the whole: {skew.mean():.2f} of at most 1"
+    )
     from offbeat.runtime.api.graph_plots import draw_partition
 
-    say(f"picture: {draw_partition(held, out, str(made.spec.options.get('partition', '')))}")
+    print_plain(
+        f"picture: {draw_partition(held, out, str(made.spec.options.get('partition', '')))}"
+    )
 
 
 def _format_property(value: float | bool | None) -> str:
@@ -324,11 +334,11 @@ def list_(what: Annotated[str, typer.Argument(help=", ".join(LISTS) + " or data"
         known = {name: f"{one.about}; downloaded once" for name, one in KNOWN.items()}
         for name, about in {**BUNDLED, **known}.items():
             console.print(Text.assemble((name, "bold"), f"  {about}"))
-        say(f"or {TAKEN}")
-        say(f"cnn and resnet take {', '.join(images.NAMES)}, or {images.ACCEPTED}")
+        print_plain(f"or {ACCEPTED_SOURCES}")
+        print_plain(f"cnn and resnet take {', '.join(images.NAMES)}, or {images.ACCEPTED}")
         return
     if what not in LISTS:
-        raise ConfigError(f'cannot list "{what}"{nearest(what, [*LISTS, "data"])}')
+        raise ConfigError(f'cannot list "{what}"{suggest_name(what, [*LISTS, "data"])}')
     for name, arguments, about in LISTS[what].describe():
         console.print(Text.assemble((name, "bold"), f"({arguments})"), soft_wrap=True)
         console.print(f"    {about}", highlight=False, soft_wrap=True)

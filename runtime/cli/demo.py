@@ -7,7 +7,14 @@ from typing import Annotated, Any, NamedTuple
 import typer
 
 from offbeat.core.install import describe_install_command
-from offbeat.runtime.cli.runs import RUNS, console, go_on, prepare_all, replaced, say
+from offbeat.runtime.cli.runs import (
+    RUNS,
+    console,
+    prepare_comparison,
+    print_plain,
+    replace_run,
+    run_and_report,
+)
 from offbeat.runtime.experiment.loading import from_table
 
 
@@ -108,13 +115,13 @@ def demo(
         run_part(part, out / part.name)
         console.print(part.lesson, highlight=False)
     if ray and not has_ray:
-        say(f"\nTo see it on real Ray actors too: {describe_install_command('ray')}")
-    say(f"\nAn interactive report: offbeat report {out / PARTS[0].name}")
-    say("An experiment to start from: offbeat new experiment first")
+        print_plain(f"\nTo see it on real Ray actors too: {describe_install_command('ray')}")
+    print_plain(f"\nAn interactive report: offbeat report {out / PARTS[0].name}")
+    print_plain("An experiment to start from: offbeat new experiment first")
 
 
 def run_part(part: Part, folder: Path) -> None:
     """Run one comparison into ``folder``, and print its table."""
     experiments = from_table(part.experiment)
-    with replaced(folder):
-        go_on(prepare_all(experiments, folder), folder)
+    with replace_run(folder):
+        run_and_report(prepare_comparison(experiments, folder), folder)

@@ -7,10 +7,10 @@ import typer
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ConfigError
-from offbeat.core.logs import telling
+from offbeat.core.logs import log_events
 from offbeat.core.toml_files import load_toml
 from offbeat.runtime.cli.options import Address, FailedSaves, Folder, Keys, LogFormat, Metrics
-from offbeat.runtime.cli.runs import INTERRUPTED, fresh, go_on
+from offbeat.runtime.cli.runs import INTERRUPTED, choose_run_folder, run_and_report
 from offbeat.runtime.engines.zmq.hosts import PORT, read_hosts
 from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.experiment.components import make_part
@@ -19,7 +19,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import read
 
 
-def own_engine(file: Path) -> dict[str, Any]:
+def read_zmq_engine(file: Path) -> dict[str, Any]:
     """Return the engine table of an experiment file if that engine is ZeroMQ; else empty."""
     try:
         engine = load_toml(file).get("engine", "")
@@ -32,11 +32,11 @@ def own_engine(file: Path) -> dict[str, Any]:
     return spec.table() if spec is not None and spec.name == "zmq" else {}
 
 
-def serving(
+def read_served_experiment(
     file: Path, given: dict[str, Any], overrides: list[str]
 ) -> tuple[Experiment, dict[str, Any]]:
     """Read an experiment with a ZeroMQ engine that has these options; also return its table."""
-    table = own_engine(file) or {"name": "zmq", "bind": f"tcp://127.0.0.1:{PORT}"}
+    table = read_zmq_engine(file) or {"name": "zmq", "bind": f"tcp://127.0.0.1:{PORT}"}
     table |= {"processes": 0} | given
     runs = read(file, {"engine": table}, overrides)
     if len(runs) > 1:
@@ -89,19 +89,19 @@ def serve(
     }
     given = {key: value for key, value in options.items() if value is not None}
     from offbeat.runtime.api.api import load_experiment
-    from offbeat.runtime.run.folders import check_given
+    from offbeat.runtime.run.folders import check_matches_file
 
-    with telling(form):
+    with log_events(form):
         saves = _override_failed_saves(max_failed_saves)
-        experiment, table = serving(file, given, (overrides or []) + saves)
-        place = out or fresh(file.stem)
+        experiment, table = read_served_experiment(file, given, (overrides or []) + saves)
+        place = out or choose_run_folder(file.stem)
         assert experiment.algorithm.spec is not None
         parts = {experiment.algorithm.spec.called: place}
         if (place / "experiment.toml").exists():
-            check_given(place, load_experiment(place), experiment)
-            go_on(parts, place, None, metrics, keys.SERVER, engine=table, overrides=saves)
+            check_matches_file(place, load_experiment(place), experiment)
+            run_and_report(parts, place, None, metrics, keys.SERVER, engine=table, overrides=saves)
         else:
-            go_on(parts, place, experiment, metrics, keys.SERVER)
+            run_and_report(parts, place, experiment, metrics, keys.SERVER)
 
 
 def join(
@@ -120,7 +120,7 @@ def join(
     """Work for a server until its run ends, reconnecting if needed."""
     from offbeat.runtime.engines.zmq.worker import Worker
 
-    with telling(form):
+    with log_events(form):
         Worker(address, name, folder, device, max_wait_s, metrics).run()
 
 
@@ -132,7 +132,7 @@ def relay(
     """Forward encrypted traffic between machines that cannot accept connections."""
     from offbeat.runtime.engines.zmq.routes.relay import Relay
 
-    with telling(form):
+    with log_events(form):
         Relay(bind, folder).run()
 
 
@@ -169,7 +169,7 @@ def peer(
     from offbeat.runtime.engines.zmq.peer import PeerProcess
     from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
 
-    with telling(form):
+    with log_events(form):
         listed = read_hosts(hosts)
         listed = listed._replace(through=through.rstrip("/") or listed.through)
         this_node = listed.node(node)
@@ -204,7 +204,7 @@ def _read_peer_experiment(file: Path, overrides: list[str], folder: Path) -> Exp
     """Read the single experiment of ``file``, under a real clock, for the peer in ``folder``."""
     from offbeat.runtime.run.folders import read_input_rules
 
-    engine = own_engine(file) or "zmq"
+    engine = read_zmq_engine(file) or "zmq"
     given = {"engine": engine, "clock": "real", **read_input_rules(folder)}
     experiments = read(file, given, overrides)
     if len(experiments) > 1:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from offbeat.core.errors import ConfigError, StorageError, nearest
+from offbeat.core.errors import ConfigError, StorageError, suggest_name
 
 METHOD = '''"""{name}: which paper it is, and which algorithm box."""
 
@@ -120,7 +120,7 @@ def new(
         typer.echo(f"{path}: run it with: offbeat run {path}")
         return
     if kind not in KINDS:
-        raise ConfigError(f'cannot make a new "{kind}"{nearest(kind, ["experiment", *KINDS])}')
+        raise ConfigError(f'cannot make a new "{kind}"{suggest_name(kind, ["experiment", *KINDS])}')
     if not name.isidentifier():
         raise ConfigError(f'"{name}" is not a Python name. Name the class, as in MyMethod.')
     words = re.findall(r"[A-Z]*[a-z0-9]*", name.replace("_", " "))

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from offbeat.core.logs import FORM
+from offbeat.core.logs import FORMAT_VARIABLE
 
 Keys = Annotated[
     Path | None,
@@ -13,7 +13,9 @@ Keys = Annotated[
 ]
 LogFormat = Annotated[
     str,
-    typer.Option("--log", envvar=FORM, help="text, or json: one object per line on stderr."),
+    typer.Option(
+        "--log", envvar=FORMAT_VARIABLE, help="text, or json: one object per line on stderr."
+    ),
 ]
 FailedSaves = Annotated[
     int | None, typer.Option(help="How many checkpoints in a row may fail before the run ends.")

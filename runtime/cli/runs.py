@@ -12,26 +12,26 @@ import typer
 from rich.console import Console
 
 from offbeat.core.errors import ComputeError, ConfigError, Diverged, StorageError
-from offbeat.core.logs import at_terminal
+from offbeat.core.logs import is_terminal
 from offbeat.core.names import replace_unprintable
 from offbeat.runtime.api import api
 from offbeat.runtime.api.plots import label_runs
 from offbeat.runtime.api.shown import ProgressBar, split_table_to_width
 from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.experiment.metrics import columns, said
+from offbeat.runtime.experiment.metrics import format_value, list_columns
 from offbeat.runtime.experiment.splits import get_splits, merge_splits
 from offbeat.runtime.run import checkpoint
-from offbeat.runtime.run.checkpoint import write_whole
+from offbeat.runtime.run.checkpoint import write_atomically
 
 INTERRUPTED = 130  # the exit code after Ctrl-C
 MAX_NAME_BYTES = 200  # of a folder; file systems allow 255
 RUNS = Path("runs")
 DEFAULT_WIDTH = 140  # characters per line, if the output is not a terminal
-console = Console(width=None if at_terminal() else DEFAULT_WIDTH, markup=False, emoji=False)
+console = Console(width=None if is_terminal() else DEFAULT_WIDTH, markup=False, emoji=False)
 
 
-def fresh(stem: str) -> Path:
+def choose_run_folder(stem: str) -> Path:
     """Return the first unused path runs/STEM-NNN."""
     number = 1
     while (folder := RUNS / f"{stem}-{number:03d}").exists():
@@ -40,7 +40,7 @@ def fresh(stem: str) -> Path:
 
 
 @contextmanager
-def replaced(folder: Path) -> Iterator[None]:
+def replace_run(folder: Path) -> Iterator[None]:
     """Let the block replace the run in ``folder``; the old run is restored if no new one starts.
 
     Raises:
@@ -68,13 +68,13 @@ def replaced(folder: Path) -> Iterator[None]:
 
 def _check_replaced(folder: Path) -> None:
     """Raise ConfigError where a folder holds anything but runs."""
-    parts = parts_of(folder)
+    parts = list_compared_runs(folder)
     runs = [part for part in parts if part.is_dir()] or [folder]
-    written = {"runs.txt", *api.DRAWN, *(part.name for part in parts)} if parts else set()
+    written = {"runs.txt", *api.FIGURE_FILES, *(part.name for part in parts)} if parts else set()
     foreign = {path.name for path in folder.iterdir()} - written if parts else set()
     for run in runs:
         inside = {path.name for path in run.iterdir()}
-        foreign |= inside - api.WRITTEN
+        foreign |= inside - api.RUN_FOLDER_FILES
         if not parts and "metrics.jsonl" not in inside:
             foreign |= inside
     if foreign or folder.resolve() in (Path.cwd(), *Path.cwd().parents):
@@ -82,7 +82,7 @@ def _check_replaced(folder: Path) -> None:
         raise ConfigError(f"{folder}: holds something other than a run ({names}); left alone")
 
 
-def parts_of(folder: Path) -> list[Path]:
+def list_compared_runs(folder: Path) -> list[Path]:
     """Return the run folders of a comparison in order; empty if ``folder`` is not one."""
     try:
         return [folder / line for line in (folder / "runs.txt").read_text().splitlines()]
@@ -90,7 +90,7 @@ def parts_of(folder: Path) -> list[Path]:
         return []
 
 
-def prepare_all(experiments: Sequence[Experiment], folder: Path) -> dict[str, Path]:
+def prepare_comparison(experiments: Sequence[Experiment], folder: Path) -> dict[str, Path]:
     """Create a subfolder for each run of a comparison, and return them by label."""
     labels = label_runs(experiments)
     names = name_folders(labels)
@@ -101,7 +101,7 @@ def prepare_all(experiments: Sequence[Experiment], folder: Path) -> dict[str, Pa
         for name, experiment in zip(names, experiments, strict=True):
             api.prepare(experiment, folder / name)
         # Written last, so that every run that it lists can be resumed.
-        write_whole(folder / "runs.txt", ("\n".join(names) + "\n").encode())
+        write_atomically(folder / "runs.txt", ("\n".join(names) + "\n").encode())
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
     return {label: folder / name for label, name in zip(labels, names, strict=True)}
@@ -114,7 +114,7 @@ def name_folders(labels: Sequence[str]) -> list[str]:
     ['pure lr=0.1', 'file path=.._a_g', 'file path=.._a_g 2']
     """
     names: list[str] = []
-    taken = {"runs.txt", *api.DRAWN}
+    taken = {"runs.txt", *api.FIGURE_FILES}
     for label in labels:
         stem = re.sub(r"^\.|[/\\]", "_", replace_unprintable(label)) or "run"
         stem = stem.encode()[:MAX_NAME_BYTES].decode(errors="ignore")
@@ -124,7 +124,7 @@ def name_folders(labels: Sequence[str]) -> list[str]:
     return names
 
 
-def go_on(
+def run_and_report(
     parts: dict[str, Path],
     folder: Path,
     experiment: Experiment | None = None,
@@ -176,7 +176,7 @@ def _run_all(
             diverged.append(f"{label}: {error}")
             continue
         except ComputeError as error:
-            can_resume = checkpoint.exist(part / "checkpoint")
+            can_resume = checkpoint.has_checkpoint(part / "checkpoint")
             hint = f"\nthe last checkpoint is intact: offbeat resume {folder}" if can_resume else ""
             raise ComputeError(f"{error}{hint}") from None
         for note in result.notes:
@@ -197,13 +197,13 @@ def _print_results(results: dict[str, api.Result], folder: Path) -> None:
     gossip = any(result.experiment.topology is not None for result in results.values())
     left_out = {"gradients"} | ({"grad_norm", "staleness_max"} if gossip else set())
     splits = merge_splits(get_splits(result.experiment) for result in results.values())
-    titles = columns(*(result.final for result in results.values()), splits=splits)
+    titles = list_columns(*(result.final for result in results.values()), splits=splits)
     titles = {key: title for key, title in titles.items() if key not in left_out}
     titles |= {"step": "rounds"} if gossip else {}
     if not all(result.experiment.real for result in results.values()):
         titles["time_s"] = "virtual s"
     rows = [
-        [label, *(said(key, r.final[key]) if key in r.final else "" for key in titles)]
+        [label, *(format_value(key, r.final[key]) if key in r.final else "" for key in titles)]
         for label, r in results.items()
     ]
     for row, result in zip(rows, results.values(), strict=True):
@@ -212,22 +212,22 @@ def _print_results(results: dict[str, api.Result], folder: Path) -> None:
     console.print(*split_table_to_width(["method", *titles.values()], rows, console.width))
     for label, result in results.items():
         if result.reason == "idle":
-            say(f"{label}: ended early, because no unfinished job will ever return")
+            print_plain(f"{label}: ended early, because no unfinished job will ever return")
         counts = [f"{result.facts[k]} {k}" for k in JOB_COUNTS if result.facts.get(k)]
         if counts:
-            say(f"{label}: jobs {', '.join(counts)}")
+            print_plain(f"{label}: jobs {', '.join(counts)}")
         if lost := result.facts.get("messages_lost"):
-            say(f"{label}: {lost:,} of {result.facts['messages']:,} messages lost")
+            print_plain(f"{label}: {lost:,} of {result.facts['messages']:,} messages lost")
     if any(result.reason == "interrupted" for result in results.values()):
-        say(f"interrupted; continue with: offbeat resume {folder}")
+        print_plain(f"interrupted; continue with: offbeat resume {folder}")
         raise typer.Exit(INTERRUPTED)
     try:
         drawn = write_overview(list(results.values()), folder / "picture.png", list(results))
-        say(f"picture: {drawn}")
+        print_plain(f"picture: {drawn}")
     except ConfigError as error:  # matplotlib is missing; the run is complete without a picture
-        say(f"no picture: {error}")
+        print_plain(f"no picture: {error}")
 
 
-def say(text: str) -> None:
+def print_plain(text: str) -> None:
     """Print plain text without wrapping it, so that paths can be copied."""
     console.print(text, soft_wrap=True, highlight=False, markup=False)

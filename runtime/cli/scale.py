@@ -5,19 +5,19 @@ from typing import Annotated
 import typer
 
 from offbeat.algorithms.scaling import NoiseSetting, scaled, scaled_adam
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import Spec
 from offbeat.workers.work.optimizers.contract import INNERS
 
 KEYS = ("batch", "workers", "omega")
 
 
-def setting(text: str) -> NoiseSetting:
+def parse_setting(text: str) -> NoiseSetting:
     """Parse a setting such as "batch=32 workers=8 omega=9".
 
-    >>> setting("batch=32 omega=9")
+    >>> parse_setting("batch=32 omega=9")
     NoiseSetting(batch=32.0, workers=1.0, omega=9.0)
-    >>> setting("bach=32")
+    >>> parse_setting("bach=32")
     Traceback (most recent call last):
     ...
     offbeat.ConfigError: scale: unknown key "bach"; did you mean "batch"?
@@ -26,7 +26,7 @@ def setting(text: str) -> NoiseSetting:
     for word in text.split():
         key, _, value = word.partition("=")
         if key not in KEYS:
-            raise ConfigError(f'scale: unknown key "{key}"{nearest(key, KEYS)}')
+            raise ConfigError(f'scale: unknown key "{key}"{suggest_name(key, KEYS)}')
         try:
             options[key] = float(value)
         except ValueError:
@@ -47,7 +47,7 @@ def scale(
     sign: Annotated[bool, typer.Option(help="The method averages the signs of updates.")] = False,
 ) -> None:
     """Rescale a learning rate, or Adam's options, to keep the gradient noise the same."""
-    settings = setting(before), setting(after)
+    settings = parse_setting(before), parse_setting(after)
     try:
         lr = float(what)
     except ValueError:

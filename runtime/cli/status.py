@@ -37,16 +37,16 @@ def status(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
 ) -> None:
     """Show the progress of a server and its workers, or of a peer and its neighbours."""
-    with asking(address, folder, name, other) as ask:
+    with StatusClient(address, folder, name, other) as ask:
         if as_json:
             typer.echo(json.dumps(ask()))
         elif not watch:
-            Console().print(shown(ask()))
+            Console().print(build_status_table(ask()))
         else:
-            with Live(shown(ask())) as live:
+            with Live(build_status_table(ask())) as live:
                 while True:
                     time.sleep(1.0)
-                    live.update(shown(ask()))
+                    live.update(build_status_table(ask()))
 
 
 def _build_peer_table(status: dict[str, Any]) -> Table:
@@ -68,7 +68,7 @@ def _build_peer_table(status: dict[str, Any]) -> Table:
     return build_table(heads, rows, 3, title)
 
 
-class asking:
+class StatusClient:
     """A connection to a server or peer; ``with`` gives a function that fetches the status."""
 
     def __init__(
@@ -121,7 +121,7 @@ class asking:
         )
 
 
-def shown(status: dict[str, Any]) -> Table:
+def build_status_table(status: dict[str, Any]) -> Table:
     """Return a server's or a peer's status as a table."""
     if "neighbours" in status:
         return _build_peer_table(status)

@@ -15,7 +15,7 @@ from offbeat.core.logs import log as logger
 from offbeat.runtime.api.seed_groups import X_AXES, Comparison, write_curves
 from offbeat.runtime.api.seed_tables import write_table
 from offbeat.runtime.api.shown import build_table, split_table_to_width
-from offbeat.runtime.cli.runs import INTERRUPTED, console, say
+from offbeat.runtime.cli.runs import INTERRUPTED, console, print_plain
 from offbeat.runtime.cli.threads import release_torch_threads
 from offbeat.runtime.experiment.overrides import apply_override
 from offbeat.runtime.experiment.splits import read_splits
@@ -72,13 +72,15 @@ def study(
         )
     except KeyboardInterrupt:
         done = len(read_cells(folder))
-        say(f"interrupted; {done:,} runs are done and saved. Run the same command to continue.")
+        print_plain(
+            f"interrupted; {done:,} runs are done and saved. Run the same command to continue."
+        )
         raise typer.Exit(INTERRUPTED) from None
     finally:
         signal.signal(signal.SIGTERM, previous_handler)
     _print_summary(result)
-    say(f"table: {folder / 'results.csv'} and .parquet ({len(result.rows):,} rows)")
-    say(f"report: {result.report()}")
+    print_plain(f"table: {folder / 'results.csv'} and .parquet ({len(result.rows):,} rows)")
+    print_plain(f"report: {result.report()}")
 
 
 def _raise_interrupt(signal_number: int, frame: FrameType | None) -> None:
@@ -91,14 +93,14 @@ def _print_summary(result: studied.StudyResult) -> None:
     shown = lines[: studied.MAX_SHOWN]
     console.print(*split_table_to_width(headings, shown, console.width, text_columns))
     if len(lines) > len(shown):
-        say(f"... and {len(lines) - len(shown)} more settings")
+        print_plain(f"... and {len(lines) - len(shown)} more settings")
     if len(result.study.seeds) > 1:
-        say(f"The table shows medians over {len(result.study.seeds)} seeds.")
+        print_plain(f"The table shows medians over {len(result.study.seeds)} seeds.")
     if result.tuning is not None:
-        say(result.tuning)
+        print_plain(result.tuning)
     errors = [row["error"] for row in result.rows if row["error"]]
     if errors:
-        say(f"{len(errors)} of {len(result.rows)} cells failed; the first: {errors[0]}")
+        print_plain(f"{len(errors)} of {len(result.rows)} cells failed; the first: {errors[0]}")
 
 
 def plan(
@@ -145,13 +147,15 @@ def plan(
         if cluster.speeds != 1.0:
             raise ConfigError("--measure determines the step time. Remove the fleet's speeds.")
         parameters, step_s = planning.measure_task(measure)
-        say(f"{measure}: {parameters:,} parameters, {step_s:.3g} s per step")
+        print_plain(f"{measure}: {parameters:,} parameters, {step_s:.3g} s per step")
         cluster = replace(cluster, speeds=step_s)
     elif cluster.speeds == 1.0:
-        say('Assuming one second per step. Set another time in the fleet, as in "64 0.35".')
+        print_plain('Assuming one second per step. Set another time in the fleet, as in "64 0.35".')
     assert parameters is not None
     if cluster.links is None and not (cluster.latency_s or cluster.bandwidth):
-        say("Messages take no time, because the fleet has no latency_s, bandwidth or links.")
+        print_plain(
+            "Messages take no time, because the fleet has no latency_s, bandwidth or links."
+        )
     predictions = planning.plan(
         cluster,
         int(parameters),
@@ -168,8 +172,8 @@ def plan(
     rows = [planning.format_row(prediction, prediction is best) for prediction in predictions]
     console.print(build_table(headings, rows, text_columns=3))
     planning.write_experiment(best, cluster, measure, out / "chosen.toml")
-    say(f"chosen (*): {out / 'chosen.toml'}")
-    say(f"picture: {planning.draw(predictions, best, out / 'plan.png')}")
+    print_plain(f"chosen (*): {out / 'chosen.toml'}")
+    print_plain(f"picture: {planning.draw(predictions, best, out / 'plan.png')}")
 
 
 def report(
@@ -186,9 +190,9 @@ def report(
     from offbeat.runtime.report.report import write
 
     page = write(folders, out or folders[0] / "report.html", figures=figures)
-    say(f"report: {page}")
+    print_plain(f"report: {page}")
     if figures:
-        say(f"figures: {page.with_suffix('')}-figures")
+        print_plain(f"figures: {page.with_suffix('')}-figures")
 
 
 def plot(
@@ -213,7 +217,7 @@ def plot(
     ] = None,
 ) -> None:
     """Plot one metric for a paper, as the mean and standard deviation over seeds."""
-    say(f"figure: {write_curves(_compare(folders, where), out, metric, x, size, log)}")
+    print_plain(f"figure: {write_curves(_compare(folders, where), out, metric, x, size, log)}")
 
 
 def table(
@@ -241,7 +245,7 @@ def table(
     if out is None:
         typer.echo(text, nl=False)
     else:
-        say(f"table: {out}")
+        print_plain(f"table: {out}")
 
 
 def _compare(folders: Sequence[Path], conditions: Sequence[str] | None) -> Comparison:
@@ -270,7 +274,7 @@ def watch(
     from offbeat.runtime.report import watch as watching
 
     if web:
-        watching.serve(folder, port, every, say)
+        watching.serve(folder, port, every, print_plain)
     else:
         watching.follow(folder, every, console)
 
@@ -314,4 +318,4 @@ def export(
     from offbeat.runtime.report import timeline
 
     path = out or folder / "timeline.json"
-    say(f"timeline: {path} ({timeline.export(folder, path):,} events)")
+    print_plain(f"timeline: {path} ({timeline.export(folder, path):,} events)")

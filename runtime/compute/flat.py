@@ -15,8 +15,8 @@ from offbeat.core import shapes
 from offbeat.core.errors import ConfigError
 from offbeat.core.model_state import Arrays, Digests, list_names
 from offbeat.core.modules import unwrap_names
-from offbeat.core.shapes import Shapes, difference
-from offbeat.core.tensors import load, memory
+from offbeat.core.shapes import Shapes, describe_difference
+from offbeat.core.tensors import allocate_host, to_device
 from offbeat.runtime.compute.local_state import LocalState
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.tasks.contract import Task
@@ -68,12 +68,14 @@ def match_parameters(layout: Shapes, module: nn.Module) -> dict[str, str]:
     full_names = map_parameter_names(module)
     own = [(name, tuple(module.get_parameter(full).shape)) for name, full in full_names.items()]
     # A layout may have wrapper prefixes, or lack that of a real submodule called "module".
-    bare = shapes.bare(layout)
-    for actual, expected in ((own, layout), (own, bare), (shapes.bare(own), bare)):
+    bare = shapes.unwrap_shapes(layout)
+    for actual, expected in ((own, layout), (own, bare), (shapes.unwrap_shapes(own), bare)):
         if dict(expected).keys() <= dict(actual).keys():
             break
     wanted = dict(expected)
-    mismatch = shapes.difference([entry for entry in actual if entry[0] in wanted], expected)
+    mismatch = shapes.describe_difference(
+        [entry for entry in actual if entry[0] in wanted], expected
+    )
     if mismatch:
         raise ConfigError(f"the model differs from the run's: {mismatch}")
     full = dict(zip(dict(actual), full_names.values(), strict=True))
@@ -171,8 +173,8 @@ class FlatParameters:
 
         self._measure(module)
         # Host memory for outgoing differences, in full and in half precision.
-        self._out = memory(self.dim, self._torch_dtype, self._device)
-        self._half = memory(self.dim, torch.int16, self._device) if bf16 else None
+        self._out = allocate_host(self.dim, self._torch_dtype, self._device)
+        self._half = allocate_host(self.dim, torch.int16, self._device) if bf16 else None
         self.local = LocalState(module, dict(self.shapes), save_frozen)
 
     def _measure(self, module: nn.Module) -> None:
@@ -245,12 +247,12 @@ class FlatParameters:
 
     def memory(self, nbytes: int) -> NDArray[np.uint8]:
         """Return host memory to receive a model in; it is page-locked if the model is on a GPU."""
-        buffer: NDArray[np.uint8] = memory(nbytes, self._torch.uint8, self._device).numpy()
+        buffer: NDArray[np.uint8] = allocate_host(nbytes, self._torch.uint8, self._device).numpy()
         return buffer
 
     def receive(self, x: NDArray) -> None:
         """Set the job's starting model ``x [d]``, which must not change until the job ends."""
-        self._base = load(x, self._device)
+        self._base = to_device(x, self._device)
 
     def load(self) -> None:
         """Copy the model that was received into the parameters, in place."""
@@ -268,7 +270,7 @@ class FlatParameters:
         """
         self._find_parameters()
         assert self._base is not None
-        out = memory(self.dim, self._torch_dtype, self._device) if fresh else self._out
+        out = allocate_host(self.dim, self._torch_dtype, self._device) if fresh else self._out
         # On a GPU the received model is a private copy, so it can be overwritten.
         change = self._base if self._gpu else out
         pairs = zip(self._pair_with(self._base), self._pair_with(change), strict=True)
@@ -310,7 +312,7 @@ def adopt_loop_model(experiment: Experiment, layout: Shapes, x: NDArray, frozen:
     if (x.dtype, x.size) != (expected.dtype, expected.size):
         mismatch = f"{x.dtype}[{x.size}], not {expected.dtype}[{expected.size}]"
     elif isinstance(task, External) and task.shapes:
-        mismatch = difference(layout, list(task.shapes))
+        mismatch = describe_difference(layout, list(task.shapes))
     if mismatch:
         raise ConfigError(f"the loop's model differs from the experiment's: {mismatch}")
     if isinstance(task, External):

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.tensors import fetch
+from offbeat.core.tensors import to_numpy
 from offbeat.core.trial import BATCHES
 from offbeat.runtime.compute.backend import ComputeBackend, ComputeEvent
 from offbeat.runtime.compute.jobs import Job
@@ -106,7 +106,7 @@ class InProcessBackend(ComputeBackend):
         if in_place:
             worker = jobs[0].worker
             for name, row in state.items():
-                row = fetch(row)
+                row = to_numpy(row)
                 if not np.may_share_memory(row, self.kept[name]):  # the work replaced the array
                     self.kept[name][worker : worker + 1] = row
         elif state:

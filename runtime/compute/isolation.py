@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from offbeat.core.capabilities import Capabilities, get_declared
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.instances import (
     copy_instance,
     dump_changes,
@@ -96,7 +96,7 @@ class IsolatedNode:
         def call_with_copies(channel: str, *values: ArrayLike) -> NDArray:
             if channel not in self._channels:
                 raise ConfigError(
-                    f'the method has no channel "{channel}"{nearest(channel, self._channels)}'
+                    f'the method has no channel "{channel}"{suggest_name(channel, self._channels)}'
                 )
             return copied(value(channel, *map(np.array, values)))
 

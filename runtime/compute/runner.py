@@ -8,7 +8,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Message
-from offbeat.core.tensors import fetch, finite, is_tensor, joined, keep_freed
+from offbeat.core.tensors import concatenate, is_tensor, retain_freed_memory, to_numpy
+from offbeat.core.tensors import is_finite as finite
 from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.moments import LOST, STAMP
@@ -33,7 +34,7 @@ class Runner:
     """
 
     def __init__(self, task: Task, work: Work) -> None:
-        keep_freed()
+        retain_freed_memory()
         self.task = guarded(task)
         self.work = work
         self._states: dict[int, Kept] = {}  # by worker, on the task's device
@@ -69,16 +70,16 @@ class Runner:
             if name == SENT and len(states) == 1:  # it is replaced, never modified
                 batch_state[name] = states[0][name]
             else:
-                batch_state[name] = joined([state[name] for state in states])
+                batch_state[name] = concatenate([state[name] for state in states])
         losses, updates, message = compute_results(
             self.task, self.work, jobs, batch_state, self._on_device
         )
-        payloads = fetch(updates) if message is None else message.encode()
+        payloads = to_numpy(updates) if message is None else message.encode()
 
         if local_names:
             batch_state[STAMP] = moments.draw_stamps(len(jobs))
         returned = {
-            name: fetch(rows)
+            name: to_numpy(rows)
             for name, rows in batch_state.items()
             if name not in (SENT, *local_names)
         }
@@ -179,6 +180,6 @@ def mark_non_finite(losses: NDArray, updates: NDArray) -> list[float]:
     """Return ``losses [k]`` with NaN wherever the loss or the update ``[d]`` is not finite."""
     values = losses.tolist()
     if not (math.isfinite(sum(values)) and finite(updates)):
-        is_finite = np.isfinite(fetch(updates)).all(axis=1) & np.isfinite(values)
+        is_finite = np.isfinite(to_numpy(updates)).all(axis=1) & np.isfinite(values)
         values = np.where(is_finite, values, np.nan).tolist()
     return values

@@ -9,7 +9,7 @@ from importlib import import_module
 from typing import Protocol
 
 from offbeat.core.errors import ComputeError, ConfigError
-from offbeat.core.logs import FIRST_S, REMIND_S, log
+from offbeat.core.logs import FIRST_REMINDER_S, REMINDER_INTERVAL_S, log
 from offbeat.core.model_state import Digests, compare_frozen
 from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.jobs import Job
@@ -98,7 +98,7 @@ class JobSource(Source):
 
     def next_job(self, timeout_s: float | None) -> Job | None:
         began_s = time.monotonic()
-        remind_s = began_s + FIRST_S
+        remind_s = began_s + FIRST_REMINDER_S
         with self._changed:
             while not self.over:
                 if self._job is not None:
@@ -113,7 +113,7 @@ class JobSource(Source):
                         "pass a longer patience_s to offbeat.join."
                     )
                 if silent_s and now_s >= remind_s:
-                    remind_s = now_s + REMIND_S
+                    remind_s = now_s + REMINDER_INTERVAL_S
                     log.warning("waiting for %s; they may already have finished the run", awaited)
                 self._changed.wait(POLL_S)
         return None

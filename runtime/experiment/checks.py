@@ -15,7 +15,7 @@ import numpy as np
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm, Cohorts
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import MOST_SEEDS
+from offbeat.core.registry import SEED_LIMIT
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.engines import Zmq
 from offbeat.runtime.experiment.evaluation import evaluates_subsets
@@ -39,13 +39,13 @@ REPLICAS = ("links", "global")
 Messages = Iterator[str]
 
 
-def refuse(messages: Iterable[str]) -> None:
+def raise_first(messages: Iterable[str]) -> None:
     """Raise ConfigError with the first of ``messages``, if there is one."""
     for message in messages:
         raise ConfigError(message)
 
 
-def of_experiment(experiment: Experiment) -> Messages:
+def find_experiment_errors(experiment: Experiment) -> Messages:
     """Yield every conflict between the settings of an experiment."""
     parts = experiment.task.workers
     workers = experiment.fleet.workers
@@ -61,12 +61,12 @@ def of_experiment(experiment: Experiment) -> Messages:
         yield from find_remote_worker_errors(experiment)
     for metric in experiment.stop.targets:
         try:
-            metrics.better(metric, metrics.own(experiment.task), BOUNDS)
+            metrics.get_direction(metric, metrics.get_custom_directions(experiment.task), BOUNDS)
         except ConfigError as error:
             yield f"stop.{metric}: {error}"
         if experiment.evaluate.never:
             yield f"stop.{metric}: the run never evaluates; set evaluate.steps or another interval"
-    yield from of_seed(experiment.seed)
+    yield from find_seed_errors(experiment.seed)
     yield from find_training_errors(experiment)
     if not isinstance(experiment.algorithm, Gossip):
         yield from find_method_errors(experiment, experiment.algorithm)
@@ -108,12 +108,12 @@ def find_remote_worker_errors(experiment: Experiment) -> Messages:
             )
 
 
-def of_seed(seed: object) -> Messages:
+def find_seed_errors(seed: object) -> Messages:
     """Yield an error if ``seed`` is not a valid seed."""
     if isinstance(seed, bool) or not isinstance(seed, int):
         yield f"seed must be a whole number, not {seed!r}"
-    elif not 0 <= seed < MOST_SEEDS:
-        yield f"seed must be from 0 to {MOST_SEEDS - 1}, not {seed}"
+    elif not 0 <= seed < SEED_LIMIT:
+        yield f"seed must be from 0 to {SEED_LIMIT - 1}, not {seed}"
 
 
 def find_training_errors(experiment: Experiment) -> Messages:
@@ -148,7 +148,7 @@ def find_training_errors(experiment: Experiment) -> Messages:
 def find_method_errors(experiment: Experiment, method: Algorithm) -> Messages:
     """Yield the conflicts of a parameter-server method with the work and the fleet."""
     name = get_method_name(experiment.algorithm)
-    yield from of_work(experiment)
+    yield from find_work_errors(experiment)
     if method.any_shard and apart(experiment.work):
         yield (
             f"{experiment.work.spec}: personal parameters belong to one shard; leave out "
@@ -187,7 +187,7 @@ def find_attack_errors(experiment: Experiment) -> Messages:
         yield f"{attack_name}: updates of {name} are not models; use sign-flip, alie or ipm"
 
 
-def of_work(experiment: Experiment) -> Messages:
+def find_work_errors(experiment: Experiment) -> Messages:
     """Yield an error if the workers' local update rule does not suit the method."""
     work: Work | None = experiment.work
     parts = experiment.task.workers
@@ -198,14 +198,14 @@ def of_work(experiment: Experiment) -> Messages:
     needs = experiment.algorithm.compatible_work
     spec = experiment.work.spec
     name = get_method_name(experiment.algorithm)
-    if needs and spec is not None and not fits(needs, experiment.work, experiment.seed):
+    if needs and spec is not None and not is_compatible(needs, experiment.work, experiment.seed):
         wanted = " or ".join(f'"{need}"' for need in needs)
         yield f'{name}: its workers must do {wanted}, not "{spec}"; set that as work, or omit work'
-    elif spec is not None and half(experiment) and not needs:
+    elif spec is not None and is_method_specific(experiment) and not needs:
         yield f'work "{spec.name}" is the workers\' half of another method than {name}'
 
 
-def half(experiment: Experiment) -> bool:
+def is_method_specific(experiment: Experiment) -> bool:
     """Return whether the work belongs to one method: it has server inputs or special updates."""
     d = experiment.task.dim
     return (
@@ -215,10 +215,10 @@ def half(experiment: Experiment) -> bool:
     )
 
 
-def fits(needs: Sequence[str], work: Work, seed: int) -> bool:
+def is_compatible(needs: Sequence[str], work: Work, seed: int) -> bool:
     """Return whether ``work`` is one of ``needs``, each a name or a complete spec string."""
     if isinstance(work, Attacking):
-        return fits(needs, as_work(work.work), seed)
+        return is_compatible(needs, as_work(work.work), seed)
     inner = as_work(work.work or work).spec  # of compressed work
     names = {need for need in needs if "(" not in need}
     whole = {str(WORK.parse(need, seed=seed).spec) for need in needs if "(" in need}
@@ -259,8 +259,8 @@ def find_gossip_errors(experiment: Experiment, method: Gossip) -> Messages:
     name = get_method_name(method)
     if experiment.topology is None:
         yield f'{name} is a gossip method: set a topology, such as topology = "ring"'
-    yield from of_work(experiment)
-    if half(experiment) and not method.compatible_work:
+    yield from find_work_errors(experiment)
+    if is_method_specific(experiment) and not method.compatible_work:
         yield f"{name}: this work is half of a parameter-server method, and gossip has no server"
     if apart(experiment.work):
         yield f"{name}: personal parameters need a server; use local-sgd or pure"
@@ -278,7 +278,7 @@ def find_gossip_errors(experiment: Experiment, method: Gossip) -> Messages:
         yield f'mode must be one of {", ".join(MODES)}, not "{experiment.mode}"'
     if experiment.replicas not in REPLICAS:
         yield f"replicas must be one of {', '.join(REPLICAS)}"
-    trouble = experiment.fleet.lossy or dropping(experiment.fleet)
+    trouble = experiment.fleet.lossy or misses_rounds(experiment.fleet)
     if (
         experiment.replicas == "global"
         and not (experiment.asynchronous or method.exact)
@@ -300,7 +300,7 @@ def find_gossip_errors(experiment: Experiment, method: Gossip) -> Messages:
     method.validate_compressor(experiment.task.dim)
 
 
-def dropping(fleet: Fleet) -> bool:
+def misses_rounds(fleet: Fleet) -> bool:
     """Return whether gossip nodes miss rounds during their outages, instead of pausing."""
     return fleet.on_outage != "pause" and fleet.unsteady
 
@@ -321,7 +321,7 @@ def find_network_errors(experiment: Experiment, method: Gossip) -> Messages:
             'or "lose" the rounds that it misses'
         )
     gone = [outage.worker for outage in fleet.outages if outage.to_s is None]
-    if gone and not asynchronous and not dropping(fleet):
+    if gone and not asynchronous and not misses_rounds(fleet):
         yield (
             f"worker {gone[0]} pauses for ever, and in a synchronous run its neighbours would "
             'wait for it: give its outage an end, or use on_outage = "lose"'
@@ -344,7 +344,7 @@ def find_network_errors(experiment: Experiment, method: Gossip) -> Messages:
     trouble = ""
     if fleet.lossy:
         trouble = "messages are lost"
-    elif dropping(fleet):
+    elif misses_rounds(fleet):
         trouble = "nodes miss rounds"
     if not method.varying and (trouble or topology.period != 1):
         yield (
@@ -371,15 +371,15 @@ def find_network_errors(experiment: Experiment, method: Gossip) -> Messages:
         )
 
 
-def of_live_nodes(experiment: Experiment) -> Messages:
+def find_real_clock_errors(experiment: Experiment) -> Messages:
     """Yield an error for gossip settings that need the virtual clock."""
-    if dropping(experiment.fleet):
+    if misses_rounds(experiment.fleet):
         yield 'on_outage = "lose" is for virtual time: real nodes can only pause; use "pause"'
     if experiment.replicas == "global":
         yield 'replicas = "global" is for virtual time; use "links"'
 
 
-def of_peers(experiment: Experiment) -> Messages:
+def find_peer_errors(experiment: Experiment) -> Messages:
     """Yield an error for settings that need a driver, which independent peers do not have."""
     if not isinstance(experiment.algorithm, Gossip):
         yield "a method with a server has no peers; see offbeat serve"

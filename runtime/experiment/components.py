@@ -21,7 +21,7 @@ from offbeat.algorithms.gossip.contract import own_gossip
 from offbeat.algorithms.server import ALGORITHMS, Algorithm
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_nesting
-from offbeat.core.registry import MADE_BY_HAND, Registry, Spec
+from offbeat.core.registry import PYTHON_OBJECT_PREFIX, Registry, Spec
 from offbeat.runtime.experiment import training
 from offbeat.runtime.experiment.sizes import check_task_size
 from offbeat.topologies import TOPOLOGIES
@@ -157,7 +157,7 @@ def component_to_table(part: object, **facts: object) -> dict[str, Any]:
     spec: Spec | None = getattr(part, "spec", None)
     if spec is not None and spec.portable():
         return spec.table()
-    return {"name": f"{MADE_BY_HAND}{type(part).__name__}", **facts}
+    return {"name": f"{PYTHON_OBJECT_PREFIX}{type(part).__name__}", **facts}
 
 
 def component_to_value(part: object) -> str | dict[str, Any]:
@@ -177,7 +177,7 @@ def fleet_table(fleet: Fleet) -> dict[str, Any]:
     table = settings_to_table(fleet)
     law = fleet.law()
     if law is fleet.speeds:
-        table["speeds"] = str(law.spec or f"{MADE_BY_HAND}{type(law).__name__}")
+        table["speeds"] = str(law.spec or f"{PYTHON_OBJECT_PREFIX}{type(law).__name__}")
     elif isinstance(fleet.speeds, str):
         table["speeds"] = str(fleet.speeds)  # TOML encoders reject subclasses of str
     if fleet.links is not None:

@@ -18,7 +18,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.lazy import export_lazily
 from offbeat.core.limits import MAX_DIMENSION, MAX_LOCAL_STEPS, check_limit
 from offbeat.core.names import match_names
-from offbeat.core.registry import MADE_BY_HAND, Count, Positive, settings
+from offbeat.core.registry import PYTHON_OBJECT_PREFIX, Count, Positive, settings
 from offbeat.runtime.experiment import checks, files, metrics, training
 from offbeat.runtime.experiment.checks import MODES
 from offbeat.runtime.experiment.components import (
@@ -47,7 +47,7 @@ from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 GRAPH = "graph.json"  # in a run folder, for a topology that was built in Python
 MAX_COPIED_NODES = 2000  # reports neither draw larger graphs nor compute their gaps
 # Settings that do not affect results, and may change when a run is resumed.
-SAVING = "record.track", "record.moments", "record.save_every_s", "record.max_failed_saves"
+SAVING_KEYS = "record.track", "record.moments", "record.save_every_s", "record.max_failed_saves"
 
 
 @settings
@@ -153,9 +153,9 @@ class Experiment:
             self.notes.extend([note] if note else [])
         check_limit("task", self.task.dim, MAX_DIMENSION, "parameters")
         check_limit("work", self.work.steps, MAX_LOCAL_STEPS, "local steps")
-        if self.optimizer is None and any(checks.of_work(self)):
+        if self.optimizer is None and any(checks.find_work_errors(self)):
             self._set("algorithm", load_wrapper("old work")(self.algorithm, self.work))
-        checks.refuse(checks.of_experiment(self))
+        checks.raise_first(checks.find_experiment_errors(self))
         self.algorithm.check(self.fleet.workers)
         get_splits(self)  # an invalid declaration is reported before the run
         self._choose_execution()
@@ -214,14 +214,14 @@ class Experiment:
             table["topology"] = {"name": SAVED, "path": GRAPH}
             return table, saved.serialize(self.topology, GRAPH)
         # Reports do not run a user's file, so they need a copy of the graphs that it returns.
-        named = files.named({"topology": table["topology"]})
+        named = files.find_file_options({"topology": table["topology"]})
         if files.CODE in named.values() and self.topology.n <= MAX_COPIED_NODES:
             return table, {GRAPH: saved.text(self.topology).encode()}
         return table, {}
 
     def _adopt_torch_task(self, task: TorchTask) -> TorchTask:
         """Return the task with this run's workers and seed, where it has none of its own."""
-        checks.refuse(checks.of_seed(self.seed))
+        checks.raise_first(checks.find_seed_errors(self.seed))
         if task.spec is None and task.has_own_seed and self.seed not in (0, task.seed):
             self.notes.append(
                 f"The task has its own seed={task.seed}, so seed={self.seed} does not change its "
@@ -354,7 +354,7 @@ class Experiment:
         """Return the settings as a TOML table; objects built in Python appear by class name."""
         gossip = self.topology is not None
         mode = self.mode
-        directions = metrics.own(self.task)
+        directions = metrics.get_custom_directions(self.task)
         # Nothing else would tell a reader, or a worker that counts the steps of a schedule.
         if gossip and mode is None and (self.algorithm.spec is None or self.scheduler):
             mode = MODES[self.asynchronous]
@@ -380,8 +380,10 @@ class Experiment:
             "execution": self.execution and settings_to_table(self.execution),
         }
         parts = {key: value for key, value in settings.items() if value is not None}
-        parts = files.rewritten(parts, files.absolute)  # so that it resumes from any directory
-        digests = files.contents(parts)
+        parts = files.rewrite_paths(
+            parts, files.make_absolute
+        )  # so that it resumes from any directory
+        digests = files.hash_file_options(parts)
         ends = {
             key: settings_to_table(getattr(self, key)) for key in ("stop", "evaluate", "record")
         }
@@ -393,19 +395,19 @@ class Experiment:
         A run can resume only with the same identity. Stop rules, saving and the engine are not
         part of it.
         """
-        ignored = ("stop.", "engine", "execution.", "files.", rules.KEY, *SAVING)
-        table = files.rewritten(self.table(), files.content)
+        ignored = ("stop.", "engine", "execution.", "files.", rules.KEY, *SAVING_KEYS)
+        table = files.rewrite_paths(self.table(), files.hash_option)
         if self.topology is not None and self.stores_topology:
             table["topology"] = saved.digest(self.topology)
-        flat = files.flat(table)
+        flat = files.flatten(table)
         identity = {key: value for key, value in flat if not key.startswith(ignored)}
         identity["clock"] = "real" if self.real else "virtual"
         for key in ("task", "algorithm", "work"):
-            if identity.get(f"{key}.name", "").startswith(MADE_BY_HAND):
+            if identity.get(f"{key}.name", "").startswith(PYTHON_OBJECT_PREFIX):
                 parts = {"algorithm": self.algorithm, "work": self.given_work}
                 part = self.task.initial(self.seed) if key == "task" else parts[key]
                 with suppress(ConfigError):  # an object that cannot be hashed counts by its class
-                    identity[f"{key}.digest"] = trees.digest(part)
+                    identity[f"{key}.digest"] = trees.hash_state(part)
         normalized: dict[str, Any] = json.loads(
             json.dumps(identity)
         )  # the types that a checkpoint has
@@ -413,7 +415,7 @@ class Experiment:
 
     def files(self) -> list[Path]:
         """Return all files that the experiment reads."""
-        named = files.named(self.table()).items()
+        named = files.find_file_options(self.table()).items()
         return [path for text, reads in named for path in reads.found(text)]
 
     def toml(self) -> str:

@@ -13,9 +13,15 @@ from typing import Any
 
 from offbeat.core.errors import CodeForbidden, ConfigError, StorageError
 from offbeat.core.logs import log
-from offbeat.core.registry import OWN, OWN_ALONE, Change, Reads, Registry
+from offbeat.core.registry import (
+    FILE_REFERENCE,
+    WHOLE_FILE_REFERENCE,
+    PathRewriter,
+    Reads,
+    Registry,
+)
 from offbeat.topologies import TOPOLOGIES
-from offbeat.workers.fleet.fleet import TRACED, Fleet
+from offbeat.workers.fleet.fleet import TRACE_PREFIX, Fleet
 from offbeat.workers.fleet.links import LINKS
 from offbeat.workers.fleet.speeds import SPEEDS, TRACE_FILES
 from offbeat.workers.tasks import TASKS
@@ -26,7 +32,7 @@ PARTS = {"task": TASKS, "topology": TOPOLOGIES}  # the fleet may refer to files 
 DIGEST_BYTES = 16
 
 
-def rewritten(table: Mapping[str, Any], change: Change) -> dict[str, Any]:
+def rewrite_paths(table: Mapping[str, Any], change: PathRewriter) -> dict[str, Any]:
     """Return an experiment's table with ``change`` applied to every path in it."""
     result = {key: _rewrite_code(value, change) for key, value in table.items() if key != "files"}
     result |= {"files": table["files"]} if "files" in table else {}
@@ -42,14 +48,14 @@ def rewritten(table: Mapping[str, Any], change: Change) -> dict[str, Any]:
     return result
 
 
-def _rewrite_part(registry: Registry, given: object, change: Change) -> object:
+def _rewrite_part(registry: Registry, given: object, change: PathRewriter) -> object:
     try:
         return registry.rewritten(given, change)
     except CodeForbidden:  # only a user's file could say which of its options name files
         return given
 
 
-def _rewrite_code(value: object, change: Change) -> object:
+def _rewrite_code(value: object, change: PathRewriter) -> object:
     """Apply ``change`` to the Python files in references such as ``mine.py:Name(lr=0.1)``."""
     if isinstance(value, Mapping):
         return {key: _rewrite_code(one, change) for key, one in value.items()}
@@ -57,7 +63,7 @@ def _rewrite_code(value: object, change: Change) -> object:
         return [_rewrite_code(one, change) for one in value]
     if not isinstance(value, str) or ".py:" not in value:
         return value
-    pattern = OWN_ALONE if OWN_ALONE.fullmatch(value) else OWN
+    pattern = WHOLE_FILE_REFERENCE if WHOLE_FILE_REFERENCE.fullmatch(value) else FILE_REFERENCE
 
     def changed(found: re.Match[str]) -> str:
         name = f"{change(found[1].strip(), CODE)}:{found[2]}"
@@ -71,7 +77,7 @@ def _rewrite_code(value: object, change: Change) -> object:
     return pattern.sub(changed, value)
 
 
-def _rewrite_fleet(given: object, change: Change) -> object:
+def _rewrite_fleet(given: object, change: PathRewriter) -> object:
     """Apply ``change`` to the trace and the link file of a fleet's spec string or table."""
     table = given
     # Building a fleet is slow, so do it only if it may refer to files.
@@ -89,13 +95,13 @@ def _rewrite_fleet(given: object, change: Change) -> object:
     return given if all(table[k] == part for k, part in named.items()) else {**table, **named}
 
 
-def absolute(text: str, reads: Reads) -> str:
+def make_absolute(text: str, reads: Reads) -> str:
     """Make the path in ``text`` absolute. One that starts with ~ stays, as homes differ by host."""
     prefix, path = reads.parts(text)
     return text if path.startswith("~") else f"{prefix}{Path(path).resolve()}"
 
 
-def locate(table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+def resolve_relative_paths(table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     """Return the table of a file in ``folder``, with paths relative to that folder made absolute.
 
     A path that exists in the working directory still means that file.
@@ -110,7 +116,7 @@ def locate(table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
             return text
         if not reads.found(text):
             return beside
-        if content(text, reads) != content(beside, reads):
+        if hash_option(text, reads) != hash_option(beside, reads):
             log.warning(
                 '"%s" is read from the working directory, but %s has a different one. Write the '
                 "full path to use that.",
@@ -121,15 +127,15 @@ def locate(table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
 
     table = dict(table)
     if isinstance(fleet := table.get("fleet"), str):  # building it would read its files
-        if fleet.startswith(TRACED):
-            path = change(fleet.removeprefix(TRACED).strip(), TRACE_FILES)
-            table["fleet"] = f"{TRACED}{path}"
+        if fleet.startswith(TRACE_PREFIX):
+            path = change(fleet.removeprefix(TRACE_PREFIX).strip(), TRACE_FILES)
+            table["fleet"] = f"{TRACE_PREFIX}{path}"
         elif (found := _rewrite_fleet(options := Fleet.parse_options(fleet), change)) != options:
             table["fleet"] = found
-    return rewritten(table, change)
+    return rewrite_paths(table, change)
 
 
-def content(text: str, reads: Reads) -> str:
+def hash_option(text: str, reads: Reads) -> str:
     """Return a digest of the files that an option's value refers to.
 
     It covers their bytes and their relative names; for a single file only the suffix, which
@@ -143,11 +149,11 @@ def content(text: str, reads: Reads) -> str:
     root = reads.root(text)
     several = len(paths) > 1
     names = [path.relative_to(root) if several else path.suffix for path in paths]
-    digests = [f"{name} {digest(path)}" for name, path in zip(names, paths, strict=False)]
+    digests = [f"{name} {hash_file(path)}" for name, path in zip(names, paths, strict=False)]
     return hashlib.blake2b("\n".join(digests).encode(), digest_size=DIGEST_BYTES).hexdigest()
 
 
-def digest(path: Path) -> str:
+def hash_file(path: Path) -> str:
     """Return a digest of a file's bytes. It is cached until the file changes."""
     try:
         state = path.stat()
@@ -164,7 +170,7 @@ def _hash_file(path: Path, inode: int, size: int, mtime_ns: int) -> str:
         ).hexdigest()
 
 
-def named(table: Mapping[str, Any]) -> dict[str, Reads]:
+def find_file_options(table: Mapping[str, Any]) -> dict[str, Reads]:
     """Return the values in an experiment's table that refer to files, each with its marker."""
     marks: dict[str, Reads] = {}
 
@@ -172,46 +178,46 @@ def named(table: Mapping[str, Any]) -> dict[str, Reads]:
         marks[text] = reads
         return text
 
-    rewritten(table, note)
+    rewrite_paths(table, note)
     return marks
 
 
-def contents(table: Mapping[str, Any]) -> dict[str, str]:
+def hash_file_options(table: Mapping[str, Any]) -> dict[str, str]:
     """Return the digest of each file option: the [files] table of a run's experiment.toml."""
-    return {text: content(text, reads) for text, reads in named(table).items()}
+    return {text: hash_option(text, reads) for text, reads in find_file_options(table).items()}
 
 
-def check(table: Mapping[str, Any]) -> None:
+def check_digests(table: Mapping[str, Any]) -> None:
     """Raise ConfigError if a file differs from its digest in the table's [files]."""
     recorded = table.get("files", {})
     if not isinstance(recorded, Mapping):
         raise ConfigError(f"files must be a table of paths and digests, not {recorded!r}")
-    for text, reads in named(table).items() if recorded else ():
+    for text, reads in find_file_options(table).items() if recorded else ():
         exists = text in recorded and reads.found(text)  # its reader reports a missing file
-        if exists and content(text, reads) != recorded[text]:
+        if exists and hash_option(text, reads) != recorded[text]:
             raise ConfigError(
                 f'"{text}" has other contents than when [files] was written; restore them, or '
                 "accept the change: offbeat resume --changed, or remove that line from [files]"
             )
 
 
-def flat(value: object, path: str = "") -> Iterator[tuple[str, Any]]:
+def flatten(value: object, path: str = "") -> Iterator[tuple[str, Any]]:
     """Yield the dotted key and the value of each leaf of nested tables.
 
-    >>> dict(flat({"a": {"b": 1}, "c": [2]}))
+    >>> dict(flatten({"a": {"b": 1}, "c": [2]}))
     {'a.b': 1, 'c': [2]}
     """
     if isinstance(value, Mapping):
         for key, inner in value.items():
-            yield from flat(inner, f"{path}.{key}" if path else key)
+            yield from flatten(inner, f"{path}.{key}" if path else key)
     else:
         yield path, value
 
 
-def differences(was: Mapping[str, Any], now: Mapping[str, Any]) -> str:
+def describe_differences(was: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     """Describe how two flattened tables differ; "" if they do not.
 
-    >>> differences({"seed": 1, "algorithm.lr": 0.1}, {"seed": 2, "algorithm.lr": 0.1})
+    >>> describe_differences({"seed": 1, "algorithm.lr": 0.1}, {"seed": 2, "algorithm.lr": 0.1})
     'seed is 2, and was 1'
     """
     keys = [key for key in {**was, **now} if was.get(key) != now.get(key)]

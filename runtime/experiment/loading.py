@@ -12,7 +12,7 @@ from typing import Any
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import ALGORITHMS
 from offbeat.core import input_rules as rules
-from offbeat.core.errors import FOREIGN, ConfigError, nearest
+from offbeat.core.errors import CODE_FORBIDDEN, ConfigError, suggest_name
 from offbeat.core.limits import check_nesting
 from offbeat.core.toml_files import load_toml
 from offbeat.runtime.experiment import files, training
@@ -26,8 +26,8 @@ from offbeat.runtime.experiment.components import (
 )
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.evaluation import evaluates_subsets, plan_evaluation
-from offbeat.runtime.experiment.experiment import SAVING, Experiment, Record
-from offbeat.runtime.experiment.overrides import change
+from offbeat.runtime.experiment.experiment import SAVING_KEYS, Experiment, Record
+from offbeat.runtime.experiment.overrides import apply_overrides
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
 from offbeat.topologies import TOPOLOGIES
 from offbeat.topologies.convert import as_topology
@@ -60,8 +60,8 @@ def read(
     if "experiment" in table:
         raise ConfigError(f"{path}: is a study; run it with: offbeat study {path}")
     try:
-        table = files.locate(table, path.parent)
-        change(table, given or {}, overrides)
+        table = files.resolve_relative_paths(table, path.parent)
+        apply_overrides(table, given or {}, overrides)
         return from_table(table)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
@@ -86,7 +86,7 @@ def from_table(table: Mapping[str, Any]) -> list[Experiment]:
 
 def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
     mistakes = [*_find_key_errors(table)]
-    files.check(table)
+    files.check_digests(table)
 
     def attempt(make: Callable[..., Any], *args: object, **kwargs: object) -> Any:
         """Return what ``make`` returns; after a ConfigError, note it and return None."""
@@ -189,7 +189,7 @@ def _with_planned_evaluation(experiment: Experiment, given: Evaluate) -> Experim
     return planned
 
 
-def for_worker(table: Mapping[str, Any]) -> tuple[Task, Work]:
+def build_for_worker(table: Mapping[str, Any]) -> tuple[Task, Work]:
     """Build the task and the work that a remote worker needs from the server's settings.
 
     Raises:
@@ -200,8 +200,8 @@ def for_worker(table: Mapping[str, Any]) -> tuple[Task, Work]:
     seed = table["seed"]
 
     def build() -> tuple[Task, Work]:
-        FOREIGN.set(True)
-        files.check(needed)
+        CODE_FORBIDDEN.set(True)
+        files.check_digests(needed)
         task = make_part(TASKS, table["task"], workers=n, seed=seed)
         given = make_training_settings(table)
         if isinstance(task, TorchTask):
@@ -222,7 +222,7 @@ def for_worker(table: Mapping[str, Any]) -> tuple[Task, Work]:
 
 def _find_key_errors(table: Mapping[str, Any]) -> Iterator[str]:
     """Yield an error for each unknown, missing or empty top-level key."""
-    yield from (f'unknown key "{key}"{nearest(key, KEYS)}' for key in table if key not in KEYS)
+    yield from (f'unknown key "{key}"{suggest_name(key, KEYS)}' for key in table if key not in KEYS)
     examples = {"task": (TASKS, "logistic:digits"), "algorithm": (ALGORITHMS, "shuffled")}
     for key, (registry, example) in examples.items():
         if key not in table:
@@ -240,16 +240,16 @@ def _get_list(table: Mapping[str, Any], key: str, default: object) -> list[Any]:
     return given if isinstance(given, list) else [given]
 
 
-def with_more(experiment: Experiment, overrides: Sequence[str]) -> Experiment:
+def apply_resume_overrides(experiment: Experiment, overrides: Sequence[str]) -> Experiment:
     """Apply the overrides of a resumed run, which may change only stop rules and saving."""
     table = experiment.table()
     for override in overrides:
-        if not override.startswith(("stop.", *SAVING)):
+        if not override.startswith(("stop.", *SAVING_KEYS)):
             raise ConfigError(
-                f'"{override}" would make it another run; only stop.* and {", ".join(SAVING)} '
+                f'"{override}" would make it another run; only stop.* and {", ".join(SAVING_KEYS)} '
                 "can be set when resuming"
             )
-    change(table, {}, overrides)
+    apply_overrides(table, {}, overrides)
     stop = make_settings(Stop, table["stop"])
     record = make_settings(Record, table["record"])
     return replace(experiment, stop=stop, record=record)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import guarded
 
@@ -73,7 +73,7 @@ COSTS = ("step", "time_s", "gradients", "epoch", "bytes", "epsilon")
 TEST_PREFIX = "test_"
 TEST_METRICS = ("test_loss", "test_accuracy", "test_perplexity")
 NODE_SUFFIXES = {"_node_mean": "node mean", "_node_worst": "worst node"}  # and their labels
-AWAY = ("goodput", "lost_work", "participation")  # only for fleets with outages
+OUTAGE_METRICS = ("goodput", "lost_work", "participation")  # only for fleets with outages
 QUALITIES = (
     "loss",
     "grad_norm",
@@ -86,7 +86,7 @@ QUALITIES = (
     "loss_worst",
     "barrier",
     "bad_majorities",
-    *AWAY,
+    *OUTAGE_METRICS,
     "alive",  # of real workers
     "taking_part",
 )
@@ -127,16 +127,18 @@ def describe(name: str, splits: Mapping[str, str] | None = None) -> Metric:
     )
 
 
-def said(name: str, value: float) -> str:
+def format_value(name: str, value: float) -> str:
     """Format a value of the metric ``name`` for a table."""
     one = describe(name)
     return one.form.format(value / one.unit)
 
 
-def columns(*rows: Mapping[str, Any], splits: Mapping[str, str] | None = None) -> dict[str, str]:
+def list_columns(
+    *rows: Mapping[str, Any], splits: Mapping[str, str] | None = None
+) -> dict[str, str]:
     """Return the heading of each numeric metric in ``rows``: the known ones first.
 
-    >>> columns({"auc": 0.9, "loss": 1.0}, {"time_s": 3.0, "losses": [1.0]})
+    >>> list_columns({"auc": 0.9, "loss": 1.0}, {"time_s": 3.0, "losses": [1.0]})
     {'time_s': 'seconds', 'loss': 'loss', 'auc': 'auc'}
     """
     present = {k: k for row in rows for k, value in row.items() if isinstance(value, int | float)}
@@ -155,7 +157,9 @@ def _find_direction(name: str, own: Mapping[str, str] | None) -> str | None:
     return describe(name).better
 
 
-def better(name: str, own: Mapping[str, str] | None = None, besides: Iterable[str] = ()) -> str:
+def get_direction(
+    name: str, own: Mapping[str, str] | None = None, besides: Iterable[str] = ()
+) -> str:
     """Return the direction in which a metric improves, "lower" or "higher".
 
     Args:
@@ -166,9 +170,9 @@ def better(name: str, own: Mapping[str, str] | None = None, besides: Iterable[st
     Raises:
         ConfigError: The metric has no known direction.
 
-    >>> better("accuracy"), better("auc", {"auc": "higher"})
+    >>> get_direction("accuracy"), better("auc", {"auc": "higher"})
     ('higher', 'higher')
-    >>> better("acuracy")  # doctest: +ELLIPSIS
+    >>> get_direction("acuracy")  # doctest: +ELLIPSIS
     Traceback (most recent call last):
     ...
     offbeat.ConfigError: it is not known whether a higher or lower "acuracy" is better: ...
@@ -177,7 +181,7 @@ def better(name: str, own: Mapping[str, str] | None = None, besides: Iterable[st
         if direction not in (LOWER, HIGHER):
             raise ConfigError(f'better: {name} is "{LOWER}" or "{HIGHER}", not {direction!r}')
         return direction
-    hint = nearest(name, [*directed(METRICS), *(own or {}), *besides])
+    hint = suggest_name(name, [*filter_targets(METRICS), *(own or {}), *besides])
     if name in METRICS:
         raise ConfigError(f"{name} only grows and cannot be a target{hint}")
     raise ConfigError(
@@ -186,17 +190,17 @@ def better(name: str, own: Mapping[str, str] | None = None, besides: Iterable[st
     )
 
 
-def own(task: Task) -> Mapping[str, str]:
+def get_custom_directions(task: Task) -> Mapping[str, str]:
     """Return the directions that a task declares for its custom metrics."""
     return guarded(task).better
 
 
-def directed(names: Iterable[str], own: Mapping[str, str] | None = None) -> list[str]:
+def filter_targets(names: Iterable[str], own: Mapping[str, str] | None = None) -> list[str]:
     """Return those of ``names`` that have a direction, and so can be targets."""
     return [name for name in names if _find_direction(name, own) is not None]
 
 
-def kept(names: Iterable[str], own: Iterable[str] | None = None) -> list[str]:
+def select_curves(names: Iterable[str], own: Iterable[str] | None = None) -> list[str]:
     """Return those of ``names`` whose curves are kept; ``own`` names the task's custom metrics."""
     present = dict.fromkeys(names)
     listed = [name for name in (*COSTS, *QUALITIES, *(own or ())) if name in present]
@@ -209,12 +213,12 @@ def is_final_only(values: Sequence[float | None]) -> bool:
     return len(values) > 1 and bool(np.isnan(np.array(values[:-1], float)).all())
 
 
-def at(value: Any, level: float, direction: str) -> Any:
+def meets_level(value: Any, level: float, direction: str) -> Any:
     """Return whether ``value`` (a number or an array) is at ``level`` or better."""
     return value >= level if direction == HIGHER else value <= level
 
 
-def reached(
+def find_cost_to_level(
     curve: Mapping[str, Sequence[float | None]], metric: str, level: float, direction: str
 ) -> dict[str, float]:
     """Return the steps, seconds and other costs at which ``metric`` first reached ``level``.
@@ -226,7 +230,7 @@ def reached(
         A value for each of ``COSTS`` that the curve has; empty if the level was not reached.
     """
     values = np.array(curve[metric], float)  # None, for a value that was not finite, becomes NaN
-    present = np.flatnonzero(at(values, level, direction))
+    present = np.flatnonzero(meets_level(values, level, direction))
     if not len(present):
         return {}
     place = int(present[0])
@@ -249,7 +253,7 @@ def reached(
     return first
 
 
-def tail(values: Sequence[float | None]) -> float:
+def average_tail(values: Sequence[float | None]) -> float:
     """Return the mean of the last fifth of the values; NaN if one of them is not finite."""
     last = np.array(values, float)[-max(1, math.ceil(TAIL * len(values))) :]
     return float(last.mean())

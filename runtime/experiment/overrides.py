@@ -9,22 +9,24 @@ from offbeat.core.limits import MAX_NESTING, check_limit
 from offbeat.core.toml_files import TOO_DEEP
 
 
-def change(table: dict[str, Any], given: Mapping[str, Any], overrides: Sequence[str] = ()) -> None:
+def apply_overrides(
+    table: dict[str, Any], given: Mapping[str, Any], overrides: Sequence[str] = ()
+) -> None:
     """Set dotted keys in a table: ``given`` values, and ``overrides`` as text.
 
-    >>> change({}, {"stop.steps": 5}, ["stop.steps=9"])
+    >>> apply_overrides({}, {"stop.steps": 5}, ["stop.steps=9"])
     Traceback (most recent call last):
     ...
     offbeat.ConfigError: stop.steps is set more than once; keep only one
     """
-    once(given, overrides)
+    check_unique_keys(given, overrides)
     for key, value in given.items():
-        put(table, key, value)
+        set_key(table, key, value)
     for override in overrides:
         apply_override(table, override)
 
 
-def once(given: Mapping[str, Any], overrides: Sequence[str]) -> None:
+def check_unique_keys(given: Mapping[str, Any], overrides: Sequence[str]) -> None:
     """Raise ConfigError if a key is set twice, or if its whole table is set after it."""
     keys = [*given, *(override.partition("=")[0].strip() for override in overrides)]
     for at, key in enumerate(keys, start=1):
@@ -50,10 +52,10 @@ def apply_override(table: dict[str, Any], override: str) -> None:
         raise ConfigError(f"{path.strip()}: {TOO_DEEP}") from None
     except ValueError:  # not TOML, or an integer with thousands of digits
         value = text.strip()
-    put(table, path, value)
+    set_key(table, path, value)
 
 
-def put(table: dict[str, Any], path: str, value: object) -> None:
+def set_key(table: dict[str, Any], path: str, value: object) -> None:
     """Set the dotted key ``path``. Where it passes a list of tables, it is set in each."""
     *parents, last = (part.strip() for part in path.split("."))
     check_limit(path[:40], len(parents), MAX_NESTING, "levels of nesting")

@@ -7,9 +7,9 @@ from pydantic import Field, model_validator
 from pydantic_core import ArgsKwargs
 
 from offbeat.core.deprecation import OldAttribute, load_wrapper
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import Count, Finite, Positive, settings
-from offbeat.runtime.experiment.metrics import METRICS, directed
+from offbeat.runtime.experiment.metrics import METRICS, filter_targets
 from offbeat.workers.probes import PROBES, Probe
 
 BOUNDS = ("steps", "seconds", "gradients", "epochs", "wall_s")
@@ -66,7 +66,11 @@ class Stop:
         if all(getattr(self, bound) is None for bound in BOUNDS):
             known = ", ".join(BOUNDS)
             for metric in self.targets:
-                hint = "" if metric in METRICS else nearest(metric, [*directed(METRICS), *BOUNDS])
+                hint = (
+                    ""
+                    if metric in METRICS
+                    else suggest_name(metric, [*filter_targets(METRICS), *BOUNDS])
+                )
                 raise ConfigError(
                     f"a target {metric} may never be reached; add one of {known}{hint}"
                 )

@@ -50,14 +50,14 @@ def _average_momentum(fields: Fields, experiment: Experiment) -> None:
 def _queue_fragments(fields: Fields, experiment: Experiment) -> None:
     """What learners had sent in the open round was one sum, and now waits in their queues."""
     fragment = fields["t"] % fields["fragments"]
-    tensors = trees.load(None, fields["parts"])[fragment]
+    tensors = trees.load_state(None, fields["parts"])[fragment]
     queued = {}
     for learner, has_sent in enumerate(fields["given"]):
         if has_sent:
             moved = fields["base"][learner] - fields["theta"][learner]
             weight = fields["steps"][learner][fragment]
             queued[learner] = [(weight, [moved[first:end] for first, end in tensors])]
-    fields["queued"] = trees.dump(queued)
+    fields["queued"] = trees.dump_state(queued)
 
 
 # Checkpoint format -> class -> what converts the fields of the format before, after ADDED. This is
@@ -73,14 +73,14 @@ def upgrade_attributes(target: object, tree: Any, version: int, experiment: Expe
     for part, fields, kind in _walk(target, tree):
         for name in ADDED.get(version, {}).get(kind, ()):
             if name in vars(part) and name not in fields:
-                fields[name] = trees.dump(getattr(part, name))
+                fields[name] = trees.dump_state(getattr(part, name))
         if convert := CONVERTERS.get(version, {}).get(kind):
             convert(fields, experiment)
 
 
 def dump_as_of(target: object, version: int) -> Any:
     """Return the tree of ``target`` without the attributes added after format ``version``."""
-    tree = trees.dump(target)
+    tree = trees.dump_state(target)
     for _, fields, kind in _walk(target, tree):
         for added_in, added in ADDED.items():
             for name in added.get(kind, ()) if added_in > version else ():

@@ -6,10 +6,10 @@ from typing import Any
 
 from offbeat.algorithms.server import ALGORITHMS
 from offbeat.core import state as trees
-from offbeat.core.registry import plain
+from offbeat.core.registry import to_plain
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.experiment.overrides import put
+from offbeat.runtime.experiment.overrides import set_key
 from offbeat.runtime.formats.attributes import dump_as_of
 from offbeat.runtime.formats.settings import migrate_settings
 from offbeat.runtime.formats.versions import CHECKPOINT_FORMAT
@@ -53,9 +53,9 @@ def upgrade_identity(
 def _migrate(identity: Mapping[str, Any]) -> dict[str, Any]:
     table: dict[str, Any] = {"record": {}}
     for key, value in identity.items():
-        put(table, key, value)
+        set_key(table, key, value)
     migrate_settings(table, 1)
-    return dict(files.flat(table))
+    return dict(files.flatten(table))
 
 
 def _is_default(key: str, value: object, identity: Mapping[str, Any]) -> bool:
@@ -64,4 +64,4 @@ def _is_default(key: str, value: object, identity: Mapping[str, Any]) -> bool:
     if part not in REGISTRIES or name not in set(REGISTRIES[part]):
         return False
     parameter = inspect.signature(REGISTRIES[part][name]).parameters.get(option)
-    return parameter is not None and plain(parameter.default) == value
+    return parameter is not None and to_plain(parameter.default) == value

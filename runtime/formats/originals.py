@@ -6,7 +6,7 @@ from logging import WARNING
 from pathlib import Path
 
 from offbeat.core.errors import StorageError
-from offbeat.core.logs import tell
+from offbeat.core.logs import log_event
 
 ORIGINALS = "before-upgrade"
 
@@ -37,4 +37,4 @@ def keep_originals(folder: Path, paths: Iterable[Path]) -> None:
         f"{folder} continues in a newer format. The earlier release's files are kept in {kept}; "
         "delete that folder when you no longer need them."
     )
-    tell("upgraded", text, WARNING, folder=str(kept))
+    log_event("upgraded", text, WARNING, folder=str(kept))

@@ -19,8 +19,8 @@ from typing import Any, Unpack
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import ConfigError, not_finite
-from offbeat.core.tensors import finite
+from offbeat.core.errors import ConfigError, make_divergence_error
+from offbeat.core.tensors import is_finite as finite
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, MAX_BATCH_BYTES, PARALLEL_BATCH_FACTOR
 from offbeat.runtime.experiment.engines import LoopHooks
@@ -30,7 +30,7 @@ from offbeat.runtime.gossip.node.asynchronous import ANSWER, OFFER, SHARES, Asyn
 from offbeat.runtime.gossip.node.channels import ChannelValues
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
 from offbeat.runtime.gossip.node.network import Uplink
-from offbeat.runtime.run.records import ROWS_HELD, Records
+from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, Records
 from offbeat.workers.fleet.traffic import Traffic
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.tasks.torch.execution import computes_in_threads
@@ -176,7 +176,9 @@ class AsynchronousLoop(VirtualGossipLoop):
         except ConfigError:
             if np.isfinite(self.nodes[i].node.x).all():
                 raise
-            raise not_finite(f"the model of node {i}", f"at {self.now_s:.6g} s") from None
+            raise make_divergence_error(
+                f"the model of node {i}", f"at {self.now_s:.6g} s"
+            ) from None
 
     def _schedule(self, time_s: float, kind: str, node: int, *arguments: object) -> None:
         if time_s < math.inf:
@@ -269,7 +271,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         self.records.rows.append(
             (now_s, i, job["number"], job["read"], self.gradients_done, job["start_s"], now_s)
         )
-        if len(self.records.rows) >= ROWS_HELD:
+        if len(self.records.rows) >= MAX_BUFFERED_ROWS:
             self.records.flush()
         self.gradients_done += 1
         self._apply_effects(i, self.nodes[i].accept(job["gradients"]))
@@ -349,7 +351,7 @@ class AsynchronousLoop(VirtualGossipLoop):
             if not (finite(losses) and finite(gradients)):
                 is_finite = np.isfinite(losses) & np.isfinite(gradients).all(axis=1)
                 what = f"the gradient or loss of node {nodes[is_finite.argmin()]}"
-                raise not_finite(what, f"in its job {numbers[is_finite.argmin()]}")
+                raise make_divergence_error(what, f"in its job {numbers[is_finite.argmin()]}")
         return [gradients for _, gradients in results]
 
     # -- Records -------------------------------------------------------------------------------
@@ -367,5 +369,5 @@ class AsynchronousLoop(VirtualGossipLoop):
         spans = ((i, job["start_s"], self.now_s) for i, job in self.jobs.items())
         return [sum(self.records.pauses.worked_s(*span) for span in spans)]
 
-    def _sound(self) -> bool:
+    def _is_finite(self) -> bool:
         return all(np.isfinite(node.node.x).all() for node in self.nodes)

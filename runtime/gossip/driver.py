@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ComputeError, ConfigError
-from offbeat.core.logs import Reminder, tell
+from offbeat.core.logs import Reminder, log_event
 from offbeat.runtime.compute.backend import ProcessLost
 from offbeat.runtime.experiment.checks import get_method_name
 from offbeat.runtime.experiment.engines import LoopHooks
@@ -29,7 +29,7 @@ from offbeat.runtime.gossip.backend import GossipBackend, States
 from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
 from offbeat.runtime.gossip.messages import Begin, NodeReport, Notify, Query, Transmitted
 from offbeat.runtime.gossip.node.make import make_node
-from offbeat.runtime.run.records import ROWS_HELD, Records
+from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, Records
 from offbeat.workers.fleet.traffic import Traffic
 
 POLL_S = 0.1  # a wait is interrupted this often, to handle signals and checkpoints
@@ -180,9 +180,9 @@ class GossipDriver(GossipLoop):
         while True:
             self._poll(POLL_S)
             self._evaluate()
-            reason = self._reached()
+            reason = self._find_stop_reason()
             if reason is None and time.monotonic() >= self._alarm_s:
-                reason = self._alarm()
+                reason = self._check_wall_clock()
             if reason is not None:
                 self._pause()
                 self._evaluate()
@@ -201,12 +201,12 @@ class GossipDriver(GossipLoop):
                 jobs = sum(self._jobs.pop(done) for done in list(self._jobs) if done < k)
                 self._jobs[-1] = jobs
                 self._evaluating = CompletedRound(k, time_s, jobs, *_stack_snapshots(models))
-                self._look()
+                self._evaluate()
                 self._evaluating = None
         elif self.step >= self._next_step:
-            self._look()
+            self._evaluate()
         if self.time_s >= self._next_s or self.gradients >= self._next_gradients:
-            self._look()
+            self._evaluate()
 
     def models(self) -> NDArray:
         if self._evaluating is not None:
@@ -220,7 +220,7 @@ class GossipDriver(GossipLoop):
         self._last_models, self._last_buffers = _stack_snapshots(models)
         return self._last_models
 
-    def _sound(self) -> bool:
+    def _is_finite(self) -> bool:
         return True  # nodes reject values that are not finite
 
     # -- Reports ---------------------------------------------------------------------------------
@@ -357,7 +357,7 @@ class GossipDriver(GossipLoop):
                 self._arrival_times.append(time_s)
             self.records.rows.append(row)
         del self._rows[:count]
-        if len(self.records.rows) >= ROWS_HELD:
+        if len(self.records.rows) >= MAX_BUFFERED_ROWS:
             self.records.flush()
 
     def _wait_until(self, done: Callable[[], bool], purpose: str) -> None:
@@ -374,7 +374,7 @@ class GossipDriver(GossipLoop):
                     )
             if reminder.due(now_s):
                 text = f"waiting for the nodes to finish their current jobs and {purpose}"
-                tell("waiting", text, WARNING, here=[])
+                log_event("waiting", text, WARNING, here=[])
             self._poll(POLL_S)
 
     def _set_limit(self, limit: float, *slots: Slot) -> None:

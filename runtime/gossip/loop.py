@@ -77,13 +77,13 @@ class GossipLoop(Loop):
     def facts(self) -> dict[str, Any]:
         return {key: self.counts()[key] for key in COUNTS}
 
-    def _measured(self) -> dict[str, float]:
+    def _measure(self) -> dict[str, float]:
         models = self.models()  # first, because querying live nodes also records arrivals
         mean = models.mean(axis=0)
         scope = self._scope(mean, self.buffers)
-        row = self._row() | self._measure_models(models, mean, scope)
+        row = self._make_row() | self._measure_models(models, mean, scope)
         with use_scope(scope):
-            row |= self._probed(mean, models)
+            row |= self._run_probes(mean, models)
         counts = self.counts()
         row |= {"bytes": counts["bytes"]}
         row |= {"bytes_edge": counts["bytes"] / max(counts["messages"], 1)}
@@ -107,11 +107,11 @@ class GossipLoop(Loop):
         def evaluate_node(node: int, **changes: Any) -> dict[str, float]:
             own = None if buffers is None else buffers[node]
             with use_scope(scope._replace(buffers=own, grad_norm=False, **changes)):
-                return self._evaluated(models[node])
+                return self._evaluate_task(models[node])
 
         distances = squared_distances(models, mean)
         with use_scope(scope):
-            row: dict[str, Any] = dict(self._evaluated(mean))
+            row: dict[str, Any] = dict(self._evaluate_task(mean))
         if "loss" in row:  # training loops may not have reported any yet
             farthest = int(distances.argmax())
             if (models[farthest] == mean).all():
@@ -202,14 +202,14 @@ class VirtualGossipLoop(GossipLoop):
     def _loop(self) -> str:
         now = self.time_s, self.gradients
         while True:
-            if reason := self._reached():
+            if reason := self._find_stop_reason():
                 return reason
             before = now
             while now == before:  # only time and gradients can make an evaluation due
                 if not self._proceed():
                     return "idle"
                 now = self.time_s, self.gradients
-            if reason := self._between():
+            if reason := self._run_periodic_tasks():
                 return reason
 
 
@@ -227,8 +227,8 @@ def summarise_nodes(nodes: list[dict[str, float]], better: Mapping[str, str]) ->
             continue
         values = [node[name] for node in nodes]
         summary[f"{name}_node_mean"] = float(np.mean(values))
-        if metrics.directed([name], better):
-            worst = min if metrics.better(name, better) == metrics.HIGHER else max
+        if metrics.filter_targets([name], better):
+            worst = min if metrics.get_direction(name, better) == metrics.HIGHER else max
             summary[f"{name}_node_worst"] = worst(values)
     return summary
 

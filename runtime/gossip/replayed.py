@@ -230,12 +230,14 @@ class ReplayLoop(GossipLoop):
                 serial = next(self._serials[node.i, node.incarnation, effect.to])
                 self._sent[effect.to][node.i, node.incarnation, serial] = effect
 
-    def _measured(self) -> dict[str, float]:
+    def _measure(self) -> dict[str, float]:
         models = self.models()
         mean = models.mean(axis=0)
-        return self._row() | self._measure_models(models, mean, self._scope(mean, self.buffers))
+        return self._make_row() | self._measure_models(
+            models, mean, self._scope(mean, self.buffers)
+        )
 
-    def _sound(self) -> bool:
+    def _is_finite(self) -> bool:
         return True
 
     def state(self) -> dict[str, Any]:

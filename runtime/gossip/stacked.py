@@ -29,7 +29,7 @@ from offbeat.algorithms.compression.contract import HEADER, Message, together
 from offbeat.algorithms.gossip import Channel
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.tensors import dtype_of, is_tensor, load
+from offbeat.core.tensors import dtype_of, is_tensor, to_device
 from offbeat.core.trial import BATCHES
 from offbeat.runtime.gossip.node.channels import ChannelState, MethodNode
 from offbeat.runtime.gossip.node.network import NOTHING, RoundGraph
@@ -56,7 +56,7 @@ class MixingProduct:
             if matrix.shape[0] <= MAX_DENSE_NODES or is_tensor(x):
                 w = w.toarray()
             if is_tensor(x):
-                w = load(w, x.device)
+                w = to_device(w, x.device)
             self._multiply = w.__matmul__
             if x.shape[:-1] == w.shape[1:]:  # skip scipy's checks, a quarter of a small product
                 self._multiply = getattr(w, "_matmul_multivector", self._multiply)
@@ -343,7 +343,7 @@ class StackedNodes(MethodNode):
         for owner in (self, *self._lines.values()):
             for name, value in list(vars(owner).items()):
                 if isinstance(value, np.ndarray) and value.ndim > 1:
-                    setattr(owner, name, load(value, device))
+                    setattr(owner, name, to_device(value, device))
 
     def exchange(self, graph: RoundGraph) -> NDArray:
         """Deliver the messages of all channels, and return the bytes that each node sends."""

@@ -23,8 +23,9 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import HEADER, Message, together
 from offbeat.algorithms.gossip import Points
-from offbeat.core.errors import ConfigError, not_finite
-from offbeat.core.tensors import fetch, finite, keep_freed
+from offbeat.core.errors import ConfigError, make_divergence_error
+from offbeat.core.tensors import is_finite as finite
+from offbeat.core.tensors import retain_freed_memory, to_numpy
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.compute.isolation import IsolatedGossip
@@ -224,7 +225,7 @@ class SynchronousLoop(VirtualGossipLoop):
                 self._kept[name][~present] = rows[~present]
         self.round += 1
         if self.round == 1:  # all long-lived arrays exist now, so freed blocks stay whole
-            keep_freed()
+            retain_freed_memory()
         return True
 
     def _receive_buffers(self, graph: RoundGraph) -> dict[int, list[tuple[float, NDArray]]]:
@@ -257,9 +258,9 @@ class SynchronousLoop(VirtualGossipLoop):
             gradient = self._compute_gradients(self.method.ask(self.node), self.round + 1)
             self.method.tell(self.node, gradient)
         except ConfigError:
-            if self._sound():
+            if self._is_finite():
                 raise
-            raise not_finite("a node's model", f"after round {self.round}") from None
+            raise make_divergence_error("a node's model", f"after round {self.round}") from None
 
     # -- Fast path: blocks of rounds whose times are known in advance ----------------------------
 
@@ -385,10 +386,12 @@ class SynchronousLoop(VirtualGossipLoop):
 
     def _check_finite(self, losses: NDArray | None, gradients: NDArray) -> NDArray:
         if losses is not None and not math.isfinite(losses.dot(losses)):
-            is_finite = np.isfinite(fetch(losses)) & np.isfinite(fetch(gradients)).all(axis=1)
+            is_finite = np.isfinite(to_numpy(losses)) & np.isfinite(to_numpy(gradients)).all(axis=1)
             if not is_finite.all():
                 when = f"in round {self.round} ({self.time_s:.6g} s)"
-                raise not_finite(f"the gradient or loss of node {int(is_finite.argmin())}", when)
+                raise make_divergence_error(
+                    f"the gradient or loss of node {int(is_finite.argmin())}", when
+                )
         return gradients
 
     def _send(self, graph: RoundGraph) -> None:
@@ -459,7 +462,7 @@ class SynchronousLoop(VirtualGossipLoop):
     def models(self) -> NDArray:
         if self._separate is not None:
             return self._separate.models()
-        return fetch(self.method.models(self.node))
+        return to_numpy(self.method.models(self.node))
 
     def _worker_state(self) -> Kept:
         return self._kept
@@ -467,7 +470,7 @@ class SynchronousLoop(VirtualGossipLoop):
     def _measure_staleness(self) -> dict[str, float]:
         return {}  # every value is from the previous round
 
-    def _sound(self) -> bool:
+    def _is_finite(self) -> bool:
         return finite(self._nodes.x)
 
     # -- Checkpoints ---------------------------------------------------------------------------

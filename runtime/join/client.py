@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.absmax import Absmax
 from offbeat.core.errors import ComputeError, ConfigError
-from offbeat.core.logs import FIRST_S, REMIND_S, log
+from offbeat.core.logs import FIRST_REMINDER_S, REMINDER_INTERVAL_S, log
 from offbeat.core.model_state import Digests
-from offbeat.core.tensors import finite
+from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import POLL_S
 from offbeat.runtime.engines.zmq.protocol.messages import LOOP_KINDS, Welcome, kinds, manifest
@@ -85,7 +85,7 @@ class BackgroundClient(Worker):
             ComputeError: There was no server for ``timeout_s``.
         """
         began_s = time.monotonic()
-        remind_s = began_s + FIRST_S
+        remind_s = began_s + FIRST_REMINDER_S
         with self._changed:
             while not self.over:
                 if (job := self.protocol.take()) is not None:
@@ -99,8 +99,8 @@ class BackgroundClient(Worker):
                         f"s{self._explain_absence()}. Start it with offbeat serve EXPERIMENT.toml, "
                         "or pass a longer patience_s to join."
                     )
-                if now_s >= remind_s and (alone_s or now_s >= began_s + REMIND_S):
-                    remind_s = now_s + REMIND_S
+                if now_s >= remind_s and (alone_s or now_s >= began_s + REMINDER_INTERVAL_S):
+                    remind_s = now_s + REMINDER_INTERVAL_S
                     awaited = "the server" if alone_s else "a job from the server"
                     ended = "; it may already have finished its run" if alone_s else ""
                     log.warning(
@@ -126,7 +126,7 @@ class BackgroundClient(Worker):
     def send_result(self, job: Job) -> None:
         """Send the result of ``job``, whose memory must not change until it is delivered."""
         # The initial model and non-finite results are sent uncompressed.
-        if self._compressor is not None and job.steps and finite(job.payload):
+        if self._compressor is not None and job.steps and is_finite(job.payload):
             job.payload = self._compressor.compress(job.payload).encode()[0]
         with self._changed:
             self.protocol.answer(job, time.monotonic())

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.tensors import finite
+from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.flat import FlatParameters, adopt_loop_model
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import JobSource, log
@@ -79,7 +79,7 @@ class LoopSource(JobSource):
         """Pass a finished job to the node."""
         assert self._peer.node_loop is not None
         losses = [] if job.loss is None else [job.loss]
-        if finite(job.payload):
+        if is_finite(job.payload):
             self._model.update(self._peer.me, job.buffers)
         self._peer.node_loop.computed(self._peer.me, job.serial, losses, job.payload)
 

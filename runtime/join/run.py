@@ -29,7 +29,7 @@ import numpy as np
 
 from offbeat.algorithms.compression.absmax import Absmax, absmax
 from offbeat.core import shapes
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import CURRENT_ACTOR_SOURCE, Source, log
@@ -366,7 +366,7 @@ def _prepare_peer(
     if not isinstance(hosts, Mapping):
         hosts = {node.name: node.endpoint for node in read_hosts(Path(hosts)).nodes()}
     if name not in hosts:
-        raise ConfigError(f'no node is called "{name}"{nearest(name, hosts)}')
+        raise ConfigError(f'no node is called "{name}"{suggest_name(name, hosts)}')
     if options["keys_folder"] is not None and not options["bind"] and is_direct(hosts[name]):
         options |= {"bind": f"tcp://*:{hosts[name].rpartition(':')[2]}"}
     run_folder = Path("runs") / f"{file.stem}-{name}" if folder is None else Path(folder)
@@ -384,7 +384,7 @@ def _prepare_peer(
 def _connect_to_server(
     address: str, name: str, keys: Path | None, compressor: Absmax | None, flat: FlatParameters
 ) -> Source:
-    if len(text := shapes.write(flat.shapes)) > MAX_TEXT:
+    if len(text := shapes.encode_shapes(flat.shapes)) > MAX_TEXT:
         raise ConfigError(
             f"the names and shapes of the model's {len(flat.shapes)} parameters take {len(text)} "
             f"bytes; at most {MAX_TEXT} can be sent"

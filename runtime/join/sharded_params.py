@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from offbeat.core import shapes
 from offbeat.core.errors import ConfigError
 from offbeat.core.model_state import fetch_tensor
-from offbeat.core.tensors import load, memory
+from offbeat.core.tensors import allocate_host, to_device
 from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.local_state import LocalState
 from offbeat.runtime.join.process_group import ProcessGroupMonitor
@@ -58,10 +58,12 @@ class DistributedParameters(FlatParameters):
         self._owns = owns
         self._group = group
         group.call_collectively(self._inspect)
-        layouts = group.all_gather(shapes.write(self.shapes))
+        layouts = group.all_gather(shapes.encode_shapes(self.shapes))
         for process, layout in enumerate(layouts):
             if layout != layouts[0]:
-                mismatch = shapes.difference(shapes.read(layout), shapes.read(layouts[0]))
+                mismatch = shapes.describe_difference(
+                    shapes.decode_shapes(layout), shapes.decode_shapes(layouts[0])
+                )
                 raise ConfigError(
                     f"process {process} of this island (here) has other parameters than the first "
                     f"(there): {mismatch}. All must hold the same model; pipeline parallelism is "
@@ -69,7 +71,7 @@ class DistributedParameters(FlatParameters):
                 )
         torch = self._torch
         self._half = (
-            memory(self.dim, torch.int16, self._device) if bf16 and group.is_leader else None
+            allocate_host(self.dim, torch.int16, self._device) if bf16 and group.is_leader else None
         )
         initial = torch.empty(self.dim if group.is_leader else 0, dtype=self._torch_dtype)
         self._visit("when they join", lambda span, part: initial[span].copy_(part), check=True)
@@ -218,7 +220,7 @@ class DistributedParameters(FlatParameters):
         """Set the job's starting model on the leader; the other processes pass None."""
         if x is not None:
             may_overwrite = self._owns and x.flags.writeable
-            self._base = load(x if may_overwrite else x.copy(), self._torch.device("cpu"))
+            self._base = to_device(x if may_overwrite else x.copy(), self._torch.device("cpu"))
 
     def load(self) -> None:
         torch = self._torch

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from offbeat.core.errors import ConfigError, forbid_code, nearest
+from offbeat.core.errors import ConfigError, forbid_code, suggest_name
 from offbeat.runtime.api.seed_groups import Comparison, SeedGroup, name_steps
 from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.report import recorded
@@ -151,7 +151,7 @@ def _select(runs: Sequence[RecordedRun], key: str, wanted: object) -> list[Recor
     """Return the runs whose axis ``key`` has the wanted value, or one of a list of them."""
     keys = dict.fromkeys(name for run in runs for name in run.axes)
     if key not in keys:
-        raise ConfigError(f'where: "{key}" is not a varied setting{nearest(key, keys)}')
+        raise ConfigError(f'where: "{key}" is not a varied setting{suggest_name(key, keys)}')
     present = list(dict.fromkeys(run.axes.get(key, "") for run in runs))
     kept = []
     for one in wanted if isinstance(wanted, list | tuple) else [wanted]:

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Iterable, Mapping, Sequence
 
-from offbeat.core.registry import MADE_BY_HAND
+from offbeat.core.registry import PYTHON_OBJECT_PREFIX
 from offbeat.runtime.report.recorded import RecordedRun, read_task_summary
 from offbeat.runtime.studies.lines import Table
 
@@ -69,8 +69,8 @@ def _describe_tables(name: str, tables: Sequence[Mapping[str, object]]) -> str:
     """Return the name and all options of some runs' tables for the same part."""
     keys = dict.fromkeys(key for table in tables for key in table if key not in ("name", "seed"))
     options = [f"{key} = {_join_values(t[key] for t in tables if key in t)}" for key in keys]
-    if name.startswith(MADE_BY_HAND):
-        name = f"{name.removeprefix(MADE_BY_HAND)} (made in Python)"
+    if name.startswith(PYTHON_OBJECT_PREFIX):
+        name = f"{name.removeprefix(PYTHON_OBJECT_PREFIX)} (made in Python)"
     return ": ".join(filter(None, [name, ", ".join(options)]))
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.core.errors import CodeForbidden, ConfigError, StorageError, forbid_code
-from offbeat.core.registry import MADE_BY_HAND, Spec, told_apart
+from offbeat.core.registry import PYTHON_OBJECT_PREFIX, Spec, label_specs
 from offbeat.runtime.api.result_groups import describe_without_seed
 from offbeat.runtime.api.seed_groups import add_epochs
 from offbeat.runtime.experiment import metrics
@@ -110,7 +110,7 @@ def _read_run(folder: Path) -> RecordedRun | None:
         final = json.loads((folder / "summary.json").read_text())
     directions = settings["task"].get("better", {})
     splits = read_splits(settings)
-    curve_names = metrics.kept(final, [*directions, *splits])
+    curve_names = metrics.select_curves(final, [*directions, *splits])
     line = {
         "cell": folder.resolve().name,
         "settings": settings,
@@ -203,7 +203,7 @@ def _is_asynchronous(settings: Table, final: Row) -> bool:
 def read_spec(part: Table) -> Spec:
     """Return the name and options of a part of a recorded experiment."""
     options = {key: value for key, value in part.items() if key not in ("name", "better")}
-    name = part["name"].removeprefix(MADE_BY_HAND)
+    name = part["name"].removeprefix(PYTHON_OBJECT_PREFIX)
     return Spec("graph", {}) if name == SAVED else Spec(name, options)
 
 
@@ -216,7 +216,7 @@ def label_recorded_runs(runs: Sequence[RecordedRun]) -> None:
     """
     for key in ("algorithm", "topology", *FACTORIES):
         specs = [spec if isinstance(spec := run.axes[key], Spec) else Spec("", {}) for run in runs]
-        for run, text in zip(runs, told_apart(specs), strict=True):
+        for run, text in zip(runs, label_specs(specs), strict=True):
             run.axes[key] = text
     for key in ("topology", "mode", *FACTORIES):
         if len({run.axes.get(key, "") for run in runs}) == 1:

@@ -18,7 +18,7 @@ from offbeat.runtime.report.collection import RunCollection, collect_runs
 from offbeat.runtime.report.configuration import describe_configuration
 from offbeat.runtime.report.figures import draw
 from offbeat.runtime.report.sections import Column, ReportData
-from offbeat.runtime.run.checkpoint import write_whole
+from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.fits import build_fit_figures
 from offbeat.runtime.studies.judge import Judge
 from offbeat.runtime.studies.layout import Layout
@@ -44,7 +44,7 @@ def write(folders: Sequence[Path], path: Path, *, figures: bool = False) -> Path
     data = collect_data(folders)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_whole(path, render_page(data).encode())
+        write_atomically(path, render_page(data).encode())
     except OSError as error:
         raise StorageError(f"{path}: cannot be written ({error.strerror})") from None
     if figures:

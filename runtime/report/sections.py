@@ -137,7 +137,11 @@ def describe_columns(collection: RunCollection, names: Sequence[str]) -> dict[st
     columns = {}
     for key in dict.fromkeys((*metrics.METRICS, *directions, *names)):
         metric = metrics.describe(key, splits)
-        better = metrics.better(key, directions) if metrics.directed([key], directions) else None
+        better = (
+            metrics.get_direction(key, directions)
+            if metrics.filter_targets([key], directions)
+            else None
+        )
         columns[key] = Column(label=metric.label, unit=metric.unit, better=better)
     columns["step"]["label"] = collection.step_label
     columns["gradients"]["label"] = LOCAL_STEPS_LABEL

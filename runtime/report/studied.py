@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from offbeat.core.deprecation import old_names
-from offbeat.core.errors import ConfigError, extra
+from offbeat.core.errors import ConfigError, import_optional
 from offbeat.core.logs import log
-from offbeat.core.registry import plain
+from offbeat.core.registry import to_plain
 from offbeat.runtime.api.seed_groups import Comparison, write_curves
 from offbeat.runtime.api.seed_tables import write_table
 from offbeat.runtime.api.shown import ProgressBar, render_html_table
@@ -76,7 +76,7 @@ class StudyResult:
 
     def frame(self) -> "pandas.DataFrame":
         """Return ``rows`` as a pandas ``DataFrame``."""
-        module = extra("pandas", "report", "StudyResult.frame")
+        module = import_optional("pandas", "report", "StudyResult.frame")
         frame: pandas.DataFrame = module.DataFrame(self.rows)
         return frame
 
@@ -250,10 +250,10 @@ def study(
         sweep = source
     elif isinstance(source, Mapping):
         graph_folder = find_study_folder(str(source.get("name", "study")), folder)
-        sweep = Study.made(plain(store_graphs(source, graph_folder)), overrides, quick)
+        sweep = Study.made(to_plain(store_graphs(source, graph_folder)), overrides, quick)
     else:
         sweep = Study.read(Path(source), overrides, quick)
-    extra("pyarrow", "report", "a study's table")  # fail now, not after hours of runs
+    import_optional("pyarrow", "report", "a study's table")  # fail now, not after hours of runs
     folder = find_study_folder(sweep.name, folder)
     with ProgressBar(sweep.name) as bar:
 

@@ -14,7 +14,7 @@ from rich.text import Text
 from offbeat.core.errors import ConfigError, OffbeatError, forbid_code
 from offbeat.runtime.api.shown import split_table_to_width
 from offbeat.runtime.experiment.loading import read_toml
-from offbeat.runtime.experiment.metrics import TEST_METRICS, describe, said
+from offbeat.runtime.experiment.metrics import TEST_METRICS, describe, format_value
 from offbeat.runtime.experiment.splits import merge_splits, read_splits
 from offbeat.runtime.report import recorded, report
 from offbeat.runtime.studies.stored import FILE
@@ -66,7 +66,7 @@ def render_status(folder: Path, width: int = DEFAULT_WIDTH) -> tuple[Group, bool
     lines = []
     for run, rows, ended in zip(runs, evaluations, finished, strict=True):
         last = rows[-1] if rows else {}
-        cells = [said(key, last[key]) if key in last else "" for key in keys]
+        cells = [format_value(key, last[key]) if key in last else "" for key in keys]
         done = f"{1.0 if ended else _estimate_progress(run, last):.0%}"
         line = sparkline([row["loss"] for row in rows if "loss" in row])
         lines.append([run.name, done, *cells, line])

@@ -17,9 +17,9 @@ from rich.table import Table
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
-from offbeat.core.errors import ConfigError, Diverged, nearest
+from offbeat.core.errors import ConfigError, Diverged, suggest_name
 from offbeat.core.randomness import rng
-from offbeat.core.registry import MADE_BY_HAND
+from offbeat.core.registry import PYTHON_OBJECT_PREFIX
 from offbeat.runtime.api import api
 from offbeat.runtime.api.scenes import find_assignment_times
 from offbeat.runtime.api.shown import build_table
@@ -29,8 +29,8 @@ from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.report import recorded
 from offbeat.runtime.run import checkpoint
-from offbeat.runtime.run.folders import check_same, check_trace
-from offbeat.runtime.run.records import column, read_trace
+from offbeat.runtime.run.folders import check_matches_checkpoint, check_trace
+from offbeat.runtime.run.records import get_column, read_trace
 from offbeat.runtime.studies import cell, judge
 from offbeat.runtime.studies.judge import Target
 from offbeat.runtime.studies.lines import Table as Settings
@@ -100,14 +100,14 @@ def predict(
     table = recorded.read_settings(folder)
     if not (folder / "trace.jsonl").exists() or not (folder / "metrics.jsonl").exists():
         raise ConfigError(f"{folder}: has no trace. Run it with record.trace = true.")
-    if checkpoint.exist(folder / "checkpoint"):
+    if checkpoint.has_checkpoint(folder / "checkpoint"):
         _check_unchanged(folder, table, task)
     rows = recorded.read_evaluations(folder)
     goal, better = _choose_target(folder, rows, target, task or table["task"])
     recorded_s = _find_recorded_time(folder, rows, goal, better)
     if task is not None:
         table["task"] = task
-    elif table["task"]["name"].startswith(MADE_BY_HAND):
+    elif table["task"]["name"].startswith(PYTHON_OBJECT_PREFIX):
         raise ConfigError(
             f"{folder}: its task, {table['task']['name']}, was made in Python and is not stored. "
             "Pass it from Python: offbeat.runtime.report.whatif.predict(folder, task=...)"
@@ -118,7 +118,7 @@ def predict(
     methods: list[str | Algorithm | Gossip | None] = [*algorithms] or [None]
     graphs: list[str | Topology | None] = [*topologies] or [None]
     candidates = list(product(methods, graphs, sizes))
-    if not table["algorithm"]["name"].startswith(MADE_BY_HAND):
+    if not table["algorithm"]["name"].startswith(PYTHON_OBJECT_PREFIX):
         candidates.insert(0, (None, None, recorded_size))
     elif not algorithms:
         raise ConfigError(
@@ -156,18 +156,18 @@ def _read_fleet(folder: Path, table: Settings) -> tuple[Fleet, list[list[float]]
 
 def _check_unchanged(folder: Path, table: Settings, task: Task | str | None) -> None:
     """Raise ConfigError if the trace or experiment.toml does not match the run's checkpoint."""
-    state = api.checkpointed(folder)
+    state = api.read_checkpoint(folder)
     check_trace(folder, state)
     parts: Settings = {} if task is None else {"task": task}
-    if MADE_BY_HAND not in json.dumps({**table, **dict.fromkeys(parts)}):
+    if PYTHON_OBJECT_PREFIX not in json.dumps({**table, **dict.fromkeys(parts)}):
         ignored = ("stop.", *(f"{key}." for key in parts))
-        check_same(folder, state, api.load_experiment(folder, **parts), apart=ignored)
+        check_matches_checkpoint(folder, state, api.load_experiment(folder, **parts), apart=ignored)
 
 
 def _find_recorded_time(folder: Path, rows: Sequence[Row], goal: Target, better: str) -> float:
     """Return the seconds that the recorded run took to the target."""
     curve = {key: [row.get(key) for row in rows] for key in ("time_s", goal.metric)}
-    reach = metrics.reached(curve, goal.metric, goal.level, better)
+    reach = metrics.find_cost_to_level(curve, goal.metric, goal.level, better)
     if "time_s" in reach:
         return reach["time_s"]
     values = [value for value in curve[goal.metric] if value is not None]
@@ -189,21 +189,23 @@ def _choose_target(
         losses = [row["loss"] for row in rows if "loss" in row]
         if not losses:
             raise ConfigError(f"{folder}: has no loss. Set a target, such as accuracy=0.9.")
-        target = {"loss": metrics.tail(losses)}
+        target = {"loss": metrics.average_tail(losses)}
     goal = judge.parse_target(target)
     directions: Mapping[str, str] = {}
     if isinstance(task, Mapping):
         directions = task.get("better", {})
     elif not isinstance(task, str):
-        directions = metrics.own(task)
-    better = metrics.better(goal.metric, directions)
+        directions = metrics.get_custom_directions(task)
+    better = metrics.get_direction(goal.metric, directions)
     if goal.metric == "grad_norm" and not any(goal.metric in row for row in rows[:-1]):
         raise ConfigError(
             f"{folder}: has no curve of grad_norm. Record the run with evaluate.grad_norm = true, "
             "or choose another target."
         )
     if not any(goal.metric in row for row in rows):
-        hint = nearest(goal.metric, metrics.directed(rows[-1] if rows else (), directions))
+        hint = suggest_name(
+            goal.metric, metrics.filter_targets(rows[-1] if rows else (), directions)
+        )
         raise ConfigError(f'{folder}: has no metric "{goal.metric}"{hint}')
     return goal, better
 
@@ -258,7 +260,7 @@ def _remove_pauses(folder: Path, pauses: Absences, workers: int) -> list[list[fl
     """Return each worker's seconds per gradient, job by job, without the time of its outages."""
     trace = read_trace(folder / "trace.jsonl")
     steps = local_steps(folder)
-    columns = (column(trace, name).tolist() for name in ("start_s", "end_s", "worker"))
+    columns = (get_column(trace, name).tolist() for name in ("start_s", "end_s", "worker"))
     times: list[list[float]] = [[] for _ in range(workers)]
     for start_s, end_s, worker in sorted(zip(*columns, strict=True)):
         times[int(worker)].append(pauses.worked_s(int(worker), start_s, end_s) / steps)
@@ -282,8 +284,8 @@ def _find_latency(folder: Path, table: Settings) -> float:
     real = table.get("clock", engine.clocks[0]) == "real"
     if not real or "topology" in table or "links" in table["fleet"] or not len(trace):
         return float(table["fleet"].get("latency_s", 0.0))
-    up = column(trace, "time_s") - column(trace, "end_s")
-    down = column(trace, "start_s") - find_assignment_times(trace)
+    up = get_column(trace, "time_s") - get_column(trace, "end_s")
+    down = get_column(trace, "start_s") - find_assignment_times(trace)
     return max(0.0, float(np.median(up) + np.median(down[down >= 0])) / 2)
 
 

@@ -11,12 +11,12 @@ from typing import Any
 from offbeat.algorithms.server import ALGORITHMS
 from offbeat.core import state as trees
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import MADE_BY_HAND
+from offbeat.core.registry import PYTHON_OBJECT_PREFIX
 from offbeat.core.state import Tree
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.experiment.overrides import put
+from offbeat.runtime.experiment.overrides import set_key
 from offbeat.runtime.formats.identity import upgrade_identity
 
 PREFIX = "algorithm."
@@ -62,7 +62,7 @@ def apply_method_options(
     if before == after:
         return []
     name = str(before[f"{PREFIX}name"])
-    if name.startswith(MADE_BY_HAND):
+    if name.startswith(PYTHON_OBJECT_PREFIX):
         return [KEEPS_ATTRIBUTES]
     edited = {
         key.removeprefix(PREFIX) for key in before | after if before.get(key) != after.get(key)
@@ -71,15 +71,17 @@ def apply_method_options(
         raise _describe_refusal(before, after)
     table: dict[str, Any] = {}
     for key, value in before.items():
-        put(table, key.removeprefix(PREFIX), value)
+        set_key(table, key.removeprefix(PREFIX), value)
     if ":" in name:  # the identity has a digest in place of the file, which may have changed
         table["name"] = experiment.table()["algorithm"]["name"]
     try:
-        original = trees.dump(make_part(ALGORITHMS, table))
+        original = trees.dump_state(make_part(ALGORITHMS, table))
     except ConfigError:  # such as an option that the edited file no longer has
         return [KEEPS_ATTRIBUTES]
     try:
-        state["loop"]["algorithm"] = _merge(stored, original, trees.dump(experiment.algorithm))
+        state["loop"]["algorithm"] = _merge(
+            stored, original, trees.dump_state(experiment.algorithm)
+        )
     except _ConflictError:
         raise _describe_refusal(before, after) from None
     return []
@@ -88,7 +90,7 @@ def apply_method_options(
 def _describe_refusal(before: Mapping[str, Any], after: Mapping[str, Any]) -> ConfigError:
     return ConfigError(
         f"The method's state cannot follow this change in mid-run: "
-        f"{files.differences(before, after)}. Restore it, or start a new run. Of a built-in "
+        f"{files.describe_differences(before, after)}. Restore it, or start a new run. Of a built-in "
         f"method, only these options can change: {', '.join(EDITABLE)}."
     )
 

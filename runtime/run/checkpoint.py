@@ -20,8 +20,8 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 
 from offbeat.core import state as trees
-from offbeat.core.errors import StorageError, passes
-from offbeat.core.logs import tell
+from offbeat.core.errors import StorageError, is_transient
+from offbeat.core.logs import log_event
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.formats.versions import CHECKPOINT_FORMAT, check_not_newer
 
@@ -36,18 +36,18 @@ PARTIAL = ".partial"
 def write(folder: Path, number: int, state: dict[str, Any]) -> None:
     """Write ``state`` as checkpoint ``number``. After an OSError the old ones are intact."""
     arrays: dict[str, NDArray] = {}
-    tree = json.dumps(trees.split(state, arrays))
+    tree = json.dumps(trees.extract_arrays(state, arrays))
     header = {"format": FORMAT, "state": tree, "digest": _digest(tree, arrays)}
     data = save(arrays, header)
     folder.mkdir(parents=True, exist_ok=True)
     for torn in folder.glob(f"*{PARTIAL}"):  # left by a process that was killed
         torn.unlink()
-    write_whole(folder / f"{number:012d}.safetensors", data)
+    write_atomically(folder / f"{number:012d}.safetensors", data)
     for old in _newest_first(folder)[KEPT_CHECKPOINTS:]:
         old.unlink()
 
 
-def write_whole(path: Path, data: bytes) -> None:
+def write_atomically(path: Path, data: bytes) -> None:
     """Write a file atomically and durably: a crash leaves either the old or the new contents."""
     temporary = path.with_name(path.name + PARTIAL)
     try:
@@ -66,7 +66,7 @@ def write_whole(path: Path, data: bytes) -> None:
         os.close(directory)
 
 
-class Attempts:
+class SaveSchedule:
     """Decides when the next checkpoint is due, and tolerates a limited number of failed saves.
 
     The interval starts short and doubles up to ``every_s``. It grows faster if saving is slow.
@@ -83,17 +83,19 @@ class Attempts:
         self.wait_s = every_s / FIRST_INTERVAL_DIVISOR
 
     @contextmanager
-    def bear(self) -> Iterator[None]:
+    def attempt(self) -> Iterator[None]:
         """Wrap one save. Its StorageError is logged, and raised only if too many came in a row."""
         start_s = time.monotonic()
         try:
             yield
         except StorageError as error:
-            self.failed += not passes(error)
+            self.failed += not is_transient(error)
             if self.failed >= self.most:
                 raise
             text = f"failed save {self.failed} of {self.most} in a row, the run continues: {error}"
-            tell("save_failed", text, ERROR, failed=self.failed, most=self.most, why=str(error))
+            log_event(
+                "save_failed", text, ERROR, failed=self.failed, most=self.most, why=str(error)
+            )
         else:
             self.failed = 0
         finally:
@@ -101,7 +103,7 @@ class Attempts:
             self.wait_s = min(self.every_s, max(2 * self.wait_s, took_s / MAX_SAVING_SHARE))
 
 
-def exist(folder: Path) -> bool:
+def has_checkpoint(folder: Path) -> bool:
     """Return whether ``folder`` has a checkpoint, readable or not."""
     return bool(_newest_first(folder))
 
@@ -133,7 +135,7 @@ def _read_one(path: Path) -> dict[str, Any]:
         arrays = {key: file.get_tensor(key) for key in file.keys()}  # noqa: SIM118
     if header["digest"] != _digest(header["state"], arrays):
         raise ValueError("its digest is wrong")
-    state = trees.fill(json.loads(header["state"]), arrays)
+    state = trees.insert_arrays(json.loads(header["state"]), arrays)
     if not isinstance(state, dict):
         raise ValueError("it holds no state")
     state["format"] = version

@@ -15,12 +15,12 @@ from offbeat.runtime.formats.originals import keep_originals
 from offbeat.runtime.formats.settings import upgrade_settings
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.run import checkpoint
-from offbeat.runtime.run.records import checked
+from offbeat.runtime.run.records import verify_prefix
 
 LAST_KEY = [*vars(Record())][-1]  # the last key of a stored experiment.toml, which shows truncation
 
 
-def check_whole(path: Path) -> None:
+def check_complete(path: Path) -> None:
     """Raise ConfigError if a run folder's experiment.toml is truncated or was written by hand."""
     try:
         text = read_text(path)
@@ -39,13 +39,13 @@ def check_whole(path: Path) -> None:
 def read_input_rules(folder: Path) -> dict[str, int]:
     """Return the setting with which a peer that restarts in ``folder`` keeps its numbering."""
     path = folder / "experiment.toml"
-    if not path.is_file() or not checkpoint.exist(folder / "checkpoint"):
+    if not path.is_file() or not checkpoint.has_checkpoint(folder / "checkpoint"):
         return {}
     table = upgrade_settings(path, load_toml(path))
     return {input_rules.KEY: table[input_rules.KEY]} if input_rules.KEY in table else {}
 
 
-def check_same(
+def check_matches_checkpoint(
     folder: Path,
     state: Mapping[str, Any],
     experiment: Experiment,
@@ -65,7 +65,7 @@ def check_same(
     differences = ""
     if "experiment" in state and not changed:  # format 1 has none
         was = upgrade_identity(state["experiment"], state["format"], experiment)
-        differences = files.differences(
+        differences = files.describe_differences(
             _without(was, apart), _without(experiment.identity(), apart)
         )
     if differences:
@@ -87,13 +87,13 @@ def keep_old_files(folder: Path) -> None:
         keep_originals(folder, outdated + [path for path in replaced if path.exists()])
 
 
-def check_given(folder: Path, stored: Experiment, given: Experiment) -> None:
+def check_matches_file(folder: Path, stored: Experiment, given: Experiment) -> None:
     """Raise ConfigError if an experiment file differs from the ``stored`` run in ``folder``."""
     was, now = (
-        _without(one.identity(), "evaluate.") | dict(files.flat(one.table()["stop"], "stop"))
+        _without(one.identity(), "evaluate.") | dict(files.flatten(one.table()["stop"], "stop"))
         for one in (stored, given)
     )
-    if differences := files.differences(was, now):
+    if differences := files.describe_differences(was, now):
         raise ConfigError(
             f"{folder}: the run in this folder differs from the file: {differences}; use another "
             f"--out, or change when it stops: offbeat resume {folder} --set stop.KEY=VALUE"
@@ -108,10 +108,10 @@ def check_trace(folder: Path, state: dict[str, Any]) -> None:
     """Raise StorageError if a run folder's trace does not match its checkpoint ``state``."""
     name = "trace.jsonl"
     records = state["records"]
-    checked(folder / name, records["lengths"][name], records.get("digests", {}).get(name))
+    verify_prefix(folder / name, records["lengths"][name], records.get("digests", {}).get(name))
 
 
-def begun(folder: Path) -> list[Path]:
+def list_started_records(folder: Path) -> list[Path]:
     """Return the folder's metrics and trace files that have more than their first line."""
     paths = []
     for name in ("metrics.jsonl", "trace.jsonl"):
@@ -123,8 +123,8 @@ def begun(folder: Path) -> list[Path]:
     return paths
 
 
-def set_aside(folder: Path) -> None:
+def rename_old_records(folder: Path) -> None:
     """Rename the records that an earlier run left in ``folder``, so that a new one keeps them."""
-    for path in begun(folder):
+    for path in list_started_records(folder):
         number = len(list(folder.glob(f"{path.stem}-*{path.suffix}"))) + 1
         path.rename(path.with_stem(f"{path.stem}-{number}"))

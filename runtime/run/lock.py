@@ -7,11 +7,11 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-from offbeat.core.errors import Fenced, StorageError, passes
-from offbeat.runtime.run.checkpoint import write_whole
+from offbeat.core.errors import Fenced, StorageError, is_transient
+from offbeat.runtime.run.checkpoint import write_atomically
 
 
-class Claim:
+class RunLock:
     """Locks a run folder, and gives this process an incarnation number above all earlier ones.
 
     Args:
@@ -60,7 +60,7 @@ class Claim:
             return
         record = {"run": self.run, "incarnation": incarnation}
         try:
-            write_whole(self._path, json.dumps(record).encode())
+            write_atomically(self._path, json.dumps(record).encode())
         except OSError as error:
             self.close()
             raise StorageError(f"{self._path}: cannot be written ({error.strerror})") from None
@@ -84,7 +84,7 @@ class Claim:
         try:
             now = self._read()
         except StorageError as error:
-            if surely or not passes(error):
+            if surely or not is_transient(error):
                 raise
             return
         if now is None or now["incarnation"] != self.incarnation:

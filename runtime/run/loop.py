@@ -11,12 +11,12 @@ from typing import Any
 
 import numpy as np
 
-from offbeat.core.errors import ConfigError, Diverged, nearest
+from offbeat.core.errors import ConfigError, Diverged, suggest_name
 from offbeat.core.state import Stateful
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.corrections import REVISION
-from offbeat.runtime.run.checkpoint import Attempts
+from offbeat.runtime.run.checkpoint import SaveSchedule
 from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import Records
@@ -35,7 +35,7 @@ Save = Callable[[dict[str, Any]], None]
 
 
 @contextmanager
-def uninterrupted(interrupt: Callable[[], None] | None = None) -> Iterator[None]:
+def defer_interrupts(interrupt: Callable[[], None] | None = None) -> Iterator[None]:
     """Within the block, the first Ctrl-C or SIGTERM calls ``interrupt``, and a second acts as
     usual.
 
@@ -105,15 +105,17 @@ class Loop(ABC, Stateful):
         self._epoch_gradients = self.task.gradients_per_epoch if counts_epochs else None
         self._save = save
         self._progress = progress
-        self._saves = Attempts(experiment.record.max_failed_saves, experiment.record.save_every_s)
+        self._saves = SaveSchedule(
+            experiment.record.max_failed_saves, experiment.record.save_every_s
+        )
         self._started = False
-        self._measures = False  # whether the last row of metrics is up to date
+        self._is_evaluated = False  # whether the last row of metrics is up to date
         # When the next evaluation is due. These three are checkpoint keys.
         self._next_step = self._next_s = self._next_gradients = math.inf
         self._alarm_s = self._next_save_s = self._wall_end_s = math.inf  # on the monotonic clock
         self._interrupted = False
         self._moved = 0.0, 0  # the time and the arrivals when time was last seen to advance
-        self._in_vain = 0, 0  # the arrivals, and the jobs lost since the last of them
+        self._lost_streak = 0, 0  # the arrivals, and the jobs lost since the last of them
         self.heard: Callable[[dict[str, float]], None] = lambda row: None  # after each evaluation
         self.shown: Callable[[dict[str, Any]], None] = lambda status: None  # called regularly
         self.on_diverged: Callable[[str], None] = lambda why: None  # called before ``close``
@@ -203,22 +205,22 @@ class Loop(ABC, Stateful):
         """Set up the run before its first event. Not called on resume."""
 
     @abstractmethod
-    def _measured(self) -> dict[str, float]:
+    def _measure(self) -> dict[str, float]:
         """Evaluate the current model and return a row of metrics."""
 
     @abstractmethod
-    def _sound(self) -> bool:
+    def _is_finite(self) -> bool:
         """Return whether the state is finite, so that it may be saved."""
 
     def run(self) -> tuple[str, dict[str, float]]:
         """Run to the end, and return the reason for stopping and the final metrics."""
         # Overflow raises Diverged at the arrival that it spoils, instead of NumPy warnings.
-        signals = nullcontext() if self._save is None else uninterrupted(self._interrupt)
+        signals = nullcontext() if self._save is None else defer_interrupts(self._interrupt)
         with signals, self._use_cores(), np.errstate(over="ignore", invalid="ignore"):
             if not self._started:
                 self._started = True
                 self._start()
-                self._look()
+                self._evaluate()
                 self._checkpoint()
             start_s = time.monotonic()
             self._alarm_s = start_s
@@ -226,9 +228,11 @@ class Loop(ABC, Stateful):
             self._next_save_s = start_s + self._saves.wait_s
             self._moved = self.time_s, self.records.arrivals
             reason = self._loop()
-            is_current = self._measures and reason != "idle" and not self.evaluations.uses_subsets
+            is_current = (
+                self._is_evaluated and reason != "idle" and not self.evaluations.uses_subsets
+            )
             self._final = True
-            final = dict(self.records.metrics[-1]) if is_current else self._measured()
+            final = dict(self.records.metrics[-1]) if is_current else self._measure()
             self._final = False
             self._checkpoint()
         return self._name_reason(reason), final
@@ -254,17 +258,17 @@ class Loop(ABC, Stateful):
     def _loop(self) -> str:
         """Process events until a stop rule is met, and return its name."""
 
-    def _between(self) -> str | None:
+    def _run_periodic_tasks(self) -> str | None:
         """Evaluate and save if due, between two events; return the reason to stop, if any."""
-        self._measures = (
+        self._is_evaluated = (
             self.step >= self._next_step
             or self.time_s >= self._next_s
             or self.gradients >= self._next_gradients
         )
-        if self._measures:
-            self._look()
+        if self._is_evaluated:
+            self._evaluate()
         self._check_time()
-        return self._alarm() if time.monotonic() >= self._alarm_s else None
+        return self._check_wall_clock() if time.monotonic() >= self._alarm_s else None
 
     def _check_time(self) -> None:
         """Raise ConfigError if a million jobs in a row took no virtual time."""
@@ -279,18 +283,18 @@ class Loop(ABC, Stateful):
 
     def _count_lost(self, jobs: int) -> None:
         """Count lost jobs; raise ConfigError if so many are lost that the run may never end."""
-        arrivals, lost = self._in_vain
+        arrivals, lost = self._lost_streak
         if arrivals != self.records.arrivals:
             lost = 0
         lost += jobs
-        self._in_vain = self.records.arrivals, lost
+        self._lost_streak = self.records.arrivals, lost
         if self.stop.seconds is None and lost > max(MAX_LOST_JOBS, 100 * len(self.records.done)):
             raise ConfigError(
                 f"{lost:,} jobs in a row were lost, because their workers failed first; use "
                 'shorter jobs, longer uptimes, or on_outage = "pause"'
             )
 
-    def _alarm(self) -> str | None:
+    def _check_wall_clock(self) -> str | None:
         """Handle signals, the time limit, saving and progress; return any reason to stop."""
         now_s = time.monotonic()
         if self._interrupted:
@@ -298,7 +302,7 @@ class Loop(ABC, Stateful):
         if now_s >= self._wall_end_s:
             return "wall time"
         if now_s >= self._next_save_s:
-            with self._saves.bear():
+            with self._saves.attempt():
                 self._checkpoint()
             self._next_save_s = time.monotonic() + self._saves.wait_s
         if self.experiment.real:
@@ -309,10 +313,10 @@ class Loop(ABC, Stateful):
         self._alarm_s = min(self._next_save_s, self._wall_end_s, now_s + PROGRESS_EVERY_S)
         return None
 
-    def _reached(self) -> str | None:
+    def _find_stop_reason(self) -> str | None:
         """Return the stop rule that is met, if any."""
         stop = self.stop
-        if stop.targets and (metric := self._hit()) is not None:
+        if stop.targets and (metric := self._find_reached_target()) is not None:
             return f"target {metric}"
         if stop.steps is not None and self.step >= stop.steps:
             return "steps"
@@ -322,18 +326,20 @@ class Loop(ABC, Stateful):
             return "gradients"
         return None
 
-    def _hit(self) -> str | None:
+    def _find_reached_target(self) -> str | None:
         """Return the target that the last evaluation has reached, if any."""
         row = self.records.metrics[-1]
-        own = metrics.own(self.task)
+        own = metrics.get_custom_directions(self.task)
         if row is self._judged:
             return None
         self._judged = row
         for metric, level in self.stop.targets.items():
             if metric not in row and "loss" in row:  # without a loss, no loop has reported yet
-                known = nearest(metric, metrics.directed(row, own))
+                known = suggest_name(metric, metrics.filter_targets(row, own))
                 raise ConfigError(f'stop.{metric}: this run has no metric "{metric}"{known}')
-            if metric in row and metrics.at(row[metric], level, metrics.better(metric, own)):
+            if metric in row and metrics.meets_level(
+                row[metric], level, metrics.get_direction(metric, own)
+            ):
                 return metric
         return None
 
@@ -343,7 +349,7 @@ class Loop(ABC, Stateful):
         ends = zip(done, (stop.steps, stop.seconds, stop.gradients), strict=True)
         return min(1.0, max(part / (end or math.inf) for part, end in ends))
 
-    def _row(self) -> dict[str, Any]:
+    def _make_row(self) -> dict[str, Any]:
         """Return the counters that each row of metrics starts with."""
         self.records.flush()
         row = {"time_s": self.time_s, "step": self.step, "gradients": self.gradients}
@@ -355,11 +361,11 @@ class Loop(ABC, Stateful):
         """Return what the evaluation at hand measures of the model ``x [d]``."""
         return self.evaluations.scope(x, buffers, self._final)
 
-    def _look(self) -> None:
+    def _evaluate(self) -> None:
         """Evaluate, record, and set the next time to do so."""
         every = self.evaluate.steps
         every_s = self.evaluate.seconds
-        self.records.add(row := self._measured())
+        self.records.add(row := self._measure())
         self.heard(row.copy())
         if every is not None:
             self._next_step = (self.step // every + 1) * every
@@ -373,11 +379,11 @@ class Loop(ABC, Stateful):
             passed = self.gradients // self.evaluate.gradients
             self._next_gradients = (passed + 1) * self.evaluate.gradients
 
-    def _evaluated(self, x: np.ndarray) -> dict[str, float]:
+    def _evaluate_task(self, x: np.ndarray) -> dict[str, float]:
         """Return the task's metrics at ``x [d]``; raises Diverged if the loss is not finite."""
-        return self._finite(self.task.evaluate(x))
+        return self._check_finite(self.task.evaluate(x))
 
-    def _finite(self, values: dict[str, float]) -> dict[str, float]:
+    def _check_finite(self, values: dict[str, float]) -> dict[str, float]:
         if not math.isfinite(values.get("loss", 0.0)):  # training loops may not have reported one
             raise Diverged(
                 f"the loss is not finite at step {self.step} ({self.time_s:.6g} s); "
@@ -385,7 +391,7 @@ class Loop(ABC, Stateful):
             )
         return values
 
-    def _probed(self, x: np.ndarray, models: np.ndarray) -> dict[str, float]:
+    def _run_probes(self, x: np.ndarray, models: np.ndarray) -> dict[str, float]:
         """Return the probes' metrics for the model ``x [d]`` and the nodes' ``models [n, d]``."""
         found: dict[str, float] = {}
         for probe in self._probes:
@@ -404,5 +410,5 @@ class Loop(ABC, Stateful):
         return self.step, self.gradients, len(self.records.metrics), time_s
 
     def _checkpoint(self) -> None:
-        if self._save is not None and self._sound() and self.position != self.saved_at:
+        if self._save is not None and self._is_finite() and self.position != self.saved_at:
             self._save(self.state())

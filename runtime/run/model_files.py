@@ -50,7 +50,7 @@ def _write_task_summary(folder: Path, task: Task) -> None:
     summary = task.summarize() if isinstance(task, TorchTask) else {}
     text = json.dumps({**summary, "gradients_per_epoch": float(gradients_per_epoch)})
     try:
-        checkpoint.write_whole(folder / TASK_SUMMARY, text.encode())
+        checkpoint.write_atomically(folder / TASK_SUMMARY, text.encode())
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
 
@@ -80,21 +80,21 @@ def write_encoded(folder: Path, layout: Shapes, constants: bytes | None) -> None
         StorageError: A file cannot be written.
     """
     try:
-        checkpoint.write_whole(folder / shapes.FILE, shapes.write(layout).encode())
+        checkpoint.write_atomically(folder / shapes.FILE, shapes.encode_shapes(layout).encode())
         if constants is not None:
-            checkpoint.write_whole(folder / CONSTANTS, constants)
+            checkpoint.write_atomically(folder / CONSTANTS, constants)
     except OSError as error:
         raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
 
 
 def can_resume(folder: Path) -> bool:
     """Return whether the folder has a checkpoint and the model files that go with it."""
-    return (folder / shapes.FILE).exists() and checkpoint.exist(folder / "checkpoint")
+    return (folder / shapes.FILE).exists() and checkpoint.has_checkpoint(folder / "checkpoint")
 
 
 def lacks_layout(folder: Path) -> bool:
     """Return whether the folder has a checkpoint, but not the names of its parameters."""
-    return checkpoint.exist(folder / "checkpoint") and not (folder / shapes.FILE).exists()
+    return checkpoint.has_checkpoint(folder / "checkpoint") and not (folder / shapes.FILE).exists()
 
 
 def read_layout(folder: Path) -> Shapes:
@@ -110,7 +110,7 @@ def read_layout(folder: Path) -> Shapes:
             "offbeat.weights(folder, model)."
         )
     with _reading(folder / shapes.FILE) as path:
-        return shapes.read(path.read_text())
+        return shapes.decode_shapes(path.read_text())
 
 
 def read_constants(folder: Path) -> bytes | None:

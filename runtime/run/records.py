@@ -23,14 +23,14 @@ from offbeat.workers.fleet.availability import Absences
 from offbeat.workers.fleet.fleet import Fleet
 
 TRACE_COLUMNS = ("time_s", "worker", "job", "read_step", "step", "start_s", "end_s")
-MOST_TRACED = 1024  # up to this many workers, the jobs of a round are traced one by one
+MAX_TRACED_WORKERS = 1024  # up to this many workers, the jobs of a round are traced one by one
 ENCODER = msgspec.json.Encoder()
 ARRIVAL_DECODER = msgspec.json.Decoder(tuple[float, float, float, float, float, float, float])
 CHUNK_BYTES = 2**20  # of a trace, read at once
 MAX_STALENESS_FLUSHES = (
     1000  # flushes whose staleness values are buffered before the histogram is updated
 )
-ROWS_HELD = 1024  # arrivals that are buffered; more would not fit the CPU cache
+MAX_BUFFERED_ROWS = 1024  # arrivals that are buffered; more would not fit the CPU cache
 HASHED_BYTES = 2**20  # read at once for hashing
 BUFFER_BYTES = 2**13  # buffered before a write
 MAX_BUFFER_BYTES = 2**26  # bytes buffered while the disk is full, before the run ends
@@ -49,12 +49,12 @@ class Trace(NamedTuple):
 
 def job_times(trace: NDArray) -> dict[tuple[int, int], tuple[float, float, float]]:
     """Map each (worker, job) of a trace ``[k, 7]`` to its start, end and arrival."""
-    whole = (column(trace, name).astype(int).tolist() for name in ("worker", "job"))
-    times = (column(trace, name).tolist() for name in ("start_s", "end_s", "time_s"))
+    whole = (get_column(trace, name).astype(int).tolist() for name in ("worker", "job"))
+    times = (get_column(trace, name).tolist() for name in ("start_s", "end_s", "time_s"))
     return dict(zip(zip(*whole, strict=True), zip(*times, strict=True), strict=True))
 
 
-class Growing:
+class AppendOnlyFile:
     """An append-only file with a running digest. While the disk is full, data wait in memory.
 
     Args:
@@ -64,7 +64,7 @@ class Growing:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._buffer = bytearray()
-        self._hash = hashed(path, 0)
+        self._hash = hash_prefix(path, 0)
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.touch()
@@ -74,7 +74,7 @@ class Growing:
 
     def check(self, length: int, digest: str | None) -> None:
         """Raise StorageError unless the first ``length`` bytes have the checkpoint's ``digest``."""
-        self._hash = checked(self.path, length, digest)
+        self._hash = verify_prefix(self.path, length, digest)
 
     def cut(self, length: int) -> int:
         """Truncate the file to the checked ``length``; return how many results that removes."""
@@ -169,10 +169,10 @@ class Records:
         self.lost = 0  # results after the checkpoint that was restored
         self._keep = trace
         self._chunks: list[NDArray] = []
-        self._files: dict[str, Growing] = {}
+        self._files: dict[str, AppendOnlyFile] = {}
         if folder is not None:
             names = ["metrics.jsonl"] + (["trace.jsonl"] if trace else [])
-            self._files = {name: Growing(folder / name) for name in names}
+            self._files = {name: AppendOnlyFile(folder / name) for name in names}
 
     def begin(self) -> None:
         """Empty the files, for a run that starts from the beginning."""
@@ -217,12 +217,18 @@ class Records:
         self._store(table)
 
     def _store(self, table: NDArray) -> None:
-        self._taus.append((column(table, "step") - column(table, "read_step")).astype(np.int64))
+        self._taus.append(
+            (get_column(table, "step") - get_column(table, "read_step")).astype(np.int64)
+        )
         if len(self._taus) >= MAX_STALENESS_FLUSHES:
             self._update_histogram()
         if "trace.jsonl" in self._files:
             columns = (
-                (column(table, name) if name.endswith("_s") else column(table, name).astype(int))
+                (
+                    get_column(table, name)
+                    if name.endswith("_s")
+                    else get_column(table, name).astype(int)
+                )
                 for name in TRACE_COLUMNS
             )
             rows = zip(*(values.tolist() for values in columns), strict=True)
@@ -260,11 +266,11 @@ class Records:
 
         ``start`` and ``end`` are their times. With over 1024 workers, jobs are only counted.
         """
-        if self._keep and len(self.done) <= MOST_TRACED:
+        if self._keep and len(self.done) <= MAX_TRACED_WORKERS:
             indices = np.arange(len(self.done)) if workers is None else workers
             self._rounds.append((step, number, indices, start, end))
             self._in_rounds += len(indices)
-            if self._in_rounds >= ROWS_HELD:
+            if self._in_rounds >= MAX_BUFFERED_ROWS:
                 self.flush()
             return
         if workers is None and not self.pauses:
@@ -279,7 +285,7 @@ class Records:
 
     def rounds(self, step: int, start: NDArray, end: NDArray) -> None:
         """Record m rounds of all workers from ``step`` on, with their times ``[m, n]``."""
-        if self.pauses or (self._keep and len(self.done) <= MOST_TRACED):
+        if self.pauses or (self._keep and len(self.done) <= MAX_TRACED_WORKERS):
             for at in range(len(start)):
                 self.round(step + at, step + at + 1, None, start[at], end[at])
             return
@@ -402,7 +408,7 @@ class Records:
             self._files[name].write(text)
 
 
-def hashed(path: Path, length: int) -> hashlib.blake2b:
+def hash_prefix(path: Path, length: int) -> hashlib.blake2b:
     """Return a hash object that has been fed the first ``length`` bytes of a file."""
     digest = hashlib.blake2b(digest_size=16)
     if length:
@@ -413,11 +419,11 @@ def hashed(path: Path, length: int) -> hashlib.blake2b:
     return digest
 
 
-def checked(path: Path, length: int, digest: str | None) -> hashlib.blake2b:
+def verify_prefix(path: Path, length: int, digest: str | None) -> hashlib.blake2b:
     """Hash a file's first ``length`` bytes; raise StorageError if they do not match ``digest``."""
     try:
         size = path.stat().st_size
-        hashes = hashed(path, length)
+        hashes = hash_prefix(path, length)
     except OSError as error:
         raise StorageError(f"{path}: cannot be read ({error.strerror})") from None
     if size < length:
@@ -496,10 +502,10 @@ def _to_table(rows: Iterable[tuple[float, ...]]) -> NDArray:
 
 def _get_spans(table: NDArray) -> tuple[NDArray, NDArray, NDArray]:
     """Return the worker, the start and the end of each job in a trace."""
-    worker = column(table, "worker").astype(np.int64)
-    return worker, column(table, "start_s"), column(table, "end_s")
+    worker = get_column(table, "worker").astype(np.int64)
+    return worker, get_column(table, "start_s"), get_column(table, "end_s")
 
 
-def column(trace: NDArray, name: str) -> NDArray:
+def get_column(trace: NDArray, name: str) -> NDArray:
     """Return the column of a trace that has this name in ``TRACE_COLUMNS``."""
     return trace[:, TRACE_COLUMNS.index(name)]

@@ -10,8 +10,8 @@ from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from offbeat.core.errors import extra
-from offbeat.runtime.experiment.files import flat
+from offbeat.core.errors import import_optional
+from offbeat.runtime.experiment.files import flatten
 from offbeat.runtime.run.callbacks import Callback
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class Tracker(Callback):
 
     def __init__(self) -> None:
         self._name = self.package.rpartition(".")[2]
-        self.library = extra(self.package, self._name, f'record.track = ["{self._name}"]')
+        self.library = import_optional(self.package, self._name, f'record.track = ["{self._name}"]')
         self._is_working = True
         self._last: dict[str, float] = {}
 
@@ -135,7 +135,7 @@ class Mlflow(Tracker):
         if not {"MLFLOW_EXPERIMENT_NAME", "MLFLOW_EXPERIMENT_ID"} & os.environ.keys():
             self.library.set_experiment(PROJECT)
         self.library.start_run(run_name=name, nested=self.library.active_run() is not None)
-        self.library.log_params(dict(flat(experiment.table())))
+        self.library.log_params(dict(flatten(experiment.table())))
 
     def write(self, row: dict[str, float], step: int) -> None:
         self.library.log_metrics(row, step=step)

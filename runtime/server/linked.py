@@ -17,7 +17,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.state import dump, load
+from offbeat.core.state import dump_state, load_state
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.jobs import Job, JobOptions
 from offbeat.runtime.experiment.experiment import Experiment
@@ -188,12 +188,14 @@ class LinkedScheduler(JobScheduler):
     # -- Checkpoints -----------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
-        return super().state() | {"links": dump([getattr(self, key) for key in self._LINK_STATE])}
+        return super().state() | {
+            "links": dump_state([getattr(self, key) for key in self._LINK_STATE])
+        }
 
     def restore(self, state: Mapping[str, Any]) -> None:
         super().restore(state)
         current = [getattr(self, key) for key in self._LINK_STATE]
-        vars(self).update(zip(self._LINK_STATE, load(current, state["links"]), strict=True))
+        vars(self).update(zip(self._LINK_STATE, load_state(current, state["links"]), strict=True))
         self._jobs_by_serial = {job.serial: job for job in self.jobs()}
         arrived = [job for job in self.running_jobs() if job.time_s < math.inf]
         self._heap = [(job.time_s, job.order, job) for job in arrived]

@@ -9,7 +9,7 @@ from logging import WARNING
 from typing import Any
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.logs import tell
+from offbeat.core.logs import log_event
 from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.backend import ComputeBackend, ProcessLost
 from offbeat.runtime.compute.jobs import Job, Joined, Left, TraceNote
@@ -123,7 +123,7 @@ class LiveScheduler(JobScheduler):
                 f"worker {job.worker} lost its optimiser's moments and started job {job.number} "
                 "with new ones. Set record.moments = true to keep them on the server."
             )
-            tell(moments.LOST_EVENT, message, WARNING, **fields)
+            log_event(moments.LOST_EVENT, message, WARNING, **fields)
 
     def _start_job(self, job: Job, start_s: float) -> None:
         job.start_s, job.end_s, job.time_s = self._plan_times(

@@ -18,15 +18,15 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server import Algorithm, Server
 from offbeat.core.errors import Diverged
-from offbeat.core.state import dump, load
-from offbeat.core.tensors import keep_freed
+from offbeat.core.state import dump_state, load_state
+from offbeat.core.tensors import retain_freed_memory
 from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.compute.isolation import IsolatedServer
 from offbeat.runtime.compute.jobs import Job, Joined, Left, Timer, TraceNote
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.loop import Loop
-from offbeat.runtime.run.records import ROWS_HELD, Records
+from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, Records
 from offbeat.runtime.server.context import ScheduledServerState, ServerState
 from offbeat.runtime.server.linked import LinkedScheduler
 from offbeat.runtime.server.live import LiveScheduler
@@ -140,7 +140,7 @@ class ServerLoop(Loop):
     # -- The loop --------------------------------------------------------------------------------
 
     def run(self) -> tuple[str, dict[str, float]]:
-        keep_freed()  # every step allocates a new model, so reuse freed memory
+        retain_freed_memory()  # every step allocates a new model, so reuse freed memory
         reason, final = super().run()
         self.workers.backend.ended(reason)
         return reason, final
@@ -158,7 +158,7 @@ class ServerLoop(Loop):
         obstacle = find_obstacle(self.experiment, scheduler, self.algorithm, self.server)
         probing = use_fast_path(FAST_PATH, obstacle)
         while True:
-            if reason := self._reached():
+            if reason := self._find_stop_reason():
                 return reason
             # Until one of these marks is reached, only arrivals need attention.
             mark_step = min(self.stop.steps or math.inf, self._next_step)
@@ -181,9 +181,9 @@ class ServerLoop(Loop):
                 if scheduler.is_idle():
                     return "idle"
                 scheduler.advance_to(mark_s)
-            if len(self.records.rows) >= ROWS_HELD:
+            if len(self.records.rows) >= MAX_BUFFERED_ROWS:
                 self.records.flush()
-            if reason := self._between():
+            if reason := self._run_periodic_tasks():
                 return reason
 
     def _process_arrivals(
@@ -203,7 +203,7 @@ class ServerLoop(Loop):
         pop_event = self.workers.pop_event
         default_steps = self.workers.work.steps
         wall_clock = time.monotonic
-        max_rows = min(ROWS_HELD, len(rows) + max_arrivals)
+        max_rows = min(MAX_BUFFERED_ROWS, len(rows) + max_arrivals)
         while True:
             event = pop_event(mark_s)
             if type(event) is not Job:
@@ -249,7 +249,7 @@ class ServerLoop(Loop):
         callbacks = LoopCallbacks(
             record=self.records.block,
             next_evaluation=self._find_next_evaluation,
-            evaluate=self._look,
+            evaluate=self._evaluate,
             raise_diverged=self._raise_diverged,
         )
         return ArrivalBlocks(self.workers, self.algorithm, self.server, callbacks)
@@ -317,20 +317,20 @@ class ServerLoop(Loop):
 
     # -- Evaluation ------------------------------------------------------------------------------
 
-    def _measured(self) -> dict[str, float]:
+    def _measure(self) -> dict[str, float]:
         scheduler = self.workers
         records = self.records
-        row = self._row()
+        row = self._make_row()
         models = scheduler.store.personalize(self.x)
         personal = apart(scheduler.work)
         scope = self._scope(self.x, self.buffers)
         with use_scope(scope):
             if personal is None:
-                metrics = self._evaluated(self.x)
+                metrics = self._evaluate_task(self.x)
             else:
-                metrics = self._finite(evaluated(self.task, models, personal.mine(self.task)))
+                metrics = self._check_finite(evaluated(self.task, models, personal.mine(self.task)))
             metrics |= self.algorithm.facts(self._server_view)
-            metrics |= self._probed(self.x, models)
+            metrics |= self._run_probes(self.x, models)
         if self.attackers:
             metrics |= self.attackers.facts()
         if isinstance(scheduler.work, Compressed):
@@ -351,13 +351,13 @@ class ServerLoop(Loop):
 
     # -- Checkpoints -----------------------------------------------------------------------------
 
-    def _sound(self) -> bool:
+    def _is_finite(self) -> bool:
         return bool(np.isfinite(self.server.x).all())
 
     def _checkpoint(self) -> None:
-        if self._save is not None and self._sound():
+        if self._save is not None and self._is_finite():
             # Fail now if a resumed run could not load the algorithm's state.
-            load(self._unstarted_algorithm, dump(self.algorithm), strict=False)
+            load_state(self._unstarted_algorithm, dump_state(self.algorithm), strict=False)
         super()._checkpoint()
 
     def restore(self, state: Mapping[str, Any]) -> None:

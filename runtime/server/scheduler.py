@@ -16,7 +16,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ComputeError
-from offbeat.core.state import Stateful, check_keys, dump, load
+from offbeat.core.state import Stateful, check_keys, dump_state, load_state
 from offbeat.runtime.compute.backend import (
     ComputeBackend,
     ComputeEvent,
@@ -489,7 +489,7 @@ class JobScheduler(ABC, Stateful):
         store = self.store
         state = self.outages.state()
         state["counters"] = self._collect_counters()
-        state["told"] = dump([store.pending_inputs, store.inputs_in_flight])
+        state["told"] = dump_state([store.pending_inputs, store.inputs_in_flight])
         state["timers"] = sorted(self._timers)
         state["jobs"] = [
             {key: getattr(job, key) for key in Job.__slots__ if hasattr(job, key)}
@@ -511,7 +511,7 @@ class JobScheduler(ABC, Stateful):
         store.rows.update(merge_worker_state(store.rows, counters["_kept"]))
         store.uploaded = counters["uploaded"]
         store.downloaded = counters["downloaded"]
-        store.pending_inputs, store.inputs_in_flight = load(None, state["told"])
+        store.pending_inputs, store.inputs_in_flight = load_state(None, state["told"])
         if store.buffer_mean is not None:
             store.buffer_mean.reporters = dict.fromkeys(state["buffer_reporters"])
 

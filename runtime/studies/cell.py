@@ -93,9 +93,9 @@ def _execute(job: CellJob) -> Line:
 def summarize_result(result: Result, judged_metric: str = "loss") -> Line:
     """Return the fields of a line that describe a finished run."""
     experiment = result.experiment
-    directions = dict(metrics.own(experiment.task))
+    directions = dict(metrics.get_custom_directions(experiment.task))
     splits = get_splits(experiment)
-    names = metrics.kept(result.final, [*directions, *splits])
+    names = metrics.select_curves(result.final, [*directions, *splits])
     # A plain copy of a torch task's row does not compute the gradient norm when it is read.
     rows = [dict(row) for row in result.rows]
     columns = {name: [row.get(name, math.nan) for row in rows] for name in names}
@@ -169,7 +169,7 @@ def list_metrics(experiment: Experiment) -> list[str]:
     if is_gossip:
         names += ["consensus", "loss_worst"]
     if is_gossip and experiment.record.nodes:
-        names += summarise_nodes([evaluated], metrics.own(task))
+        names += summarise_nodes([evaluated], metrics.get_custom_directions(task))
     if experiment.fleet.unsteady:
-        names += metrics.AWAY
+        names += metrics.OUTAGE_METRICS
     return names

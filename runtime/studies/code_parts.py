@@ -8,7 +8,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from offbeat.core.registry import OWN_ALONE, parse_call
+from offbeat.core.registry import WHOLE_FILE_REFERENCE, parse_call
 from offbeat.runtime.studies.lines import Table
 
 CODE_PARTS_KEY = "code_parts"  # in study.toml: a part as given -> with all options, both as JSON
@@ -54,7 +54,7 @@ def _read_call(given: object, part: str) -> Call | None:
         call = str(given.get("name")), [], {k: v for k, v in given.items() if k != "name"}
     else:
         return None
-    return call if OWN_ALONE.fullmatch(call[0]) else None
+    return call if WHOLE_FILE_REFERENCE.fullmatch(call[0]) else None
 
 
 def _find_table(call: Call, others: Sequence[Call], stored: Sequence[Table]) -> Table:

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.core.errors import StorageError
-from offbeat.runtime.run.checkpoint import write_whole
+from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.topologies import Topology, saved
 from offbeat.topologies.convert import as_topology
 
@@ -43,7 +43,7 @@ def _store(given: object, folder: Path) -> object:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         for name, data in saved.serialize(topology, path.name).items():
-            write_whole(path.with_name(name), data)
+            write_atomically(path.with_name(name), data)
     except OSError as error:
         raise StorageError(f"{path.parent}: cannot be written ({error.strerror})") from None
     return {"name": saved.SAVED, "path": str(path)}

@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from offbeat.core.deprecation import load_wrapper
-from offbeat.core.errors import ConfigError, OffbeatError, nearest
+from offbeat.core.errors import ConfigError, OffbeatError, suggest_name
 from offbeat.core.registry import Finite, settings
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
@@ -60,7 +60,7 @@ class Judge:
         if column.endswith("_to_target") or column in (*metrics.COSTS, "wall_s"):
             return metrics.LOWER
         metric = self.metric if column == "floor" else column
-        return metrics.better(metric, directions, ("floor", "wall_s", *TO_TARGET))
+        return metrics.get_direction(metric, directions, ("floor", "wall_s", *TO_TARGET))
 
     def _list_needed(self, experiment: Experiment) -> list[tuple[str, str]]:
         """Return each column that the study needs from a run, with the setting that names it."""
@@ -75,7 +75,7 @@ class Judge:
         """Raise ConfigError if a needed metric has no declared direction."""
         for key, column in self._list_needed(experiment):
             try:
-                self.better(column, metrics.own(experiment.task))
+                self.better(column, metrics.get_custom_directions(experiment.task))
             except ConfigError as error:
                 raise ConfigError(f"{key}: {error}") from None
 
@@ -100,7 +100,12 @@ class Judge:
                 known.update(TO_TARGET)
             for key, column in self._list_needed(experiment):
                 if column not in known:
-                    hint = nearest(column, metrics.directed(known, metrics.own(experiment.task)))
+                    hint = suggest_name(
+                        column,
+                        metrics.filter_targets(
+                            known, metrics.get_custom_directions(experiment.task)
+                        ),
+                    )
                     raise ConfigError(f'{key}: runs have no metric "{column}"{hint}')
 
     def score(self, lines: Sequence[Line]) -> Score:
@@ -114,7 +119,7 @@ class Judge:
             return math.inf, math.inf
         by = self.by or "floor"
         if by not in rows[0]:
-            raise ConfigError(f'tune.by: the table has no column "{by}"{nearest(by, rows[0])}')
+            raise ConfigError(f'tune.by: the table has no column "{by}"{suggest_name(by, rows[0])}')
         sign = -1 if self.better(by, directions) == metrics.HIGHER else 1
         value = _mean([None if row[by] is None else sign * row[by] for row in rows])
         if self.by is not None or self.target is None:

@@ -19,7 +19,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.runtime.api.figure_style import COLOURS, MARKS, new_figure, save_figure, use_log_scale
 from offbeat.runtime.experiment.components import fleet_table, make_part
-from offbeat.runtime.run.checkpoint import write_whole
+from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.lines import Line, Table
 from offbeat.runtime.studies.runner import run_study
 from offbeat.runtime.studies.sampling import OutageTimeline, estimate_rate
@@ -281,7 +281,7 @@ def write_experiment(prediction: Planned, fleet: Fleet, task: str | None, path: 
     if task is None:
         head += '# task = "..."  # add yours\n'
     text = tomli_w.dumps(parts if task is None else {"task": task, **parts})
-    write_whole(path, (head + text).encode())
+    write_atomically(path, (head + text).encode())
 
 
 def draw(predictions: Sequence[Planned], best: Planned, path: Path) -> Path:

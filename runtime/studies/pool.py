@@ -17,7 +17,7 @@ from typing import Any, Protocol
 
 from threadpoolctl import threadpool_limits
 
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 
 # Jobs and results are arbitrary picklable objects.
 Outcome = tuple[Any, str | None]  # a result and None, or None and an error message
@@ -209,5 +209,5 @@ def find_runner(text: str) -> CellRunner:
     if name == "ray":
         return functools.partial(run_on_ray, address=address)
     if text != "processes":
-        raise ConfigError(f'engine: studies have no engine "{text}"{nearest(name, ENGINES)}')
+        raise ConfigError(f'engine: studies have no engine "{text}"{suggest_name(name, ENGINES)}')
     return run_in_processes

@@ -117,7 +117,9 @@ def _run_jobs(
 def _make_job(study: Study, cell: Cell, folder: Path | None) -> CellJob:
     """Return the job of a cell, which keeps a run folder within ``folder`` if that is given."""
     table = dict(cell.table)
-    digests = {name: study.files[name] for name in files.named(table)} if study.files else {}
+    digests = (
+        {name: study.files[name] for name in files.find_file_options(table)} if study.files else {}
+    )
     if digests:  # the cell fails if a file changes while the study runs
         table["files"] = digests
     if folder is None:

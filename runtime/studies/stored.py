@@ -8,7 +8,7 @@ from offbeat.runtime.experiment.loading import read_toml
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, find_corrections
 from offbeat.runtime.formats.originals import keep_originals
 from offbeat.runtime.formats.versions import FORMAT_KEY, STUDY_FORMAT, read_format
-from offbeat.runtime.run.checkpoint import write_whole
+from offbeat.runtime.run.checkpoint import write_atomically
 from offbeat.runtime.studies.lines import Done, Table
 
 FILE = "study.toml"
@@ -33,7 +33,7 @@ def write_study_table(folder: Path, table: Table) -> None:
     path = folder / FILE
     if path.exists() and read_toml(path).get(FORMAT_KEY, 1) != STUDY_FORMAT:
         keep_originals(folder, [path])
-    write_whole(path, tomli_w.dumps({**table, FORMAT_KEY: STUDY_FORMAT}).encode())
+    write_atomically(path, tomli_w.dumps({**table, FORMAT_KEY: STUDY_FORMAT}).encode())
 
 
 def describe_corrected_cells(done: Done) -> list[str]:

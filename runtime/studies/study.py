@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.core import input_rules
-from offbeat.core.errors import ConfigError, forbid_code, nearest
+from offbeat.core.errors import ConfigError, forbid_code, suggest_name
 from offbeat.core.limits import MAX_CELLS, check_limit, check_nesting
 from offbeat.core.registry import AtLeastOne, Positive, Reads, Seed, settings
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.components import make_settings
 from offbeat.runtime.experiment.loading import read_toml
-from offbeat.runtime.experiment.overrides import once, put
+from offbeat.runtime.experiment.overrides import check_unique_keys, set_key
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.formats.versions import FORMAT_KEY
 from offbeat.runtime.studies import cell, judge
@@ -123,7 +123,7 @@ class Study:
 
     def __init__(self, table: Mapping[str, Any], build: bool = True) -> None:
         if unknown := [key for key in table if key not in SECTIONS]:
-            raise ConfigError(f'unknown key "{unknown[0]}"{nearest(unknown[0], SECTIONS)}')
+            raise ConfigError(f'unknown key "{unknown[0]}"{suggest_name(unknown[0], SECTIONS)}')
         check_nesting("", table)
         self.source = table
         self._builds = build
@@ -195,7 +195,7 @@ class Study:
         changed = deepcopy(dict(table))
         if quick:
             merge_into(changed, get_section(changed, "quick"))
-        once({}, overrides)  # rejects a key that is overridden twice
+        check_unique_keys({}, overrides)  # rejects a key that is overridden twice
         for override in overrides:
             override_study(changed, override)
         return Study(changed, build)
@@ -209,7 +209,7 @@ class Study:
                 f"{min(twice)} is varied twice. Keep it in one of grid, zip and tune."
             )
         if (bound := self.bound) is not None and bound.axis not in keys:
-            raise ConfigError(f"bound: {bound.axis} is not varied{nearest(bound.axis, keys)}")
+            raise ConfigError(f"bound: {bound.axis} is not varied{suggest_name(bound.axis, keys)}")
         if bound is not None and len(bound.x) != len(bound.y):
             raise ConfigError(
                 f"bound has {len(bound.x)} x and {len(bound.y)} y values. It needs equally many."
@@ -245,7 +245,7 @@ class Study:
         table = self._make_table(axes, self.seeds[0])
         self.judge.check(cell.build_experiment(table))
         cell.build_second_experiment(table)
-        files.rewritten(table, self._digest_file)
+        files.rewrite_paths(table, self._digest_file)
 
     def settings(self) -> list[Setting]:
         """Return every combination of the grid's and the zipped values, without seeds or tuning."""
@@ -264,7 +264,9 @@ class Study:
     def _make_cell(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> Cell:
         """Return the cell with these values, shortened to ``share`` of the full length."""
         table = self._make_table(axes, seed, share)
-        return Cell(_hash_settings(files.rewritten(table, self._digest_file)), axes, seed, table)
+        return Cell(
+            _hash_settings(files.rewrite_paths(table, self._digest_file)), axes, seed, table
+        )
 
     def for_folder(self, folder: Path) -> "Study":
         """Return this study with the defaults of the revision that ``folder`` was started with."""
@@ -304,7 +306,7 @@ class Study:
         def find_digest(text: str, reads: Reads) -> str:
             return recorded.get(text) or self._digest_file(text, reads)
 
-        return _hash_settings(files.rewritten(table, find_digest))
+        return _hash_settings(files.rewrite_paths(table, find_digest))
 
     def _make_table(self, axes: Mapping[str, Any], seed: int, share: float = 1.0) -> Table:
         """Return the experiment with these values, shortened to ``share`` of the full length."""
@@ -312,7 +314,7 @@ class Study:
         for key in sorted(axes, key=lambda key: key.count(".")):  # algorithm before algorithm.lr
             is_part = key in PARTS or key in FACTORIES
             value = self._expand_part(key, axes[key]) if is_part else deepcopy(axes[key])
-            put(table, key, value)
+            set_key(table, key, value)
         for key in FACTORIES:
             if table.get(key) == "":  # TOML has no null, so a grid uses this for none
                 del table[key]
@@ -342,7 +344,7 @@ class Study:
     def _digest_file(self, text: str, reads: Reads) -> str:
         """Return the digest of a file. It is computed once, so that all cells share it."""
         if text not in self.files:
-            self.files[text] = files.content(text, reads)
+            self.files[text] = files.hash_option(text, reads)
         return self.files[text]
 
     def plan(self, done: Done) -> tuple[list[Cell], list[Cell]]:

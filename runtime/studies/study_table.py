@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.algorithms.gossip import ALGORITHMS
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.limits import MAX_SEEDS, check_limit
 from offbeat.core.registry import Registry, parse_call
 from offbeat.runtime.experiment import files
@@ -38,13 +38,13 @@ def read_grid(table: object, section: str) -> Grid:
     """Return the lists of the section "grid", "zip" or "tune.grid" by their dotted keys."""
     if not isinstance(table, Mapping) or (section == "zip" and not table):
         raise ConfigError(f"{section} must be a table of dotted keys and lists, not {table!r}")
-    grid = dict(files.flat(table))
+    grid = dict(files.flatten(table))
     for key, values in grid.items():
         if not isinstance(values, list) or not values:
             raise ConfigError(f"{section}: {key} must be a list of values, not {values!r}")
         top_key = key.partition(".")[0]
         if section != "tune.grid" and top_key not in (*KEYS, "between"):
-            raise ConfigError(f'{section}: unknown key "{key}"{nearest(top_key, KEYS)}')
+            raise ConfigError(f'{section}: unknown key "{key}"{suggest_name(top_key, KEYS)}')
         if key == "seed":
             raise ConfigError(f"{section} cannot vary seed. Set seeds = [...] at the top instead.")
     return grid
@@ -78,7 +78,7 @@ def override_study(table: Table, override: str) -> None:
             parsed: Table = {}
             apply_override(parsed, f"value={text}")
             owner = table.setdefault("tune", {}) if prefix.startswith("tune") else table
-            owner["grid"] = dict(files.flat(owner.get("grid", {})))
+            owner["grid"] = dict(files.flatten(owner.get("grid", {})))
             owner["grid"][key.strip().strip("\"'")] = parsed["value"]
             return
     apply_override(table, override)
@@ -90,14 +90,14 @@ def locate_files(table: Table, folder: Path) -> Table:
     experiment = located.get("experiment")
     if not isinstance(experiment, dict):
         return located
-    located["experiment"] = files.locate(experiment, folder)
+    located["experiment"] = files.resolve_relative_paths(experiment, folder)
     grids = [located.get("grid")]
     if isinstance(located.get("tune"), dict):
         grids.append(located["tune"].get("grid"))
     if isinstance(located.get("zip"), list):
         grids += located["zip"]
     for grid in grids:
-        for key, values in files.flat(grid) if isinstance(grid, dict) else ():
+        for key, values in files.flatten(grid) if isinstance(grid, dict) else ():
             if isinstance(values, list):
                 values[:] = [_locate_value(experiment, key, value, folder) for value in values]
     return located
@@ -109,14 +109,14 @@ def _locate_value(experiment: Table, key: str, value: object, folder: Path) -> o
         return value
     part, _, option = key.partition(".")
     if not option:
-        return files.locate({part: value}, folder)[part]
+        return files.resolve_relative_paths({part: value}, folder)[part]
     given = experiment.get(part)
     table = {option: value}
     if part in PARTS and isinstance(given, str):
         table = {"name": parse_call(given, part)[0], **table}
     elif part in PARTS and isinstance(given, dict):
         table = {"name": given.get("name", ""), **table}
-    return files.locate({part: table}, folder)[part][option]
+    return files.resolve_relative_paths({part: table}, folder)[part][option]
 
 
 def expand_part(part: str, given: object, revision: int) -> object:

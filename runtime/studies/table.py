@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from offbeat.core.errors import ConfigError, StorageError, extra, nearest
+from offbeat.core.errors import ConfigError, StorageError, import_optional, suggest_name
 from offbeat.core.registry import Spec
 from offbeat.runtime.api.seed_tables import disarm_formula
 from offbeat.runtime.experiment import metrics
@@ -50,7 +50,7 @@ def build_row(line: Line, target: "Target | None") -> Row:
     curve = line["curve"]
     final = line["final"]
     if target is not None and metric not in curve:
-        raise ConfigError(f'target: runs have no metric "{metric}"{nearest(metric, curve)}')
+        raise ConfigError(f'target: runs have no metric "{metric}"{suggest_name(metric, curve)}')
     if metric == "grad_norm" and metrics.is_final_only(curve[metric]):
         raise ConfigError(
             "target: these runs recorded grad_norm only at their end. Set evaluate.grad_norm = "
@@ -59,11 +59,11 @@ def build_row(line: Line, target: "Target | None") -> Row:
     if line["topology"] is not None:
         row |= {"n": line["topology"]["n"], "gap": line["topology"]["gap"]}
     if target is not None:
-        direction = metrics.better(metric, line.get("better", {}))
-        reached = metrics.reached(curve, metric, target.level, direction)
+        direction = metrics.get_direction(metric, line.get("better", {}))
+        reached = metrics.find_cost_to_level(curve, metric, target.level, direction)
         row |= {column: reached.get(cost) for column, cost in TO_TARGET.items() if cost in curve}
     row |= {key: final[key] for key in final_columns([line]) if key in final}
-    floor = metrics.tail(curve[metric]) if metric in curve else math.nan
+    floor = metrics.average_tail(curve[metric]) if metric in curve else math.nan
     row["floor"] = floor if math.isfinite(floor) else None
     row[DIVERGING] = describe_divergence([*curve.get("loss", ()), final.get("loss")]) is not None
     return row | {"reason": line["reason"], "wall_s": line["wall_s"]}
@@ -152,7 +152,7 @@ def write(rows: Sequence[Row], path: Path) -> Path:
         ConfigError: The path has another suffix.
         StorageError: The file cannot be written.
     """
-    pyarrow = extra("pyarrow", "report", "a study's table")
+    pyarrow = import_optional("pyarrow", "report", "a study's table")
     if path.suffix not in (".csv", ".parquet"):
         raise ConfigError(f"{path}: a study's rows can be written only as .csv or .parquet.")
     columns = {}
@@ -170,9 +170,9 @@ def write(rows: Sequence[Row], path: Path) -> Path:
     table = pyarrow.table(columns)
     try:
         if path.suffix == ".csv":
-            extra("pyarrow.csv", "report", "a study's table").write_csv(table, path)
+            import_optional("pyarrow.csv", "report", "a study's table").write_csv(table, path)
         else:
-            extra("pyarrow.parquet", "report", "a study's table").write_table(table, path)
+            import_optional("pyarrow.parquet", "report", "a study's table").write_table(table, path)
     except OSError as error:
         raise StorageError(f"{path}: cannot be written ({error})") from None
     return path

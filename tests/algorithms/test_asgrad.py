@@ -6,7 +6,7 @@ import reference
 
 import offbeat
 from offbeat.algorithms.server import ALGORITHMS, minibatch, pure, random, shuffled
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.workers.tasks import Quadratic, quadratic
 
 SPEED_DISTRIBUTIONS = [
@@ -78,7 +78,7 @@ def test_delays_obey_the_conservation_law(task, speeds, name):
     steps = 997
     fleet = offbeat.Fleet(workers=N, speeds=speeds)
     result = offbeat.run(task, ALGORITHMS[name](lr=0.01), fleet, stop={"steps": steps})
-    taus = column(result.trace, "step") - column(result.trace, "read_step")
+    taus = get_column(result.trace, "step") - get_column(result.trace, "read_step")
     ages = sum(steps - read for read in result.outstanding)
     assert len(result.outstanding) == N
     assert int(taus.sum()) == (N - 1) * steps - ages
@@ -91,14 +91,14 @@ def test_delays_obey_the_conservation_law(task, speeds, name):
 def test_mean_staleness_is_jobs_in_flight_minus_one(task, name):
     fleet = offbeat.Fleet(workers=N, speeds="1..10")
     result = offbeat.run(task, ALGORITHMS[name](lr=0.01), fleet, stop={"steps": 8000})
-    taus = (column(result.trace, "step") - column(result.trace, "read_step"))[4000:]
+    taus = (get_column(result.trace, "step") - get_column(result.trace, "read_step"))[4000:]
     assert taus.mean() == pytest.approx(N - 1, rel=0.02)
 
 
 @pytest.mark.wide
 def test_pure_completions_follow_speeds(task):
     result = offbeat.run(task, pure(lr=0.01), "10 1..10", stop={"seconds": 25200})
-    counts = np.bincount(column(result.trace, "worker").astype(int))
+    counts = np.bincount(get_column(result.trace, "worker").astype(int))
     np.testing.assert_allclose(counts * np.arange(1, 11), 25200, rtol=1e-3)
     assert abs(result.final["staleness_max"] - sum(10 / s for s in range(1, 11))) <= 3
 
@@ -106,8 +106,8 @@ def test_pure_completions_follow_speeds(task):
 def test_pure_with_equal_speeds_is_cyclic_with_delay_n_minus_1(task):
     result = offbeat.run(task, pure(lr=0.1), "10 1.0", stop={"steps": 200})
     trace = result.trace
-    np.testing.assert_array_equal(column(trace, "worker"), np.arange(200) % N)
-    taus = column(trace, "step") - column(trace, "read_step")
+    np.testing.assert_array_equal(get_column(trace, "worker"), np.arange(200) % N)
+    taus = get_column(trace, "step") - get_column(trace, "read_step")
     np.testing.assert_array_equal(taus, np.minimum(np.arange(200), N - 1))
 
 
@@ -121,7 +121,7 @@ def test_waiting_for_all_is_exactly_minibatch_sgd(task, speeds):
     for other in runs[1:]:
         np.testing.assert_array_equal(runs[0].x, other.x)
         np.testing.assert_array_equal(
-            column(runs[0].trace, "time_s"), column(other.trace, "time_s")
+            get_column(runs[0].trace, "time_s"), get_column(other.trace, "time_s")
         )
 
 
@@ -136,15 +136,15 @@ def test_minibatch_of_all_is_gradient_descent(task):
 
 def test_minibatch_draws_distinct_workers(task):
     result = offbeat.run(task, minibatch(lr=0.02, batch=4), "10 1..10", stop={"steps": 400})
-    rounds = column(result.trace, "worker").reshape(100, 4)
+    rounds = get_column(result.trace, "worker").reshape(100, 4)
     assert all(len(set(workers)) == 4 for workers in rounds.tolist())
-    np.testing.assert_array_equal(column(result.trace, "read_step"), np.arange(400) // 4 * 4)
+    np.testing.assert_array_equal(get_column(result.trace, "read_step"), np.arange(400) // 4 * 4)
 
 
 @pytest.mark.parametrize("name", ["random-reshuffling", "shuffle-once-sgd"])
 def test_reshuffling_covers_every_worker_in_every_pass(task, name):
     result = offbeat.run(task, ALGORITHMS[name](lr=0.02), "10 1..10", stop={"steps": 100})
-    passes = column(result.trace, "worker").reshape(10, N)
+    passes = get_column(result.trace, "worker").reshape(10, N)
     assert all(sorted(one) == list(range(N)) for one in passes.tolist())
     assert result.final["staleness_max"] == 0
     assert (len(np.unique(passes, axis=0)) == 1) == (name == "shuffle-once-sgd")
@@ -169,10 +169,12 @@ def test_jobs_are_assigned_in_the_order_of_the_sequential_method(task, method, s
     """
     asynchronous = offbeat.run(task, method(lr=0.01), "10 1..10", stop={"steps": 500}).trace
     one_by_one = offbeat.run(task, ALGORITHMS[sequential](), "10 1..10", stop={"steps": 500}).trace
-    later = asynchronous[column(asynchronous, "read_step") >= 1]
-    steps = column(later, "read_step").astype(int) - 1
+    later = asynchronous[get_column(asynchronous, "read_step") >= 1]
+    steps = get_column(later, "read_step").astype(int) - 1
     assert len(later) > 400
-    np.testing.assert_array_equal(column(later, "worker"), column(one_by_one, "worker")[steps])
+    np.testing.assert_array_equal(
+        get_column(later, "worker"), get_column(one_by_one, "worker")[steps]
+    )
 
 
 def test_a_queued_job_uses_the_model_from_its_assignment(task):
@@ -181,12 +183,12 @@ def test_a_queued_job_uses_the_model_from_its_assignment(task):
     trace = result.trace
     queued = 0
     for worker in range(N):
-        mine = trace[column(trace, "worker") == worker]
-        start = column(mine, "start_s")
-        end = column(mine, "end_s")
-        times = dict(zip(column(trace, "step"), column(trace, "time_s"), strict=True))
+        mine = trace[get_column(trace, "worker") == worker]
+        start = get_column(mine, "start_s")
+        end = get_column(mine, "end_s")
+        times = dict(zip(get_column(trace, "step"), get_column(trace, "time_s"), strict=True))
         for k in range(1, len(mine)):
-            assigned_s = times.get(column(mine, "read_step")[k] - 1, 0.0)
+            assigned_s = times.get(get_column(mine, "read_step")[k] - 1, 0.0)
             assert start[k] == max(end[k - 1], assigned_s)
             queued += assigned_s < end[k - 1]
     assert queued > 50  # the case did occur
@@ -197,9 +199,9 @@ def test_the_number_of_busy_workers_does_not_decay(task, name):
     """In the authors' released simulator it falls from 10 to 1."""
     result = offbeat.run(task, ALGORITHMS[name](lr=0.02), "10 1..10", stop={"steps": 3000})
     trace = result.trace
-    start = column(trace, "start_s")
-    end = column(trace, "end_s")
-    times = column(trace, "time_s")
+    start = get_column(trace, "start_s")
+    end = get_column(trace, "end_s")
+    times = get_column(trace, "time_s")
     running = [int(((start <= t) & (end > t)).sum()) for t in times[500:2500]]
     assert np.mean(running[:500]) == pytest.approx(np.mean(running[-500:]), rel=0.3)
     assert min(running) >= 1

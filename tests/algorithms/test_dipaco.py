@@ -6,7 +6,7 @@ import pytest
 
 import offbeat
 from offbeat import ConfigError
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.workers.tasks import Paths, Quadratic, mlp, quadratic
 
 STEPS = "local-steps(sgd(lr=0.2), steps=3{})"
@@ -39,7 +39,7 @@ def test_modules_end_at_the_mean_of_their_paths(quorum):
     result = run(task, f"dipaco(lr=0.5, momentum=0.3, quorum={quorum})", "3 1..3")
     apart = np.abs(result.x - compute_optimum(task)).max()
     assert apart < 1e-12 if quorum == 1 else 0.01 < apart < 1
-    assert set(column(result.trace, "worker")) == {0, 1, 2}  # three workers share four paths
+    assert set(get_column(result.trace, "worker")) == {0, 1, 2}  # three workers share four paths
     jobs = len(result.trace)
     sent = 6 * 8
     assert result.final["bytes"] == jobs * (sent + 8 + 4 + 2 * 8 + 8)
@@ -73,7 +73,7 @@ def test_a_worker_that_leaves_permanently_loses_no_path():
     result = run(task, "dipaco(lr=0.5, momentum=0.3)", fleet)
     assert result.facts["lost"] >= 1
     assert np.abs(result.x - compute_optimum(task)).max() < 1e-12
-    late = column(result.trace[column(result.trace, "time_s") > 100], "worker")
+    late = get_column(result.trace[get_column(result.trace, "time_s") > 100], "worker")
     assert set(late) == {1, 2, 3}
 
 

@@ -27,7 +27,7 @@ from offbeat.algorithms.server.method import Buffer, DiscardStale, Method, Stale
 from offbeat.algorithms.server.outer import Adam, Compensate, DelayedNesterov, Momentum
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.run.records import Records, column
+from offbeat.runtime.run.records import Records, get_column
 from offbeat.runtime.server.loop import ServerLoop
 from offbeat.runtime.server.virtual import VirtualScheduler
 from offbeat.workers.fleet.speeds import Changing, Law
@@ -101,8 +101,10 @@ def test_schedule_matches_the_published_traces(steps, dylu, first):
     result = offbeat.run(
         quadratic(3, workers=4), method, FLEET, work=work, stop={"steps": len(first)}
     )
-    tau = column(result.trace, "step") - column(result.trace, "read_step")
-    rows = zip(column(result.trace, "time_s"), column(result.trace, "worker"), tau, strict=True)
+    tau = get_column(result.trace, "step") - get_column(result.trace, "read_step")
+    rows = zip(
+        get_column(result.trace, "time_s"), get_column(result.trace, "worker"), tau, strict=True
+    )
     assert [(round(t, 2), int(w), int(s)) for t, w, s in rows] == first
 
 
@@ -120,10 +122,10 @@ def test_staleness_and_throughput_of_the_published_profile(dylu, mean, most, sha
     )
     assert result.final["staleness_mean"] == pytest.approx(mean, abs=0.006)
     assert result.final["staleness_max"] == most
-    counts = np.bincount(column(result.trace, "worker").astype(int), minlength=4)
+    counts = np.bincount(get_column(result.trace, "worker").astype(int), minlength=4)
     np.testing.assert_allclose(counts / 4000, shares, atol=0.005)
     if dylu:  # all jobs take equally long, up to rounding to whole steps
-        spans = column(result.trace, "end_s") - column(result.trace, "start_s")
+        spans = get_column(result.trace, "end_s") - get_column(result.trace, "start_s")
         assert spans.max() - spans.min() <= PROFILE[3]
     else:
         rate = result.final["gradients"] / result.final["time_s"]
@@ -143,8 +145,8 @@ def run_published_profile(steps, grace_s, dylu=True, updates=4000):
 def test_staleness_per_device_and_with_fifty_steps_matches_the_reference():
     """Slower devices are staler. With DyLU and 50 steps the mean is 2.33 and the maximum 4."""
     trace = run_published_profile(20, 0.5, dylu=False).trace
-    tau = column(trace, "step") - column(trace, "read_step")
-    worker = column(trace, "worker")
+    tau = get_column(trace, "step") - get_column(trace, "read_step")
+    worker = get_column(trace, "worker")
     means = [tau[worker == w].mean() for w in range(4)]
     np.testing.assert_allclose(means, [1.2, 1.5, 5.0, 12.3], atol=0.06)
     final = run_published_profile(50, 0.5).final
@@ -229,8 +231,8 @@ def test_workers_in_one_window_restart_together(charged):
     method = async_local_sgd(grace_s=0.5, charged=charged)
     work = "local-steps(sgd, steps=2)"
     result = offbeat.run(quadratic(3, workers=3), method, fleet, work=work, stop={"steps": 4})
-    start = column(result.trace, "start_s")
-    read = column(result.trace, "read_step")
+    start = get_column(result.trace, "start_s")
+    read = get_column(result.trace, "read_step")
     assert read[2:4].tolist() == [2, 2]  # both read the model that has both updates
     np.testing.assert_allclose(start[2:4], 2.5 if charged else 2.3)
     assert result.trace[:, 1].tolist() == [0, 1, 0, 1]
@@ -272,8 +274,8 @@ def test_dylu_estimates_converge_to_the_true_speeds():
     result = offbeat.run(
         quadratic(3, workers=4), method, FLEET, work=TWENTY_STEPS, stop={"steps": 100}
     )
-    spans = column(result.trace, "end_s") - column(result.trace, "start_s")
-    worker = column(result.trace, "worker").astype(int)
+    spans = get_column(result.trace, "end_s") - get_column(result.trace, "start_s")
+    worker = get_column(result.trace, "worker").astype(int)
     steps = np.round(spans / np.array(PROFILE)[worker]).astype(int)
     for w, expected in enumerate([20, 15, 7, 3]):
         mine = steps[worker == w]
@@ -293,9 +295,9 @@ def test_a_worker_that_slows_down_gets_fewer_steps_within_two_rounds():
     result = offbeat.run(
         quadratic(3, workers=3), method, fleet, work=TWENTY_STEPS, stop={"seconds": 500.0}
     )
-    mine = result.trace[column(result.trace, "worker") == 2]
-    slow = mine[column(mine, "start_s") >= 101.0]
-    steps = np.round((column(slow, "end_s") - column(slow, "start_s")) / 4).astype(int)
+    mine = result.trace[get_column(result.trace, "worker") == 2]
+    slow = mine[get_column(mine, "start_s") >= 101.0]
+    steps = np.round((get_column(slow, "end_s") - get_column(slow, "start_s")) / 4).astype(int)
     assert steps[0] == 20  # assigned before it slowed down
     assert steps[1] == 8  # estimate 1 -> 2.5
     assert steps[2] == 6  # -> 3.25
@@ -742,8 +744,8 @@ def test_the_adaptive_window_never_makes_a_worker_idle():
     slow = offbeat.Fleet(workers=4, speeds=[1.0, 1.0, 3.0, 3.4])
     method = decoupled_diloco(quorum=2, fragments=2, overlap=2, alpha=0.5)
     run = offbeat.run(quadratic(6, workers=4), method, slow, work=work, stop={"seconds": 60.0})
-    first = run.trace[column(run.trace, "step") == 0]
-    assert column(first, "time_s").max() == pytest.approx(4.0)  # 2 s, and 2 x 2 x 1 - 2 more
+    first = run.trace[get_column(run.trace, "step") == 0]
+    assert get_column(first, "time_s").max() == pytest.approx(4.0)  # 2 s, and 2 x 2 x 1 - 2 more
 
 
 def test_tensors_are_assigned_to_fragments_round_robin():
@@ -792,7 +794,7 @@ def test_eager_diloco_matches_a_numpy_loop():
         before = moved
     np.testing.assert_allclose(result.x, np.mean(x, axis=0), rtol=1e-12)
     uneven = offbeat.run(task, eager_diloco(), "3 1..3", work=work, stop={"seconds": 108.0})
-    counts = np.bincount(column(uneven.trace, "worker").astype(int)).tolist()
+    counts = np.bincount(get_column(uneven.trace, "worker").astype(int)).tolist()
     assert counts == [10, 10, 8]  # the slowest is in round 8, and the others in their tenth
     one = logistic("digits", workers=1)
     options = {"work": TWENTY_STEPS, "stop": {"steps": 12}}
@@ -885,7 +887,7 @@ def test_the_global_model_of_halos_moves_only_at_pushes():
     result = offbeat.run(task, method, "4 1..4", evaluate={"gradients": 1}, **options)
     counts = [0, 0]
     pushes = 0
-    for worker in column(result.trace, "worker").astype(int):
+    for worker in get_column(result.trace, "worker").astype(int):
         counts[worker // 2] += 1
         pushes += counts[worker // 2] % 3 == 0
     assert result.final["step"] == pushes > 10

@@ -20,7 +20,7 @@ from offbeat.algorithms.server import (
     ringmaster,
 )
 from offbeat.algorithms.server.method import Clip
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.testing import ServerMethod
 from offbeat.workers.tasks import quadratic
 
@@ -51,7 +51,7 @@ def run(task, name, fleet, **options):
 
 def select_applied(trace):
     """Return the rows of a trace whose arrival led to a server step."""
-    step = column(trace, "step")
+    step = get_column(trace, "step")
     return trace[:-1][np.diff(step) > 0]
 
 
@@ -122,7 +122,7 @@ def test_rennala_steps_with_the_mean_of_fresh_gradients():
     task = quadratic(5, workers=N, noise=0.5)
     batch = 5
     result = offbeat.run(task, rennala(lr=0.1, batch=batch), f"{N} exponential", stop={"steps": 40})
-    fresh = result.trace[column(result.trace, "read_step") == column(result.trace, "step")]
+    fresh = result.trace[get_column(result.trace, "read_step") == get_column(result.trace, "step")]
     assert len(fresh) < len(result.trace)  # late ones were ignored
     assert len(fresh) == 40 * batch
     x = task.initial(0)
@@ -136,7 +136,7 @@ def test_ringmaster_applies_nothing_staler_than_its_threshold():
     task = quadratic(5, workers=N)
     late = offbeat.run(task, ringmaster(threshold=3), f"{N} 1..8", stop={"steps": 300})
     rows = select_applied(late.trace)
-    taus = column(rows, "step") - column(rows, "read_step")
+    taus = get_column(rows, "step") - get_column(rows, "read_step")
     assert taus.max() == 2
     assert late.final["staleness_max"] >= 3  # staler gradients arrived, and were discarded
     never = offbeat.run(task, ringmaster(threshold=10**6), f"{N} 1..8", stop={"steps": 300})
@@ -178,10 +178,10 @@ def test_rescaled_removes_the_bias_of_pure_at_the_same_throughput():
 def test_ringleader_gives_every_worker_one_step_a_round():
     task = quadratic(5, workers=N)
     result = offbeat.run(task, ringleader(lr=0.05), f"{N} 1..8", stop={"steps": 20 * N + 1})
-    rounds = column(select_applied(result.trace), "worker")[: 20 * N].reshape(20, N)
+    rounds = get_column(select_applied(result.trace), "worker")[: 20 * N].reshape(20, N)
     assert all(sorted(one) == list(range(N)) for one in rounds.tolist())
     assert result.final["gradients"] > 20 * N + 1  # surplus gradients were kept
-    taus = column(result.trace, "step") - column(result.trace, "read_step")
+    taus = get_column(result.trace, "step") - get_column(result.trace, "read_step")
     assert taus.max() <= 2 * N - 2
 
 

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import offbeat
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.workers.layout import find_embeddings
 from offbeat.workers.tasks import TorchTask, lm, quadratic
 
@@ -17,8 +17,10 @@ STEPS = "local-steps(sgd(0.01), steps=20)"
 
 
 def count_local_steps(result, speeds, worker):
-    jobs = result.trace[column(result.trace, "worker") == worker]
-    return np.round((column(jobs, "end_s") - column(jobs, "start_s")) / speeds[worker]).tolist()
+    jobs = result.trace[get_column(result.trace, "worker") == worker]
+    return np.round(
+        (get_column(jobs, "end_s") - get_column(jobs, "start_s")) / speeds[worker]
+    ).tolist()
 
 
 @pytest.mark.parametrize(
@@ -27,7 +29,7 @@ def count_local_steps(result, speeds, worker):
 )
 def test_with_dylu_all_workers_meet_in_every_window(method):
     result = offbeat.run("quadratic(5)", method, FLEET, work=STEPS, stop={"steps": 80})
-    starts = column(result.trace, "start_s").reshape(20, 4)
+    starts = get_column(result.trace, "start_s").reshape(20, 4)
     assert (starts == starts[:, :1]).all()
     assert [count_local_steps(result, PROFILE, i)[-1] for i in range(4)] == [20, 15, 7, 3]
 

@@ -74,9 +74,11 @@ def test_a_stored_run_loads_replays_and_continues(stored, release, name):
 @pytest.mark.parametrize(("release", "name"), REAL)
 def test_a_zeromq_run_replays(stored, release, name):
     folder = stored(release, f"runs/{name}")
-    np.testing.assert_array_equal(api.recorded(folder), EXPECTED[release][name]["stored"]["x"])
+    np.testing.assert_array_equal(
+        api.read_recorded_model(folder), EXPECTED[release][name]["stored"]["x"]
+    )
     if api.explain_replay(folder) is None:
-        assert_same_model(offbeat.replay(folder).x, api.recorded(folder))
+        assert_same_model(offbeat.replay(folder).x, api.read_recorded_model(folder))
 
 
 @pytest.mark.each(20)
@@ -84,7 +86,7 @@ def test_a_zeromq_run_replays(stored, release, name):
 def test_a_zeromq_run_continues(stored, release, name):
     expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")
     trace = (folder / "trace.jsonl").read_bytes()
-    step = api.checkpointed(folder)["step"]
+    step = api.read_checkpoint(folder)["step"]
     continued = offbeat.resume(folder, overrides=expected["overrides"], progress=False)
     assert continued.final["step"] >= step + 24
     assert (folder / "trace.jsonl").read_bytes().startswith(trace)
@@ -118,7 +120,7 @@ def test_weights_of_a_stored_run_load_into_the_model(stored, release, name):
     model = runpy.run_path("model.py")["make"]()[0]
     model.load_state_dict(offbeat.weights(folder, model), strict=True)
     flat = torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
-    np.testing.assert_array_equal(np.sort(flat), np.sort(api.recorded(folder)))
+    np.testing.assert_array_equal(np.sort(flat), np.sort(api.read_recorded_model(folder)))
 
 
 @pytest.mark.parametrize("name", ["async-dsgt-links", "async-dsgt-lossy", "async-dsgt-outage-lose"])
@@ -142,7 +144,7 @@ def test_continuing_keeps_the_earlier_releases_files(stored):
             assert path.read_bytes().startswith(data)
         else:
             assert (folder / "before-upgrade" / path.relative_to(folder)).read_bytes() == data
-    assert api.checkpointed(folder)["format"] == CHECKPOINT_FORMAT
+    assert api.read_checkpoint(folder)["format"] == CHECKPOINT_FORMAT
     assert tomllib.loads((folder / "experiment.toml").read_text())["format"] == RUN_FORMAT
 
 

@@ -88,7 +88,7 @@ def test_stored_keys_are_read(stored, release):
 @pytest.mark.parametrize("release", RELEASES)
 def test_stored_peers_replay_together(stored, release):
     folder = stored(release, "peers-synchronous")
-    np.testing.assert_allclose(offbeat.replay(folder).x, api.recorded(folder), rtol=1e-9)
+    np.testing.assert_allclose(offbeat.replay(folder).x, api.read_recorded_model(folder), rtol=1e-9)
 
 
 @pytest.mark.each(4)
@@ -102,8 +102,8 @@ def test_stored_peers_continue(stored, tmp_path, monkeypatch, release, mode):
     assert len(traces) == 2
     for path, before in traces.items():
         assert path.read_bytes().startswith(before)
-        assert api.checkpointed(path.parent)["step"] == 24
-        assert api.checkpointed(path.parent)["records"]["flushed"] <= 25  # no job was repeated
+        assert api.read_checkpoint(path.parent)["step"] == 24
+        assert api.read_checkpoint(path.parent)["records"]["flushed"] <= 25  # no job was repeated
 
 
 @pytest.mark.each(4)
@@ -111,7 +111,7 @@ def test_stored_peers_continue(stored, tmp_path, monkeypatch, release, mode):
 def test_a_stored_run_of_a_users_loop_continues(stored, monkeypatch, release):
     folder = stored(release, "loop")
     monkeypatch.setenv("OFFBEAT_ENTRY_POINT", COMMAND)
-    before = api.checkpointed(folder)
+    before = api.read_checkpoint(folder)
     address = f"tcp://127.0.0.1:{stored_runs.find_free_ports(1)[0]}"
     words = ["--set", "stop.steps=12", "--engine", f"zmq({address!r}, processes=0)"]
     server = stored_runs.start_command("resume", str(folder), *words)

@@ -27,7 +27,7 @@ def test_any_record_becomes_one_line_of_json():
 def test_an_unknown_log_format_is_refused():
     with (
         pytest.raises(ConfigError, match='unknown format "jason"; did you mean "json"'),
-        logs.telling("jason"),
+        logs.log_events("jason"),
     ):
         pass
 
@@ -37,12 +37,14 @@ def told(monkeypatch):
     """Return the list of logged events, and a clock that the test sets."""
     said, clock = [], SimpleNamespace(monotonic=lambda: clock.now_s, now_s=100.0)
     monkeypatch.setattr(logs, "time", clock)
-    monkeypatch.setattr(logs, "tell", lambda event, text, *_, **fields: said.append((text, fields)))
+    monkeypatch.setattr(
+        logs, "log_event", lambda event, text, *_, **fields: said.append((text, fields))
+    )
     return said, clock
 
 
 def test_repeated_events_are_logged_once_a_second_with_a_count(told):
-    (said, clock), seldom = told, logs.Seldom()
+    (said, clock), seldom = told, logs.RateLimitedLogger()
     for _ in range(1000):
         seldom.tell("rejected", "no header", reason="bad_header")
     seldom.tell("rejected", "no array", reason="bad_array")  # of another kind
@@ -65,18 +67,18 @@ def test_repeated_events_are_logged_once_a_second_with_a_count(told):
 
 
 def test_other_events_are_not_rate_limited(told):
-    (said, _), seldom = told, logs.Seldom()
+    (said, _), seldom = told, logs.RateLimitedLogger()
     for _ in range(5):
         seldom.tell("joined", "a is worker 0")
     assert len(said) == 5
 
 
-@pytest.mark.parametrize("form", logs.FORMS)
+@pytest.mark.parametrize("form", logs.LOG_FORMATS)
 def test_logging_settings_are_restored_afterwards(form, monkeypatch):
-    monkeypatch.delenv(logs.FORM, raising=False)
+    monkeypatch.delenv(logs.FORMAT_VARIABLE, raising=False)
     ours, root = logging.getLogger("offbeat"), logging.getLogger()
     before = ours.level, root.handlers[:], root.level
-    with logs.telling(form):
+    with logs.log_events(form):
         assert ours.level == logging.INFO
     assert (ours.level, root.handlers, root.level) == before
-    assert logs.FORM not in os.environ
+    assert logs.FORMAT_VARIABLE not in os.environ

@@ -11,7 +11,7 @@ import pytest
 
 import offbeat
 from offbeat import ConfigError
-from offbeat.core.errors import defined
+from offbeat.core.errors import load_from_file
 from offbeat.core.user_code import CodeFolder, get_folder
 from offbeat.core.user_pickle import dump_with_folders
 from offbeat.workers.tasks.torch.task_file import imported
@@ -68,14 +68,14 @@ def write_folder(folder, files, value):
 
 
 def load_both(tmp_path, files):
-    return [defined(write_folder(tmp_path / f"v{n}", files, n), "get") for n in (1, 2)]
+    return [load_from_file(write_folder(tmp_path / f"v{n}", files, n), "get") for n in (1, 2)]
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_each_folder_gets_its_own_modules(tmp_path, layout):
     first, second = load_both(tmp_path, LAYOUTS[layout])
     assert [first(), second(), first(), second()] == [1, 2, 1, 2]
-    assert defined(tmp_path / "v1" / "main.py", "get")() == 1
+    assert load_from_file(tmp_path / "v1" / "main.py", "get")() == 1
     assert not CodeFolder.importing
 
 
@@ -119,25 +119,25 @@ def test_a_module_that_the_script_imported_from_the_same_folder_is_shared(tmp_pa
     main = write_folder(tmp_path, LAYOUTS["inside a function"], 1)
     sys.path.insert(0, str(tmp_path))
     importlib.import_module("layers").VALUE = 5
-    assert defined(main, "get")() == 5
+    assert load_from_file(main, "get")() == 5
 
 
 def test_a_missing_helper_is_not_taken_from_another_folder(tmp_path):
     files = LAYOUTS["module"]
-    defined(write_folder(tmp_path / "v1", files, 1), "get")
+    load_from_file(write_folder(tmp_path / "v1", files, 1), "get")
     with pytest.raises(ConfigError, match="No module named 'layers'"):
-        defined(write_folder(tmp_path / "v2", {"main.py": files["main.py"]}, 2), "get")
+        load_from_file(write_folder(tmp_path / "v2", {"main.py": files["main.py"]}, 2), "get")
 
 
 def test_an_edited_helper_is_imported_again(tmp_path):
     for value in (1, 22):
-        assert defined(write_folder(tmp_path, LAYOUTS["module"], value), "get")() == value
+        assert load_from_file(write_folder(tmp_path, LAYOUTS["module"], value), "get")() == value
 
 
 def test_installed_packages_take_precedence(tmp_path):
     files = {"main.py": "import json, numpy\nget = lambda: (json.dumps(1), numpy.sqrt(4))"}
     files |= {"json.py": "", "numpy.py": ""}
-    assert defined(write_folder(tmp_path, files, 0), "get")() == ("1", 2)
+    assert load_from_file(write_folder(tmp_path, files, 0), "get")() == ("1", 2)
 
 
 def test_plain_pickle_works_for_the_latest_folder(tmp_path):

@@ -17,7 +17,7 @@ from simulated import ends_agree, moves_are_kept, put_in
 
 from offbeat.core.errors import ComputeError, OffbeatError
 from offbeat.runtime.api import api
-from offbeat.runtime.cli.status import asking
+from offbeat.runtime.cli.status import StatusClient
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
 from offbeat.runtime.engines.zmq.transport import keys
@@ -119,7 +119,7 @@ class Ring:
             time.sleep(0.02)
 
     def ask(self, i):
-        with asking(self.seats[i][1], None, "test") as ask:
+        with StatusClient(self.seats[i][1], None, "test") as ask:
             until_s = time.monotonic() + LIMIT_S
             while time.monotonic() < until_s:
                 with suppress(ComputeError):  # on a busy machine it may not be listening yet
@@ -133,7 +133,7 @@ class Ring:
         return (self.folder / self.names[i] / "error.txt").read_text()
 
     def state(self, i):
-        return api.checkpointed(self.folder / self.names[i])
+        return api.read_checkpoint(self.folder / self.names[i])
 
     def nodes(self):
         """Return all nodes, restored from their last checkpoints."""
@@ -150,7 +150,7 @@ class Ring:
         return [row for row in rows if row["event"] == what]
 
     def saved(self, i):
-        return checkpoint.exist(self.folder / self.names[i] / "checkpoint")
+        return checkpoint.has_checkpoint(self.folder / self.names[i] / "checkpoint")
 
 
 def sound(ring, steps):

@@ -16,7 +16,7 @@ from processes import free_port
 
 import offbeat
 from offbeat.runtime.api import api
-from offbeat.runtime.cli.status import asking
+from offbeat.runtime.cli.status import StatusClient
 from offbeat.runtime.engines.zmq.transport import keys
 
 FILE = """
@@ -99,7 +99,7 @@ class Site:
     def ask(self):
         """Return the server's status, or None if it does not answer."""
         if self._ask is None:
-            self._ask = self.stack.enter_context(asking(self.address, self.keys, "boss"))
+            self._ask = self.stack.enter_context(StatusClient(self.address, self.keys, "boss"))
         try:
             return self._ask()
         except offbeat.OffbeatError:
@@ -226,5 +226,5 @@ def sound(site):
     jobs = [tuple(row) for row in trace[:, 1:3].astype(int).tolist()]
     assert len(set(jobs)) == len(jobs)
     replayed = offbeat.replay(site.out)
-    np.testing.assert_array_equal(replayed.x, api.checkpointed(site.out)["x"])
-    return api.checkpointed(site.out)
+    np.testing.assert_array_equal(replayed.x, api.read_checkpoint(site.out)["x"])
+    return api.read_checkpoint(site.out)

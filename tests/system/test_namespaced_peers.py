@@ -16,7 +16,7 @@ from namespaces import PORT, Net, needed
 from peering import LIMIT_S, SUSPECT_S, Ring, keyring, sound, table
 
 import offbeat
-from offbeat.runtime.cli.status import asking
+from offbeat.runtime.cli.status import StatusClient
 
 pytestmark = needed
 
@@ -72,7 +72,7 @@ class Wide(Ring):
         if i not in self._asks:
             name, other = self.names[i - 1], self.names[i]
             with self.net[i].entered():  # the sockets' threads also run in the namespace
-                of = asking(self.seats[i][1], self.folder / "keys" / name, name, other)
+                of = StatusClient(self.seats[i][1], self.folder / "keys" / name, name, other)
                 self._asks[i] = self.stack.enter_context(of)
         return self._asks[i]()
 

@@ -15,7 +15,7 @@ from namespaces import PORT, Net, needed
 from sites import LIMIT_S, Site, done, finish, here, sound
 
 import offbeat
-from offbeat.runtime.run.records import column, read_trace
+from offbeat.runtime.run.records import get_column, read_trace
 
 pytestmark = needed
 ONE_STEP = "local-steps(sgd(lr=0.01), steps=1)"
@@ -304,6 +304,6 @@ def test_emulated_links_take_as_long_as_real_ones(tmp_path, stack):
     ends = {"work": ONE_STEP, "stop": {"steps": 120}, "evaluate": {"steps": 120}}
     emulated = offbeat.run(task, "pure(lr=0.01)", fleet, **ends).trace
     real = read_trace(site.out / "trace.jsonl")
-    took, expected = (column(trace, "time_s")[[15, 115]] for trace in (real, emulated))
+    took, expected = (get_column(trace, "time_s")[[15, 115]] for trace in (real, emulated))
     print(f"100 updates took {took[1] - took[0]:.2f} s, emulated {expected[1] - expected[0]:.2f} s")
     assert took[1] - took[0] == pytest.approx(expected[1] - expected[0], rel=0.1)

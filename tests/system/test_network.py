@@ -36,7 +36,7 @@ from sites import (
 
 import offbeat
 from offbeat.runtime.api import api
-from offbeat.runtime.cli.status import asking
+from offbeat.runtime.cli.status import StatusClient
 from offbeat.runtime.engines.zmq.protocol import messages as say
 from offbeat.runtime.engines.zmq.protocol import wire
 from offbeat.runtime.engines.zmq.protocol.server import ServerProtocol
@@ -184,7 +184,7 @@ def test_two_servers_on_one_folder(tmp_path, stack):
     assert site.ask()["incarnation"] == 1
     taken = json.loads((site.out / "server.json").read_text()) | {"incarnation": 7}
     # Take over immediately, as a server on a host without shared locks would.
-    checkpoint.write_whole(site.out / "server.json", json.dumps(taken).encode())
+    checkpoint.write_atomically(site.out / "server.json", json.dumps(taken).encode())
     assert "another server has taken this run over" in done(first, code=3)
 
 
@@ -399,7 +399,7 @@ def test_a_killed_worker_changes_nothing_under_the_virtual_clock(
     parts = "quadratic(20, noise=0.3)", "shuffled(lr=0.01)", "3 lognormal(1.0)"
     plain = offbeat.run(*parts, **options)
     port = free_port()
-    ask = stack.enter_context(asking(f"tcp://127.0.0.1:{port}", None, "test"))
+    ask = stack.enter_context(StatusClient(f"tcp://127.0.0.1:{port}", None, "test"))
     script = f"""
 import offbeat, sys
 offbeat.run(*{parts!r}, **{options!r}, folder={str(tmp_path / "run")!r}, clock="virtual",
@@ -419,7 +419,7 @@ offbeat.run(*{parts!r}, **{options!r}, folder={str(tmp_path / "run")!r}, clock="
             os.kill(pid(status["workers"][0]), signal.SIGKILL)
             killed = True
     assert (killed, process.returncode) == (True, 0), process.communicate()
-    np.testing.assert_array_equal(api.checkpointed(tmp_path / "run")["x"], plain.x)
+    np.testing.assert_array_equal(api.read_checkpoint(tmp_path / "run")["x"], plain.x)
     facts = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert facts["restarts"] >= 1
 

@@ -315,7 +315,7 @@ def test_asynchronous_peers_are_replayed_from_their_traces(tmp_path):
         again.run()
         for i in range(4):
             np.testing.assert_array_equal(again.nodes[i].model, ring.state(i)["x"])
-    np.testing.assert_array_equal(api.replay(tmp_path).x, api.recorded(tmp_path))
+    np.testing.assert_array_equal(api.replay(tmp_path).x, api.read_recorded_model(tmp_path))
     with pytest.raises(ConfigError, match=r"is the folder of one peer.*Put the folders of all"):
         api.replay(tmp_path / "n2")
     (tmp_path / "n2").rename(tmp_path.parent / f"{tmp_path.name}-n2")

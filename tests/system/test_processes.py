@@ -54,7 +54,7 @@ def file(tmp_path):
 
 
 def same(folder, undisturbed):
-    np.testing.assert_array_equal(api.checkpointed(folder)["x"], undisturbed.x)
+    np.testing.assert_array_equal(api.read_checkpoint(folder)["x"], undisturbed.x)
     for name in ("metrics.jsonl", "trace.jsonl"):
         assert (folder / name).read_bytes() == (undisturbed.folder / name).read_bytes()
 

@@ -19,7 +19,7 @@ import torch
 from processes import checkpoints, start, wait_for
 
 import offbeat
-from offbeat.core.errors import ConfigError, defined
+from offbeat.core.errors import ConfigError, load_from_file
 from offbeat.runtime.api import api
 from offbeat.runtime.engines.ray.start import copy_if_mutable, load, make_temp_folder
 from offbeat.runtime.engines.ray.start import start as begin
@@ -171,7 +171,7 @@ def test_kill_9_then_resume_under_a_real_clock(tmp_path):
         run.process.communicate()
         kills += run.process.returncode == -signal.SIGKILL
         assert run.left() == []
-        reached = api.checkpointed(folder)["step"]
+        reached = api.read_checkpoint(folder)["step"]
         run.start("resume", str(folder), "--set", f"stop.steps={reached + 100}")
         code, out, err = run.end()
         assert (code, err) == (0, "")
@@ -182,7 +182,7 @@ def test_kill_9_then_resume_under_a_real_clock(tmp_path):
         assert [line.split()[0] for line in (head, row, picture)] == ["method", "run", "picture:"]
         assert run.left(limit_s=5.0) == []
     assert kills == 1
-    recorded = api.checkpointed(folder)
+    recorded = api.read_checkpoint(folder)
     assert recorded["step"] == reached + 100
     np.testing.assert_array_equal(offbeat.replay(folder).x, recorded["x"])
 
@@ -253,7 +253,7 @@ def test_custom_code_writes_to_a_private_copy(sent):
 @pytest.mark.wide
 def test_actors_need_not_import_the_users_file(tmp_path):
     (tmp_path / "task.py").write_text("class Bowl:\n    dim = 3\n")
-    made = defined(tmp_path / "task.py", "Bowl")
+    made = load_from_file(tmp_path / "task.py", "Bowl")
     sent = load().cloudpickle.dumps(made())
     del sys.modules[made.__module__]
     assert pickle.loads(sent).dim == 3

@@ -15,7 +15,7 @@ import storm
 
 def test_a_duplicated_or_missing_update_is_detected(tmp_path):
     offbeat.run("quadratic(5)", "pure(lr=0.01)", "3 1..3", stop={"steps": 50}, folder=tmp_path)
-    trace, state = read_trace(tmp_path / "trace.jsonl"), api.checkpointed(tmp_path)
+    trace, state = read_trace(tmp_path / "trace.jsonl"), api.read_checkpoint(tmp_path)
     worker, job = trace[7, 1:3].astype(int)
     assert storm.unsound(trace, state) == []
     (twice,) = storm.unsound(np.insert(trace, 20, trace[7], 0), state)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import ConfigError, extra, nearest
+from offbeat.core.errors import ConfigError, import_optional, suggest_name
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.logs import log
 from offbeat.core.names import list_names, normalize_name
@@ -49,8 +49,8 @@ def read_parquet(
     columns. Columns that are left out are named in a warning, unless ``texts`` is set: then it is
     a known data set, whose features may be one column of texts, which are returned as they are.
     """
-    pandas = extra("pandas", "data", f"{paths[0]}")
-    extra("pyarrow", "data", f"{paths[0]}")
+    pandas = import_optional("pandas", "data", f"{paths[0]}")
+    import_optional("pyarrow", "data", f"{paths[0]}")
     try:
         frame = pandas.concat([pandas.read_parquet(path) for path in paths])
     except (OSError, ValueError) as error:  # pyarrow's errors derive from these
@@ -144,7 +144,7 @@ def _stack_cells(path: Path, column: "pd.Series") -> NDArray:
 
 
 def _decode_image(picture: dict[str, bytes]) -> NDArray:
-    image = extra("PIL.Image", "data", "an image").open(io.BytesIO(picture["bytes"]))
+    image = import_optional("PIL.Image", "data", "an image").open(io.BytesIO(picture["bytes"]))
     if image.mode not in ("L", "RGB"):
         raise ValueError(f"an image is {image.mode}, neither grey nor RGB")
     return np.asarray(image)
@@ -181,6 +181,6 @@ def _check_header(path: Path, header: list[str], target: str | None, column: str
         )
     for name in (target, column):
         if name is not None and name not in header:
-            raise ConfigError(f'{path}: no column is called "{name}"{nearest(name, header)}')
+            raise ConfigError(f'{path}: no column is called "{name}"{suggest_name(name, header)}')
     if not set(header) - {target, column}:
         raise ConfigError(f'{path}: has no column besides "{target}"')

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from offbeat.core.errors import ConfigError, extra
+from offbeat.core.errors import ConfigError, import_optional
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.names import normalize_name
 from offbeat.core.tables import MAX_TITLE_LINES, NUMBER, read_text
@@ -55,7 +55,7 @@ def read_frame(path: Path, separators: Sequence[str], target: str | None) -> "pd
         separators: The characters that may separate its columns.
         target: The name of one column, by which the header is told from a title.
     """
-    pandas = extra("pandas", "data", f"{path}")
+    pandas = import_optional("pandas", "data", f"{path}")
     text = read_text(path).replace("\r\n", "\n").replace("\r", "\n")
     lines = text.split("\n", MAX_TITLE_LINES)[:MAX_TITLE_LINES]
     at = _find_header(lines, separators, target)
@@ -120,7 +120,7 @@ def _find_header(lines: Sequence[str], separators: Sequence[str], target: str | 
 
 def _convert_text(path: Path, frame: "pd.DataFrame", separator: str) -> None:
     """Strip the text columns of ``frame``, and convert those that hold numbers or flags."""
-    pandas = extra("pandas", "data", f"{path}")
+    pandas = import_optional("pandas", "data", f"{path}")
     kinds = [dtype.kind for dtype in frame.dtypes]
     fractional = (frame.iloc[:, at].dropna() % 1 for at, kind in enumerate(kinds) if kind == "f")
     has_points = any(column.any() for column in fractional)

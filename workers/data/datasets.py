@@ -15,12 +15,12 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
-from offbeat.core.errors import ConfigError, extra, nearest
+from offbeat.core.errors import ConfigError, import_optional, suggest_name
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.limits import check_memory
 from offbeat.core.names import normalize_name, warn_of_similar_names
 from offbeat.core.registry import Reads
-from offbeat.core.tables import BROKEN, ending, open_utf8, wholes
+from offbeat.core.tables import READ_ERRORS, get_suffix, open_utf8, parse_integers
 from offbeat.workers.data import hub, idx, images, leaf
 from offbeat.workers.data.columns import is_number, read_csv, read_parquet
 
@@ -45,7 +45,7 @@ def _find_images(path: Path) -> images.ImageFolder | None:
     """Find IDX files or CIFAR-10 batches, unless ``path`` is a file or a folder of tables."""
     if not path.is_dir():
         return None
-    endings = {ending(file) for file in path.iterdir() if file.is_file()}
+    endings = {get_suffix(file) for file in path.iterdir() if file.is_file()}
     if endings and endings <= {*TABLES, ".parquet", ".json", ".npz"}:
         return None
     return images.find_folder(path, images.RAW_FORMATS)
@@ -53,7 +53,7 @@ def _find_images(path: Path) -> images.ImageFolder | None:
 
 FILES = Reads(bundled=BUNDLED, place=hub.place, files=inside)
 Data = Annotated[str, FILES]
-TAKEN = (
+ACCEPTED_SOURCES = (
     "the path of a LibSVM file (a9a.t, news20.binary.bz2), of a .csv with a header or a .parquet "
     '(set target = "COLUMN"), of an .npz file, or of LEAF\'s .json files; LibSVM and .csv also as '
     ".gz, .bz2 or .xz; a folder of IDX files or CIFAR-10 batches; or hf:owner/name, for the "
@@ -148,7 +148,7 @@ def read(
         target = target or known.target
         column = known.user if column in (None, leaf.USER) else column
     paths = [] if source in BUNDLED else FILES.found(source)
-    suffix = ending(paths[0]) if paths else ""
+    suffix = get_suffix(paths[0]) if paths else ""
     if target is not None and suffix not in {*TABLES, ".parquet"}:
         raise ConfigError(f'{source}: target = "{target}" names a column of a .csv; leave it out')
     if column is not None and suffix not in {*TABLES, ".parquet", ".json"}:
@@ -157,9 +157,9 @@ def read(
         return _validate_rows(source, *_load_bundled(source), None, np.dtype(dtype))
     if not paths:
         named = [*BUNDLED, *hub.KNOWN]
-        hint = nearest(source, named) if Path(source).name == source else ""
+        hint = suggest_name(source, named) if Path(source).name == source else ""
         raise ConfigError(
-            f'no data set or file "{source}"{hint}; by name: {", ".join(named)}, else {TAKEN}'
+            f'no data set or file "{source}"{hint}; by name: {", ".join(named)}, else {ACCEPTED_SOURCES}'
         )
     if folder := _find_images(Path(hub.place(source)).expanduser()):
         pixels, labels = folder.read_split("train")
@@ -198,7 +198,7 @@ def _read_files(
     texts: bool,
 ) -> tuple[NDArray | csr_array, NDArray, NDArray | None]:
     path = paths[0]
-    if len({ending(one) for one in paths}) > 1 or (
+    if len({get_suffix(one) for one in paths}) > 1 or (
         paths[1:] and suffix not in (".json", ".parquet")
     ):
         raise ConfigError(f"{path.parent}: pass one file, or a folder of .parquet or LEAF's .json")
@@ -213,13 +213,13 @@ def _read_files(
     if suffix in TABLES:
         return read_csv(path, TABLES[suffix], target, column)
     if suffix in UNSUPPORTED_SUFFIXES | {".npz"}:
-        raise ConfigError(f"{path}: cannot read a {suffix} file; pass {TAKEN}")
+        raise ConfigError(f"{path}: cannot read a {suffix} file; pass {ACCEPTED_SOURCES}")
     return *_read_libsvm(path, np.dtype(dtype), sparse), None
 
 
 def _load_bundled(name: str) -> tuple[NDArray, NDArray]:
     # Reads the files of load_digits and the like directly: importing sklearn takes a second.
-    sklearn = find_spec("sklearn") or extra("sklearn", "data", f'data set "{name}"')
+    sklearn = find_spec("sklearn") or import_optional("sklearn", "data", f'data set "{name}"')
     file = {"digits": "digits.csv.gz", "wine": "wine_data.csv"}.get(name, f"{name}.csv")
     path = Path(str(sklearn.origin)).parent / "datasets" / "data" / file
     table = _read_numbers(path, int(name != "digits"))  # the others start with a line of sizes
@@ -236,12 +236,12 @@ def _read_numbers(path: Path, skip: int) -> NDArray:
 
 
 def _read_libsvm(path: Path, dtype: np.dtype, sparse: bool) -> tuple[NDArray | csr_array, NDArray]:
-    load_svmlight_file = extra("sklearn.datasets", "data", f"{path}").load_svmlight_file
+    load_svmlight_file = import_optional("sklearn.datasets", "data", f"{path}").load_svmlight_file
     try:
         with open_utf8(path) as file, np.errstate(over="ignore"):
             # A value that overflows float32 becomes infinite, and is reported later.
             features, labels = load_svmlight_file(file, dtype=dtype)
-    except (*BROKEN, OverflowError) as error:
+    except (*READ_ERRORS, OverflowError) as error:
         reason = _find_libsvm_error(path) or error
         raise ConfigError(f"{path}: not a readable LibSVM file ({reason})") from None
     return _densify(path, features, sparse), labels
@@ -274,7 +274,7 @@ def _find_libsvm_error(path: Path) -> str:
                 label, *pairs = line.partition("#")[0].split() or ["0"]
                 if reason := _check_libsvm_line(label, pairs):
                     return f"line {number}: {reason}"
-    except BROKEN as error:
+    except READ_ERRORS as error:
         return str(error)
     return ""
 
@@ -307,7 +307,7 @@ def _read_npz(path: Path) -> tuple[NDArray, NDArray]:
             for key in (*_FEATURE_KEYS, *_LABEL_KEYS):
                 if key in archive.files:
                     arrays[key] = archive[key]
-    except (*BROKEN, zipfile.BadZipFile) as error:
+    except (*READ_ERRORS, zipfile.BadZipFile) as error:
         reason = str(error)
         if "Object arrays" in reason:
             noun, kind = ("labels", "str") if key in _LABEL_KEYS else ("numbers", "float")
@@ -388,7 +388,7 @@ def _normalize_sites(names: NDArray) -> NDArray:
     if names.dtype.kind != "U" or is_legacy():
         return names
     known, which = np.unique(names, return_inverse=True)
-    numbers = wholes(known.tolist())
+    numbers = parse_integers(known.tolist())
     if numbers is None or len(set(numbers)) < len(known):
         return names
     return np.array(numbers)[which]

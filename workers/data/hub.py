@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 from urllib.request import urlopen
 
-from offbeat.core.errors import ConfigError, extra, nearest
+from offbeat.core.errors import ConfigError, import_optional, suggest_name
 
 __all__ = ["Known", "fetch", "place"]
 
@@ -100,7 +100,7 @@ def fetch_splits(source: str, splits: Sequence[str], folder: Path) -> None:
 def _download(source: str, prefixes: Mapping[str, str], folder: Path) -> None:
     """Create ``folder`` atomically; ``prefixes`` maps each split to the start of its file names."""
     owner, name, subset, _ = _parse_source(source)
-    extra("pyarrow", "data", source)  # fail before the download, not after
+    import_optional("pyarrow", "data", source)  # fail before the download, not after
     address = os.environ.get("HF_ENDPOINT", ENDPOINT)
     try:
         with urlopen(
@@ -145,5 +145,5 @@ def _select(source: str, available: dict[str, Any], what: str, wanted: str) -> A
         return next(iter(available.values()))
     if wanted not in available:
         which = f'has no {what} "{wanted}"' if wanted else f"which {what}?"
-        raise ConfigError(f"{source}: {which}{nearest(wanted, available)}")
+        raise ConfigError(f"{source}: {which}{suggest_name(wanted, available)}")
     return available[wanted]

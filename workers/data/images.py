@@ -8,7 +8,7 @@ from typing import Annotated, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import ConfigError, extra, nearest
+from offbeat.core.errors import ConfigError, import_optional, suggest_name
 from offbeat.core.registry import Reads
 from offbeat.workers.data import cifar, hub, idx
 
@@ -71,8 +71,8 @@ def _find_parquet_files(folder: Path, split: str) -> list[Path]:
 
 def _read_parquet_split(files: list[Path]) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
     """Read encoded images and their labels, as the Hugging Face hub stores them."""
-    parquet = extra("pyarrow.parquet", "data", str(files[0]))
-    pillow = extra("PIL.Image", "data", str(files[0]))
+    parquet = import_optional("pyarrow.parquet", "data", str(files[0]))
+    pillow = import_optional("PIL.Image", "data", str(files[0]))
     pixels: list[NDArray[np.uint8]] = []
     labels: list[int] = []
     for path in files:
@@ -173,7 +173,7 @@ def load_images(source: str) -> tuple[Images, Images]:
         if path.exists():
             problem = "has no training images" if path.is_dir() else "is a file, not a folder"
         else:
-            hint = nearest(source, NAMES) if path.name == source else ""
+            hint = suggest_name(source, NAMES) if path.name == source else ""
             problem = f"is neither an image data set nor a folder{hint}"
         raise ConfigError(f'data "{source}" {problem}\nUse {", ".join(NAMES)}, or {ACCEPTED}.')
     train, test = (folder.read_split(split) for split in SPLITS)

@@ -19,7 +19,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Registry, Spec
-from offbeat.core.tensors import dtype_of, fetch, is_tensor, load
+from offbeat.core.tensors import dtype_of, is_tensor, to_device, to_numpy
 
 __all__ = ["Feedback", "Jobs", "beside", "contractive", "none"]
 
@@ -116,8 +116,8 @@ def contractive(compressor: Compressor, d: int) -> None:
 def beside(rows: Array, like: Array) -> Array:
     """Return ``rows`` on the device of ``like``, or on the host if that is a NumPy array."""
     if is_tensor(like):
-        return rows if is_tensor(rows) else load(rows, like.device)
-    return fetch(rows)
+        return rows if is_tensor(rows) else to_device(rows, like.device)
+    return to_numpy(rows)
 
 
 @FEEDBACK.register("none")

@@ -9,7 +9,7 @@ Yaroslavtsev, NeurIPS 2021; where the noise enters and how often e is reset are 
 from offbeat.algorithms.compression import Compressor
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Natural, NonNegative, Share
-from offbeat.core.tensors import library
+from offbeat.core.tensors import get_namespace
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside, contractive
 
 __all__ = ["EF14", "ef14"]
@@ -34,7 +34,7 @@ class EF14(Feedback):
         e = self.decay * rows["error"]
         if self.reset:
             is_reset = beside(rows["jobs"] % self.reset == 0, u)[:, None]
-            e = library(u).where(is_reset, 0 * e, e)
+            e = get_namespace(u).where(is_reset, 0 * e, e)
             rows["jobs"] += 1
         if self.noise:
             u = u + self.noise * beside(jobs.normal("escape"), u)

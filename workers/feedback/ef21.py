@@ -6,7 +6,7 @@ Error Feedback, NeurIPS 2021 (arXiv:2106.05203).  With ``clip(t)`` it is Clip21 
 
 from offbeat.algorithms.compression import Compressor
 from offbeat.core.array_types import Array
-from offbeat.core.tensors import library
+from offbeat.core.tensors import get_namespace
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, contractive
 
 __all__ = ["EF21", "ef21"]
@@ -25,7 +25,7 @@ class EF21(Feedback):
         return compressor.alpha(d) != 1
 
     def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
-        return library(u).subtract(u, h, out=u)
+        return get_namespace(u).subtract(u, h, out=u)
 
     def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
         c += h

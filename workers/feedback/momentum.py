@@ -7,7 +7,7 @@ Fatkhullin, Tyurin, Richtarik, Momentum Provably Improves Error Feedback!, NeurI
 from offbeat.algorithms.compression import Compressor
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Share
-from offbeat.core.tensors import library
+from offbeat.core.tensors import get_namespace
 from offbeat.workers.feedback.contract import FEEDBACK, Jobs, Rows, beside
 from offbeat.workers.feedback.ef21 import EF21
 
@@ -33,7 +33,7 @@ class Momentum21(EF21):
         has_started = beside(rows["begun"] > 0, u)[:, None]
         for name in self.names:  # each momentum averages the previous one's new value
             # Momenta start at the first u. So does h in the paper, but here it starts at 0.
-            u = library(u).where(has_started, (1 - self.eta) * rows[name] + self.eta * u, u)
+            u = get_namespace(u).where(has_started, (1 - self.eta) * rows[name] + self.eta * u, u)
             rows[name] = u
         rows["begun"] += 1
         return u - h

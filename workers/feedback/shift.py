@@ -10,7 +10,7 @@ from offbeat.algorithms.compression import Compressor
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive, Share
-from offbeat.core.tensors import library
+from offbeat.core.tensors import get_namespace
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside
 
 __all__ = ["Refreshed", "Shift", "diana", "rand_diana"]
@@ -40,7 +40,7 @@ class Shift(Feedback):
             )
 
     def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
-        return library(u).subtract(u, h, out=u)
+        return get_namespace(u).subtract(u, h, out=u)
 
     def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
         return h + c, h + (self.a or jobs.slowest) * c
@@ -58,7 +58,7 @@ class Refreshed(Shift):
 
     def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
         # On a refresh the method receives the exact u. The paper sends it in a second message.
-        return h + c, library(h).where(beside(self.whole(jobs), h)[:, None], h + c, h)
+        return h + c, get_namespace(h).where(beside(self.whole(jobs), h)[:, None], h + c, h)
 
 
 @FEEDBACK.register("diana")

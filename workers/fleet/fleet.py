@@ -14,7 +14,15 @@ from offbeat.core import input_rules
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_WORKERS, check_limit, check_memory, check_nesting
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, Fraction, Natural, NonNegative, Positive, plain, settings
+from offbeat.core.registry import (
+    Count,
+    Fraction,
+    Natural,
+    NonNegative,
+    Positive,
+    settings,
+    to_plain,
+)
 from offbeat.workers.fleet.availability import AVAILABILITY, Absences, Availability, Paused
 from offbeat.workers.fleet.links import Delay, Links, Rate, network
 from offbeat.workers.fleet.speeds import BLOCK, Clock, Constant, Law, parse
@@ -23,7 +31,7 @@ from offbeat.workers.fleet.traces import recorded_workers
 __all__ = ["Fleet", "Outage", "Timing", "outside"]
 
 QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
-TRACED = "trace:"  # prefix of a fleet that is read from a trace
+TRACE_PREFIX = "trace:"  # prefix of a fleet that is read from a trace
 WORKER_BYTES = 48  # a lower bound of the memory for a worker's speed and counters
 LINK_SETTINGS = "latency_s", "bandwidth", "jitter_s", "loss"  # settings that apply to every link
 
@@ -81,7 +89,7 @@ class Fleet:
     """
 
     workers: Count = 10
-    speeds: Annotated[Any, BeforeValidator(plain)] = 1.0
+    speeds: Annotated[Any, BeforeValidator(to_plain)] = 1.0
     stragglers: str = ""
     latency_s: Delay = 0.0
     bandwidth: Rate | None = None
@@ -228,8 +236,8 @@ class Fleet:
         >>> str(Fleet.parse("16 lognormal(1.0) stragglers=2x10"))
         '16 lognormal(1.0) stragglers=2x10'
         """
-        if text.startswith(TRACED):
-            path = Path(text.removeprefix(TRACED).strip()).expanduser().resolve()
+        if text.startswith(TRACE_PREFIX):
+            path = Path(text.removeprefix(TRACE_PREFIX).strip()).expanduser().resolve()
             return Fleet(workers=recorded_workers(path), speeds=f"trace({str(path)!r})")
         return Fleet(**Fleet.parse_options(text))
 

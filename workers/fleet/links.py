@@ -13,20 +13,20 @@ from typing import Annotated, Any, NamedTuple, TypeVar
 
 from pydantic import Discriminator, Field, Tag
 
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.names import normalize_name, warn_of_similar_names
 from offbeat.core.registry import File, Fraction, Natural, Registry, Spec
 from offbeat.core.tables import read_table
 from offbeat.workers.fleet.availability import Members, named
-from offbeat.workers.fleet.speeds import MOST_S
+from offbeat.workers.fleet.speeds import MAX_DURATION_S
 
 __all__ = ["Direct", "Links", "Route", "Routed", "direct", "graph", "network"]
 
 LINKS = Registry("network", group="offbeat.links")
 SERVER = -1  # the server's endpoint; that of region r's server is SERVER - 1 - r
-Delay = Annotated[float, Field(ge=0, le=MOST_S, allow_inf_nan=False)]
-Rate = Annotated[float, Field(ge=1 / MOST_S, allow_inf_nan=False)]
+Delay = Annotated[float, Field(ge=0, le=MAX_DURATION_S, allow_inf_nan=False)]
+Rate = Annotated[float, Field(ge=1 / MAX_DURATION_S, allow_inf_nan=False)]
 T = TypeVar("T")
 
 
@@ -128,11 +128,13 @@ class Direct(Links):
                     f"{key}: use a number, a list of {places} (one per {unit}), or a square matrix"
                 )
         if self._server not in (None, *(names or range(workers))):
-            hint = nearest(str(self._server), names) if names else f"; they are 0..{workers - 1}"
+            hint = (
+                suggest_name(str(self._server), names) if names else f"; they are 0..{workers - 1}"
+            )
             raise ConfigError(f'server: there is no {unit} "{self._server}"{hint}')
         for name, rate in self._shared.items():
             if name not in (known := [*names, "server"]):
-                raise ConfigError(f'shared: there is no region "{name}"{nearest(name, known)}')
+                raise ConfigError(f'shared: there is no region "{name}"{suggest_name(name, known)}')
             if isinstance(rate, list) and len(rate) != 2:
                 raise ConfigError(f'shared: "{name}" needs one number, or [out, in]')
 
@@ -240,7 +242,7 @@ class Routed(Links):
             raise ConfigError(f"{path}: has no {min(missing)}; {EXPECTED_FORMAT}")
         rates = table.numbers("bandwidth")
         delays = table.numbers("latency_s") if "latency_s" in table.header else [0.0] * len(rates)
-        if min(rates, default=1.0) < 1 / MOST_S or min(delays, default=0.0) < 0:
+        if min(rates, default=1.0) < 1 / MAX_DURATION_S or min(delays, default=0.0) < 0:
             raise ConfigError(f"{path}: bandwidth must be positive, and latency_s not negative")
         pairs = [*zip(table.column("source"), table.column("target"), strict=True)]
         if not is_legacy():
@@ -287,7 +289,7 @@ class Routed(Links):
         name = self._server if end == SERVER else (self._workers or {end: str(end)})[end]
         name = name if name in self._next else normalize_name(name)
         if name not in self._next:
-            raise ConfigError(f'{self._file}: has no node "{name}"{nearest(name, self._next)}')
+            raise ConfigError(f'{self._file}: has no node "{name}"{suggest_name(name, self._next)}')
         return name
 
     def _find(self, a: int, b: int) -> Route:

@@ -22,7 +22,7 @@ from offbeat.core import input_rules
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.registry import MADE_BY_HAND, NonNegative, Positive, Reads, Registry, Spec
+from offbeat.core.registry import PYTHON_OBJECT_PREFIX, NonNegative, Positive, Reads, Registry, Spec
 from offbeat.workers.fleet.traces import recorded_times, trace_file
 
 __all__ = [
@@ -52,8 +52,8 @@ __all__ = [
 ]
 
 SPEEDS = Registry("compute-time model", group="offbeat.speeds")
-MOST_S = 1e12  # the largest mean time of a job
-Duration = Annotated[float, Field(gt=0, le=MOST_S, allow_inf_nan=False)]
+MAX_DURATION_S = 1e12  # the largest mean time of a job
+Duration = Annotated[float, Field(gt=0, le=MAX_DURATION_S, allow_inf_nan=False)]
 Seconds = Duration | list[Duration] | str
 Per = Literal["job", "worker"]  # draw a time for each job, or once for each worker
 FIRST_BLOCK = 16  # durations drawn at once per worker at the start,
@@ -119,8 +119,10 @@ def seconds(mean: Seconds, workers: int) -> NDArray:
             ends = float(low), float(high if dots else low)
         except ValueError:
             raise ConfigError(f'cannot read the seconds "{mean}"; write 2.5 or 1..10') from None
-        if not (min(ends) > 0 and max(ends) <= MOST_S):
-            raise ConfigError(f'the seconds "{mean}" must be positive and at most {MOST_S:g}')
+        if not (min(ends) > 0 and max(ends) <= MAX_DURATION_S):
+            raise ConfigError(
+                f'the seconds "{mean}" must be positive and at most {MAX_DURATION_S:g}'
+            )
         return np.linspace(*ends, workers)
     if isinstance(mean, list):
         if len(mean) != workers:
@@ -422,7 +424,7 @@ def parse(text: str | float | list[float]) -> Law:
             raise ConfigError(f'cannot read the speeds "{text}"; write [1.0, 2.5, ...]') from None
     if isinstance(text, list):
         return listed(seconds=text)
-    if isinstance(text, str) and text.startswith(MADE_BY_HAND):
+    if isinstance(text, str) and text.startswith(PYTHON_OBJECT_PREFIX):
         raise ConfigError(
             "the compute-time model was built in Python and could not be stored in a file; pass "
             "the fleet again, as in offbeat.resume(folder, fleet=...)"

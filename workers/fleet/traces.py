@@ -26,7 +26,15 @@ from offbeat.core.errors import CodeForbidden, ConfigError, forbid_code
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.limits import check_limit
 from offbeat.core.names import list_names, match_names, warn_of_similar_names
-from offbeat.core.tables import NUMBER, Table, natural, read_table, read_text, whole, wholes
+from offbeat.core.tables import (
+    NUMBER,
+    Table,
+    natural_sort_key,
+    parse_integer,
+    parse_integers,
+    read_table,
+    read_text,
+)
 from offbeat.core.toml_files import load_toml
 from offbeat.workers.work.contract import WORK
 
@@ -83,7 +91,7 @@ def recorded_times(
         if not 0 <= job.seconds < float("inf"):
             raise ConfigError(f"{job.at}: {job.seconds:g} is not a time")
         times.setdefault(job.worker, []).append(job.seconds)
-    names = sorted(times, key=lambda name: natural(str(name)))
+    names = sorted(times, key=lambda name: natural_sort_key(str(name)))
     if order is not None:
         found = match_names(order, "workers", [*map(str, names)], str(path))
         if found is None:
@@ -109,7 +117,7 @@ def recorded_workers(path: Path) -> int:
 
 def read_worker_names(path: Path) -> list[str]:
     """Return the names of a trace's workers in natural order, in which w2 precedes w10."""
-    names = sorted({str(job.worker) for job in _read_jobs(trace_file(path))}, key=natural)
+    names = sorted({str(job.worker) for job in _read_jobs(trace_file(path))}, key=natural_sort_key)
     warn_of_similar_names(str(path), names)
     return names
 
@@ -163,10 +171,12 @@ def _read_table_jobs(table: Table) -> Iterator[TracedJob]:
             starts = [float(row) for row in range(len(durations))]
     worker_names = table.column("worker") if is_legacy() else _fill_workers(table)
     for at, name in enumerate(worker_names):
-        if NUMBER.fullmatch(name) and whole(name) is None:
+        if NUMBER.fullmatch(name) and parse_integer(name) is None:
             raise ConfigError(f'{table.at(at)}: "{name}" is not a worker; {EXPECTED_FORMAT}')
     places = [f"{table.path} line {line}" for line in table.lines]
-    yield from map(TracedJob, places, wholes(worker_names) or worker_names, starts, durations)
+    yield from map(
+        TracedJob, places, parse_integers(worker_names) or worker_names, starts, durations
+    )
 
 
 def _fill_workers(table: Table) -> list[str]:

@@ -12,7 +12,7 @@ from safetensors import SafetensorError, safe_open
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Count, File
-from offbeat.core.shapes import stripped
+from offbeat.core.shapes import strip_wrapper_prefixes
 from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
 from offbeat.workers.tasks.shards import DType
 
@@ -125,7 +125,7 @@ def _read_model(path: Path) -> tuple[Shapes, NDArray]:
     """Return a safetensors file's names and shapes, and its values ``[d]``, sorted by name."""
     try:
         with safe_open(path, framework="numpy") as source:
-            plain_names = stripped(source.keys())
+            plain_names = strip_wrapper_prefixes(source.keys())
             names = sorted(plain_names, key=plain_names.__getitem__)
             formats = {name: source.get_slice(name).get_dtype() for name in names}
             unsupported = [name for name in names if formats[name] not in _FORMATS]

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.renamed_members import renamed_members
-from offbeat.core.tensors import joined
+from offbeat.core.tensors import concatenate
 from offbeat.core.trial import BATCHES
 from offbeat.workers.tasks.contract import (
     CORRECT_PREDICTIONS,
@@ -110,7 +110,7 @@ class Guarded(Task):
             rows = [slice(job, job + 1) for job in range(len(x))]
             results = [self.gradient(x[row], worker[row], draw[row]) for row in rows]
             losses, gradients = zip(*results, strict=True)
-            return joined(losses), joined(gradients)
+            return concatenate(losses), concatenate(gradients)
         outputs = self.task.gradient(copied(x), copied(worker), copied(draw))
         return copied(outputs[0]), copied(outputs[1])
 
@@ -146,8 +146,8 @@ class Guarded(Task):
             ]
             results = [self._call_oracle(name, method, *job) for job in jobs]
             if isinstance(results[0], tuple):
-                return tuple(map(joined, zip(*results, strict=True)))
-            return joined(results)
+                return tuple(map(concatenate, zip(*results, strict=True)))
+            return concatenate(results)
         return deepcopy(method(*map(deepcopy, args)))
 
     def repeat(self, seed: int) -> None:

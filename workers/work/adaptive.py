@@ -9,7 +9,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Count, NonNegative, Positive, Seed
-from offbeat.core.tensors import fetch, library
+from offbeat.core.tensors import get_namespace, to_numpy
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work.contract import WORK, WorkerState
@@ -54,7 +54,7 @@ class DeltaSteps(Corrected):
         """Run the jobs. Each step after the first needs a second gradient of the same minibatch."""
         eta = np.full(len(x), self.eta)
         theta = np.ones(len(x))
-        previous_y = library(x).asarray(x)
+        previous_y = get_namespace(x).asarray(x)
 
         def take_step(y: Array, g: Array, active: NDArray, step: int) -> Array:
             nonlocal previous_y
@@ -67,7 +67,7 @@ class DeltaSteps(Corrected):
                 new = np.where(dg > 0, np.minimum(curvature_bound, grown), grown)
                 theta[active] = new / eta[active]
                 eta[active] = new
-            previous_y = library(previous_y).asarray(previous_y, copy=True)
+            previous_y = get_namespace(previous_y).asarray(previous_y, copy=True)
             previous_y[active] = y
             return y - per_row(eta[active], y) * g
 
@@ -76,7 +76,7 @@ class DeltaSteps(Corrected):
 
 
 def _compute_norms(rows: Array) -> NDArray:
-    return fetch(library(rows).linalg.vecdot(rows, rows)).astype(float) ** 0.5
+    return to_numpy(get_namespace(rows).linalg.vecdot(rows, rows)).astype(float) ** 0.5
 
 
 @WORK.register("delta-steps")
@@ -112,7 +112,7 @@ class GuidedSteps(Corrected):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
-        rate = fetch(kept["rate"])
+        rate = to_numpy(kept["rate"])
         losses, y = walked(
             task,
             x,
@@ -171,9 +171,9 @@ class ScaledSteps(Corrected):
         if self.statistic == "oasis":
             jobs = zip(worker.tolist(), draw.tolist(), strict=True)
             bits = [rng(self.seed, "signs", *job).integers(0, 2, x.shape[1]) for job in jobs]
-            v = library(x).asarray(2.0 * np.array(bits) - 1, dtype=x.dtype, device=x.device)
+            v = get_namespace(x).asarray(2.0 * np.array(bits) - 1, dtype=x.dtype, device=x.device)
             statistic = v * (slope(task, x + PROBE * v, worker, draw)[1] - at_x) / PROBE
-        return losses, library(x).concatenate([x - y, statistic], axis=1)
+        return losses, get_namespace(x).concatenate([x - y, statistic], axis=1)
 
 
 @WORK.register("scaled-steps")
@@ -221,7 +221,7 @@ class CurriculumSteps(Corrected):
             np.array(row[:count])
             for row, count in zip(np.transpose(step_losses), steps, strict=True)
         ]
-        paces = fetch(kept["pace"]).tolist()
+        paces = to_numpy(kept["pace"]).tolist()
         jobs = zip(job_losses, paces, worker.tolist(), draw.tolist(), strict=True)
         selected = [
             first(row, pace, self.order, rng(self.seed, "curriculum", shard, index))
@@ -233,7 +233,7 @@ class CurriculumSteps(Corrected):
             task, x, worker, draws, counts, lambda y, g, active, step: y - self.lr * g
         )
         scores = per_row(np.array([row.mean() for row in job_losses]), x)
-        return losses, library(x).concatenate([x - y, scores], axis=1)
+        return losses, get_namespace(x).concatenate([x - y, scores], axis=1)
 
 
 @WORK.register("curriculum-steps")

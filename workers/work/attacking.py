@@ -9,7 +9,7 @@ from offbeat.algorithms.attacks import ATTACKS, Attack
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Natural, Seed
-from offbeat.core.tensors import fetch, is_tensor
+from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.contract import WORK, OwnLoop, Work, WorkerState, as_work, updated
@@ -46,7 +46,7 @@ class Attacking(Work):
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         losses, updates = updated(self.work, task, x, worker, draw, steps, kept)
-        sent = fetch(updates)
+        sent = to_numpy(updates)
         for job in np.flatnonzero(np.isin(worker, self.attackers)).tolist():
             generator = rng(self.seed, "attack", int(worker[job]), int(draw[job]))
             sent[job] = self.attack(sent[job], None, generator)

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression import Compressor
 from offbeat.core.capabilities import find_custom_parts, get_declared
 from offbeat.core.instances import copy_instance, find_changes
-from offbeat.core.tensors import fetch, joined
+from offbeat.core.tensors import concatenate, to_numpy
 from offbeat.core.trial import (
     BATCHES,
     MAX_COLUMNS,
@@ -120,7 +120,7 @@ def compare_task(task: Task, seed: int) -> bool | None:
     def compute(distance: float, batches: Rows) -> list[NDArray]:
         x = _spread_models(wrapped, seed, ROWS, distance)
         results = [wrapped.gradient(x[row], worker[row], np.arange(ROWS)[row]) for row in batches]
-        return [fetch(joined(parts)) for parts in zip(*results, strict=True)]
+        return [to_numpy(concatenate(parts)) for parts in zip(*results, strict=True)]
 
     return _compare([partial(compute, distance) for distance in DISTANCES], ROWS)
 
@@ -245,7 +245,7 @@ def _run_jobs(
     results = _update_batches(
         work, task, batches, x, np.arange(k), job * steps, steps, kept | inputs
     )
-    return [fetch(one) for one in results]
+    return [to_numpy(one) for one in results]
 
 
 def _update_batches(
@@ -266,7 +266,7 @@ def _update_batches(
         for name in kept.keys() & state.keys():
             kept[name][row] = state[name]
     losses, updates = zip(*results, strict=True)
-    return joined(losses), joined(updates)
+    return concatenate(losses), concatenate(updates)
 
 
 def _find_leaking_state(work: Work, task: Task, seed: int) -> str:

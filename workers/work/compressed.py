@@ -27,7 +27,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Seed
-from offbeat.core.tensors import fetch, finite, is_tensor, library
+from offbeat.core.tensors import get_namespace, is_finite, is_tensor, to_numpy
 from offbeat.workers.feedback import FEEDBACK, Feedback, Jobs, beside
 from offbeat.workers.layout import find_tensor_shapes
 from offbeat.workers.tasks.contract import Task
@@ -166,8 +166,8 @@ class Compressed(Work):
         if on_device and not is_tensor(x):
             x = task.load(x)
         losses, updates = updated(self.work, task, x, worker, draw, steps, work_state)
-        losses = fetch(losses)
-        updates = updates if on_device else fetch(updates)
+        losses = to_numpy(losses)
+        updates = updates if on_device else to_numpy(updates)
         kept |= work_state
         jobs = Jobs(x, worker, draw, self.seed, self.compressor, d)
         rows = {name: beside(kept[name], updates) for name in feedback_names}
@@ -175,11 +175,11 @@ class Compressed(Work):
         if uses_feedback:
             h = None if h is None else beside(h, updates)
             updates = feedback.send(updates, h, rows, jobs)
-        if not finite(updates):
-            lib = library(updates)
+        if not is_finite(updates):
+            lib = get_namespace(updates)
             diverged = ~lib.isfinite(updates).all(-1)
             updates = lib.where(diverged[:, None], 0, updates)
-            losses = np.where(fetch(diverged), np.nan, losses)
+            losses = np.where(to_numpy(diverged), np.nan, losses)
         if WARM in kept:
             message = self._compress_warm(updates, jobs, kept)
         else:
@@ -189,12 +189,12 @@ class Compressed(Work):
         decoded = message.dense(updates.device if on_device else None)
         feedback.sent(updates, decoded, rows, jobs)
         for name, row in rows.items():
-            kept[name] = row if is_tensor(kept[name]) else fetch(row)
+            kept[name] = row if is_tensor(kept[name]) else to_numpy(row)
         update, h = feedback.receive(h, decoded, jobs)
         if h is not None:
-            kept[SENT] = h if h_on_device else fetch(h)
+            kept[SENT] = h if h_on_device else to_numpy(h)
         if h is None or not h_on_device:
-            update = fetch(update)
+            update = to_numpy(update)
         return losses, update, message
 
     def _make_generators(self, jobs: Jobs) -> list[np.random.Generator]:
@@ -204,8 +204,8 @@ class Compressed(Work):
     def _compress_warm(self, v: Array, jobs: Jobs, kept: WorkerState) -> Message:
         """Return PowerSGD's message of v, and replace the factors in ``kept``."""
         assert isinstance(self.compressor, LayerwisePowerSGD)
-        warm = np.array(fetch(kept[WARM]))
-        message = self.compressor.compress_warm(fetch(v), self._make_generators(jobs), warm)
+        warm = np.array(to_numpy(kept[WARM]))
+        message = self.compressor.compress_warm(to_numpy(v), self._make_generators(jobs), warm)
         kept[WARM] = beside(warm, kept[WARM])
         return message
 

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression import Message
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
-from offbeat.core.tensors import fetch, is_tensor, joined
+from offbeat.core.tensors import concatenate, is_tensor, to_numpy
 from offbeat.workers.schedules import LRSchedule, ScheduledRates
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import guarded
@@ -210,7 +210,7 @@ class ScheduledWork(WorkWrapper):
             for name, rows in kept.items():
                 rows[row] = state[name]
         losses, updates = zip(*results, strict=True)
-        return joined(losses), joined(updates)
+        return concatenate(losses), concatenate(updates)
 
 
 @dataclass(frozen=True)
@@ -241,9 +241,9 @@ class JobExtras:
             yield view
             return
         stored: Array = kept.pop(BUFFERS)
-        rows = fetch(stored)
+        rows = to_numpy(stored)
         if AVERAGE in kept:
-            rows[:, : self.layout.floats] = fetch(kept.pop(AVERAGE))
+            rows[:, : self.layout.floats] = to_numpy(kept.pop(AVERAGE))
         try:
             with use_job_buffers(JobBuffers(rows, worker.copy(), draw.copy())):
                 yield view

@@ -5,7 +5,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Positive
-from offbeat.core.tensors import fetch
+from offbeat.core.tensors import to_numpy
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.contract import WORK, WorkerState
 from offbeat.workers.work.corrected import Corrected
@@ -26,7 +26,7 @@ class ConsensusSteps(Corrected):
 
     def init_state(self, n: int, x: NDArray) -> WorkerState:
         """Return each worker's u + l, which starts at x."""
-        return {"sum": np.tile(fetch(x), (n, 1))}
+        return {"sum": np.tile(to_numpy(x), (n, 1))}
 
     def update(
         self,
@@ -37,8 +37,8 @@ class ConsensusSteps(Corrected):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
-        x = fetch(x)
-        previous_sum = fetch(kept["sum"])
+        x = to_numpy(x)
+        previous_sum = to_numpy(kept["sum"])
         dual = previous_sum - x
         u = task.prox(np.zeros_like(x), x - dual, self.rho, worker)
         total: Array = (u + dual).astype(x.dtype)

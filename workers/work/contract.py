@@ -20,7 +20,7 @@ from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Count, Registry, Spec
 from offbeat.core.renamed_members import Rename, renamed_members
-from offbeat.core.tensors import library
+from offbeat.core.tensors import get_namespace
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.external import ELSEWHERE
 from offbeat.workers.tasks.isolation import is_builtin
@@ -243,9 +243,9 @@ def updated(
     """
     if as_work(work).is_plain_gradient or is_builtin(work):
         return work.update(task, x, worker, draw, steps, kept)
-    x_copy = library(x).asarray(x, copy=True)
+    x_copy = get_namespace(x).asarray(x, copy=True)
     losses, updates = work.update(task, x_copy, worker, draw, steps, kept)
-    return losses, library(updates).asarray(updates, copy=True)
+    return losses, get_namespace(updates).asarray(updates, copy=True)
 
 
 class Gradient(Work):

@@ -15,7 +15,7 @@ from offbeat.algorithms.server.tamuna import owned
 from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline
 from offbeat.core.registry import Count, NonNegative, Positive, Share
-from offbeat.core.tensors import fetch, is_tensor, library
+from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work.contract import WORK, Work, WorkerState
@@ -55,7 +55,7 @@ def walked(
     Returns:
         The mean losses ``[k]`` and the final models ``[k, d]``.
     """
-    y = library(x).asarray(x, copy=True)
+    y = get_namespace(x).asarray(x, copy=True)
     total = np.zeros(len(x))
     for step in range(int(steps.max())):
         check_deadline()
@@ -71,16 +71,16 @@ def slope(task: Task, y: Array, worker: NDArray, draw: NDArray) -> tuple[NDArray
     """Return the losses on the host, and the gradients on the host or device where ``y`` is."""
     if task.apart and not is_tensor(y):
         losses, g = task.gradient(task.load(y), worker, draw)
-        return fetch(losses), fetch(g)
+        return to_numpy(losses), to_numpy(g)
     losses, g = task.gradient(y, worker, draw)
-    return fetch(losses), g
+    return to_numpy(losses), g
 
 
 def per_row(values: NDArray, like: Array) -> Array:
     """Return ``values [k]`` as a column ``[k, 1]`` with the dtype and device of ``like``."""
     column = values.astype(np.float64)[:, None]
     if is_tensor(like):
-        return library(like).asarray(column, dtype=like.dtype, device=like.device)
+        return get_namespace(like).asarray(column, dtype=like.dtype, device=like.device)
     return column.astype(like.dtype)
 
 
@@ -169,7 +169,7 @@ class ScaffoldSteps(Corrected):
             steps,
             lambda y, g, active, step: y - self.lr * (g + correction[active]),
         )
-        lib = library(x)
+        lib = get_namespace(x)
         delta = x - y
         scale = 1 / (self.lr * steps)
         control_change = delta * per_row(scale, x) - kept["common"]
@@ -272,8 +272,8 @@ class TamunaSteps(Corrected):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
-        x = fetch(x)
-        rows = {name: fetch(row) for name, row in kept.items()}
+        x = to_numpy(x)
+        rows = {name: to_numpy(row) for name, row in kept.items()}
         rate = rows["acked"][:, None] * (self.eta / self.lr)
         h = rows["h"] + rate * rows["mask"] * (rows["mean"] - rows["mine"])
         losses, y = walked(

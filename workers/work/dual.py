@@ -13,7 +13,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Positive, Seed
-from offbeat.core.tensors import fetch
+from offbeat.core.tensors import to_numpy
 from offbeat.workers.feedback import Feedback
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import WHOLE, Compressed
@@ -117,10 +117,10 @@ class TwoPoints(Answering):
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
         d = x.shape[1]
-        h: Array = fetch(kept["own"])
+        h: Array = to_numpy(kept["own"])
         losses, g = slope(task, x, worker, draw)
         anchored = slope(task, kept["anchor"], worker, draw)[1]
-        v = np.concatenate([fetch(g) - h, fetch(anchored) - h], axis=1)
+        v = np.concatenate([to_numpy(g) - h, to_numpy(anchored) - h], axis=1)
         message = self.message(v, worker, draw, Blockwise(self.compressor, d))
         decoded = message.dense()
         kept["own"] = h + self.rate(d) * decoded[:, d:]
@@ -166,9 +166,9 @@ class DualSteps(Answering):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
-        x = fetch(x)
-        u = fetch(kept["own"])
-        tau, n = (fetch(kept[name])[:, None].astype(x.dtype) for name in ("tau", "n"))
+        x = to_numpy(x)
+        u = to_numpy(kept["own"])
+        tau, n = (to_numpy(kept[name])[:, None].astype(x.dtype) for name in ("tau", "n"))
         assert self.smooth is not None  # set by for_task
         lr = 1 / ((self.smooth - self.mu) / n + tau)
 
@@ -223,9 +223,9 @@ class Differences(Answering):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
-        x = fetch(x)
-        before = fetch(kept["before"])
-        full = fetch(kept["full"]) > 0
+        x = to_numpy(x)
+        before = to_numpy(kept["before"])
+        full = to_numpy(kept["full"]) > 0
         losses = np.zeros(len(x))
         messages = []
         # Each run is a group of consecutive jobs with the same value of "full".

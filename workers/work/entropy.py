@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Count, NonNegative, Positive, Seed
-from offbeat.core.tensors import library
+from offbeat.core.tensors import get_namespace
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work.contract import WORK, WorkerState
@@ -61,7 +61,7 @@ class EntropySteps(Corrected):
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         """Run the jobs. A walk that the end of its job cuts short still yields a step."""
-        lib = library(x)
+        lib = get_namespace(x)
         centre = lib.asarray(x, copy=True)
         mean = lib.asarray(x, copy=True)
 

@@ -29,7 +29,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Count, NonNegative, Positive
-from offbeat.core.tensors import fetch, is_tensor
+from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.torch.samples import generators
@@ -210,7 +210,7 @@ class TwoPartTask(TorchTask):
                 gradient = self._differentiate(model - lr * ascent, initial, inputs, mu, lam, t)
                 per_job.append(torch.where(in_projection, ascent, gradient))
         gradients = torch.stack(per_job)
-        return gradients if is_tensor(y) else fetch(gradients)
+        return gradients if is_tensor(y) else to_numpy(gradients)
 
     def _differentiate(
         self, y: "Tensor", start: "Tensor", inputs: "Tensor", mu: float, lam: float, t: float

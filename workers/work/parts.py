@@ -6,7 +6,7 @@ from collections.abc import Mapping
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 
 __all__ = ["positions"]
 
@@ -42,7 +42,7 @@ def positions(parts: Mapping[str, slice], wanted: str) -> NDArray[np.intp]:
             modules = {
                 key.rsplit(".", depth)[0] for key in parts for depth in range(key.count(".") + 1)
             }
-            raise ConfigError(f'the model has no part "{name}"{nearest(name, modules)}')
+            raise ConfigError(f'the model has no part "{name}"{suggest_name(name, modules)}')
         for part in found:
             selected[part] = True
     return np.flatnonzero(selected)

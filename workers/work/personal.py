@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Natural, Positive, Seed
-from offbeat.core.tensors import fetch, is_tensor
+from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.workers.tasks import newton
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.torch.scope import SCOPE, EvaluationScope, use_scope
@@ -78,7 +78,7 @@ class Personal(Work):
         """Return the workers' models ``[n, d]``: ``x`` with the personal entries of ``own``."""
         mine = self.mine(task)
         y = np.array(np.broadcast_to(x, own.shape))
-        y[:, mine] = fetch(own)[:, mine]
+        y[:, mine] = to_numpy(own)[:, mine]
         return y
 
     def update(
@@ -93,12 +93,12 @@ class Personal(Work):
         """Run the jobs. The first minibatches of each job are used for the fit."""
         own = kept.pop(OWN)
         indices = self.mine(task)
-        y = self.models(task, fetch(x), own)
+        y = self.models(task, to_numpy(x), own)
         is_gradient = as_work(self.work).is_plain_gradient
         fit_steps = steps - 1 if is_gradient else np.minimum(self.fit, steps - 1)
 
         def take_fit_step(y: Array, g: Array, active: NDArray, step: int) -> Array:
-            y[:, indices] -= self.lr * fetch(g)[:, indices]
+            y[:, indices] -= self.lr * to_numpy(g)[:, indices]
             return y
 
         if self.exact:
@@ -117,7 +117,7 @@ class Personal(Work):
         losses, updates = updated(
             self.work, task, y, worker, draw + fit_steps, steps - fit_steps, kept
         )
-        updates = fetch(updates)
+        updates = to_numpy(updates)
         if not is_gradient:
             y[:, indices] -= updates[:, indices]
         updates[:, indices] = 0
@@ -133,7 +133,7 @@ def best(task: Task, y: NDArray, worker: int, mine: NDArray[np.intp]) -> NDArray
 
     def compute_gradient(w: NDArray) -> NDArray:
         y[mine] = w
-        gradient: NDArray = fetch(task.full(y[None], np.array([worker]))[1])[0, mine]
+        gradient: NDArray = to_numpy(task.full(y[None], np.array([worker]))[1])[0, mine]
         return gradient
 
     def multiply_hessian(w: NDArray, v: NDArray) -> NDArray:
@@ -166,7 +166,7 @@ def evaluated(task: Task, models: NDArray, mine: NDArray[np.intp]) -> dict[str, 
     correct = []
     for worker, x in enumerate(models):
         loss, g = task.full(x[None], np.array([worker]))
-        gradient = fetch(g)[0] / len(models)
+        gradient = to_numpy(g)[0] / len(models)
         personal_square += float(gradient[mine] @ gradient[mine])
         shared += gradient
         losses.append(float(loss[0]))

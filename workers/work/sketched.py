@@ -26,7 +26,7 @@ from offbeat.algorithms.server.ist import KEYS, dealt
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.registry import Count, Positive, Seed, Share
-from offbeat.core.tensors import fetch
+from offbeat.core.tensors import to_numpy
 from offbeat.workers.feedback import Feedback
 from offbeat.workers.layout import find_embeddings, find_tensor_shapes
 from offbeat.workers.tasks.contract import Task
@@ -88,7 +88,7 @@ class Along(Task):
     def gradient(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray]:
         y = np.array([self.y + self.place(z) for z in x])
         losses, g = slope(self.task, y, worker, draw)
-        return losses, np.array([self.take(row) for row in fetch(g)])
+        return losses, np.array([self.take(row) for row in to_numpy(g)])
 
     def evaluate(self, x: NDArray) -> dict[str, float]:
         return self.task.evaluate(self.y + self.place(x))
@@ -155,7 +155,7 @@ class Sketched(Forgetful, ABC):
         """Run the jobs one at a time, since each has its own subspace."""
         losses = np.zeros(len(x))
         messages = []
-        for j, row in enumerate(fetch(x)):
+        for j, row in enumerate(to_numpy(x)):
             job = slice(j, j + 1)
             along, make_message = self.along(task, row, int(worker[j]), int(draw[j]))
             losses[job], u = moved(self.work, along, worker[job], draw[job], steps[job])
@@ -321,7 +321,7 @@ class SubnetworkSteps(Corrected):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
-        x = fetch(x)
+        x = to_numpy(x)
         d = task.dim
         inner = self.inner
         losses = np.zeros(len(x))
@@ -363,12 +363,12 @@ class PathSteps(Forgetful):
     ) -> tuple[NDArray, NDArray, Message]:
         whole_task: Any = task
         path_task = whole_task.task if task.paths else task
-        losses, updates = self.work.update(path_task, fetch(x), worker, draw, steps, {})
+        losses, updates = self.work.update(path_task, to_numpy(x), worker, draw, steps, {})
         whole = [[slice(0, task.dim)]] * task.workers
         job_paths = [(task.paths or whole)[path] for path in worker.tolist()]
-        rows = zip(job_paths, fetch(updates)[:, None], strict=True)
+        rows = zip(job_paths, to_numpy(updates)[:, None], strict=True)
         message = Stack([Runs(task.dim, modules, Dense(update)) for modules, update in rows])
-        return fetch(losses), message.dense(), message
+        return to_numpy(losses), message.dense(), message
 
 
 @WORK.register("path-steps")

@@ -9,7 +9,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Count, Natural, NonNegative, Positive
-from offbeat.core.tensors import fetch, is_tensor, library, load
+from offbeat.core.tensors import get_namespace, is_tensor, to_device, to_numpy
 from offbeat.workers.schedules import ScheduledRates
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
@@ -122,13 +122,13 @@ class LocalSteps(Work):
             return results[0][inverse], results[1][inverse]
         if task.apart and not is_tensor(x):
             losses, updates = self.update(task, task.load(x), worker, draw, steps, kept)
-            return losses, fetch(updates)
+            return losses, to_numpy(updates)
         state: dict[str, Array] = self._blank(len(x), x[0]) if self.fresh else kept
-        y = library(x).asarray(x, copy=True)
+        y = get_namespace(x).asarray(x, copy=True)
         host_moments = []  # moved to the device for this job, and copied back afterwards
         if is_tensor(x):
             host_moments = [name for name in self.inner.moments if not is_tensor(state[name])]
-            state = state | {name: load(state[name], y.device) for name in host_moments}
+            state = state | {name: to_device(state[name], y.device) for name in host_moments}
         step_losses: list[Array] = []  # read only at the end, to avoid waiting for a GPU
         active = len(x)
         counts = steps.tolist()
@@ -143,18 +143,18 @@ class LocalSteps(Work):
             rows = {name: row[:active] for name, row in state.items()}
             self._step(task, y[:active], g, rates, rows)
         for name in host_moments:
-            kept[name][:] = fetch(state[name])
+            kept[name][:] = to_numpy(state[name])
         total = np.zeros(len(x))
         for losses in step_losses:
             total[: len(losses)] += losses.tolist()
-        return total / steps, library(y).subtract(x, y, out=y)
+        return total / steps, get_namespace(y).subtract(x, y, out=y)
 
     def _step(
         self, task: Task, y: NDArray, g: NDArray, rates: list[float], state: WorkerState
     ) -> None:
         """Clip the gradients ``g [k, d]``, and take one optimiser step of the models ``y``."""
         if self.clip is not None:
-            lib = library(g)
+            lib = get_namespace(g)
             lengths = lib.sqrt(lib.linalg.vecdot(g, g))  # vecdot is independent of the batch size
             if is_tensor(g):  # a branch on the norms would wait for the device
                 g *= (self.clip / lengths).clip(max=1)[:, None]

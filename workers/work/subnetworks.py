@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.neurons import Axis, HiddenLayer, NeuronLayout
 from offbeat.core.registry import Count, Positive
-from offbeat.core.tensors import fetch
+from offbeat.core.tensors import to_numpy
 from offbeat.workers.layout import find_module, find_tensor_shapes, is_network, unwrap_task
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.mlp import MLP
@@ -79,7 +79,7 @@ class NeuronSteps(SubnetworkSteps):
     ) -> tuple[NDArray, NDArray]:
         if self.neuron_layout is None:
             return super().update(task, x, worker, draw, steps, kept)
-        x = fetch(x)
+        x = to_numpy(x)
         losses = np.zeros(len(x))
         updates = np.zeros_like(x)
         for j, row in enumerate(x):

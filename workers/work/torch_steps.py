@@ -17,7 +17,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline, get_deadline_s
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_memory
-from offbeat.core.tensors import fetch, is_tensor
+from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.workers.schedules import LRSchedule
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import Guarded
@@ -259,15 +259,15 @@ class TorchSteps(LocalSteps):
             for name, row in ((TENSORS, result.tensors), (SCALARS, result.scalars)):
                 if name in kept:
                     rows: Array = kept[name]
-                    rows[job] = torch.as_tensor(row) if is_tensor(rows) else fetch(row)
+                    rows[job] = torch.as_tensor(row) if is_tensor(rows) else to_numpy(row)
             if buffers[job] is not None:
                 buffers[job][:] = result.buffers
-        losses = fetch(torch.stack([result.loss for result in results]))
+        losses = to_numpy(torch.stack([result.loss for result in results]))
         updates = start - torch.stack([result.parameters for result in results])
         if task.worker_weights is not None:
             losses = losses * task.worker_weights[worker]
             updates *= updates.new_tensor(task.worker_weights[worker])[:, None]
-        return losses, updates if is_tensor(x) else fetch(updates)
+        return losses, updates if is_tensor(x) else to_numpy(updates)
 
     def _map_serially(
         self, compute: Callable[[TorchModel, Seeded, int], JobResult], items: range
@@ -294,7 +294,7 @@ class TorchSteps(LocalSteps):
                 self._optimizers[model] = self._build(model)
             optimizer = self._optimizers[model]
             tensors = torch.asarray(state.get(TENSORS, ()), device=model.device, copy=True)
-            views = layout.load(optimizer, parameters, tensors, fetch(state.get(SCALARS, EMPTY)))
+            views = layout.load(optimizer, parameters, tensors, to_numpy(state.get(SCALARS, EMPTY)))
         losses = []
         for step, draw in enumerate(draws):
             check_deadline(deadline_s)

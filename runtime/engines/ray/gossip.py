@@ -14,7 +14,7 @@ from threadpoolctl import threadpool_limits
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.model_state import Arrays
-from offbeat.core.tensors import keep_freed
+from offbeat.core.tensors import retain_freed_memory
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.ray.loops import ActorLoops, adopt_initial_model, finish_loops
@@ -56,7 +56,7 @@ class GossipActor:
     def __init__(
         self, experiment: "Experiment", nodes: Sequence[int], device: str, **options: Any
     ) -> None:
-        keep_freed()
+        retain_freed_memory()
         threadpool_limits(1)  # there may be more actors than cores
         if "torch" in sys.modules:
             sys.modules["torch"].set_num_threads(1)

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from offbeat.core import shapes
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.model_state import decode_metadata
-from offbeat.core.tensors import finite
+from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.flat import FlatParameters, adopt_loop_model
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import Runner
@@ -110,7 +110,7 @@ class LoopRunner(Runner):
         if isinstance(outcome, Exception):
             raise outcome
         assert not isinstance(outcome.payload, bytes)
-        if not (finite(outcome.payload) and math.isfinite(outcome.loss or 0.0)):
+        if not (is_finite(outcome.payload) and math.isfinite(outcome.loss or 0.0)):
             outcome.loss = np.nan
             outcome.buffers = None
         return outcome
@@ -128,7 +128,7 @@ class ModelProbe(ActorSource):
 
     def attach(self, flat: FlatParameters) -> ActorSource:
         """Record the model and abort the loop."""
-        self.seen = shapes.write(flat.shapes), flat.values(), flat.encode_constants()
+        self.seen = shapes.encode_shapes(flat.shapes), flat.values(), flat.encode_constants()
         raise ModelRead
 
 
@@ -196,7 +196,7 @@ def adopt_initial_model(
         ) from None
     except ray.exceptions.RayError as error:
         raise ComputeError(f"own-loop: the loop's process died: {last_line(error)}") from None
-    layout = shapes.read(text)
+    layout = shapes.decode_shapes(text)
     loop_model = LoopModel(folder)
     adopt_loop_model(experiment, layout, x, decode_metadata(constants).digests)
     loop_model.start(layout, constants)

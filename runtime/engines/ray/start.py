@@ -19,11 +19,11 @@ from typing import IO, Any
 
 import psutil
 
-from offbeat.core.errors import RUN, ComputeError, ConfigError
+from offbeat.core.errors import USER_MODULE_PREFIX, ComputeError, ConfigError
 from offbeat.core.install import describe_install_command
 from offbeat.core.user_pickle import dump_with_folders, has_helper_modules
 from offbeat.runtime.engines.ray.loopback import loopback_only
-from offbeat.runtime.run.loop import uninterrupted
+from offbeat.runtime.run.loop import defer_interrupts
 from offbeat.workers.tasks.isolation import is_builtin
 
 MIN_VERSION = 2, 40
@@ -56,7 +56,7 @@ def load() -> ModuleType:
         oldest = ".".join(map(str, MIN_VERSION))
         raise ConfigError(f'engine = "ray" needs Ray {oldest} or newer, not {version}')
     for name, module in [*sys.modules.items()]:
-        if name.startswith(RUN):  # a user's file, which actors cannot import
+        if name.startswith(USER_MODULE_PREFIX):  # a user's file, which actors cannot import
             ray.cloudpickle.register_pickle_by_value(module)
     return ray
 
@@ -166,7 +166,7 @@ def _start_local(ray: ModuleType, tries: int = 2) -> Session:
     confinement = ExitStack()
 
     def stop() -> None:
-        with uninterrupted():
+        with defer_interrupts():
             ray.shutdown()
             confinement.close()
             shutil.rmtree(folder, ignore_errors=True)

@@ -246,7 +246,7 @@ class ZmqGossip(GossipBackend):
                     raise ComputeError(f"{slot.name} reports more than {MAX_REPORT_BYTES} bytes")
                 if piece.last and slot.asked is not None:
                     slot.asked = None
-                    fields = trees.load(None, trees.loads(bytes(slot.data)))
+                    fields = trees.load_state(None, trees.deserialize_tree(bytes(slot.data)))
                     yield from self._on_report(process, slot, fields)
 
     def _on_report(self, process: int, slot: PeerSlot, fields: dict[str, Any]) -> Iterator[Event]:

@@ -11,7 +11,7 @@ import tomli_w
 from pydantic import AfterValidator, Field
 
 from offbeat.core.deprecation import old_names
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.registry import settings
 from offbeat.core.toml_files import load_toml
 from offbeat.runtime.engines.zmq.protocol.wire import MAX_STREAMS
@@ -205,7 +205,9 @@ class Hosts(NamedTuple):
         for node in nodes:
             if node.name == wanted:
                 return node
-        raise ConfigError(f'no node is called "{wanted}"{nearest(wanted, [n.name for n in nodes])}')
+        raise ConfigError(
+            f'no node is called "{wanted}"{suggest_name(wanted, [n.name for n in nodes])}'
+        )
 
     def toml(self) -> str:
         """Return the text of an equivalent host file."""
@@ -263,7 +265,7 @@ KEYS = ("server", "through", *COMMON, "hosts")
 
 def from_table(table: Mapping[str, Any]) -> Hosts:
     """Return the machines in a parsed host file, or raise a ConfigError that lists all mistakes."""
-    mistakes = [f'unknown key "{key}"{nearest(key, KEYS)}' for key in table if key not in KEYS]
+    mistakes = [f'unknown key "{key}"{suggest_name(key, KEYS)}' for key in table if key not in KEYS]
     tables = table.get("hosts")
     if not isinstance(tables, list) or not tables or not all(isinstance(t, dict) for t in tables):
         example = 'name = "a", address = "10.0.0.1"'
@@ -283,7 +285,7 @@ def from_table(table: Mapping[str, Any]) -> Hosts:
     if "server" in table and server is None and not mistakes:
         names = [host.name for host in hosts]
         mistakes.append(
-            f'server: no host is called "{table["server"]}"{nearest(str(table["server"]), names)}'
+            f'server: no host is called "{table["server"]}"{suggest_name(str(table["server"]), names)}'
         )
     through = ""
     if "through" in table:

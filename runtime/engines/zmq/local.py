@@ -46,13 +46,13 @@ def _fork(run: Callable[[str], object], name: str) -> int:
         os.close(0)
         if os.getppid() != parent:
             os._exit(1)
-        logs.identify(node=name)
+        logs.set_log_identity(node=name)
         run(name)
         code = 0
     except OffbeatError as error:
         code = error.exit_code
-        if logs.in_json():
-            logs.tell("failed", str(error), logging.ERROR, exit_code=code)
+        if logs.wants_json_logs():
+            logs.log_event("failed", str(error), logging.ERROR, exit_code=code)
         else:
             print(f"offbeat: {name}: {error}", file=sys.stderr, flush=True)
     except KeyboardInterrupt:
@@ -91,8 +91,8 @@ def main() -> None:
     objects = sys.stdin.buffer.read(length)  # unpickled after the fork, which CUDA requires
     for name in filter(None, modules.split(",")):
         __import__(name)
-    if logs.in_json():
-        logs.as_json()
+    if logs.wants_json_logs():
+        logs.enable_json_logs()
     else:
         logging.basicConfig(level="WARNING", format="%(message)s")
     prepare: Callable[..., tuple[list[str], Callable[[str], object]]]

@@ -40,7 +40,7 @@ def workers_need_objects(experiment: "Experiment") -> bool:
     if has_python_objects(experiment, WORKER_PARTS):
         return True
     table = experiment.table()
-    named = files.named({name: table[name] for name in WORKER_PARTS if name in table})
+    named = files.find_file_options({name: table[name] for name in WORKER_PARTS if name in table})
     return any(reads.files is files.imported for reads in named.values())
 
 

@@ -31,7 +31,7 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from offbeat.core.errors import ComputeError, ConfigError, PeerError, Refused, StorageError
-from offbeat.core.logs import Reminder, identify, tell
+from offbeat.core.logs import Reminder, log_event, set_log_identity
 from offbeat.runtime.engines.zmq.peer_config import PeerAddress, describe_settings
 from offbeat.runtime.engines.zmq.peer_sockets import PeerSockets
 from offbeat.runtime.engines.zmq.policies import FAREWELL_S, LEAVE_S, DrivenPolicy, StandalonePolicy
@@ -54,7 +54,7 @@ from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.node import GossipNode
 from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.run import checkpoint, folders
-from offbeat.runtime.run.lock import Claim
+from offbeat.runtime.run.lock import RunLock
 from offbeat.workers.tasks.external import ELSEWHERE
 from offbeat.workers.tasks.torch import device as devices
 
@@ -135,7 +135,7 @@ class PeerProcess:
             folder.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
-        self._claim = Claim(folder, "peer")
+        self._claim = RunLock(folder, "peer")
         node = make_node(experiment, me)
         x = experiment.task.initial(experiment.seed)
         # An item of a message is a vector like the model, or the sender's buffers.
@@ -148,7 +148,7 @@ class PeerProcess:
             self._state, self._notes = self._load_checkpoint()
             self.policy = policy(self)  # opens the records, after old ones were set aside
             self.protocol = self._make_protocol(node, kinds)
-            identify(
+            set_log_identity(
                 run=self.protocol.run, node=self.seat.name, incarnation=self.protocol.incarnation
             )
             self.sockets.open(self.protocol, self._route.endpoint, policy.linger_ms)
@@ -183,11 +183,11 @@ class PeerProcess:
         )
 
     def _load_checkpoint(self) -> tuple[dict[str, Any] | None, list[str]]:
-        if not checkpoint.exist(self.folder / "checkpoint"):
-            folders.set_aside(self.folder)
+        if not checkpoint.has_checkpoint(self.folder / "checkpoint"):
+            folders.rename_old_records(self.folder)
             return None, []
         state, notes = checkpoint.read(self.folder / "checkpoint")
-        folders.check_same(self.folder, state, self.experiment, apart="evaluate.")
+        folders.check_matches_checkpoint(self.folder, state, self.experiment, apart="evaluate.")
         folders.keep_old_files(self.folder)
         upgrade_checkpoint(self.folder, state, self.experiment)
         notes += describe_resume(find_corrections(self.experiment.table(), state["revision"]))
@@ -229,12 +229,12 @@ class PeerProcess:
     def serve(self) -> str:
         """Like ``run``, but on any thread and without signals. The caller must ``close``."""
         name = self.seat.name
-        tell("listens", f"{name} listens at {self.endpoint}", endpoint=self.endpoint)
+        log_event("listens", f"{name} listens at {self.endpoint}", endpoint=self.endpoint)
         if self._state is not None:
             step = self._state["step"]
             skipped = self._notes
             text = "; ".join([f"{name} has a checkpoint of round {step}", *skipped])
-            tell("resumed", text, WARNING if skipped else INFO, step=step, skipped=skipped)
+            log_event("resumed", text, WARNING if skipped else INFO, step=step, skipped=skipped)
         tick_s = 0.0
         while True:
             now_s = time.monotonic()
@@ -268,7 +268,7 @@ class PeerProcess:
         """Send the protocol's outgoing messages."""
         if self.protocol.incarnation != self._claim.incarnation:
             self._claim.take(self.protocol.incarnation)  # persist it before anybody learns of it
-            identify(incarnation=self.protocol.incarnation)
+            set_log_identity(incarnation=self.protocol.incarnation)
         while self.protocol.outbox or (self.protocol.held and self.protocol.feed(time.monotonic())):
             posts = self.protocol.outbox
             self.protocol.outbox = []
@@ -294,7 +294,7 @@ class PeerProcess:
                 text = f"{self.seat.name} waits for its neighbours; connected: {names or 'none'}"
                 if self._state is None:
                     text += ". Without a checkpoint, it needs at least half of them to start."
-                tell("waiting", text, WARNING, here=names)
+                log_event("waiting", text, WARNING, here=names)
             return
         if how == OVER:
             self._joined_too_late = True
@@ -334,7 +334,7 @@ class PeerProcess:
         self.began_s = now_s
         self._reminder = Reminder()
         text = f"{self.seat.name} begins ({how}) with {len(up)} of its neighbours"
-        tell("begins", text, how=how, neighbours=[self._peers[j].name for j in up])
+        log_event("begins", text, how=how, neighbours=[self._peers[j].name for j in up])
 
     def _queue_outgoing(self, envelopes: list[Envelope]) -> None:
         """Called on the node's thread with messages to send."""
@@ -364,7 +364,7 @@ class PeerProcess:
         self.protocol.events = []
         for event, j in events:
             name = self._peers[j].name
-            tell(event, f"{self.seat.name}: {name} is {event}", neighbour=name)
+            log_event(event, f"{self.seat.name}: {name} is {event}", neighbour=name)
             if event == "down":  # queued messages are useless now, and TCP may retry for long
                 self.sockets.reconnect(j, False)
             self.node_loop.notify(event, j)
@@ -389,7 +389,7 @@ class PeerProcess:
             if self.sockets.authenticator is not None:
                 for name in self.sockets.authenticator.revoked():
                     text = f"the key of {name} is no longer authorised"
-                    tell("key_revoked", text, WARNING, member=name)
+                    log_event("key_revoked", text, WARNING, member=name)
         if self.node_loop is not None:
             self.policy.poll(self.node_loop, now_s)
             self.protocol.blank = is_joining = self.node_loop.nodes[self.me].joining
@@ -401,7 +401,7 @@ class PeerProcess:
                         f"{self.seat.name} waits for the run's model, which no neighbour has sent "
                         "yet. If none is running, start one that has a checkpoint."
                     )
-                tell("waiting", text, WARNING, here=[])
+                log_event("waiting", text, WARNING, here=[])
 
     def _check_connections(self, now_s: float) -> None:
         """Handle new connections and refused handshakes."""
@@ -423,7 +423,7 @@ class PeerProcess:
                 else:
                     hint = "does it run with keys? This peer has none"
                 text = f"{self.seat.name}: the handshake with {name} fails; {hint}"
-                tell("key_refused", text, WARNING, count=1, neighbour=name)
+                log_event("key_refused", text, WARNING, count=1, neighbour=name)
 
     # -- Requests from non-peers -----------------------------------------------------------------
 
@@ -493,7 +493,7 @@ class PeerProcess:
         now_s = time.monotonic()
         if self.node_loop is not None:
             self.policy.end(self.node_loop, reason)
-        tell("ended", f"{self.seat.name} is done ({reason})", reason=reason)
+        log_event("ended", f"{self.seat.name} is done ({reason})", reason=reason)
         self.protocol.leave(messages.DONE if reason == "steps" else messages.LEFT, now_s)
         end_s = now_s + FAREWELL_S
         while time.monotonic() < end_s and (self.protocol.outbox or self.parts):
@@ -504,7 +504,7 @@ class PeerProcess:
     def write_text(self, name: str, text: str) -> None:
         """Write a file in the peer's folder atomically."""
         try:
-            checkpoint.write_whole(self.folder / name, text.encode())
+            checkpoint.write_atomically(self.folder / name, text.encode())
         except OSError as error:
             path = self.folder / name
             raise StorageError(f"{path}: cannot be written ({error.strerror})") from None

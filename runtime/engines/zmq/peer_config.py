@@ -7,7 +7,7 @@ from importlib.metadata import version
 from typing import NamedTuple
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import MADE_BY_HAND
+from offbeat.core.registry import PYTHON_OBJECT_PREFIX
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.tasks.external import External
@@ -48,7 +48,7 @@ def check_portable(experiment: Experiment, others: str) -> None:
         spec = getattr(experiment, key).spec
         if spec is None or not spec.portable():
             raise ConfigError(
-                f'engine = "zmq": the {key} is a Python object ({MADE_BY_HAND}...), which remote '
+                f'engine = "zmq": the {key} is a Python object ({PYTHON_OBJECT_PREFIX}...), which remote '
                 f"{others} cannot rebuild. Register it and pass its name, or let the run start all "
                 f"{others} on this machine."
             )
@@ -57,10 +57,10 @@ def check_portable(experiment: Experiment, others: str) -> None:
 def describe_settings(experiment: Experiment, peers: Sequence[PeerAddress]) -> str:
     """Return the settings that all peers must share, one per line."""
     # Files are compared by content, since their paths may differ between machines.
-    table = files.rewritten(experiment.table(), files.content)
+    table = files.rewrite_paths(experiment.table(), files.hash_option)
     settings = [f"offbeat {version('offbeat')}"]
     for key in COMMON:
-        values = files.flat(table.get(key), key)
+        values = files.flatten(table.get(key), key)
         settings += [f"{path} = {value}" for path, value in values if value is not None]
     task = experiment.task
     x = task.initial(experiment.seed)

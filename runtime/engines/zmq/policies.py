@@ -13,11 +13,11 @@ from numpy.typing import NDArray
 
 from offbeat.core import state as trees
 from offbeat.core.errors import StorageError
-from offbeat.core.logs import Note, tell
+from offbeat.core.logs import LogEvent, log_event
 from offbeat.runtime.engines.zmq.peer_config import check_portable
 from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
-from offbeat.runtime.experiment.checks import of_peers, refuse
+from offbeat.runtime.experiment.checks import find_peer_errors, raise_first
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.formats.settings import stamp_settings
@@ -101,7 +101,10 @@ class DrivenPolicy:
             self._execute(*json.loads(body.commands))
             if len(self._replies) >= MAX_DRIVERS:
                 self._replies.clear()
-            last = self._replies[address] = body.question, trees.dumps(trees.dump(self._report()))
+            last = self._replies[address] = (
+                body.question,
+                trees.serialize_tree(trees.dump_state(self._report())),
+            )
         data = np.frombuffer(last[1], np.uint8)
         for offset in range(0, len(data), PIECE_BYTES):
             part = data[offset : offset + PIECE_BYTES]
@@ -149,7 +152,7 @@ class StandalonePolicy(DrivenPolicy):
         self._spent_s = 0.0
         self._jobs_done = 0
         record = self.experiment.record
-        self._saves = checkpoint.Attempts(record.max_failed_saves, record.save_every_s)
+        self._saves = checkpoint.SaveSchedule(record.max_failed_saves, record.save_every_s)
         self._saving: Future[None] | None = None
         self._save_s = time.monotonic()
         self._evaluating: Future[dict[str, Any]] | None = None
@@ -158,7 +161,7 @@ class StandalonePolicy(DrivenPolicy):
 
     @staticmethod
     def check(experiment: Experiment) -> None:
-        refuse(of_peers(experiment))
+        raise_first(find_peer_errors(experiment))
         check_portable(experiment, "peers")
 
     def now_s(self, state: dict[str, Any] | None) -> float | None:
@@ -182,7 +185,7 @@ class StandalonePolicy(DrivenPolicy):
     def on_driver_request(self, address: bytes, node: str, body: messages.ReportRequest) -> None:
         why = f"{node} tried to drive this peer, which runs standalone"
         fields = {"member": node, "reason": "unknown_kind", "why": why}
-        self.peer.protocol.notes.append(Note("rejected", why, fields))
+        self.peer.protocol.notes.append(LogEvent("rejected", why, fields))
 
     def poll(self, node_loop: NodeLoop, now_s: float) -> None:
         self._record(node_loop.report(0.0))
@@ -205,7 +208,7 @@ class StandalonePolicy(DrivenPolicy):
         if self._saving is not None and self._saving.done():
             saved = self._saving
             self._saving = None
-            with self._saves.bear():
+            with self._saves.attempt():
                 saved.result()
         if PERIODIC_SAVE in report.answers:
             try:
@@ -264,7 +267,9 @@ class StandalonePolicy(DrivenPolicy):
         try:
             checkpoint.write(self.peer.folder / "checkpoint", state["records"]["flushed"], state)
             step = state["step"]
-            tell("saved", f"{self.peer.seat.name} saved a checkpoint of round {step}", step=step)
+            log_event(
+                "saved", f"{self.peer.seat.name} saved a checkpoint of round {step}", step=step
+            )
         except OSError as error:
             raise StorageError(
                 f"{self.peer.folder / 'checkpoint'}: cannot be written ({error.strerror}); the "
@@ -311,7 +316,7 @@ class StandalonePolicy(DrivenPolicy):
             self.peer.send()
         why = "its job takes too long, so the checkpoint is an older one"
         text = f"{self.peer.seat.name}: {why}"
-        tell("save_failed", text, WARNING, failed=1, most=1, why=why)
+        log_event("save_failed", text, WARNING, failed=1, most=1, why=why)
 
     def _counts(self) -> dict[str, int]:
         return self._last_report.counts.get(self.peer.me, {})

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 
 from offbeat.core import shapes
 from offbeat.core.errors import ComputeError, ConfigError
-from offbeat.core.logs import REMIND_S, Reminder, identify, tell
-from offbeat.core.tensors import finite
+from offbeat.core.logs import REMINDER_INTERVAL_S, Reminder, log_event, set_log_identity
+from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.backend import ComputeBackend, ComputeEvent, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.local_objects import dump_objects, workers_need_objects
@@ -33,7 +33,7 @@ from offbeat.runtime.engines.zmq.transport.limiter import count_inflight_bytes
 from offbeat.runtime.engines.zmq.transport.listener import Listener
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.run import model_files
-from offbeat.runtime.run.lock import Claim
+from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.workers.tasks.external import ELSEWHERE, External
 
@@ -78,8 +78,8 @@ class ZmqBackend(ComputeBackend):
         self._launcher: ProcessLauncher | None = None
         self._done = False
         self._stop_reason = "the server is stopping"
-        self._claim = Claim(folder)
-        identify(run=self._claim.run, node=SERVER, incarnation=self._claim.incarnation)
+        self._claim = RunLock(folder)
+        set_log_identity(run=self._claim.run, node=SERVER, incarnation=self._claim.incarnation)
         self._listener = Listener(
             liveness, count_inflight_bytes(kinds), experiment.fleet.workers, key_folder, keys.SERVER
         )
@@ -109,7 +109,7 @@ class ZmqBackend(ComputeBackend):
             self._reminder = Reminder()
             self._max_idle_s = options.most_idle_s
             text = f"server {self._claim.incarnation} listens at {self.endpoint}"
-            tell("listens", text, endpoint=self.endpoint)
+            log_event("listens", text, endpoint=self.endpoint)
             self._start_workers(experiment, options, folder)
         except BaseException:
             self.close()
@@ -161,14 +161,14 @@ class ZmqBackend(ComputeBackend):
         self.loop_model = LoopModel(folder)
         protocol.dim = len(task.initial(experiment.seed))
         if isinstance(task, External) and task.shapes:
-            protocol.shapes = shapes.write(task.shapes)
+            protocol.shapes = shapes.encode_shapes(task.shapes)
         constants = None
         if folder is not None and model_files.can_resume(folder):
-            protocol.shapes = shapes.write(model_files.read_layout(folder))
+            protocol.shapes = shapes.encode_shapes(model_files.read_layout(folder))
             protocol.frozen, protocol.changing = model_files.read_frozen(folder)
         else:
             constants = self._ask_for_model(experiment)
-        layout = shapes.read(protocol.shapes)
+        layout = shapes.decode_shapes(protocol.shapes)
         if isinstance(task, External):
             task.arrange(layout)
         self.loop_model.start(layout, constants)
@@ -195,7 +195,7 @@ class ZmqBackend(ComputeBackend):
                     elif isinstance(event, Job) and result is None:
                         if not isinstance(task, External) or task.start is not None:
                             result = event
-                        elif finite(event.payload):
+                        elif is_finite(event.payload):
                             task.begin(x - event.payload)
                             result = event
                         else:
@@ -330,7 +330,7 @@ class ZmqBackend(ComputeBackend):
         self._route.check()
         if self._listener.authenticator is not None:
             for node in self._listener.authenticator.revoked():
-                tell("key_revoked", f"the key of {node} is no longer authorised", member=node)
+                log_event("key_revoked", f"the key of {node} is no longer authorised", member=node)
                 protocol.revoke(node)
         if self._launcher is not None:
             self._launcher.check()
@@ -358,7 +358,7 @@ class ZmqBackend(ComputeBackend):
                 f"no worker has been connected for {self._max_idle_s:.0f} s. Start some with "
                 f"offbeat join {quote(self.endpoint)}, and resume the run."
             )
-        are_starting = self._launcher is not None and now_s - self._alone_s < REMIND_S
+        are_starting = self._launcher is not None and now_s - self._alone_s < REMINDER_INTERVAL_S
         if not are_starting and self._reminder.due(now_s):
             text = f"waiting for workers; start some with: offbeat join {quote(self.endpoint)}"
-            tell("waiting", text, WARNING, here=[])
+            log_event("waiting", text, WARNING, here=[])

@@ -25,7 +25,7 @@ from typing import Any
 import zmq
 
 from offbeat.core.errors import ComputeError, ConfigError, OffbeatError, Refused
-from offbeat.core.logs import FIRST_S, REMIND_S, identify, tell
+from offbeat.core.logs import FIRST_REMINDER_S, REMINDER_INTERVAL_S, log_event, set_log_identity
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
@@ -89,7 +89,7 @@ class Worker:
         where = f"{platform.node()[:32] or 'host'}:{os.getpid()}"
         nonce = random.SystemRandom().randrange(1, 2**52)
         self.name = self.own.name if self.own else name or f"{where}:{nonce % 16**4:04x}"
-        identify(node=self.name)
+        set_log_identity(node=self.name)
         self._route = make_outgoing_route(endpoint, folder, name)
         self.protocol = WorkerProtocol(
             node=self.name,
@@ -199,10 +199,10 @@ class Worker:
             if protocol.error is not None:
                 raise protocol.error
             if protocol.state == "over":
-                tell("ended", protocol.why, reason=protocol.why)
+                log_event("ended", protocol.why, reason=protocol.why)
                 return
             if self._leaving:
-                tell("ended", "it was asked to leave", reason="interrupted")
+                log_event("ended", "it was asked to leave", reason="interrupted")
                 self._leave("it was asked to leave")
                 return
             if protocol.welcome is not None:
@@ -239,7 +239,7 @@ class Worker:
         """While there is no server, log reminders and enforce the time limit."""
         if self._waiting_since_s is None:
             self._waiting_since_s = now_s
-            self._remind_s = now_s + FIRST_S
+            self._remind_s = now_s + FIRST_REMINDER_S
             self._logged_reason = ""
         if self._max_wait_s is not None and now_s - self._waiting_since_s > self._max_wait_s:
             raise ComputeError(
@@ -247,10 +247,13 @@ class Worker:
                 f"s{self._explain_absence()}. Is it running?"
             )
         if now_s >= self._remind_s or self.protocol.last_said != self._logged_reason:
-            self._remind_s, self._logged_reason = now_s + REMIND_S, self.protocol.last_said
+            self._remind_s, self._logged_reason = (
+                now_s + REMINDER_INTERVAL_S,
+                self.protocol.last_said,
+            )
             reason = self._explain_absence() or ": no response"
             text = f"waiting for the server at {self.endpoint}{reason}"
-            tell("waiting", text, WARNING, here=[])
+            log_event("waiting", text, WARNING, here=[])
 
     def _explain_absence(self) -> str:
         """Return ": reason" for not reaching the server, or "" if none is known."""
@@ -311,9 +314,9 @@ class Worker:
         self._forgotten = False
         if self.protocol.welcome is welcome:
             self.protocol.ready(self._kinds, now_s)
-            identify(run=self.protocol.run, incarnation=self.protocol.incarnation)
+            set_log_identity(run=self.protocol.run, incarnation=self.protocol.incarnation)
             text = f"{self.name} is worker {welcome.slot} of {self.endpoint}"
-            tell("joined", text, server=self.endpoint, worker=welcome.slot)
+            log_event("joined", text, server=self.endpoint, worker=welcome.slot)
 
     def _compute(self, job: Job) -> None:
         assert self._runner is not None
@@ -426,7 +429,7 @@ class Worker:
 
 def build_from_welcome(text: str, device: str) -> tuple[Runner, dict[str, Kind]]:
     """Return the runner and the message kinds for the experiment in the TOML ``text``."""
-    from offbeat.runtime.experiment.loading import for_worker
+    from offbeat.runtime.experiment.loading import build_for_worker
 
     table = tomllib.loads(text)
     if table["work"]["name"] == "own-loop":
@@ -434,7 +437,7 @@ def build_from_welcome(text: str, device: str) -> tuple[Runner, dict[str, Kind]]
             "the workers of this run are training loops. Join it from one, with offbeat.join."
         )
     try:
-        task, work = for_worker(table)
+        task, work = build_for_worker(table)
     except OffbeatError as error:
         raise ConfigError(f"the server's experiment cannot be built here: {error}") from None
     return _make_runner(table, devices.placed(task, device), work)

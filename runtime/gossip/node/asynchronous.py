@@ -198,13 +198,13 @@ class PairChannels(MethodNode):
         held = {name: getattr(self, name) for name in self._HELD}
         frames = {name: coded and coded.frame for name, coded in self._coded.items()}
         parts = {"fields": self.fields(), "held": held, "frames": frames}
-        return {name: trees.dump(part) for name, part in parts.items()}
+        return {name: trees.dump_state(part) for name, part in parts.items()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        held = trees.load(None, state["held"])
+        held = trees.load_state(None, state["held"])
         trees.check_keys(type(self).__name__, held, self._HELD)
-        vars(self).update(trees.load(None, state["fields"]) | held)
-        for name, frame in trees.load(None, state["frames"]).items():
+        vars(self).update(trees.load_state(None, state["fields"]) | held)
+        for name, frame in trees.load_state(None, state["frames"]).items():
             self._coded[name] = frame and CodedVector(self._values[name], frame=frame)
 
 
@@ -581,21 +581,21 @@ class AsynchronousNode(GossipNode):
                 exchange.number,
                 exchange.phase.value,
                 exchange.weight,
-                trees.dump(both),
-                trees.dump(sent),
+                trees.dump_state(both),
+                trees.dump_state(sent),
             ]
             exchanges.append([j, tree])
-        unmixed = {"unmixed": trees.dump(self.unmixed)} if self.unmixed else {}
+        unmixed = {"unmixed": trees.dump_state(self.unmixed)} if self.unmixed else {}
         return {"pair": self.node.state(), "exchanges": exchanges, **unmixed}
 
     def _restore_node(self, state: Mapping[str, Any]) -> None:
         self.node.restore(state["pair"])
-        self.unmixed = trees.load(None, state["unmixed"]) if "unmixed" in state else {}
+        self.unmixed = trees.load_state(None, state["unmixed"]) if "unmixed" in state else {}
         for j, (number, phase, weight, both, sent) in state["exchanges"]:
             exchange = self.exchanges[j] = Exchange(number)
             exchange.phase = Phase(phase)
             exchange.weight = weight
-            exchange.mine, exchange.theirs = trees.load(None, both).values()
-            if (message := trees.load(None, sent)) is not None:
+            exchange.mine, exchange.theirs = trees.load_state(None, both).values()
+            if (message := trees.load_state(None, sent)) is not None:
                 kind, items = message
                 exchange.sent = Send(j, kind, number, list(items), exchange.mine)

@@ -25,7 +25,7 @@ from offbeat.algorithms.gossip import Channel
 from offbeat.core.errors import PeerError
 from offbeat.core.randomness import rng
 from offbeat.core.state import Stateful, check_keys
-from offbeat.core.tensors import finite, in_pieces
+from offbeat.core.tensors import apply_in_pieces, is_finite
 from offbeat.runtime.gossip.node.network import NOTHING, LocalView, Network
 
 Item = bytes | NDArray | None
@@ -247,7 +247,7 @@ class ValueChannel(ChannelEnd):
         if self.frame is None or not values:  # all start from the same value, or nothing came
             self._set_mixed(NOTHING)
         elif self.flow is None:
-            self._set_mixed(in_pieces(pull, self.value, *values.values()))
+            self._set_mixed(apply_in_pieces(pull, self.value, *values.values()))
         else:  # flows need whole vectors
             self._set_mixed(pull(self.value, *values.values()))
 
@@ -477,7 +477,7 @@ def decode_items(items: Sequence[Item], sizes: Sequence[int], dtype: np.dtype) -
                 f"a vector is {value.dtype} of shape {list(value.shape)}, not {dtype} of shape "
                 f"[{d}]"
             )
-        if not finite(value):
+        if not is_finite(value):
             raise PeerError("a vector is not finite")
         decoded.append(DecodedItem(value, whole))
     return decoded

@@ -1,7 +1,7 @@
 """Creates the nodes of a gossip run under the real clock."""
 
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.experiment.checks import of_live_nodes, refuse
+from offbeat.runtime.experiment.checks import find_real_clock_errors, raise_first
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.asynchronous import AsynchronousNode
 from offbeat.runtime.gossip.node.effects import Compute
@@ -18,7 +18,7 @@ def make_node(
     Raises:
         ConfigError: The experiment has settings that need the virtual clock.
     """
-    refuse(of_live_nodes(experiment))
+    raise_first(find_real_clock_errors(experiment))
     node_class: type[GossipNode] = AsynchronousNode if experiment.asynchronous else SynchronousNode
     return node_class(Network(experiment), i, incarnation=incarnation, joining=joining)
 

@@ -17,7 +17,7 @@ from offbeat.core.instances import copy_instance
 from offbeat.core.randomness import Streams, rng
 from offbeat.core.state import Stateful
 from offbeat.runtime.compute.isolation import IsolatedGossip, list_shared
-from offbeat.runtime.experiment.checks import dropping
+from offbeat.runtime.experiment.checks import misses_rounds
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.method_trial import adopt_class_state
 from offbeat.workers.fleet.fleet import Fleet, Timing
@@ -186,7 +186,7 @@ class Network:
         self.topology = topology
         self._links = experiment.fleet.links
         self.loss = experiment.fleet.loss if self._links is None else float(self._links.lossy)
-        self.dropping = dropping(experiment.fleet)
+        self.dropping = misses_rounds(experiment.fleet)
         layout = guarded(task).buffer_layout
         self.mixed_buffers = (
             layout.floats if layout is not None and experiment.averages_buffers else 0

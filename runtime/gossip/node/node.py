@@ -42,8 +42,8 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Points
 from offbeat.core import state as trees
-from offbeat.core.errors import ConfigError, PeerError, not_finite
-from offbeat.core.tensors import finite
+from offbeat.core.errors import ConfigError, PeerError, make_divergence_error
+from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.gossip.node.channels import Item, MethodNode, decode_items
@@ -187,15 +187,17 @@ class GossipNode(ABC, trees.Stateful):
         if self.job is None or number != self.job.number:
             return self._drop_message("jobs")
         gradients = result if isinstance(result, tuple) else (result,)
-        if not all(np.isfinite(losses)) or not all(finite(g) for g in gradients):
-            raise not_finite(f"the gradient or loss of node {self.i}", f"in round {self.round}")
+        if not all(np.isfinite(losses)) or not all(is_finite(g) for g in gradients):
+            raise make_divergence_error(
+                f"the gradient or loss of node {self.i}", f"in round {self.round}"
+            )
         try:
             return self.accept(gradients)
         except ConfigError:
             if np.isfinite(self.node.x).all():
                 raise
             when = f"after round {self.round}"
-            raise not_finite(f"the model of node {self.i}", when) from None
+            raise make_divergence_error(f"the model of node {self.i}", when) from None
 
     def accept(self, gradients: tuple[NDArray, ...]) -> list[Effect]:
         """Take the gradients of the current job, which the caller has checked to be finite."""
@@ -436,7 +438,7 @@ class GossipNode(ABC, trees.Stateful):
             isinstance(x, np.ndarray)
             and x.shape == (self.task.dim,)
             and x.dtype.kind == "f"
-            and finite(x)
+            and is_finite(x)
         ):
             raise PeerError("a handshake's model is not a finite vector of the right size")
         _, _, progress, round_ = header.tolist()

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.capabilities import find_custom_parts, get_declared
-from offbeat.core.tensors import finite
+from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.compute.isolation import IsolatedGossip
@@ -189,8 +189,8 @@ class VectorizedPairLoop(AsynchronousLoop):
     def models(self) -> NDArray:
         return super().models() if self._waves is None else self._waves.models()
 
-    def _sound(self) -> bool:
-        return super()._sound() if self._waves is None else finite(self.models())
+    def _is_finite(self) -> bool:
+        return super()._is_finite() if self._waves is None else is_finite(self.models())
 
     def state(self) -> dict[str, Any]:
         self._leave()

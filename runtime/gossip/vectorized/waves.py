@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Message
 from offbeat.algorithms.compression.contract import HEADER
-from offbeat.core.errors import ConfigError, not_finite
+from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.randomness import rng
 from offbeat.runtime.gossip.node.asynchronous import (
     ANSWERED,
@@ -321,7 +321,9 @@ class ExchangeWaves:
             if is_finite.all():
                 raise
             node = self._row_owners[rows[is_finite.argmin()]]
-            raise not_finite(f"the model of node {node}", "in a message that it sends") from None
+            raise make_divergence_error(
+                f"the model of node {node}", "in a message that it sends"
+            ) from None
 
 
 class PushWaves(ExchangeWaves):

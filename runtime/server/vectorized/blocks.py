@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server import Algorithm, Server
 from offbeat.algorithms.server.method import Finisher, Method, Permuted, Schedule, Uniform, stacks
-from offbeat.core.tensors import finite
+from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.in_process import InProcessBackend
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, MAX_BATCH_BYTES, mark_non_finite
@@ -452,7 +452,7 @@ class ArrivalBlocks:
                 self._skipped_losses = True
             else:
                 self.loss[batch] = losses
-            if not (finite(gradients) and (losses is None or math.isfinite(losses.sum()))):
+            if not (is_finite(gradients) and (losses is None or math.isfinite(losses.sum()))):
                 self.loss[batch] = mark_non_finite(self.loss[batch], gradients)
                 self._saw_non_finite = True
 

@@ -16,7 +16,7 @@ import offbeat
 from offbeat.algorithms.server import pure
 from offbeat.runtime.api import shown
 from offbeat.runtime.cli import commands as cli
-from offbeat.runtime.experiment.metrics import METRICS, columns
+from offbeat.runtime.experiment.metrics import METRICS, list_columns
 from offbeat.workers.tasks import TorchTask
 
 RUN = {"task": "quadratic(5)", "algorithm": "pure", "fleet": 4, "stop": {"steps": 20}}
@@ -141,7 +141,7 @@ def test_resume_refuses_new_settings(tmp_path, given):
 
 @pytest.mark.parametrize("run", [RUN, GOSSIP])
 def test_every_recorded_metric_has_a_title(run):
-    assert columns(offbeat.run(**run).final).keys() <= METRICS.keys()
+    assert list_columns(offbeat.run(**run).final).keys() <= METRICS.keys()
 
 
 def test_an_interrupted_run_logs_a_warning(tmp_path, caplog):

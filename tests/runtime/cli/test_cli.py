@@ -76,7 +76,7 @@ def test_a_comparison_from_a_file_resumes_and_replays(offbeat_, tmp_path):
     labels = ["pure", "shuffled lr=0.05", "shuffled lr=0.2"]
     assert all(label in out for label in labels)
     assert sorted(p.name for p in (tmp_path / "out").iterdir() if p.is_dir()) == labels
-    first = api.checkpointed(tmp_path / "out" / labels[2])["x"]
+    first = api.read_checkpoint(tmp_path / "out" / labels[2])["x"]
     direct = offbeat.run("quadratic(4)", "shuffled(lr=0.2)", "5 1..4", stop={"steps": 60}, seed=3)
     np.testing.assert_array_equal(first, direct.x)
     assert offbeat_("replay", "out")[0] == 0
@@ -255,7 +255,7 @@ def test_an_eoferror_in_user_code_is_not_shown_as_aborted(offbeat_, tmp_path, mo
     def torn(*parts, **more):
         raise EOFError("no data left")
 
-    monkeypatch.setattr(cli, "go_on", torn)
+    monkeypatch.setattr(cli, "run_and_report", torn)
     with pytest.raises(RuntimeError, match="ended too soon: no data left"):
         offbeat_("run", "--task", "quadratic", "--algorithm", "pure")
 

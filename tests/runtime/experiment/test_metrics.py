@@ -11,7 +11,7 @@ import offbeat
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.cli import commands as cli
 from offbeat.runtime.experiment import metrics
-from offbeat.runtime.experiment.loading import from_table, read, with_more
+from offbeat.runtime.experiment.loading import apply_resume_overrides, from_table, read
 
 DIGITS = "logistic:digits", "shuffled(lr=0.5)"
 
@@ -70,7 +70,7 @@ def test_a_target_has_the_same_form_everywhere(tmp_path):
     assert one.stop == offbeat.Stop(steps=9, accuracy=0.9) != offbeat.Stop(steps=9, accuracy=0.8)
     assert from_table(one.table())[0].stop == one.stop
     assert one.table()["stop"] == {"steps": 9, "accuracy": 0.9}
-    more = with_more(one, ["stop.steps=20", "stop.loss=0.1"]).stop
+    more = apply_resume_overrides(one, ["stop.steps=20", "stop.loss=0.1"]).stop
     assert (more.steps, more.targets) == (20, {"accuracy": 0.9, "loss": 0.1})
 
 
@@ -87,22 +87,28 @@ def test_time_to_interpolates_between_evaluations():
 
 def test_falling_metrics_interpolate_geometrically_and_rising_ones_linearly():
     curve = {"step": [0, 10, 20], "loss": [1.0, 0.01, 0.0001], "time_s": [0.0, 5.0, 30.0]}
-    found = metrics.reached(curve, "loss", 0.001, "lower")
+    found = metrics.find_cost_to_level(curve, "loss", 0.001, "lower")
     assert found == {"step": pytest.approx(15), "time_s": pytest.approx(17.5)}
-    assert metrics.reached(curve, "loss", 2.0, "lower")["step"] == 0
-    assert metrics.reached(curve, "loss", 1e-9, "lower") == {}
+    assert metrics.find_cost_to_level(curve, "loss", 2.0, "lower")["step"] == 0
+    assert metrics.find_cost_to_level(curve, "loss", 1e-9, "lower") == {}
     rises = {"step": [0, 10, 20], "accuracy": [0.1, 0.5, 0.9]}
-    assert metrics.reached(rises, "accuracy", 0.7, "higher") == {"step": pytest.approx(15)}
-    assert metrics.reached(rises, "accuracy", 0.95, "higher") == {}
+    assert metrics.find_cost_to_level(rises, "accuracy", 0.7, "higher") == {
+        "step": pytest.approx(15)
+    }
+    assert metrics.find_cost_to_level(rises, "accuracy", 0.95, "higher") == {}
     unknown = {"step": [0, 10, 20], "loss": [None, None, 0.1]}
-    assert metrics.reached(unknown, "loss", 0.5, "lower") == {"step": 20}
+    assert metrics.find_cost_to_level(unknown, "loss", 0.5, "lower") == {"step": 20}
 
 
 @pytest.mark.parametrize(
     ("command", "text", "said"),
     [
         ("run", 'experiment.task = "quadratic(3)"', "is a study; run it with: offbeat study"),
-        ("study", 'task = "quadratic(3)"', "is an experiment, not a study. Start it with: offbeat run"),
+        (
+            "study",
+            'task = "quadratic(3)"',
+            "is an experiment, not a study. Start it with: offbeat run",
+        ),
     ],
 )
 def test_a_study_passed_to_run_or_the_reverse_is_explained(

@@ -64,7 +64,7 @@ def test_a_run_resumes_from_its_folder_alone(tmp_path):
     assert table["algorithm"]["compressor"] == "qsgd(8)"
     experiment = api.load_experiment(tmp_path / "run")
     np.testing.assert_array_equal(
-        api.execute(experiment).x, api.checkpointed(tmp_path / "run")["x"]
+        api.execute(experiment).x, api.read_checkpoint(tmp_path / "run")["x"]
     )
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert summary["messages_lost"] > 0

@@ -18,7 +18,7 @@ from torch import nn
 import offbeat
 from offbeat.integrations.lightning import LightningCallback
 from offbeat.integrations.transformers import TransformersCallback
-from offbeat.runtime.cli.status import asking
+from offbeat.runtime.cli.status import StatusClient
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -163,14 +163,14 @@ def test_three_gossip_processes_survive_a_kill(tmp_path, processes):
 
     loops = [joins(i) for i in range(3)]
     until(lambda: 'name = "own-loop"' in text_of(0))
-    with asking(f"tcp://127.0.0.1:{ports[1]}", None, "test") as ask:
+    with StatusClient(f"tcp://127.0.0.1:{ports[1]}", None, "test") as ask:
         until(lambda: ask()["round"] > 10)
     loops[1].kill()
     assert loops[1].wait() == -signal.SIGKILL
     until(lambda: "down" in events(0) and "down" in events(2))
     loops[1] = joins(1)
     until(lambda: all("up" in events(i)[events(i).index("down") :] for i in (0, 2)))
-    with asking(f"tcp://127.0.0.1:{ports[1]}", None, "test") as ask:
+    with StatusClient(f"tcp://127.0.0.1:{ports[1]}", None, "test") as ask:
         before = ask()["round"]
         until(lambda: ask()["round"] > before + 5)  # it computes again
     for loop in loops:

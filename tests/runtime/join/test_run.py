@@ -117,7 +117,7 @@ def test_the_first_loop_supplies_the_model(tmp_path):
     }
     pieces = [last[name].ravel() for name, _ in sorted(net.named_parameters())]
     np.testing.assert_array_equal(np.concatenate(pieces), result.x)
-    assert api.checkpointed(folder)["step"] == 3
+    assert api.read_checkpoint(folder)["step"] == 3
     report.write([folder], tmp_path / "page.html", figures=True)  # the first loss is not known
     (loss,) = report.collect_data([folder])["curves"][0]["bands"]["loss"]
     assert loss[0] is None

@@ -79,7 +79,7 @@ def folders(tmp_path_factory):
         "fleet": {"workers": 5, "speeds": "1..5", "latency_s": 0.5},
         "stop": {"steps": 200},
     }
-    runs.prepare_all(from_table(table), root / "comparison")
+    runs.prepare_comparison(from_table(table), root / "comparison")
     for name in ("pure", "random"):
         api.resume(root / "comparison" / name)
     for mode in ("synchronous", "asynchronous"):

@@ -133,13 +133,17 @@ def test_a_study_reaches_a_test_target_and_labels_its_table(tmp_path, bowl):
 
 
 def test_test_and_node_forms_follow_their_base_metric(bowl):
-    assert metrics.better("test_perplexity") == metrics.better("loss_node_mean") == "lower"
-    assert metrics.better("test_accuracy_node_worst") == "higher"
-    assert metrics.better("test_f1_node_mean", {"f1": "higher"}) == "higher"
-    assert metrics.said("test_accuracy_node_worst", 0.5) == "0.500"
+    assert (
+        metrics.get_direction("test_perplexity")
+        == metrics.get_direction("loss_node_mean")
+        == "lower"
+    )
+    assert metrics.get_direction("test_accuracy_node_worst") == "higher"
+    assert metrics.get_direction("test_f1_node_mean", {"f1": "higher"}) == "higher"
+    assert metrics.format_value("test_accuracy_node_worst", 0.5) == "0.500"
     assert metrics.describe("loss_node_worst", {"loss": "train"}).label == "train loss (worst node)"
     with pytest.raises(ConfigError, match="is not known"):
-        metrics.better("test_f1")
+        metrics.get_direction("test_f1")
     result = offbeat.run(bowl, **RUN | {"stop": {"steps": 500, "test_accuracy": 0.9}})
     assert result.reason == "target test_accuracy"
 

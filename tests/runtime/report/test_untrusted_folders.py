@@ -146,9 +146,9 @@ def test_the_runs_of_a_comparison_stay_inside_its_folder(monkeypatch):
     labels = ["../../a", "/b", "..", "runs.txt", "c\nd", "é" * 300, "é" * 301, "A", "a"]
     monkeypatch.setattr(runs, "label_runs", lambda experiments: labels)
     experiments = from_table({"task": "quadratic(2)", "algorithm": ["pure"] * len(labels)})
-    parts = runs.prepare_all(experiments, Path("x/y/out"))
+    parts = runs.prepare_comparison(experiments, Path("x/y/out"))
     stored = {path.parent for path in Path().rglob("experiment.toml")}
-    assert stored == set(parts.values()) == set(runs.parts_of(Path("x/y/out")))
+    assert stored == set(parts.values()) == set(runs.list_compared_runs(Path("x/y/out")))
     assert [path.parent for path in stored] == [Path("x/y/out")] * len(labels)
 
 

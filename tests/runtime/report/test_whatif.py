@@ -11,7 +11,7 @@ import offbeat
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StepSize
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.report.whatif import predict, tabulate_predictions
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.traces import recorded_times
 
@@ -81,7 +81,7 @@ def test_a_fleet_can_be_read_from_a_run_or_a_csv_file(tmp_path):
     )
     # Recorded times are differences of seconds: the same to rounding.
     # What was under way at the end was not recorded.
-    ends = [column(trace, "end_s")[:2400] for trace in (again.trace, result.trace)]
+    ends = [get_column(trace, "end_s")[:2400] for trace in (again.trace, result.trace)]
     assert ends[0] == pytest.approx(ends[1])
     path = tmp_path / "recorded" / "trace.jsonl"
     times = recorded_times(tmp_path / "recorded", 8)

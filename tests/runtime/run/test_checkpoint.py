@@ -75,10 +75,10 @@ def test_saves_come_soon_at_first_and_take_a_small_share_of_the_time(monkeypatch
     monkeypatch.setattr(checkpoint.time, "monotonic", lambda: now_s[0])
 
     def waits(takes_s, every_s=30.0):
-        saves = checkpoint.Attempts(1, every_s)
+        saves = checkpoint.SaveSchedule(1, every_s)
         for _ in range(8):
             yield saves.wait_s
-            with saves.bear():
+            with saves.attempt():
                 now_s[0] += takes_s
 
     assert list(waits(0.01)) == [1, 2, 4, 8, 16, 30, 30, 30]
@@ -241,16 +241,16 @@ def test_a_flipped_bit_is_noticed_wherever_it_is(name, folder):
 
 def test_the_digest_of_a_truncated_and_extended_file_is_right(tmp_path):
     """The digest depends only on the final contents, however the file was written."""
-    file = records.Growing(tmp_path / "a")
+    file = records.AppendOnlyFile(tmp_path / "a")
     file.write("one\n")
     length, digest = file.durable(), file.digest
     file.write("two\n" * 5000)
     file.close()
-    again = records.Growing(tmp_path / "a")
+    again = records.AppendOnlyFile(tmp_path / "a")
     again.check(length, digest)
     again.cut(length)
     again.write("three\n")
-    assert records.checked(tmp_path / "a", again.durable(), again.digest)
+    assert records.verify_prefix(tmp_path / "a", again.durable(), again.digest)
     assert (tmp_path / "a").read_text() == "one\nthree\n"
     again.close()
 
@@ -301,14 +301,14 @@ def test_modules_that_a_torch_file_imports_count_as_its_files(tmp_path, monkeypa
     Path("parts/size.py").write_text("SIZE = 3\n")
     Path("other.py").write_text("")
     table = {"task": "torch:mine.py"}
-    ((text, reads),) = files.named(table).items()
+    ((text, reads),) = files.find_file_options(table).items()
     names = ["helper.py", "mine.py", "parts/__init__.py", "parts/size.py"]
     assert sorted(map(str, reads.found(text))) == [str(tmp_path / name) for name in names]
-    before = files.contents(table)
+    before = files.hash_file_options(table)
     Path("other.py").write_text("# nobody's")
-    assert files.contents(table) == before
+    assert files.hash_file_options(table) == before
     Path("parts/size.py").write_text("SIZE = 4\n")
-    assert files.contents(table) != before
+    assert files.hash_file_options(table) != before
 
 
 def test_replay_needs_a_trace(tmp_path):
@@ -329,14 +329,14 @@ def test_state_trees_round_trip():
 
     one, other = Holder(), Holder()
     one.things[1].a, one.things[0].b[0], one.name = 7, np.zeros((2, 2), np.float32), "y"
-    trees.load(other, trees.dump(one))
+    trees.load_state(other, trees.dump_state(one))
     assert other.name == "y"
     assert other.things[1].a == 7
     assert other.things[0].b[0].dtype == np.float32
     assert other.things[0].c == {3: 0.5, "k": [True]}
     one.things[0].c = {1, 2}
     with pytest.raises(ConfigError, match=r"algorithm\.things\.c holds a set, which cannot"):
-        trees.dump(one)
+        trees.dump_state(one)
 
 
 def test_checkpoints_round_trip_and_only_the_last_are_kept(tmp_path):
@@ -455,7 +455,7 @@ def test_a_crafted_checkpoint_is_refused_without_allocating(tmp_path):
 def test_writes_to_a_full_disk_are_buffered_up_to_a_limit(monkeypatch):
     """A device that is always full."""
     monkeypatch.setattr(records, "MAX_BUFFER_BYTES", 3 * records.BUFFER_BYTES)
-    file = records.Growing(Path("/dev/full"))
+    file = records.AppendOnlyFile(Path("/dev/full"))
     file.write("x" * 2 * records.BUFFER_BYTES)
     with pytest.raises(StorageError, match="No space left on device"):
         file.durable()
@@ -499,7 +499,7 @@ def test_a_run_resumes_from_another_working_directory(law, tmp_path, monkeypatch
 
 def test_a_failed_atomic_write_keeps_the_old_file(tmp_path, monkeypatch):
     path = tmp_path / "state.json"
-    checkpoint.write_whole(path, b"before")
+    checkpoint.write_atomically(path, b"before")
 
     def full(number):
         assert path.read_bytes() == b"before"  # what a kill at this moment would leave
@@ -507,5 +507,5 @@ def test_a_failed_atomic_write_keeps_the_old_file(tmp_path, monkeypatch):
 
     monkeypatch.setattr("os.fsync", full)
     with pytest.raises(OSError, match="No space left"):
-        checkpoint.write_whole(path, b"after")
+        checkpoint.write_atomically(path, b"after")
     assert [(p.name, p.read_bytes()) for p in tmp_path.iterdir()] == [("state.json", b"before")]

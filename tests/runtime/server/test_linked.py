@@ -15,7 +15,7 @@ from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.experiment.engines import ENGINES, Engine
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.runtime.server.linked import LinkedLiveScheduler
 from offbeat.workers.tasks import quadratic
 
@@ -83,7 +83,9 @@ def test_workers_share_the_server_port():
     """Eight fast workers: their 40-byte models travel together, and then their updates."""
     fleet = "8 0.01 links=direct(shared={'server': 600.0})"
     trace = offbeat.run(TASK, "pure(lr=0.01)", fleet, stop={"steps": 400}).trace
-    assert np.diff(column(trace, "time_s")[100:]).mean() == pytest.approx(2 * 40 / 600, rel=0.01)
+    assert np.diff(get_column(trace, "time_s")[100:]).mean() == pytest.approx(
+        2 * 40 / 600, rel=0.01
+    )
 
 
 SERVED = [

@@ -11,7 +11,7 @@ from offbeat import ConfigError, Diverged, Stop
 from offbeat.algorithms.server import Algorithm
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.workers.tasks import logistic, mlp, quadratic
 
 
@@ -76,7 +76,7 @@ def test_stop_rules(stop, reason):
     assert result.reason == reason
     if reason == "seconds":
         assert result.final["time_s"] == 77.0
-        assert column(result.trace, "time_s").max() < 77.0
+        assert get_column(result.trace, "time_s").max() < 77.0
     elif reason in stop:
         assert result.final["step"] == 77
     elif reason == "target loss":
@@ -94,7 +94,7 @@ def test_evaluations_happen_at_their_steps_and_times():
     assert [row["step"] for row in by_step.metrics] == [0, 30, 60, 90]
     by_time = offbeat.run(task, "pure", "4 1..4", stop={"seconds": 10}, evaluate={"seconds": 2.5})
     assert [row["time_s"] for row in by_time.metrics] == [0, 2.5, 5, 7.5, 10]
-    before = column(by_time.trace, "time_s")
+    before = get_column(by_time.trace, "time_s")
     assert [row["gradients"] for row in by_time.metrics] == [
         int((before < t).sum()) for t in (0, 2.5, 5, 7.5, 10)
     ]
@@ -185,11 +185,11 @@ def test_cancelled_jobs_never_arrive_and_the_next_starts_at_once(tmp_path):
     result = offbeat.run(task, Greedy(), "3 1..3", stop={"steps": 200}, evaluate={"steps": 1})
     assert result.facts["cancelled"] > 10
     assert {row["outstanding"] for row in result.metrics} == {6}
-    mine = result.trace[column(result.trace, "worker") == 1]
-    start, end = column(mine, "start_s"), column(mine, "end_s")
+    mine = result.trace[get_column(result.trace, "worker") == 1]
+    start, end = get_column(mine, "start_s"), get_column(mine, "end_s")
     assert (start[1:] >= end[:-1]).all()
-    assert (np.diff(column(mine, "job")) >= 1).all()
-    assert (np.diff(column(mine, "job")) > 1).any()
+    assert (np.diff(get_column(mine, "job")) >= 1).all()
+    assert (np.diff(get_column(mine, "job")) > 1).any()
     np.testing.assert_allclose(end - start, 2.0)
 
 

@@ -205,10 +205,10 @@ def test_hub_data_are_downloaded_once_and_recorded_by_digest(site, tmp_path):
     assert table["task"]["data"] == "hf:ab/digits"
     there = [tmp_path / f".cache/offbeat/hf/ab--digits/000{number}.parquet" for number in (0, 1)]
     assert made.experiment.files() == there
-    files.check(table)
+    files.check_digests(table)
     there[1].write_bytes(there[0].read_bytes())
     with pytest.raises(ConfigError, match=r"hf:ab/digits.* has other contents"):
-        files.check(table)
+        files.check_digests(table)
 
 
 def test_a_concurrent_download_by_another_process_is_reused(site, monkeypatch):
@@ -228,7 +228,9 @@ def test_named_data_sets_know_their_label_and_user_columns(site, tmp_path):
     for by in ("user", "writer_id"):
         task = logistic("femnist", partition=f"column({by})", workers=3)
         assert (task.sizes.tolist(), task.dim) == ([2, 2, 2], 4)
-    assert files.named({"task": {"name": "mlp", "data": "femnist"}}).keys() == {"femnist"}
+    assert files.find_file_options({"task": {"name": "mlp", "data": "femnist"}}).keys() == {
+        "femnist"
+    }
     task = logistic("shakespeare", partition="column(user)", workers=2)
     assert task.sizes.tolist() == [1, 2]
     assert task.shards.features.sum(axis=1).tolist() == [

@@ -10,7 +10,7 @@ import pytest
 import offbeat
 from offbeat import ConfigError, Fleet, Outage
 from offbeat.algorithms.server import pure
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.workers.fleet.speeds import SPEEDS, parse
 from offbeat.workers.fleet.traces import recorded_times
 from offbeat.workers.tasks import quadratic
@@ -169,21 +169,21 @@ def test_links_add_latency_and_bytes_over_bandwidth():
     task = quadratic(1000, workers=2)  # 8,000 bytes
     fleet = Fleet(workers=2, speeds=1.0, latency_s=0.25, bandwidth=16_000.0)
     trace = offbeat.run(task, pure(lr=0.1), fleet, stop={"steps": 20}).trace
-    np.testing.assert_allclose(column(trace, "end_s") - column(trace, "start_s"), 1.0)
-    np.testing.assert_allclose(column(trace, "time_s") - column(trace, "end_s"), 0.75)
-    mine = trace[column(trace, "worker") == 0]
-    np.testing.assert_allclose(column(mine, "time_s"), 2.5 * np.arange(1, 11))
+    np.testing.assert_allclose(get_column(trace, "end_s") - get_column(trace, "start_s"), 1.0)
+    np.testing.assert_allclose(get_column(trace, "time_s") - get_column(trace, "end_s"), 0.75)
+    mine = trace[get_column(trace, "worker") == 0]
+    np.testing.assert_allclose(get_column(mine, "time_s"), 2.5 * np.arange(1, 11))
 
 
 def test_jitter_keeps_the_order_of_a_link():
     task = quadratic(3, workers=3)
     fleet = Fleet(workers=3, speeds=0.1, jitter_s=5.0)
     trace = offbeat.run(task, "random", fleet, stop={"steps": 500}).trace
-    assert (np.diff(column(trace, "time_s")) >= 0).all()
+    assert (np.diff(get_column(trace, "time_s")) >= 0).all()
     for worker in range(3):
-        mine = trace[column(trace, "worker") == worker]
-        assert (np.diff(column(mine, "job")) == 1).all()
-        assert (column(mine, "start_s")[1:] >= column(mine, "end_s")[:-1]).all()
+        mine = trace[get_column(trace, "worker") == worker]
+        assert (np.diff(get_column(mine, "job")) == 1).all()
+        assert (get_column(mine, "start_s")[1:] >= get_column(mine, "end_s")[:-1]).all()
 
 
 def test_a_paused_worker_makes_no_progress():
@@ -191,9 +191,9 @@ def test_a_paused_worker_makes_no_progress():
     windows = [Outage(worker=0, from_s=4.5, to_s=10.0), Outage(worker=0, from_s=12.0, to_s=13.0)]
     fleet = Fleet(workers=2, speeds=1.0, outages=windows)
     result = offbeat.run(task, "pure", fleet, stop={"seconds": 16.5})
-    mine = result.trace[column(result.trace, "worker") == 0]
+    mine = result.trace[get_column(result.trace, "worker") == 0]
     ends = [1, 2, 3, 4, 10.5, 11.5, 13.5, 14.5, 15.5]
-    np.testing.assert_allclose(column(mine, "end_s"), ends)
+    np.testing.assert_allclose(get_column(mine, "end_s"), ends)
     assert result.final["busy"] == pytest.approx((16.5 - 6.5 + 16.5) / 33)
 
 
@@ -205,8 +205,8 @@ def test_a_job_started_in_an_outage_ends_after_it():
     assert clock.finish(1, 1, 21.0) == np.inf
     fleet = Fleet(workers=2, speeds="poisson(0.7)", outages=windows[:1])
     trace = offbeat.run(task, "random", fleet, stop={"steps": 100}).trace
-    assert (np.diff(column(trace, "time_s")) >= 0).all()
-    assert (column(trace, "end_s") >= column(trace, "start_s")).all()
+    assert (np.diff(get_column(trace, "time_s")) >= 0).all()
+    assert (get_column(trace, "end_s") >= get_column(trace, "start_s")).all()
 
 
 def test_lose_drops_jobs_and_reassign_keeps_them():

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import offbeat
-from offbeat.runtime.experiment.loading import for_worker, from_table
+from offbeat.runtime.experiment.loading import build_for_worker, from_table
 from offbeat.workers.tasks import TASKS as TASK_REGISTRY
 from offbeat.workers.tasks import (
     TorchTask,
@@ -371,14 +371,14 @@ def test_invalid_task_files_are_refused(mine, options, expected_error):
     ],
 )
 def test_a_table_from_a_remote_server_cannot_execute_a_file(mine, task):
-    """A worker reads the server's table with ``for_worker``."""
+    """A worker reads the server's table with ``build_for_worker``."""
     mine.write_text("raise AssertionError('it ran')")
     if isinstance(task, str):
         task = task.replace("{}", str(mine))
     else:
         task = {key: value.replace("{}", str(mine)) for key, value in task.items()}
     with pytest.raises(offbeat.ConfigError, match="may not run code here"):
-        for_worker({"task": task, "work": "gradient", "fleet": {"workers": 3}, "seed": 0})
+        build_for_worker({"task": task, "work": "gradient", "fleet": {"workers": 3}, "seed": 0})
     with pytest.raises((AssertionError, offbeat.ConfigError), match="it ran"):
         from_table({"task": task, "algorithm": "pure"})
 

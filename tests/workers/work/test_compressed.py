@@ -13,7 +13,7 @@ from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, Runner
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.runtime.server.virtual import VirtualScheduler
 from offbeat.workers.tasks import quadratic
 from offbeat.workers.work.compressed import SENT, compressed
@@ -219,7 +219,7 @@ def test_an_update_takes_the_time_of_its_bytes(name, speeds, work, dim):
 
     made.coded = record_sizes
     result = run(name, made, fleet, task, steps=40)
-    time_s, end_s = (column(result.trace, key) for key in ("time_s", "end_s"))
+    time_s, end_s = (get_column(result.trace, key) for key in ("time_s", "end_s"))
     jobs = result.trace[:, 1:3].astype(int)
     nbytes = np.array([sizes[worker, number] for worker, number in jobs.tolist()])
     assert len(set(nbytes.tolist())) > 1

@@ -8,7 +8,7 @@ import offbeat
 from offbeat import ConfigError
 from offbeat.algorithms.server import Algorithm
 from offbeat.runtime.compute import in_process
-from offbeat.runtime.run.records import column
+from offbeat.runtime.run.records import get_column
 from offbeat.workers.tasks import Quadratic, logistic, mlp, quadratic
 from offbeat.workers.work.contract import WORK
 from offbeat.workers.work.optimizers.builtin import orthogonal
@@ -294,8 +294,10 @@ def test_a_job_of_h_steps_takes_h_draws_and_h_times_as_long():
     assert len(result.trace) == 20
     for w, draws in seen.items():
         assert sorted(draws) == list(range(len(draws)))
-        mine = result.trace[column(result.trace, "worker") == w]
-        np.testing.assert_allclose(column(mine, "end_s") - column(mine, "start_s"), 5 * (w + 1))
+        mine = result.trace[get_column(result.trace, "worker") == w]
+        np.testing.assert_allclose(
+            get_column(mine, "end_s") - get_column(mine, "start_s"), 5 * (w + 1)
+        )
 
 
 @pytest.mark.parametrize("law", ["lognormal(1.0)", "markov(10.0, fast_s=5.0, slow_s=5.0)", "1..3"])

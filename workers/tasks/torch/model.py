@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.utils.prune import BasePruningMethod
 from torch.nn.utils.weight_norm import WeightNorm
 
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.workers.tasks.torch.buffers import BufferLayout
 from offbeat.workers.tasks.torch.samples import Batch
 
@@ -165,7 +165,7 @@ class TorchModel:
             if name not in buffers:
                 raise ConfigError(
                     f'TorchTask: stateful_buffers names "{name}", which is not a buffer of the '
-                    f"model{nearest(name, buffers)}"
+                    f"model{suggest_name(name, buffers)}"
                 )
             buffer = buffers[name].detach().cpu()
             if buffer.is_complex():

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import ConfigError, nearest
-from offbeat.core.tensors import load
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.tensors import to_device
 from offbeat.workers.tasks.torch.scores import one_hot
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class Samples:
         If the data set is indexed directly, ``rows`` may also be ``[k, B]``.
         """
         if self.direct:
-            index = load(rows, self.device)
+            index = to_device(rows, self.device)
             index = index if self._chosen is None else self._chosen[index]
             inputs, targets = (  # several times as fast as indexing
                 tensor.index_select(0, index.reshape(-1)).unflatten(0, index.shape)
@@ -205,7 +205,7 @@ class Samples:
         )
         raise ConfigError(
             f"TorchTask: target={target!r} is not a part of a sample, which has {description}"
-            + (nearest(str(target), map(str, sample)) if is_dict else "")
+            + (suggest_name(str(target), map(str, sample)) if is_dict else "")
         )
 
     def _move_to_device(self, tensor: Tensor) -> Tensor:

@@ -10,7 +10,7 @@ from numpy.typing import ArrayLike, NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import Streams
-from offbeat.core.tensors import load, memory
+from offbeat.core.tensors import allocate_host, to_device
 from offbeat.workers.data.partition import divided, held, held_out
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import is_builtin
@@ -114,13 +114,13 @@ class TorchTaskBase(Task):
 
     def load(self, x: NDArray) -> "Tensor":
         """Return ``x`` as a tensor of the device; on the CPU it shares the memory."""
-        return load(x, self.device)
+        return to_device(x, self.device)
 
     def memory(self, nbytes: int) -> NDArray[np.uint8]:
         """Return a buffer from which ``load`` is fast."""
         import torch
 
-        buffer: NDArray[np.uint8] = memory(nbytes, torch.uint8, self.device).numpy()
+        buffer: NDArray[np.uint8] = allocate_host(nbytes, torch.uint8, self.device).numpy()
         return buffer
 
     # -- Data ----------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.tensors import fetch
+from offbeat.core.tensors import to_numpy
 from offbeat.workers.tasks.contract import HELD_OUT, TRAIN
 from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.torch.features import find_main_input
@@ -215,4 +215,4 @@ class EvaluationMethods(TorchTaskBase):
                     marks.append(hits(model.forward(inputs, targets), targets))
         if any(mark is None for mark in marks):
             return None
-        return np.concatenate([fetch(mark.reshape(-1)) for mark in marks])
+        return np.concatenate([to_numpy(mark.reshape(-1)) for mark in marks])

@@ -8,7 +8,7 @@ from modulefinder import ModuleFinder
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from offbeat.core.errors import ConfigError, check_code, nearest
+from offbeat.core.errors import ConfigError, check_code, suggest_name
 from offbeat.core.registry import Count, Fraction, Reads, Seed
 from offbeat.core.user_code import get_folder
 from offbeat.workers.tasks.contract import TASKS
@@ -110,7 +110,7 @@ def torch_file(
     if not callable(names.get(make)):
         known = [name for name, value in names.items() if callable(value) and name[0] != "_"]
         raise ConfigError(
-            f'task "{OWN_FILE}": {path} has no function "{make}"{nearest(make, known)}'
+            f'task "{OWN_FILE}": {path} has no function "{make}"{suggest_name(make, known)}'
         )
     with folder.running(), generators(devices.found("cpu")) as seeding:
         seeding(seed)
@@ -132,7 +132,7 @@ def torch_file(
     if unknown:
         raise ConfigError(
             f'task "{OWN_FILE}": {make}() in {path} returned the unknown "{min(unknown)}"'
-            f"{nearest(min(unknown), RETURNED_OPTIONS)}; "
+            f"{suggest_name(min(unknown), RETURNED_OPTIONS)}; "
             f"known: {', '.join(sorted(RETURNED_OPTIONS))}"
         )
     return TorchTask(

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
-from offbeat.core.tensors import fetch
+from offbeat.core.tensors import to_numpy
 from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.shards import scaled
 from offbeat.workers.tasks.torch.buffers import JOB_BUFFERS
@@ -75,7 +75,7 @@ class GradientMethods(EvaluationMethods):
         """
         if isinstance(x, np.ndarray):  # not self.gradient: a subclass's would be applied twice
             losses, gradients = GradientMethods.gradient(self, self.load(x), worker, draw)
-            return fetch(losses), fetch(gradients)
+            return to_numpy(losses), to_numpy(gradients)
         losses, gradients = self._apply_worker_weights(
             worker, *self._compute_gradients(x, worker, draw)
         )
@@ -196,7 +196,7 @@ class GradientMethods(EvaluationMethods):
 
         if isinstance(x, np.ndarray):
             losses, gradients = GradientMethods.full(self, self.load(x), worker)
-            return fetch(losses), fetch(gradients)
+            return to_numpy(losses), to_numpy(gradients)
         evaluator = self._evaluator
         train = self._splits["train"]
         scope = SCOPE.get()
@@ -229,7 +229,7 @@ class GradientMethods(EvaluationMethods):
         from torch.nn.attention import SDPBackend, sdpa_kernel
 
         if isinstance(x, np.ndarray):
-            return fetch(GradientMethods.hessian(self, self.load(x), self.load(v), worker, draw))
+            return to_numpy(GradientMethods.hessian(self, self.load(x), self.load(v), worker, draw))
         rows = self.rows(worker, draw)
         numbers = self.numbers(worker, draw)
         buffers = self.find_job_buffers(worker, draw)

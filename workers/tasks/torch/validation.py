@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.tensors import load
+from offbeat.core.tensors import to_device
 from offbeat.workers.tasks.torch.samples import Batch, WholeBatch, drawn, generators, leaves, mapped
 from offbeat.workers.tasks.torch.scores import Hits, known, known_of_logits, said
 
@@ -82,7 +82,7 @@ class Trial(NamedTuple):
     @property
     def x(self) -> Tensor:
         """The initial parameters on the model's device. They must not be modified."""
-        return load(self.initial, self.model.device)
+        return to_device(self.initial, self.model.device)
 
     def perturb(self, index: int = 0) -> Tensor:
         """Return perturbed parameters, which expose code that reads the module's original ones."""

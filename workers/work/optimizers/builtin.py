@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, NonNegative, Positive
-from offbeat.core.tensors import dtype_of, is_tensor, library, load
+from offbeat.core.tensors import dtype_of, get_namespace, is_tensor, to_device
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.optimizers.contract import ELEMENTWISE, INNERS, InnerOptimizer
 
@@ -65,7 +65,7 @@ class MomentumSGD(InnerOptimizer):
             g += self.beta * mean
             g *= rate
         else:
-            library(g).multiply(mean, rate, out=g)
+            get_namespace(g).multiply(mean, rate, out=g)
         y -= g
 
 
@@ -94,7 +94,7 @@ class AdamW(InnerOptimizer):
         g *= 1 - self.beta2
         second *= self.beta2
         second += g
-        lib = library(g)
+        lib = get_namespace(g)
         root = lib.sqrt(second, out=g)
         root /= column([math.sqrt(1 - self.beta2**s) for s in t], y)
         root += self.eps
@@ -148,7 +148,7 @@ def orthogonal(x: NDArray) -> NDArray:
     if x.shape[1] > x.shape[2]:
         return orthogonal(x.swapaxes(1, 2)).swapaxes(1, 2)
     flat = x.reshape(len(x), -1)
-    lib = library(x)
+    lib = get_namespace(x)
     x = x / lib.sqrt(lib.linalg.vecdot(flat, flat)).clip(1e-7)[:, None, None]
     for _ in range(5):
         gram = x @ x.swapaxes(1, 2)
@@ -244,4 +244,4 @@ def muon(
 def column(values: list[float], like: Array) -> Array:
     """Return ``values`` as a column ``[k, 1]`` with the dtype and device of ``like``."""
     array = np.array(values, dtype_of(like))[:, None]
-    return load(array, like.device) if is_tensor(like) else array
+    return to_device(array, like.device) if is_tensor(like) else array

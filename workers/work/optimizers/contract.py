@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.registry import Registry, Spec
-from offbeat.core.tensors import is_tensor, library
+from offbeat.core.tensors import get_namespace, is_tensor
 from offbeat.workers.tasks.contract import Task
 
 __all__ = ["Inner", "InnerOptimizer"]
@@ -40,7 +40,7 @@ class InnerOptimizer(ABC):
 
     def blank(self, n: int, x: NDArray) -> dict[str, NDArray]:
         """Return the initial moments ``[n, d]``, with the dtype and device of ``x [d]``."""
-        zeros = library(x).zeros
+        zeros = get_namespace(x).zeros
         like = {"dtype": x.dtype, "device": x.device}
         return {name: zeros((n, len(x)), **like) for name in self.moments}
 

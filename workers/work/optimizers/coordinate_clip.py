@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Fraction
-from offbeat.core.tensors import is_tensor, library
+from offbeat.core.tensors import get_namespace, is_tensor
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.contract import WorkerState
 from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
@@ -38,7 +38,7 @@ class CoordinateClip(InnerOptimizer):
         self, task: Task, y: NDArray, g: NDArray, rate: NDArray, t: list[int], *m: NDArray
     ) -> None:
         """Take the inner step and clip it, with one threshold per model."""
-        lib = library(y)
+        lib = get_namespace(y)
         before = lib.asarray(y, copy=True)
         self.inner.rows(task, y, g, rate, t, *m)
         u: Array = before - y

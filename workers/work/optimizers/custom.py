@@ -25,7 +25,7 @@ from offbeat.core.instances import (
     find_generators,
     load_changes,
 )
-from offbeat.core.tensors import fetch, is_tensor, load
+from offbeat.core.tensors import is_tensor, to_device, to_numpy
 from offbeat.core.trial import (
     LATE_STEP,
     MAX_COLUMNS,
@@ -111,11 +111,11 @@ def step_custom(
             return
     for j in range(len(y)):
         row = slice(j, j + 1)
-        instance = inner if instances is None else _load_instance(inner, fetch(instances[j]))
+        instance = inner if instances is None else _load_instance(inner, to_numpy(instances[j]))
         instance.rows(task, y[row], g[row], rate[row], t[row], *(moment[row] for moment in moments))
         if instances is not None:
             packed = _pack_instance(instance, inner, instances.shape[1])
-            instances[j] = load(packed, instances.device) if is_tensor(instances) else packed
+            instances[j] = to_device(packed, instances.device) if is_tensor(instances) else packed
 
 
 def compare_forms(inner: InnerOptimizer, task: Task, d: int) -> InnerVerdict:
@@ -214,7 +214,7 @@ def _measure_state(inner: InnerOptimizer, d: int) -> int:
                 _step_once(used, d)
                 if not find_changes(used, inner):
                     continue
-                sizes.append(len(trees.dumps(dump_changes(used, inner))))
+                sizes.append(len(trees.serialize_tree(dump_changes(used, inner))))
             if not sizes:
                 return 0
             changes = dump_changes(used, inner)
@@ -251,13 +251,15 @@ def _load_instance(inner: InnerOptimizer, row: NDArray) -> InnerOptimizer:
     instance = copy_instance(inner, find_generators(inner))
     length = int.from_bytes(row[:LENGTH_BYTES].tobytes(), "little")
     if length:
-        load_changes(instance, trees.loads(row[LENGTH_BYTES : LENGTH_BYTES + length].tobytes()))
+        load_changes(
+            instance, trees.deserialize_tree(row[LENGTH_BYTES : LENGTH_BYTES + length].tobytes())
+        )
     return instance
 
 
 def _pack_instance(instance: InnerOptimizer, inner: InnerOptimizer, size: int) -> NDArray:
     changes = dump_changes(instance, inner)
-    data = trees.dumps(changes)
+    data = trees.serialize_tree(changes)
     if LENGTH_BYTES + len(data) > size:
         raise ConfigError(
             f"{type(inner).__name__} keeps state on self that grows from step to step "

@@ -6,8 +6,14 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from offbeat.core.errors import ConfigError, defined, nearest
-from offbeat.core.registry import MADE_BY_HAND, OWN_ALONE, Spec, parse_call, plain
+from offbeat.core.errors import ConfigError, load_from_file, suggest_name
+from offbeat.core.registry import (
+    PYTHON_OBJECT_PREFIX,
+    WHOLE_FILE_REFERENCE,
+    Spec,
+    parse_call,
+    to_plain,
+)
 
 __all__: list[str] = []
 
@@ -50,24 +56,24 @@ def read_factory(given: Any, setting: str, torch_package: str) -> Given:
         kind = given.func
         options = given.keywords
     in_torch = isinstance(kind, type) and kind.__module__.startswith(torch_package)
-    spec = Spec(getattr(kind, "__name__", ""), plain(options))
+    spec = Spec(getattr(kind, "__name__", ""), to_plain(options))
     return Given(spec, None) if in_torch and spec.portable() else Given(None, given)
 
 
 def _read_table(table: Mapping[str, Any], setting: str) -> Given:
-    options = plain(table)
+    options = to_plain(table)
     name = options.pop("name", None)
     if not isinstance(name, str):
         raise ConfigError(f'the {setting} table needs name = "...".')
-    if name.startswith(MADE_BY_HAND):
+    if name.startswith(PYTHON_OBJECT_PREFIX):
         raise ConfigError(
             f"the run's {setting} was a Python function, which its folder cannot hold. Pass it "
             f"again, as in offbeat.resume(folder, {setting}=...)."
         )
-    in_file = OWN_ALONE.fullmatch(name)  # "path/to/file.py:name"
+    in_file = WHOLE_FILE_REFERENCE.fullmatch(name)  # "path/to/file.py:name"
     if in_file:
         path = Path(in_file[1]).expanduser().absolute()
-        return Given(Spec(f"{path}:{in_file[2]}", options), defined(path, in_file[2]))
+        return Given(Spec(f"{path}:{in_file[2]}", options), load_from_file(path, in_file[2]))
     return Given(Spec(name, options), None)
 
 
@@ -88,7 +94,7 @@ def find_class(
     for key, value in classes.items():
         if key.lower() == name.lower():
             return value
-    raise ConfigError(f'{setting}: there is no "{name}"{nearest(name, [*others, *classes])}')
+    raise ConfigError(f'{setting}: there is no "{name}"{suggest_name(name, [*others, *classes])}')
 
 
 def describe_factory(given: Given) -> dict[str, Any]:
@@ -96,4 +102,4 @@ def describe_factory(given: Given) -> dict[str, Any]:
     if given.spec is not None:
         return given.spec.table()
     function = getattr(given.function, "func", given.function)
-    return {"name": MADE_BY_HAND + getattr(function, "__name__", type(function).__name__)}
+    return {"name": PYTHON_OBJECT_PREFIX + getattr(function, "__name__", type(function).__name__)}

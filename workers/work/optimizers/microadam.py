@@ -28,7 +28,7 @@ from offbeat.algorithms.compression.sparse import count
 from offbeat.algorithms.compression.topk import largest, largest_there
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Count, Fraction, NonNegative, Positive, Share
-from offbeat.core.tensors import is_tensor, library
+from offbeat.core.tensors import get_namespace, is_tensor
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.contract import WorkerState
 from offbeat.workers.work.optimizers.builtin import column
@@ -74,7 +74,7 @@ class MicroAdam(InnerOptimizer):
         num_blocks, size = self._plan_blocks(len(x))
         window = n, self.window, num_blocks, count(self.share, min(size, len(x)))
         buckets = num_blocks * size // BUCKET
-        lib = library(x)
+        lib = get_namespace(x)
         device = x.device
         return {
             "places": lib.zeros(window, dtype=lib.int16, device=device),
@@ -106,7 +106,7 @@ class MicroAdam(InnerOptimizer):
     ) -> None:
         places, values, rest, scales = m
         k, d = y.shape
-        lib = library(y)
+        lib = get_namespace(y)
         num_blocks, size = self._plan_blocks(d)
         a = read(rest, scales).reshape(k, -1)
         a[:, :d] += g
@@ -173,14 +173,14 @@ def divide_places(
 
 def read(rest: Array, scales: Array) -> Array:
     """Return the error ``[n, buckets, BUCKET]``, decoded from its 4-bit codes and scales."""
-    lib = library(rest)
+    lib = get_namespace(rest)
     codes = lib.stack([rest >> 4, rest & 15], -1).reshape(*rest.shape[:2], BUCKET)
     return codes * scales[..., 1:] + scales[..., :1]
 
 
 def write(a: Array, rest: Array, scales: Array) -> None:
     """Quantise ``a`` into ``rest`` and ``scales``: 16 levels over each bucket's range."""
-    lib = library(a)
+    lib = get_namespace(a)
     least = lib.amin(a, -1)[..., None]
     step = (lib.amax(a, -1)[..., None] - least) / 15
     codes = lib.floor((a - least) / lib.where(step > 0, step, 1) + 0.5)

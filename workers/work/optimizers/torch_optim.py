@@ -5,7 +5,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from offbeat.core.errors import ConfigError, nearest
+from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.workers.work.optimizers.factories import describe_factory, find_class, read_factory
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ class OptimizerFactory:
                 if not any(fnmatchcase(name, pattern) for name in parameters):
                     raise ConfigError(
                         f'optimizer: "{pattern}" in groups matches no trainable parameter'
-                        f"{nearest(pattern, parameters)}"
+                        f"{suggest_name(pattern, parameters)}"
                     )
                 members += [
                     ungrouped.pop(name) for name in list(ungrouped) if fnmatchcase(name, pattern)
@@ -102,7 +102,7 @@ class OptimizerFactory:
             for key in group.keys() - optimizer.defaults.keys() - {"params"}:
                 raise ConfigError(
                     f'optimizer: a group has the unknown option "{key}"'
-                    f"{nearest(key, optimizer.defaults)}"
+                    f"{suggest_name(key, optimizer.defaults)}"
                 )
 
 

@@ -32,7 +32,7 @@ import numpy as np
 
 from offbeat.core import errors
 from offbeat.core.errors import ConfigError, OldIncarnation, PeerError
-from offbeat.core.logs import Note
+from offbeat.core.logs import LogEvent
 from offbeat.runtime.engines.zmq.protocol import messages, wire
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW, Full, ReliableChannel
 from offbeat.runtime.engines.zmq.protocol.membership import GRAVE, MAX_OFFENCES, discount_stall
@@ -156,7 +156,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         self.mail: list[Envelope] = []
         self.requests: list[Request] = []
         self.cuts: list[tuple[bytes, str]] = []
-        self.notes: list[Note] = []
+        self.notes: list[LogEvent] = []
         self.counts: Counter[str] = Counter()
         self.error: errors.OffbeatError | None = None  # why the process must exit
         self._set_incarnation(incarnation)
@@ -263,7 +263,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         except Full:
             fields = {"address": neighbour.name, "why": "full"}
             self.notes.append(
-                Note("cut", f"{neighbour.name} has stopped acknowledging messages", fields)
+                LogEvent("cut", f"{neighbour.name} has stopped acknowledging messages", fields)
             )
             self._mark_down(neighbour)
             return
@@ -313,7 +313,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         fields = {"member": neighbour and neighbour.name, "reason": error.name, "why": str(error)}
         # Every heartbeat may repeat the error.
         if neighbour is None or neighbour.offences % MAX_OFFENCES == 0:
-            self.notes.append(Note("rejected", f"{who}: {error.name}: {error}", fields))
+            self.notes.append(LogEvent("rejected", f"{who}: {error.name}: {error}", fields))
         if neighbour is None:
             self.cuts.append((address, error.name))
             return
@@ -425,7 +425,9 @@ class PeerProtocol(PacedSender[Neighbour]):
             elif neighbour.heard_s > neighbour.rival_s + self.liveness.down_after_s:
                 # The known one is alive.
                 why = f"another process is connected as {neighbour.name}"
-                self.notes.append(Note("refused", f"{why}; a second one is refused", {"why": why}))
+                self.notes.append(
+                    LogEvent("refused", f"{why}; a second one is refused", {"why": why})
+                )
                 (encoded,) = split_message("refusal", messages.Refusal(session, why, -1.0))
                 self.answers.append((address, self._pack(neighbour, encoded, session)))
             return False
@@ -511,7 +513,7 @@ class PeerProtocol(PacedSender[Neighbour]):
             )
         if self._differs is None:
             self._differs = now_s, reason
-            self.notes.append(Note("differs", reason, {"why": text[:MAX_DIFFERENCE_LENGTH]}))
+            self.notes.append(LogEvent("differs", reason, {"why": text[:MAX_DIFFERENCE_LENGTH]}))
 
     # -- Timers and outgoing messages ------------------------------------------------------------
 

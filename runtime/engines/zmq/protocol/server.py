@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 
 from offbeat.core import errors, model_state, shapes
 from offbeat.core.errors import PeerError
-from offbeat.core.logs import Note
-from offbeat.core.tensors import finite
+from offbeat.core.logs import LogEvent
+from offbeat.core.tensors import is_finite as finite
 from offbeat.runtime.compute.backend import ComputeEvent, JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.protocol import messages, wire
@@ -103,7 +103,7 @@ class ServerProtocol(PacedSender[Member]):
         ]
         self.unsent: Callable[[bytes], int] = lambda address: 0
         self.cuts: list[tuple[bytes, str]] = []
-        self.notes: list[Note] = []
+        self.notes: list[LogEvent] = []
         self.counts: Counter[str] = Counter()
         self._over: messages.Over | None = None
         self._waiting: deque[bytes] = deque(maxlen=MAX_WAITING)  # all addresses that said hello
@@ -337,7 +337,7 @@ class ServerProtocol(PacedSender[Member]):
         retry_s = refusal.retry_s
         if retry_s is None:
             fields = {"member": node, "why": why}
-            self.notes.append(Note("refused", f"{node} was refused: {why}", fields))
+            self.notes.append(LogEvent("refused", f"{node} was refused: {why}", fields))
             retry_s = -1.0
         self._send_unreliably(
             address, "refusal", messages.Refusal(nonce, why, retry_s, refusal.replaced), 0
@@ -371,7 +371,9 @@ class ServerProtocol(PacedSender[Member]):
             job = self.jobs.accept(member, body.job)
             self.counts["failures"] += 1
             fields = {"member": member.node, "job": body.job, "why": body.why}
-            self.notes.append(Note("raised", f"{member.node}, job {body.job}: {body.why}", fields))
+            self.notes.append(
+                LogEvent("raised", f"{member.node}, job {body.job}: {body.why}", fields)
+            )
             self.events.append(JobFailed(job, body.why))
         elif kind == "leave":
             link = member.link
@@ -402,7 +404,7 @@ class ServerProtocol(PacedSender[Member]):
             self.events.append(ProcessReady(member.slot))
             fields = {"member": member.node, "worker": member.slot, "where": member.where}
             text = f"{member.node} ({member.where}) is worker {member.slot}"
-            self.notes.append(Note("joined", text, fields))
+            self.notes.append(LogEvent("joined", text, fields))
 
     def _collect_attachment(self, member: Member, name: str, part: NDArray) -> None:
         """Keep part of a file until the message that it goes with arrives."""
@@ -420,7 +422,7 @@ class ServerProtocol(PacedSender[Member]):
             return (
                 "it is a training loop, but this run has ordinary workers" if ready.shapes else ""
             )
-        if why := shapes.unlike(ready.shapes, self.shapes, self.dim):
+        if why := shapes.find_mismatch(ready.shapes, self.shapes, self.dim):
             return why
         if self.frozen is None:
             self.frozen = frozen
@@ -499,7 +501,7 @@ class ServerProtocol(PacedSender[Member]):
         if other != member.slot:
             text = SAME_BATCHES.format(one=other, other=member.slot)
             fields = {"member": member.node, "worker": member.slot, "other": other}
-            self.notes.append(Note("same_batches", text, fields, WARNING))
+            self.notes.append(LogEvent("same_batches", text, fields, WARNING))
             self._notify(member, text, now_s)
 
     # -- Results that are not finite -------------------------------------------------------------
@@ -547,7 +549,7 @@ class ServerProtocol(PacedSender[Member]):
             return
         text = f"{node or 'a peer'}: {error.name}: {error}"
         fields = {"member": node or None, "reason": error.name, "why": str(error)}
-        self.notes.append(Note("rejected", text, fields))
+        self.notes.append(LogEvent("rejected", text, fields))
         if isinstance(error, errors.WrongRun):
             self._send_unreliably(address, "again", messages.RejoinRequest(), 0)
         elif isinstance(error, errors.WrongVersion):
@@ -599,7 +601,7 @@ class ServerProtocol(PacedSender[Member]):
             self.events.append(ProcessLost(member.slot, why))
             text = f"{member.node} (worker {member.slot}) disconnected: {why}"
             fields = {"member": member.node, "worker": member.slot, "jobs": len(jobs)}
-            self.notes.append(Note(event, text, {**fields, "why": why}))
+            self.notes.append(LogEvent(event, text, {**fields, "why": why}))
 
     # -- Time ------------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ from functools import cached_property
 
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.engines.zmq.protocol.wire import MAX_STREAMS
-from offbeat.runtime.run.lock import Claim
+from offbeat.runtime.run.lock import RunLock
 
 DIRECT_SCHEMES = ("tcp", "ipc", "inproc")
 STREAMS = "?streams="
@@ -54,7 +54,7 @@ class TransportRoute:
         host, colon, port = self.endpoint.rpartition(":")
         return [f"{host}{colon}{'0' * k}{port}" for k in range(self._count)]
 
-    def open(self, endpoint: str, claim: Claim, suspect_after_s: float) -> str:
+    def open(self, endpoint: str, claim: RunLock, suspect_after_s: float) -> str:
         """Route traffic to this process, which listens at ``endpoint``.
 
         Returns:

@@ -26,7 +26,7 @@ from offbeat.runtime.engines.zmq.routes.mailbox_store import (
     Message,
     identify_holder,
 )
-from offbeat.runtime.run.lock import Claim
+from offbeat.runtime.run.lock import RunLock
 
 log = getLogger("offbeat.net")
 # The polling interval is the larger of the last poll's duration and the idle time divided by
@@ -226,7 +226,7 @@ class Holder(_MailboxEnd):
         self._wrote: dict[str, float] = {}
         self._lost_files = False  # whether an incoming file was lost
 
-    def open(self, endpoint: str, claim: Claim, suspect_after_s: float) -> str:
+    def open(self, endpoint: str, claim: RunLock, suspect_after_s: float) -> str:
         self._target = endpoint
         self._lease = Lease(self.letters.box, claim.run, claim.incarnation, 1.5 * suspect_after_s)
         try:

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from offbeat.core.logs import Note, tell
+from offbeat.core.logs import LogEvent, log_event
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.engines.zmq.transport.listener import Listener
 from offbeat.runtime.experiment.engines import Liveness
@@ -43,7 +43,7 @@ class Switch:
     def __init__(self) -> None:
         self.outbox: list[tuple[bytes, list[Any]]] = []
         self.cuts: list[tuple[bytes, str]] = []
-        self.notes: list[Note] = []
+        self.notes: list[LogEvent] = []
         self.counts: Counter[str] = Counter()
         self.bytes_in = self.bytes_out = 0
         self._names: dict[bytes, tuple[bytes, float]] = {}  # name -> (address, time last heard)
@@ -62,7 +62,7 @@ class Switch:
             if granted := holder == address or now_s > heard_s + GONE_S:
                 if name not in self._names or holder != address:
                     text = f"{node} can be reached"
-                    self.notes.append(Note("joined", text, {"member": node}))
+                    self.notes.append(LogEvent("joined", text, {"member": node}))
                 self._names[name] = address, now_s
             self.outbox.append((address, [b"", b"", HELD, b"" if granted else b"another"]))
             return 0
@@ -109,7 +109,7 @@ class Relay:
     def run(self) -> None:
         """Forward messages until the process receives SIGTERM or SIGINT."""
         before = {n: signal.signal(n, self._on_signal) for n in (signal.SIGTERM, signal.SIGINT)}
-        tell("listens", f"the relay listens at {self.endpoint}", endpoint=self.endpoint)
+        log_event("listens", f"the relay listens at {self.endpoint}", endpoint=self.endpoint)
         try:
             while not self._leaving:
                 self.turn()
@@ -140,7 +140,7 @@ class Relay:
             self.switch.counts["handshakes_refused"] += 1
         assert self._listener.authenticator is not None
         for name in self._listener.authenticator.revoked():
-            tell("key_revoked", f"the key of {name} is not listed any more", member=name)
+            log_event("key_revoked", f"the key of {name} is not listed any more", member=name)
 
     def _send(self) -> None:
         """Send the outbox in order, and queue up to a limit for slow readers."""

@@ -43,7 +43,7 @@ from offbeat.runtime.engines.zmq.routes.relay import (
 )
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.experiment.engines import Liveness
-from offbeat.runtime.run.lock import Claim
+from offbeat.runtime.run.lock import RunLock
 
 log = getLogger("offbeat.net")
 CONGESTION_FACTOR = 2  # the window shrinks when the round trip is this many times its minimum
@@ -311,7 +311,7 @@ class Callee(_TunnelEnd):
     def endpoint(self) -> str:
         return "tcp://127.0.0.1:*"  # TCP, because the connection limiter cannot count on ipc
 
-    def open(self, endpoint: str, claim: Claim, suspect_after_s: float) -> str:
+    def open(self, endpoint: str, claim: RunLock, suspect_after_s: float) -> str:
         if self._own.name != self._name.decode():
             raise ConfigError(
                 f"{self.address}: {self._own.name} cannot be reached as {self._name.decode()}"

@@ -23,8 +23,8 @@ from zmq.auth.thread import ThreadAuthenticator
 from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
-from offbeat.core.errors import ConfigError, Refused, passes
-from offbeat.runtime.run.checkpoint import write_whole
+from offbeat.core.errors import ConfigError, Refused, is_transient
+from offbeat.runtime.run.checkpoint import write_atomically
 
 log = getLogger("offbeat.net")
 SERVER = "server"  # the name under which workers know the server's key
@@ -76,7 +76,7 @@ def authorize(folder: Path, name: str, key: str) -> Path:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         # Atomic, because running servers watch this folder.
-        write_whole(path, f'curve\n    public-key = "{key}"\n'.encode())
+        write_atomically(path, f'curve\n    public-key = "{key}"\n'.encode())
     except OSError as error:
         raise ConfigError(f"{path}: cannot be written ({error.strerror})") from None
     return path
@@ -273,11 +273,11 @@ class Authenticator:
                 try:
                     current[_load_public(path)] = path.stem
                 except ConfigError as error:  # it may be half written; that must not end the run
-                    if passes(error):
+                    if is_transient(error):
                         raise
                     log.warning("%s; that name is not admitted", error)
         except (ConfigError, OSError) as error:
-            if passes(error):
+            if is_transient(error):
                 return set()  # keep the old list, and try again next time
             raise
         self._listed = listed

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 import zmq
 
-from offbeat.core.logs import Note, Seldom
+from offbeat.core.logs import LogEvent, RateLimitedLogger
 from offbeat.runtime.engines.zmq.protocol.wire import Buffer
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.engines.zmq.transport.limiter import ConnectionLimiter
@@ -26,7 +26,7 @@ class Receiver(Protocol):
     bytes_out: int
     outbox: list[Any]
     cuts: list[tuple[bytes, str]]
-    notes: list[Note]
+    notes: list[LogEvent]
     counts: Counter[str]
 
     def receive(
@@ -60,7 +60,7 @@ class Listener:
             self.context, most_bytes, members, liveness.heartbeat_s, keyed=keyed
         )
         self.authenticator: keys.Authenticator | None = None
-        self.seldom = Seldom()
+        self.seldom = RateLimitedLogger()
 
     @cached_property
     def own(self) -> keys.KeyPair | None:

@@ -23,7 +23,7 @@ from prometheus_client.metrics_core import (
 from prometheus_client.registry import Collector
 
 from offbeat.core.errors import ConfigError, PeerError
-from offbeat.core.logs import log, tell
+from offbeat.core.logs import log, log_event
 
 LOOPBACK = "127.0.0.1"
 SILENT_S = 5.0  # a client that is silent for this long is disconnected
@@ -116,7 +116,7 @@ class Exporter(Collector):
         setattr(self._server, "handle_error", _log_failed_request)  # noqa: B010 - a method, to mypy
         host = f"[{host}]" if ":" in host else host
         self.endpoint = f"http://{host}:{self._server.server_address[1]}/metrics"
-        tell("metrics", f"metrics are at {self.endpoint}", endpoint=self.endpoint)
+        log_event("metrics", f"metrics are at {self.endpoint}", endpoint=self.endpoint)
 
     def show(self, status: Mapping[str, Any]) -> None:
         """Serve ``status`` from now on. The caller must not modify its values afterwards."""

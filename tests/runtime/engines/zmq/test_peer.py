@@ -11,7 +11,7 @@ from loops import together
 from peering import LIMIT_S, Ring, made, table
 
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.cli.status import asking, shown
+from offbeat.runtime.cli.status import StatusClient, build_status_table
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.engines.zmq.policies import StandalonePolicy
@@ -105,7 +105,7 @@ def test_a_client_that_does_not_read_blocks_nobody(waiting):
         while waiting.protocol.bytes_in < ASKED * len(ask[0]):
             assert time.monotonic() < until_s, "it does not hear all that is asked"
             time.sleep(0.01)
-        with asking(waiting.sockets.endpoint, None, "test") as status:
+        with StatusClient(waiting.sockets.endpoint, None, "test") as status:
             assert status()["state"] == "gathering"
         assert not waiting.parts
 
@@ -114,7 +114,7 @@ def test_a_status_is_json_before_there_is_a_loss(waiting):
     told = json.dumps(waiting.status())
     row = json.loads(told, parse_constant=pytest.fail)
     assert row["loss"] is None
-    assert str(shown(row).title) == "n0: gathering, round 0, 0 MB sent, incarnation 1"
+    assert str(build_status_table(row).title) == "n0: gathering, round 0, 0 MB sent, incarnation 1"
 
 
 def test_an_invalid_sender_is_disconnected_and_others_are_served(waiting):
@@ -122,7 +122,7 @@ def test_an_invalid_sender_is_disconnected_and_others_are_served(waiting):
         stranger.linger = 0
         stranger.connect(waiting.sockets.endpoint)
         stranger.send(b"no header")
-        with asking(waiting.sockets.endpoint, None, "test") as status:
+        with StatusClient(waiting.sockets.endpoint, None, "test") as status:
             until_s = time.monotonic() + LIMIT_S
             while not (counts := status()["counts"]).get("cut"):
                 assert time.monotonic() < until_s, "it did not happen in time"

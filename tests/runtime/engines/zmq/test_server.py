@@ -13,11 +13,11 @@ from sites import LIMIT_S, finish, free_port
 
 import offbeat
 from offbeat.core.errors import ComputeError, Fenced
-from offbeat.core.logs import FIRST_S
+from offbeat.core.logs import FIRST_REMINDER_S
 from offbeat.runtime.engines.zmq.server import ZmqBackend
 from offbeat.runtime.engines.zmq.worker import Worker
-from offbeat.runtime.run.checkpoint import Attempts, write_whole
-from offbeat.runtime.run.lock import Claim
+from offbeat.runtime.run.checkpoint import SaveSchedule, write_atomically
+from offbeat.runtime.run.lock import RunLock
 
 
 @pytest.mark.wide
@@ -32,7 +32,7 @@ def test_a_server_replaced_during_a_stall_saves_nothing(tmp_path, monkeypatch):
         if len(steps) == 2:
             mine = json.loads((folder / "server.json").read_text())
             taken = json.dumps(mine | {"incarnation": mine["incarnation"] + 1})
-            write_whole(folder / "server.json", taken.encode())
+            write_atomically(folder / "server.json", taken.encode())
         saving(backend)
 
     saving = ZmqBackend.saving
@@ -48,16 +48,16 @@ def test_a_server_replaced_during_a_stall_saves_nothing(tmp_path, monkeypatch):
 def test_waiting_is_logged_promptly(caplog):
     """The first message must come well within half a minute."""
     with pytest.raises(ComputeError, match=r"no server at tcp://127\.0\.0\.1:9 for"):
-        Worker("tcp://127.0.0.1:9", most_wait_s=FIRST_S + 0.5).run()
+        Worker("tcp://127.0.0.1:9", most_wait_s=FIRST_REMINDER_S + 0.5).run()
     assert "waiting for the server at tcp://127.0.0.1:9: no response" in caplog.text
-    engine = f"zmq(processes=0, most_idle_s={FIRST_S + 0.5})"
+    engine = f"zmq(processes=0, most_idle_s={FIRST_REMINDER_S + 0.5})"
     with pytest.raises(ComputeError, match="no worker has been connected"):
         offbeat.run("quadratic", "pure", "2 real", stop={"steps": 10}, engine=engine)
     assert "waiting for workers; start some with: offbeat join tcp://127" in caplog.text
 
 
 def test_too_many_open_files_is_not_treated_as_lost_storage(tmp_path, monkeypatch):
-    claim = Claim(tmp_path)
+    claim = RunLock(tmp_path)
     read = type(tmp_path).read_bytes
 
     def short(path):
@@ -65,14 +65,14 @@ def test_too_many_open_files_is_not_treated_as_lost_storage(tmp_path, monkeypatc
 
     monkeypatch.setattr(type(tmp_path), "read_bytes", short)
     claim.check(surely=False)  # the next check decides
-    saves = Attempts(2, 1.0)
+    saves = SaveSchedule(2, 1.0)
     for _ in range(5):
         with saves.bear():
             claim.check()  # nothing is saved until the folder's owner is known
     assert saves.failed == 0
     monkeypatch.setattr(type(tmp_path), "read_bytes", read)
     mine = json.loads((tmp_path / "server.json").read_text())
-    write_whole(tmp_path / "server.json", json.dumps(mine | {"incarnation": 7}).encode())
+    write_atomically(tmp_path / "server.json", json.dumps(mine | {"incarnation": 7}).encode())
     with pytest.raises(Fenced):
         claim.check(surely=False)
     claim.close()

@@ -158,7 +158,7 @@ def test_only_the_message_of_a_compressed_update_leaves_the_device(monkeypatch, 
     x = task.initial(0)
     runner.compute([Job(0, 1, 0, x).addressed(1, 0, 3, work.init_state(1, x))])
     assert torch.is_tensor(runner._states[1][SENT])
-    before = tensors.fetch(runner._states[1][SENT]).copy()
+    before = tensors.to_numpy(runner._states[1][SENT]).copy()
     transferred = count_transfers(monkeypatch)
     (result,) = runner.compute([Job(1, 1, 0, x).addressed(1, 3, 3)])
     message = decode([result.payload], task.dim)
@@ -167,7 +167,7 @@ def test_only_the_message_of_a_compressed_update_leaves_the_device(monkeypatch, 
     assert transferred["load"] <= (2.1 if halves else 1.2) * task.dim
     monkeypatch.undo()
     np.testing.assert_array_equal(
-        tensors.fetch(runner._states[1][SENT]), before + message.dense()[None]
+        tensors.to_numpy(runner._states[1][SENT]), before + message.dense()[None]
     )
 
 
@@ -293,9 +293,9 @@ def test_gpu_results_are_fetched_through_pinned_memory_after_a_sync(monkeypatch)
     monkeypatch.setattr(torch, "empty", empty)
     monkeypatch.setattr(tensors, "is_tensor", lambda x: True)
     monkeypatch.setattr(torch.cuda, "current_stream", lambda device: stream)
-    assert tensors.fetch(FakeGpuTensor()).tolist() == [1, 1, 1]
+    assert tensors.to_numpy(FakeGpuTensor()).tolist() == [1, 1, 1]
     assert done == [("locked", True), ("copy", True), "awaited", "read"]
-    assert not tensors.memory(3, torch.float32, torch.device("cpu")).is_pinned()
+    assert not tensors.allocate_host(3, torch.float32, torch.device("cpu")).is_pinned()
 
 
 @pytest.mark.parametrize("name", DEVICES)

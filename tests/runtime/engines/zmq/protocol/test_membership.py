@@ -4,7 +4,7 @@ import pytest
 from deploying import SERVER
 
 from offbeat.core.errors import ConfigError, OldIncarnation, StaleJob, UnknownJob, WrongNode
-from offbeat.runtime.cli.network import serving
+from offbeat.runtime.cli.network import read_served_experiment
 from offbeat.runtime.engines.zmq.protocol.membership import (
     FREE_RESTARTS,
     MAX_RESTARTS,
@@ -175,4 +175,4 @@ def test_a_worker_without_a_slot_leaves_no_state():
 def test_invalid_engine_options_are_refused(tmp_path):
     (tmp_path / "run.toml").write_text(f"engine = 'zmq(suspect_after_s=7200)'\n{SERVER}")
     with pytest.raises(ConfigError, match=r"run\.toml: suspect_after_s must be from 0\.05"):
-        serving(tmp_path / "run.toml", {}, [])
+        read_served_experiment(tmp_path / "run.toml", {}, [])

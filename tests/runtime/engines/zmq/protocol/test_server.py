@@ -12,8 +12,8 @@ from rich.console import Console
 from offbeat.algorithms.compression import COMPRESSORS
 from offbeat.core import model_state
 from offbeat.core.errors import ConfigError, Fenced, PeerError, Refused
-from offbeat.core.tensors import keep_freed
-from offbeat.runtime.cli.status import shown
+from offbeat.core.tensors import retain_freed_memory
+from offbeat.runtime.cli.status import build_status_table
 from offbeat.runtime.compute.backend import JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.protocol import messages as say
@@ -173,7 +173,7 @@ def test_a_large_result_is_sent_before_the_next_job_starts(monkeypatch):
 
 def test_large_models_reuse_their_buffers():
     """Touching new pages costs as much as filling them."""
-    assert keep_freed()
+    assert retain_freed_memory()
     x = np.zeros(2**18)
     site, faults = Site("a", 1, kinds=say.kinds(x, {})), []
     for serial in range(12):
@@ -665,7 +665,7 @@ def test_the_status_is_json_without_terminal_control_codes():
     text = json.dumps(site.hub.status(site.now_s))
     (row,) = json.loads(text, parse_constant=pytest.fail)["workers"]
     assert row["loss"] is None
-    table = shown(json.loads(text))
+    table = build_status_table(json.loads(text))
     console = Console(width=200)
     with console.capture() as said:
         console.print(table)

@@ -92,7 +92,7 @@ def test_peers_use_several_streams(tmp_path):
         unsent = [one.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT) for one in ours]
     assert unsent.count(UNSENT_BYTES) == 3
     assert spoke == [4, 4]  # three streams and the heartbeat connection
-    x = np.mean([api.checkpointed(folder)["x"] for folder in folders], axis=0)
+    x = np.mean([api.read_checkpoint(folder)["x"] for folder in folders], axis=0)
     np.testing.assert_allclose(x, offbeat.run(**of).x, rtol=0, atol=1e-12)
 
 
