@@ -7,7 +7,7 @@ Algorithms on Matrix Manifolds, 2008.
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.registry import Count, Registry, Spec
+from offbeat.core.registry import PositiveInt, Registry, Spec
 
 __all__ = ["Manifold", "Sphere", "Stiefel", "flat", "sphere", "stiefel"]
 
@@ -101,7 +101,7 @@ class Stiefel(Manifold):
 
 
 @MANIFOLDS.register("stiefel")
-def stiefel(columns: Count = 2) -> Stiefel:
+def stiefel(columns: PositiveInt = 2) -> Stiefel:
     """Matrices with orthonormal columns, stored in row-major order.
 
     Args:

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.clip import clipped
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Positive, Registry, Spec
+from offbeat.core.registry import Positive, PositiveInt, Registry, Spec
 
 __all__ = [
     "Aggregator",
@@ -187,7 +187,7 @@ def coordinate_median() -> CoordinateMedian:
 
 
 @AGGREGATORS.register("trimmed-mean")
-def trimmed_mean(f: Count = 1) -> TrimmedMean:
+def trimmed_mean(f: PositiveInt = 1) -> TrimmedMean:
     """The mean of each coordinate without its extreme values.
 
     Args:
@@ -197,7 +197,7 @@ def trimmed_mean(f: Count = 1) -> TrimmedMean:
 
 
 @AGGREGATORS.register("geometric-median")
-def geometric_median(steps: Count = 32) -> GeometricMedian:
+def geometric_median(steps: PositiveInt = 32) -> GeometricMedian:
     """The point with the smallest sum of distances to all updates.
 
     Args:
@@ -207,7 +207,7 @@ def geometric_median(steps: Count = 32) -> GeometricMedian:
 
 
 @AGGREGATORS.register("krum")
-def krum(f: Count = 1) -> Krum:
+def krum(f: PositiveInt = 1) -> Krum:
     """The update that is closest to its nearest neighbours.
 
     Args:
@@ -217,7 +217,7 @@ def krum(f: Count = 1) -> Krum:
 
 
 @AGGREGATORS.register("centred-clip")
-def centred_clip(t: Positive = 1.0, steps: Count = 3) -> CentredClip:
+def centred_clip(t: Positive = 1.0, steps: PositiveInt = 3) -> CentredClip:
     """Iteratively move an estimate by the mean of the clipped differences to the updates.
 
     Args:
@@ -228,7 +228,7 @@ def centred_clip(t: Positive = 1.0, steps: Count = 3) -> CentredClip:
 
 
 @AGGREGATORS.register("bucketing")
-def bucketing(s: Count = 2, inner: str | Aggregator = "coordinate-median") -> Bucketing:
+def bucketing(s: PositiveInt = 2, inner: str | Aggregator = "coordinate-median") -> Bucketing:
     """Average random buckets of updates, then apply another aggregator to the means.
 
     One Byzantine worker corrupts its whole bucket, so the tolerated share shrinks by a factor of s.

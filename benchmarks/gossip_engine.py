@@ -166,7 +166,7 @@ def measure(name: str, graph: str, n: int, d: int, rounds: int) -> None:
     made = engine(name, graph, c)
     made._start()
     forward(made, rounds)
-    made._measured()
+    made._measure()
     done.set()
     watcher.join()
     print(most - before)

@@ -26,7 +26,7 @@ from zmq_engine import forked, port, reap
 
 import offbeat
 from offbeat.runtime.engines.zmq import worker
-from offbeat.runtime.engines.zmq.protocol import messages as say
+from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
 from offbeat.runtime.engines.zmq.transport import keys
 
@@ -91,14 +91,14 @@ def unreadable(made: zmq.Socket) -> Iterator[int]:
 
 def stale(made: zmq.Socket) -> Iterator[int]:
     """Flood with heartbeats from an unknown process."""
-    (parcel,) = split_message("pulse", say.WorkerHeartbeat())
+    (parcel,) = split_message("pulse", messages.WorkerHeartbeat())
     made.send_multipart(pack(parcel, run="x", node=MEMBER, incarnation=7, to=9))
     yield 50
 
 
 def asking(made: zmq.Socket) -> Iterator[int]:
     """Flood with status requests."""
-    (parcel,) = split_message("ask", say.StatusRequest())
+    (parcel,) = split_message("ask", messages.StatusRequest())
     made.send_multipart(pack(parcel, run="", node=MEMBER, incarnation=0))
     while made.poll(0):
         made.recv_multipart()

@@ -31,7 +31,7 @@ from offbeat.core.registry import Spec
 from offbeat.core.tensors import retain_freed_memory
 from offbeat.runtime.engines.ray.server import INLINE_BYTES, ActorSlot, RayBackend, ServerActor
 from offbeat.runtime.engines.ray.start import load, start
-from offbeat.runtime.experiment import engines as backends
+from offbeat.runtime.experiment import engines
 from offbeat.runtime.experiment.experiment import Experiment
 
 LR = 0.01
@@ -112,7 +112,7 @@ class Kept(RayBackend):
         super().close()
 
 
-class Engine(backends.Ray):
+class Engine(engines.Ray):
     """A Ray engine that keeps its actors for the next run."""
 
     def backend(self, experiment: Experiment, folder: Path | None = None) -> RayBackend:
@@ -195,7 +195,7 @@ def starting(n: int) -> dict[str, float]:
         stop=offbeat.Stop(steps=1), evaluate=offbeat.Evaluate(),
     )  # fmt: skip
     began_s = time.perf_counter()
-    backend = RayBackend(experiment, backends.ray())
+    backend = RayBackend(experiment, engines.ray())
     took_s = time.perf_counter() - began_s
     mine = [
         process

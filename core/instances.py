@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from offbeat.core import state as trees
 from offbeat.core.errors import ConfigError
+from offbeat.core.state import dump_state, hash_state, load_state
 from offbeat.core.tensors import is_tensor
 
 T = TypeVar("T")
@@ -56,7 +56,7 @@ def dump_changes(instance: object, template: object) -> dict[str, list[Any]]:
 def dump_generators(instance: object) -> dict[str, list[Any]]:
     """Return the positions of the NumPy generators on ``self``, for ``load_changes``."""
     return {
-        name: ["generator", trees.dump_state(value.bit_generator.state)]
+        name: ["generator", dump_state(value.bit_generator.state)]
         for name, value in vars(instance).items()
         if isinstance(value, np.random.Generator)
     }
@@ -76,7 +76,7 @@ def load_changes(instance: object, changes: Mapping[str, list[Any]]) -> None:
                 f"{where} changes during the run, but a {tree} cannot be saved and restored. "
                 "Keep state in numbers, strings, arrays, lists and dictionaries."
             )
-        value = trees.load_state(attributes.get(name) if kind == "value" else None, tree, where)
+        value = load_state(attributes.get(name) if kind == "value" else None, tree, where)
         if kind == "generator":
             generator = attributes.setdefault(name, np.random.default_rng())
             generator.bit_generator.state = value
@@ -105,7 +105,7 @@ def _dump_value(value: Any) -> list[Any]:
         kind = "set"
         plain = list(value)
     try:
-        return [kind, trees.dump_state(plain)]
+        return [kind, dump_state(plain)]
     except (ConfigError, RecursionError):  # reported if the state is ever needed
         return [UNSUPPORTED, type(value).__name__]
 
@@ -124,7 +124,7 @@ def _is_equal(value: object, other: object) -> bool:
     if isinstance(value, np.ndarray) and isinstance(other, np.ndarray):
         return value.shape == other.shape and value.tobytes() == other.tobytes()
     try:
-        return trees.hash_state(value) == trees.hash_state(other)
+        return hash_state(value) == hash_state(other)
     except (ConfigError, RecursionError):
         pass
     try:

@@ -23,7 +23,8 @@ import pydantic
 import pydantic.dataclasses
 from pydantic import ConfigDict, Field, ValidationError
 
-from offbeat.core.errors import ConfigError, format_validation_error, load_from_file, suggest_name
+from offbeat.core.errors import ConfigError, format_validation_error, suggest_name
+from offbeat.core.imports import load_from_file
 from offbeat.core.limits import check_nesting
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -33,8 +34,10 @@ Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 NonNegative = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 AtLeastOne = Annotated[float, Field(ge=1, allow_inf_nan=False)]
 Finite = Annotated[float, Field(allow_inf_nan=False)]
-Count = Annotated[int, Field(ge=1)]
-Natural = Annotated[int, Field(ge=0)]
+PositiveInt = Annotated[int, Field(ge=1)]
+NonNegativeInt = Annotated[int, Field(ge=0)]
+Count = PositiveInt  # these two are the names in earlier releases
+Natural = NonNegativeInt
 SEED_LIMIT = 2**32
 Seed = Annotated[int, Field(ge=0, lt=SEED_LIMIT)]
 Fraction = Annotated[float, Field(ge=0, lt=1)]

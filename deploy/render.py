@@ -15,7 +15,8 @@ from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from offbeat.core.errors import ConfigError, StorageError, import_optional
+from offbeat.core.errors import ConfigError, StorageError
+from offbeat.core.imports import import_optional
 from offbeat.deploy.plan import IMAGE, SERVER, Deployment, checked, server_endpoint, word
 from offbeat.runtime.engines.zmq.hosts import THROUGH, Host, Hosts
 

@@ -19,7 +19,7 @@ import numpy as np
 import offbeat
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import ALGORITHMS, Algorithm
-from offbeat.core import state as trees
+from offbeat.core.state import dump_state
 from offbeat.runtime.api.verification import verify_capabilities
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.run.records import get_column
@@ -69,10 +69,10 @@ class AnyMethod:
     def test_is_repeatable_and_leaves_the_method_alone(self) -> None:
         """A seed determines the run, and a run does not change the method object it is given."""
         task, made = quadratic(5, workers=N, noise=0.3), self.made()
-        before = copy.deepcopy(trees.dump_state(made))
+        before = copy.deepcopy(dump_state(made))
         stop = {"steps": 60}
         runs = [self.run(task, SPEEDS, made, stop=stop, seed=seed) for seed in (5, 5, 6)]
-        assert trees.dump_state(made) == before
+        assert dump_state(made) == before
         np.testing.assert_array_equal(runs[0].x, runs[1].x)
         np.testing.assert_array_equal(runs[0].trace, runs[1].trace)
         assert not np.array_equal(runs[0].trace, runs[2].trace)

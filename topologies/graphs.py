@@ -16,7 +16,7 @@ from scipy import sparse
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, Natural, Positive, Seed
+from offbeat.core.registry import NonNegativeInt, Positive, PositiveInt, Seed
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.topologies.convert import build_fixed
 from offbeat.topologies.convert import from_matrix as from_matrix
@@ -59,32 +59,32 @@ Probability = Annotated[float, Field(ge=0, le=1)]
 
 
 @TOPOLOGIES.register("ring")
-def ring(n: Count, weights: Weights = "metropolis") -> Topology:
+def ring(n: PositiveInt, weights: Weights = "metropolis") -> Topology:
     """A ring: each node is connected to the previous and the next one."""
     return build_fixed(_build_circulant(n, [1]), weights)
 
 
 @TOPOLOGIES.register("path")
-def path(n: Count, weights: Weights = "metropolis") -> Topology:
+def path(n: PositiveInt, weights: Weights = "metropolis") -> Topology:
     """A path: a ring without the edge between the last node and the first."""
     return build_fixed(Edges(n, np.arange(n - 1), np.arange(1, n)), weights)
 
 
 @TOPOLOGIES.register("star")
-def star(n: Count, weights: Weights = "metropolis") -> Topology:
+def star(n: PositiveInt, weights: Weights = "metropolis") -> Topology:
     """A star: node 0 is connected to all others."""
     edges = Edges(n, np.zeros(n - 1, int), np.arange(1, n))
     return build_fixed(edges, weights, lambda k: _add_positions(edges, {0: (0, 0)}))
 
 
 @TOPOLOGIES.register("complete")
-def complete(n: Count, weights: Weights = "metropolis") -> Topology:
+def complete(n: PositiveInt, weights: Weights = "metropolis") -> Topology:
     """The complete graph: one round gives every node the exact mean."""
     return build_fixed(Edges(n, *np.triu_indices(n, 1)), weights)
 
 
 @TOPOLOGIES.register("grid")
-def grid(rows: Count, columns: Count, weights: Weights = "metropolis") -> Topology:
+def grid(rows: PositiveInt, columns: PositiveInt, weights: Weights = "metropolis") -> Topology:
     """A two-dimensional grid of rows x columns nodes."""
     at = np.arange(rows * columns).reshape(rows, columns)
     edges = Edges(at.size, np.append(at[:-1], at[:, :-1]), np.append(at[1:], at[:, 1:]))
@@ -96,14 +96,14 @@ def grid(rows: Count, columns: Count, weights: Weights = "metropolis") -> Topolo
 
 
 @TOPOLOGIES.register("torus")
-def torus(rows: Count, columns: Count, weights: Weights = "metropolis") -> Topology:
+def torus(rows: PositiveInt, columns: PositiveInt, weights: Weights = "metropolis") -> Topology:
     """A two-dimensional grid whose opposite sides are joined."""
     at = np.arange(rows * columns).reshape(rows, columns)
     return build_fixed(Edges(at.size, [at, at], [np.roll(at, -1, 0), np.roll(at, -1, 1)]), weights)
 
 
 @TOPOLOGIES.register("hypercube")
-def hypercube(n: Count, weights: Weights = "metropolis") -> Topology:
+def hypercube(n: PositiveInt, weights: Weights = "metropolis") -> Topology:
     """A hypercube: nodes whose numbers differ in one bit are neighbours; n is a power of two."""
     dimension = n.bit_length() - 1
     if n != 2**dimension:
@@ -115,7 +115,7 @@ def hypercube(n: Count, weights: Weights = "metropolis") -> Topology:
 
 
 @TOPOLOGIES.register("exponential")
-def exponential(n: Count, weights: Weights = "uniform") -> Topology:
+def exponential(n: PositiveInt, weights: Weights = "uniform") -> Topology:
     """Directed: i sends to i + 1, i + 2, i + 4, ... (Ying et al., NeurIPS 2021)."""
     return build_fixed(
         _build_circulant(n, (2**b for b in range(levels(n))), directed=True), weights
@@ -123,7 +123,7 @@ def exponential(n: Count, weights: Weights = "uniform") -> Topology:
 
 
 @TOPOLOGIES.register("undirected-exponential")
-def undirected_exponential(n: Count, weights: Weights = "metropolis") -> Topology:
+def undirected_exponential(n: PositiveInt, weights: Weights = "metropolis") -> Topology:
     """Each node is connected to those at the distances 1, 2, 4, ... on a ring."""
     return build_fixed(_build_circulant(n, (2**b for b in range(levels(n)))), weights)
 
@@ -152,7 +152,7 @@ def levels(n: int) -> int:
 
 @TOPOLOGIES.register("erdos-renyi")
 def erdos_renyi(
-    n: Count, p: Probability = 0.3, weights: Weights = "metropolis", seed: Seed = 0
+    n: PositiveInt, p: Probability = 0.3, weights: Weights = "metropolis", seed: Seed = 0
 ) -> Topology:
     """A random graph that has each edge with probability p, redrawn until it is connected."""
     return _draw_connected(
@@ -162,7 +162,7 @@ def erdos_renyi(
 
 @TOPOLOGIES.register("random-regular")
 def random_regular(
-    n: Count, degree: Natural = 3, weights: Weights = "metropolis", seed: Seed = 0
+    n: PositiveInt, degree: NonNegativeInt = 3, weights: Weights = "metropolis", seed: Seed = 0
 ) -> Topology:
     """A random connected graph in which every node has ``degree`` neighbours."""
     if n * degree % 2 or degree >= n:
@@ -209,8 +209,8 @@ def _draw_regular(n: int, degree: int, generator: np.random.Generator) -> Edges 
 
 @TOPOLOGIES.register("watts-strogatz")
 def watts_strogatz(
-    n: Count,
-    neighbours: Natural = 4,
+    n: PositiveInt,
+    neighbours: NonNegativeInt = 4,
     p: Probability = 0.1,
     weights: Weights = "metropolis",
     seed: Seed = 0,
@@ -232,7 +232,9 @@ def watts_strogatz(
 
 
 @TOPOLOGIES.register("barbell")
-def barbell(n: Count, bridge: Natural = 0, weights: Weights = "metropolis") -> Topology:
+def barbell(
+    n: PositiveInt, bridge: NonNegativeInt = 0, weights: Weights = "metropolis"
+) -> Topology:
     """Two complete graphs of the same size, joined by a path of ``bridge`` nodes."""
     half, odd = divmod(n - bridge, 2)
     if odd or half < 2:
@@ -244,7 +246,7 @@ def barbell(n: Count, bridge: Natural = 0, weights: Weights = "metropolis") -> T
 
 
 @TOPOLOGIES.register("margulis")
-def margulis(n: Count, weights: Weights = "metropolis") -> Topology:
+def margulis(n: PositiveInt, weights: Weights = "metropolis") -> Topology:
     """The Margulis-Gabber-Galil expander on the pairs modulo m; n = m^2."""
     side = math.isqrt(n)
     if side**2 != n:
@@ -256,7 +258,7 @@ def margulis(n: Count, weights: Weights = "metropolis") -> Topology:
 
 
 @TOPOLOGIES.register("paley")
-def paley(n: Count, weights: Weights = "metropolis") -> Topology:
+def paley(n: PositiveInt, weights: Weights = "metropolis") -> Topology:
     """Neighbours differ by a square modulo n, a prime with n mod 4 = 1."""
     if n % 4 != 1 or n < 5 or any(n % d == 0 for d in range(3, math.isqrt(n) + 1, 2)):
         raise ConfigError(f"a Paley graph has a prime n with n mod 4 = 1, not {n}; try 13 or 29")
@@ -265,7 +267,7 @@ def paley(n: Count, weights: Weights = "metropolis") -> Topology:
 
 @TOPOLOGIES.register("geometric")
 def geometric(
-    n: Count, radius: Positive = 0.4, weights: Weights = "metropolis", seed: Seed = 0
+    n: PositiveInt, radius: Positive = 0.4, weights: Weights = "metropolis", seed: Seed = 0
 ) -> Topology:
     """Random points in the unit square, joined within ``radius``; redrawn until connected."""
     return _draw_connected(
@@ -287,7 +289,7 @@ def social(weights: Weights = "metropolis") -> Topology:
 
 @TOPOLOGIES.register("equistatic")
 def equistatic(
-    n: Count, shifts: Count | None = None, directed: bool = False, seed: Seed = 0
+    n: PositiveInt, shifts: PositiveInt | None = None, directed: bool = False, seed: Seed = 0
 ) -> Topology:
     """EquiStatic: about log2 n random shifts of a ring, with a spectral gap independent of n.
 

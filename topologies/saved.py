@@ -18,7 +18,8 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from offbeat.core.errors import CODE_FORBIDDEN, ConfigError, check_code
+from offbeat.core.errors import ConfigError
+from offbeat.core.imports import CODE_FORBIDDEN, check_code
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.limits import MAX_WORKERS, check_limit
 from offbeat.core.logs import log

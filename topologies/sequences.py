@@ -13,7 +13,7 @@ from scipy import sparse
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, File, Holds, Positive, Seed
+from offbeat.core.registry import File, Holds, Positive, PositiveInt, Seed
 from offbeat.core.tables import parse_integer, parse_integers, read_table
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.topologies.convert import alternate, as_topology, convert_rounds
@@ -46,7 +46,7 @@ MAX_ROUNDS = 100_000  # in a file of timed edges
 
 
 @TOPOLOGIES.register("one-peer-exponential")
-def one_peer_exponential(n: Count) -> Topology:
+def one_peer_exponential(n: PositiveInt) -> Topology:
     """Round t: i sends to i + 2^t; exact after log2 n rounds if n is a power of two.
 
     W = (I + S_{2^(t mod ceil(log2 n))})/2.  Ying et al., NeurIPS 2021.
@@ -58,7 +58,7 @@ def one_peer_exponential(n: Count) -> Topology:
 
 
 @TOPOLOGIES.register("hyper-hypercube")
-def hyper_hypercube(n: Count, peers: Count = 1) -> Topology:
+def hyper_hypercube(n: PositiveInt, peers: PositiveInt = 1) -> Topology:
     """Hyper-hypercube: exact consensus if n is a product of factors of at most peers + 1.
 
     Round l averages groups of f_l nodes, where n = f_1 f_2 ... (Takezawa et al., NeurIPS 2023).
@@ -72,13 +72,13 @@ def hyper_hypercube(n: Count, peers: Count = 1) -> Topology:
 
 
 @TOPOLOGIES.register("simple-base")
-def simple_base(n: Count, peers: Count = 1) -> Topology:
+def simple_base(n: PositiveInt, peers: PositiveInt = 1) -> Topology:
     """Exact consensus of any n, at most ``peers`` neighbours a round: the Simple Base Graph."""
     return _cycle_rounds(n, _list_simple_base_rounds(range(n), peers + 1))
 
 
 @TOPOLOGIES.register("base")
-def base(n: Count, peers: Count = 1) -> Topology:
+def base(n: PositiveInt, peers: PositiveInt = 1) -> Topology:
     """Exact consensus of any n, at most ``peers`` neighbours a round: the Base-(k+1) Graph.
 
     At most 2 log_{k+1}(n) + 2 rounds, k = ``peers``.  Takezawa et al., Beyond Exponential Graph,
@@ -135,7 +135,7 @@ def _list_hypercube_rounds(nodes: Nodes, factors: list[int]) -> list[Pairs]:
 
 
 def _list_simple_base_rounds(nodes: Nodes, max_group: int) -> list[Pairs]:
-    """Return the rounds of the Simple Base Graph of ``nodes``; ``max_group`` is the paper's k + 1."""
+    """Return the Simple Base Graph's rounds on ``nodes``; ``max_group`` is the paper's k + 1."""
     n = len(nodes)
     factors, rest = _factorize(n, max_group)
     if rest == 1:
@@ -203,9 +203,9 @@ def _merge_rounds(sequences: list[list[Pairs]]) -> list[Pairs]:
 
 @TOPOLOGIES.register("equidyn")
 def equidyn(
-    n: Count,
+    n: PositiveInt,
     eta: Annotated[float, Field(gt=0, le=1)] = 0.5,
-    shifts: Count | None = None,
+    shifts: PositiveInt | None = None,
     directed: bool = False,
     seed: Seed = 0,
 ) -> Topology:
@@ -242,7 +242,7 @@ def matched(n: int, a: int, start: int) -> sparse.csr_array:
 
 
 @TOPOLOGIES.register("matching")
-def matching(n: Count, seed: Seed = 0) -> Topology:
+def matching(n: PositiveInt, seed: Seed = 0) -> Topology:
     """A new random matching in each round, whose pairs average. If n is odd, one node rests."""
 
     def matrix(k: int) -> sparse.csr_array:
@@ -253,7 +253,7 @@ def matching(n: Count, seed: Seed = 0) -> Topology:
 
 
 @TOPOLOGIES.register("random-edge")
-def random_edge(n: Count, seed: Seed = 0) -> Topology:
+def random_edge(n: PositiveInt, seed: Seed = 0) -> Topology:
     """Two random nodes average, all others rest (randomised gossip, Boyd et al., 2006)."""
 
     def matrix(k: int) -> sparse.csr_array:
@@ -298,7 +298,9 @@ def permuted(of: Part, seed: Seed = 0) -> Topology:
 
 
 @TOPOLOGIES.register("mobile")
-def mobile(n: Count, radius: Positive = 0.4, leg: Count = 20, seed: Seed = 0) -> Topology:
+def mobile(
+    n: PositiveInt, radius: Positive = 0.4, leg: PositiveInt = 20, seed: Seed = 0
+) -> Topology:
     """Nodes move between random points of the unit square, and connect within ``radius``.
 
     In this random waypoint model, each node moves straight to its next point in ``leg`` rounds.
@@ -338,7 +340,7 @@ def mobile(n: Count, radius: Positive = 0.4, leg: Count = 20, seed: Seed = 0) ->
 
 
 @TOPOLOGIES.register("b-connected")
-def b_connected(of: Part, parts: Count = 2, seed: Seed = 0) -> Topology:
+def b_connected(of: Part, parts: PositiveInt = 2, seed: Seed = 0) -> Topology:
     """A fixed graph's edges in random ``parts``, one per round: any B = parts rounds connect.
 
     Each round's edges get Metropolis-Hastings weights.
@@ -369,7 +371,7 @@ TIMED_FORMAT = (
 
 
 @TOPOLOGIES.register("timed")
-def timed(file: File, n: Count | None = None, allow_disconnected: bool = False) -> Topology:
+def timed(file: File, n: PositiveInt | None = None, allow_disconnected: bool = False) -> Topology:
     """Undirected edges from a file of lines "round,i,j"; after its last round it starts again.
 
     Metropolis-Hastings weights of the round's edges.  A header may name the columns, in any order:

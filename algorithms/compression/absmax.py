@@ -34,7 +34,7 @@ from offbeat.algorithms.compression.contract import (
     header,
 )
 from offbeat.core.errors import PeerError
-from offbeat.core.registry import Count
+from offbeat.core.registry import PositiveInt
 
 __all__ = ["Absmax", "Reading", "Rounding", "Steps", "absmax"]
 
@@ -262,7 +262,7 @@ class Reading:
 
 
 @COMPRESSORS.register("absmax")
-def absmax(bits: Literal[8, 4] = 8, block: Count = 1024) -> Absmax:
+def absmax(bits: Literal[8, 4] = 8, block: PositiveInt = 1024) -> Absmax:
     """Fast quantisation to 8-bit or 4-bit integers, with one scale per block.
 
     Args:

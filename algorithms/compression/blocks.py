@@ -27,7 +27,7 @@ from offbeat.algorithms.compression.contract import (
 )
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
-from offbeat.core.registry import Count
+from offbeat.core.registry import PositiveInt
 from offbeat.core.tensors import concatenate
 
 if TYPE_CHECKING:
@@ -128,7 +128,7 @@ class Blockwise(Compressor):
 
 
 @COMPRESSORS.register("blocks")
-def blocks(inner: str | Compressor, size: Count = 1024) -> Blockwise:
+def blocks(inner: str | Compressor, size: PositiveInt = 1024) -> Blockwise:
     """Apply a compressor to each block separately, as in blocks(scaled-sign, 256).
 
     Args:

@@ -24,7 +24,7 @@ from offbeat.algorithms.compression.contract import (
     overflow,
 )
 from offbeat.core.errors import PeerError
-from offbeat.core.registry import Count
+from offbeat.core.registry import PositiveInt
 
 __all__ = ["Cosines", "Transformed", "dct", "turned"]
 
@@ -104,7 +104,7 @@ class Transformed(Compressor):
 
 
 @COMPRESSORS.register("dct")
-def dct(inner: str | Compressor, size: Count = 64) -> Transformed:
+def dct(inner: str | Compressor, size: PositiveInt = 64) -> Transformed:
     """Apply a compressor to the blockwise discrete cosine transform.
 
     Args:

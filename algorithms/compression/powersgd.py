@@ -45,7 +45,7 @@ from offbeat.algorithms.compression.contract import (
 from offbeat.algorithms.compression.identity import Dense
 from offbeat.algorithms.compression.layerwise import Concatenated, split_tensors
 from offbeat.core.errors import PeerError
-from offbeat.core.registry import Count
+from offbeat.core.registry import PositiveInt
 
 __all__ = ["Factors", "PowerSGD", "powersgd"]
 
@@ -215,7 +215,9 @@ class LayerwisePowerSGD(Compressor):
 
 
 @COMPRESSORS.register("powersgd")
-def powersgd(r: Count = 2, columns: Count | None = None, *, steps: Count = 1) -> PowerSGD:
+def powersgd(
+    r: PositiveInt = 2, columns: PositiveInt | None = None, *, steps: PositiveInt = 1
+) -> PowerSGD:
     """PowerSGD: send a low-rank approximation of each weight matrix.
 
     Args:

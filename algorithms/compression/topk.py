@@ -21,7 +21,7 @@ from offbeat.algorithms.compression.coding import CHUNK
 from offbeat.algorithms.compression.contract import COMPRESSORS, PURE, Compressor, Message
 from offbeat.algorithms.compression.sparse import Kept, Sparse, Sparsifier, carry, count, gather
 from offbeat.core.array_types import Array
-from offbeat.core.registry import Count
+from offbeat.core.registry import PositiveInt
 from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
 
 if TYPE_CHECKING:
@@ -168,7 +168,7 @@ class TopK(Sparsifier):
 
 
 @COMPRESSORS.register("topk")
-def topk(k: Kept = 0.01, *, chunk: Count | None = None) -> TopK:
+def topk(k: Kept = 0.01, *, chunk: PositiveInt | None = None) -> TopK:
     """Keep the entries of largest magnitude.
 
     Args:

@@ -15,7 +15,7 @@ shuffle-once variants the paper runs asynchronously is UNVERIFIED against its fu
 
 from offbeat.algorithms.server.contract import ALGORITHMS
 from offbeat.algorithms.server.method import Finisher, Method, Permuted, Schedule, StepSize, Uniform
-from offbeat.core.registry import Count, Positive
+from offbeat.core.registry import Positive, PositiveInt
 
 __all__ = [
     "minibatch",
@@ -30,7 +30,7 @@ __all__ = [
 
 
 @ALGORITHMS.register("pure")
-def pure(*, lr: Positive = 0.1, wait: Count = 1) -> Method:
+def pure(*, lr: Positive = 0.1, wait: PositiveInt = 1) -> Method:
     """Pure asynchronous SGD: the worker that finishes gets the next job (AsGrad, k_{t+1} = i_t).
 
     Fast workers contribute more, so it minimises sum_i p_i f_i with p_i proportional to speed.
@@ -43,7 +43,7 @@ def pure(*, lr: Positive = 0.1, wait: Count = 1) -> Method:
 
 
 @ALGORITHMS.register("random")
-def random(*, lr: Positive = 0.1, wait: Count = 1) -> Method:
+def random(*, lr: Positive = 0.1, wait: PositiveInt = 1) -> Method:
     """Random asynchronous SGD: the next job goes to a uniformly random worker (AsGrad).
 
     Args:
@@ -55,7 +55,7 @@ def random(*, lr: Positive = 0.1, wait: Count = 1) -> Method:
 
 
 @ALGORITHMS.register("shuffled")
-def shuffled(*, lr: Positive = 0.1, wait: Count = 1) -> Method:
+def shuffled(*, lr: Positive = 0.1, wait: PositiveInt = 1) -> Method:
     """Shuffled asynchronous SGD: jobs follow a permutation redrawn every n assignments (AsGrad).
 
     Args:
@@ -66,7 +66,7 @@ def shuffled(*, lr: Positive = 0.1, wait: Count = 1) -> Method:
 
 
 @ALGORITHMS.register("shuffle-once")
-def shuffle_once(*, lr: Positive = 0.1, wait: Count = 1) -> Method:
+def shuffle_once(*, lr: Positive = 0.1, wait: PositiveInt = 1) -> Method:
     """Shuffled asynchronous SGD with one fixed permutation (UNVERIFIED against the paper).
 
     Args:
@@ -77,7 +77,7 @@ def shuffle_once(*, lr: Positive = 0.1, wait: Count = 1) -> Method:
 
 
 @ALGORITHMS.register("minibatch")
-def minibatch(*, lr: Positive = 0.1, batch: Count | None = None) -> Method:
+def minibatch(*, lr: Positive = 0.1, batch: PositiveInt | None = None) -> Method:
     """Synchronous minibatch SGD: distinct workers compute gradients at the same model.
 
     Args:
@@ -88,7 +88,7 @@ def minibatch(*, lr: Positive = 0.1, batch: Count | None = None) -> Method:
 
 
 @ALGORITHMS.register("random-reshuffling")
-def random_reshuffling(*, lr: Positive = 0.1, batch: Count = 1) -> Method:
+def random_reshuffling(*, lr: Positive = 0.1, batch: PositiveInt = 1) -> Method:
     """Synchronous SGD that visits the workers in a new random order in each pass.
 
     Args:
@@ -99,7 +99,7 @@ def random_reshuffling(*, lr: Positive = 0.1, batch: Count = 1) -> Method:
 
 
 @ALGORITHMS.register("shuffle-once-sgd")
-def shuffle_once_sgd(*, lr: Positive = 0.1, batch: Count = 1) -> Method:
+def shuffle_once_sgd(*, lr: Positive = 0.1, batch: PositiveInt = 1) -> Method:
     """Synchronous SGD that visits the workers in the same random order in each pass.
 
     Args:

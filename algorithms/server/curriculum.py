@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
-from offbeat.core.registry import Count, Positive, Share
+from offbeat.core.registry import Positive, PositiveInt, Share
 
 __all__ = ["Curriculum", "first"]
 
@@ -56,7 +56,7 @@ class Curriculum(Cohorts):
         self,
         lr: Positive = 0.1,
         *,
-        steps: Count = 50,
+        steps: PositiveInt = 50,
         order: Order = "easy",
         b: Share = 0.2,
         ramp: Positive = 80.0,

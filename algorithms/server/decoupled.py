@@ -40,7 +40,7 @@ from pydantic import Field
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update, of_local_steps
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Fraction, Natural, Positive
+from offbeat.core.registry import Fraction, NonNegativeInt, Positive, PositiveInt
 
 __all__ = ["Fragments", "decoupled_diloco", "streaming_diloco"]
 
@@ -368,10 +368,10 @@ def decoupled_diloco(
     *,
     lr: Positive = 0.7,
     momentum: Fraction = 0.9,
-    quorum: Count | None = None,
+    quorum: PositiveInt | None = None,
     grace_s: Annotated[float, Field(ge=0)] | None = None,
-    fragments: Count = 1,
-    overlap: Natural = 0,
+    fragments: PositiveInt = 1,
+    overlap: NonNegativeInt = 0,
     alpha: Fraction = 0.0,
     merge: Merge = "radial-directional",
 ) -> Fragments:
@@ -399,8 +399,8 @@ def streaming_diloco(
     *,
     lr: Positive = 0.7,
     momentum: Fraction = 0.9,
-    fragments: Count = 4,
-    overlap: Natural = 1,
+    fragments: PositiveInt = 4,
+    overlap: NonNegativeInt = 1,
     alpha: Fraction = 0.5,
 ) -> Fragments:
     """Streaming DiLoCo: synchronises one fragment of the model at a time while training continues.

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update
 from offbeat.algorithms.server.method import Finisher, Method, Rule, Schedule, StepSize
-from offbeat.core.registry import Count, Positive
+from offbeat.core.registry import Positive, PositiveInt
 
 __all__ = ["DelayAdaptive", "delay_adaptive"]
 
@@ -38,7 +38,7 @@ class DelayAdaptive(Rule):
 
 
 @ALGORITHMS.register("delay-adaptive")
-def delay_adaptive(*, lr: Positive = 0.1, concurrency: Count | None = None) -> Method:
+def delay_adaptive(*, lr: Positive = 0.1, concurrency: PositiveInt | None = None) -> Method:
     """Delay-adaptive asynchronous SGD: stale updates get the step size lr min(1, tau_C / tau).
 
     Args:

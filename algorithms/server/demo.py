@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update
 from offbeat.algorithms.server.local_sgd import windows
 from offbeat.algorithms.server.method import BarrierMean, Method, Rule, StepSize
-from offbeat.core.registry import Count, Positive, Share
+from offbeat.core.registry import Positive, PositiveInt, Share
 
 __all__ = ["OnlySigns", "demo"]
 
@@ -39,7 +39,7 @@ class OnlySigns(Rule):
 
 
 @ALGORITHMS.register("demo")
-def demo(lr: Positive = 0.001, *, beta: Share = 0.999, k: Count = 4) -> Method:
+def demo(lr: Positive = 0.001, *, beta: Share = 0.999, k: PositiveInt = 4) -> Method:
     """DeMo: decoupled momentum with DCT top-k compression and a sign step.
 
     Args:

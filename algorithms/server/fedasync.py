@@ -10,7 +10,7 @@ from typing import Literal
 
 from offbeat.algorithms.server.contract import ALGORITHMS
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StalenessWeight, StepSize
-from offbeat.core.registry import Natural, NonNegative, Positive
+from offbeat.core.registry import NonNegative, NonNegativeInt, Positive
 
 __all__ = ["fedasync"]
 
@@ -21,7 +21,7 @@ def fedasync(
     lr: Positive = 0.1,
     weight: Literal["polynomial", "hinge", "constant"] = "polynomial",
     a: NonNegative = 0.5,
-    b: Natural = 4,
+    b: NonNegativeInt = 4,
 ) -> Method:
     """FedAsync: asynchronous SGD in which each update is weighted by its staleness tau.
 

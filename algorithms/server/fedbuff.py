@@ -14,13 +14,13 @@ from offbeat.algorithms.server.method import (
     StepSize,
     Uniform,
 )
-from offbeat.core.registry import Count, NonNegative, Positive
+from offbeat.core.registry import NonNegative, Positive, PositiveInt
 
 __all__ = ["fedbuff"]
 
 
 @ALGORITHMS.register("fedbuff")
-def fedbuff(*, lr: Positive = 0.1, buffer: Count = 8, power: NonNegative = 0.5) -> Method:
+def fedbuff(*, lr: Positive = 0.1, buffer: PositiveInt = 8, power: NonNegative = 0.5) -> Method:
     """FedBuff: each server step applies the staleness-weighted mean of a buffer of updates.
 
     Args:

@@ -15,7 +15,7 @@ from offbeat.algorithms.compression.contract import made
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server, find_smoothness
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Positive, Share
+from offbeat.core.registry import Positive, PositiveInt, Share
 
 __all__ = ["FiveGCS"]
 
@@ -45,7 +45,7 @@ class FiveGCS(Cohorts):
         mu: Positive = 0.01,
         *,
         compressor: str = "identity",
-        cohort: Count | None = None,
+        cohort: PositiveInt | None = None,
         chances: list[Share] | None = None,
     ) -> None:
         if cohort is not None and chances is not None:

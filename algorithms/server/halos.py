@@ -22,7 +22,7 @@ from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Up
 from offbeat.algorithms.server.local_sgd import LocalUpdates, make_local_updates
 from offbeat.algorithms.server.outer import DelayedNesterov
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Fraction, Positive
+from offbeat.core.registry import Fraction, Positive, PositiveInt
 
 __all__ = ["Halos", "halos"]
 
@@ -129,12 +129,12 @@ def halos(
     *,
     lr: Positive = 0.3,
     momentum: Fraction = 0.5,
-    buffer: Count = 2,
+    buffer: PositiveInt = 2,
     region_lr: Positive = 3.2,
     region_momentum: Fraction = 0.9,
-    region_buffer: Count = 16,
-    regions: Count = 2,
-    push: Count = 32,
+    region_buffer: PositiveInt = 16,
+    regions: PositiveInt = 2,
+    push: PositiveInt = 32,
     alpha: Positive = 0.25,
     dylu: bool = False,
     seconds: list[Positive] | None = None,

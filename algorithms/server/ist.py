@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.coding import words
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
-from offbeat.core.registry import Count, Positive
+from offbeat.core.registry import Positive, PositiveInt
 
 __all__ = ["Subnetworks", "dealt"]
 
@@ -47,7 +47,12 @@ class Subnetworks(Cohorts):
     """
 
     def __init__(
-        self, lr: Positive = 0.1, *, steps: Count = 10, cohort: Count = 4, fixed: bool = False
+        self,
+        lr: Positive = 0.1,
+        *,
+        steps: PositiveInt = 10,
+        cohort: PositiveInt = 4,
+        fixed: bool = False,
     ) -> None:
         super().__init__(cohort)
         options = f"(lr={lr}, steps={steps}, parts={cohort})"

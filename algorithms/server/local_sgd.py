@@ -50,7 +50,7 @@ from offbeat.algorithms.server.outer import (
     Momentum,
 )
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Fraction, NonNegative, Positive
+from offbeat.core.registry import Fraction, NonNegative, Positive, PositiveInt
 
 __all__ = [
     "Delayed",
@@ -360,9 +360,9 @@ def async_local_sgd(
     momentum: Fraction = 0.9,
     weight: Positive = 1.0,
     power: NonNegative = 0.0,
-    discard: Count | None = None,
+    discard: PositiveInt | None = None,
     compensation: NonNegative = 0.0,
-    buffer: Count = 1,
+    buffer: PositiveInt = 1,
     grace_s: Grace | None = None,
     charged: bool = True,
     dylu: bool = False,
@@ -433,7 +433,7 @@ def delayed_nesterov(
     *,
     lr: Positive = 0.7,
     momentum: Fraction = 0.9,
-    buffer: Count | None = None,
+    buffer: PositiveInt | None = None,
     c: NonNegative = 0.0,
     grace_s: Grace | None = None,
     charged: bool = True,

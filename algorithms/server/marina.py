@@ -13,7 +13,7 @@ from offbeat.algorithms.compression.clip import clipped
 from offbeat.algorithms.robust import AGGREGATORS
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.algorithms.server.reduced import PAGE
-from offbeat.core.registry import Count, Positive, Share
+from offbeat.core.registry import Positive, PositiveInt, Share
 
 __all__ = ["ByzMarina"]
 
@@ -44,7 +44,7 @@ class ByzMarina(PAGE):
         p: Share = 0.1,
         clip: Positive | None = None,
         aggregator: str = "bucketing(2, 'coordinate-median')",
-        cohort: Count | None = None,
+        cohort: PositiveInt | None = None,
         compressor: str = "identity",
     ) -> None:
         super().__init__(lr, p=p, cohort=cohort, compressor=compressor)

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, NonNegative
+from offbeat.core.registry import NonNegative, PositiveInt
 
 __all__ = ["QuadraticSynchronization"]
 
@@ -31,7 +31,11 @@ class QuadraticSynchronization(Cohorts):
     compatible_work = ("local-steps", "compressed")
 
     def __init__(
-        self, base: Count = 4, *, alpha: NonNegative = 0.0175, total: Count | None = None
+        self,
+        base: PositiveInt = 4,
+        *,
+        alpha: NonNegative = 0.0175,
+        total: PositiveInt | None = None,
     ) -> None:
         super().__init__()
         self.base = base

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server
 from offbeat.algorithms.server.robust import combining
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Holds, Natural, Positive, Share
+from offbeat.core.registry import Holds, NonNegativeInt, Positive, PositiveInt, Share
 
 __all__ = ["Ranking", "ranked"]
 
@@ -61,9 +61,9 @@ class Ranking:
 @ALGORITHMS.register("ranked")
 def ranked(
     method: Annotated[str | Algorithm, Holds(ALGORITHMS)] = "local-sgd",
-    best: Count = 3,
+    best: PositiveInt = 3,
     *,
-    shard: Natural = 0,
+    shard: NonNegativeInt = 0,
     step: Positive = 1.0,
     pace: Share = 0.3,
 ) -> Algorithm:

@@ -18,7 +18,7 @@ from offbeat.algorithms.manifolds import MANIFOLDS
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Positive, Share
+from offbeat.core.registry import Positive, PositiveInt, Share
 
 __all__ = ["LSVRG", "PAGE"]
 
@@ -43,7 +43,7 @@ class LSVRG(Cohorts):
         lr: Positive = 0.1,
         *,
         p: Share = 0.1,
-        cohort: Count | None = None,
+        cohort: PositiveInt | None = None,
         manifold: str = "flat",
         compressor: str = "identity",
     ) -> None:

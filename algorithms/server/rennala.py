@@ -15,13 +15,13 @@ from offbeat.algorithms.server.method import (
     Schedule,
     StepSize,
 )
-from offbeat.core.registry import Count, Positive
+from offbeat.core.registry import Positive, PositiveInt
 
 __all__ = ["rennala"]
 
 
 @ALGORITHMS.register("rennala")
-def rennala(*, lr: Positive = 0.1, batch: Count = 8) -> Method:
+def rennala(*, lr: Positive = 0.1, batch: PositiveInt = 8) -> Method:
     """Rennala SGD: steps with the mean of a batch of fresh gradients and discards stale ones.
 
     Args:

@@ -8,7 +8,7 @@ R = max(1, ceil(sigma^2 / eps)) is UNVERIFIED.
 """
 
 from offbeat.algorithms.server.contract import ALGORITHMS, Algorithm, Server, Update
-from offbeat.core.registry import Count, Positive
+from offbeat.core.registry import Positive, PositiveInt
 
 __all__ = ["Ringmaster", "ringmaster"]
 
@@ -59,7 +59,7 @@ class Ringmaster(Algorithm):
 
 @ALGORITHMS.register("ringmaster")
 def ringmaster(
-    *, lr: Positive = 0.1, threshold: Count = 10, stop_stale: bool = False
+    *, lr: Positive = 0.1, threshold: PositiveInt = 10, stop_stale: bool = False
 ) -> Ringmaster:
     """Ringmaster ASGD: asynchronous SGD that discards gradients above a staleness threshold.
 

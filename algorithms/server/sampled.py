@@ -21,7 +21,7 @@ from numpy.typing import ArrayLike, NDArray
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, NonNegative, Positive
+from offbeat.core.registry import NonNegative, Positive, PositiveInt
 
 __all__ = ["SampledSGD", "constants", "optimal_batch", "step_size"]
 
@@ -119,7 +119,7 @@ class SampledSGD(Cohorts):
         smooth: Positive = 1.0,
         mu: Positive = 0.1,
         *,
-        batch: Count = 1,
+        batch: PositiveInt = 1,
         draw: Draw | Literal["samples"] = "uniform",
         curvatures: list[Positive] | None = None,
         squares: list[NonNegative] | None = None,

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
-from offbeat.core.registry import Count, Fraction, Positive
+from offbeat.core.registry import Fraction, Positive, PositiveInt
 
 __all__ = ["Savic"]
 
@@ -41,7 +41,7 @@ class Savic(Cohorts):
         self,
         lr: Positive = 0.001,
         *,
-        steps: Count = 10,
+        steps: PositiveInt = 10,
         statistic: Statistic = "rmsprop",
         b: Fraction = 0.999,
         a: Positive = 1e-3,

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
-from offbeat.core.registry import Count, Positive
+from offbeat.core.registry import Positive, PositiveInt
 
 __all__ = ["Scaffold"]
 
@@ -31,9 +31,9 @@ class Scaffold(Cohorts):
         self,
         lr: Positive = 0.1,
         *,
-        steps: Count = 50,
+        steps: PositiveInt = 50,
         outer: Positive = 1.0,
-        cohort: Count | None = None,
+        cohort: PositiveInt | None = None,
     ) -> None:
         super().__init__(cohort)
         self.compatible_work = (f"scaffold(lr={lr}, steps={steps})",)

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
-from offbeat.core.registry import Count, NonNegative, Positive
+from offbeat.core.registry import NonNegative, Positive, PositiveInt
 
 __all__ = ["ClippedRounds", "PermutedRounds"]
 
@@ -38,8 +38,8 @@ class ClippedRounds(Cohorts):
         *,
         c0: Positive = 1.0,
         c1: NonNegative = 1.0,
-        steps: Count = 10,
-        cohort: Count | None = None,
+        steps: PositiveInt = 10,
+        cohort: PositiveInt | None = None,
     ) -> None:
         super().__init__(cohort)
         self.compatible_work = (f"guided-steps(steps={steps})",)

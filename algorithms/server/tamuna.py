@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.cohorts import Cohorts
 from offbeat.algorithms.server.contract import ALGORITHMS, Server
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Positive, Share
+from offbeat.core.registry import Positive, PositiveInt, Share
 
 __all__ = ["Tamuna", "owned"]
 
@@ -44,8 +44,8 @@ class Tamuna(Cohorts):
         p: Share = 0.1,
         *,
         eta: Positive | None = None,
-        cohort: Count = 4,
-        owners: Count = 2,
+        cohort: PositiveInt = 4,
+        owners: PositiveInt = 2,
     ) -> None:
         super().__init__(cohort)
         if not 2 <= owners <= cohort:

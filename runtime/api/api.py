@@ -451,7 +451,8 @@ def load_experiment(folder: Path, *, changed: bool = False, **parts: Any) -> Exp
     known = Objects.__annotations__
     for unknown in parts.keys() - known.keys():
         raise ConfigError(
-            f'"{unknown}" cannot be given{suggest_name(unknown, known)}; resume takes new stop rules as '
+            f'"{unknown}" cannot be given{suggest_name(unknown, known)}; resume takes new stop '
+            "rules as "
             'overrides=["stop.steps=20000"]'
         )
     path = folder / "experiment.toml"

@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypedDict
 
-from offbeat.core.errors import ConfigError, StorageError, import_optional
+from offbeat.core.errors import ConfigError, StorageError
+from offbeat.core.imports import import_optional
 from offbeat.core.names import replace_unprintable
 
 if TYPE_CHECKING:

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import ConfigError, import_optional, suggest_name
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.imports import import_optional
 from offbeat.core.shapes import unwrap_shapes
 from offbeat.runtime.api.plots import write_overview
 from offbeat.runtime.api.result_groups import check_labels, compare_results

@@ -8,8 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Message
-from offbeat.core.tensors import concatenate, is_tensor, retain_freed_memory, to_numpy
-from offbeat.core.tensors import is_finite as finite
+from offbeat.core.tensors import concatenate, is_finite, is_tensor, retain_freed_memory, to_numpy
 from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.moments import LOST, STAMP
@@ -179,7 +178,7 @@ def compute_results(
 def mark_non_finite(losses: NDArray, updates: NDArray) -> list[float]:
     """Return ``losses [k]`` with NaN wherever the loss or the update ``[d]`` is not finite."""
     values = losses.tolist()
-    if not (math.isfinite(sum(values)) and finite(updates)):
-        is_finite = np.isfinite(to_numpy(updates)).all(axis=1) & np.isfinite(values)
-        values = np.where(is_finite, values, np.nan).tolist()
+    if not (math.isfinite(sum(values)) and is_finite(updates)):
+        finite_rows = np.isfinite(to_numpy(updates)).all(axis=1) & np.isfinite(values)
+        values = np.where(finite_rows, values, np.nan).tolist()
     return values

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Natural, NonNegative, Positive, Registry, Spec
+from offbeat.core.registry import NonNegative, NonNegativeInt, Positive, PositiveInt, Registry, Spec
 
 if TYPE_CHECKING:
     from offbeat.runtime.compute.backend import ComputeBackend
@@ -144,14 +144,14 @@ class Ray(Engine):
 
     clocks = "real", "virtual"
 
-    workers_per_actor: Count = 1
+    workers_per_actor: PositiveInt = 1
     _: KW_ONLY
     address: str = "local"
     num_cpus: NonNegative = 0.0
     num_gpus: NonNegative = 0.0
     resources: dict[str, Positive] | None = None
     placement: Literal["spread", "pack"] = "spread"
-    restarts: Natural = 10
+    restarts: NonNegativeInt = 10
     device: str = "cpu"
 
     def backend(self, experiment: "Experiment", folder: Path | None = None) -> "ComputeBackend":
@@ -183,7 +183,7 @@ class Zmq(Engine):
     bind: str = "tcp://127.0.0.1:*"
     _: KW_ONLY
     keys: str = ""
-    processes: Natural | None = None
+    processes: NonNegativeInt | None = None
     suspect_after_s: Positive = 1.0
     most_idle_s: Positive | None = None
     metrics: str | None = None

@@ -12,13 +12,13 @@ import tomli_w
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
 from offbeat.core import input_rules as rules
-from offbeat.core import state as trees
 from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError
 from offbeat.core.lazy import export_lazily
 from offbeat.core.limits import MAX_DIMENSION, MAX_LOCAL_STEPS, check_limit
 from offbeat.core.names import match_names
-from offbeat.core.registry import PYTHON_OBJECT_PREFIX, Count, Positive, settings
+from offbeat.core.registry import PYTHON_OBJECT_PREFIX, Positive, PositiveInt, settings
+from offbeat.core.state import hash_state
 from offbeat.runtime.experiment import checks, files, metrics, training
 from offbeat.runtime.experiment.checks import MODES
 from offbeat.runtime.experiment.components import (
@@ -74,7 +74,7 @@ class Record:
     nodes: bool = False
     moments: bool = False
     save_every_s: Positive = 30.0
-    max_failed_saves: Count = 10
+    max_failed_saves: PositiveInt = 10
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -407,7 +407,7 @@ class Experiment:
                 parts = {"algorithm": self.algorithm, "work": self.given_work}
                 part = self.task.initial(self.seed) if key == "task" else parts[key]
                 with suppress(ConfigError):  # an object that cannot be hashed counts by its class
-                    identity[f"{key}.digest"] = trees.hash_state(part)
+                    identity[f"{key}.digest"] = hash_state(part)
         normalized: dict[str, Any] = json.loads(
             json.dumps(identity)
         )  # the types that a checkpoint has

@@ -11,8 +11,9 @@ from typing import Any
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import ALGORITHMS
-from offbeat.core import input_rules as rules
-from offbeat.core.errors import CODE_FORBIDDEN, ConfigError, suggest_name
+from offbeat.core import input_rules
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.imports import CODE_FORBIDDEN
 from offbeat.core.limits import check_nesting
 from offbeat.core.toml_files import load_toml
 from offbeat.runtime.experiment import files, training
@@ -38,7 +39,7 @@ from offbeat.workers.work.configured import WorkSettings, configure_work
 from offbeat.workers.work.contract import WORK, OwnLoop, Work
 
 EMULATED = {"speeds", "stragglers"}  # the fleet's settings that emulate compute times
-PLAIN_KEYS = "replicas", "seed", "clock", "pace", rules.KEY
+PLAIN_KEYS = "replicas", "seed", "clock", "pace", input_rules.KEY
 SEVERAL = "algorithm", "topology", "mode"  # keys for which a file may have a list
 KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files", "splits", "format"]
 
@@ -80,7 +81,7 @@ def read_toml(path: Path) -> dict[str, Any]:
 def from_table(table: Mapping[str, Any]) -> list[Experiment]:
     """Build the experiments that a table describes; one ConfigError lists all its mistakes."""
     check_nesting("", table)
-    with rules.use(table.get(rules.KEY, rules.CURRENT)):
+    with input_rules.use(table.get(input_rules.KEY, input_rules.CURRENT)):
         return _build_experiments(table)
 
 
@@ -216,7 +217,7 @@ def build_for_worker(table: Mapping[str, Any]) -> tuple[Task, Work]:
         return task, configure_work(make_part(WORK, table["work"], seed=seed), task, applied)
 
     check_nesting("", table)
-    with rules.use(table.get(rules.KEY, rules.CURRENT)):
+    with input_rules.use(table.get(input_rules.KEY, input_rules.CURRENT)):
         return copy_context().run(build)
 
 

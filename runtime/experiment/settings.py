@@ -8,7 +8,7 @@ from pydantic_core import ArgsKwargs
 
 from offbeat.core.deprecation import OldAttribute, load_wrapper
 from offbeat.core.errors import ConfigError, suggest_name
-from offbeat.core.registry import Count, Finite, Positive, settings
+from offbeat.core.registry import Finite, Positive, PositiveInt, settings
 from offbeat.runtime.experiment.metrics import METRICS, filter_targets
 from offbeat.workers.probes import PROBES, Probe
 
@@ -37,9 +37,9 @@ class Stop:
         ConfigError: There is no rule other than targets, which may never be reached.
     """
 
-    steps: Count | None = None
+    steps: PositiveInt | None = None
     seconds: Positive | None = None
-    gradients: Count | None = None
+    gradients: PositiveInt | None = None
     epochs: Positive | None = None
     wall_s: Positive | None = None
     targets: dict[str, Finite] = Field(default_factory=dict)
@@ -98,11 +98,11 @@ class Evaluate:
             all.
     """
 
-    steps: Count | None = None
+    steps: PositiveInt | None = None
     seconds: Positive | None = None
-    gradients: Count | None = None
+    gradients: PositiveInt | None = None
     epochs: Positive | None = None
-    samples: Count | Literal["all"] | None = None
+    samples: PositiveInt | Literal["all"] | None = None
     grad_norm: bool | None = None
     probe: list[str] | None = None
 

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from offbeat.core import state as trees
+from offbeat.core.state import dump_state, is_offbeat_class, load_state
 from offbeat.runtime.experiment.experiment import Experiment
 
 Fields = dict[str, Any]  # attribute -> its tree
@@ -50,14 +50,14 @@ def _average_momentum(fields: Fields, experiment: Experiment) -> None:
 def _queue_fragments(fields: Fields, experiment: Experiment) -> None:
     """What learners had sent in the open round was one sum, and now waits in their queues."""
     fragment = fields["t"] % fields["fragments"]
-    tensors = trees.load_state(None, fields["parts"])[fragment]
+    tensors = load_state(None, fields["parts"])[fragment]
     queued = {}
     for learner, has_sent in enumerate(fields["given"]):
         if has_sent:
             moved = fields["base"][learner] - fields["theta"][learner]
             weight = fields["steps"][learner][fragment]
             queued[learner] = [(weight, [moved[first:end] for first, end in tensors])]
-    fields["queued"] = trees.dump_state(queued)
+    fields["queued"] = dump_state(queued)
 
 
 # Checkpoint format -> class -> what converts the fields of the format before, after ADDED. This is
@@ -73,14 +73,14 @@ def upgrade_attributes(target: object, tree: Any, version: int, experiment: Expe
     for part, fields, kind in _walk(target, tree):
         for name in ADDED.get(version, {}).get(kind, ()):
             if name in vars(part) and name not in fields:
-                fields[name] = trees.dump_state(getattr(part, name))
+                fields[name] = dump_state(getattr(part, name))
         if convert := CONVERTERS.get(version, {}).get(kind):
             convert(fields, experiment)
 
 
 def dump_as_of(target: object, version: int) -> Any:
     """Return the tree of ``target`` without the attributes added after format ``version``."""
-    tree = trees.dump_state(target)
+    tree = dump_state(target)
     for _, fields, kind in _walk(target, tree):
         for added_in, added in ADDED.items():
             for name in added.get(kind, ()) if added_in > version else ():
@@ -102,7 +102,7 @@ def _walk(target: object, tree: Any) -> Iterator[tuple[object, Fields, str]]:
     elif "fields" in tree and hasattr(target, "__dict__"):
         fields = tree["fields"]
         for base in reversed(type(target).__mro__):
-            if trees.is_offbeat_class(base):
+            if is_offbeat_class(base):
                 yield target, fields, base.__name__
         for name, field_tree in list(fields.items()):
             yield from _walk(getattr(target, name, None), field_tree)

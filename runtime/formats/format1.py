@@ -9,7 +9,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.core import state as trees
+from offbeat.core.state import dump_state, load_state
 from offbeat.runtime.experiment.experiment import Experiment
 
 State = dict[str, Any]
@@ -46,19 +46,19 @@ def _build_pair(fields: Any, channels: Channels, frames: dict[str, bytes]) -> St
     all_frames = {name: frames.get(name) for name in channels["value"]}
     return {
         "fields": fields,
-        "held": trees.dump_state(held),
-        "frames": trees.dump_state(all_frames),
+        "held": dump_state(held),
+        "frames": dump_state(all_frames),
     }
 
 
 def _upgrade_live_node(node: State, method: Gossip) -> None:
-    frames = trees.load_state(None, node["fields"].pop("frames"))
+    frames = load_state(None, node["fields"].pop("frames"))
     if (old := node["node"]) is None:  # it was still joining
         return
-    channels = trees.load_state(None, old["channels"])
+    channels = load_state(None, old["channels"])
     exchanges = []
     for neighbour, tree in old["exchanges"]:
-        exchange = trees.load_state(None, tree)
+        exchange = load_state(None, tree)
         sides = {"mine": exchange["said"], "theirs": exchange["told"]}
         # On a compressed link these were differences from the link's copies. Now they are the sums.
         for side, copies in (("mine", channels["out"]), ("theirs", channels["back"])):
@@ -75,8 +75,8 @@ def _upgrade_live_node(node: State, method: Gossip) -> None:
             exchange["number"],
             phase,
             exchange["weight"],
-            trees.dump_state(sides),
-            trees.dump_state(sent),
+            dump_state(sides),
+            dump_state(sent),
         ]
         exchanges.append([neighbour, entry])
     node["node"] = {"pair": _build_pair(old["fields"], channels, frames), "exchanges": exchanges}
@@ -85,10 +85,10 @@ def _upgrade_live_node(node: State, method: Gossip) -> None:
 def _upgrade_virtual_exchanges(state: State) -> None:
     stored = state["state"]
     channels = [
-        {name: trees.load_state(None, tree) for name, tree in node["fields"].items()}
+        {name: load_state(None, tree) for name, tree in node["fields"].items()}
         for node in stored.pop("channels")
     ]
-    old = {name: trees.load_state(None, tree) for name, tree in stored.items()}
+    old = {name: load_state(None, tree) for name, tree in stored.items()}
     for job in old["jobs"].values():
         job["gradients"] = job.pop("found")
     points = {i: job["points"] for i, job in old["jobs"].items()}
@@ -113,13 +113,13 @@ def _upgrade_virtual_exchanges(state: State) -> None:
             "links": [],
             "job": [old["numbers"][i] - 1, list(points[i])] if i in points else None,
             "counts": counts if i == 0 else {},  # only their sum was kept
-            "fields": {name: trees.dump_state(value) for name, value in node_fields.items()},
+            "fields": {name: dump_state(value) for name, value in node_fields.items()},
         }
     state["uplinks"] = [{"free_s": free_s, "serials": []} for free_s in old["link_s"]]
     unchanged = ("now_s", "order", "jobs", "kept", "seen", "ages", *EVALUATION_MARKS)
     new = {name: old[name] for name in unchanged}
     new |= {"heap": heap, "gradients_done": old["told"], "undelivered": 0}
-    state["state"] = {name: trees.dump_state(value) for name, value in new.items()}
+    state["state"] = {name: dump_state(value) for name, value in new.items()}
 
 
 def _deliver_message(kind: int, receiver: Channels, arguments: tuple[Any, ...]) -> None:

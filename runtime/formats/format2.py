@@ -3,7 +3,7 @@
 import math
 from typing import Any
 
-from offbeat.core import state as trees
+from offbeat.core.state import dump_state
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.work.compressed import Compressed
 
@@ -21,7 +21,7 @@ def upgrade_2_to_3(state: State, experiment: Experiment) -> None:
     elif "times" in state:
         _upgrade_virtual_rounds(state)
     elif "nodes" in state:
-        state["loop"] = state.pop("counters") | {"_jobs": trees.dump_state(dict(state.pop("told")))}
+        state["loop"] = state.pop("counters") | {"_jobs": dump_state(dict(state.pop("told")))}
         for hosted in state["nodes"]:
             _upgrade_hosted_node(hosted)
     else:  # a single peer
@@ -48,7 +48,7 @@ def _upgrade_server(state: State, experiment: Experiment) -> None:
     workers["stranded"] = [
         [None, models[model], step, options] for model, step, options in workers["stranded"]
     ]
-    workers.update(seen=[], told=trees.dump_state([{}, {}]))
+    workers.update(seen=[], told=dump_state([{}, {}]))
     state["loop"] = {
         "_next_step": state.pop("next_step"),
         "_next_s": state.pop("next_s"),
@@ -87,7 +87,7 @@ def _upgrade_virtual_rounds(state: State) -> None:
         "end_s": end_s,
         "free_s": free_s,
         "_sent": sent,
-        "_kept": trees.dump_state(state.pop("kept")),
+        "_kept": dump_state(state.pop("kept")),
         "_crossing": None,
     }
 
@@ -108,7 +108,7 @@ def _upgrade_hosted_node(hosted: State) -> None:
 
 
 def _upgrade_uplink(uplink: State) -> State:
-    uplink["serials"] = trees.dump_state(dict(uplink["serials"]))
+    uplink["serials"] = dump_state(dict(uplink["serials"]))
     return uplink
 
 

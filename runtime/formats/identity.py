@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from offbeat.algorithms.server import ALGORITHMS
-from offbeat.core import state as trees
 from offbeat.core.registry import to_plain
+from offbeat.core.state import hash_tree
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.overrides import set_key
@@ -45,7 +45,7 @@ def upgrade_identity(
     if version < CHECKPOINT_FORMAT:  # the digest of a part made in Python covers its attributes
         for name, part in (("algorithm", experiment.algorithm), ("work", experiment.given_work)):
             key = f"{name}.digest"
-            if key in current and identity.get(key) == trees.hash_tree(dump_as_of(part, version)):
+            if key in current and identity.get(key) == hash_tree(dump_as_of(part, version)):
                 identity[key] = current[key]
     return identity
 

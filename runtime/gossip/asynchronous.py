@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, make_divergence_error
-from offbeat.core.tensors import is_finite as finite
+from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, MAX_BATCH_BYTES, PARALLEL_BATCH_FACTOR
 from offbeat.runtime.experiment.engines import LoopHooks
@@ -348,10 +348,10 @@ class AsynchronousLoop(VirtualGossipLoop):
             steps = np.full(len(nodes), self.work.steps)
             results = [*self._compute_at_points(points, nodes, numbers * steps, steps, kept)]
         for losses, gradients in results:
-            if not (finite(losses) and finite(gradients)):
-                is_finite = np.isfinite(losses) & np.isfinite(gradients).all(axis=1)
-                what = f"the gradient or loss of node {nodes[is_finite.argmin()]}"
-                raise make_divergence_error(what, f"in its job {numbers[is_finite.argmin()]}")
+            if not (is_finite(losses) and is_finite(gradients)):
+                finite_rows = np.isfinite(losses) & np.isfinite(gradients).all(axis=1)
+                what = f"the gradient or loss of node {nodes[finite_rows.argmin()]}"
+                raise make_divergence_error(what, f"in its job {numbers[finite_rows.argmin()]}")
         return [gradients for _, gradients in results]
 
     # -- Records -------------------------------------------------------------------------------

@@ -179,16 +179,16 @@ class GossipDriver(GossipLoop):
         self._unpause()
         while True:
             self._poll(POLL_S)
-            self._evaluate()
+            self._evaluate_if_due()
             reason = self._find_stop_reason()
             if reason is None and time.monotonic() >= self._alarm_s:
                 reason = self._check_wall_clock()
             if reason is not None:
                 self._pause()
-                self._evaluate()
+                self._evaluate_if_due()
                 return reason
 
-    def _evaluate(self) -> None:
+    def _evaluate_if_due(self) -> None:
         """Make the evaluations that are due, on completed rounds or on the current models."""
         if not self.experiment.asynchronous:
             while self._rounds and self._next_step <= self.step:

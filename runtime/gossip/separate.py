@@ -13,9 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Points
-from offbeat.core import state as trees
 from offbeat.core.capabilities import get_declared
 from offbeat.core.errors import ConfigError
+from offbeat.core.state import Stateful
 from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.gossip.node.channels import ChannelState, MethodNode
 from offbeat.runtime.gossip.node.method_trial import try_method
@@ -93,7 +93,7 @@ class RowChannel(ChannelState):
         return super().average() if self._average is None else self._average
 
 
-class SeparateNodes(trees.Stateful):
+class SeparateNodes(Stateful):
     """All nodes of a run as separate objects. It replaces ``StackedNodes`` in a synchronous loop.
 
     Args:

@@ -24,8 +24,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.contract import HEADER, Message, together
 from offbeat.algorithms.gossip import Points
 from offbeat.core.errors import ConfigError, make_divergence_error
-from offbeat.core.tensors import is_finite as finite
-from offbeat.core.tensors import retain_freed_memory, to_numpy
+from offbeat.core.tensors import is_finite, retain_freed_memory, to_numpy
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.compute.isolation import IsolatedGossip
@@ -386,11 +385,13 @@ class SynchronousLoop(VirtualGossipLoop):
 
     def _check_finite(self, losses: NDArray | None, gradients: NDArray) -> NDArray:
         if losses is not None and not math.isfinite(losses.dot(losses)):
-            is_finite = np.isfinite(to_numpy(losses)) & np.isfinite(to_numpy(gradients)).all(axis=1)
-            if not is_finite.all():
+            finite_rows = np.isfinite(to_numpy(losses)) & np.isfinite(to_numpy(gradients)).all(
+                axis=1
+            )
+            if not finite_rows.all():
                 when = f"in round {self.round} ({self.time_s:.6g} s)"
                 raise make_divergence_error(
-                    f"the gradient or loss of node {int(is_finite.argmin())}", when
+                    f"the gradient or loss of node {int(finite_rows.argmin())}", when
                 )
         return gradients
 
@@ -471,7 +472,7 @@ class SynchronousLoop(VirtualGossipLoop):
         return {}  # every value is from the previous round
 
     def _is_finite(self) -> bool:
-        return finite(self._nodes.x)
+        return is_finite(self._nodes.x)
 
     # -- Checkpoints ---------------------------------------------------------------------------
 

@@ -4,7 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from offbeat.core.errors import ConfigError, forbid_code, suggest_name
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.imports import forbid_code
 from offbeat.runtime.api.seed_groups import Comparison, SeedGroup, name_steps
 from offbeat.runtime.experiment.divergence import DIVERGING
 from offbeat.runtime.report import recorded

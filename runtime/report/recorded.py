@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from offbeat.algorithms.gossip import ALGORITHMS
-from offbeat.core.errors import CodeForbidden, ConfigError, StorageError, forbid_code
+from offbeat.core.errors import CodeForbidden, ConfigError, StorageError
+from offbeat.core.imports import forbid_code
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX, Spec, label_specs
 from offbeat.runtime.api.result_groups import describe_without_seed
 from offbeat.runtime.api.seed_groups import add_epochs

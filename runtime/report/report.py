@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
-from offbeat.core.errors import StorageError, forbid_code
+from offbeat.core.errors import StorageError
+from offbeat.core.imports import forbid_code
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.report import sections
 from offbeat.runtime.report.collection import RunCollection, collect_runs

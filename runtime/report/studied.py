@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from offbeat.core.deprecation import old_names
-from offbeat.core.errors import ConfigError, import_optional
+from offbeat.core.errors import ConfigError
+from offbeat.core.imports import import_optional
 from offbeat.core.logs import log
 from offbeat.core.registry import to_plain
 from offbeat.runtime.api.seed_groups import Comparison, write_curves

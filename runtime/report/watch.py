@@ -11,7 +11,8 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
-from offbeat.core.errors import ConfigError, OffbeatError, forbid_code
+from offbeat.core.errors import ConfigError, OffbeatError
+from offbeat.core.imports import forbid_code
 from offbeat.runtime.api.shown import split_table_to_width
 from offbeat.runtime.experiment.loading import read_toml
 from offbeat.runtime.experiment.metrics import TEST_METRICS, describe, format_value

@@ -9,10 +9,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from offbeat.algorithms.server import ALGORITHMS
-from offbeat.core import state as trees
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX
-from offbeat.core.state import Tree
+from offbeat.core.state import Tree, dump_state, hash_tree
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.experiment import Experiment
@@ -75,13 +74,11 @@ def apply_method_options(
     if ":" in name:  # the identity has a digest in place of the file, which may have changed
         table["name"] = experiment.table()["algorithm"]["name"]
     try:
-        original = trees.dump_state(make_part(ALGORITHMS, table))
+        original = dump_state(make_part(ALGORITHMS, table))
     except ConfigError:  # such as an option that the edited file no longer has
         return [KEEPS_ATTRIBUTES]
     try:
-        state["loop"]["algorithm"] = _merge(
-            stored, original, trees.dump_state(experiment.algorithm)
-        )
+        state["loop"]["algorithm"] = _merge(stored, original, dump_state(experiment.algorithm))
     except _ConflictError:
         raise _describe_refusal(before, after) from None
     return []
@@ -90,8 +87,8 @@ def apply_method_options(
 def _describe_refusal(before: Mapping[str, Any], after: Mapping[str, Any]) -> ConfigError:
     return ConfigError(
         f"The method's state cannot follow this change in mid-run: "
-        f"{files.describe_differences(before, after)}. Restore it, or start a new run. Of a built-in "
-        f"method, only these options can change: {', '.join(EDITABLE)}."
+        f"{files.describe_differences(before, after)}. Restore it, or start a new run. Of a "
+        f"built-in method, only these options can change: {', '.join(EDITABLE)}."
     )
 
 
@@ -101,9 +98,9 @@ def _select_options(identity: Mapping[str, Any]) -> dict[str, Any]:
 
 def _merge(stored: Tree, original: Tree, edited: Tree) -> Tree:
     """Return ``stored`` with the difference between ``original`` and ``edited`` applied."""
-    if trees.hash_tree(original) == trees.hash_tree(edited):
+    if hash_tree(original) == hash_tree(edited):
         return stored
-    if trees.hash_tree(original) == trees.hash_tree(stored):
+    if hash_tree(original) == hash_tree(stored):
         return edited
     versions = stored, original, edited
     if all(isinstance(tree, dict) for tree in versions):

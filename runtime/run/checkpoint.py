@@ -19,9 +19,9 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 
-from offbeat.core import state as trees
 from offbeat.core.errors import StorageError, is_transient
 from offbeat.core.logs import log_event
+from offbeat.core.state import extract_arrays, insert_arrays
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.formats.versions import CHECKPOINT_FORMAT, check_not_newer
 
@@ -36,7 +36,7 @@ PARTIAL = ".partial"
 def write(folder: Path, number: int, state: dict[str, Any]) -> None:
     """Write ``state`` as checkpoint ``number``. After an OSError the old ones are intact."""
     arrays: dict[str, NDArray] = {}
-    tree = json.dumps(trees.extract_arrays(state, arrays))
+    tree = json.dumps(extract_arrays(state, arrays))
     header = {"format": FORMAT, "state": tree, "digest": _digest(tree, arrays)}
     data = save(arrays, header)
     folder.mkdir(parents=True, exist_ok=True)
@@ -135,7 +135,7 @@ def _read_one(path: Path) -> dict[str, Any]:
         arrays = {key: file.get_tensor(key) for key in file.keys()}  # noqa: SIM118
     if header["digest"] != _digest(header["state"], arrays):
         raise ValueError("its digest is wrong")
-    state = trees.insert_arrays(json.loads(header["state"]), arrays)
+    state = insert_arrays(json.loads(header["state"]), arrays)
     if not isinstance(state, dict):
         raise ValueError("it holds no state")
     state["format"] = version

@@ -381,9 +381,9 @@ class Loop(ABC, Stateful):
 
     def _evaluate_task(self, x: np.ndarray) -> dict[str, float]:
         """Return the task's metrics at ``x [d]``; raises Diverged if the loss is not finite."""
-        return self._check_finite(self.task.evaluate(x))
+        return self._check_loss(self.task.evaluate(x))
 
-    def _check_finite(self, values: dict[str, float]) -> dict[str, float]:
+    def _check_loss(self, values: dict[str, float]) -> dict[str, float]:
         if not math.isfinite(values.get("loss", 0.0)):  # training loops may not have reported one
             raise Diverged(
                 f"the loss is not finite at step {self.step} ({self.time_s:.6g} s); "

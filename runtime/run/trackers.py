@@ -10,7 +10,7 @@ from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from offbeat.core.errors import import_optional
+from offbeat.core.imports import import_optional
 from offbeat.runtime.experiment.files import flatten
 from offbeat.runtime.run.callbacks import Callback
 

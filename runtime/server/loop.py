@@ -328,7 +328,7 @@ class ServerLoop(Loop):
             if personal is None:
                 metrics = self._evaluate_task(self.x)
             else:
-                metrics = self._check_finite(evaluated(self.task, models, personal.mine(self.task)))
+                metrics = self._check_loss(evaluated(self.task, models, personal.mine(self.task)))
             metrics |= self.algorithm.facts(self._server_view)
             metrics |= self._run_probes(self.x, models)
         if self.attackers:

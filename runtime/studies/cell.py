@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from offbeat.core.errors import ConfigError, OffbeatError
-from offbeat.core.registry import Natural, settings
+from offbeat.core.registry import NonNegativeInt, settings
 from offbeat.runtime.api import api
 from offbeat.runtime.api.result import Result
 from offbeat.runtime.experiment import metrics
@@ -42,7 +42,7 @@ class Between:
     """
 
     algorithm: Any = None
-    seed: Natural = 0
+    seed: NonNegativeInt = 0
 
 
 class CellJob(NamedTuple):

@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.core import input_rules
-from offbeat.core.errors import ConfigError, forbid_code, suggest_name
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.imports import forbid_code
 from offbeat.core.limits import MAX_CELLS, check_limit, check_nesting
 from offbeat.core.registry import AtLeastOne, Positive, Reads, Seed, settings
 from offbeat.runtime.experiment import files

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from offbeat.core.errors import ConfigError, StorageError, import_optional, suggest_name
+from offbeat.core.errors import ConfigError, StorageError, suggest_name
+from offbeat.core.imports import import_optional
 from offbeat.core.registry import Spec
 from offbeat.runtime.api.seed_tables import disarm_formula
 from offbeat.runtime.experiment import metrics

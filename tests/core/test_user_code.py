@@ -11,7 +11,7 @@ import pytest
 
 import offbeat
 from offbeat import ConfigError
-from offbeat.core.errors import load_from_file
+from offbeat.core.imports import load_from_file
 from offbeat.core.user_code import CodeFolder, get_folder
 from offbeat.core.user_pickle import dump_with_folders
 from offbeat.workers.tasks.torch.task_file import imported

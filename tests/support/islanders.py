@@ -22,7 +22,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 import offbeat
 from offbeat.integrations.lightning import LightningCallback
 from offbeat.integrations.transformers import TransformersCallback
-from offbeat.runtime.join import process_group as bond
+from offbeat.runtime.join import process_group
 from offbeat.workers.tasks import TASKS
 
 LIMIT_S = 100.0
@@ -136,7 +136,7 @@ def digits(address, wrap="ddp", **options):
 def idle(address, wrap="none", fate="", seed=False, lr=0.01, **options):
     """Take identical noise steps in all processes. The second suffers ``fate`` in job 3."""
     if fate == "stopped":
-        bond.PARTING_S = 1.0  # it then exits from an operation that waits for the other
+        process_group.PARTING_S = 1.0  # it then exits from an operation that waits for the other
     net = little()
     if seed:
         torch.manual_seed(dist.get_rank())

@@ -10,7 +10,7 @@ from collections import Counter
 import numpy as np
 from simulated import experiment
 
-from offbeat.runtime.engines.zmq.protocol import messages as say
+from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol import peer as mesh
 from offbeat.runtime.engines.zmq.protocol.peer import PeerProtocol
 from offbeat.runtime.experiment.engines import Liveness
@@ -56,8 +56,8 @@ class Party:
                 self.moved_s = net.now
                 self._do(self.node.again(), again=True)
             m.round, m.blank = self.node.round, self.node.joining
-            if m.standing == say.RUNNING and self.node.is_paused:
-                m.leave(say.DONE, net.now)
+            if m.standing == messages.RUNNING and self.node.is_paused:
+                m.leave(messages.DONE, net.now)
         posts, m.outbox = m.outbox, []
         for to, _, frames in posts:
             net.carry(self, to, [bytes(memoryview(f).cast("B")) for f in frames])
@@ -122,7 +122,7 @@ class Net:
         self.rng = np.random.default_rng(seed)
         self.names = [f"n{i}" for i in range(self.n)]
         self.texts, self.runs = texts or ["text"] * self.n, ["run"] * self.n
-        self.kinds = say.make_peer_kinds(task.initial(0))
+        self.kinds = messages.make_peer_kinds(task.initial(0))
         self.now, self.order, self.heap = 0.0, itertools.count(), []
         self.counts, self.cut, self.frozen = Counter(), set(), set()
         self.incarnations = Counter()
@@ -144,7 +144,8 @@ class Net:
     @property
     def settled(self):
         return len(self.parties) == self.n and all(
-            p.mesh.standing == say.DONE and p.mesh.finished(self.now) for p in self.parties.values()
+            p.mesh.standing == messages.DONE and p.mesh.finished(self.now)
+            for p in self.parties.values()
         )
 
     def start(self, i, state=None):

@@ -37,8 +37,7 @@ from sites import (
 import offbeat
 from offbeat.runtime.api import api
 from offbeat.runtime.cli.status import StatusClient
-from offbeat.runtime.engines.zmq.protocol import messages as say
-from offbeat.runtime.engines.zmq.protocol import wire
+from offbeat.runtime.engines.zmq.protocol import messages, wire
 from offbeat.runtime.engines.zmq.protocol.server import ServerProtocol
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.run import checkpoint
@@ -606,7 +605,7 @@ def test_a_node_is_identified_by_its_key(guarded):
         liar.linger = 0
         keys.as_client(liar, keys.identity(site.keys, "liar"), keys.public(site.keys, keys.SERVER))
         liar.connect(site.address)
-        (parcel,) = wire.split_message("hello", say.Hello(1, "0", "there"))
+        (parcel,) = wire.split_message("hello", messages.Hello(1, "0", "there"))
         liar.send_multipart(wire.pack(parcel, run="", node="good", incarnation=0))
         status = site.until(lambda s: s["counts"].get("wrong_node"), server)
     assert [row["node"] for row in status["workers"]] == ["good"]

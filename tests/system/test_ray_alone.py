@@ -19,7 +19,8 @@ import torch
 from processes import checkpoints, start, wait_for
 
 import offbeat
-from offbeat.core.errors import ConfigError, load_from_file
+from offbeat.core.errors import ConfigError
+from offbeat.core.imports import load_from_file
 from offbeat.runtime.api import api
 from offbeat.runtime.engines.ray.start import copy_if_mutable, load, make_temp_folder
 from offbeat.runtime.engines.ray.start import start as begin

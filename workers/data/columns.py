@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import ConfigError, import_optional, suggest_name
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.imports import import_optional
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.logs import log
 from offbeat.core.names import list_names, normalize_name

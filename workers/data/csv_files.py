@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from offbeat.core.errors import ConfigError, import_optional
+from offbeat.core.errors import ConfigError
+from offbeat.core.imports import import_optional
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.names import normalize_name
 from offbeat.core.tables import MAX_TITLE_LINES, NUMBER, read_text

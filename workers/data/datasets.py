@@ -15,7 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
-from offbeat.core.errors import ConfigError, import_optional, suggest_name
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.imports import import_optional
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.limits import check_memory
 from offbeat.core.names import normalize_name, warn_of_similar_names
@@ -159,7 +160,8 @@ def read(
         named = [*BUNDLED, *hub.KNOWN]
         hint = suggest_name(source, named) if Path(source).name == source else ""
         raise ConfigError(
-            f'no data set or file "{source}"{hint}; by name: {", ".join(named)}, else {ACCEPTED_SOURCES}'
+            f'no data set or file "{source}"{hint}; by name: {", ".join(named)}, else '
+            f"{ACCEPTED_SOURCES}"
         )
     if folder := _find_images(Path(hub.place(source)).expanduser()):
         pixels, labels = folder.read_split("train")

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 from urllib.request import urlopen
 
-from offbeat.core.errors import ConfigError, import_optional, suggest_name
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.imports import import_optional
 
 __all__ = ["Known", "fetch", "place"]
 

@@ -8,7 +8,8 @@ from typing import Annotated, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import ConfigError, import_optional, suggest_name
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.imports import import_optional
 from offbeat.core.registry import Reads
 from offbeat.workers.data import cifar, hub, idx
 

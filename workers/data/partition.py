@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, Positive, Registry
+from offbeat.core.registry import Positive, PositiveInt, Registry
 
 __all__ = [
     "Partition",
@@ -175,7 +175,7 @@ def sorted_by_label() -> Partition:
 
 
 @PARTITIONS.register("classes")
-def classes(per_worker: Count = 2) -> Partition:
+def classes(per_worker: PositiveInt = 2) -> Partition:
     """Every worker gets shards of about ``per_worker`` classes (McMahan et al. 2017).
 
     The samples are sorted by label, cut into ``workers * per_worker`` shards, and each worker

@@ -8,7 +8,7 @@ Yaroslavtsev, NeurIPS 2021; where the noise enters and how often e is reset are 
 
 from offbeat.algorithms.compression import Compressor
 from offbeat.core.array_types import Array
-from offbeat.core.registry import Natural, NonNegative, Share
+from offbeat.core.registry import NonNegative, NonNegativeInt, Share
 from offbeat.core.tensors import get_namespace
 from offbeat.workers.feedback.contract import FEEDBACK, Feedback, Jobs, Rows, beside, contractive
 
@@ -45,7 +45,7 @@ class EF14(Feedback):
 
 
 @FEEDBACK.register("ef14")
-def ef14(*, noise: NonNegative = 0.0, reset: Natural = 0, decay: Share = 1.0) -> EF14:
+def ef14(*, noise: NonNegative = 0.0, reset: NonNegativeInt = 0, decay: Share = 1.0) -> EF14:
     """Classic error feedback: add the compression error to the next update.
 
     Args:

@@ -24,7 +24,15 @@ from pydantic import Field
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_WORKERS, check_limit
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, Fraction, Natural, NonNegative, Positive, Registry, Spec
+from offbeat.core.registry import (
+    Fraction,
+    NonNegative,
+    NonNegativeInt,
+    Positive,
+    PositiveInt,
+    Registry,
+    Spec,
+)
 from offbeat.workers.fleet.speeds import Clock
 
 __all__ = [
@@ -262,9 +270,9 @@ def failures(
     *,
     up: str = "exponential",
     repair: str = "exponential",
-    spares: Natural = 0,
+    spares: NonNegativeInt = 0,
     startup_s: NonNegative = 0.0,
-    together: Count = 1,
+    together: PositiveInt = 1,
     workers: Members = "",
 ) -> Availability:
     """Workers fail and are repaired in turn; by default a two-state Markov chain.
@@ -303,7 +311,7 @@ def preemption(
     back_s: Positive = 300.0,
     *,
     most_s: Positive = 86400.0,
-    together: Count = 1,
+    together: PositiveInt = 1,
     workers: Members = "",
 ) -> Availability:
     """Spot instances: preempted after an exponential time, or after ``most_s`` at the latest.
@@ -335,7 +343,7 @@ def diurnal(
     *,
     period_s: Positive = 86400.0,
     spread: Annotated[float, Field(ge=0, le=1)] = 0.25,
-    together: Count = 1,
+    together: PositiveInt = 1,
     workers: Members = "",
 ) -> Availability:
     """Each worker is available for part of every day, like a phone that charges at night.

@@ -15,11 +15,11 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_WORKERS, check_limit, check_memory, check_nesting
 from offbeat.core.randomness import rng
 from offbeat.core.registry import (
-    Count,
     Fraction,
-    Natural,
     NonNegative,
+    NonNegativeInt,
     Positive,
+    PositiveInt,
     settings,
     to_plain,
 )
@@ -50,7 +50,7 @@ class Outage:
         to_s: When the worker returns. By default it never does.
     """
 
-    worker: Natural
+    worker: NonNegativeInt
     from_s: NonNegative
     to_s: Positive | None = None
 
@@ -88,7 +88,7 @@ class Fleet:
         ConfigError: A setting is invalid, or conflicts with another.
     """
 
-    workers: Count = 10
+    workers: PositiveInt = 10
     speeds: Annotated[Any, BeforeValidator(to_plain)] = 1.0
     stragglers: str = ""
     latency_s: Delay = 0.0
@@ -99,7 +99,7 @@ class Fleet:
     outages: list[Outage] = Field(default_factory=list)
     availability: str = ""
     on_outage: Literal["pause", "lose", "reassign"] = "pause"
-    attackers: list[Natural] = Field(default_factory=list)
+    attackers: list[NonNegativeInt] = Field(default_factory=list)
     attack: str = ""
 
     def __post_init__(self) -> None:

@@ -16,7 +16,7 @@ from pydantic import Discriminator, Field, Tag
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.names import normalize_name, warn_of_similar_names
-from offbeat.core.registry import File, Fraction, Natural, Registry, Spec
+from offbeat.core.registry import File, Fraction, NonNegativeInt, Registry, Spec
 from offbeat.core.tables import read_table
 from offbeat.workers.fleet.availability import Members, named
 from offbeat.workers.fleet.speeds import MAX_DURATION_S
@@ -188,8 +188,8 @@ def direct(
     down: Table[Rate] | None = None,
     jitter_s: Table[Delay] = 0.0,
     loss: Table[Fraction] = 0.0,
-    regions: dict[str, Members | list[Natural]] | None = None,
-    server: str | Natural | None = None,
+    regions: dict[str, Members | list[NonNegativeInt]] | None = None,
+    server: str | NonNegativeInt | None = None,
     shared: dict[str, Rate | list[Rate]] | None = None,
 ) -> Links:
     """Each endpoint has its own link; traffic that enters or leaves a region may share another.

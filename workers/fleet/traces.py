@@ -22,7 +22,8 @@ from itertools import pairwise, product
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from offbeat.core.errors import CodeForbidden, ConfigError, forbid_code
+from offbeat.core.errors import CodeForbidden, ConfigError
+from offbeat.core.imports import forbid_code
 from offbeat.core.input_rules import is_legacy
 from offbeat.core.limits import check_limit
 from offbeat.core.names import list_names, match_names, warn_of_similar_names

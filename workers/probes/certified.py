@@ -17,7 +17,7 @@ from pydantic import Field
 from scipy.special import betaincinv, ndtri
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, NonNegative, Positive, Share
+from offbeat.core.registry import NonNegative, Positive, PositiveInt, Share
 from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
 
@@ -78,7 +78,7 @@ def radius(right: NDArray, draws: int, sigma: float, risk: float) -> NDArray:
 def certify(
     sigma: Positive = 0.25,
     *,
-    draws: Count = 1000,
+    draws: PositiveInt = 1000,
     risk: Share = 1e-3,
     radius: NonNegative = 0.0,
     mix: Annotated[float, Field(ge=0, le=1)] = 0.0,

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, File, Positive
+from offbeat.core.registry import File, Positive, PositiveInt
 from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.corrected import slope
@@ -97,7 +97,7 @@ class Sharpness(Probe):
 
 
 @PROBES.register("sharpness")
-def sharpness(optimizer: str | None = None, *, steps: Count = 10) -> Sharpness:
+def sharpness(optimizer: str | None = None, *, steps: PositiveInt = 10) -> Sharpness:
     """The curvature u' H u / |u|^2 along an update u (Pan, Li, 2023, arXiv:2306.00204).
 
     The paper takes the optimiser's moments from training. A probe sees only the model, so here they

@@ -8,7 +8,7 @@ from pydantic import Field
 
 from offbeat.algorithms.compression.contract import Compressor, made
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, Fraction
+from offbeat.core.registry import Fraction, PositiveInt
 from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.corrected import slope
@@ -85,7 +85,7 @@ class Biased(Probe):
 
 
 @PROBES.register("biased")
-def biased(compressor: str | Compressor = "topk(0.1)", draws: Count = 8) -> Biased:
+def biased(compressor: str | Compressor = "topk(0.1)", draws: PositiveInt = 8) -> Biased:
     """Whether SGD can descend with a biased gradient estimate C(g) at the current model.
 
         b = <grad f_i, E C(g_i)> / |grad f_i|^2 ;  B = E |C(g_i)|^2 / |grad f_i|^2, summed over

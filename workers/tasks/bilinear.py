@@ -4,7 +4,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.randomness import Streams, rng
-from offbeat.core.registry import Count, NonNegative, Seed
+from offbeat.core.registry import NonNegative, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
 __all__ = ["Bilinear", "bilinear"]
@@ -58,10 +58,10 @@ class Bilinear(Task):
 
 @TASKS.register("bilinear")
 def bilinear(
-    dim: Count = 10,
+    dim: PositiveInt = 10,
     *,
-    workers: Count = 10,
-    samples: Count = 20,
+    workers: PositiveInt = 10,
+    samples: PositiveInt = 20,
     noise: NonNegative = 4.0,
     seed: Seed = 0,
 ) -> Bilinear:

@@ -5,7 +5,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import Streams, rng
-from offbeat.core.registry import Count, Fraction, Seed
+from offbeat.core.registry import Fraction, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 from offbeat.workers.tasks.shards import BatchSize
 
@@ -79,11 +79,11 @@ class Eigenvectors(Task):
 
 @TASKS.register("leading-eigenvectors")
 def leading_eigenvectors(
-    dim: Count = 10,
+    dim: PositiveInt = 10,
     *,
-    columns: Count = 1,
-    workers: Count = 10,
-    samples: Count = 50,
+    columns: PositiveInt = 1,
+    workers: PositiveInt = 10,
+    samples: PositiveInt = 50,
     decay: Fraction = 0.5,
     batch: BatchSize = 1,
     seed: Seed = 0,

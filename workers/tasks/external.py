@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, File
+from offbeat.core.registry import File, PositiveInt
 from offbeat.core.shapes import strip_wrapper_prefixes
 from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
 from offbeat.workers.tasks.shards import DType
@@ -96,7 +96,11 @@ class External(Task):
 
 @TASKS.register("external")
 def external(
-    dim: Count | None = None, *, file: File = "", workers: Count = 10, dtype: DType = "float32"
+    dim: PositiveInt | None = None,
+    *,
+    file: File = "",
+    workers: PositiveInt = 10,
+    dtype: DType = "float32",
 ) -> External:
     """A task that your own training loops compute after they connect with ``offbeat.join``.
 

@@ -8,7 +8,7 @@ from scipy.special import ndtri
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import Streams, rng
-from offbeat.core.registry import AtLeastOne, Count, Finite, Fraction, NonNegative, Seed
+from offbeat.core.registry import AtLeastOne, Finite, Fraction, NonNegative, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
 __all__ = ["LeastSquares", "least_squares"]
@@ -104,10 +104,10 @@ class LeastSquares(Task):
 
 @TASKS.register("least-squares")
 def least_squares(
-    dim: Count = 20,
+    dim: PositiveInt = 20,
     *,
-    workers: Count = 8,
-    rows: Count = 30,
+    workers: PositiveInt = 8,
+    rows: PositiveInt = 30,
     spread: NonNegative = 1.0,
     condition: AtLeastOne | None = None,
     noise: NonNegative = 0.0,

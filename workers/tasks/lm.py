@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Positive, Reads, Seed
+from offbeat.core.registry import Positive, PositiveInt, Reads, Seed
 from offbeat.core.tables import read_bytes
 from offbeat.workers.tasks.contract import HELD_OUT, TASKS
 from offbeat.workers.tasks.locking import synchronized
@@ -207,14 +207,14 @@ def lm(
     data: Annotated[str, Reads(bundled=(BUNDLED,), prefix="text:")] = BUNDLED,
     *,
     tokens: Literal["bytes", "characters"] = "bytes",
-    workers: Count = 10,
+    workers: PositiveInt = 10,
     size: Literal["0.1M", "1M", "20M", "60M", "150M"] = "0.1M",
-    length: Count = 64,
-    batch: Count = 16,
+    length: PositiveInt = 64,
+    batch: PositiveInt = 16,
     partition: str = "iid",
     sampling: Sampling = "replacement",
     holdout: Positive = 0.1,
-    evaluated: Count = 128,
+    evaluated: PositiveInt = 128,
     seed: Seed = 0,
     device: str = "cpu",
 ) -> LanguageModel:

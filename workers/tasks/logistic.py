@@ -4,7 +4,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import expit, softmax
 
-from offbeat.core.registry import Count, Finite, Fraction, NonNegative, Seed
+from offbeat.core.registry import Finite, Fraction, NonNegative, PositiveInt, Seed
 from offbeat.workers.data.datasets import Data
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
@@ -143,7 +143,7 @@ def logistic(
     data: Data = "digits",
     *,
     target: str | None = None,
-    workers: Count = 10,
+    workers: PositiveInt = 10,
     partition: str = "iid",
     mean: Mean = "workers",
     batch: BatchSize = 32,

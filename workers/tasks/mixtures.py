@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, NonNegative, Seed
+from offbeat.core.registry import NonNegative, PositiveInt, Seed
 from offbeat.workers.data.partition import PARTITIONS
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
@@ -62,18 +62,18 @@ class Mixtures(EmpiricalRisk):
 
 @TASKS.register("mixtures")
 def mixtures(
-    hidden: Count = 128,
+    hidden: PositiveInt = 128,
     *,
-    workers: Count = 4,
-    samples: Count = 4096,
-    features: Count = 512,
-    classes: Count = 4,
-    clusters: Count = 1,
+    workers: PositiveInt = 4,
+    samples: PositiveInt = 4096,
+    features: PositiveInt = 512,
+    classes: PositiveInt = 4,
+    clusters: PositiveInt = 1,
     noise: NonNegative = 0.5,
-    batch: Count = 32,
+    batch: PositiveInt = 32,
     partition: str = "iid",
     sampling: Sampling = "passes",
-    evaluated: Count = 10_000,
+    evaluated: PositiveInt = 10_000,
     dtype: Literal["float32", "float64"] = "float32",
     seed: Seed = 0,
 ) -> Mixtures:

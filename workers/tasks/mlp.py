@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, Fraction, NonNegative, Seed
+from offbeat.core.registry import Fraction, NonNegative, PositiveInt, Seed
 from offbeat.workers.data.datasets import Data
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
@@ -154,8 +154,8 @@ def mlp(
     data: Data = "digits",
     *,
     target: str | None = None,
-    workers: Count = 10,
-    hidden: list[Count] = [64],  # noqa: B006 - never changed
+    workers: PositiveInt = 10,
+    hidden: list[PositiveInt] = [64],  # noqa: B006 - never changed
     activation: Literal["relu", "tanh"] = "relu",
     partition: str = "iid",
     mean: Mean = "workers",

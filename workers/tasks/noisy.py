@@ -13,7 +13,7 @@ from scipy.special import ndtri
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import Streams
-from offbeat.core.registry import Count, Holds, Positive, Seed
+from offbeat.core.registry import Holds, Positive, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk
 from offbeat.workers.tasks.shards import Shards
@@ -47,7 +47,7 @@ def noisy(
     task: Annotated[str | EmpiricalRisk | TorchTask, Holds(TASKS)] = "logistic",
     sigma: Positive = 0.25,
     *,
-    workers: Count = 10,
+    workers: PositiveInt = 10,
     seed: Seed = 0,
 ) -> EmpiricalRisk | TorchTask:
     """Train another task on inputs with Gaussian noise, and evaluate it on the clean inputs.

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from scipy.special import ndtri
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Holds, NonNegative, Seed
+from offbeat.core.registry import Holds, NonNegative, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.mlp import MLP
@@ -71,7 +71,7 @@ def noisy_softmax(
     task: Annotated[str | EmpiricalRisk | TorchTask, Holds(TASKS)] = "mlp",
     noise: NonNegative = 0.1,
     *,
-    workers: Count = 10,
+    workers: PositiveInt = 10,
     seed: Seed = 0,
 ) -> EmpiricalRisk | TorchTask:
     """Train a classifier with the noisy softmax loss, and evaluate it without noise.

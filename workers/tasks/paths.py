@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Holds, Seed
+from offbeat.core.registry import Holds, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.routing import Router, make_router
@@ -160,7 +160,7 @@ def grouped(task: Task) -> dict[str, list[str]]:
 @TASKS.register("paths")
 def paths(
     task: Annotated[Any, Holds(TASKS)] = "mlp",
-    grid: list[Count] = [2, 2],  # noqa: B006 - never changed
+    grid: list[PositiveInt] = [2, 2],  # noqa: B006 - never changed
     *,
     seed: Seed = 0,
 ) -> Paths:

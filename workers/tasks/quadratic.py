@@ -5,7 +5,7 @@ from numpy.typing import NDArray
 from scipy.special import ndtri
 
 from offbeat.core.randomness import Streams, rng
-from offbeat.core.registry import AtLeastOne, Count, NonNegative, Seed
+from offbeat.core.registry import AtLeastOne, NonNegative, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
 __all__ = ["Quadratic", "quadratic"]
@@ -103,9 +103,9 @@ class Quadratic(Task):
 
 @TASKS.register("quadratic")
 def quadratic(
-    dim: Count = 10,
+    dim: PositiveInt = 10,
     *,
-    workers: Count = 10,
+    workers: PositiveInt = 10,
     spread: NonNegative = 1.0,
     condition: AtLeastOne = 1.0,
     noise: NonNegative = 0.0,

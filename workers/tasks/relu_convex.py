@@ -24,7 +24,7 @@ from scipy.sparse import issparse
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, Positive, Seed
+from offbeat.core.registry import Positive, PositiveInt, Seed
 from offbeat.workers.data.datasets import Data
 from offbeat.workers.tasks.contract import TASKS, TRAIN, Task
 from offbeat.workers.tasks.shards import Shards
@@ -181,8 +181,8 @@ class ReLUConvex(Task):
 def relu_convex(
     data: Data = "breast_cancer",
     *,
-    workers: Count = 4,
-    gates: Count = 4,
+    workers: PositiveInt = 4,
+    gates: PositiveInt = 4,
     beta: Positive = 1e-2,
     partition: str = "iid",
     seed: Seed = 0,

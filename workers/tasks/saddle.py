@@ -5,7 +5,7 @@ from numpy.typing import NDArray
 from scipy.special import ndtri
 
 from offbeat.core.randomness import Streams
-from offbeat.core.registry import Count, NonNegative, Positive, Seed
+from offbeat.core.registry import NonNegative, Positive, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS, Task
 
 __all__ = ["Saddle", "saddle"]
@@ -55,9 +55,9 @@ class Saddle(Task):
 
 @TASKS.register("saddle")
 def saddle(
-    dim: Count = 20,
+    dim: PositiveInt = 20,
     *,
-    workers: Count = 10,
+    workers: PositiveInt = 10,
     depth: Positive = 0.5,
     noise: NonNegative = 0.1,
     seed: Seed = 0,

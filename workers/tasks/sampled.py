@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server.sampled import Draw, constants
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Holds, Seed
+from offbeat.core.registry import Holds, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, Model
 from offbeat.workers.tasks.noisy import NoisySamples
@@ -78,7 +78,7 @@ def sampled(
     task: Annotated[str | EmpiricalRisk, Holds(TASKS)] = "logistic",
     draw: Draw = "curvature",
     *,
-    workers: Count = 10,
+    workers: PositiveInt = 10,
     seed: Seed = 0,
 ) -> EmpiricalRisk:
     """Logistic regression with batches drawn by curvature, or without replacement.

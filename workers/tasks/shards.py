@@ -10,7 +10,7 @@ from scipy.sparse import csr_array, hstack
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import Streams, rng
-from offbeat.core.registry import Count
+from offbeat.core.registry import PositiveInt
 from offbeat.workers.data.datasets import read
 from offbeat.workers.data.partition import PARTITIONS, Parts, held_out
 
@@ -18,7 +18,7 @@ __all__ = ["Draws", "Shards", "SparseRows", "factors", "nbytes", "scaled", "stre
 
 Sampling = Literal["replacement", "passes"]
 Mean = Literal["workers", "samples"]
-BatchSize = Count | Literal["full"]
+BatchSize = PositiveInt | Literal["full"]
 DType = Literal["float32", "float64"]
 Features = Any  # [N, f], an array or csr_array
 Inputs = Any  # [k, B, f], an array or SparseRows

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, Holds, Seed
+from offbeat.core.registry import Holds, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, cross_entropy
 from offbeat.workers.tasks.mlp import MLP
@@ -65,7 +65,7 @@ def target_projection(
     task: Annotated[str | EmpiricalRisk | TorchTask, Holds(TASKS)] = "mlp",
     *,
     norm: Literal["l2", "l1"] = "l2",
-    workers: Count = 10,
+    workers: PositiveInt = 10,
     seed: Seed = 0,
 ) -> EmpiricalRisk | TorchTask:
     """Train a classifier without backpropagation, each layer towards its own random target.

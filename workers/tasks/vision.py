@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Fraction, Seed
+from offbeat.core.registry import Fraction, PositiveInt, Seed
 from offbeat.workers.data.images import ImageData, Images, load_images
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
@@ -33,11 +33,11 @@ def cnn(
     norm: Norm = "batch",
     augment: bool = True,
     flip: bool | None = None,
-    workers: Count = 10,
+    workers: PositiveInt = 10,
     partition: str = "iid",
     mean: Mean = "workers",
     batch: BatchSize = 32,
-    accumulate: Count | None = None,
+    accumulate: PositiveInt | None = None,
     sampling: Sampling = "replacement",
     holdout: Fraction = 0.0,
     autocast: Literal["bfloat16"] | None = None,
@@ -79,11 +79,11 @@ def resnet(
     norm: Norm = "batch",
     augment: bool = True,
     flip: bool | None = None,
-    workers: Count = 10,
+    workers: PositiveInt = 10,
     partition: str = "iid",
     mean: Mean = "workers",
     batch: BatchSize = 32,
-    accumulate: Count | None = None,
+    accumulate: PositiveInt | None = None,
     sampling: Sampling = "replacement",
     holdout: Fraction = 0.0,
     autocast: Literal["bfloat16"] | None = None,

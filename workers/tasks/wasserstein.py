@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Holds, Positive, Seed
+from offbeat.core.registry import Holds, Positive, PositiveInt, Seed
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk
 from offbeat.workers.tasks.torch.task import TorchTask
@@ -59,9 +59,9 @@ def wasserstein(
     task: Annotated[str | EmpiricalRisk | TorchTask, Holds(TASKS)] = "logistic",
     gamma: Positive = 1.0,
     *,
-    ascent: Count = 10,
+    ascent: PositiveInt = 10,
     rate: Positive | None = None,
-    workers: Count = 10,
+    workers: PositiveInt = 10,
     seed: Seed = 0,
 ) -> EmpiricalRisk | TorchTask:
     """Make another task robust to input shifts. ``accuracy`` is measured on the clean inputs.

@@ -8,7 +8,7 @@ from offbeat.algorithms.server.savic import Statistic
 from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, NonNegative, Positive, Seed
+from offbeat.core.registry import NonNegative, Positive, PositiveInt, Seed
 from offbeat.core.tensors import get_namespace, to_numpy
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
@@ -81,7 +81,7 @@ def _compute_norms(rows: Array) -> NDArray:
 
 @WORK.register("delta-steps")
 def delta_steps(
-    *, steps: Count = 50, eta: Positive = 0.2, gamma: Positive = 2.0, delta: NonNegative = 0.1
+    *, steps: PositiveInt = 50, eta: Positive = 0.2, gamma: Positive = 2.0, delta: NonNegative = 0.1
 ) -> DeltaSteps:
     """Delta-SGD: step sizes without tuning (Kim et al., ICLR 2024, arXiv:2306.11201).
 
@@ -125,7 +125,7 @@ class GuidedSteps(Corrected):
 
 
 @WORK.register("guided-steps")
-def guided_steps(steps: Count = 10) -> GuidedSteps:
+def guided_steps(steps: PositiveInt = 10) -> GuidedSteps:
     """The worker side of ``clip-local-gdj`` and ``clipped-rr-cli``, which set its options."""
     return GuidedSteps(steps)
 
@@ -178,7 +178,7 @@ class ScaledSteps(Corrected):
 
 @WORK.register("scaled-steps")
 def scaled_steps(
-    lr: Positive = 0.1, *, steps: Count = 10, statistic: Statistic = "rmsprop", seed: Seed = 0
+    lr: Positive = 0.1, *, steps: PositiveInt = 10, statistic: Statistic = "rmsprop", seed: Seed = 0
 ) -> ScaledSteps:
     """The worker side of the method ``savic``, which sets its options."""
     return ScaledSteps(lr, steps, statistic, seed)
@@ -238,7 +238,7 @@ class CurriculumSteps(Corrected):
 
 @WORK.register("curriculum-steps")
 def curriculum_steps(
-    lr: Positive = 0.1, *, steps: Count = 50, order: Order = "easy", seed: Seed = 0
+    lr: Positive = 0.1, *, steps: PositiveInt = 50, order: Order = "easy", seed: Seed = 0
 ) -> CurriculumSteps:
     """The worker side of the method ``curriculum``, which sets its options."""
     return CurriculumSteps(lr, steps, order, seed)

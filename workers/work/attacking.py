@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.attacks import ATTACKS, Attack
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Natural, Seed
+from offbeat.core.registry import NonNegativeInt, Seed
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import Compressed
@@ -55,7 +55,7 @@ class Attacking(Work):
 
 @WORK.register("attacking")
 def attacking(
-    attackers: list[Natural],
+    attackers: list[NonNegativeInt],
     attack: str | Attack = "sign-flip",
     work: Any = "gradient",
     *,

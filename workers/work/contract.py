@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Registry, Spec
+from offbeat.core.registry import PositiveInt, Registry, Spec
 from offbeat.core.renamed_members import Rename, renamed_members
 from offbeat.core.tensors import get_namespace
 from offbeat.workers.tasks.contract import Task
@@ -301,7 +301,7 @@ class OwnLoop(Work):
 
 
 @WORK.register("own-loop")
-def own_loop(*, steps: Count = 50, loop: str = "") -> OwnLoop:
+def own_loop(*, steps: PositiveInt = 50, loop: str = "") -> OwnLoop:
     """Steps of your own training loop, which connects with ``offbeat.join``.
 
     Args:

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.tamuna import owned
 from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline
-from offbeat.core.registry import Count, NonNegative, Positive, Share
+from offbeat.core.registry import NonNegative, Positive, PositiveInt, Share
 from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
@@ -120,7 +120,7 @@ class Proximal(Corrected):
 
 
 @WORK.register("fedprox")
-def fedprox(lr: Positive = 0.1, *, mu: NonNegative = 0.1, steps: Count = 50) -> Proximal:
+def fedprox(lr: Positive = 0.1, *, mu: NonNegative = 0.1, steps: PositiveInt = 50) -> Proximal:
     """FedProx: local steps with a proximal term (Li et al., MLSys 2020, arXiv:1812.06127).
 
     Args:
@@ -178,7 +178,7 @@ class ScaffoldSteps(Corrected):
 
 
 @WORK.register("scaffold")
-def scaffold_steps(lr: Positive = 0.1, *, steps: Count = 50) -> ScaffoldSteps:
+def scaffold_steps(lr: Positive = 0.1, *, steps: PositiveInt = 50) -> ScaffoldSteps:
     """Local steps with control variates: the worker side of the method ``scaffold``.
 
     Args:
@@ -293,7 +293,7 @@ class TamunaSteps(Corrected):
 
 @WORK.register("tamuna")
 def tamuna_steps(
-    lr: Positive = 0.1, eta: Positive = 0.1, *, cohort: Count = 4, owners: Count = 2
+    lr: Positive = 0.1, eta: Positive = 0.1, *, cohort: PositiveInt = 4, owners: PositiveInt = 2
 ) -> TamunaSteps:
     """The worker side of the method ``tamuna``, which sets its options.
 

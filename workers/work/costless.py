@@ -5,7 +5,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import identity
 from offbeat.algorithms.compression.identity import Dense
-from offbeat.core.registry import Count, Positive
+from offbeat.core.registry import Positive, PositiveInt
 from offbeat.workers.feedback import Feedback
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import Compressed
@@ -49,7 +49,7 @@ class Costless(Compressed):
 
 
 @WORK.register("costless")
-def costless(nbytes: Positive, *, steps: Count = 1, value: Positive = 1.0) -> Costless:
+def costless(nbytes: Positive, *, steps: PositiveInt = 1, value: Positive = 1.0) -> Costless:
     """Simulated local steps that compute nothing, for planning under the virtual clock.
 
     Args:

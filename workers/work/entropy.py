@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, NonNegative, Positive, Seed
+from offbeat.core.registry import NonNegative, Positive, PositiveInt, Seed
 from offbeat.core.tensors import get_namespace
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
@@ -92,8 +92,8 @@ class EntropySteps(Corrected):
 def entropy_sgd(
     lr: Positive = 1.0,
     *,
-    steps: Count = 100,
-    around: Count = 20,
+    steps: PositiveInt = 100,
+    around: PositiveInt = 20,
     rate: Positive = 0.1,
     scope: NonNegative = 1e-2,
     growth: NonNegative = 1e-3,

@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from offbeat.core.array_types import Array
-from offbeat.core.registry import Count, Positive
+from offbeat.core.registry import Positive, PositiveInt
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work.contract import WORK, WorkerState
@@ -54,7 +54,10 @@ class Extragradient(Corrected):
 
 @WORK.register("extragradient")
 def extragradient(
-    lr: Positive = 0.1, *, steps: Count = 1, momentum: Annotated[float, Field(gt=-1, lt=1)] = 0.0
+    lr: Positive = 0.1,
+    *,
+    steps: PositiveInt = 1,
+    momentum: Annotated[float, Field(gt=-1, lt=1)] = 0.0,
 ) -> Extragradient:
     """Same-sample extragradient steps (Mishchenko et al., AISTATS 2020, arXiv:1905.11373).
 

@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, NonNegative, Positive
+from offbeat.core.registry import NonNegative, Positive, PositiveInt
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.locking import synchronized
@@ -264,7 +264,7 @@ class DebiasedSteps(Corrected):
 def fedbr(
     lr: Positive = 1e-2,
     *,
-    steps: Count = 20,
+    steps: PositiveInt = 20,
     mu: NonNegative = 0.5,
     lam: NonNegative = 1.0,
     t: Positive = 2.0,

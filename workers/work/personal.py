@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Natural, Positive, Seed
+from offbeat.core.registry import NonNegativeInt, Positive, Seed
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.workers.tasks import newton
 from offbeat.workers.tasks.contract import Task
@@ -192,7 +192,7 @@ def personal(
     parts: str,
     work: Any = "gradient",
     *,
-    fit: Natural | Literal["exact"] = 10,
+    fit: NonNegativeInt | Literal["exact"] = 10,
     lr: Positive = 0.1,
     seed: Seed = 0,
 ) -> Personal:

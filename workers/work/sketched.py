@@ -25,7 +25,7 @@ from offbeat.algorithms.compression.sparse import Seeded, Sparse, count
 from offbeat.algorithms.server.ist import KEYS, dealt
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.registry import Count, Positive, Seed, Share
+from offbeat.core.registry import Positive, PositiveInt, Seed, Share
 from offbeat.core.tensors import to_numpy
 from offbeat.workers.feedback import Feedback
 from offbeat.workers.layout import find_embeddings, find_tensor_shapes
@@ -265,7 +265,11 @@ class LowRank(Sketched):
 
 @WORK.register("low-rank")
 def low_rank(
-    rank: Count = 8, work: Any = "local-steps(fresh=true)", *, chain: bool = True, seed: Seed = 0
+    rank: PositiveInt = 8,
+    work: Any = "local-steps(fresh=true)",
+    *,
+    chain: bool = True,
+    seed: Seed = 0,
 ) -> LowRank:
     """Low-rank updates B A of a model's matrices (RAC-LoRA, Malinovsky et al., arXiv:2410.08305).
 
@@ -383,7 +387,9 @@ def path_steps(work: Any = "local-steps(fresh=true)", *, seed: Seed = 0) -> Path
 
 
 @WORK.register("ist")
-def ist_steps(lr: Positive = 0.1, *, steps: Count = 10, parts: Count = 4) -> SubnetworkSteps:
+def ist_steps(
+    lr: Positive = 0.1, *, steps: PositiveInt = 10, parts: PositiveInt = 4
+) -> SubnetworkSteps:
     """The worker side of the method ``ist``, which splits any model by coordinates.
 
     Args:

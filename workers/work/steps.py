@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Natural, NonNegative, Positive
+from offbeat.core.registry import NonNegative, NonNegativeInt, Positive, PositiveInt
 from offbeat.core.tensors import get_namespace, is_tensor, to_device, to_numpy
 from offbeat.workers.schedules import ScheduledRates
 from offbeat.workers.tasks.contract import Task
@@ -177,10 +177,10 @@ class LocalSteps(Work):
 def local_steps(
     inner: str | InnerOptimizer = "sgd",
     *,
-    steps: Count = 50,
+    steps: PositiveInt = 50,
     clip: Positive | None = None,
-    warmup: Natural = 0,
-    total: Count | None = None,
+    warmup: NonNegativeInt = 0,
+    total: PositiveInt | None = None,
     last_lr: NonNegative = 0.0,
     fresh: bool = False,
 ) -> LocalSteps:

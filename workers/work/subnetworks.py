@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.server.neurons import Axis, HiddenLayer, NeuronLayout
-from offbeat.core.registry import Count, Positive
+from offbeat.core.registry import Positive, PositiveInt
 from offbeat.core.tensors import to_numpy
 from offbeat.workers.layout import find_module, find_tensor_shapes, is_network, unwrap_task
 from offbeat.workers.tasks.contract import Task
@@ -162,7 +162,9 @@ def _find_connected_layers(module: "nn.Module") -> Iterator[tuple[str, str]]:
 
 
 @WORK.register("subnetwork-steps")
-def subnetwork_steps(lr: Positive = 0.1, *, steps: Count = 10, parts: Count = 4) -> NeuronSteps:
+def subnetwork_steps(
+    lr: Positive = 0.1, *, steps: PositiveInt = 10, parts: PositiveInt = 4
+) -> NeuronSteps:
     """The worker side of ``ist``: trains a worker's own neurons, or else its own coordinates.
 
     Args:

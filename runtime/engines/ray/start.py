@@ -19,7 +19,8 @@ from typing import IO, Any
 
 import psutil
 
-from offbeat.core.errors import USER_MODULE_PREFIX, ComputeError, ConfigError
+from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.core.imports import USER_MODULE_PREFIX
 from offbeat.core.install import describe_install_command
 from offbeat.core.user_pickle import dump_with_folders, has_helper_modules
 from offbeat.runtime.engines.ray.loopback import loopback_only

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any
 import tomli_w
 import zmq
 
-from offbeat.core import state as trees
 from offbeat.core.errors import ComputeError, ConfigError, StorageError
+from offbeat.core.state import deserialize_tree, load_state
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.engines.zmq.local_objects import (
     PEER_PARTS,
@@ -246,7 +246,7 @@ class ZmqGossip(GossipBackend):
                     raise ComputeError(f"{slot.name} reports more than {MAX_REPORT_BYTES} bytes")
                 if piece.last and slot.asked is not None:
                     slot.asked = None
-                    fields = trees.load_state(None, trees.deserialize_tree(bytes(slot.data)))
+                    fields = load_state(None, deserialize_tree(bytes(slot.data)))
                     yield from self._on_report(process, slot, fields)
 
     def _on_report(self, process: int, slot: PeerSlot, fields: dict[str, Any]) -> Iterator[Event]:

@@ -285,7 +285,8 @@ def from_table(table: Mapping[str, Any]) -> Hosts:
     if "server" in table and server is None and not mistakes:
         names = [host.name for host in hosts]
         mistakes.append(
-            f'server: no host is called "{table["server"]}"{suggest_name(str(table["server"]), names)}'
+            "server: no host is called "
+            f'"{table["server"]}"{suggest_name(str(table["server"]), names)}'
         )
     through = ""
     if "through" in table:

@@ -48,7 +48,8 @@ def check_portable(experiment: Experiment, others: str) -> None:
         spec = getattr(experiment, key).spec
         if spec is None or not spec.portable():
             raise ConfigError(
-                f'engine = "zmq": the {key} is a Python object ({PYTHON_OBJECT_PREFIX}...), which remote '
+                f'engine = "zmq": the {key} is a Python object ({PYTHON_OBJECT_PREFIX}...), which '
+                "remote "
                 f"{others} cannot rebuild. Register it and pass its name, or let the run start all "
                 f"{others} on this machine."
             )

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core import state as trees
 from offbeat.core.errors import StorageError
 from offbeat.core.logs import LogEvent, log_event
+from offbeat.core.state import dump_state, serialize_tree
 from offbeat.runtime.engines.zmq.peer_config import check_portable
 from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
@@ -103,7 +103,7 @@ class DrivenPolicy:
                 self._replies.clear()
             last = self._replies[address] = (
                 body.question,
-                trees.serialize_tree(trees.dump_state(self._report())),
+                serialize_tree(dump_state(self._report())),
             )
         data = np.frombuffer(last[1], np.uint8)
         for offset in range(0, len(data), PIECE_BYTES):

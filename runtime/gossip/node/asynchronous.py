@@ -36,9 +36,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Points
-from offbeat.core import state as trees
 from offbeat.core.errors import PeerError
 from offbeat.core.randomness import rng
+from offbeat.core.state import check_keys, dump_state, load_state
 from offbeat.runtime.gossip.node.channels import (
     ChannelValues,
     CodedVector,
@@ -198,13 +198,13 @@ class PairChannels(MethodNode):
         held = {name: getattr(self, name) for name in self._HELD}
         frames = {name: coded and coded.frame for name, coded in self._coded.items()}
         parts = {"fields": self.fields(), "held": held, "frames": frames}
-        return {name: trees.dump_state(part) for name, part in parts.items()}
+        return {name: dump_state(part) for name, part in parts.items()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        held = trees.load_state(None, state["held"])
-        trees.check_keys(type(self).__name__, held, self._HELD)
-        vars(self).update(trees.load_state(None, state["fields"]) | held)
-        for name, frame in trees.load_state(None, state["frames"]).items():
+        held = load_state(None, state["held"])
+        check_keys(type(self).__name__, held, self._HELD)
+        vars(self).update(load_state(None, state["fields"]) | held)
+        for name, frame in load_state(None, state["frames"]).items():
             self._coded[name] = frame and CodedVector(self._values[name], frame=frame)
 
 
@@ -581,21 +581,21 @@ class AsynchronousNode(GossipNode):
                 exchange.number,
                 exchange.phase.value,
                 exchange.weight,
-                trees.dump_state(both),
-                trees.dump_state(sent),
+                dump_state(both),
+                dump_state(sent),
             ]
             exchanges.append([j, tree])
-        unmixed = {"unmixed": trees.dump_state(self.unmixed)} if self.unmixed else {}
+        unmixed = {"unmixed": dump_state(self.unmixed)} if self.unmixed else {}
         return {"pair": self.node.state(), "exchanges": exchanges, **unmixed}
 
     def _restore_node(self, state: Mapping[str, Any]) -> None:
         self.node.restore(state["pair"])
-        self.unmixed = trees.load_state(None, state["unmixed"]) if "unmixed" in state else {}
+        self.unmixed = load_state(None, state["unmixed"]) if "unmixed" in state else {}
         for j, (number, phase, weight, both, sent) in state["exchanges"]:
             exchange = self.exchanges[j] = Exchange(number)
             exchange.phase = Phase(phase)
             exchange.weight = weight
-            exchange.mine, exchange.theirs = trees.load_state(None, both).values()
-            if (message := trees.load_state(None, sent)) is not None:
+            exchange.mine, exchange.theirs = load_state(None, both).values()
+            if (message := load_state(None, sent)) is not None:
                 kind, items = message
                 exchange.sent = Send(j, kind, number, list(items), exchange.mine)

@@ -41,8 +41,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Points
-from offbeat.core import state as trees
 from offbeat.core.errors import ConfigError, PeerError, make_divergence_error
+from offbeat.core.state import Stateful, check_keys
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.compute.worker_state import merge_worker_state
@@ -86,7 +86,7 @@ class Edge:
         self.anew = False  # whether the next message must carry the whole value
 
 
-class GossipNode(ABC, trees.Stateful):
+class GossipNode(ABC, Stateful):
     """What synchronous and asynchronous nodes share: links, jobs and checkpoints.
 
     The methods ``down``, ``up``, ``meet``, ``forget``, ``extend`` and ``again`` are called by name
@@ -521,7 +521,7 @@ class GossipNode(ABC, trees.Stateful):
         super().restore(state["fields"])
         for j, fields in state["links"]:
             link = self.links[j] = Edge(OPEN)
-            trees.check_keys("a link", fields, vars(link))
+            check_keys("a link", fields, vars(link))
             vars(link).update(fields | {"state": EdgeState(fields["state"])})
         self.counts = Counter(state["counts"])
         saved = state["worker_state"] if self._owns_state and self.worker_state else None

@@ -80,7 +80,7 @@ def test_a_node_loses_its_work_in_an_outage_and_rejoins():
     assert [event["worker"] for event in made.records.events] == [1, 2]
     assert [event["time_s"] for event in made.records.events] == [10.5, 50.5]
     spent = 6 * made.now_s + (made.now_s - 19.5 - 1) + 50  # lost work does not count as busy time
-    assert made._measured()["busy"] == pytest.approx(spent / (8 * made.now_s), abs=0.01)
+    assert made._measure()["busy"] == pytest.approx(spent / (8 * made.now_s), abs=0.01)
     before = made.nodes[2].model
     assert not np.array_equal(before, made.nodes[1].model)
 

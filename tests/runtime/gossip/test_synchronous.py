@@ -143,7 +143,7 @@ def test_metrics_cover_the_mean_model_and_the_worst_node():
     made = rounds(TASK, dsgd(lr=0.02), "ring")
     for _ in range(20):
         made._advance()
-    row, x = made._measured(), made.node.x
+    row, x = made._measure(), made.node.x
     mean = x.mean(axis=0)
     assert row["loss"] == pytest.approx(TASK.evaluate(mean)["loss"])
     worst = x[np.linalg.norm(x - mean, axis=1).argmax()]

@@ -16,7 +16,7 @@ import offbeat
 from offbeat import ConfigError, StorageError
 from offbeat.algorithms.server import Algorithm
 from offbeat.algorithms.server.method import Finisher, Method, Schedule, StepSize
-from offbeat.core import state as trees
+from offbeat.core.state import dump_state, load_state
 from offbeat.runtime.api import api
 from offbeat.runtime.api.api import load_experiment
 from offbeat.runtime.cli.commands import app
@@ -329,14 +329,14 @@ def test_state_trees_round_trip():
 
     one, other = Holder(), Holder()
     one.things[1].a, one.things[0].b[0], one.name = 7, np.zeros((2, 2), np.float32), "y"
-    trees.load_state(other, trees.dump_state(one))
+    load_state(other, dump_state(one))
     assert other.name == "y"
     assert other.things[1].a == 7
     assert other.things[0].b[0].dtype == np.float32
     assert other.things[0].c == {3: 0.5, "k": [True]}
     one.things[0].c = {1, 2}
     with pytest.raises(ConfigError, match=r"algorithm\.things\.c holds a set, which cannot"):
-        trees.dump_state(one)
+        dump_state(one)
 
 
 def test_checkpoints_round_trip_and_only_the_last_are_kept(tmp_path):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from threadpoolctl import threadpool_limits
 
-from offbeat.core.registry import Count, settings
+from offbeat.core.registry import PositiveInt, settings
 
 if TYPE_CHECKING:
     from offbeat.workers.tasks.torch.model import TorchModel
@@ -40,7 +40,7 @@ class Execution:
 
     path: Path | None = None
     channels_last: bool | None = None
-    threads: Count | None = None
+    threads: PositiveInt | None = None
 
 
 class JobPool:

@@ -14,12 +14,12 @@ from numpy.typing import ArrayLike, NDArray
 
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import Count, Fraction, Seed, validated
+from offbeat.core.registry import Fraction, PositiveInt, Seed, validated
 from offbeat.workers.data.partition import PARTITIONS
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
-from offbeat.workers.tasks.torch import validation as trials
+from offbeat.workers.tasks.torch import validation
 from offbeat.workers.tasks.torch.buffers import BufferMode
 from offbeat.workers.tasks.torch.execution import Execution
 from offbeat.workers.tasks.torch.samples import Samples
@@ -122,11 +122,11 @@ class TorchTask(GradientMethods):
         test: Dataset | None = None,
         metrics: Mapping[str, OfBatch | str] | Sequence[str] | None = None,
         augment: Callable[[Any, Generator], Any] | None = None,
-        workers: Count | None = None,
+        workers: PositiveInt | None = None,
         partition: str = "iid",
         mean: Mean = "workers",
         batch: BatchSize = 32,
-        accumulate: Count | None = None,
+        accumulate: PositiveInt | None = None,
         sampling: Sampling = "replacement",
         holdout: Fraction = 0.0,
         labels: Labels | None = None,
@@ -143,7 +143,7 @@ class TorchTask(GradientMethods):
     ) -> None:
         from offbeat.workers.tasks.torch.model import TorchModel
 
-        trials.check_module(module)
+        validation.check_module(module)
         PARTITIONS.parse(partition)
         if batch == "full" and (accumulate or 1) > 1:
             raise ConfigError('TorchTask: accumulate needs a batch size, not batch="full".')
@@ -172,14 +172,14 @@ class TorchTask(GradientMethods):
             module.train()
         model = TorchModel(module, loss, self._data.arguments, autocast)
         self._torch_model = model
-        trials.check_parameters(model.trainable_parameters())
+        validation.check_parameters(model.trainable_parameters())
         self.to(device)
         self.tensor_names = model.names
         self.tensors = model.sizes
         self.dim = sum(model.sizes)
         self.matrices = self._find_matrices()
         self._initial = model.read_parameters().cpu().numpy()
-        self._findings = trials.Findings(
+        self._findings = validation.Findings(
             hits=None, per_sample=frozenset(), sample_bytes=0, whole_batch=False, foreign=False
         )
         if workers is not None:
@@ -193,21 +193,21 @@ class TorchTask(GradientMethods):
         """Validate the model, loss and data on a few samples, and find the stateful buffers."""
         model = self._torch_model
         trial = self.trial
-        found = trials.find_stateful_buffers(trial)
+        found = validation.find_stateful_buffers(trial)
         model.track_buffers(list(dict.fromkeys([*found, *stateful_buffers])))
         self.buffer_layout = model.layout
-        self._findings = trials.check_batch(trial, accuracy, self._metrics)
+        self._findings = validation.check_batch(trial, accuracy, self._metrics)
         if self._holdout and self._findings.hits is None:
             raise ConfigError(
                 f"TorchTask: holdout={self._holdout} is used to measure accuracy, which cannot be "
                 "inferred from this loss. Pass accuracy=, or remove holdout."
             )
-        trials.check_repeatability(trial)
+        validation.check_repeatability(trial)
         if self._test is not None:
-            rows, _ = trials.choose_trial_rows(len(self._test), self.batch)
-            trials.check_test_set(trial._replace(load_batch=self._test.batch, rows=rows))
+            rows, _ = validation.choose_trial_rows(len(self._test), self.batch)
+            validation.check_test_set(trial._replace(load_batch=self._test.batch, rows=rows))
         if self._augment is not None:
-            trials.check_augmentation(trial, partial(self._augment_batch, number=0))
+            validation.check_augmentation(trial, partial(self._augment_batch, number=0))
 
     def _find_matrices(self) -> list[tuple[int, int, int]]:
         """Return the first entry, the rows and the columns of each linear layer's weight."""

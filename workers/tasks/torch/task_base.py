@@ -16,7 +16,7 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.shards import BatchSize, Draws, Mean, Sampling, factors
 from offbeat.workers.tasks.torch import device as devices
-from offbeat.workers.tasks.torch import validation as trials
+from offbeat.workers.tasks.torch import validation
 from offbeat.workers.tasks.torch.execution import Execution
 from offbeat.workers.tasks.torch.features import read_features
 from offbeat.workers.tasks.torch.samples import Batch, Samples, generators
@@ -61,7 +61,7 @@ class TorchTaskBase(Task):
     _perplexity: bool
     _compiles: bool
     _is_trusted: bool  # whether model and data are known to be stateless and deterministic
-    _findings: trials.Findings
+    _findings: validation.Findings
 
     @property
     def is_customised(self) -> bool:
@@ -83,10 +83,10 @@ class TorchTaskBase(Task):
         return self._initial.copy()
 
     @property
-    def trial(self) -> trials.Trial:
+    def trial(self) -> validation.Trial:
         """The model with a few samples, for checks."""
-        rows, job_rows = trials.choose_trial_rows(len(self._data), self.batch)
-        return trials.Trial(self._torch_model, self._initial, self._samples, rows, job_rows)
+        rows, job_rows = validation.choose_trial_rows(len(self._data), self.batch)
+        return validation.Trial(self._torch_model, self._initial, self._samples, rows, job_rows)
 
     @cached_property
     def shortcuts(self) -> "Shortcuts":

@@ -8,8 +8,9 @@ from modulefinder import ModuleFinder
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from offbeat.core.errors import ConfigError, check_code, suggest_name
-from offbeat.core.registry import Count, Fraction, Reads, Seed
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.imports import check_code
+from offbeat.core.registry import Fraction, PositiveInt, Reads, Seed
 from offbeat.core.user_code import get_folder
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
@@ -65,11 +66,11 @@ def torch_file(
     file: Annotated[str, Reads(files=imported)],
     *,
     make: str = "make",
-    workers: Count = 10,
+    workers: PositiveInt = 10,
     partition: str = "iid",
     mean: Mean = "workers",
     batch: BatchSize = 32,
-    accumulate: Count | None = None,
+    accumulate: PositiveInt | None = None,
     sampling: Sampling = "replacement",
     holdout: Fraction = 0.0,
     autocast: Literal["bfloat16"] | None = None,

@@ -15,7 +15,6 @@ from typing import Literal, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core import state as trees
 from offbeat.core.capabilities import find_custom_parts, get_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.instances import (
@@ -25,6 +24,7 @@ from offbeat.core.instances import (
     find_generators,
     load_changes,
 )
+from offbeat.core.state import deserialize_tree, serialize_tree
 from offbeat.core.tensors import is_tensor, to_device, to_numpy
 from offbeat.core.trial import (
     LATE_STEP,
@@ -214,7 +214,7 @@ def _measure_state(inner: InnerOptimizer, d: int) -> int:
                 _step_once(used, d)
                 if not find_changes(used, inner):
                     continue
-                sizes.append(len(trees.serialize_tree(dump_changes(used, inner))))
+                sizes.append(len(serialize_tree(dump_changes(used, inner))))
             if not sizes:
                 return 0
             changes = dump_changes(used, inner)
@@ -252,14 +252,14 @@ def _load_instance(inner: InnerOptimizer, row: NDArray) -> InnerOptimizer:
     length = int.from_bytes(row[:LENGTH_BYTES].tobytes(), "little")
     if length:
         load_changes(
-            instance, trees.deserialize_tree(row[LENGTH_BYTES : LENGTH_BYTES + length].tobytes())
+            instance, deserialize_tree(row[LENGTH_BYTES : LENGTH_BYTES + length].tobytes())
         )
     return instance
 
 
 def _pack_instance(instance: InnerOptimizer, inner: InnerOptimizer, size: int) -> NDArray:
     changes = dump_changes(instance, inner)
-    data = trees.serialize_tree(changes)
+    data = serialize_tree(changes)
     if LENGTH_BYTES + len(data) > size:
         raise ConfigError(
             f"{type(inner).__name__} keeps state on self that grows from step to step "

@@ -6,7 +6,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from offbeat.core.errors import ConfigError, load_from_file, suggest_name
+from offbeat.core.errors import ConfigError, suggest_name
+from offbeat.core.imports import load_from_file
 from offbeat.core.registry import (
     PYTHON_OBJECT_PREFIX,
     WHOLE_FILE_REFERENCE,

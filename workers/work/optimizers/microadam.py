@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression.sparse import count
 from offbeat.algorithms.compression.topk import largest, largest_there
 from offbeat.core.array_types import Array
-from offbeat.core.registry import Count, Fraction, NonNegative, Positive, Share
+from offbeat.core.registry import Fraction, NonNegative, Positive, PositiveInt, Share
 from offbeat.core.tensors import get_namespace, is_tensor
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.contract import WorkerState
@@ -194,7 +194,7 @@ def microadam(
     lr: Positive = 1e-3,
     *,
     share: Share = 0.01,
-    window: Count = 10,
+    window: PositiveInt = 10,
     beta1: Fraction = 0.9,
     beta2: Fraction = 0.999,
     eps: Positive = 1e-8,

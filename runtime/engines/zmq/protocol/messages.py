@@ -21,7 +21,6 @@ from offbeat.runtime.engines.zmq.protocol.wire import (
     Kind,
     Name,
 )
-from offbeat.runtime.engines.zmq.protocol.wire import Counter as Natural
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import SENT
 from offbeat.workers.work.contract import Kept, OwnLoop, Work
@@ -243,11 +242,11 @@ def manifest(kinds: Mapping[str, Kind]) -> str:
 class PeerHeartbeat(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """A heartbeat between peers."""
 
-    number: Natural
+    number: Counter
     """Counts the sender's heartbeats."""
-    known: Natural
+    known: Counter
     """The receiver's highest session that the sender knows; 0 for none."""
-    before: Natural
+    before: Counter
     """The last known session of the receiver's previous process."""
     hears: bool
     """Whether the sender has recently heard from the receiver."""
@@ -255,7 +254,7 @@ class PeerHeartbeat(Struct, array_like=True, frozen=True, forbid_unknown_fields=
     """The sender's stage."""
     counts: bool
     """Whether the sender has relied on the receiver since it began."""
-    round: Natural
+    round: Counter
     blank: bool = False
     """Whether the sender is joining and has no model yet."""
 
@@ -265,7 +264,7 @@ class GossipMessage(Struct, array_like=True, frozen=True, forbid_unknown_fields=
 
     what: Name
     number: Annotated[int, Meta(ge=-1, lt=2**53)]
-    serial: Natural
+    serial: Counter
     items: Annotated[int, Meta(ge=0, le=MAX_ARRAYS)]
 
 
@@ -278,15 +277,15 @@ class Config(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, g
 class ReportRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """A driver's ``commands`` (JSON) and a request for a report. Repeating it has no effect."""
 
-    question: Natural
+    question: Counter
     commands: Text
 
 
 class ReportChunk(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """The part of a report that starts at byte ``offset``."""
 
-    question: Natural
-    offset: Natural
+    question: Counter
+    offset: Counter
     last: bool
 
 

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from offbeat.core import errors, model_state, shapes
 from offbeat.core.errors import PeerError
 from offbeat.core.logs import LogEvent
-from offbeat.core.tensors import is_finite as finite
+from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.backend import ComputeEvent, JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.zmq.protocol import messages, wire
@@ -454,13 +454,13 @@ class ServerProtocol(PacedSender[Member]):
             else:
                 kept[header.name.removeprefix(messages.KEPT)] = arrays[header.name]
         payload = arrays["payload"]
-        is_finite = (body.loss is None or math.isfinite(body.loss)) and finite(payload)
+        is_valid = (body.loss is None or math.isfinite(body.loss)) and is_finite(payload)
         member.results += 1
         member.loss = np.nan if body.loss is None else body.loss
         member.staleness = self._newest_step - job.step
         self._staleness += member.staleness
         self._spent_s += body.spent_s
-        if is_finite:
+        if is_valid:
             member.strikes = 0
             self._blame_earlier_worker(job)
             job.buffers = buffers
@@ -474,7 +474,7 @@ class ServerProtocol(PacedSender[Member]):
                 self._notify(member, NOT_FINITE.format(step=job.step), now_s)
                 return
         job.constants = None if job.steps else constants
-        job.answered(body.loss if is_finite else np.nan, payload, kept, body.spent_s)
+        job.answered(body.loss if is_valid else np.nan, payload, kept, body.spent_s)
         job.nbytes = nbytes
         self.events.append(job)
 

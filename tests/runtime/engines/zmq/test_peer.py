@@ -15,7 +15,7 @@ from offbeat.runtime.cli.status import StatusClient, build_status_table
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.engines.zmq.policies import StandalonePolicy
-from offbeat.runtime.engines.zmq.protocol import messages as say
+from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.messages import DONE
 from offbeat.runtime.engines.zmq.protocol.wire import pack, split_message
 
@@ -95,7 +95,9 @@ def waiting(tmp_path):
 
 
 def test_a_client_that_does_not_read_blocks_nobody(waiting):
-    ask = pack(split_message("ask", say.StatusRequest())[0], run="", node="deaf", incarnation=0)
+    ask = pack(
+        split_message("ask", messages.StatusRequest())[0], run="", node="deaf", incarnation=0
+    )
     with zmq.Context() as context, context.socket(zmq.DEALER) as deaf:
         deaf.linger, deaf.rcvhwm = 0, 1
         deaf.connect(waiting.sockets.endpoint)

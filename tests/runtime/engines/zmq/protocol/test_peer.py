@@ -9,7 +9,7 @@ from meshes import LIVENESS, Net
 from simulated import put_in
 
 from offbeat.core.errors import ConfigError, Fenced, Refused
-from offbeat.runtime.engines.zmq.protocol import messages as say
+from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.channel import MAX_QUEUED
 from offbeat.runtime.engines.zmq.protocol.membership import MAX_OFFENCES
 from offbeat.runtime.engines.zmq.protocol.messages import (
@@ -256,8 +256,8 @@ BAD = [
     (0, "said", GossipMessage("mail", 0, 0, 1), {"0": np.zeros(21)}, "bad_array"),
     (0, "said", GossipMessage("mail", 0, 0, 1), {"0": np.zeros(20, np.float32)}, "bad_array"),
     (0, "said", GossipMessage("mail", 0, 0, 1), {"0": b"x" * 10**6}, "too_large"),
-    (0, "beat", say.WorkerHeartbeat(), {}, "bad_header"),
-    (0, "work", say.WorkerHeartbeat(), {}, "unknown_kind"),
+    (0, "beat", messages.WorkerHeartbeat(), {}, "bad_header"),
+    (0, "work", messages.WorkerHeartbeat(), {}, "unknown_kind"),
     (5, "said", GossipMessage("mail", 0, 0, 0), {}, "wrong_node"),
 ]
 

@@ -16,8 +16,7 @@ from offbeat.core.tensors import retain_freed_memory
 from offbeat.runtime.cli.status import build_status_table
 from offbeat.runtime.compute.backend import JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.zmq.protocol import messages as say
-from offbeat.runtime.engines.zmq.protocol import wire
+from offbeat.runtime.engines.zmq.protocol import messages, wire
 from offbeat.runtime.engines.zmq.protocol.channel import WINDOW
 from offbeat.runtime.engines.zmq.protocol.membership import GRAVE, MAX_OFFENCES, MAX_STRIKES
 from offbeat.runtime.engines.zmq.protocol.server import ServerProtocol
@@ -28,10 +27,10 @@ from offbeat.workers.work.compressed import SENT
 D = 4
 X = np.arange(float(D))
 X.flags.writeable = False
-KINDS = say.kinds(X, {})
+KINDS = messages.kinds(X, {})
 
 
-(AGAIN,) = wire.split_message("again", say.RejoinRequest())
+(AGAIN,) = wire.split_message("again", messages.RejoinRequest())
 
 
 class Site:
@@ -101,8 +100,8 @@ def test_a_job_is_answered():
 
 
 def test_attachments_are_optional_and_arrive_with_their_result():
-    site = Site("a", 1, kinds=KINDS | say.LOOP_KINDS)
-    assert say.manifest(site.kinds) == say.manifest(KINDS)
+    site = Site("a", 1, kinds=KINDS | messages.LOOP_KINDS)
+    assert messages.manifest(site.kinds) == messages.manifest(KINDS)
     site.order(0, 0), site.order(1, 0)
     buffers = {"mean": np.arange(wire.PIECE_BYTES / 3), "count": np.array(7)}  # three messages
     site.spokes["a"].jobs[0].buffers = buffers
@@ -127,7 +126,7 @@ CONSTANTS = safetensors.numpy.save({"frozen": X}, {"keys": '["frozen"]'})
 )
 def test_a_bad_attachment_bans_its_sender(name, data, why, monkeypatch):
     monkeypatch.setattr(model_state, "MAX_STATE_BYTES", 1000)
-    site = Site("a", 1, kinds=KINDS | say.LOOP_KINDS)
+    site = Site("a", 1, kinds=KINDS | messages.LOOP_KINDS)
     site.order(0, 0)
     site.spokes["a"]._attach(name, data, site.now_s)
     site.answer("a")
@@ -156,7 +155,7 @@ def test_a_large_result_is_sent_before_the_next_job_starts(monkeypatch):
     """The window is full, so queued pieces would otherwise wait for the next job to finish."""
     monkeypatch.setattr(wire, "PIECE_BYTES", 8)
     x = np.arange(2.0 * WINDOW)
-    site = Site("a", 1, kinds=say.kinds(x, {}))
+    site = Site("a", 1, kinds=messages.kinds(x, {}))
     site.order(0, 0, x=x)
     site.order(1, 0, x=x)
     spoke = site.spokes["a"]
@@ -175,7 +174,7 @@ def test_large_models_reuse_their_buffers():
     """Touching new pages costs as much as filling them."""
     assert retain_freed_memory()
     x = np.zeros(2**18)
-    site, faults = Site("a", 1, kinds=say.kinds(x, {})), []
+    site, faults = Site("a", 1, kinds=messages.kinds(x, {})), []
     for serial in range(12):
         site.order(serial, 0, serial, np.full_like(x, serial))
         spoke = site.spokes["a"]
@@ -349,7 +348,7 @@ def test_each_rejected_result_is_counted_by_reason(name, changes, job):
     if name == "stale_job":
         site.hub.cancel(given, site.now_s)
     site.heard(ProcessLost)
-    forged(site, "a", "result", say.ResultMessage(job, 1.0, 0.1), RESULT, **changes)
+    forged(site, "a", "result", messages.ResultMessage(job, 1.0, 0.1), RESULT, **changes)
     assert site.hub.counts[name] == 1
     assert site.heard(Job) == []
 
@@ -360,7 +359,7 @@ def test_invalid_arrays_are_counted_and_eventually_close_the_connection(payload)
     site.order(7, slot(site, "a"))
     for count in range(1, MAX_OFFENCES + 1):
         assert "a" in site.hub.members
-        forged(site, "a", "result", say.ResultMessage(1, 1.0, 0.1), {"payload": payload})
+        forged(site, "a", "result", messages.ResultMessage(1, 1.0, 0.1), {"payload": payload})
         assert site.hub.counts["bad_array"] == count
     assert "a" not in site.hub.members
     assert site.hub.cuts[-1][0] == b"a"
@@ -370,7 +369,7 @@ def test_invalid_arrays_are_counted_and_eventually_close_the_connection(payload)
 
 # -- Compressed updates ----------------------------------------------------------------------------
 
-CODED = say.kinds(X, {SENT: np.zeros((1, D)), "momentum": np.zeros((1, D))})
+CODED = messages.kinds(X, {SENT: np.zeros((1, D)), "momentum": np.zeros((1, D))})
 (FRAME,) = COMPRESSORS.parse("topk(1)").compress(X).encode()
 
 
@@ -406,7 +405,7 @@ def test_invalid_frames_close_the_connection(name, arrays):
     site.order(7, slot(site, "a"))
     for count in range(1, MAX_OFFENCES + 1):
         assert "a" in site.hub.members
-        forged(site, "a", "result", say.ResultMessage(1, 1.0, 0.1), arrays | momentum)
+        forged(site, "a", "result", messages.ResultMessage(1, 1.0, 0.1), arrays | momentum)
         assert site.hub.counts[name] == count
     assert "a" not in site.hub.members
     assert site.hub.cuts[-1][0] == b"a"
@@ -415,7 +414,7 @@ def test_invalid_frames_close_the_connection(name, arrays):
 
 
 def test_a_stateful_job_is_not_repeated_on_another_worker():
-    site = Site(kinds=say.kinds(X, {SENT: np.zeros((1, D))}))
+    site = Site(kinds=messages.kinds(X, {SENT: np.zeros((1, D))}))
     site.order(7, slot(site, "a"))
     site.answer("a", FRAME, loss=np.nan)
     (answer,) = site.heard(Job)
@@ -426,7 +425,7 @@ def test_a_stateful_job_is_not_repeated_on_another_worker():
 def test_a_result_for_another_nodes_job_is_rejected():
     site = Site()
     site.order(7, slot(site, "b"))
-    forged(site, "a", "result", say.ResultMessage(1, 1.0, 0.1), RESULT)
+    forged(site, "a", "result", messages.ResultMessage(1, 1.0, 0.1), RESULT)
     assert site.hub.counts["wrong_node"] == 1
     assert "a" in site.hub.membership.quarantined
     site.answer("b")
@@ -435,7 +434,7 @@ def test_a_result_for_another_nodes_job_is_rejected():
 
 def test_server_messages_from_a_worker_are_rejected():
     site = Site()
-    for kind, body in (("cancel", say.Cancel(1)), ("over", say.Over("", True))):
+    for kind, body in (("cancel", messages.Cancel(1)), ("over", messages.Over("", True))):
         forged(site, "a", kind, body, sequence=site.hub.members["a"].link.acknowledged + 1)
     assert site.hub.counts["bad_header"] == 2
     assert site.spokes["b"].state == "working"
@@ -480,7 +479,7 @@ def test_another_task_is_refused_with_the_difference():
         if spoke.welcome is not None:
             break
         site.now_s += 1
-    other = say.kinds(np.zeros(D + 1), {})
+    other = messages.kinds(np.zeros(D + 1), {})
     with pytest.raises(ConfigError, match=r"work\.x <f8\[5\].*server has .*work\.x <f8\[4\]"):
         spoke.ready(other, site.now_s)
     for frames in spoke.outbox:
@@ -496,7 +495,7 @@ def test_messages_from_a_replaced_server_are_ignored():
     spoke = new.spokes["a"] = old.spokes["a"]
     new.now_s = old.now_s
     new.order(3, 0)
-    spoke.outbox.append(spoke._pack_unsequenced("pulse", say.WorkerHeartbeat(), 0))
+    spoke.outbox.append(spoke._pack_unsequenced("pulse", messages.WorkerHeartbeat(), 0))
     new.settle()
     assert (spoke.server, spoke.state) == (2, "working")
     old.hub.submit(Job(9, 0, 0, X), old.now_s)
@@ -585,7 +584,7 @@ def test_an_idle_worker_is_found_after_reconnecting():
 def test_a_model_arrives_although_one_of_its_streams_breaks(monkeypatch):
     monkeypatch.setattr(wire, "PIECE_BYTES", 8)
     x = np.arange(2.0 * WINDOW)
-    site, alive, far_s = Site("", 1, kinds=say.kinds(x, {})), deque("012"), 1e6
+    site, alive, far_s = Site("", 1, kinds=messages.kinds(x, {})), deque("012"), 1e6
     spoke = WorkerProtocol("a", 1, "1", "a:1", 0.0, far_s, streams=3)
     site.hub._resend_s = far_s  # only messages lost with a stream are retransmitted
     site.spokes = dict.fromkeys(alive, spoke)
@@ -615,7 +614,7 @@ def test_a_late_rejoin_request_after_a_welcome_is_ignored():
     """The server's reply to the previous incarnation can arrive after the welcome."""
     spoke = Site("a", 1, incarnation=2).spokes["a"]
     for server, state in ((1, "working"), (2, "calling")):
-        (parcel,) = wire.split_message("again", say.RejoinRequest(server))
+        (parcel,) = wire.split_message("again", messages.RejoinRequest(server))
         frames = wire.pack(parcel, run="r", node="server", incarnation=2, to=spoke.incarnation)
         spoke.receive([bytes(frame) for frame in frames], 0.0)
         assert spoke.state == state
@@ -676,7 +675,7 @@ def test_a_banned_node_gets_no_status():
     site = Site("a", 1)
     site.hub._ban(site.hub.members["a"], "it misbehaves")
     site.hub.outbox.clear()
-    forged(site, "a", "ask", say.StatusRequest(), run="", sequence=0)
+    forged(site, "a", "ask", messages.StatusRequest(), run="", sequence=0)
     assert site.hub.counts["wrong_node"] == 1
     assert (b"a", "wrong_node") in site.hub.cuts
 
@@ -702,7 +701,7 @@ def test_a_revoked_worker_is_ignored_until_it_is_listed_again():
     site = Site("ab", 2)
     site.hub.revoke("a")
     assert list(site.hub.members) == ["b"]
-    (parcel,) = wire.split_message("hello", say.Hello(7, "1", "there"))
+    (parcel,) = wire.split_message("hello", messages.Hello(7, "1", "there"))
     hello = [bytes(frame) for frame in wire.pack(parcel, run="", node="a", incarnation=0)]
     site.hub.cuts.clear()
     site.hub.receive(b"anew", "", hello, site.now_s)  # its key is not in the list
@@ -715,10 +714,10 @@ def test_a_revoked_worker_is_ignored_until_it_is_listed_again():
 def test_penalties_depend_on_the_kind_of_error():
     """Messages that a correct node could have in flight are tolerated longer than others."""
     site = Site("a", 1)
-    (parcel,) = wire.split_message("pulse", say.WorkerHeartbeat())
+    (parcel,) = wire.split_message("pulse", messages.WorkerHeartbeat())
     late = wire.pack(parcel, run="r", node="a", incarnation=1, to=site.hub.incarnation + 1)
     other = wire.pack(parcel, run="another", node="a", incarnation=1)
-    (parcel,) = wire.split_message("ask", say.StatusRequest())
+    (parcel,) = wire.split_message("ask", messages.StatusRequest())
     ask = wire.pack(parcel, run="", node="z", incarnation=0)
     blames = [
         site.hub.receive(b"z", None, [bytes(frame) for frame in frames], site.now_s)
@@ -731,7 +730,7 @@ def test_frequent_status_requests_are_answered_from_a_cache(monkeypatch):
     site, looked = Site("a", 1), []
     status = site.hub.status
     monkeypatch.setattr(site.hub, "status", lambda now_s: looked.append(now_s) or status(now_s))
-    (parcel,) = wire.split_message("ask", say.StatusRequest())
+    (parcel,) = wire.split_message("ask", messages.StatusRequest())
     ask = [bytes(frame) for frame in wire.pack(parcel, run="", node="z", incarnation=0)]
     for _ in range(100):
         site.hub.receive(b"z", None, ask, site.now_s)

@@ -20,7 +20,7 @@ import offbeat
 from offbeat.core.errors import ConfigError, Fenced
 from offbeat.runtime.engines.zmq.peer import PeerProcess
 from offbeat.runtime.engines.zmq.peer_config import PeerAddress
-from offbeat.runtime.engines.zmq.routes import mailbox_store as letters
+from offbeat.runtime.engines.zmq.routes import mailbox_store
 from offbeat.runtime.engines.zmq.routes.mailbox import Sender
 from offbeat.runtime.engines.zmq.routes.mailbox_store import Lease, Letters
 from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route, make_outgoing_route
@@ -38,7 +38,7 @@ def until(condition):
 
 
 def test_a_torn_or_duplicated_file_changes_nothing(tmp_path, monkeypatch):
-    monkeypatch.setattr(letters, "TORN_S", 0.1)
+    monkeypatch.setattr(mailbox_store, "TORN_S", 0.1)
     reader, writer = Letters(str(tmp_path)), Letters(str(tmp_path))
     writer.write({reader.box: [(b"1", [b"head", b"frame"])]})
     writer.write({reader.box: [(b"1", [b"next"])]})
