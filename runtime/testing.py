@@ -68,7 +68,8 @@ class AnyMethod:
 
     def test_is_repeatable_and_leaves_the_method_alone(self) -> None:
         """A seed determines the run, and a run does not change the method object it is given."""
-        task, made = quadratic(5, workers=N, noise=0.3), self.made()
+        task = quadratic(5, workers=N, noise=0.3)
+        made = self.made()
         before = copy.deepcopy(dump_state(made))
         stop = {"steps": 60}
         runs = [self.run(task, SPEEDS, made, stop=stop, seed=seed) for seed in (5, 5, 6)]
@@ -132,7 +133,8 @@ class ServerMethod(AnyMethod):
         periods = [(0, 20.5, 90.0), (3, 30.5, 33.0), (5, 40.0, 200.0)]
         outages = [{"worker": one, "from_s": start, "to_s": end} for one, start, end in periods]
         fleet = {"workers": N, "speeds": "1..3", "on_outage": on_outage, "outages": outages}
-        task, stop = quadratic(5, workers=N), {"seconds": 600}
+        task = quadratic(5, workers=N)
+        stop = {"seconds": 600}
         result = self.run(task, fleet, stop=stop, folder=folder / on_outage)
         assert result.reason == "seconds"
         late = result.trace[get_column(result.trace, "time_s") > 400]
@@ -158,6 +160,7 @@ class GossipMethod(AnyMethod):
         """Asynchronous nodes reach the common optimum too."""
         if self.made().asynchronous:
             task = Quadratic(np.tile(np.arange(5.0), (N, 1)))
-            fleet, stop = f"{N} lognormal(0.5)", {"steps": 600}
+            fleet = f"{N} lognormal(0.5)"
+            stop = {"steps": 600}
             result = self.run(task, fleet, mode="asynchronous", stop=stop)
             assert result.final["loss"] < 1e-12

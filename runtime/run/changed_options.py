@@ -64,7 +64,7 @@ def apply_method_options(
     if name.startswith(PYTHON_OBJECT_PREFIX):
         return [KEEPS_ATTRIBUTES]
     edited = {
-        key.removeprefix(PREFIX) for key in before | after if before.get(key) != after.get(key)
+        key.removeprefix(PREFIX) for key in {*before, *after} if before.get(key) != after.get(key)
     }
     if ":" not in name and not edited <= set(EDITABLE):
         raise _describe_refusal(before, after)

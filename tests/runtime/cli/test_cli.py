@@ -185,7 +185,7 @@ MISTAKES = [
      'did you mean "steps"'),
     (["run", "--task", "quadratic", "--algorithm", "pure", "--set", "flet.workers=3"],
      'unknown key "flet"; did you mean "fleet"'),
-    (["run", "--task", "quadratic", "--algorithm", "pure", "--set", "engine=rai"], "unknown engine",),
+    (["run", "--task", "quadratic", "--algorithm", "pure", "--set", "engine=x"], "unknown engine"),
     (["run", "--task", "quadratic", "--algorithm", "pure", "--seed", "-1"], "seed"),
     (["run", "--task", "quadratic", "--algorithm", "pure", "--set", "x"], "--set key.key=value"),
     (["run", "--task", "logistic:iris", "--algorithm", "pure", "--workers", "151"],
