@@ -256,49 +256,252 @@ PRIVATE_MODULES = {
 # Names of those modules that changed: "present module:old name" -> "module:name".
 PRIVATE_NAMES = {
     "core.errors:CrewError": "core.errors:ComputeError",
+    "core.errors:nearest": "core.errors:suggest_name",
+    "core.logs:FORM": "core.logs:FORMAT_VARIABLE",
+    "core.logs:FORMS": "core.logs:LOG_FORMATS",
+    "core.logs:Note": "core.logs:LogEvent",
+    "core.logs:as_json": "core.logs:enable_json_logs",
+    "core.logs:at_terminal": "core.logs:is_terminal",
+    "core.logs:identify": "core.logs:set_log_identity",
+    "core.logs:in_json": "core.logs:wants_json_logs",
+    "core.logs:tell": "core.logs:log_event",
+    "core.logs:telling": "core.logs:log_events",
+    "core.registry:MADE_BY_HAND": "core.registry:PYTHON_OBJECT_PREFIX",
+    "core.registry:MOST_SEEDS": "core.registry:SEED_LIMIT",
+    "core.registry:explain": "core.errors:format_validation_error",
+    "core.registry:told_apart": "core.registry:label_specs",
+    "core.shapes:MOST_RANK": "core.shapes:MAX_RANK",
+    "core.shapes:difference": "core.shapes:describe_difference",
+    "core.shapes:read": "core.shapes:decode_shapes",
+    "core.shapes:write": "core.shapes:encode_shapes",
+    "core.state:dump": "core.state:dump_state",
+    "core.state:load": "core.state:load_state",
+    "core.tensors:fetch": "core.tensors:to_numpy",
+    "core.tensors:finite": "core.tensors:is_finite",
+    "core.tensors:joined": "core.tensors:concatenate",
+    "core.tensors:keep_freed": "core.tensors:retain_freed_memory",
+    "core.tensors:library": "core.tensors:get_namespace",
+    "core.tensors:load": "core.tensors:to_device",
+    "core.tensors:memory": "core.tensors:allocate_host",
+    "runtime.api.api:DRAWN": "runtime.api.api:FIGURE_FILES",
+    "runtime.api.api:WRITTEN": "runtime.api.api:RUN_FOLDER_FILES",
+    "runtime.api.api:checkpointed": "runtime.api.api:read_checkpoint",
+    "runtime.api.api:recorded": "runtime.api.api:read_recorded_model",
+    "runtime.api.plots:draw_topology": "runtime.api.graph_plots:draw_topology",
+    "runtime.api.plots:legend": "runtime.api.plots:add_legend",
+    "runtime.api.plots:picture": "runtime.api.plots:write_overview",
+    "runtime.api.plots:places": "runtime.api.scenes:place_nodes",
+    "runtime.api.scenes:assigned": "runtime.api.scenes:find_assignment_times",
+    "runtime.api.scenes:graphs": "runtime.api.scenes:describe_graph",
+    "runtime.cli.network:Name": "runtime.cli.options:Name",
+    "runtime.cli.network:asking": "runtime.cli.status:StatusClient",
+    "runtime.cli.network:authorize": "runtime.cli.keys:authorize",
+    "runtime.cli.network:keyring": "runtime.cli.keys:keyring",
+    "runtime.cli.network:new": "runtime.cli.keys:new",
+    "runtime.cli.network:own_engine": "runtime.cli.network:read_zmq_engine",
+    "runtime.cli.network:serving": "runtime.cli.network:read_served_experiment",
+    "runtime.cli.network:show": "runtime.cli.keys:show",
+    "runtime.cli.network:shown": "runtime.cli.status:build_status_table",
+    "runtime.compute.backend:ALONE_BYTES": "runtime.compute.runner:LARGE_MODEL_BYTES",
+    "runtime.compute.backend:Back": "runtime.compute.backend:ProcessReady",
     "runtime.compute.backend:Crew": "runtime.compute.backend:ComputeBackend",
     "runtime.compute.backend:Event": "runtime.compute.backend:ComputeEvent",
     "runtime.compute.backend:Failed": "runtime.compute.backend:JobFailed",
     "runtime.compute.backend:Gone": "runtime.compute.backend:ProcessLost",
-    "runtime.compute.backend:Back": "runtime.compute.backend:ProcessReady",
-    "runtime.compute.backend:Runner": "runtime.compute.runner:Runner",
     "runtime.compute.backend:Order": "runtime.compute.backend:Job",
+    "runtime.compute.backend:Runner": "runtime.compute.runner:Runner",
+    "runtime.compute.flat:Flat": "runtime.compute.flat:FlatParameters",
+    "runtime.compute.flat:fit": "runtime.compute.flat:adopt_loop_model",
     "runtime.compute.jobs:Note": "runtime.compute.jobs:TraceNote",
+    "runtime.compute.remote_gradients:FarmedWork": "runtime.compute.remote_gradients:RemoteWork",
     "runtime.compute.source:Desk": "runtime.compute.source:JobSource",
+    "runtime.compute.source:HERE": "runtime.compute.source:CURRENT_ACTOR_SOURCE",
     "runtime.compute.source:Hosting": "runtime.compute.source:ActorSource",
+    "runtime.compute.source:called": "runtime.compute.source:resolve_loop",
     "runtime.engines.ray.gossip:GossipHost": "runtime.engines.ray.gossip:GossipActor",
+    "runtime.engines.ray.gossip:REPORTS_S": "runtime.engines.ray.gossip:REPORTS_PER_S",
     "runtime.engines.ray.gossip:Seat": "runtime.engines.ray.gossip:GossipSlot",
+    "runtime.engines.ray.gossip:WATCH_S": "runtime.engines.ray.gossip:REPORT_INTERVAL_S",
+    "runtime.engines.ray.loops:Came": "runtime.engines.ray.loops:OnOutcome",
+    "runtime.engines.ray.loops:Loops": "runtime.engines.ray.loops:ActorLoops",
+    "runtime.engines.ray.loops:Scout": "runtime.engines.ray.loops:ModelProbe",
+    "runtime.engines.ray.loops:Seen": "runtime.engines.ray.loops:ModelRead",
+    "runtime.engines.ray.loops:farewell": "runtime.engines.ray.loops:finish_loops",
+    "runtime.engines.ray.loops:meet": "runtime.engines.ray.loops:adopt_initial_model",
+    "runtime.engines.ray.loops:scouted": "runtime.engines.ray.loops:probe_model",
+    "runtime.engines.ray.server:AT_END": "runtime.engines.ray.server:CONCURRENCY_GROUPS",
+    "runtime.engines.ray.server:Asked": "runtime.engines.ray.server:Request",
+    "runtime.engines.ray.server:CALLS": "runtime.engines.ray.server:MAX_CALLS",
     "runtime.engines.ray.server:Host": "runtime.engines.ray.server:ServerActor",
+    "runtime.engines.ray.server:MOST_BYTES": "runtime.engines.ray.server:MAX_BYTES_PER_CALL",
+    "runtime.engines.ray.server:MOST_ORDERS": "runtime.engines.ray.server:MAX_JOBS_PER_CALL",
     "runtime.engines.ray.server:RayCrew": "runtime.engines.ray.server:RayBackend",
+    "runtime.engines.ray.server:SHORTEST_S": "runtime.engines.ray.server:MIN_WAIT_S",
     "runtime.engines.ray.server:Seat": "runtime.engines.ray.server:ActorSlot",
-    "runtime.engines.zmq.peer_config:Seat": "runtime.engines.zmq.peer_config:PeerAddress",
+    "runtime.engines.ray.server:places": "runtime.engines.ray.server:place_actors",
+    "runtime.engines.ray.server:why": "runtime.engines.ray.server:describe_death",
+    "runtime.engines.ray.start:LOOK_S": "runtime.engines.ray.start:CHECK_INTERVAL_S",
+    "runtime.engines.ray.start:OLDEST": "runtime.engines.ray.start:MIN_VERSION",
+    "runtime.engines.ray.start:REACH_S": "runtime.engines.ray.start:CONNECT_TIMEOUT_S",
+    "runtime.engines.ray.start:own_folder": "runtime.engines.ray.start:make_temp_folder",
     "runtime.engines.zmq.gossip:Chair": "runtime.engines.zmq.gossip:PeerSlot",
-    "runtime.engines.zmq.protocol.channel:Link": "runtime.engines.zmq.protocol.channel:ReliableChannel",
-    "runtime.engines.zmq.protocol.messages:Result": "runtime.engines.zmq.protocol.messages:ResultMessage",
-    "runtime.engines.zmq.protocol.messages:Work": "runtime.engines.zmq.protocol.messages:JobMessage",
+    "runtime.engines.zmq.gossip:planned": "runtime.engines.zmq.gossip:plan_peer",
+    "runtime.engines.zmq.peer:lines": "runtime.engines.zmq.peer_config:describe_settings",
+    "runtime.engines.zmq.peer_config:Seat": "runtime.engines.zmq.peer_config:PeerAddress",
+    "runtime.engines.zmq.protocol.channel:Link": (
+        "runtime.engines.zmq.protocol.channel:ReliableChannel"
+    ),
+    "runtime.engines.zmq.protocol.channel:MOST_QUEUED": (
+        "runtime.engines.zmq.protocol.channel:MAX_QUEUED"
+    ),
+    "runtime.engines.zmq.protocol.membership:Jobs": (
+        "runtime.engines.zmq.protocol.membership:JobTable"
+    ),
+    "runtime.engines.zmq.protocol.membership:MOST_NONCES": (
+        "runtime.engines.zmq.protocol.membership:MAX_NONCES"
+    ),
+    "runtime.engines.zmq.protocol.membership:MOST_OFFENCES": (
+        "runtime.engines.zmq.protocol.membership:MAX_OFFENCES"
+    ),
+    "runtime.engines.zmq.protocol.membership:MOST_RESTARTS": (
+        "runtime.engines.zmq.protocol.membership:MAX_RESTARTS"
+    ),
+    "runtime.engines.zmq.protocol.membership:MOST_STRIKES": (
+        "runtime.engines.zmq.protocol.membership:MAX_STRIKES"
+    ),
+    "runtime.engines.zmq.protocol.membership:NotNow": (
+        "runtime.engines.zmq.protocol.membership:RetryLater"
+    ),
+    "runtime.engines.zmq.protocol.membership:Roster": (
+        "runtime.engines.zmq.protocol.membership:MembershipTable"
+    ),
+    "runtime.engines.zmq.protocol.membership:WAIT_MOST_S": (
+        "runtime.engines.zmq.protocol.membership:MAX_WAIT_S"
+    ),
+    "runtime.engines.zmq.protocol.messages:Again": (
+        "runtime.engines.zmq.protocol.messages:RejoinRequest"
+    ),
+    "runtime.engines.zmq.protocol.messages:Ask": (
+        "runtime.engines.zmq.protocol.messages:StatusRequest"
+    ),
+    "runtime.engines.zmq.protocol.messages:GREETING": (
+        "runtime.engines.zmq.protocol.messages:HANDSHAKE_KINDS"
+    ),
+    "runtime.engines.zmq.protocol.messages:MOST_TEXT": (
+        "runtime.engines.zmq.protocol.messages:MAX_TEXT"
+    ),
+    "runtime.engines.zmq.protocol.messages:Pulse": (
+        "runtime.engines.zmq.protocol.messages:WorkerHeartbeat"
+    ),
+    "runtime.engines.zmq.protocol.messages:Result": (
+        "runtime.engines.zmq.protocol.messages:ResultMessage"
+    ),
+    "runtime.engines.zmq.protocol.messages:Work": (
+        "runtime.engines.zmq.protocol.messages:JobMessage"
+    ),
+    "runtime.engines.zmq.protocol.peer:MOST_INCARNATIONS": (
+        "runtime.engines.zmq.protocol.peer:MAX_INCARNATIONS"
+    ),
     "runtime.engines.zmq.protocol.peer:Mesh": "runtime.engines.zmq.protocol.peer:PeerProtocol",
-    "runtime.engines.zmq.protocol.membership:Jobs": "runtime.engines.zmq.protocol.membership:JobTable",
     "runtime.engines.zmq.protocol.server:Hub": "runtime.engines.zmq.protocol.server:ServerProtocol",
     "runtime.engines.zmq.protocol.slot:Seat": "runtime.engines.zmq.protocol.slot:Member",
+    "runtime.engines.zmq.protocol.wire:MOST_ARRAYS": "runtime.engines.zmq.protocol.wire:MAX_ARRAYS",
+    "runtime.engines.zmq.protocol.wire:MOST_HEADER": "runtime.engines.zmq.protocol.wire:MAX_HEADER",
+    "runtime.engines.zmq.protocol.wire:MOST_NAME": "runtime.engines.zmq.protocol.wire:MAX_NAME",
+    "runtime.engines.zmq.protocol.wire:MOST_RANK": "runtime.engines.zmq.protocol.wire:MAX_RANK",
     "runtime.engines.zmq.protocol.wire:Message": "runtime.engines.zmq.protocol.wire:Received",
     "runtime.engines.zmq.protocol.wire:Parcel": "runtime.engines.zmq.protocol.wire:Frames",
-    "runtime.engines.zmq.protocol.worker:Spoke": "runtime.engines.zmq.protocol.worker:WorkerProtocol",
+    "runtime.engines.zmq.protocol.wire:opened": "runtime.engines.zmq.protocol.wire:decode_array",
+    "runtime.engines.zmq.protocol.wire:parcels": "runtime.engines.zmq.protocol.wire:split_message",
+    "runtime.engines.zmq.protocol.worker:Spoke": (
+        "runtime.engines.zmq.protocol.worker:WorkerProtocol"
+    ),
+    "runtime.engines.zmq.server:Claim": "runtime.run.lock:RunLock",
     "runtime.engines.zmq.server:ZmqCrew": "runtime.engines.zmq.server:ZmqBackend",
+    "runtime.engines.zmq.transport.keys:Gate": "runtime.engines.zmq.transport.keys:Authenticator",
     "runtime.engines.zmq.transport.keys:Identity": "runtime.engines.zmq.transport.keys:KeyPair",
+    "runtime.engines.zmq.transport.keys:knock": (
+        "runtime.engines.zmq.transport.keys:make_local_address"
+    ),
+    "runtime.engines.zmq.transport.sockets:MOST_FRAMES": (
+        "runtime.engines.zmq.transport.sockets:MAX_FRAMES"
+    ),
+    "runtime.engines.zmq.transport.sockets:bound": "runtime.engines.zmq.transport.sockets:bind",
+    "runtime.engines.zmq.transport.sockets:connected": (
+        "runtime.engines.zmq.transport.sockets:connect"
+    ),
+    "runtime.engines.zmq.transport.sockets:limited": (
+        "runtime.engines.zmq.transport.sockets:make_socket"
+    ),
+    "runtime.engines.zmq.transport.sockets:patient": (
+        "runtime.engines.zmq.transport.sockets:allow_slow_link"
+    ),
+    "runtime.engines.zmq.transport.sockets:sender": (
+        "runtime.engines.zmq.transport.sockets:receive_address"
+    ),
+    "runtime.engines.zmq.transport.sockets:told": (
+        "runtime.engines.zmq.transport.sockets:read_events"
+    ),
+    "runtime.engines.zmq.transport.sockets:unknown": (
+        "runtime.engines.zmq.transport.sockets:describe_unknown_host"
+    ),
+    "runtime.engines.zmq.worker:built": "runtime.engines.zmq.worker:build_from_welcome",
     "runtime.experiment.engines:Backend": "runtime.experiment.engines:Engine",
+    "runtime.experiment.experiment:SAVING": "runtime.experiment.experiment:SAVING_KEYS",
+    "runtime.experiment.experiment:with_more": "runtime.experiment.loading:apply_resume_overrides",
     "runtime.gossip.asynchronous:Event": "runtime.gossip.asynchronous:PairEvent",
+    "runtime.gossip.asynchronous:Pairs": "runtime.gossip.asynchronous:AsynchronousLoop",
     "runtime.gossip.driver:Place": "runtime.gossip.driver:Slot",
+    "runtime.gossip.driver:SILENT_S": "runtime.gossip.driver:MAX_SILENCE_S",
     "runtime.gossip.driver:Watched": "runtime.gossip.driver:GossipDriver",
+    "runtime.gossip.loop:distances2": "runtime.gossip.loop:squared_distances",
+    "runtime.gossip.node.asynchronous:PairingNode": (
+        "runtime.gossip.node.asynchronous:AsynchronousNode"
+    ),
+    "runtime.gossip.node.channels:Copies": "runtime.gossip.node.channels:LinkCopyChannel",
+    "runtime.gossip.node.channels:End": "runtime.gossip.node.channels:ChannelEnd",
     "runtime.gossip.node.channels:Links": "runtime.gossip.node.channels:LocalView",
     "runtime.gossip.node.channels:Peer": "runtime.gossip.node.channels:NodeChannels",
+    "runtime.gossip.node.channels:Public": "runtime.gossip.node.channels:PublicCopyChannel",
+    "runtime.gossip.node.channels:Read": "runtime.gossip.node.channels:DecodedItem",
+    "runtime.gossip.node.channels:Totals": "runtime.gossip.node.channels:PushChannel",
+    "runtime.gossip.node.channels:Values": "runtime.gossip.node.channels:ValueChannel",
+    "runtime.gossip.node.channels:read": "runtime.gossip.node.channels:decode_items",
     "runtime.gossip.node.node:Link": "runtime.gossip.node.node:Edge",
+    "runtime.gossip.node.synchronous:RoundNode": "runtime.gossip.node.synchronous:SynchronousNode",
+    "runtime.gossip.node_loop:AGAIN_S": "runtime.gossip.node_loop:RETRANSMIT_S",
     "runtime.gossip.node_loop:Hosted": "runtime.gossip.node_loop:NodeLoop",
+    "runtime.gossip.node_loop:Input": "runtime.gossip.messages:Input",
     "runtime.gossip.node_loop:Parcel": "runtime.gossip.messages:Envelope",
     "runtime.gossip.node_loop:Report": "runtime.gossip.messages:NodeReport",
+    "runtime.gossip.replayed:Replayed": "runtime.gossip.replayed:ReplayLoop",
+    "runtime.gossip.replayed:of_peers": "runtime.gossip.replayed:read_peer_inputs",
+    "runtime.gossip.replayed:peers": "runtime.gossip.replayed:find_peer_folders",
     "runtime.gossip.stacked:Links": "runtime.gossip.stacked:PerEdge",
+    "runtime.gossip.stacked:Product": "runtime.gossip.stacked:MixingProduct",
     "runtime.gossip.stacked:Round": "runtime.gossip.stacked:RoundGraph",
+    "runtime.gossip.stacked:Slots": "runtime.gossip.stacked:LinkRows",
+    "runtime.gossip.stacked:Stacked": "runtime.gossip.stacked:StackedNodes",
+    "runtime.gossip.stacked:Wire": "runtime.gossip.stacked:StackedChannel",
+    "runtime.gossip.stacked:compress": "runtime.gossip.stacked:compress_rows",
+    "runtime.gossip.synchronous:Rounds": "runtime.gossip.synchronous:SynchronousLoop",
+    "runtime.join.client:Courier": "runtime.join.client:BackgroundClient",
     "runtime.join.peering:Peering": "runtime.join.peering:LoopSource",
     "runtime.report.recorded:Run": "runtime.report.recorded:RecordedRun",
+    "runtime.report.report:data": "runtime.report.report:collect_data",
+    "runtime.report.report:page": "runtime.report.report:render_page",
+    "runtime.report.watch:look": "runtime.report.watch:render_status",
+    "runtime.report.whatif:shown": "runtime.report.whatif:tabulate_predictions",
+    "runtime.run.checkpoint:Attempts": "runtime.run.checkpoint:SaveSchedule",
+    "runtime.run.checkpoint:exist": "runtime.run.checkpoint:has_checkpoint",
+    "runtime.run.checkpoint:write_whole": "runtime.run.checkpoint:write_atomically",
+    "runtime.run.loop:uninterrupted": "runtime.run.loop:defer_interrupts",
+    "runtime.run.records:Growing": "runtime.run.records:AppendOnlyFile",
+    "runtime.run.records:MOST_TRACED": "runtime.run.records:MAX_TRACED_WORKERS",
+    "runtime.run.records:ROWS_HELD": "runtime.run.records:MAX_BUFFERED_ROWS",
+    "runtime.run.records:column": "runtime.run.records:get_column",
+    "runtime.server.live:LiveWorkers": "runtime.server.live:LiveScheduler",
     "runtime.server.loop:Engine": "runtime.server.loop:ServerLoop",
+    "runtime.server.virtual:VirtualWorkers": "runtime.server.virtual:VirtualScheduler",
     "runtime.studies.cell:Job": "runtime.studies.cell:CellJob",
 }
