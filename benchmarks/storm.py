@@ -42,7 +42,7 @@ import tomli_w
 from common import arguments, finish, where
 from numpy.typing import NDArray
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 import namespaces
 import peering
 
