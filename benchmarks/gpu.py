@@ -94,7 +94,7 @@ def steps(device: Any, size: str, repeats: int) -> tuple[dict[str, float], dict[
             optimiser.step()
 
     def ours(kept: Any = None) -> None:
-        runner.compute([Job(0, 0, 0, x).addressed(0, next(draw), STEPS, kept)])
+        runner.compute([Job(0, 0, 0, x).set_input(0, next(draw), STEPS, kept)])
 
     ours(replace_with_stamps(work, work.keep(1, x)))  # the moments stay on the worker from here on
 

@@ -153,7 +153,7 @@ class Compressing(Echo):
         self._payload = np.random.default_rng(0).standard_normal(d)
 
     def compute(self, jobs: list[Job]) -> list[Job]:
-        return [job.answered(0.0, self._compress(self._payload).encode()[0]) for job in jobs]
+        return [job.set_result(0.0, self._compress(self._payload).encode()[0]) for job in jobs]
 
 
 def exchanged(

@@ -166,7 +166,7 @@ class Echo(Runner):
         self._payload = np.zeros(d)
 
     def compute(self, jobs: list[Job]) -> list[Job]:
-        return [job.answered(0.0, self._payload) for job in jobs]
+        return [job.set_result(0.0, self._payload) for job in jobs]
 
 
 def ours(n: int, d: int, jobs: int, folder: Path | None) -> float:

@@ -88,9 +88,11 @@ class Transformed(Compressor):
         return self.inner.default_feedback
 
     def alpha(self, d: int) -> float | None:
+        """Return the contraction parameter for ``d`` entries."""
         return self.inner.alpha(d)
 
     def omega(self, d: int) -> float | None:
+        """Return the relative variance bound for ``d`` entries."""
         return self.inner.omega(d)
 
     def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:

@@ -55,9 +55,11 @@ class Identity(Compressor):
     is_identity = True
 
     def alpha(self, d: int) -> float:
+        """Return the contraction parameter for ``d`` entries."""
         return 1.0
 
     def omega(self, d: int) -> float:
+        """Return the relative variance bound for ``d`` entries."""
         return 0.0
 
     def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:

@@ -25,6 +25,7 @@ class RandK(Sparsifier):
         self.unbiased = unbiased
 
     def kept(self, d: int) -> int:
+        """Return the maximum number of entries that it keeps out of ``d``."""
         return count(self.k, d)
 
     def alpha(self, d: int) -> float | None:

@@ -50,6 +50,7 @@ class Threshold(Sparsifier):
         return "ef14"
 
     def kept(self, d: int) -> int:
+        """Return the maximum number of entries that it keeps out of ``d``."""
         return d
 
     def sparsify(self, x: Array, rng: np.random.Generator, values: Compressor | None) -> Message:
@@ -76,9 +77,11 @@ class Bernoulli(Sparsifier):
         self.p = p
 
     def kept(self, d: int) -> int:
+        """Return the maximum number of entries that it keeps out of ``d``."""
         return d
 
     def alpha(self, d: int) -> float:
+        """Return the contraction parameter for ``d`` entries."""
         return self.p
 
     def sparsify(self, x: NDArray, rng: np.random.Generator, values: Compressor | None) -> Message:

@@ -137,6 +137,7 @@ class TopK(Sparsifier):
         return groups
 
     def kept(self, d: int) -> int:
+        """Return the maximum number of entries that it keeps out of ``d``."""
         return sum(num_chunks * count(self.k, size) for _, num_chunks, size in self._list_chunks(d))
 
     def alpha(self, d: int) -> float:

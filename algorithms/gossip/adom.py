@@ -126,6 +126,7 @@ class Adom(Accelerated):
         self.tell(node, gradient)
 
     def ask(self, node: Node) -> NDArray:
+        """Mix with the neighbours, and return where the next gradient is computed."""
         spread = -self.sigma * node.mix("u")  # sigma Lap u
         node.m = node.u - spread
         node.z = node.z + self.eta * self.a * (node.zg - node.z) + spread
@@ -134,6 +135,7 @@ class Adom(Accelerated):
         return node.zg
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         node.x = gradient
         node.u = node.m - self.eta * gradient
         node.publish("u", node.u)
@@ -193,10 +195,12 @@ class AdomPlus(Accelerated):
         node.publish("g", node.s)
 
     def ask(self, node: Node) -> NDArray:
+        """Return where the next gradient is computed."""
         node.xg = self.t1 * node.x + (1 - self.t1) * node.xf
         return node.xg
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         # Update z, m and zf with the previous round's messages.
         spread = -self.sigma * node.mix("u")
         m = node.q - spread

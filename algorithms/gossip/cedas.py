@@ -58,6 +58,7 @@ class Cedas(Gossip):
         return node.x
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         node.x = node.x - self.lr * gradient - node.d
         node.publish("y", node.x)
 

@@ -40,11 +40,13 @@ class Choco(Gossip):
         node.publish("x", node.x)
 
     def ask(self, node: Node) -> NDArray:
+        """Mix with the neighbours, and return where the next gradient is computed."""
         if not self.overlap:
             node.x = node.x + self.gamma * node.mix("x")
         return node.x
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         x = -self.lr * gradient
         if self.overlap:
             x += self.gamma * node.mix("x")

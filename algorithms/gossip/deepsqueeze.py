@@ -31,10 +31,12 @@ class DeepSqueeze(Gossip):
         node.error = 0 * node.x
 
     def ask(self, node: Node) -> NDArray:
+        """Mix with the neighbours, and return where the next gradient is computed."""
         node.x = node.x + self.gamma * node.mix("q")
         return node.x
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         node.x = node.x - self.lr * gradient
         v = node.x + node.error
         node.error = v - node.publish("q", v)

@@ -40,11 +40,13 @@ class DSGD(Gossip):
         node.publish("x", node.x)
 
     def ask(self, node: Node) -> NDArray:
+        """Mix with the neighbours, and return where the next gradient is computed."""
         if self.adapt_first:
             node.x = node.average("x")
         return node.x
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         if self.momentum:
             node.u = self.momentum * node.u + gradient
             gradient = node.u

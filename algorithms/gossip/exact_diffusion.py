@@ -31,10 +31,12 @@ class ExactDiffusion(Gossip):
         node.publish("phi", node.phi)
 
     def ask(self, node: Node) -> NDArray:
+        """Mix with the neighbours, and return where the next gradient is computed."""
         node.x = node.phi + 0.5 * node.mix("phi")
         return node.x
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         psi = node.x - self.lr * gradient
         node.phi = psi + node.x - node.psi
         node.psi = psi

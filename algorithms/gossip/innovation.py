@@ -57,9 +57,11 @@ class Innovation(Gossip):
         node.publish("x", node.x)
 
     def ask(self, node: Node) -> NDArray:
+        """Return where the next gradient is computed."""
         return node.x
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         mixed = self.gain * node.t**-self.gain_fade * node.mix("x")
         node.x = node.x + mixed - self.lr * node.t**-self.fade * gradient
         node.t = node.t + 1

@@ -56,11 +56,13 @@ class MoTEF(Gossip):
         node.m = node.v = gradient
 
     def ask(self, node: Node) -> NDArray:
+        """Mix with the neighbours, and return where the next gradient is computed."""
         node.x = node.x + self.gamma * node.mix("x") - self.lr * node.v
         node.publish("x", node.x)
         return node.x
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         m = gradient if self.lam == 1 else (1 - self.lam) * node.m + self.lam * gradient
         self._track(node, m)
 
@@ -76,10 +78,12 @@ class MoTEFVR(MoTEF):
     points = 2
 
     def ask(self, node: Node) -> tuple[NDArray, NDArray]:  # type: ignore[override]
+        """Return where the next gradient is computed."""
         before = node.x
         return super().ask(node), before
 
     def tell(self, node: Node, gradient: tuple[NDArray, NDArray]) -> None:  # type: ignore[override]
+        """Update the node with the gradient that ``ask`` requested."""
         new, old = gradient
         self._track(node, new + (1 - self.lam) * (node.m - old))
 

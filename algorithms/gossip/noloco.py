@@ -44,12 +44,14 @@ class NoLoCo(Gossip):
         node.publish("g", node.m)
 
     def ask(self, node: Node) -> NDArray:
+        """Mix with the neighbours, and return where the next gradient is computed."""
         node.m = self.momentum * node.m - self.lr * node.average("g") + self.gamma * node.mix("x")
         node.x = node.x + node.m
         node.publish("x", node.x)
         return node.x
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         node.publish("g", gradient)
 
 

@@ -48,6 +48,7 @@ class GradientPush(Gossip):
         self._push(node)
 
     def ask(self, node: Node) -> NDArray:
+        """Return where the next gradient is computed."""
         x = node.pushed("x")
         w = node.pushed("w")
         if node.is_asynchronous:
@@ -59,6 +60,7 @@ class GradientPush(Gossip):
         return node.x / node.w
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         node.x = node.x - self.lr * gradient
         self._push(node)
 

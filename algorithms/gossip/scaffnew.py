@@ -49,12 +49,14 @@ class GraphScaffnew(Gossip):
         node.publish("x", node.x)
 
     def ask(self, node: Node) -> NDArray:
+        """Mix with the neighbours, and return where the next gradient is computed."""
         moved = self.gain * node.mix("x")  # 0 in rounds without communication
         node.drift = node.drift + self.p * moved
         node.x = node.x + moved
         return node.x
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         node.x = node.x - self.lr * gradient + node.drift
         node.publish("x", node.x)
 

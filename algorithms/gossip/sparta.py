@@ -41,10 +41,12 @@ class Sparta(Gossip):
         node.publish("x", node.x)
 
     def ask(self, node: Node) -> NDArray:
+        """Mix with the neighbours, and return where the next gradient is computed."""
         node.x = node.x + node.mix("x")
         return node.x
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         node.x = node.x - self.lr * gradient
         node.publish("x", node.x)
 

@@ -45,6 +45,7 @@ class DSGT(Gossip):
         self._publish(node)
 
     def ask(self, node: Node) -> NDArray:
+        """Mix with the neighbours, and return where the next gradient is computed."""
         if self.adapt_first:
             node.x = node.average("x")
             node.v = node.average("v")
@@ -54,6 +55,7 @@ class DSGT(Gossip):
         return node.x
 
     def tell(self, node: Node, gradient: NDArray) -> None:
+        """Update the node with the gradient that ``ask`` requested."""
         u = self.momentum * node.u + gradient if self.momentum else gradient
         v = node.v if self.adapt_first else node.average("v")
         node.v = v + u - node.u

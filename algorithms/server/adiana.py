@@ -88,6 +88,7 @@ class Adiana(Cohorts):
             self.b = 2 * self.th1 / (2 * self.th1 + self.eta * mu)
 
     def open(self, server: Server) -> None:
+        """Start a round by assigning its jobs."""
         y = server.x
         if not self.round:
             self.smooth = find_smoothness("adiana", server, self.smooth, self.mu, NETWORK_SMOOTH)
@@ -100,6 +101,7 @@ class Adiana(Cohorts):
             self.give(server, worker, at=self.x, note={"anchor": self.w})
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        """Finish the round with its updates, which ``got`` holds by worker."""
         m, q = self.mean(server, got).reshape(2, -1)
         before = server.x
         y = self.x - self.eta * (self.h + m)

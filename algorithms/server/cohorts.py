@@ -90,6 +90,7 @@ class Cohorts(Algorithm):
             self.open(server)
 
     def lost(self, server: Server, worker: int) -> None:
+        """Handle a job of ``worker`` whose result will never arrive."""
         server.assign(worker, **self.given[worker])
 
     def joined(self, server: Server, worker: int, lost: int) -> None:

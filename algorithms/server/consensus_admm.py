@@ -34,10 +34,12 @@ class ConsensusADMM(Cohorts):
         self.compatible_work = (f"consensus(rho={rho})",)
 
     def open(self, server: Server) -> None:
+        """Start a round by assigning its jobs."""
         for worker in self.members(server):
             self.give(server, worker)
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        """Finish the round with its updates, which ``got`` holds by worker."""
         server.apply(self.mean(server, got))
 
 

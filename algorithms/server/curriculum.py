@@ -69,6 +69,7 @@ class Curriculum(Cohorts):
         self.scores: NDArray | None = None  # [n], each worker's last reported mean loss
 
     def open(self, server: Server) -> None:
+        """Start a round by assigning its jobs."""
         if self.scores is None:
             self.scores = np.zeros(server.n)
         self.pace = min(1.0, self.b + (1 - self.b) * self.round / self.ramp)
@@ -78,12 +79,14 @@ class Curriculum(Cohorts):
             self.give(server, worker, note={"pace": self.pace})
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        """Finish the round with its updates, which ``got`` holds by worker."""
         assert self.scores is not None
         # The last entry of each update is the worker's mean loss.
         self.scores[[*got]] = [update[-1] for update in got.values()]
         server.apply(self.mean(server, got)[:-1])
 
     def facts(self, server: Server) -> dict[str, float]:
+        """Return this method's extra metrics."""
         return {"pace": self.pace}
 
 

@@ -94,6 +94,7 @@ class FiveGCS(Cohorts):
         self.v = 0 * server.x
 
     def open(self, server: Server) -> None:
+        """Start a round by assigning its jobs."""
         if not self.round:
             self.begin(server)
         self.xh = (server.x - self.gamma * self.v) / (1 + self.gamma * self.mu)
@@ -102,6 +103,7 @@ class FiveGCS(Cohorts):
             self.give(server, worker, at=self.xh, steps=self.steps, note=note)
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        """Finish the round with its updates, which ``got`` holds by worker."""
         self.v = self.v + self.a * sum(got.values())
         weighted_sum = sum(q / self.p[worker] for worker, q in got.items())
         server.replace(self.xh - self.gamma * weighted_sum)

@@ -65,11 +65,13 @@ class Subnetworks(Cohorts):
         return int(server.rng("division", 0 if self.fixed else self.round).integers(KEYS))
 
     def open(self, server: Server) -> None:
+        """Start a round by assigning its jobs."""
         key = self.key(server)
         for slot, worker in enumerate(self.members(server)):
             self.give(server, worker, note={"key": key, "slot": slot})
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        """Finish the round with its updates, which ``got`` holds by worker."""
         key = self.key(server)
         delta = np.zeros_like(server.x)
         layout = server.neuron_layout

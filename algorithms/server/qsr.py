@@ -45,6 +45,7 @@ class QuadraticSynchronization(Cohorts):
         self.h = base
 
     def open(self, server: Server) -> None:
+        """Start a round by assigning its jobs."""
         rate = server.rate(self.position)
         if self.total is None and server.rate(2**62) < rate:
             raise ConfigError(
@@ -59,10 +60,12 @@ class QuadraticSynchronization(Cohorts):
             self.give(server, worker, steps=self.h)
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        """Finish the round with its updates, which ``got`` holds by worker."""
         self.position += self.h
         server.apply(self.mean(server, got))
 
     def facts(self, server: Server) -> dict[str, float]:
+        """Return this method's extra metrics."""
         return {"local_steps": self.h}
 
 

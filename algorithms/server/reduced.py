@@ -69,12 +69,14 @@ class LSVRG(Cohorts):
         super().start(server)
 
     def open(self, server: Server) -> None:
+        """Start a round by assigning its jobs."""
         self.full = self.anchor is None or server.rng("coin", self.round).random() < self.p
         note = {"full": 1.0} if self.full else {"before": self.anchor}
         for worker in range(server.n) if self.full else self.members(server):
             self.give(server, worker, note=note)
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        """Finish the round with its updates, which ``got`` holds by worker."""
         x = server.x
         manifold = self.manifold
         v = manifold.tangent(x, self.mean(server, got))  # compression leaves the tangent space

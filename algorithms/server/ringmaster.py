@@ -36,6 +36,7 @@ class Ringmaster(Algorithm):
             self._cancel_stale_jobs(server)
 
     def lost(self, server: Server, worker: int) -> None:
+        """Handle a job of ``worker`` whose result will never arrive."""
         self.newest.pop(worker, None)
 
     def joined(self, server: Server, worker: int, lost: int) -> None:

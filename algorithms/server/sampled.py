@@ -178,10 +178,12 @@ class SampledSGD(Cohorts):
         return [*map(int, workers)]
 
     def open(self, server: Server) -> None:
+        """Start a round by assigning its jobs."""
         for worker in self.members(server):
             self.give(server, worker)
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        """Finish the round with its updates, which ``got`` holds by worker."""
         if self.draw == "curvature":
             assert self.weights is not None
             estimate = self.weights @ np.array([*got.values()])

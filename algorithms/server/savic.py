@@ -54,6 +54,7 @@ class Savic(Cohorts):
         self.d: NDArray | None = None  # D, [d]
 
     def open(self, server: Server) -> None:
+        """Start a round by assigning its jobs."""
         if self.d is None:
             scale = 1 + 0 * server.x
         else:
@@ -62,6 +63,7 @@ class Savic(Cohorts):
             self.give(server, worker, note={"scale": scale})
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        """Finish the round with its updates, which ``got`` holds by worker."""
         delta, statistic = self.mean(server, got).reshape(2, -1)
         self.d = statistic if self.d is None else self.b * self.d + (1 - self.b) * statistic
         server.apply(delta)

@@ -30,11 +30,13 @@ class Scaffnew(Cohorts):
         self.p = p
 
     def open(self, server: Server) -> None:
+        """Start a round by assigning its jobs."""
         length = int(server.rng("coin", self.round).geometric(self.p))
         for worker in self.members(server):
             self.give(server, worker, steps=length, note={"acked": float(self.round > 0)})
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        """Finish the round with its updates, which ``got`` holds by worker."""
         server.apply(self.mean(server, got))
 
 

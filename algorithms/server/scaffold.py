@@ -41,12 +41,14 @@ class Scaffold(Cohorts):
         self.common: NDArray | None = None  # the server's control variate c, [d]
 
     def open(self, server: Server) -> None:
+        """Start a round by assigning its jobs."""
         if self.common is None:
             self.common = 0 * server.x
         for worker in self.members(server):
             self.give(server, worker, note={"common": self.common})
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        """Finish the round with its updates, which ``got`` holds by worker."""
         assert self.common is not None
         delta, control_change = self.mean(server, got).reshape(2, -1)
         self.common = self.common + len(got) / server.n * control_change

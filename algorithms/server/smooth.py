@@ -55,6 +55,7 @@ class ClippedRounds(Cohorts):
         return [self.members(server)]
 
     def open(self, server: Server) -> None:
+        """Start a round by assigning its jobs."""
         steps = self.steps if self.round else 1
         if not self.left:
             self.left = self.cohorts(server) if self.round else [list(range(server.n))]
@@ -65,6 +66,7 @@ class ClippedRounds(Cohorts):
             self.give(server, worker, steps=steps, at=self.z, note={"rate": self.rate})
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        """Finish the round with its updates, which ``got`` holds by worker."""
         self.z = self.z - self.mean(server, got)
         if not self.left:
             g = (server.x - self.z) / self.length
@@ -73,6 +75,7 @@ class ClippedRounds(Cohorts):
                 server.apply(g / (self.c0 + self.c1 * self.norm))
 
     def facts(self, server: Server) -> dict[str, float]:
+        """Return this method's extra metrics."""
         return {"gradient_seen": self.norm} if self.round else {}
 
 

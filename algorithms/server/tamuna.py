@@ -61,11 +61,13 @@ class Tamuna(Cohorts):
         return server.rng("owners", self.round).permutation(self.size).tolist()
 
     def open(self, server: Server) -> None:
+        """Start a round by assigning its jobs."""
         length = int(server.rng("coin", self.round).geometric(self.p))
         for row, worker in zip(self.rows(server), self.members(server), strict=True):
             self.give(server, worker, steps=length, note={"row": row})
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
+        """Finish the round with its updates, which ``got`` holds by worker."""
         delta = np.zeros_like(server.x)
         d = server.x.size
         for row, update in zip(self.rows(server), got.values(), strict=True):

@@ -538,7 +538,7 @@ def _run_loop(
         for note in experiment.notes:
             log.warning("%s", note)
         hooks("on_start", experiment, folder)
-        engine.heard = partial(hooks, "on_evaluation")
+        engine.on_evaluation = partial(hooks, "on_evaluation")
         engine.shown = partial(hooks, "on_progress")
         if state is not None:
             engine.restore(state)

@@ -63,7 +63,7 @@ class CrewBackend(ComputeBackend):
                 events.append(JobFailed(job, event.why))
             else:
                 job.nbytes = event.nbytes
-                events.append(job.answered(event.loss, event.payload, event.kept, event.spent_s))
+                events.append(job.set_result(event.loss, event.payload, event.kept, event.spent_s))
         return events
 
     def saving(self) -> None:

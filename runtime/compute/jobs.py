@@ -99,7 +99,7 @@ class Job:
         """The size of the server inputs in bytes."""
         return sum(value.nbytes for value in (self.note or {}).values())
 
-    def addressed(self, shard: int, draw: int, steps: int, kept: Kept | None = None) -> "Job":
+    def set_input(self, shard: int, draw: int, steps: int, kept: Kept | None = None) -> "Job":
         """Set what the job computes.
 
         Args:
@@ -117,7 +117,7 @@ class Job:
         self.kept = kept
         return self
 
-    def answered(
+    def set_result(
         self,
         loss: float | None,
         payload: NDArray | bytes,
@@ -140,6 +140,9 @@ class Job:
         self.kept = kept
         self.spent_s = spent_s
         return self
+
+    addressed = set_input  # these two are the names in earlier releases
+    answered = set_result
 
 
 class JobOptions(NamedTuple):

@@ -40,7 +40,7 @@ class RemoteWork(Work):
         for index, node in enumerate(worker.tolist()):
             state = {name: rows[index : index + 1].copy() for name, rows in kept.items()}
             job = Job(next(self._serials), node, draw.item(index), x[index])
-            jobs.append(job.addressed(node, draw.item(index), steps.item(index), state or None))
+            jobs.append(job.set_input(node, draw.item(index), steps.item(index), state or None))
             self.backend.submit(job)
         while missing := [job for job in jobs if job.payload is None]:
             check_deadline()

@@ -88,7 +88,7 @@ class Runner:
         for index, (job, loss) in enumerate(zip(jobs, losses, strict=True)):
             if batch_state:
                 self._states[job.worker] = select_row(batch_state, index)
-            job.answered(loss, payloads[index], select_row(returned, index), spent_s)
+            job.set_result(loss, payloads[index], select_row(returned, index), spent_s)
 
     def _find_state(self, job: Job) -> Kept:
         """Return the state that ``job`` starts from: the server's, the stored one or a new one."""

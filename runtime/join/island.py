@@ -160,7 +160,7 @@ class Island(Source):
         if self._inner is None:
             serial, worker, step, shard, draw, steps = fields
             no_model = cast(NDArray, None)  # only the leader has it
-            self._job = Job(serial, worker, serial, no_model, step).addressed(shard, draw, steps)
+            self._job = Job(serial, worker, serial, no_model, step).set_input(shard, draw, steps)
         return self._job
 
     def _end(self) -> None:

@@ -195,7 +195,7 @@ class Run:
         else:
             job.constants = self._flat.encode_constants()
         spent_s = time.perf_counter() - self._began_s
-        self._source.send_result(job.answered(loss, moved, spent_s=spent_s))
+        self._source.send_result(job.set_result(loss, moved, spent_s=spent_s))
 
     def _start_next_job(self) -> None:
         """Wait for the next job and load its model."""

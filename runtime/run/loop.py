@@ -116,7 +116,9 @@ class Loop(ABC, Stateful):
         self._interrupted = False
         self._moved = 0.0, 0  # the time and the arrivals when time was last seen to advance
         self._lost_streak = 0, 0  # the arrivals, and the jobs lost since the last of them
-        self.heard: Callable[[dict[str, float]], None] = lambda row: None  # after each evaluation
+        self.on_evaluation: Callable[[dict[str, float]], None] = lambda row: (
+            None
+        )  # after each evaluation
         self.shown: Callable[[dict[str, Any]], None] = lambda status: None  # called regularly
         self.on_diverged: Callable[[str], None] = lambda why: None  # called before ``close``
         self.loop_model: LoopModel | None = None  # set if the workers are users' training loops
@@ -366,7 +368,7 @@ class Loop(ABC, Stateful):
         every = self.evaluate.steps
         every_s = self.evaluate.seconds
         self.records.add(row := self._measure())
-        self.heard(row.copy())
+        self.on_evaluation(row.copy())
         if every is not None:
             self._next_step = (self.step // every + 1) * every
         if every_s is not None:

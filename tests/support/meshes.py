@@ -61,7 +61,7 @@ class Party:
         posts, m.outbox = m.outbox, []
         for to, _, frames in posts:
             net.carry(self, to, [bytes(memoryview(f).cast("B")) for f in frames])
-        answers, m.answers = m.answers, []
+        answers, m.replies = m.replies, []
         for address, frames in answers:
             for party in (*net.parties.values(), net.stray):
                 if party is not None and party.address == address:

@@ -296,7 +296,7 @@ class World:
                 process.memory[job.shard] = kept
             if self.spoils and self.g.random() < self.spoils:
                 self.garble(process)
-            spoke.answer(job.answered(1.0, payload, told), now_s)
+            spoke.answer(job.set_result(1.0, payload, told), now_s)
         self.work(process)
 
     def garble(self, process):

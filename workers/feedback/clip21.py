@@ -41,6 +41,7 @@ class NoisyClip(Feedback):
             )
 
     def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
+        """Return the compressor's input for the updates ``u``."""
         return self.noised(clipped(u, self.clip), jobs)
 
     def noised(self, w: Array, jobs: Jobs) -> Array:
@@ -65,6 +66,7 @@ class DoubleMomentumClip(NoisyClip):
         self.b = b
 
     def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
+        """Return the compressor's input for the updates ``u``."""
         m = (1 - self.beta) * rows["momentum"] + self.beta * u
         rows["momentum"] = m
         w = clipped(m - rows["own"], self.clip)
@@ -72,6 +74,7 @@ class DoubleMomentumClip(NoisyClip):
         return self.noised(w, jobs)
 
     def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
+        """Return the update for the method, and the new error-feedback sum."""
         h = h + self.b * c
         return h, h
 

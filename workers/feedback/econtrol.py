@@ -46,6 +46,7 @@ class EControl(EF21):
             )
 
     def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
+        """Return the compressor's input for the updates ``u``."""
         return self._strength(jobs) * rows["error"] + u - h
 
     def sent(self, v: Array, c: Array, rows: Rows, jobs: Jobs) -> None:

@@ -31,6 +31,7 @@ class EF14(Feedback):
             contractive(compressor, d)
 
     def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
+        """Return the compressor's input for the updates ``u``."""
         e = self.decay * rows["error"]
         if self.reset:
             is_reset = beside(rows["jobs"] % self.reset == 0, u)[:, None]

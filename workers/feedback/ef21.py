@@ -25,9 +25,11 @@ class EF21(Feedback):
         return compressor.alpha(d) != 1
 
     def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
+        """Return the compressor's input for the updates ``u``."""
         return get_namespace(u).subtract(u, h, out=u)
 
     def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
+        """Return the update for the method, and the new error-feedback sum."""
         c += h
         return c, c
 

@@ -23,10 +23,12 @@ class CompressedIterates(Shift):
         self.tracks = a != 0
 
     def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
+        """Return the compressor's input for the updates ``u``."""
         iterate = beside(jobs.x, u) - self.gamma * u
         return iterate - h if self.tracks else iterate
 
     def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
+        """Return the update for the method, and the new error-feedback sum."""
         if not self.tracks:
             return beside(jobs.x, c) - c, h
         decoded, h = super().receive(h, c, jobs)

@@ -30,6 +30,7 @@ class Momentum21(EF21):
         return True
 
     def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
+        """Return the compressor's input for the updates ``u``."""
         has_started = beside(rows["begun"] > 0, u)[:, None]
         for name in self.names:  # each momentum averages the previous one's new value
             # Momenta start at the first u. So does h in the paper, but here it starts at 0.

@@ -40,9 +40,11 @@ class Shift(Feedback):
             )
 
     def send(self, u: Array, h: Array, rows: Rows, jobs: Jobs) -> Array:
+        """Return the compressor's input for the updates ``u``."""
         return get_namespace(u).subtract(u, h, out=u)
 
     def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
+        """Return the update for the method, and the new error-feedback sum."""
         return h + c, h + (self.a or jobs.slowest) * c
 
 
@@ -57,6 +59,7 @@ class Refreshed(Shift):
         return jobs.coin("refresh", self.p or jobs.slowest)
 
     def receive(self, h: Array, c: Array, jobs: Jobs) -> tuple[Array, Array]:
+        """Return the update for the method, and the new error-feedback sum."""
         # On a refresh the method receives the exact u. The paper sends it in a second message.
         return h + c, get_namespace(h).where(beside(self.whole(jobs), h)[:, None], h + c, h)
 

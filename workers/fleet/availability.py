@@ -501,6 +501,7 @@ class Paused(Clock):
         self._absences = absences
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
+        """Return when ``worker`` ends its job ``number``, if it starts at ``start_s``."""
         absence = self._absences[worker]
         there_s = self._clock.finish(worker, number, absence.there_s(start_s), steps)
         return max(absence.reached_s(there_s, start_s), absence.back_s(start_s))

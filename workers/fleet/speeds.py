@@ -142,6 +142,7 @@ class Constant(Clock):
         self._means = means.tolist()
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
+        """Return when ``worker`` ends its job ``number``, if it starts at ``start_s``."""
         return start_s + steps * self._means[worker]
 
     def ahead(self, worker: NDArray, number: NDArray) -> NDArray:
@@ -156,6 +157,7 @@ class Slowed(Clock):
         self._factors = factors.tolist()
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
+        """Return when ``worker`` ends its job ``number``, if it starts at ``start_s``."""
         end_s = self._finish(worker, number, start_s, steps)
         factor = self._factors[worker]
         return end_s if factor == 1.0 else start_s + factor * (end_s - start_s)
@@ -181,6 +183,7 @@ class Drawn(Clock):
         return self._draw(rng(self._seed, "duration"), self._means[:, None], size)
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
+        """Return when ``worker`` ends its job ``number``, if it starts at ``start_s``."""
         at = number - self._from[worker]
         times = self._times[worker]
         if not 0 <= at < len(times):
@@ -227,6 +230,7 @@ class Changing(Clock):
         self._slowdowns: list[list[float]] = [[] for _ in means]
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
+        """Return when ``worker`` ends its job ``number``, if it starts at ``start_s``."""
         ends = self._ends[worker]
         slowdowns = self._slowdowns[worker]
         work = steps * self._means[worker]
@@ -392,6 +396,7 @@ class Recorded(Clock):
         self._times = times
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
+        """Return when ``worker`` ends its job ``number``, if it starts at ``start_s``."""
         times = self._times[worker]
         return start_s + steps * times[number % len(times)]
 
@@ -400,6 +405,7 @@ class Instant(Clock):
     """Adds no emulated time, so that a job takes only as long as it really does."""
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
+        """Return when ``worker`` ends its job ``number``, if it starts at ``start_s``."""
         return start_s
 
 

@@ -39,6 +39,7 @@ class Bilinear(Task):
         return self._field(x, self.a[worker, sample])
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:
+        """Return the losses and exact gradients over each job's whole shard."""
         return self._field(x, self.a[worker].mean(axis=1))
 
     def _field(self, x: NDArray, a: NDArray) -> tuple[NDArray, NDArray]:

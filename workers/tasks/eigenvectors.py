@@ -48,6 +48,7 @@ class Eigenvectors(Task):
         return self._compute_gradients(x, self.a[worker[:, None], rows])
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:
+        """Return the losses and exact gradients over each job's whole shard."""
         return self._compute_gradients(x, self.a[worker])
 
     def _compute_gradients(self, x: NDArray, a: NDArray) -> tuple[NDArray, NDArray]:

@@ -140,6 +140,7 @@ class EmpiricalRisk(Task):
         return losses, gradients
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:
+        """Return the losses and exact gradients over each job's whole shard."""
         shares = map(self._load_shard, worker.tolist())
         results = [
             self._compute_gradients(model[None], *share)

@@ -119,6 +119,7 @@ class Guarded(Task):
         return self.task.evaluate(x.copy())
 
     def full(self, x: Array, worker: NDArray) -> tuple[Array, Array]:
+        """Return the losses and exact gradients over each job's whole shard."""
         return self._call_oracle("full", getattr(self.task, "full", None), x, worker)
 
     def hessian(self, x: Array, v: Array, worker: NDArray, draw: NDArray) -> Array:

@@ -73,6 +73,7 @@ class LeastSquares(Task):
         return losses, gradient
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:
+        """Return the losses and exact gradients over each job's whole shard."""
         a = self.a[worker]
         residual = np.matvec(a, x) - self.b[worker]
         return 0.5 * np.vecdot(residual, residual), np.vecmat(residual, a)

@@ -132,6 +132,7 @@ class Paths(Task):
         return losses, self._scatter_gradients(gradients, worker)
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:
+        """Return the losses and exact gradients over each job's whole shard."""
         losses, gradients = self.task.full(self._gather_paths(x, worker), worker)
         return losses, self._scatter_gradients(gradients, worker)
 

@@ -74,6 +74,7 @@ class Quadratic(Task):
         return losses, gradient
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:
+        """Return the losses and exact gradients over each job's whole shard."""
         offset = self.centers.take(worker, axis=0)
         np.subtract(x, offset, out=offset)
         gradient = self._multiply_hessian(offset)

@@ -37,6 +37,7 @@ class Saddle(Task):
         return losses, gradient
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:
+        """Return the losses and exact gradients over each job's whole shard."""
         gradient = x.copy()
         above = x[:, 0] ** 2 - self.depth
         gradient[:, 0] *= above

@@ -53,6 +53,7 @@ class WithWeightDecay(TaskView):
     slopes = gradient
 
     def full(self, x: Array, worker: NDArray) -> tuple[Array, Array]:
+        """Return the losses and exact gradients over each job's whole shard."""
         losses, gradients = self._viewed.full(x, worker)
         return losses, gradients + self._decay(x, worker)
 

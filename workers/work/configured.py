@@ -167,6 +167,7 @@ class WorkWrapper(Work):
         return self.work.reads_whole_model
 
     def reads(self, task: Task, x: NDArray, shard: int, note: WorkerState) -> NDArray:
+        """Return the part of the model that a job needs."""
         return self.work.reads(task, x, shard, note)
 
     def init_state(self, n: int, x: NDArray) -> WorkerState:
@@ -294,6 +295,7 @@ class CompressedWithExtras(Compressed):
         return self._compressed.reads_whole_model
 
     def reads(self, task: Task, x: NDArray, shard: int, note: WorkerState) -> NDArray:
+        """Return the part of the model that a job needs."""
         return self._compressed.reads(task, x, shard, note)
 
     def init_state(self, n: int, x: NDArray) -> WorkerState:
@@ -314,5 +316,6 @@ class CompressedWithExtras(Compressed):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
+        """Compute the jobs and compress their updates."""
         with self._extras.around(task, worker, draw, kept) as view:
             return self._compressed.coded(view, x, worker, draw, steps, kept)

@@ -183,6 +183,7 @@ class AdaptedWork(Work):
         return d if method is None else int(method(d))
 
     def reads(self, task: Task, x: NDArray, shard: int, note: WorkerState) -> NDArray:
+        """Return the part of the model that a job needs."""
         return x if self.reads_whole_model else self._original.reads(task, x, shard, note)
 
     def update(

@@ -43,6 +43,7 @@ class Costless(Compressed):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Weight]:
+        """Compute the jobs and compress their updates."""
         message = Weight(np.full_like(x, self.value))
         message.nbytes_each = self.nbytes
         return np.zeros(len(x)), message.dense(), message

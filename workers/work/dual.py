@@ -116,6 +116,7 @@ class TwoPoints(Answering):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
+        """Compute the jobs and compress their updates."""
         d = x.shape[1]
         h: Array = to_numpy(kept["own"])
         losses, g = slope(task, x, worker, draw)
@@ -166,6 +167,7 @@ class DualSteps(Answering):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
+        """Compute the jobs and compress their updates."""
         x = to_numpy(x)
         u = to_numpy(kept["own"])
         tau, n = (to_numpy(kept[name])[:, None].astype(x.dtype) for name in ("tau", "n"))
@@ -223,6 +225,7 @@ class Differences(Answering):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
+        """Compute the jobs and compress their updates."""
         x = to_numpy(x)
         before = to_numpy(kept["before"])
         full = to_numpy(kept["full"]) > 0

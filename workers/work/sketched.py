@@ -365,6 +365,7 @@ class PathSteps(Forgetful):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray, Message]:
+        """Compute the jobs and compress their updates."""
         whole_task: Any = task
         path_task = whole_task.task if task.paths else task
         losses, updates = self.work.update(path_task, to_numpy(x), worker, draw, steps, {})

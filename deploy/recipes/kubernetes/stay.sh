@@ -3,11 +3,11 @@
 # it. The file {{ done }} tells the probes that it has finished.
 set -u
 
-child='' stopping='' told=''
+child='' stopping='' signalled=''
 stop() {
     stopping=yes
-    if [ -n "$child" ] && [ -z "$told" ]; then
-        told=yes
+    if [ -n "$child" ] && [ -z "$signalled" ]; then
+        signalled=yes
         kill -TERM "$child" 2>/dev/null
     fi
 }
@@ -26,7 +26,7 @@ elif [ "$status" -eq 0 ]; then
     echo "stay.sh: done; delete the stateful sets once you have copied the results"
     touch {{ done }}
     sleep infinity &
-    child=$! told=''
+    child=$! signalled=''
     [ -z "$stopping" ] || stop
     wait "$child"
     exit 0

@@ -99,7 +99,7 @@ class ServerActor:
         models = large if small is None else small
         jobs = []
         for index, (worker, shard, draw, steps, model, kept, note) in enumerate(rows):
-            job = Job(index, worker, index, models[model]).addressed(shard, draw, steps, kept)
+            job = Job(index, worker, index, models[model]).set_input(shard, draw, steps, kept)
             job.note = note
             jobs.append(job)
         done, failed = self._attempt(jobs)
@@ -311,7 +311,7 @@ class RayBackend(ComputeBackend):
                 name: held if single else held[j : j + 1].copy()
                 for name, held in reply.kept.items()
             }
-            job = jobs[place].answered(reply.losses[j], payload, kept, reply.spent_s[j])
+            job = jobs[place].set_result(reply.losses[j], payload, kept, reply.spent_s[j])
             if reply.buffers is not None:
                 assert self.loop_model is not None
                 self.loop_model.update(job.worker, reply.buffers[j])
@@ -421,18 +421,18 @@ def place_actors(ray: Any, count: int, options: "Ray") -> list[dict[str, Any]]:
     needs = {"CPU": options.num_cpus, "GPU": options.num_gpus, **(options.resources or {})}
     needs = {name: amount for name, amount in needs.items() if amount}
     nodes = {node["NodeID"]: node["Resources"] for node in ray.nodes() if node["Alive"]}
-    rooms = {
+    capacities = {
         node: min(
             (int(has.get(name, 0.0) / amount + 1e-9) for name, amount in needs.items()),
             default=count,
         )
         for node, has in nodes.items()
     }
-    if (room := sum(rooms.values())) < count:
+    if (capacity := sum(capacities.values())) < count:
         need = ", ".join(f"{amount:g} {name}" for name, amount in needs.items())
         raise ConfigError(
             f'engine = "ray": {count} actors with {need} each do not fit, there is room for '
-            f"{room}; raise workers_per_actor or request fewer resources"
+            f"{capacity}; raise workers_per_actor or request fewer resources"
         )
     # The backend replaces dead actors itself, because it has to restore their state.
     actor: dict[str, Any] = {"num_cpus": options.num_cpus, "num_gpus": options.num_gpus}
@@ -443,11 +443,11 @@ def place_actors(ray: Any, count: int, options: "Ray") -> list[dict[str, Any]]:
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy as On
 
     here = ray.get_runtime_context().get_node_id()
-    order = sorted(rooms, key=lambda node: node != here)  # this machine first
+    order = sorted(capacities, key=lambda node: node != here)  # this machine first
     if options.placement == "spread":
         chosen = order * count
     else:
-        chosen = [node for node in order for _ in range(rooms[node])]
+        chosen = [node for node in order for _ in range(capacities[node])]
     return [{**actor, "scheduling_strategy": On(node, soft=False)} for node in chosen[:count]]
 
 

@@ -201,10 +201,10 @@ def make_temp_folder(among: str = "/tmp") -> tuple[str, IO[bytes]]:
     for left in Path(among).glob(f"{FOLDER}*"):
         _remove_if_stale(left)
     folder = tempfile.mkdtemp(prefix=FOLDER, dir=among)
-    begun = Path(folder) / f"{OWNER}.new"
-    owner = begun.open("wb")
+    pending = Path(folder) / f"{OWNER}.new"
+    owner = pending.open("wb")
     fcntl.flock(owner, fcntl.LOCK_EX)
-    begun.rename(begun.with_name(OWNER))  # others must never see it unlocked
+    pending.rename(pending.with_name(OWNER))  # others must never see it unlocked
     return folder, owner
 
 

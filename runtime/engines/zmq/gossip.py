@@ -68,7 +68,7 @@ def plan_peer(folder: Path, objects: bytes = b"") -> tuple[list[str], Callable[[
     # Build the experiment once before forking, unless it uses torch: CUDA and the threads of
     # autograd do not survive a fork.
     shared = None if objects or plan["uses_torch"] else read(file)
-    peers = [PeerAddress(*peer) for peer in plan["seats"]]
+    peers = [PeerAddress(*peer) for peer in plan["peers"]]
     names = [peer.name for peer in peers]
 
     def run(name: str) -> None:
@@ -141,7 +141,7 @@ class ZmqGossip(GossipBackend):
             needs_objects = has_python_objects(experiment, PEER_PARTS)
             self._objects = dump_objects(experiment) if needs_objects else b""
             plan = {
-                "seats": peers,
+                "peers": peers,
                 "suspect_after_s": options.suspect_after_s,
                 "uses_torch": hasattr(experiment.task, "to"),
             }

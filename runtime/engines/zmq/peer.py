@@ -114,12 +114,12 @@ class PeerProcess:
         self.experiment = experiment
         self.me = me
         self.folder = folder
-        self.seat = peers[me]
+        self.address = peers[me]
         self._peers = peers
         self.liveness = Liveness(suspect_after_s)
         self._elsewhere = elsewhere
-        bind = bind or self.seat.endpoint
-        self._route = make_incoming_route(bind, keys_folder, self.seat.name)
+        bind = bind or self.address.endpoint
+        self._route = make_incoming_route(bind, keys_folder, self.address.name)
         self.node_loop: NodeLoop | None = None
         self.leaving = False
         self._joined_too_late = False  # whether the run was over before it joined
@@ -149,7 +149,7 @@ class PeerProcess:
             self.policy = policy(self)  # opens the records, after old ones were set aside
             self.protocol = self._make_protocol(node, kinds)
             set_log_identity(
-                run=self.protocol.run, node=self.seat.name, incarnation=self.protocol.incarnation
+                run=self.protocol.run, node=self.address.name, incarnation=self.protocol.incarnation
             )
             self.sockets.open(self.protocol, self._route.endpoint, policy.linger_ms)
             self.endpoint = self._route.open(self.sockets.endpoint, self._claim, suspect_after_s)
@@ -228,7 +228,7 @@ class PeerProcess:
 
     def serve(self) -> str:
         """Like ``run``, but on any thread and without signals. The caller must ``close``."""
-        name = self.seat.name
+        name = self.address.name
         log_event("listens", f"{name} listens at {self.endpoint}", endpoint=self.endpoint)
         if self._state is not None:
             step = self._state["step"]
@@ -256,8 +256,8 @@ class PeerProcess:
                     return self._leave(reason)
                 self._leave("alone")
                 raise ComputeError(
-                    f"{self.seat.name} ended ({reason}) without contact to any neighbour, so its "
-                    "model is not the run's. Start it again where it can reach them."
+                    f"{self.address.name} ended ({reason}) without contact to any neighbour, so "
+                    "its model is not the run's. Start it again where it can reach them."
                 )
             if not self.mail:
                 due_s = now_s + FEED_S if self.protocol.held else self.protocol.due_s()
@@ -275,10 +275,10 @@ class PeerProcess:
             for j, is_heartbeat, frames in posts:
                 if not self.sockets.post(j, is_heartbeat, frames):
                     self.protocol.counts["unreachable"] += 1  # the channel retransmits it
-        answers = self.protocol.answers
-        self.protocol.answers = []
-        for answer in answers:  # not retransmitted: the sender's next message triggers another
-            self.sockets.route(*answer)
+        replies = self.protocol.replies
+        self.protocol.replies = []
+        for reply in replies:  # not retransmitted: the sender's next message triggers another
+            self.sockets.route(*reply)
         while self.parts and self.sockets.route(*self.parts[0]) != "slow":
             self.parts.popleft()
 
@@ -291,7 +291,7 @@ class PeerProcess:
         if run_time_s is None or how is None:
             if self._reminder.due(now_s):
                 names = [neighbour.name for neighbour in self.protocol.here(now_s)]
-                text = f"{self.seat.name} waits for its neighbours; connected: {names or 'none'}"
+                text = f"{self.address.name} waits for its neighbours; connected: {names or 'none'}"
                 if self._state is None:
                     text += ". Without a checkpoint, it needs at least half of them to start."
                 log_event("waiting", text, WARNING, here=names)
@@ -330,10 +330,10 @@ class PeerProcess:
             for j in set(self.protocol.neighbours) - set(up):
                 node_loop.notify("down", j)
         (self.folder / EXACT).unlink(missing_ok=True)
-        self.policy.begun()
+        self.policy.on_started()
         self.began_s = now_s
         self._reminder = Reminder()
-        text = f"{self.seat.name} begins ({how}) with {len(up)} of its neighbours"
+        text = f"{self.address.name} begins ({how}) with {len(up)} of its neighbours"
         log_event("begins", text, how=how, neighbours=[self._peers[j].name for j in up])
 
     def _queue_outgoing(self, envelopes: list[Envelope]) -> None:
@@ -364,7 +364,7 @@ class PeerProcess:
         self.protocol.events = []
         for event, j in events:
             name = self._peers[j].name
-            log_event(event, f"{self.seat.name}: {name} is {event}", neighbour=name)
+            log_event(event, f"{self.address.name}: {name} is {event}", neighbour=name)
             if event == "down":  # queued messages are useless now, and TCP may retry for long
                 self.sockets.reconnect(j, False)
             self.node_loop.notify(event, j)
@@ -378,7 +378,7 @@ class PeerProcess:
 
     def _do_periodic_work(self, now_s: float) -> None:
         """Do periodic work: logs, connection events, reports and checkpoints."""
-        self.sockets.tell(f"{self.seat.name}: ")
+        self.sockets.tell(f"{self.address.name}: ")
         if now_s >= self._next_check_s:
             self._next_check_s = now_s + self.liveness.heartbeat_s
             self._check_connections(now_s)
@@ -395,11 +395,13 @@ class PeerProcess:
             self.protocol.blank = is_joining = self.node_loop.nodes[self.me].joining
             alone = self.protocol.standing == messages.RUNNING and self.protocol.alone(now_s)
             if (alone or is_joining) and self._reminder.due(now_s):
-                text = f"{self.seat.name} hears none of its neighbours, and continues alone for now"
+                text = (
+                    f"{self.address.name} hears none of its neighbours, and continues alone for now"
+                )
                 if is_joining:
                     text = (
-                        f"{self.seat.name} waits for the run's model, which no neighbour has sent "
-                        "yet. If none is running, start one that has a checkpoint."
+                        f"{self.address.name} waits for the run's model, which no neighbour has "
+                        "sent yet. If none is running, start one that has a checkpoint."
                     )
                 log_event("waiting", text, WARNING, here=[])
 
@@ -413,8 +415,8 @@ class PeerProcess:
             self.protocol.counts["handshakes_refused"] += 1
             if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self.node_loop is None:
                 raise Refused(
-                    f"{name} does not admit {self.seat.name}, whose key is not authorised there. "
-                    f"On {name}, run: offbeat keys authorize {self.seat.name} KEY"
+                    f"{name} does not admit {self.address.name}, whose key is not authorised "
+                    f"there. On {name}, run: offbeat keys authorize {self.address.name} KEY"
                 )
             self._failed_handshakes += 1
             if self._failed_handshakes == 1:
@@ -422,7 +424,7 @@ class PeerProcess:
                     hint = "is its key right?"
                 else:
                     hint = "does it run with keys? This peer has none"
-                text = f"{self.seat.name}: the handshake with {name} fails; {hint}"
+                text = f"{self.address.name}: the handshake with {name} fails; {hint}"
                 log_event("key_refused", text, WARNING, count=1, neighbour=name)
 
     # -- Requests from non-peers -----------------------------------------------------------------
@@ -442,7 +444,7 @@ class PeerProcess:
     ) -> list[Buffer]:
         """Return the frames of a reply to a non-peer."""
         (encoded,) = split_message(kind, body, arrays)
-        return pack(encoded, run=self.protocol.run, node=self.seat.name, incarnation=0)
+        return pack(encoded, run=self.protocol.run, node=self.address.name, incarnation=0)
 
     def status(self) -> dict[str, Any]:
         """Return the peer's status, for ``offbeat status``."""
@@ -455,7 +457,7 @@ class PeerProcess:
             return STAGE_NAMES[neighbour.standing] if is_gathering else "down"
 
         return {
-            "node": self.seat.name,
+            "node": self.address.name,
             "state": STAGE_NAMES[self.protocol.standing],
             "round": self.protocol.round,
             "incarnation": self.protocol.incarnation,
@@ -493,7 +495,7 @@ class PeerProcess:
         now_s = time.monotonic()
         if self.node_loop is not None:
             self.policy.end(self.node_loop, reason)
-        log_event("ended", f"{self.seat.name} is done ({reason})", reason=reason)
+        log_event("ended", f"{self.address.name} is done ({reason})", reason=reason)
         self.protocol.leave(messages.DONE if reason == "steps" else messages.LEFT, now_s)
         end_s = now_s + FAREWELL_S
         while time.monotonic() < end_s and (self.protocol.outbox or self.parts):

@@ -77,7 +77,7 @@ class DrivenPolicy:
     def begin(self, state: dict[str, Any] | None) -> None:
         """Called before the node starts, with its checkpoint if it has one."""
 
-    def begun(self) -> None:
+    def on_started(self) -> None:
         """Called after the node has started."""
 
     def poll(self, node_loop: NodeLoop, now_s: float) -> None:
@@ -176,7 +176,7 @@ class StandalonePolicy(DrivenPolicy):
         else:
             self.records.begin()
 
-    def begun(self) -> None:
+    def on_started(self) -> None:
         self.peer.write_text("experiment.toml", stamp_settings(self.experiment.toml()))
         if self.loop_model is None:
             write_task_files(self.peer.folder, self.experiment.task)
@@ -268,7 +268,7 @@ class StandalonePolicy(DrivenPolicy):
             checkpoint.write(self.peer.folder / "checkpoint", state["records"]["flushed"], state)
             step = state["step"]
             log_event(
-                "saved", f"{self.peer.seat.name} saved a checkpoint of round {step}", step=step
+                "saved", f"{self.peer.address.name} saved a checkpoint of round {step}", step=step
             )
         except OSError as error:
             raise StorageError(
@@ -315,7 +315,7 @@ class StandalonePolicy(DrivenPolicy):
             self.peer.protocol.tick(time.monotonic())
             self.peer.send()
         why = "its job takes too long, so the checkpoint is an older one"
-        text = f"{self.peer.seat.name}: {why}"
+        text = f"{self.peer.address.name}: {why}"
         log_event("save_failed", text, WARNING, failed=1, most=1, why=why)
 
     def _counts(self) -> dict[str, int]:

@@ -205,7 +205,7 @@ class ZmqBackend(ComputeBackend):
                             )
                 if result is None and asked is None and joined:
                     asked = min(joined)
-                    self.submit(Job(MODEL_REQUEST, asked, 0, x).addressed(asked, 0, 0))
+                    self.submit(Job(MODEL_REQUEST, asked, 0, x).set_input(asked, 0, 0))
         return result.constants
 
     # -- ComputeBackend ------------------------------------------------------------------------
@@ -338,7 +338,9 @@ class ZmqBackend(ComputeBackend):
 
     def _count_refused(self) -> None:
         """Count the handshakes that failed."""
-        count = sum(bool(event & sockets.FAILED) for _, event, _ in self._listener.limiter.heard())
+        count = sum(
+            bool(event & sockets.FAILED) for _, event, _ in self._listener.limiter.read_events()
+        )
         own = min(count, self._self_test_refusals)
         self._self_test_refusals -= own
         count -= own

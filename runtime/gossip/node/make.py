@@ -27,4 +27,4 @@ def make_loop_job(i: int, request: Compute, steps: int) -> Job:
     """Convert a request of node ``i`` into a job for a user's training loop."""
     (x,) = request.points
     job = Job(request.number, i, request.number, x, request.number)
-    return job.addressed(i, steps * request.number, steps)
+    return job.set_input(i, steps * request.number, steps)

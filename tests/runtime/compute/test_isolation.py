@@ -353,7 +353,7 @@ def test_a_runner_does_not_modify_the_model(task, work):
     x = runner.task.initial(0) - 1
     before = x.copy()
     x.flags.writeable = False
-    jobs = [Job(i, i, i, x).addressed(i, 7 * i, work.steps) for i in range(3)]
+    jobs = [Job(i, i, i, x).set_input(i, 7 * i, work.steps) for i in range(3)]
     together = [job.payload.copy() for job in runner.compute(jobs)]
     for job in jobs:
         job.kept = None

@@ -511,7 +511,7 @@ def test_a_run_with_no_possible_events_is_idle():
     assert happens(workers) == []
     assert not workers.is_idle()  # a result is outstanding
     clock[0] = 9.0
-    assert happens(workers, workers.jobs()[0].answered(1.0, np.zeros(5))) == []
+    assert happens(workers, workers.jobs()[0].set_result(1.0, np.zeros(5))) == []
     assert workers.is_idle()
 
 

@@ -151,14 +151,14 @@ def test_a_result_carries_only_the_frame_and_the_inner_state():
     work = WORK.parse("compressed(topk(0.01), local-steps(momentum, steps=2))")
     runner = Runner(task, work)
     x = task.initial(0)
-    (answer,) = runner.compute([Job(0, 1, 0, x).addressed(1, 0, 2, work.init_state(1, x))])
+    (answer,) = runner.compute([Job(0, 1, 0, x).set_input(1, 0, 2, work.init_state(1, x))])
     assert isinstance(answer.payload, bytes)
     assert len(answer.payload) < 150 < 8000
     assert set(answer.kept) == {"momentum", "steps"}
     h = runner._states[1][SENT][0]
     np.testing.assert_array_equal(h, decode([answer.payload]).dense())
     assert np.count_nonzero(h) == 10
-    (answer,) = runner.compute([Job(1, 1, 1, x).addressed(1, 2, 2)])
+    (answer,) = runner.compute([Job(1, 1, 1, x).set_input(1, 2, 2)])
     np.testing.assert_array_equal(runner._states[1][SENT][0], h + decode([answer.payload]).dense())
 
 

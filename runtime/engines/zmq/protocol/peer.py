@@ -102,7 +102,7 @@ class PeerProtocol(PacedSender[Neighbour]):
 
     Attributes:
         outbox: (neighbour, whether it is a heartbeat, frames) of the messages to send.
-        answers: (address, frames) of replies to send over incoming connections.
+        replies: (address, frames) of replies to send over incoming connections.
         cuts: (address, reason) of the connections to close.
         notes: Entries to log.
         events: ("up" or "down", neighbour) to pass to the node.
@@ -152,7 +152,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         self.outbox: list[tuple[int, bool, list[Buffer]]] = []
         self.room: Callable[[int], int] = lambda j: WINDOW
         self.events: list[tuple[str, int]] = []
-        self.answers: list[tuple[bytes, list[Buffer]]] = []
+        self.replies: list[tuple[bytes, list[Buffer]]] = []
         self.mail: list[Envelope] = []
         self.requests: list[Request] = []
         self.cuts: list[tuple[bytes, str]] = []
@@ -429,7 +429,7 @@ class PeerProtocol(PacedSender[Neighbour]):
                     LogEvent("refused", f"{why}; a second one is refused", {"why": why})
                 )
                 (encoded,) = split_message("refusal", messages.Refusal(session, why, -1.0))
-                self.answers.append((address, self._pack(neighbour, encoded, session)))
+                self.replies.append((address, self._pack(neighbour, encoded, session)))
             return False
         if session < neighbour.theirs:
             neighbour.beat_s = -np.inf  # tell it the current session at once

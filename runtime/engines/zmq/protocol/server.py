@@ -474,7 +474,7 @@ class ServerProtocol(PacedSender[Member]):
                 self._notify(member, NOT_FINITE.format(step=job.step), now_s)
                 return
         job.constants = None if job.steps else constants
-        job.answered(body.loss if is_valid else np.nan, payload, kept, body.spent_s)
+        job.set_result(body.loss if is_valid else np.nan, payload, kept, body.spent_s)
         job.nbytes = nbytes
         self.events.append(job)
 

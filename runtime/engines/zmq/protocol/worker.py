@@ -267,9 +267,9 @@ class WorkerProtocol:
         body = message.body
         job = Job(body.job, 0, body.job, x, body.step)
         if not arrays:
-            return job.addressed(body.shard, body.draw, body.steps)
+            return job.set_input(body.shard, body.draw, body.steps)
         job.note = select(messages.NOTE)
-        return job.addressed(body.shard, body.draw, body.steps, select(messages.KEPT))
+        return job.set_input(body.shard, body.draw, body.steps, select(messages.KEPT))
 
     # -- Called by the worker --------------------------------------------------------------------
 

@@ -136,7 +136,7 @@ class Relay:
 
     def _check_keys(self) -> None:
         self._listener.tell()
-        for _ in self._listener.limiter.heard():
+        for _ in self._listener.limiter.read_events():
             self.switch.counts["handshakes_refused"] += 1
         assert self._listener.authenticator is not None
         for name in self._listener.authenticator.revoked():

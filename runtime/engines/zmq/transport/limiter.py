@@ -343,7 +343,7 @@ class ConnectionLimiter:
                     self._disconnect(connection, reason)
         cuts.clear()
 
-    def heard(self) -> Iterator[tuple[Any, int, int]]:
+    def read_events(self) -> Iterator[tuple[Any, int, int]]:
         """Yield the queued monitor events as (socket key, event, value)."""
         while self._events:
             yield self._events.popleft()

@@ -32,7 +32,7 @@ def test_a_loop_that_leaves_during_a_job_gets_it_again():
     loops = ActorLoops(OwnLoop(5, leaves_and_returns), lambda worker, job: came.put((worker, job)))
     x = np.ones(DIM, np.float32)
     for serial in (7, 8):
-        loops.submit(Job(serial, 0, serial, x, serial).addressed(0, 5 * serial, 5))
+        loops.submit(Job(serial, 0, serial, x, serial).set_input(0, 5 * serial, 5))
         worker, job = came.get(timeout=60.0)
         assert (worker, job.serial, job.loss) == (0, serial, 2.0)
         np.testing.assert_array_equal(job.payload, np.zeros(DIM))

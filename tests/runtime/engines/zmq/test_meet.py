@@ -33,7 +33,7 @@ def begun(backend, folder=None):
 
 
 def model(x):
-    return Job(MODEL_REQUEST, 0, 0, None).answered(None, -np.array(x, float))
+    return Job(MODEL_REQUEST, 0, 0, None).set_result(None, -np.array(x, float))
 
 
 def test_another_loop_is_asked_if_the_first_is_lost():

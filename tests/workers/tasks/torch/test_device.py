@@ -156,11 +156,11 @@ def test_only_the_message_of_a_compressed_update_leaves_the_device(monkeypatch, 
     task = make_lm_task(name)
     runner = Runner(task, work)
     x = task.initial(0)
-    runner.compute([Job(0, 1, 0, x).addressed(1, 0, 3, work.init_state(1, x))])
+    runner.compute([Job(0, 1, 0, x).set_input(1, 0, 3, work.init_state(1, x))])
     assert torch.is_tensor(runner._states[1][SENT])
     before = tensors.to_numpy(runner._states[1][SENT]).copy()
     transferred = count_transfers(monkeypatch)
-    (result,) = runner.compute([Job(1, 1, 0, x).addressed(1, 3, 3)])
+    (result,) = runner.compute([Job(1, 1, 0, x).set_input(1, 3, 3)])
     message = decode([result.payload], task.dim)
     halves = compressor == "bf16"  # sends all values, in half the bytes
     assert transferred["fetch"] <= (1.01 if halves else 0.14) * task.dim
@@ -184,7 +184,7 @@ def test_compressed_updates_are_the_same_on_any_device(name, compressor, work):
     for task in (make_lm_task(), make_lm_task(name)):
         runner = Runner(task, work)
         x = task.initial(0)
-        orders = [Job(i, i % 2, 0, x).addressed(i % 2, 5 * i, 3) for i in range(4)]
+        orders = [Job(i, i % 2, 0, x).set_input(i % 2, 5 * i, 3) for i in range(4)]
         results = runner.compute(orders[:2]) + runner.compute(orders[2:])
         found.append([decode([a.payload], task.dim).dense() for a in results])
         kept = work.init_state(2, x)
@@ -207,14 +207,14 @@ def test_moments_stay_on_the_device_and_are_reported(monkeypatch, name):
     task = make_lm_task(name)
     runner = Runner(task, work)
     x = task.initial(0)
-    (first,) = runner.compute([Job(0, 1, 0, x).addressed(1, 0, 3)])
+    (first,) = runner.compute([Job(0, 1, 0, x).set_input(1, 0, 3)])
     before = {key: row.copy() for key, row in first.kept.items()}
     transferred = count_transfers(monkeypatch)
-    (second,) = runner.compute([Job(1, 1, 0, x).addressed(1, 3, 3)])
+    (second,) = runner.compute([Job(1, 1, 0, x).set_input(1, 3, 3)])
     assert (transferred["load"] // task.dim, transferred["fetch"] // task.dim) == (1, 3)
     monkeypatch.undo()
     again = Runner(task, work)  # a second process, which is sent the first one's state
-    (repeated,) = again.compute([Job(1, 1, 0, x).addressed(1, 3, 3, before)])
+    (repeated,) = again.compute([Job(1, 1, 0, x).set_input(1, 3, 3, before)])
     np.testing.assert_array_equal(second.payload, repeated.payload)
     for key, row in second.kept.items():
         assert type(row) is np.ndarray
@@ -263,7 +263,7 @@ def test_a_non_finite_update_on_a_device_is_reported_as_a_nan_loss(name):
     task = make_lm_task(name)
     work = WORK.parse("compressed(topk(0.1))")
     x = np.full(task.dim, np.inf, np.float32)
-    (result,) = Runner(task, work).compute([Job(0, 0, 0, x).addressed(0, 0, 1)])
+    (result,) = Runner(task, work).compute([Job(0, 0, 0, x).set_input(0, 0, 1)])
     assert np.isnan(result.loss)
     assert np.isfinite(decode([result.payload], task.dim).dense()).all()
 
@@ -387,7 +387,7 @@ def test_method_specific_update_rules_are_the_same_on_a_device(monkeypatch, name
             monkeypatch.setattr(torch.Tensor, "__array__", None)
         runner = Runner(task, work)
         for k in range(2):
-            job = Job(k, 1, k, x).addressed(1, 3 * k, 3)
+            job = Job(k, 1, k, x).set_input(1, 3 * k, 3)
             shapes = hears(work, task.dim)
             job.note = {key: np.ones(shape, x.dtype) for key, shape in shapes.items()}
             (result,) = runner.compute([job])

@@ -75,7 +75,7 @@ class Site:
         spoke = self.spokes[name]
         job = spoke.take()
         made = job.x * 2 if payload is None else payload
-        spoke.answer(job.answered(loss, made), self.now_s)
+        spoke.answer(job.set_result(loss, made), self.now_s)
         self.settle()
 
     def heard(self, kind):
@@ -161,7 +161,7 @@ def test_a_large_result_is_sent_before_the_next_job_starts(monkeypatch):
     spoke = site.spokes["a"]
     assert not spoke.is_congested
     job = spoke.take()
-    spoke.answer(job.answered(1.0, 2 * x), site.now_s)
+    spoke.answer(job.set_result(1.0, 2 * x), site.now_s)
     assert spoke.is_congested
     assert len(spoke.outbox) == WINDOW
     site.settle()
@@ -180,7 +180,7 @@ def test_large_models_reuse_their_buffers():
         spoke = site.spokes["a"]
         job = spoke.take()
         assert job.x[0] == job.x[-1] == serial
-        spoke.answer(job.answered(1.0, job.x + 1), site.now_s)
+        spoke.answer(job.set_result(1.0, job.x + 1), site.now_s)
         site.settle()
         assert site.heard(Job)[0].payload[-1] == serial + 1
         faults.append(resource.getrusage(resource.RUSAGE_SELF).ru_minflt)
@@ -378,7 +378,7 @@ def test_a_compressed_update_travels_as_its_encoded_frame():
     site.order(7, 0)
     spoke = site.spokes["a"]
     job = spoke.take()
-    spoke.answer(job.answered(1.0, FRAME, {"momentum": momentum}), site.now_s)
+    spoke.answer(job.set_result(1.0, FRAME, {"momentum": momentum}), site.now_s)
     (frames,) = spoke.outbox
     head = wire.Reader("r", CODED).read(frames).head
     assert [one.data for one in head.arrays] == [FRAME, momentum.tobytes()]
@@ -445,7 +445,7 @@ def test_a_replayed_message_changes_nothing():
     site.order(7, 0)
     spoke = site.spokes["a"]
     job = spoke.take()
-    spoke.answer(job.answered(1.0, 2 * X), site.now_s)
+    spoke.answer(job.set_result(1.0, 2 * X), site.now_s)
     recorded = [[bytes(frame) for frame in frames] for frames in spoke.outbox]
     site.settle()
     assert len(site.heard(Job)) == 1
@@ -654,7 +654,7 @@ def test_an_impossible_compute_time_is_rejected(spent_s):
     site = Site("a", 1)
     site.order(1, 0)
     job = site.spokes["a"].take()
-    site.spokes["a"].answer(job.answered(1.0, X, spent_s=spent_s), site.now_s)
+    site.spokes["a"].answer(job.set_result(1.0, X, spent_s=spent_s), site.now_s)
     site.settle()
     assert not site.heard(Job)
 
