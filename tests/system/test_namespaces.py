@@ -264,7 +264,7 @@ def test_five_hundred_silent_connections_from_another_host(tmp_path, stack, net)
 TIRED = """
 import time
 from pathlib import Path
-from offbeat.runtime.compute.backend import Runner
+from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq import worker
 compute = Runner.compute
 def tired(self, orders):

@@ -214,7 +214,7 @@ def test_an_idle_server_uses_little_cpu(tmp_path, stack):
 
 HUNGRY = """
 import resource
-from offbeat.runtime.compute.backend import Runner
+from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq import worker
 compute, tried = Runner.compute, []
 def hungry(self, orders):
@@ -255,7 +255,7 @@ def test_a_worker_runs_out_of_memory(tmp_path, stack):
 
 STUCK = """
 import ctypes
-from offbeat.runtime.compute.backend import Runner
+from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq import worker
 compute, tried = Runner.compute, []
 def stuck(self, jobs):
@@ -335,7 +335,7 @@ worker.LEAVE_S = 0.2
 def build(text, device):
     print("builds", flush=True)
     time.sleep(600)
-worker.built = build
+worker.build_from_welcome = build
 worker.Worker({address!r}, "slow").run()
 """
 
@@ -444,7 +444,7 @@ def test_reported_bytes_match_the_bytes_on_the_wire(monkeypatch):
 
 JUMPY = """
 import itertools, sys, time
-from offbeat.runtime.cli import cli
+from offbeat.runtime.cli import commands as cli
 really, hours = time.time, itertools.cycle([0, 3600, -3600, 86400, -86400])
 time.time = lambda: really() + next(hours)
 cli.main()
@@ -633,7 +633,7 @@ def test_a_key_is_revoked_and_authorized_again(guarded):
 
 UNGUARDED = """
 import sys, threading
-from offbeat.runtime.cli import cli
+from offbeat.runtime.cli import commands as cli
 from offbeat.runtime.engines.zmq.transport import keys
 def end(gate):
     sys.stdin.readline()

@@ -17,8 +17,8 @@ from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.experiment.engines import Liveness
 
 context = zmq.Context()
-server = sockets.limited(context, zmq.ROUTER, Liveness())
-endpoint = sockets.bound(server, "tcp://127.0.0.1:*")
+server = sockets.make_socket(context, zmq.ROUTER, Liveness())
+endpoint = sockets.bind(server, "tcp://127.0.0.1:*")
 talker = subprocess.Popen([sys.executable, "-c", sys.argv[1], endpoint], stdout=subprocess.PIPE)
 assert talker.stdout.readline()  # all is said; nothing of it is read yet
 talker.kill()
@@ -36,7 +36,7 @@ import sys, time, zmq
 from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.experiment.engines import Liveness
 
-socket = sockets.limited(zmq.Context(), zmq.DEALER, Liveness())
+socket = sockets.make_socket(zmq.Context(), zmq.DEALER, Liveness())
 socket.connect(sys.argv[1])
 for _ in range(400):
     assert socket.poll(10_000, zmq.POLLOUT)
