@@ -200,7 +200,7 @@ def test_ray_itself_dies(name, tmp_path):
         assert len(killed) == 1
         assert code == 5
         assert err == (
-            f"offbeat: Ray is gone: its process {killed[0].pid} of it died\n"
+            f"offbeat: Ray is gone: its process {killed[0].pid} died\n"
             f"the last checkpoint is intact: offbeat resume {tmp_path / 'run'}\n"
         )
 

@@ -53,7 +53,7 @@ def report(*arguments, **options):
     blas = [pool for pool in threadpoolctl.threadpool_info() if "numpy" in pool["filepath"]]
     print(torch.get_num_threads(), *(pool["num_threads"] for pool in blas))
 
-cli.go_on = report
+cli.run_and_report = report
 sys.argv[1:] = ["run", "--task=quadratic(2)", "--algorithm=pure"]
 cli.main()
 """
