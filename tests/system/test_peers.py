@@ -55,7 +55,7 @@ def test_peers_with_keys_refuse_an_unknown_key(tmp_path):
         ring.start(3, keys_folder=folder / "stranger")
         ring.processes[3].join(LIMIT_S)
         assert ring.processes[3].exitcode == 4
-        assert "does not let n3 in" in ring.error(3)
+        assert "does not admit n3" in ring.error(3)
         ring.start(3, keys_folder=folder / "n3")
         assert ring.join() == [0] * 4
     x = np.mean([ring.state(i)["x"] for i in range(4)], axis=0)
