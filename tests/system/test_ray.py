@@ -339,7 +339,7 @@ def test_an_exception_is_reported_with_its_traceback(tmp_path, caplog):
     assert result.facts["failures"] in (1, 2)  # each job of the batch is retried alone
     same(result, run("pure", "virtual"))
     task = Faulty(tmp_path, {(3, 3): ("raise", 9)})
-    said = r"job 3 of worker 3 .* failed 3 times; (.|\n)*ZeroDivisionError: division at \(3, 3\)"
+    said = r"job 3 of worker 3 .* failed 3 times\. (.|\n)*ZeroDivisionError: division at \(3, 3\)"
     with pytest.raises(ComputeError, match=said):
         run("pure", Borrowed(), task=task, clock="real", pace=1e-3, steps=10**6)
 

@@ -36,7 +36,7 @@ PARTS = {
 OWNS = """
 import sys
 from offbeat.runtime.engines.ray.start import make_temp_folder
-folder, owner = own_folder(sys.argv[1])
+folder, owner = make_temp_folder(sys.argv[1])
 print(folder, flush=True)
 sys.stdin.readline()
 """

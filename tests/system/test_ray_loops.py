@@ -197,7 +197,7 @@ def forgets(address):
         (OwnLoop(5, fails), EXTERNAL, "ZeroDivisionError"),
         (OwnLoop(5, forgets), EXTERNAL, "the loop ended without offbeat.join"),
         (OwnLoop(5, external()), "external(7)", r"float32\[29\], not float32\[7\]"),
-        ("own-loop(loop='no_such:thing')", EXTERNAL, 'there is no "no_such:thing" here'),
+        ("own-loop(loop='no_such:thing')", EXTERNAL, 'cannot import "no_such:thing"'),
         ("own-loop", EXTERNAL, r"set work = \"own-loop\(loop="),
     ],
 )
