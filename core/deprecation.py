@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, TypeVar, cast
@@ -207,11 +207,12 @@ class OldModuleFinder(MetaPathFinder, Loader):
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Return the spec of ``fullname`` if it is an old module or package, else None."""
-        if fullname in self._packages:
-            return ModuleSpec(fullname, self, is_package=True)
-        if fullname in self._modules:
-            return ModuleSpec(fullname, self)
-        return None
+        if fullname not in self._packages and fullname not in self._modules:
+            return None
+        real = PathFinder.find_spec(fullname, path)
+        if path is None or (real is not None and real.origin is not None):
+            return None
+        return ModuleSpec(fullname, self, is_package=fullname in self._packages)
 
     def exec_module(self, module: ModuleType) -> None:
         """Replace the empty ``module`` by the one that moved, or make it resolve its old names."""
@@ -225,4 +226,5 @@ class OldModuleFinder(MetaPathFinder, Loader):
             vars(module)["__getattr__"] = old_names(name)
 
 
-sys.meta_path.append(OldModuleFinder())  # last, so that real modules are found first
+# First, or a folder that an upgrade left with only __pycache__ would import as an empty package.
+sys.meta_path.insert(0, OldModuleFinder())

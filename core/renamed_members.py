@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import cache
 from types import FrameType
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 Class = TypeVar("Class", bound=type)
 
@@ -159,8 +160,15 @@ class _NewName:
         self.rename = rename
         self.wraps = wraps
         self.unrelated: tuple[Any, ...] = ()  # the owner's unrelated member, if it has one
+        self._is_alias: WeakKeyDictionary[type, bool] = WeakKeyDictionary()  # by class
 
     def __get__(self, instance: object, cls: type) -> Any:
+        is_alias = self._is_alias.get(cls)
+        if is_alias is None:
+            is_alias = self._is_alias[cls] = self._check_alias(cls)
+        is_shadowed = self.rename.new in getattr(instance, "__dict__", ())
+        if is_alias and not is_shadowed:  # the usual case, kept fast
+            return getattr(cls if instance is None else instance, self.rename.old)
         unrelated = self._find_unrelated(instance, cls)
         if unrelated is not MISSING and not _is_called_by_offbeat():
             return unrelated()
@@ -186,6 +194,13 @@ class _NewName:
         name = self.rename.new if self.rename.new in vars(instance) else self.rename.old
         if vars(instance).pop(name, MISSING) is MISSING:
             raise AttributeError(self.rename.new)
+
+    def _check_alias(self, cls: type) -> bool:
+        """Return whether the new name simply means the old one, and not through ``super()``."""
+        first = next(
+            vars(base)[self.rename.new] for base in cls.__mro__ if self.rename.new in vars(base)
+        )
+        return first is self and self.wraps is None and self._find_in_classes(cls) is MISSING
 
     def _list_bases(self, cls: type) -> tuple[type, ...]:
         """Return the classes to search. Starting at the owner makes ``super()`` work."""
