@@ -55,7 +55,7 @@ def decode_shapes(text: str, dim: int | None = None) -> Shapes:
 def strip_wrapper_prefixes(names: Sequence[str]) -> dict[str, str]:
     """Map each name to itself without the prefixes of ``torch.compile`` and ``DataParallel``.
 
-    >>> strip_wrapper_prefixes(["module.a._orig_mod.b"]), stripped(["module.a", "b"])
+    >>> strip_wrapper_prefixes(["module.a._orig_mod.b"]), strip_wrapper_prefixes(["module.a", "b"])
     ({'module.a._orig_mod.b': 'a.b'}, {'module.a': 'module.a', 'b': 'b'})
     """
     names_of = {name: name.replace(COMPILED, "") for name in names}

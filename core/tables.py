@@ -48,7 +48,7 @@ Roles = Mapping[str, Sequence[str]]  # the role of a column -> the header names 
 def get_suffix(path: str | Path) -> str:
     """Return a file's suffix in lower case, ignoring .gz, .bz2 and .xz.
 
-    >>> get_suffix("a9a.T.bz2"), ending("w.npy"), ending("a.gz")
+    >>> get_suffix("a9a.T.bz2"), get_suffix("w.npy"), get_suffix("a.gz")
     ('.t', '.npy', '')
     """
     return Path(re.sub(r"\.(gz|bz2|xz)$", "", Path(path).name.lower())).suffix
@@ -109,7 +109,7 @@ def read_text(path: str | Path) -> str:
 def parse_integer(word: str) -> int | None:
     """Parse an integer, also if it is written as 2.0 or 2.000e+00; return None otherwise.
 
-    >>> parse_integer("2.000e+00"), whole("2.5"), whole("two")
+    >>> parse_integer("2.000e+00"), parse_integer("2.5"), parse_integer("two")
     (2, None, None)
     """
     if not NUMBER.fullmatch(word):

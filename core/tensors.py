@@ -105,7 +105,7 @@ def is_finite(x: Array) -> bool:
 
     The dot product of ``x`` with itself is the fastest test; only an overflow needs a second look.
 
-    >>> is_finite(np.full(10**5, 1e300)), finite(np.full(10**5, np.inf))
+    >>> is_finite(np.full(10**5, 1e300)), is_finite(np.full(10**5, np.inf))
     (True, False)
     """
     if is_tensor(x):

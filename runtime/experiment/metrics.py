@@ -170,7 +170,7 @@ def get_direction(
     Raises:
         ConfigError: The metric has no known direction.
 
-    >>> get_direction("accuracy"), better("auc", {"auc": "higher"})
+    >>> get_direction("accuracy"), get_direction("auc", {"auc": "higher"})
     ('higher', 'higher')
     >>> get_direction("acuracy")  # doctest: +ELLIPSIS
     Traceback (most recent call last):

@@ -67,7 +67,7 @@ def test_too_many_open_files_is_not_treated_as_lost_storage(tmp_path, monkeypatc
     claim.check(surely=False)  # the next check decides
     saves = SaveSchedule(2, 1.0)
     for _ in range(5):
-        with saves.bear():
+        with saves.attempt():
             claim.check()  # nothing is saved until the folder's owner is known
     assert saves.failed == 0
     monkeypatch.setattr(type(tmp_path), "read_bytes", read)

@@ -114,12 +114,12 @@ def test_local_steps_on_a_device_equal_those_on_the_cpu(name, work, exact):
 
 def count_transfers(monkeypatch):
     """Return live counts of the values copied to and from the device from now on."""
-    transferred = {"load": 0, "fetch": 0}
+    transferred = {"to_device": 0, "to_numpy": 0}
 
     def counted(name, original):
         def cross(x, *more):
-            if name == "load" or torch.is_tensor(x):
-                transferred[name] += x.size if name == "load" else x.numel()
+            if name == "to_device" or torch.is_tensor(x):
+                transferred[name] += x.size if name == "to_device" else x.numel()
             return original(x, *more)
 
         return cross
@@ -143,8 +143,8 @@ def test_each_vector_is_transferred_once_each_way_per_job(monkeypatch, name, wor
     x, worker, draw = make_jobs(task, 1)
     transferred = count_transfers(monkeypatch)
     work.update(task, x, worker, draw, np.array([5]), work.init_state(1, x[0]))
-    assert transferred["fetch"] // task.dim == vectors
-    assert transferred["load"] // task.dim == vectors
+    assert transferred["to_numpy"] // task.dim == vectors
+    assert transferred["to_device"] // task.dim == vectors
     assert max(transferred.values()) % task.dim < 5 * 4 * 17  # the remainder is the sample indices
 
 
@@ -163,8 +163,8 @@ def test_only_the_message_of_a_compressed_update_leaves_the_device(monkeypatch, 
     (result,) = runner.compute([Job(1, 1, 0, x).set_input(1, 3, 3)])
     message = decode([result.payload], task.dim)
     halves = compressor == "bf16"  # sends all values, in half the bytes
-    assert transferred["fetch"] <= (1.01 if halves else 0.14) * task.dim
-    assert transferred["load"] <= (2.1 if halves else 1.2) * task.dim
+    assert transferred["to_numpy"] <= (1.01 if halves else 0.14) * task.dim
+    assert transferred["to_device"] <= (2.1 if halves else 1.2) * task.dim
     monkeypatch.undo()
     np.testing.assert_array_equal(
         tensors.to_numpy(runner._states[1][SENT]), before + message.dense()[None]
@@ -211,7 +211,7 @@ def test_moments_stay_on_the_device_and_are_reported(monkeypatch, name):
     before = {key: row.copy() for key, row in first.kept.items()}
     transferred = count_transfers(monkeypatch)
     (second,) = runner.compute([Job(1, 1, 0, x).set_input(1, 3, 3)])
-    assert (transferred["load"] // task.dim, transferred["fetch"] // task.dim) == (1, 3)
+    assert (transferred["to_device"] // task.dim, transferred["to_numpy"] // task.dim) == (1, 3)
     monkeypatch.undo()
     again = Runner(task, work)  # a second process, which is sent the first one's state
     (repeated,) = again.compute([Job(1, 1, 0, x).set_input(1, 3, 3, before)])
@@ -331,7 +331,7 @@ def test_gossip_models_are_mixed_on_their_device(monkeypatch, tmp_path, name, me
     here = run(make_tabular_task(workers=5), method, "5 1..3", stop={"steps": 40})
     transferred = count_transfers(monkeypatch)
     there = run(make_tabular_task(name, 5), method, "5 1..3", stop={"steps": 40})
-    assert transferred["fetch"] < 12 * there.x.size * 5  # in 40 rounds
+    assert transferred["to_numpy"] < 12 * there.x.size * 5  # in 40 rounds
     monkeypatch.undo()
     np.testing.assert_allclose(there.x, here.x, rtol=1e-3, atol=1e-5)
     run(make_tabular_task(name, 5), method, "5 1..3", stop={"steps": 17}, folder=tmp_path)
