@@ -5,6 +5,7 @@ import tempfile
 from pathlib import Path
 
 import numpy as np
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -79,6 +80,7 @@ LOST = offbeat.Fleet(
 )
 
 
+@pytest.mark.wide
 @settings(max_examples=25)
 @given(PLANS, RULES, FLEETS, st.sampled_from(["gradient", "local-steps(sgd(0.1), steps=2)"]))
 @example(Windows(BARRIER), [BarrierMean(), StalenessWeight()], LOST, "gradient")

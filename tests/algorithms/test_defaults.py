@@ -46,7 +46,7 @@ def list_modes(name):
     return [mode for mode in ("synchronous", "asynchronous") if getattr(method, mode)]
 
 
-@pytest.mark.each(97)
+@pytest.mark.each(388)
 @pytest.mark.parametrize("speeds", ["1.0", "lognormal(1.0)"])
 @pytest.mark.parametrize(
     ("name", "mode"), [(name, mode) for name in ALGORITHMS for mode in list_modes(name)]

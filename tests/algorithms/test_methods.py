@@ -83,7 +83,7 @@ def test_method_passes_the_conformance_suite(name, test, tmp_path):
     assert getattr(Conforming(name), test)(*folder) is None  # it has assertions of its own
 
 
-@pytest.mark.each(7)
+@pytest.mark.each(22)
 @EACH_METHOD
 @pytest.mark.parametrize("on_outage", ["pause", "lose", "reassign"])
 def test_survives_outages(name, on_outage, tmp_path):

@@ -105,7 +105,7 @@ def test_a_duck_typed_server_method_runs_and_resumes(fleet, tmp_path):
     assert np.array_equal(longer.x, whole.x)
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(6)
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
 @pytest.mark.parametrize("compressor", ["identity", "topk(0.2)"])
 def test_a_duck_typed_gossip_method_equals_a_derived_one(mode, compressor):

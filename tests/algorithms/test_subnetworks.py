@@ -56,6 +56,7 @@ def test_a_round_equals_training_small_torch_networks_and_putting_them_back():
     assert sorted(errors)[0] < 1e-12 < 1e-4 < sorted(errors)[1]
 
 
+@pytest.mark.wide
 def test_ist_trains_a_perceptron_and_sends_only_subnetworks():
     task = mlp(workers=4, hidden=[64, 32], holdout=0.2)
     result = offbeat.run(task, "ist", stop={"steps": 150}, evaluate={})

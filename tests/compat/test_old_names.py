@@ -97,6 +97,7 @@ def test_a_study_takes_a_targets_metric_and_level():
         judge.parse_target({"level": 0.2, "accuracy": 0.9})
 
 
+@pytest.mark.wide
 def test_whatif_takes_loss_and_the_command_shows_the_warning(tmp_path):
     offbeat.run("quadratic(5)", "shuffled(lr=0.05)", "4 1..4", stop={"steps": 60}, folder=tmp_path)
     command = [sys.executable, "-m", "offbeat", "whatif", str(tmp_path)]
@@ -131,6 +132,7 @@ def test_muloco_compresses_uncompressed_work_on_the_server():
     assert not np.array_equal(implied.x, diloco.x)
 
 
+@pytest.mark.wide
 def test_zmq_serves_metrics_at_its_own_option():
     (port,) = find_free_ports(1)
 
@@ -240,6 +242,7 @@ def test_removed_helpers_give_what_they_gave(tmp_path):
     assert "exec $@" in [one["data"]["stay.sh"] for one in documents if one["kind"] == "ConfigMap"]
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("first", ["experiment.checks", "experiment.metrics", "experiment.files"])
 def test_any_module_can_be_imported_first(first):
     assert subprocess.call([sys.executable, "-c", f"import offbeat.runtime.{first}"]) == 0

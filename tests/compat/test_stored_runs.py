@@ -46,6 +46,7 @@ def test_each_release_has_every_kind_of_run(release):
     assert kinds | {"zmq", "zmq-gossip", "torch", "python-class"} <= EXPECTED[release].keys()
 
 
+@pytest.mark.each(7)
 @pytest.mark.parametrize(("release", "name"), VIRTUAL)
 def test_a_stored_run_loads_replays_and_continues(stored, release, name):
     expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")
@@ -123,6 +124,7 @@ def test_weights_of_a_stored_run_load_into_the_model(stored, release, name):
     np.testing.assert_array_equal(np.sort(flat), np.sort(api.read_recorded_model(folder)))
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("name", ["async-dsgt-links", "async-dsgt-lossy", "async-dsgt-outage-lose"])
 def test_old_exchanges_in_flight_keep_the_tracked_sum(stored, name):
     """Gradient tracking finds the optimum only if the migration loses no message."""

@@ -31,6 +31,7 @@ def read_losses(folder):
         return [float(row["loss"]) for row in csv.DictReader(file)]
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("name", stored_runs.STUDIES)
 def test_a_stored_study_is_complete_and_runs_nothing_again(stored, tmp_path, release, name):
@@ -47,6 +48,7 @@ def test_a_stored_study_is_complete_and_runs_nothing_again(stored, tmp_path, rel
     assert tomllib.loads((folder / "study.toml").read_text())["format"] == STUDY_FORMAT
 
 
+@pytest.mark.wide
 def test_a_grown_study_keeps_its_defaults_and_says_what_was_corrected(stored, caplog):
     folder = stored("4b9d885", "studies/defaults")
     original = (folder / "study.toml").read_bytes()
@@ -91,7 +93,7 @@ def test_stored_peers_replay_together(stored, release):
     np.testing.assert_allclose(offbeat.replay(folder).x, api.read_recorded_model(folder), rtol=1e-9)
 
 
-@pytest.mark.each(4)
+@pytest.mark.each(8)
 @pytest.mark.parametrize("mode", ["asynchronous", "synchronous"])
 @pytest.mark.parametrize("release", RELEASES)
 def test_stored_peers_continue(stored, tmp_path, monkeypatch, release, mode):
@@ -106,7 +108,7 @@ def test_stored_peers_continue(stored, tmp_path, monkeypatch, release, mode):
         assert api.read_checkpoint(path.parent)["records"]["flushed"] <= 25  # no job was repeated
 
 
-@pytest.mark.each(4)
+@pytest.mark.wide
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_stored_run_of_a_users_loop_continues(stored, monkeypatch, release):
     folder = stored(release, "loop")

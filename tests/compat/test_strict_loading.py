@@ -32,6 +32,7 @@ def edit_checkpoint(folder, path, edit):
     checkpoint.write(folder / "checkpoint", state["records"]["flushed"], state)
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("change", ["renamed", "removed", "added"])
 @pytest.mark.parametrize(
     ("settings", "path", "key"),

@@ -74,6 +74,7 @@ def test_scripts_are_valid_executable_bash(recipe, shape, tmp_path):
             assert stat.S_IMODE(path.stat().st_mode) == 0o755
 
 
+@pytest.mark.each(3)
 @each_recipe
 def test_shellcheck_finds_nothing(recipe, shape, tmp_path):
     paths = scripts(deploying.deploy(tmp_path, recipe, shape))
@@ -463,6 +464,7 @@ def test_the_rayjobs_command_lines_parse(tmp_path):
     assert parses(found[1])["file"] == Path("/config/experiment.toml")
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("recipe", deploying.BY_HOSTS)
 @each_shape
 @pytest.mark.parametrize("through", ["/shared/run", "s3://bucket/run", "relay://hub:5556"])
@@ -497,6 +499,7 @@ def test_with_a_mailbox_or_relay_no_node_listens(through, shape, recipe, tmp_pat
 # -- Secrets ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.each(3)
 @each_recipe
 def test_keys_are_created_by_the_script_and_never_rendered(recipe, shape, tmp_path):
     out = deploying.deploy(tmp_path, recipe, shape)

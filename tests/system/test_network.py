@@ -126,6 +126,7 @@ def test_a_worker_stalls_for_longer_than_every_timeout(tmp_path, stack):
     assert "continue with: offbeat resume" in site.stopped(server)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("work", [pytest.param(PLAIN, marks=pytest.mark.soak), COMPRESSED])
 def test_the_server_is_killed_and_comes_back(tmp_path, stack, work):
     site = Site(tmp_path, stack, steps=1500, work=work)
@@ -187,6 +188,7 @@ def test_two_servers_on_one_folder(tmp_path, stack):
     assert "another server has taken this run over" in done(first, code=3)
 
 
+@pytest.mark.wide
 def test_a_run_without_workers_times_out(tmp_path, stack):
     site = Site(tmp_path, stack)
     out = done(site.serve("--max-idle-s", "1"), code=5)

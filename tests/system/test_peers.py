@@ -27,6 +27,7 @@ def virtual(of):
     return offbeat.run(**of)
 
 
+@pytest.mark.each(2)
 @pytest.mark.parametrize(
     ("algorithm", "topology"), [(MOTEF, "ring"), ("dsgt(lr=0.05)", "matching")]
 )
@@ -122,9 +123,10 @@ def test_a_peer_that_ends_without_its_neighbours_reports_it(tmp_path):
         ring.signal(1, signal.SIGKILL)
         ring.processes[0].join(LIMIT_S)
         assert ring.processes[0].exitcode == 5
-        assert "n0 ended (seconds) without its neighbours" in ring.error(0)
+        assert "n0 ended (seconds) without contact to any neighbour" in ring.error(0)
 
 
+@pytest.mark.wide
 def test_kill_9_of_a_peer_and_its_return(tmp_path):
     steps = 300
     with Ring(table(steps, seconds=0.02), tmp_path) as ring:

@@ -66,6 +66,7 @@ def kill(process):
     return process.returncode == -signal.SIGKILL
 
 
+@pytest.mark.wide
 def test_kill_9_at_any_moment_then_resume_ends_with_the_same_bits(file, tmp_path, undisturbed):
     folder, moments, kills = tmp_path / "run", random.Random(1), 0
     words = ("run", str(file), "--out", str(folder))

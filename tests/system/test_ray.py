@@ -80,13 +80,13 @@ def same(one, other):
 # -- Conformance -----------------------------------------------------------------------------------
 
 
-@pytest.mark.each(15)
+@pytest.mark.each(60)
 @EVERY
 def test_every_method_is_bit_identical_under_the_virtual_clock(name):
     same(run(name, Borrowed(), clock="virtual"), run(name, "virtual"))
 
 
-@pytest.mark.each(15)
+@pytest.mark.each(46)
 @EVERY
 def test_every_method_under_a_real_clock_converges_and_is_replayed(name, tmp_path):
     # So that any order of arrivals converges.
@@ -221,6 +221,7 @@ def test_processes_that_die_change_nothing_under_the_virtual_clock(tmp_path):
     same(result, run("local-sgd", "virtual", work=work))
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(
     "policy",
     ["pause", *(pytest.param(one, marks=pytest.mark.wide) for one in ("lose", "reassign"))],

@@ -85,7 +85,7 @@ def replayed(result, folder):
 # -- Conformance -----------------------------------------------------------------------------------
 
 
-@pytest.mark.each(2)
+@pytest.mark.wide
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
 def test_runs_are_bit_identical_under_the_virtual_clock(mode):
     for method in (METHODS["motef"], METHODS["motef-vr"]):

@@ -151,7 +151,7 @@ def test_every_registered_compressor_is_in_the_table():
         assert all(make(text).spec.name == name for text in texts)
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(10)
 @EACH_COMPRESSOR
 @FEW_EXAMPLES
 @given(x=ANY_VECTOR, seed=st.integers(0, 9))

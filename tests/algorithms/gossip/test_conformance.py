@@ -30,7 +30,7 @@ def test_the_case_table_is_not_accidentally_small():
     assert len(CASES) > 250
 
 
-@pytest.mark.each(29)
+@pytest.mark.each(88)
 @pytest.mark.parametrize(
     ("name", "graph", "loss", "start"),
     [(*case, DISTINCT_STARTS) for case in CASES]
@@ -76,7 +76,7 @@ OUTAGES = [
 ]
 
 
-@pytest.mark.each(41)
+@pytest.mark.each(124)
 @pytest.mark.parametrize(("loss", "outages"), [(0.0, []), (0.2, OUTAGES), (0.5, [])])
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.parametrize("name", METHODS)
@@ -127,7 +127,7 @@ def test_mixing_preserves_the_mean_or_the_method_refuses(name, graph, loss, outa
     assert (made.messages_lost > 0) == (loss > 0)
 
 
-@pytest.mark.each(5)
+@pytest.mark.each(16)
 @pytest.mark.parametrize("loss", [0.0, 0.3])
 @pytest.mark.parametrize("name", [n for n, m in METHODS.items() if m.asynchronous])
 def test_asynchronous_mixing_preserves_the_mean(name, loss):

@@ -151,6 +151,7 @@ class Noisy(Descent):
         return g + self.rng.standard_normal(g.shape)
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(
     ("kind", "compressor"),

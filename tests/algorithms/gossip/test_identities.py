@@ -97,7 +97,7 @@ def test_uncompressed_motef_is_dsgt():
     assert np.abs(warm - cold).max() > 1e-6
 
 
-@pytest.mark.each(7)
+@pytest.mark.each(21)
 @pytest.mark.parametrize("topology", ["ring", "one-peer-exponential", "matching"])
 @pytest.mark.parametrize(
     "method",

@@ -52,6 +52,7 @@ def test_result_model_reproduces_the_final_loss():
         offbeat.run(**RUN).model()
 
 
+@pytest.mark.wide
 def test_a_result_converts_to_a_dataframe_and_to_html(monkeypatch):
     result = offbeat.run(**RUN, evaluate={"steps": 7})
     assert result.frame()["step"].tolist() == [0, 7, 14, 20]

@@ -51,6 +51,7 @@ def test_a_line_that_is_still_being_written_is_left_out(tmp_path):
     np.testing.assert_array_equal(records.read_trace(tmp_path / "trace.jsonl"), whole)
 
 
+@pytest.mark.wide
 def test_the_memory_of_a_report_does_not_grow_with_the_run(tmp_path, monkeypatch):
     monkeypatch.setattr(records, "CHUNK_BYTES", 2**16)
     peaks = []

@@ -69,6 +69,7 @@ def test_run_from_options_writes_a_complete_experiment(offbeat_, tmp_path):
     assert table["task"]["partition"] == "iid"  # defaults are written down
 
 
+@pytest.mark.wide
 def test_a_comparison_from_a_file_resumes_and_replays(offbeat_, tmp_path):
     (tmp_path / "a.toml").write_text(FILE)
     code, out, _ = offbeat_("run", "a.toml", "--set", "fleet.workers=5", "--out", "out")
@@ -118,6 +119,7 @@ def test_list_shows_the_components(offbeat_, what, expected):
         assert text in out
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize(
     ("words", "facts", "picture"),
     [
@@ -328,6 +330,7 @@ def test_overwrite_keeps_the_old_run_if_the_new_one_fails_to_start(offbeat_, tmp
     assert [path.name for path in tmp_path.iterdir()] == ["out"]
 
 
+@pytest.mark.wide
 def test_one_method_that_diverges_does_not_stop_the_others(offbeat_, tmp_path):
     words = ["--task", "quadratic", "--steps", "400", "--out", "out[b]"]
     for method in ("pure", "pure(lr=1e6)", "shuffled"):
@@ -340,6 +343,7 @@ def test_one_method_that_diverges_does_not_stop_the_others(offbeat_, tmp_path):
     assert (tmp_path / "out[b]" / "picture.png").exists()
 
 
+@pytest.mark.wide
 def test_options_may_hold_quotes_in_a_files_run(offbeat_, tmp_path):
     (tmp_path / "a.toml").write_text(FILE)
     code, _, err = offbeat_(
@@ -373,6 +377,7 @@ def test_help_and_version_avoid_slow_imports():
     assert about == start.COMMANDS
 
 
+@pytest.mark.each(2)
 @pytest.mark.parametrize(
     ("line", "said"), [("re", "resume replay report relay"), ("run --st", "--stragglers --steps")]
 )
@@ -393,6 +398,7 @@ def test_run_help_lists_the_options():
         assert option in done.stdout
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("path", sorted((ROOT / "examples").glob("*.toml")), ids=lambda p: p.stem)
 def test_examples_run(path):
     """Each example file runs unchanged, apart from a shorter stop rule."""

@@ -40,6 +40,7 @@ def test_delayed_nesterov_keeps_devices_busy_and_gets_further(tmp_path):
     assert ends["delayed-nesterov"]["perplexity"] < 0.7 * ends["diloco"]["perplexity"]
 
 
+@pytest.mark.wide
 def test_motef_beats_dsgd_with_a_quarter_of_the_traffic(tmp_path):
     ends = run_part("gossip", tmp_path)
     for graph in ("ring", "one-peer-exponential"):
@@ -54,6 +55,7 @@ def test_the_demo_runs_on_ray_actors_and_replays(tmp_path):
     assert "bitwise identical" in invoke("replay", str(tmp_path))
 
 
+@pytest.mark.wide
 def test_the_demo_replaces_an_earlier_one_and_says_how_to_get_ray(tmp_path, monkeypatch):
     short = demo.PARTS[0]._replace(experiment=demo.PARTS[0].experiment | {"stop": {"steps": 20}})
     monkeypatch.setattr(demo, "PARTS", (short,))

@@ -90,6 +90,7 @@ def test_a_grid_over_optimizers_and_schedules_equals_single_runs(tmp_path, task)
     assert "grad_norm" not in content["y"]
 
 
+@pytest.mark.wide
 def test_a_study_with_a_gradient_norm_target_keeps_that_curve(tmp_path, task):
     base = {"task": task, "algorithm": "pure(lr=0.01)", "fleet": {"workers": 2}}
     base |= {"stop": {"steps": 8}, "evaluate": {"steps": 2}}

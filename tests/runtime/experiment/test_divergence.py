@@ -34,6 +34,7 @@ def test_the_criterion(losses, diverging):
     assert (describe_divergence(losses) is not None) == diverging
 
 
+@pytest.mark.wide
 def test_result_table_and_report_mark_the_diverging_run_only(tmp_path, capsys):
     results = {
         label: offbeat.run("quadratic(5)", method, 2, stop={"steps": 30}, folder=tmp_path / label)

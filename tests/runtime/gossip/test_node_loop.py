@@ -37,7 +37,7 @@ def run(method, engine, fleet=f"{N} 1..3", topology="ring", task=NOISY, **more):
     return offbeat.run(task, method, fleet, topology, engine=engine, **more)
 
 
-@pytest.mark.each(4)
+@pytest.mark.each(13)
 @pytest.mark.parametrize("name", METHODS)
 def test_any_thread_interleaving_matches_the_virtual_run(name, often):
     whole = run(METHODS[name], "virtual", pace=1.0)

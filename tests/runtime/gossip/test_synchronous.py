@@ -123,6 +123,7 @@ def test_paused_nodes_are_waited_for():
     assert found[-1].max() == 36.0
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("stop", [{"steps": 90}, {"seconds": 150.5}, {"gradients": 700}])
 @pytest.mark.parametrize("fleet", ["8 latency_s=0.3", "8 1..2 latency_s=0.3"])
 @pytest.mark.parametrize("method", [dsgd(lr=0.01), choco(lr=0.01, order="overlapped")])
@@ -217,6 +218,7 @@ def test_waiting_forever_is_refused():
     assert pairs(TASK, dsgd(lr=0.01), "ring", fleet, steps=20, every=20).run()[0] == "steps"
 
 
+@pytest.mark.each(2)
 @pytest.mark.parametrize("mode", ["synchronous", "asynchronous"])
 def test_local_steps_between_rounds(mode):
     """The local displacement replaces the gradient. One step equals the gradient times its rate."""

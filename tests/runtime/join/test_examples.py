@@ -100,6 +100,7 @@ REAL = {  # package -> its example, and the size of its model
 }
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("package", REAL)
 @pytest.mark.filterwarnings("default")  # the packages' own warnings
 def test_an_example_trains_with_the_real_package(package, monkeypatch):

@@ -105,6 +105,7 @@ def test_runs_that_differ_in_more_than_the_seed_are_not_averaged():
     assert (row["method"], row["seeds"]) == ("a", "2")
 
 
+@pytest.mark.each(2)
 @pytest.mark.parametrize("options", [{}, {"metric": "accuracy", "x": "epochs"}])
 def test_a_pdf_embeds_truetype_fonts(results, tmp_path, options):
     content = results[0].plot(tmp_path / "figure.pdf", results[3], **options).read_bytes()

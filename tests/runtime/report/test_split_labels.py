@@ -55,6 +55,7 @@ def get_headings(content):
     return [heading for heading, _ in content["table"]["columns"]]
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize(
     ("task", "loss", "accuracy"),
     [
@@ -98,6 +99,7 @@ def test_runs_that_differ_in_their_split_do_not_share_one_label(tmp_path):
     assert {"train loss", "train or held-out accuracy"} <= set(headings)
 
 
+@pytest.mark.wide
 def test_pictures_and_reports_draw_the_test_curves(tmp_path, bowl):
     result = offbeat.run(bowl, **RUN, folder=tmp_path / "run")
     panels = {axes.get_ylabel(): axes for axes in draw_overview([result]).axes}

@@ -152,6 +152,7 @@ def test_the_runs_of_a_comparison_stay_inside_its_folder(monkeypatch):
     assert [path.parent for path in stored] == [Path("x/y/out")] * len(labels)
 
 
+@pytest.mark.each(2)
 @pytest.mark.parametrize("recorded", [True, False])
 def test_a_study_of_python_files_is_reported_without_them(recorded):
     methods = ["mine.py:method", "mine.py:method(0.05)", "mine.py:method(lr=0.02)"]

@@ -56,6 +56,7 @@ def test_predictions_for_other_graphs_include_latency(tmp_path):
     assert found[1].middle < math.inf
 
 
+@pytest.mark.each(2)
 @pytest.mark.parametrize("on_outage", ["pause", "lose"])
 def test_predictions_include_random_failures(tmp_path, on_outage):
     """The workers are available half of the time."""

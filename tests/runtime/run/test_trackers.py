@@ -30,6 +30,7 @@ def test_tensorboard_gets_the_metrics(tmp_path):
         assert offbeat.resume(tmp_path / "run").reason == "steps"
 
 
+@pytest.mark.wide
 def test_mlflow_gets_the_metrics(tmp_path, monkeypatch):
     mlflow = pytest.importorskip("mlflow")
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
@@ -42,6 +43,7 @@ def test_mlflow_gets_the_metrics(tmp_path, monkeypatch):
     assert (run.info.status, run.data.params["algorithm.lr"]) == ("FINISHED", "0.1")
 
 
+@pytest.mark.wide
 def test_wandb_gets_the_metrics(tmp_path, monkeypatch):
     wandb = pytest.importorskip("wandb")
     monkeypatch.setenv("WANDB_MODE", "offline")

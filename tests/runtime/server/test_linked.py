@@ -32,6 +32,7 @@ GOSSIP = [
 ]
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize(("method", "options"), [("pure", {}), ("rennala(batch=3)", {}), *GOSSIP])
 @pytest.mark.parametrize("wide", ["", ", shared={'a': 1e15}"])
 def test_one_link_class_matches_scalar_latency_and_bandwidth(method, options, wide):
@@ -98,6 +99,7 @@ SERVED = [
 ]
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("away", ["", "lose", "pause"])
 @pytest.mark.parametrize(("method", "options"), [*SERVED, *GOSSIP])
 def test_resumed_and_replayed_runs_are_byte_identical(method, options, away, tmp_path):

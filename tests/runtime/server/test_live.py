@@ -101,7 +101,7 @@ def run(name, engine, fleet=f"{N} lognormal(1.0)", steps=120, **more):
     return offbeat.run(task, make(name), fleet, engine=engine, **options)
 
 
-@pytest.mark.each(7)
+@pytest.mark.each(22)
 @EVERY
 def test_a_backend_under_the_virtual_clock_changes_nothing(name):
     engine = here(kills=0.05, seed=1)
@@ -113,7 +113,7 @@ def test_a_backend_under_the_virtual_clock_changes_nothing(name):
     assert engine.made.closed
 
 
-@pytest.mark.each(9)
+@pytest.mark.each(46)
 @EVERY
 @pytest.mark.parametrize("speeds", ["lognormal(1.0)", "real"])
 def test_a_real_run_replays_to_the_same_bits(name, speeds, tmp_path):
@@ -130,6 +130,7 @@ def test_a_real_run_replays_to_the_same_bits(name, speeds, tmp_path):
     np.testing.assert_array_equal(again.trace, result.trace)
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("policy", ["lose", "reassign"])
 @pytest.mark.parametrize("name", ["pure", "random", "ringleader", "delayed-nesterov"])
 def test_jobs_of_a_dead_process_are_lost_or_reassigned(name, policy, tmp_path):
@@ -302,6 +303,7 @@ def without_moments(result):
     return [event["worker"] for event in result.events if event["event"] == "moments_lost"]
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize(
     "work", [ADAMW, f"compressed(topk(2), {ADAMW})", f"personal('3:5', {ADAMW})"]
 )
@@ -348,6 +350,7 @@ def test_an_old_run_folder_without_the_moments_option_records_them(tmp_path):
     assert without_moments(offbeat.resume(tmp_path, overrides=["stop.steps=200"])) == []
 
 
+@pytest.mark.each(2)
 @pytest.mark.parametrize(("kept", "vectors"), [(False, 1), (True, 3)])
 def test_a_zeromq_result_is_one_vector_if_moments_stay_on_the_worker(
     kept, vectors, tmp_path, monkeypatch
@@ -412,7 +415,7 @@ def test_compressed_updates_under_the_virtual_clock(name, work, both_ends):
     assert len(both_ends) > 50 or "false" in work
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(10)
 @pytest.mark.parametrize("work", COMPRESSED)
 @pytest.mark.parametrize("policy", ["pause", "lose", "reassign"])
 @pytest.mark.parametrize("name", ["random", "ringmaster"])

@@ -14,6 +14,7 @@ from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.studies.plan import choose_setting, estimate_message_bytes, format_row, plan
 
 
+@pytest.mark.each(2)
 @pytest.mark.parametrize(
     "network",
     [

@@ -521,6 +521,7 @@ def test_axis_values_are_formatted_for_tables():
 STUDIES = sorted((Path(__file__).parents[3] / "examples" / "studies").glob("*.toml"))
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("path", STUDIES, ids=lambda path: path.stem)
 def test_example_studies_build(path):
     """Every value of every axis builds, in full and in short."""

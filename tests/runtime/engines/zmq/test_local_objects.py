@@ -72,6 +72,7 @@ def test_a_server_run_of_a_python_model_matches_the_simulator():
     torch.testing.assert_close(real.model().state_dict(), expected, atol=1e-5, rtol=1e-5)
 
 
+@pytest.mark.wide
 def test_synchronous_gossip_of_a_python_model_matches_the_simulator():
     settings = {"stop": {"steps": 4}, "topology": "ring", "mode": "synchronous"}
     simulated = offbeat.run(make_task(), "dsgd(lr=0.1)", 3, **settings)
@@ -80,6 +81,7 @@ def test_synchronous_gossip_of_a_python_model_matches_the_simulator():
     np.testing.assert_allclose(real.x, simulated.x, atol=1e-5)
 
 
+@pytest.mark.wide
 def test_a_model_file_with_a_helper_module_matches_the_simulator(model_file):
     run = partial(offbeat.run, f"torch:{model_file}", "minibatch(lr=0.1)", 2, stop={"steps": 4})
     np.testing.assert_allclose(run(engine="zmq", clock="virtual").x, run().x, atol=1e-6)

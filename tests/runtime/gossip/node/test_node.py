@@ -38,7 +38,7 @@ CASES = [
 ]
 
 
-@pytest.mark.each(37)
+@pytest.mark.each(112)
 @pytest.mark.parametrize(("name", "graph", "loss"), CASES)
 def test_without_faults_nodes_match_the_stacked_run(name, graph, loss):
     """Late, reordered, duplicated and retransmitted messages change nothing."""
@@ -176,7 +176,7 @@ def test_a_method_with_fixed_weights_waits_for_a_dead_neighbour(name):
     assert not any(node.tolerates_failures for node in live.nodes.values())
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(9)
 @pytest.mark.parametrize("name", ["motef", "gradient-push", "deepsqueeze", "dsgd, combine first"])
 @pytest.mark.parametrize("graph", ["ring", "matching"])
 def test_nodes_resume_bit_identically_from_their_state(name, graph):
@@ -311,7 +311,7 @@ def test_lost_messages_preserve_the_sum(seed):
     np.testing.assert_allclose(sums / 8, 3.5, atol=1e-10)
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(9)
 @pytest.mark.parametrize("name", ["motef", "gradient-push", "deepsqueeze", "dsgd, combine first"])
 @pytest.mark.parametrize("graph", ["ring", "matching"])
 def test_asynchronous_nodes_resume_bit_identically(name, graph):

@@ -47,7 +47,7 @@ def assert_same(one, other):
     assert (one.metrics, one.final, one.facts) == (other.metrics, other.final, other.facts)
 
 
-@pytest.mark.each(7)
+@pytest.mark.each(36)
 @pytest.mark.parametrize("fleet", FLEETS)
 @pytest.mark.parametrize("graph", ["ring", "star", "random-regular", "base"])
 @pytest.mark.parametrize("name", [*PLANNED, "ad-psgd(lr=0.03)"])
@@ -62,7 +62,7 @@ def test_waves_match_in_single_precision_and_with_node_state(work, run):
     assert_same(run(True, *parts, work=work), run(False, *parts, work=work))
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(10)
 @pytest.mark.parametrize("fleet", FLEETS)
 @pytest.mark.parametrize("name", ["dsgt", "motef-vr", "gradient-push"])
 def test_each_path_resumes_from_a_checkpoint_of_the_other(name, fleet, run, tmp_path, monkeypatch):
@@ -87,7 +87,7 @@ def test_divergence_is_reported(method, run):
         run(True, TASK, method, FLEETS[0], "ring", stop={"steps": 99}, evaluate={"steps": 99})
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(10)
 @pytest.mark.parametrize("fleet", FLEETS)
 @pytest.mark.parametrize("graph", ["exponential", "one-peer-exponential"])
 def test_push_sum_matches_on_directed_links_in_single_precision(graph, fleet, run, tmp_path):

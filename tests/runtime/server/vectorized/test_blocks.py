@@ -26,6 +26,7 @@ def singly(monkeypatch):
     monkeypatch.setenv(REFERENCE_PATH_VARIABLE, "1")
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize(
     ("method", "speeds", "marks"),
     [

@@ -143,7 +143,7 @@ RESUMED = {name: options for name, (options, _) in FAMILIES.items()} | {
 }
 
 
-@pytest.mark.each(3)
+@pytest.mark.each(10)
 @pytest.mark.parametrize("case", RESUMED)
 @pytest.mark.parametrize(
     "kind", ["convolutions", pytest.param("checkpoint", marks=pytest.mark.wide)]

@@ -28,6 +28,7 @@ NOISY = canonical(noise=0.1)
 SEEDS = 16
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize(
     ("name", "graph"),
     [("dsgd", "ring"), ("motef", "ring"), ("motef", "matching"), ("gradient-push", "exponential")],
@@ -62,7 +63,7 @@ def faulty(seed):
     return live
 
 
-@pytest.mark.each(2)
+@pytest.mark.wide
 @pytest.mark.parametrize("first", range(0, SEEDS, 8))
 def test_with_faults_all_rounds_finish_and_sums_are_preserved(first):
     """A failure names its seed, which reproduces it."""
@@ -180,6 +181,7 @@ def test_a_newer_process_with_the_same_name_ends_the_older():
     assert young.mesh.error is None
 
 
+@pytest.mark.each(3)
 @pytest.mark.parametrize("seed", range(8))  # each process has the larger number in some seeds
 def test_a_live_peer_keeps_its_name_and_a_second_process_is_refused(seed):
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=seed, limit=60).run(until_s=20.0)

@@ -369,6 +369,7 @@ def test_the_allowance_depends_on_the_run():
     assert limits.count_inflight_bytes(large) == 80 * (wire.PIECE_BYTES + wire.INLINE_BYTES)
 
 
+@pytest.mark.wide
 def test_the_open_file_limit_is_raised_to_its_maximum():
     script = (
         "import resource as r\n"
