@@ -70,6 +70,8 @@ class Slot:
         self.limits = 0  # round limits sent to the current process
         self.report = NodeReport()  # the last one
         self.reported_s = -math.inf
+        self.complete_s = 0.0  # run time up to which all its arrivals have been reported
+        self.polled_s = 0.0  # run time of its last report, or of ``Begin``, while it is starting
         self.answers: dict[int, Any] = {}
 
     @property
@@ -238,8 +240,8 @@ class GossipDriver(GossipLoop):
             else:
                 self._on_process_ready(slot)
         self._simulate_links()
-        running = [slot for slot in self._slots if slot.is_running]
-        self._record_arrivals(min((slot.report.now_s for slot in running), default=0.0))
+        present = [slot for slot in self._slots if slot.status is not ProcessStatus.ABSENT]
+        self._record_arrivals(min((slot.complete_s for slot in present), default=0.0))
 
     def _simulate_links(self) -> None:
         """Put newly sent messages on the simulated shared links, and release finished ones."""
@@ -263,10 +265,13 @@ class GossipDriver(GossipLoop):
     def _on_report(self, slot: Slot, report: NodeReport) -> None:
         report.check()
         if not report.began:
+            slot.complete_s = slot.polled_s  # this report was made after the previous one arrived
+            slot.polled_s = self._clock_s()
             return
         if not slot.is_running:
             self._on_nodes_started(slot)
         slot.report = report
+        slot.complete_s = report.now_s
         slot.reported_s = time.monotonic()
         slot.answers |= report.answers
         for loss in report.losses:
@@ -286,7 +291,8 @@ class GossipDriver(GossipLoop):
     def _on_process_ready(self, slot: Slot) -> None:
         """Start the nodes of a process that has become reachable."""
         slot.status = ProcessStatus.STARTING
-        self._backend.send(slot.process, Begin(self._clock_s()))
+        slot.complete_s = slot.polled_s = self._clock_s()
+        self._backend.send(slot.process, Begin(slot.polled_s))
 
     def _on_nodes_started(self, slot: Slot) -> None:
         """Send the current round limit to a process whose nodes have started."""
