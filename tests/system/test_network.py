@@ -621,7 +621,9 @@ def test_a_key_is_revoked_and_authorized_again(guarded):
     site, server, worker = guarded
     (site.keys / "authorized" / "good.key").unlink()
     cut_s = time.monotonic()
-    assert "key is not authorised" in done(worker, code=4)
+    # Either the server's refusal or the failed handshake after it reaches the worker first.
+    error = done(worker, code=4)
+    assert "key of good is no longer authorised" in error or "key is not authorised" in error
     assert time.monotonic() - cut_s < 10.0  # exiting takes a while
     assert "this node's key is not authorised" in done(site.join("good"), code=4)
     assert site.ask()["workers"] == []
