@@ -32,7 +32,7 @@ all: $(VENV)/.installed  ## the fast and the wide suite: every method on every g
 	$(SUITE) -m "not soak"
 
 $(VENV)/.soaked: $(VENV)/.installed
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[soak]'
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[soak]'
 	touch $@
 
 smoke: $(VENV)/.soaked  ## one quick case of each file of soak tests, so that none goes stale

@@ -58,8 +58,11 @@ def mark_wide_cases(items):
 
 
 def mark_smoke_cases(items):
-    """Choose each file's case for `make smoke`: its first ``quick`` soak case, else its first."""
-    soak = [item for item in items if item.get_closest_marker("soak")]
+    """Choose each soak file's case for `make smoke`: the ``quick`` one, else its first soak case.
+
+    Where all soak cases are slow, the ``quick`` one is a smaller instance of one of them.
+    """
+    soak = [item for item in items if any(map(item.get_closest_marker, ("soak", "quick")))]
     for _, cases in groupby(soak, lambda item: item.path):
         min(cases, key=lambda case: not case.get_closest_marker("quick")).add_marker("smoke")
 

@@ -466,7 +466,7 @@ def test_from_all_reports_differences_between_hosts(examine):
     ]
     clocks = [one for one in all_found if one.check == "clock"]
     assert [(one.host, one.state) for one in clocks] == [("a", "note"), ("b", "note")]
-    assert all(re.match(r"its clock is [\d,]+\.\d s away", one.said) for one in clocks)
+    assert all(re.match(r"its clock differs .* by [\d,]+\.\d s", one.said) for one in clocks)
 
 
 def test_differing_versions_are_reported():

@@ -49,7 +49,11 @@ def test_no_model_nearby_is_better():
 
 @pytest.mark.wide
 @pytest.mark.parametrize(
-    ("rounds", "near"), [(40, 2e-3), pytest.param(400, 1e-6, marks=pytest.mark.soak)]
+    ("rounds", "near"),
+    [
+        pytest.param(40, 2e-3, marks=pytest.mark.quick),
+        pytest.param(400, 1e-6, marks=pytest.mark.soak),
+    ],
 )
 def test_workers_find_the_optimum_of_all_samples(rounds, near):
     one = task(1)
