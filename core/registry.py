@@ -256,12 +256,13 @@ class Registry:
     "file.py:Name" loads a factory from that file.
 
     Args:
-        kind: What the factories build, for error messages.
+        kind: What the factories build. Programs may look a registry up by it, so it never changes.
         elsewhere: Names from the literature, mapped to the name that errors should suggest.
         group: The entry-point group in which other packages register components of this kind.
         aliases: Other names, mapped to the registered name with the same meaning. An object built
             from an alias carries the registered name. A registry with aliases also accepts the
             capitals and underscores that papers use.
+        label: The name for ``kind`` in error messages, if it differs.
     """
 
     def __init__(
@@ -270,9 +271,11 @@ class Registry:
         elsewhere: Mapping[str, str] | None = None,
         group: str = "",
         aliases: Mapping[str, str] | None = None,
+        label: str = "",
     ) -> None:
         self.aliases = dict(aliases or {})
         self.kind = kind
+        self.label = label or kind
         self._suggestions = dict(elsewhere or {})
         self._group = group
         # Each is given a factory's name and the factory, and returns what is registered instead.
@@ -303,7 +306,7 @@ class Registry:
             factory = decorate(name, factory)
         factory = _make_factory(factory) if isinstance(factory, type) else factory
         signature = inspect.signature(factory)
-        checked = validated(f'{self.kind} "{name}"')(factory)
+        checked = validated(f'{self.label} "{name}"')(factory)
         convert = _ArgumentConverter({key: p.annotation for key, p in signature.parameters.items()})
 
         @functools.wraps(factory)
@@ -340,14 +343,14 @@ class Registry:
             except Exception as error:  # another package's code may raise anything
                 reason = f"{type(error).__name__}: {error}"
                 raise ConfigError(
-                    f'{self.kind} "{name}" ({point.value}) fails: {reason}'
+                    f'{self.label} "{name}" ({point.value}) fails: {reason}'
                 ) from error
             # Importing the package may have registered the name already.
             self._factories.setdefault(name, self._wrap_factory(name, factory))
         if name not in self._factories:
             usual = self._suggestions.get(name.lower().replace("_", "-"))
             hint = f'; did you mean "{usual}"?' if usual else suggest_name(name, self)
-            raise ConfigError(f'unknown {self.kind} "{name}"{hint}')
+            raise ConfigError(f'unknown {self.label} "{name}"{hint}')
         return self._factories[name]
 
     def _find_registered_name(self, name: str) -> str:
@@ -371,18 +374,20 @@ class Registry:
         Raises:
             ConfigError: The text is malformed, the name is unknown or an option is invalid.
         """
-        name, args, kwargs = parse_call(text, self.kind)
+        name, args, kwargs = parse_call(text, self.label)
         return self._build(name, args, kwargs, extra)
 
     def table(self, table: Mapping[str, Any], **extra: Any) -> Any:
         """Build a component from a mapping of "name" and its options; otherwise like ``parse``."""
         options = dict(table)
         if not isinstance(name := options.pop("name", None), str):
-            raise ConfigError(f'the {self.kind} table needs name = "..."; known: {", ".join(self)}')
+            raise ConfigError(
+                f'the {self.label} table needs name = "..."; known: {", ".join(self)}'
+            )
         if name.startswith(PYTHON_OBJECT_PREFIX):
             raise ConfigError(
-                f'the {self.kind} "{name}" was built in Python and could not be stored in a '
-                f"file; pass it again, as in offbeat.resume(folder, {self.kind}=...)"
+                f'the {self.label} "{name}" was built in Python and could not be stored in a '
+                f"file; pass it again, as in offbeat.resume(folder, {self.label}=...)"
             )
         return self._build(name, [], options, extra)
 
@@ -403,7 +408,7 @@ class Registry:
         args: Sequence[Any] = ()
         if isinstance(given, str):
             try:
-                name, args, options = parse_call(given, self.kind)
+                name, args, options = parse_call(given, self.label)
             except ConfigError:
                 return given
         elif isinstance(given, Mapping):

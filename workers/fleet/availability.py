@@ -57,8 +57,10 @@ __all__ = [
     "weibull",
 ]
 
-AVAILABILITY = Registry("availability model", group="offbeat.availability")
-SPELLS = Registry("duration distribution")
+AVAILABILITY = Registry(
+    "availability law", group="offbeat.availability", label="availability model"
+)
+SPELLS = Registry("law of spells", label="duration distribution")
 
 Window = tuple[float, float]  # the start and the end of an outage
 Address = Callable[[int, int], np.random.Generator]  # (unit, index) -> its random generator

@@ -51,7 +51,7 @@ __all__ = [
     "uniform",
 ]
 
-SPEEDS = Registry("compute-time model", group="offbeat.speeds")
+SPEEDS = Registry("speed law", group="offbeat.speeds", label="compute-time model")
 MAX_DURATION_S = 1e12  # the largest mean time of a job
 Duration = Annotated[float, Field(gt=0, le=MAX_DURATION_S, allow_inf_nan=False)]
 Seconds = Duration | list[Duration] | str

@@ -105,14 +105,6 @@ def describe_object(name, value):
     return described
 
 
-# A registry's kind is wording for error messages. The snapshots use that of the first release.
-RELEASED_KINDS = {
-    "compute-time model": "speed law",
-    "availability model": "availability law",
-    "duration distribution": "law of spells",
-}
-
-
 def find_loaded(kind):
     """Return every object of the named class that a loaded offbeat module holds."""
     modules = [module for name, module in sys.modules.items() if name.split(".")[0] == "offbeat"]
@@ -123,9 +115,7 @@ def find_loaded(kind):
 def describe_registries():
     """Return the options of each registered part, by "kind name"."""
     return {
-        f"{RELEASED_KINDS.get(registry.kind, registry.kind)} {name}": describe_parameters(
-            registry[name]
-        )
+        f"{registry.kind} {name}": describe_parameters(registry[name])
         for registry in sorted(find_loaded("Registry"), key=lambda registry: registry.kind)
         for name in registry
         if is_offbeats(registry[name])
