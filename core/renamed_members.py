@@ -162,6 +162,10 @@ class _NewName:
         self.unrelated: tuple[Any, ...] = ()  # the owner's unrelated member, if it has one
         self._is_alias: WeakKeyDictionary[type, bool] = WeakKeyDictionary()  # by class
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the cache, whose weak references would stop a subclass from being pickled."""
+        return vars(self) | {"_is_alias": {}}
+
     def __get__(self, instance: object, cls: type) -> Any:
         is_alias = self._is_alias.get(cls)
         if is_alias is None:
