@@ -13,11 +13,13 @@ Base = TypeVar("Base")
 
 COMPATIBLE_WORK = Rename("needs", "compatible_work", None)  # "needs" is also its checkpoint key
 
-OptimizerUse = Literal["step", "outer"] | None
+OptimizerUse = Literal["step", "outer", "mean"] | None
 """How a method treats the update of a run's ``optimizer``.
 
 "step": the update is the local step itself, so the method's ``lr`` is set to 1. "outer": the
-method's ``lr`` is that of an outer optimiser, and stays. None: the method is its own optimiser.
+method's ``lr`` is that of an outer optimiser, and stays. "mean": the workers send plain gradients,
+and the method applies its ``mean_optimizer`` to their all-reduced mean. None: the method is its own
+optimiser.
 """
 
 ALGORITHMS = Registry(
@@ -32,6 +34,8 @@ ALGORITHMS = Registry(
         "sgp": "gradient-push",
         "choco-sgd": "choco",
         "proxskip": "scaffnew",
+        "all-reduce": "allreduce",
+        "ddp": "allreduce",
     },
     # Related methods, which differ in a detail or need an option: suggested, never substituted.
     elsewhere={
@@ -54,9 +58,8 @@ def find_default_work(method: object, takes_outer_optimizer: bool = False) -> st
     Args:
         method: A server or gossip method. Its ``default_work`` is used, or else the first entry
             of its ``compatible_work``.
-        takes_outer_optimizer: Whether the run has an ``optimizer`` and the method applies an
-            outer step to the resulting update. The work then leaves the inner optimiser
-            unspecified.
+        takes_outer_optimizer: Whether the run has an ``optimizer`` and the method's jobs are
+            several local steps. The work then leaves the inner optimiser unspecified.
     """
     if takes_outer_optimizer:
         return getattr(method, "work_with_optimizer", "local-steps")

@@ -1,6 +1,6 @@
 """Communication topologies: graphs, mixing matrices, time-varying graphs and spectral gaps."""
 
-from offbeat.topologies import files, graphs, saved, sequences
+from offbeat.topologies import files, graphs, saved, sequences, trees
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.topologies.convert import from_matrix, from_networkx
 from offbeat.topologies.spectral import consensus_length, effective_gap, facts, slem, spectral_gap
@@ -22,5 +22,6 @@ __all__ = [
     "sequences",
     "slem",
     "spectral_gap",
+    "trees",
     "weigh",
 ]

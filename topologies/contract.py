@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 import networkx as nx
 import numpy as np
+from numpy.typing import NDArray
 from scipy import sparse
 
 from offbeat.core.errors import ConfigError, suggest_name
@@ -38,7 +39,9 @@ def _check_size_first(name: str, factory: Callable[..., Any]) -> Callable[..., A
     return build
 
 
-TOPOLOGIES = Registry("topology", group="offbeat.topologies")
+TOPOLOGIES = Registry(
+    "topology", group="offbeat.topologies", aliases={"binary-tree": "tree", "chain": "path"}
+)
 TOPOLOGIES.decorators.append(_check_size_first)
 
 
@@ -63,6 +66,8 @@ class Topology:
     spec: Spec | None = None
     rebuild: "Callable[[], Topology] | None" = None
     """Converts its source again, if older input rules would number or weigh it otherwise."""
+    trees: Sequence[NDArray] = ()
+    """The spanning trees that it is the union of, if known: each node's parent, or itself."""
 
     def __init__(
         self,

@@ -165,24 +165,34 @@ def random_regular(
     n: PositiveInt, degree: NonNegativeInt = 3, weights: Weights = "metropolis", seed: Seed = 0
 ) -> Topology:
     """A random connected graph in which every node has ``degree`` neighbours."""
+    check_regular_degree(n, degree)
+
+    def attempt(generator: np.random.Generator) -> Edges | None:
+        if n > MAX_NETWORKX_NODES:
+            return _draw_regular(n, min(degree, n - 1 - degree), generator)
+        edges = draw_regular_graph(n, degree, generator)
+        return edges if edges.pieces()[0] == 1 else None
+
+    return build_fixed(_redraw(attempt, "random-regular", seed), weights)
+
+
+def check_regular_degree(n: int, degree: int) -> None:
+    """Raise ConfigError unless all of ``n`` nodes can have ``degree`` neighbours."""
     if n * degree % 2 or degree >= n:
         raise ConfigError(
             f"no graph of {n} nodes has the degree {degree} everywhere: "
             "it must be less than n, and n x degree even"
         )
 
+
+def draw_regular_graph(n: int, degree: int, generator: np.random.Generator) -> Edges:
+    """Draw a graph in which every node has ``degree`` neighbours. It need not be connected."""
     drawn_degree = min(degree, n - 1 - degree)  # for a dense graph, draw its complement
-
-    def attempt(generator: np.random.Generator) -> Edges | None:
-        if n > MAX_NETWORKX_NODES:
-            return _draw_regular(n, drawn_degree, generator)
-        drawn = nx.random_regular_graph(drawn_degree, n, generator)
-        edges = Edges(n, *np.array(drawn.edges, int).reshape(-1, 2).T)
-        if drawn_degree < degree:
-            edges = Edges(n, *np.triu(1 - edges.hears.toarray(), k=1).nonzero())
-        return edges if edges.pieces()[0] == 1 else None
-
-    return build_fixed(_redraw(attempt, "random-regular", seed), weights)
+    drawn = nx.random_regular_graph(drawn_degree, n, generator)
+    edges = Edges(n, *np.array(drawn.edges, int).reshape(-1, 2).T)
+    if drawn_degree < degree:
+        edges = Edges(n, *np.triu(1 - edges.hears.toarray(), k=1).nonzero())
+    return edges
 
 
 def _draw_regular(n: int, degree: int, generator: np.random.Generator) -> Edges | None:

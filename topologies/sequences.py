@@ -18,7 +18,14 @@ from offbeat.core.tables import parse_integer, parse_integers, read_table
 from offbeat.topologies.contract import TOPOLOGIES, Topology
 from offbeat.topologies.convert import alternate, as_topology, convert_rounds
 from offbeat.topologies.files import COLUMNS, ends
-from offbeat.topologies.graphs import Probability, cyclic, drawn_shifts, levels
+from offbeat.topologies.graphs import (
+    Probability,
+    check_regular_degree,
+    cyclic,
+    draw_regular_graph,
+    drawn_shifts,
+    levels,
+)
 from offbeat.topologies.weights import Edges, check_connected, metropolis_pairs, pairwise
 
 __all__ = [
@@ -26,6 +33,7 @@ __all__ = [
     "base",
     "cycle",
     "dropout",
+    "epidemic",
     "equidyn",
     "hyper_hypercube",
     "matched",
@@ -42,6 +50,7 @@ Nodes = Sequence[int]
 Part = Annotated[Any, Holds(TOPOLOGIES)]  # a spec string, or whatever ``as_topology`` converts
 Pairs = list[tuple[int, int, float]]  # (i, j, w_ij = w_ji) of one round
 
+EPIDEMIC_DEGREE = 4
 MAX_ROUNDS = 100_000  # in a file of timed edges
 
 
@@ -248,6 +257,23 @@ def matching(n: PositiveInt, seed: Seed = 0) -> Topology:
     def matrix(k: int) -> sparse.csr_array:
         order = rng(seed, "matching", index=k).permutation(n)[: n - n % 2]
         return pairwise(n, order[::2], order[1::2], 0.5)
+
+    return Topology(n, matrix, period=None)
+
+
+@TOPOLOGIES.register("epidemic")
+def epidemic(n: PositiveInt, degree: PositiveInt | None = None, seed: Seed = 0) -> Topology:
+    """A new random regular graph in each round, with equal weights: Epidemic Learning's EL-Oracle.
+
+    The ``degree`` is 4 by default, or n - 1 if that is less. A single round need not be connected.
+    De Vos et al., NeurIPS 2023.
+    """
+    neighbours = min(EPIDEMIC_DEGREE, n - 1) if degree is None else degree
+    check_regular_degree(n, neighbours)
+
+    def matrix(k: int) -> sparse.csr_array:
+        edges = draw_regular_graph(n, neighbours, rng(seed, "epidemic", index=k))
+        return (edges.hears + sparse.eye_array(n, format="csr")) / (neighbours + 1)
 
     return Topology(n, matrix, period=None)
 

@@ -28,37 +28,46 @@ _ADVANCING = threading.Lock()
 
 
 class Decay:
-    """A built-in schedule: a linear warm-up, times ``decay`` of the position."""
+    """A built-in schedule: a linear warm-up, times ``decay`` of the position, times ``scale``."""
 
     spec: Spec | None = None
 
-    def __init__(self, warmup: float, decay: Callable[[float], float]) -> None:
+    def __init__(self, warmup: float, decay: Callable[[float], float], scale: float = 1.0) -> None:
         self.warmup = warmup
+        self.scale = scale
         self.decay = decay
 
     def factor(self, step: int, steps_per_unit: float) -> float:
         """Return the factor for the learning rate of a step, counted from 0."""
         warmed = min(1.0, (step + 1) / (self.warmup * steps_per_unit)) if self.warmup else 1.0
-        return warmed * self.decay(step / steps_per_unit)
+        return self.scale * warmed * self.decay(step / steps_per_unit)
 
 
 @SCHEDULES.register("warmup")
-def warmup_schedule(*, warmup: Positive = 100) -> Decay:
+def warmup_schedule(*, warmup: Positive = 100, scale: Positive = 1.0) -> Decay:
     """A linear rise over ``warmup`` steps or epochs, then a constant learning rate."""
-    return Decay(warmup, partial(_step_decay, [], 1.0))
+    return Decay(warmup, partial(_step_decay, [], 1.0), scale)
 
 
 @SCHEDULES.register("step")
 def step_schedule(
-    *, milestones: list[NonNegative], gamma: Positive = 0.1, warmup: NonNegative = 0
+    *,
+    milestones: list[NonNegative],
+    gamma: Positive = 0.1,
+    warmup: NonNegative = 0,
+    scale: Positive = 1.0,
 ) -> Decay:
     """The learning rate is multiplied by ``gamma`` at each milestone."""
-    return Decay(warmup, partial(_step_decay, sorted(milestones), gamma))
+    return Decay(warmup, partial(_step_decay, sorted(milestones), gamma), scale)
 
 
 @SCHEDULES.register("cosine")
 def cosine_schedule(
-    *, total: Positive | None = None, warmup: NonNegative = 0, final: NonNegative = 0.0
+    *,
+    total: Positive | None = None,
+    warmup: NonNegative = 0,
+    final: NonNegative = 0.0,
+    scale: Positive = 1.0,
 ) -> Decay:
     """After the warm-up, a cosine down to ``final`` times the learning rate.
 
@@ -66,7 +75,7 @@ def cosine_schedule(
     """
     if total is not None and total <= warmup:
         raise ConfigError(f"scheduler: total={total:g} must be more than warmup={warmup:g}.")
-    return Decay(warmup, partial(_cosine_decay, warmup, total or math.inf, final))
+    return Decay(warmup, partial(_cosine_decay, warmup, total or math.inf, final), scale)
 
 
 def _step_decay(milestones: list[float], gamma: float, position: float) -> float:

@@ -2,17 +2,22 @@
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.adom import adom, adom_plus
+from offbeat.algorithms.gossip.allreduce import allreduce
 from offbeat.algorithms.gossip.cedas import cedas
 from offbeat.algorithms.gossip.choco import choco
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node, Points
+from offbeat.algorithms.gossip.contract import Channel, Gossip, NeighbourChannel, Node, Points
 from offbeat.algorithms.gossip.deepsqueeze import deepsqueeze
 from offbeat.algorithms.gossip.dsgd import ad_psgd, dsgd
 from offbeat.algorithms.gossip.exact_diffusion import exact_diffusion
+from offbeat.algorithms.gossip.gossip_pga import gossip_pga
 from offbeat.algorithms.gossip.innovation import innovation
 from offbeat.algorithms.gossip.motef import beer, motef, motef_vr
 from offbeat.algorithms.gossip.noloco import noloco
 from offbeat.algorithms.gossip.push import gradient_push
+from offbeat.algorithms.gossip.quasi_global import qg_dsgd
+from offbeat.algorithms.gossip.relaysgd import relaysgd
 from offbeat.algorithms.gossip.scaffnew import graph_scaffnew
+from offbeat.algorithms.gossip.slowmo import slowmo
 from offbeat.algorithms.gossip.sparta import sparta
 from offbeat.algorithms.gossip.tracking import dsgt, momentum_tracking
 
@@ -20,11 +25,13 @@ __all__ = [
     "ALGORITHMS",
     "Channel",
     "Gossip",
+    "NeighbourChannel",
     "Node",
     "Points",
     "ad_psgd",
     "adom",
     "adom_plus",
+    "allreduce",
     "beer",
     "cedas",
     "choco",
@@ -32,6 +39,7 @@ __all__ = [
     "dsgd",
     "dsgt",
     "exact_diffusion",
+    "gossip_pga",
     "gradient_push",
     "graph_scaffnew",
     "innovation",
@@ -39,5 +47,8 @@ __all__ = [
     "motef",
     "motef_vr",
     "noloco",
+    "qg_dsgd",
+    "relaysgd",
+    "slowmo",
     "sparta",
 ]

@@ -19,7 +19,11 @@ One round of node i, where h are the public copies, C is the compressor and "x" 
                   h_i <- h_i + q
     ask    again, once every neighbour's q has arrived
 
-Messages travel once per round, between ``tell`` and the next ``ask``.
+Messages travel once per round, between ``tell`` and the next ``ask``. Synchronous methods have two
+more ways to communicate:
+
+    node.all_reduce(value)            in ``tell``; the round ends with ``apply_global_mean``
+    method.compose_message(...)       a separate message for each neighbour, on a NeighbourChannel
 
 A custom method is written for one node: each node has its own instance and vectors ``[d]``.
 A method that works on the last dimension, as the built-in ones do, is faster in synchronous
@@ -33,6 +37,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
+from scipy import sparse
 
 from offbeat.algorithms.base import COMPATIBLE_WORK, OptimizerUse, completed
 from offbeat.algorithms.compression.contract import Compressor, error_of, is_identity, made
@@ -42,11 +47,13 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Spec
 from offbeat.core.renamed_members import Rename, renamed_members
 from offbeat.topologies import Topology
+from offbeat.topologies.all_reduce import Scheme
 
 if TYPE_CHECKING:
     from offbeat.workers.tasks import Task
+    from offbeat.workers.work.mean_optimizer import MeanOptimizer
 
-__all__ = ["Channel", "Gossip", "Node", "own_gossip"]
+__all__ = ["Channel", "Gossip", "NeighbourChannel", "Node", "own_gossip"]
 
 Points = NDArray | tuple[NDArray, ...]
 """The point or points at which to compute gradients. Several points share one minibatch."""
@@ -75,6 +82,15 @@ class Channel:
     damping: float = 1.0
     shared: bool = False
     conserved: bool = False
+
+
+class NeighbourChannel(Channel):
+    """A channel on which each neighbour gets its own message, instead of a published vector.
+
+    The runtime calls the method's ``compose_message`` for each link of a round, and the receiver
+    reads the messages with ``node.get_messages``. They are not compressed. The method is always
+    called one node at a time.
+    """
 
 
 class Node(Protocol):
@@ -115,6 +131,21 @@ class Node(Protocol):
 
     def pushed(self, channel: str) -> NDArray:
         """Return sum_j a_ij value_j: the share that this node kept plus the shares it received."""
+        ...
+
+    def all_reduce(self, value: NDArray) -> None:
+        """Contribute ``value``, of the model's shape, to a mean over all nodes.
+
+        Call it from ``tell``, at most once, and in the same rounds at every node. The method needs
+        an ``allreduce_scheme``. The round ends when ``apply_global_mean`` has received the mean.
+        """
+        ...
+
+    def get_messages(self, channel: str) -> Mapping[int, NDArray]:
+        """Return the last exchange's messages on a ``NeighbourChannel``, by sender.
+
+        A message that was lost, or that its sender left out, is missing.
+        """
         ...
 
 
@@ -159,6 +190,14 @@ class Gossip(ABC):
     """Number of points at which it requests gradients per round, all on the same minibatch."""
     partners = "all"
     """Whether an asynchronous node exchanges with "all" neighbours after a gradient, or "one"."""
+    allreduce_scheme: Scheme | None = None
+    """How ``node.all_reduce`` communicates: "ring", "tree" or "halving"; None if it is not used."""
+    mean_optimizer: "MeanOptimizer | None" = None
+    """The run's ``optimizer``, which the runtime sets if ``optimizer_use`` is "mean"."""
+    needs_work_lr = False
+    """Whether the runtime must keep ``work_lr`` up to date."""
+    work_lr = 1.0
+    """The learning rate of this round's local steps or optimiser; 1 for other work."""
 
     def __init__(
         self, channels: Mapping[str, Channel], compressor: str | Compressor = "identity"
@@ -173,6 +212,23 @@ class Gossip(ABC):
 
     def check(self, n: int) -> None:  # noqa: B027 - optional hook
         """Raise ConfigError if the method cannot run on ``n`` nodes."""
+
+    @property
+    def has_neighbour_channels(self) -> bool:
+        """Whether it sends different messages to different neighbours."""
+        return any(isinstance(channel, NeighbourChannel) for channel in self.channels.values())
+
+    def select_topology(self, topology: Topology) -> Topology:
+        """Return the part of the run's graph that the method uses; ``setup`` receives it.
+
+        By default that is all of it, and no edge for a method without channels.
+
+        Raises:
+            ConfigError: The method cannot run on this graph.
+        """
+        if self.channels:
+            return topology
+        return Topology(topology.n, lambda k: sparse.eye_array(topology.n, format="csr"))
 
     def setup(self, topology: Topology, task: "Task") -> None:  # noqa: B027 - optional hook
         """Called before a run starts, to compute constants that depend on the graph or the task."""
@@ -217,6 +273,29 @@ class Gossip(ABC):
     @abstractmethod
     def tell(self, node: Node, gradient: Any) -> None:
         """Apply the gradient and publish. ``gradient`` is a tuple if ``ask`` returned a tuple."""
+
+    def apply_global_mean(self, node: Node, mean: NDArray) -> None:
+        """Receive the mean of what all nodes passed to ``node.all_reduce`` in this round."""
+        raise ConfigError(
+            f"{type(self).__name__} calls node.all_reduce, but has no "
+            "apply_global_mean(node, mean) to receive the result. Define it."
+        )
+
+    def compose_message(
+        self, node: Node, channel: str, sender: int, receiver: int
+    ) -> NDArray | None:
+        """Return the message from ``node``, whose index is ``sender``, to the node ``receiver``.
+
+        It is called before each round, for each ``NeighbourChannel`` and each neighbour of that
+        round. ``node.get_messages`` still returns the previous round's messages.
+
+        Returns:
+            A vector of at most the model's size, or None to send nothing.
+        """
+        raise ConfigError(
+            f'{type(self).__name__} has the NeighbourChannel "{channel}", but no '
+            "compose_message(node, channel, sender, receiver). Define it."
+        )
 
     def should_communicate(self, k: int, rng: np.random.Generator) -> bool:
         """Return whether messages are exchanged before round ``k``.

@@ -20,6 +20,7 @@ from offbeat.algorithms.server.delay_adaptive import delay_adaptive
 from offbeat.algorithms.server.demo import demo
 from offbeat.algorithms.server.dipaco import dipaco
 from offbeat.algorithms.server.eager import eager_diloco
+from offbeat.algorithms.server.easgd import easgd
 from offbeat.algorithms.server.fedasync import fedasync
 from offbeat.algorithms.server.fedavg import fedadam, fedavg, fedavgm
 from offbeat.algorithms.server.fedbuff import fedbuff
@@ -51,6 +52,7 @@ from offbeat.algorithms.server.savic import savic
 from offbeat.algorithms.server.scaffnew import scaffnew
 from offbeat.algorithms.server.scaffold import scaffold
 from offbeat.algorithms.server.smooth import clip_local_gdj, clipped_rr_cli
+from offbeat.algorithms.server.ssp import ssp
 from offbeat.algorithms.server.tamuna import tamuna
 
 __all__ = [
@@ -75,6 +77,7 @@ __all__ = [
     "diloco",
     "dipaco",
     "eager_diloco",
+    "easgd",
     "fedadam",
     "fedasync",
     "fedavg",
@@ -108,6 +111,7 @@ __all__ = [
     "shuffle_once",
     "shuffle_once_sgd",
     "shuffled",
+    "ssp",
     "streaming_diloco",
     "tamuna",
 ]

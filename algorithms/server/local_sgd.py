@@ -31,7 +31,8 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
-from offbeat.algorithms.server.contract import ALGORITHMS, Server, Update, of_local_steps
+from offbeat.algorithms.gossip.allreduce import AllReduceAdam, AllReduceSGD
+from offbeat.algorithms.server.contract import ALGORITHMS, LOCAL, Server, Update, of_local_steps
 from offbeat.algorithms.server.method import (
     BarrierMean,
     Buffer,
@@ -51,6 +52,7 @@ from offbeat.algorithms.server.outer import (
 )
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, NonNegative, Positive, PositiveInt
+from offbeat.topologies.all_reduce import Scheme
 
 __all__ = [
     "Delayed",
@@ -303,14 +305,36 @@ def optimiser(outer: Outer, momentum: float) -> list[Rule]:
     return [] if outer == "sgd" else [Momentum(momentum, outer == "nesterov")]
 
 
+def make_serverless(
+    lr: float, outer: Outer, momentum: float, scheme: Scheme, **server_options: object
+) -> AllReduceSGD:
+    """Return local SGD in which every node applies the outer step to the all-reduced update.
+
+    Raises:
+        ConfigError: One of ``server_options`` is set.
+    """
+    for option, value in server_options.items():
+        if value:
+            raise ConfigError(f"{option} needs a server, and allreduce has none. Remove one.")
+    method_class = AllReduceAdam if outer == "adam" else AllReduceSGD
+    method = method_class(lr, 0.0 if outer == "sgd" else momentum, outer == "nesterov", scheme)
+    method.optimizer_use = "outer"
+    return method
+
+
 @ALGORITHMS.register("local-sgd")
-def local_sgd(*, lr: Positive = 1.0, sample_shards: bool = False) -> Method:
+def local_sgd(
+    *, lr: Positive = 1.0, sample_shards: bool = False, allreduce: Scheme | None = None
+) -> Method | AllReduceSGD:
     """Synchronous local SGD: each round applies the mean of all workers' updates.
 
     Args:
         lr: Outer learning rate. With 1, the new model is the average of the workers' models.
         sample_shards: Draw each job's data shard instead of using the worker's own.
+        allreduce: Average without a server, by the all-reduce scheme "ring", "tree" or "halving".
     """
+    if allreduce is not None:
+        return make_serverless(lr, "sgd", 0.0, allreduce, sample_shards=sample_shards)
     plan = windows(math.inf, sample_shards=sample_shards)
     method = Method(plan, [BarrierMean(), StepSize(lr)])
     method.optimizer_use = "outer"
@@ -326,8 +350,9 @@ def diloco(
     dylu: bool = False,
     seconds: list[Positive] | None = None,
     sample_shards: bool = False,
-) -> Method:
-    """DiLoCo: synchronous local SGD with an outer optimiser on the server.
+    allreduce: Scheme | None = None,
+) -> Method | AllReduceSGD:
+    """DiLoCo: synchronous local SGD with an outer optimiser.
 
     Args:
         lr: Outer learning rate.
@@ -336,7 +361,15 @@ def diloco(
         dylu: Give slower workers fewer local steps.
         seconds: Known seconds per local step of each worker, for ``dylu``. None estimates them.
         sample_shards: Draw each job's data shard instead of using the worker's own.
+        allreduce: Average without a server, by the all-reduce scheme "ring", "tree" or "halving".
+            Every node then has its own copy of the outer optimiser.
     """
+    if allreduce is not None:
+        method = make_serverless(
+            lr, outer, momentum, allreduce, dylu=dylu, seconds=seconds, sample_shards=sample_shards
+        )
+        method.compatible_work = LOCAL
+        return method
     plan = windows(math.inf, dylu=dylu, seconds=seconds, sample_shards=sample_shards)
     rules = [BarrierMean(), *optimiser(outer, momentum), StepSize(lr)]
     return of_local_steps(Method(plan, rules))

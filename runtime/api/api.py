@@ -237,6 +237,11 @@ def execute(
     return _finish(loop(experiment, folder, progress), folder, hooks)
 
 
+def run_loop(engine: Loop) -> Result:
+    """Run a loop that the caller has built, without a folder or callbacks."""
+    return _finish(engine)
+
+
 def prepare(experiment: Experiment, folder: Path) -> None:
     """Create a run folder with the experiment's settings, from which ``resume`` can start it."""
     try:

@@ -23,8 +23,9 @@ if TYPE_CHECKING:
     from offbeat.algorithms.server import Update
     from offbeat.runtime.server.context import ServerState
 
-NODE_HOOKS = {"init", "begin", "ask", "tell"}  # of a gossip method
-CHANNEL_METHODS = {"publish", "mix", "average", "push", "pushed"}  # of a node
+# The calls of a gossip method that are for one node.
+NODE_HOOKS = {"init", "begin", "ask", "tell", "apply_global_mean", "compose_message"}
+CHANNEL_METHODS = {"publish", "mix", "average", "push", "pushed", "get_messages"}  # of a node
 INSTANCE = "_instance"  # the attribute of a node that holds its instance of a custom method
 PRIVATE = "private:"  # prefixes a method's underscore fields, so that they are saved like others
 
@@ -90,6 +91,8 @@ class IsolatedNode:
         if name.startswith("_") and hasattr(self._node, PRIVATE + name):
             name = PRIVATE + name
         value = getattr(self._node, name)
+        if name == "all_reduce":
+            return lambda vector: value(np.array(vector))
         if name not in CHANNEL_METHODS:
             return value
 
@@ -141,8 +144,8 @@ class IsolatedGossip:
             return partial(self._call, name)
         return getattr(self.template, name)
 
-    def _call(self, name: str, node: object, *gradient: "Points") -> "Points | None":
-        result: Points | None = getattr(self.get_instance(node), name)(self._view(node), *gradient)
+    def _call(self, name: str, node: object, *arguments: object) -> "Points | None":
+        result: Points | None = getattr(self.get_instance(node), name)(self._view(node), *arguments)
         return result
 
     def get_instance(self, node: object) -> "Gossip":
@@ -155,6 +158,8 @@ class IsolatedGossip:
                 self._first = instance
         if self._scheduled:
             vars(instance)["lr"] = self.lr
+        if self.template.needs_work_lr:
+            instance.work_lr = self.template.work_lr
         return instance
 
     def should_communicate(self, k: int, rng: np.random.Generator) -> bool:
@@ -192,4 +197,4 @@ class IsolatedGossip:
 def list_shared(method: "Gossip", task: object, topology: object) -> list[object]:
     """Return the large, constant objects that the instances of ``method`` need no copies of."""
     data = getattr(task, "__dict__", {}).values()
-    return [task, *data, topology, method.compressor, method.channels]
+    return [task, *data, topology, method.compressor, method.channels, method.mean_optimizer]

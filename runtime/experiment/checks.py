@@ -20,6 +20,7 @@ from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.engines import Zmq
 from offbeat.runtime.experiment.evaluation import evaluates_subsets
 from offbeat.runtime.experiment.settings import BOUNDS
+from offbeat.topologies.all_reduce import AllReduceSchedule
 from offbeat.topologies.weights import TOLERANCE
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.links import SERVER
@@ -253,10 +254,11 @@ def find_gossip_errors(experiment: Experiment, method: Gossip) -> Messages:
     if experiment.topology is None:
         yield f'{name} is a gossip method: set a topology, such as topology = "ring"'
     yield from find_work_errors(experiment)
-    if is_method_specific(experiment) and not method.compatible_work:
+    if is_method_specific(experiment) and (not method.compatible_work or not method.channels):
         yield f"{name}: this work is half of a parameter-server method, and gossip has no server"
     if apart(experiment.work):
         yield f"{name}: personal parameters need a server; use local-sgd or pure"
+    yield from find_contract_errors(experiment, method)
     if isinstance(experiment.work, Compressed):
         yield (
             f"{name}: gossip compresses with the method's own compressor option; set that, and "
@@ -293,6 +295,33 @@ def find_gossip_errors(experiment: Experiment, method: Gossip) -> Messages:
     method.validate_compressor(experiment.task.dim)
 
 
+def find_contract_errors(experiment: Experiment, method: Gossip) -> Messages:
+    """Yield what rules out a method's all-reduce, or its separate messages to each neighbour."""
+    name = get_method_name(method)
+    fleet = experiment.fleet
+    if method.has_neighbour_channels and not method.exact:
+        yield f"{name}: messages on a NeighbourChannel are not compressed. Remove the compressor."
+    if experiment.asynchronous and (method.allreduce_scheme or method.has_neighbour_channels):
+        yield f'{name} works in synchronous rounds only. Remove mode = "asynchronous".'
+    if method.allreduce_scheme is None:
+        return
+    AllReduceSchedule(method.allreduce_scheme, fleet.workers)  # raises if the scheme does not fit
+    if isinstance(experiment.work, Compressed) and not method.channels:
+        yield f"{name}: an all-reduce sums dense vectors. Pass the work without compressed(...)."
+    if fleet.lossy:
+        yield f"{name}: an all-reduce needs every message. Remove the fleet's loss, or use dsgd."
+    if misses_rounds(fleet):
+        yield (
+            f"{name}: an all-reduce needs every node, so none can miss a round. Use on_outage = "
+            '"pause", in which all wait for it, or a method without all-reduce, such as dsgd.'
+        )
+    if gone := [outage.worker for outage in fleet.outages if outage.to_s is None]:
+        yield (
+            f"{name}: worker {gone[0]} never returns, and the all-reduce would wait for it. Give "
+            "its outage an end, or use a method without all-reduce, such as dsgd."
+        )
+
+
 def misses_rounds(fleet: Fleet) -> bool:
     """Return whether gossip nodes miss rounds during their outages, instead of pausing."""
     return fleet.on_outage != "pause" and fleet.unsteady
@@ -308,6 +337,7 @@ def find_network_errors(experiment: Experiment, method: Gossip) -> Messages:
     n = fleet.workers
     if topology.n != n:
         yield f"the topology has {topology.n} nodes, but the fleet has {n} workers"
+    topology = method.select_topology(topology)
     if fleet.on_outage == "reassign":
         yield (
             'on_outage = "reassign" is for methods with a server; a gossip node can "pause", '

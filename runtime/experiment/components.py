@@ -121,7 +121,8 @@ def make_work(
     """
     if given is None:
         use = training.find_optimizer_use(algorithm) if optimizer and algorithm else None
-        given = find_default_work(algorithm, use == "outer")
+        names_steps = "local-steps" in getattr(algorithm, "compatible_work", ())
+        given = find_default_work(algorithm, use == "outer" or (use == "step" and names_steps))
     return make_part(WORK, given, seed=seed)
 
 

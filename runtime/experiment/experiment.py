@@ -40,9 +40,17 @@ from offbeat.workers.schedules import LRSchedule, ScheduledRates
 from offbeat.workers.tasks import Task, TorchTask
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.execution import Execution, count_cores
-from offbeat.workers.work.configured import WorkSettings, configure_work, has_learning_rate
+from offbeat.workers.work.configured import (
+    WorkSettings,
+    configure_work,
+    has_learning_rate,
+    make_mean_optimizer,
+)
 from offbeat.workers.work.contract import OwnLoop, Work, as_work, gradient
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
+
+if TYPE_CHECKING:
+    from offbeat.workers.work.mean_optimizer import MeanOptimizer
 
 GRAPH = "graph.json"  # in a run folder, for a topology that was built in Python
 MAX_COPIED_NODES = 2000  # reports neither draw larger graphs nor compute their gaps
@@ -88,7 +96,7 @@ class Experiment:
         task: The model, loss and data.
         algorithm: The parameter-server or gossip method.
         fleet: The workers, with their speeds, links and outages.
-        topology: The communication graph of a gossip method.
+        topology: The communication graph of a gossip method. One that only all-reduces needs none.
         mode: "synchronous" or "asynchronous" gossip. By default synchronous, if the method can be.
         replicas: How compressed gossip keeps its estimates of neighbours: one per link
             ("links"), or
@@ -136,6 +144,8 @@ class Experiment:
     """Warnings about settings that have no effect."""
     worker_names: tuple[str, ...] | None = field(default=None, init=False)
     """The site of each worker, if the data, the topology or the trace name the sites."""
+    mean_optimizer: "MeanOptimizer | None" = field(default=None, init=False)
+    """The optimiser, if the method applies it to the mean gradient instead of the workers."""
 
     def __post_init__(self) -> None:
         """Check that the settings fit together, and fill in those that follow from others.
@@ -173,6 +183,8 @@ class Experiment:
 
     def _arrange_nodes(self) -> None:
         """Convert the topology, and join it with the data and the trace by the sites' names."""
+        if isinstance(self.algorithm, Gossip) and not self.algorithm.channels:
+            self._fill_unused_topology()
         if self.topology is not None:
             self._set("topology", make_part(TOPOLOGIES, self.topology, n=self.fleet.workers))
         if isinstance(self.topology, SavedTopology) and not self.topology.is_complete:
@@ -183,6 +195,15 @@ class Experiment:
             self._set("topology", sites.topology)
             self._set("worker_names", sites.names)
             self.notes.extend(sites.notes)
+
+    def _fill_unused_topology(self) -> None:
+        """Give a method that only all-reduces the complete graph, whose mixing it computes."""
+        spec = getattr(self.topology, "spec", None)
+        if self.topology is None:
+            self._set("topology", "complete")
+        elif spec is None or spec.name != "complete":
+            name = checks.get_method_name(self.algorithm)
+            self.notes.append(f"{name} averages by all-reduce, so the topology has no effect.")
 
     def seat_hosts(self, hosts: Mapping[str, T]) -> list[T]:
         """Return the values of ``hosts`` in the order of the workers: by name, else as listed.
@@ -260,17 +281,18 @@ class Experiment:
 
     def _configure_work(self) -> None:
         gossip = isinstance(self.algorithm, Gossip)
-        work: Any = configure_work(
-            self.work,
-            self.task,
-            WorkSettings(
-                optimizer=self.optimizer,
-                scheduler=self.scheduler,
-                weight_decay=self.weight_decay,
-                averaged_by_server=self.averages_buffers and not gossip,
-                synchronous_gossip=gossip and not self.asynchronous,
-            ),
+        applied = WorkSettings(
+            optimizer=self.optimizer,
+            scheduler=self.scheduler,
+            weight_decay=self.weight_decay,
+            averaged_by_server=self.averages_buffers and not gossip,
+            synchronous_gossip=gossip and not self.asynchronous,
         )
+        if self.optimizer is not None and self.algorithm.optimizer_use == "mean":
+            self._set("mean_optimizer", make_mean_optimizer(self.work, self.task, applied))
+            work: Any = configure_work(gradient(), self.task, WorkSettings())
+        else:
+            work = configure_work(self.work, self.task, applied)
         if work is not self.work:
             work.unconfigured = self.given_work  # for ``dataclasses.replace``, which starts over
             self._set("work", work)
@@ -388,6 +410,15 @@ class Experiment:
             key: settings_to_table(getattr(self, key)) for key in ("stop", "evaluate", "record")
         }
         return parts | ({"files": digests} if digests else {}) | ends
+
+    def worker_table(self) -> dict[str, Any]:
+        """Return ``table`` for a remote worker, without the settings that it must not apply."""
+        table = self.table()
+        if self.mean_optimizer is None:
+            return table
+        applied_to_mean = ("optimizer", "scheduler", "weight_decay")
+        table = {key: value for key, value in table.items() if key not in applied_to_mean}
+        return table | {"work": component_to_table(gradient())}
 
     def identity(self) -> dict[str, Any]:
         """Return the settings that determine the results, by dotted key.

@@ -7,7 +7,7 @@ compares it with measurements.
 from collections.abc import Mapping
 from typing import Literal
 
-from offbeat.algorithms.gossip.contract import Gossip
+from offbeat.algorithms.gossip.contract import Gossip, NeighbourChannel
 from offbeat.algorithms.server import Algorithm
 from offbeat.algorithms.server.method import BarrierMean, Method, Schedule
 from offbeat.runtime.experiment.experiment import Experiment
@@ -31,6 +31,7 @@ EVALUATION_MODELS = 6  # on a server: a task's module, and the gradient norm tha
 SERVER_MODELS = 3  # the initial model, and two temporaries of a step
 WORKER_MODELS = 3  # the job's model, its result, and the next model
 PEER_MODELS = 3  # its model, a job's result, and the next model
+ALL_REDUCE_MODELS = 4  # the partial sums, the mean, and pieces sent in this round and the last
 COMPRESSION_MODELS = 4  # temporaries of compressing and of mixing decoded vectors
 
 # The tables below are by class name, so that no algorithm has to be imported.
@@ -42,6 +43,7 @@ MODELS_PER_WORKER = {
     "ByzMarina": 3,
     "DiPaCo": 1,
     "Eager": 4,
+    "ElasticAveraging": 3,
     "LSVRG": 3,
     "PAGE": 3,
     "Ringleader": 4,
@@ -52,7 +54,17 @@ MODELS_PER_WORKER = {
 ASYNCHRONOUS_MODELS_PER_WORKER = 2  # the model of its job, and its upload
 OTHER_METHOD_MODELS = 3
 # What a gossip method keeps besides its model; one for any other.
-NODE_MODELS = {"Adom": 5, "AdomPlus": 8, "Choco": 0, "DSGD": 0, "DSGT": 2, "MoTEF": 2}
+NODE_MODELS = {
+    "Adom": 5,
+    "AdomPlus": 8,
+    "AllReduceAdam": 2,
+    "Choco": 0,
+    "DSGD": 0,
+    "DSGT": 2,
+    "MoTEF": 2,
+    "QuasiGlobalDSGD": 2,
+    "SlowMo": 2,
+}
 
 
 def estimate_memory(
@@ -121,6 +133,11 @@ def estimate_experiment_memory(experiment: Experiment, role: Role) -> int:
         if experiment.moments_stay and isinstance(inner, LocalSteps):
             state = {k: rows for k, rows in state.items() if k not in inner.optimizer_state_names}
         stored_states = _count_bytes(state) / x.nbytes
+        if experiment.mean_optimizer is not None:
+            states += _count_bytes(experiment.mean_optimizer.init_state(x)) / x.nbytes
+    neighbours = 0
+    if isinstance(experiment.algorithm, Gossip) and experiment.topology is not None:
+        neighbours = _count_neighbours(experiment.algorithm.select_topology(experiment.topology))
     frozen_bytes = 0
     if isinstance(task, TorchTask):
         tensors = [*task.module.parameters(), *task.module.buffers()]
@@ -132,7 +149,7 @@ def estimate_experiment_memory(experiment: Experiment, role: Role) -> int:
         frozen_bytes=frozen_bytes,
         optimizer_states=states,
         workers=experiment.fleet.workers,
-        neighbours=0 if experiment.topology is None else _count_neighbours(experiment.topology),
+        neighbours=neighbours,
         parameter_bytes=dtype.itemsize,
         own_loops=experiment.own_loops,
         uses_torch=isinstance(task, TorchTask) or (experiment.own_loops and role != "server"),
@@ -157,7 +174,11 @@ def _count_server_models(algorithm: Algorithm, workers: int) -> int:
 
 def _count_peer_models(method: Gossip, neighbours: int) -> int:
     models = PEER_MODELS + _look_up(NODE_MODELS, method, 1)
+    models += ALL_REDUCE_MODELS if method.allreduce_scheme else 0
+    models += 2 * neighbours if method.has_neighbour_channels else 0  # a model each way, in all
     for channel in method.channels.values():
+        if isinstance(channel, NeighbourChannel):
+            continue
         # Its own value and the mix; and each neighbour's message or public copy, and its flow.
         models += 2 + neighbours * (2 if channel.conserved or method.pushes else 1)
     return models if method.exact else models + COMPRESSION_MODELS

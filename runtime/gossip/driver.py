@@ -19,6 +19,7 @@ from typing import Any, Literal, NamedTuple, Unpack
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.logs import Reminder, log_event
 from offbeat.runtime.compute.backend import ProcessLost
@@ -320,10 +321,13 @@ class GossipDriver(GossipLoop):
             for key, *_ in list(self._traffic.lines.get(i, ())):
                 self._traffic.drop(now_s, i, key)
         if not self._tolerates_failures:
-            name = get_method_name(self.experiment.algorithm)
+            method = self.experiment.algorithm
+            reason = " on this graph"
+            if isinstance(method, Gossip) and method.allreduce_scheme:
+                reason = ", because an all-reduce needs every node"
             raise ComputeError(
-                f"node {first} failed ({why}), and {name} cannot continue without it on this "
-                "graph. Resume the run from its last checkpoint."
+                f"node {first} failed ({why}), and {get_method_name(method)} cannot continue "
+                f"without it{reason}. Resume the run from its last checkpoint."
             )
         with_model = self._rounds.keys()  # a node that is still rejoining has none
         if all(

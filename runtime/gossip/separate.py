@@ -7,19 +7,26 @@ the mixing and the gradients are computed for all nodes together.
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
+from functools import partial
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.gossip import Points
+from offbeat.algorithms.gossip import NeighbourChannel, Points
 from offbeat.core.capabilities import get_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import Stateful
 from offbeat.runtime.compute.isolation import IsolatedGossip
-from offbeat.runtime.gossip.node.channels import ChannelState, MethodNode
+from offbeat.runtime.gossip.node.channels import (
+    ChannelState,
+    MethodNode,
+    NeighbourEnd,
+    count_item_bytes,
+)
 from offbeat.runtime.gossip.node.method_trial import try_method
 from offbeat.runtime.gossip.node.network import NOTHING, Network, RoundGraph
+from offbeat.runtime.gossip.node.synchronous import UNEQUAL_ALL_REDUCE
 from offbeat.runtime.gossip.stacked import Broadcast, StackedChannel, StackedNodes
 
 log = logging.getLogger("offbeat")
@@ -30,8 +37,12 @@ def needs_separate_nodes(network: Network) -> bool:
     method = network.method
     if not isinstance(method, IsolatedGossip):
         return False
+    if method.has_neighbour_channels:
+        return True
     if (declared := get_declared(method.template)) is not None:
         return not declared.batch_invariant
+    if network.all_reduce is not None:  # a short trial may never reach the all-reduce
+        return True
     name = type(method.template).__name__
     verdict = try_method(method.template, method.shared, network.topology.n, len(network.start))
     # Rows of an unavailable node are reverted after each round, but side state would not be.
@@ -110,10 +121,17 @@ class SeparateNodes(Stateful):
             {name: RowChannel(self._split_wire(wire, i)) for name, wire in self._wires.items()}
             for i in range(len(stacked.x))
         ]
-        self._nodes = [
-            MethodNode(x, lines, stacked._starting)
-            for x, lines in zip(stacked.x, self._lines, strict=True)
-        ]
+        self._nodes: list[MethodNode] = []
+        self._neighbour_ends: dict[str, list[NeighbourEnd]] = {}  # of all nodes, by channel
+        for i, x in enumerate(stacked.x):
+            lines: dict[str, ChannelState] = dict(self._lines[i])
+            node = MethodNode(x, lines, stacked._starting)
+            self._nodes.append(node)
+            for name, channel in method.channels.items():
+                if isinstance(channel, NeighbourChannel):
+                    end = NeighbourEnd(name, partial(method.compose_message, node, name, i), x)
+                    lines[name] = end
+                    self._neighbour_ends.setdefault(name, []).append(end)
         self._shape = stacked.x.shape[1:]
         self.present: NDArray | None = None  # a mask of the nodes that take part in this round
 
@@ -143,7 +161,34 @@ class SeparateNodes(Stateful):
             average = wire.average() if isinstance(wire, Broadcast) else None
             for i, lines in enumerate(self._lines):
                 lines[name].deliver(mixed[i], None if average is None else average[i])
+        return sent + self._exchange_composed(graph) if self._neighbour_ends else sent
+
+    def _exchange_composed(self, graph: RoundGraph) -> NDArray:
+        """Deliver a separate message over each link, and return the bytes that each node sends."""
+        links = list(zip(graph.src.tolist(), graph.dst.tolist(), strict=True))
+        arrived = graph.received(np.arange(len(links))).tolist()
+        composed = {
+            name: [ends[sender].compose(receiver) for sender, receiver in links]
+            for name, ends in self._neighbour_ends.items()
+        }
+        sent = np.zeros(len(self._nodes), np.int64)
+        for name, ends in self._neighbour_ends.items():
+            np.add.at(sent, graph.src, np.fromiter(map(count_item_bytes, composed[name]), np.int64))
+            for end in ends:
+                end.messages = {}
+            for link in arrived:
+                sender, receiver = links[link]
+                if (message := composed[name][link]) is not None:
+                    ends[receiver].messages[sender] = message
         return sent
+
+    def _take_contribution(self, is_declared: bool) -> NDArray | None:
+        """Return and forget what the nodes passed to ``all_reduce``, ``[n, d]``, or None."""
+        values = [node._take_contribution(is_declared) for node in self._nodes]
+        given = [value for value in values if value is not None]
+        if given and len(given) < len(values):
+            raise ConfigError(UNEQUAL_ALL_REDUCE)
+        return np.stack(given) if given else None
 
     def _gather(self, name: str, wire: StackedChannel) -> None:
         """Put what the nodes have published on ``wire``."""
@@ -198,6 +243,9 @@ class SeparateNodes(Stateful):
                 if line.value is None and first[name].value is not None:
                     line.value = np.zeros_like(first[name].value)  # as in ``revert``
                     line.is_common = True
+
+    def apply_global_mean(self, means: NDArray) -> None:
+        self._hand_out(self._method.apply_global_mean, means)
 
     def models(self) -> NDArray:
         return np.stack([self._method.models(node) for node in self._nodes])

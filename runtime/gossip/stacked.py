@@ -348,6 +348,8 @@ class StackedNodes(MethodNode):
     def exchange(self, graph: RoundGraph) -> NDArray:
         """Deliver the messages of all channels, and return the bytes that each node sends."""
         self._starting = False
+        if not self._lines:
+            return graph.uniform_bytes(0)
         first, *others = self._lines.values()
         sent = first.exchange(graph)
         for wire in others:

@@ -8,7 +8,8 @@ received this round's messages:
 So a slow node delays its neighbours at once, and nodes at distance r after r rounds. A method
 that overlaps communication with the gradient waits for the messages at the end of the round
 instead. A lost message is noticed when it would have arrived. A node sends to its neighbours one
-after the other: delay_j = latency + all its bytes / bandwidth + jitter.
+after the other: delay_j = latency + all its bytes / bandwidth + jitter. An all-reduce follows
+the round's gradient, and ``all_reduce_timing`` computes when it ends.
 """
 
 import logging
@@ -22,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import HEADER, Message, together
-from offbeat.algorithms.gossip import Points
+from offbeat.algorithms.gossip import NeighbourChannel, Points
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.system import retain_freed_memory
 from offbeat.core.tensors import is_finite, to_numpy
@@ -31,6 +32,7 @@ from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.gossip.all_reduce_timing import AllReduceTiming
 from offbeat.runtime.gossip.loop import COUNTS, VirtualGossipLoop
 from offbeat.runtime.gossip.node.network import RoundGraph, RoundTraffic
 from offbeat.runtime.gossip.separate import SeparateNodes, needs_separate_nodes
@@ -100,7 +102,11 @@ class SynchronousLoop(VirtualGossipLoop):
         for note in choose_compressor_batching(method.compressor, len(network.start)):
             network.add_note(note)
 
-        wires = {name: self._make_channel(name, experiment.seed) for name in method.channels}
+        wires = {
+            name: self._make_channel(name, experiment.seed)
+            for name, channel in method.channels.items()
+            if not isinstance(channel, NeighbourChannel)
+        }
         x = np.repeat(network.start[None], self.n, axis=0) if initial is None else np.array(initial)
         self._kept = self.work.init_state(self.n, network.start)  # the worker state of all nodes
         if self._mixes_on_device():
@@ -119,6 +125,12 @@ class SynchronousLoop(VirtualGossipLoop):
         self._sent = np.zeros(self.n)
         self._sent_is_per_message = links is not None or network.dropping
         self._crossing = None if links is None else RoundTraffic(links, self.timing)
+        self._all_reduce_timing: AllReduceTiming | None = None
+        if network.all_reduce is not None:
+            shared = self._crossing.layers if self._crossing and links and links.capacity else None
+            self._all_reduce_timing = AllReduceTiming(
+                network.all_reduce, self.fleet, experiment.seed, shared
+            )
         self._last_node_bytes: NDArray | None = None  # [n], bytes sent in the last round
         self._last_round_bytes = 0  # their sum
         self._cached_end_s = self.end_s  # the array whose maximum ``_time_s`` caches
@@ -138,6 +150,7 @@ class SynchronousLoop(VirtualGossipLoop):
             and self.n <= MAX_NODES_ON_DEVICE
             and self.method.exact
             and not self.method.pushes
+            and self.network.all_reduce is None
             and type(self.method) is not IsolatedGossip
         )
 
@@ -174,6 +187,11 @@ class SynchronousLoop(VirtualGossipLoop):
         return {key: getattr(self, key) for key in COUNTS}
 
     def _start(self) -> None:
+        if self._initialize_method():
+            self._advance_clocks(0, np.zeros(self.n), None)
+
+    def _initialize_method(self) -> bool:
+        """Initialise the nodes, and return whether that took a gradient."""
         separate = self._separate
         wanted = self.method.init(self.node) if separate is None else separate.init()
         if wanted is not None:
@@ -183,7 +201,7 @@ class SynchronousLoop(VirtualGossipLoop):
                 self.method.begin(self.node, self._compute_gradients(wanted, 0))
             else:
                 separate.begin(self._compute_gradients(wanted, 0))
-            self._advance_clocks(0, np.zeros(self.n), None)
+        return wanted is not None
 
     def _advance(self) -> bool:
         k = self.round
@@ -218,6 +236,8 @@ class SynchronousLoop(VirtualGossipLoop):
         if self.method.overlap:  # the messages came while the nodes computed
             self._mix_buffers(graph, received)
         self._advance_clocks(k + 1, ready, present)
+        if self._all_reduce():
+            self._count_all_reduce()
         if present is not None:
             if before is not None:
                 self.node.revert(before, ~present)
@@ -262,6 +282,33 @@ class SynchronousLoop(VirtualGossipLoop):
                 raise
             raise make_divergence_error("a node's model", f"after round {self.round}") from None
 
+    def _all_reduce(self) -> bool:
+        """Give the nodes the mean that their method asked for, and return whether it did."""
+        values = self._nodes._take_contribution(self.network.all_reduce is not None)
+        if values is None:
+            return False
+        if floats := self.network.mixed_buffers:
+            buffers = self._kept[BUFFERS][:, :floats]
+            buffers[:] = buffers.astype(values.dtype).mean(axis=0)
+        means = np.tile(values.mean(axis=0), (self.n, 1))
+        if self._separate is None:
+            self.method.apply_global_mean(self.node, means)
+        else:
+            self._separate.apply_global_mean(means)
+        return True
+
+    def _count_all_reduce(self) -> None:
+        """Advance the clocks and the counters by the all-reduce that ends this round."""
+        schedule = self.network.all_reduce
+        assert schedule is not None
+        assert self._all_reduce_timing is not None
+        nbytes = (self.task.dim + self.network.mixed_buffers) * self.network.dtype.itemsize
+        self.bytes += 2 * (self.n - 1) * nbytes
+        self.messages += schedule.messages
+        end_s = self._all_reduce_timing.compute_end_times(self.end_s, nbytes, self.round)
+        self.free_s = self.free_s + (end_s - self.end_s)
+        self.end_s = end_s
+
     # -- Fast path: blocks of rounds whose times are known in advance ----------------------------
 
     def find_obstacle(self) -> str | None:
@@ -271,6 +318,8 @@ class SynchronousLoop(VirtualGossipLoop):
             return "the graph changes between rounds"
         if self.method.pushes:
             return "the method uses push-sum"
+        if self.network.all_reduce is not None:
+            return "the method all-reduces"
         if fleet.links is not None or fleet.jitter_s:
             return "the fleet has links or jitter"
         if not self.method.exact and fleet.bandwidth is not None:
@@ -396,11 +445,15 @@ class SynchronousLoop(VirtualGossipLoop):
                 )
         return gradients
 
+    def _exchange(self, graph: RoundGraph) -> NDArray:
+        """Deliver the messages of all channels, and return the bytes that each node sends."""
+        return self._nodes.exchange(graph)
+
     def _send(self, graph: RoundGraph) -> None:
         """Deliver and count the messages that were published in the previous round."""
         if self._reach is not None:
             graph = replace(graph, reach=self._reach)
-        sent = self._nodes.exchange(graph)
+        sent = self._exchange(graph)
         if floats := self.network.mixed_buffers:
             sent = sent + graph.uniform_bytes(HEADER + floats * self.network.start.itemsize)
         if sent is not self._last_node_bytes:  # the same array means the same sizes as before

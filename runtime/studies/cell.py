@@ -101,8 +101,7 @@ def summarize_result(result: Result, judged_metric: str = "loss") -> Line:
     columns = {name: [row.get(name, math.nan) for row in rows] for name in names}
     if judged_metric in columns:
         columns[judged_metric] = result.column(judged_metric).tolist()
-    # Six digits halve the size of the file.
-    curves = {name: [float(f"{v:.6g}") for v in values] for name, values in columns.items()}
+    curves = {name: round_curve(values) for name, values in columns.items()}
     histogram = result.histogram.tolist()
     last_bin = MAX_STALENESS_BINS - 1
     if len(histogram) > MAX_STALENESS_BINS:
@@ -118,6 +117,11 @@ def summarize_result(result: Result, judged_metric: str = "loss") -> Line:
         "splits": splits,
         "gradients_per_epoch": float(guarded(experiment.task).gradients_per_epoch or 0) or None,
     }
+
+
+def round_curve(values: list[float]) -> list[float]:
+    """Return a metric's values with six digits, which halves the size of the study's file."""
+    return [float(f"{value:.6g}") for value in values]
 
 
 def build_experiment(table: Table) -> Experiment:

@@ -11,6 +11,7 @@ from offbeat.runtime.studies import pool
 from offbeat.runtime.studies.cell import CellJob, run_cell
 from offbeat.runtime.studies.code_parts import CODE_PARTS_KEY
 from offbeat.runtime.studies.lines import CellsFile, Line, decode_line, encode_line, start_line
+from offbeat.runtime.studies.shared_training import group_by_training, run_shared_training
 from offbeat.runtime.studies.stacks import group_into_stacks, run_stack
 from offbeat.runtime.studies.stored import (
     FOLDERS,
@@ -95,13 +96,18 @@ def _save_study(study: Study, folder: Path) -> None:
 def _run_jobs(
     study: Study, work: list[CellJob], runner: pool.CellRunner, jobs: int
 ) -> Generator[bytes, None, None]:
-    """Yield each cell's encoded line: first those that run in stacks, and then the rest."""
+    """Yield each cell's encoded line: first those that share a run, and then the rest."""
     remaining = {job.cell: job for job in work}
     limit_s = study.limits.cell_s
     is_timed = study.tune is not None and "wall_s" in (study.tune.by or "")
-    stacks = [] if is_timed else group_into_stacks(work, jobs)  # a stack has no time per cell
-    if stacks:
-        with closing(runner(run_stack, stacks, jobs, limit_s * min(map(len, stacks)))) as outcomes:
+    fast_paths: list[tuple[pool.Function, list[list[CellJob]]]] = []
+    if not is_timed:  # a shared run has no time per cell
+        fast_paths.append((run_stack, group_into_stacks(work, jobs)))
+        fast_paths.append((run_shared_training, group_by_training(work)))
+    for run_group, groups in fast_paths:
+        if not groups:
+            continue
+        with closing(runner(run_group, groups, jobs, limit_s * min(map(len, groups)))) as outcomes:
             for _, (lines, _) in outcomes:  # after an error, the cells run alone and report it
                 for key, text in (lines or {}).items():
                     del remaining[key]

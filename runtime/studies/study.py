@@ -316,7 +316,7 @@ class Study:
             is_part = key in PARTS or key in FACTORIES
             value = self._expand_part(key, axes[key]) if is_part else deepcopy(axes[key])
             set_key(table, key, value)
-        for key in FACTORIES:
+        for key in (*FACTORIES, "topology", "work"):
             if table.get(key) == "":  # TOML has no null, so a grid uses this for none
                 del table[key]
         table["seed"] = seed

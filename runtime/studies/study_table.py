@@ -128,6 +128,8 @@ def expand_part(part: str, given: object, revision: int) -> object:
             when the part is built.
         revision: The study's revision, which determines the defaults.
     """
+    if given == "" and part in ("topology", "work"):  # stands for none, or the method's default
+        return given
     if part in FACTORIES:
         if not isinstance(given, str) or not given:
             return deepcopy(given)

@@ -206,7 +206,9 @@ def test_a_job_starts_a_script_under_torchrun(cluster, tmp_path):
     job = submit(cluster, tmp_path, LOOPS, "--script", str(script), "--nproc-per-node", "2")
     script.unlink()
     assert job.wait() == "COMPLETED", job.read_log()
-    assert sorted(re.findall(r"rank (\d) of 2 made 5 jobs", job.read_log())) == ["0", "1"]
+    jobs = dict(re.findall(r"rank (\d) of 2 made (\d+) jobs", job.read_log()))
+    # A sixth job may finish before the news that the run is over arrives.
+    assert jobs in ({"0": "5", "1": "5"}, {"0": "6", "1": "6"})
     assert offbeat.weights(job.folder / "run").keys() == {"weight", "bias"}
     assert_nothing_is_left(cluster, job)
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,6 +24,9 @@ from offbeat.workers.work.corrected import Corrected
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 from offbeat.workers.work.steps import LocalSteps, local_steps
 from offbeat.workers.work.subnetworks import NeuronSteps
+
+if TYPE_CHECKING:
+    from offbeat.workers.work.mean_optimizer import MeanOptimizer
 
 __all__: list[str] = []
 
@@ -85,6 +88,30 @@ def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
     if isinstance(work, Compressed):
         return CompressedWithExtras(work, extras)
     return WorkWithExtras(work, extras)
+
+
+def make_mean_optimizer(work: Work, task: Task, settings: WorkSettings) -> "MeanOptimizer":
+    """Return the run's optimiser for a method that applies it to the all-reduced gradient.
+
+    Raises:
+        ConfigError: The work takes several local steps, or cannot use the optimiser.
+    """
+    from offbeat.workers.work.mean_optimizer import MeanOptimizer  # these import torch
+    from offbeat.workers.work.torch_steps import TorchSteps
+
+    assert settings.optimizer is not None
+    work = as_work(work)
+    like = _check_takes_optimizer(work)
+    if like.steps > 1 or innermost(work) is not work:
+        raise ConfigError(
+            "work: this method applies the optimiser to the mean of plain gradients. Leave work "
+            'out, or clip with "local-steps(steps=1, clip=1.0)". For several local steps, use '
+            '"local-sgd(allreduce=ring)".'
+        )
+    steps = TorchSteps(
+        like, guarded(task), settings.optimizer, settings.scheduler, settings.weight_decay, 0
+    )
+    return MeanOptimizer(steps)
 
 
 def _bind_to_task(work: Work, task: Task) -> Work:

@@ -89,7 +89,7 @@ class TorchSteps(LocalSteps):
         optimizer.check_groups(template)
         self._check_optimizer(template)
         self._initial_rates = [group["lr"] for group in template.param_groups]
-        self._needs_closure = _needs_closure(template)
+        self.needs_closure = _needs_closure(template)
         # Optimisers from other libraries may call .view(-1) on a gradient.
         self._any_format = type(template).__module__.startswith("torch.")
         inner = SGD(float(self._initial_rates[0] or 1.0), 0.0)  # only its learning rate is used
@@ -200,7 +200,7 @@ class TorchSteps(LocalSteps):
     def _step_optimizer(self, optimizer: Optimizer, closure: Callable[[], Tensor]) -> Tensor:
         """Take one step, and return the loss before it."""
         loss: Tensor
-        if self._needs_closure:
+        if self.needs_closure:
             loss = optimizer.step(closure)  # type: ignore[arg-type, assignment]
         else:
             loss = closure()
@@ -273,6 +273,30 @@ class TorchSteps(LocalSteps):
             losses = losses * task.worker_weights[worker]
             updates *= updates.new_tensor(task.worker_weights[worker])[:, None]
         return losses, updates if is_tensor(x) else to_numpy(updates)
+
+    @synchronized
+    def apply_gradient(
+        self, x: NDArray, gradient: NDArray, state: WorkerState, index: int
+    ) -> tuple[NDArray, WorkerState]:
+        """Take step number ``index`` from ``x [d]`` with a given gradient, instead of a job's.
+
+        Returns:
+            The new model, and the new value of one worker's optimiser ``state``.
+        """
+
+        def train(model: TorchModel, seeded: Seeded, item: int) -> JobResult:
+            def set_gradient(step: int) -> Tensor:
+                pieces = model.split(torch.tensor(gradient, device=model.device))
+                for parameter, piece in zip(model.parameters(), pieces, strict=True):
+                    parameter.grad = piece
+                return torch.zeros(())
+
+            with seeded(index), model.loaded(torch.tensor(x, device=model.device)):
+                return self._train(model, set_gradient, [index], state)
+
+        (result,) = self._map_serially(train, range(1))
+        after = {TENSORS: result.tensors, SCALARS: result.scalars}
+        return to_numpy(result.parameters), {name: to_numpy(after[name]) for name in state}
 
     def _map_serially(
         self, compute: Callable[[TorchModel, Seeded, int], JobResult], items: range

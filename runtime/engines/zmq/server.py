@@ -85,7 +85,7 @@ class ZmqBackend(ComputeBackend):
             check_portable(experiment, "workers")
         if not experiment.own_loops and options.processes != 0 and workers_need_objects(experiment):
             self._objects = dump_objects((experiment.task, experiment.work))
-        table = experiment.table()
+        table = experiment.worker_table()
         if not experiment.own_loops:
             table |= describe_worker_code(table, experiment.task)
         self._task_flags = "".join(

@@ -14,15 +14,16 @@ The public attribute names of the channel classes are checkpoint keys.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Compressor, Message
 from offbeat.algorithms.compression.contract import HEADER, decode
-from offbeat.algorithms.gossip import Channel
-from offbeat.core.errors import PeerError
+from offbeat.algorithms.gossip import Channel, NeighbourChannel
+from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.randomness import rng
 from offbeat.core.state import Packed, Stateful, check_keys, unpack_array
 from offbeat.core.tensors import apply_in_pieces, is_finite
@@ -137,6 +138,7 @@ class MethodNode(Stateful):
 
     _HAS_USER_FIELDS = True
     _lines: Mapping[str, ChannelState]
+    _contribution: NDArray | None = None  # to this round's all-reduce
     is_asynchronous = False
 
     def __init__(self, x: NDArray, lines: Mapping[str, ChannelState], common: bool) -> None:
@@ -165,6 +167,39 @@ class MethodNode(Stateful):
 
     push = publish
     pushed = mix
+
+    def get_messages(self, channel: str) -> Mapping[int, NDArray]:
+        """Return the last exchange's messages on a ``NeighbourChannel``, by sender."""
+        line = self._lines[channel]
+        if not isinstance(line, NeighbourEnd):
+            raise ConfigError(
+                f'the method calls get_messages("{channel}"), which is no NeighbourChannel. Use '
+                "mix or average, or declare it as one."
+            )
+        return line.messages
+
+    def all_reduce(self, value: NDArray) -> None:
+        """Contribute ``value`` to the mean over all nodes that ends this round."""
+        if self._contribution is not None:
+            raise ConfigError("the method calls node.all_reduce twice in a round. Call it once.")
+        if np.shape(value) != self.x.shape:
+            raise ConfigError(
+                f"the method all-reduces a value of shape {list(np.shape(value))}. It must have "
+                f"the model's shape, {list(self.x.shape)}."
+            )
+        self._contribution = value
+
+    def _take_contribution(self, is_declared: bool) -> NDArray | None:
+        """Return and forget what the method passed to ``all_reduce``, or None if it did not."""
+        value = self._contribution
+        if value is None:
+            return None
+        if not is_declared:
+            raise ConfigError(
+                'the method calls node.all_reduce. Give its class allreduce_scheme = "ring".'
+            )
+        self._contribution = None
+        return np.asarray(value, self.x.dtype)
 
     def begun(self) -> None:
         """End the start phase: from now on, published values must be sent."""
@@ -419,6 +454,56 @@ class PushChannel(ChannelEnd):
         self.taken.pop(j, None)
 
 
+class NeighbourEnd(ChannelEnd):
+    """A channel with a separate message for each neighbour.
+
+    Args:
+        name: The channel's name.
+        compose: Takes a receiver, and returns the method's message for it.
+        like: A model ``[d]``.
+    """
+
+    def __init__(self, name: str, compose: Callable[[int], object], like: NDArray) -> None:
+        super().__init__(conserved=False)
+        self._name = name
+        self._compose = compose
+        self._dtype = like.dtype
+        self._max_size = len(like)
+        self.messages: dict[int, NDArray] = {}  # of the last exchange, by sender
+
+    def compose(self, receiver: int) -> NDArray | None:
+        """Return the method's message for ``receiver``; raise ConfigError if it cannot be sent."""
+        composed = self._compose(receiver)
+        if composed is None:
+            return None
+        message = np.array(composed, self._dtype)
+        if not self.accepts(message):
+            raise ConfigError(
+                f'compose_message returned shape {list(message.shape)} on channel "{self._name}". '
+                f"Return a vector of 1 to {self._max_size} entries, or None."
+            )
+        return message
+
+    def accepts(self, item: Item) -> bool:
+        """Return whether ``item`` is a vector of a size that this channel carries."""
+        return isinstance(item, np.ndarray) and item.ndim == 1 and 0 < len(item) <= self._max_size
+
+    def send(self, view: LocalView, reopened: Sequence[int]) -> dict[int, Item]:
+        return {j: self.compose(j) for j in view.shares}
+
+    def receive(self, view: LocalView, received: Mapping[int, DecodedItem]) -> None:
+        self.messages = {j: received[j].value for j in view.takes if received[j].value is not None}
+
+    def publish(self, value: NDArray) -> NoReturn:
+        raise ConfigError(
+            f'"{self._name}" is a NeighbourChannel, which has no published vector. Use '
+            "compose_message and node.get_messages."
+        )
+
+    def mix(self) -> NoReturn:
+        self.publish(NOTHING)
+
+
 class NodeChannels(MethodNode):
     """The node that a method sees in a synchronous run on separate processes.
 
@@ -448,6 +533,8 @@ class NodeChannels(MethodNode):
                 )
                 return coded.value, coded.frame
 
+            if isinstance(channel, NeighbourChannel):
+                return NeighbourEnd(name, partial(method.compose_message, self, name, i), x)
             if method.pushes:
                 return PushChannel()
             if method.exact or not channel.memory:
@@ -469,9 +556,16 @@ class NodeChannels(MethodNode):
 
     def read(self, items: Sequence[Item]) -> list[DecodedItem]:
         """Decode a neighbour's message, or raise PeerError if it is invalid."""
-        values = [self.x if end.value is None else end.value for end in self._lines.values()]
-        decoded = decode_items(items, [len(value) for value in values], self.x.dtype)
-        if self._pushes and any(one.value is None for one in decoded):
+        ends = list(self._lines.values())
+        sizes = [len(self.x if end.value is None else end.value) for end in ends]
+        for index, (end, item) in enumerate(zip(ends, items, strict=False)):
+            if isinstance(end, NeighbourEnd) and item is not None:
+                if not end.accepts(item):
+                    raise PeerError("a message is not a vector of at most the model's size")
+                sizes[index] = len(item)
+        decoded = decode_items(items, sizes, self.x.dtype)
+        pairs = zip(ends, decoded, strict=True)
+        if any(isinstance(end, PushChannel) and one.value is None for end, one in pairs):
             raise PeerError("a share is missing")
         if self.x.size >= PACKED_FROM and not self._pushes:
             for index, item in enumerate(items):

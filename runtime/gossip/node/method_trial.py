@@ -65,6 +65,7 @@ class TrialNode:
         self._values: dict[str, NDArray] = {}
         self._fresh: set[str] = set()  # channels that were published in this round
         self._mixes_own_round = False
+        self._mean: NDArray | None = None  # stands for the result of this round's all-reduce
 
     def publish(self, channel: str, value: NDArray) -> NDArray:
         self._values[channel] = value
@@ -80,6 +81,12 @@ class TrialNode:
 
     def average(self, channel: str) -> NDArray:
         return self._values[channel] + self.mix(channel)
+
+    def all_reduce(self, value: NDArray) -> None:
+        self._mean = value + self._pull * value
+
+    def get_messages(self, channel: str) -> dict[int, NDArray]:
+        return {}
 
     push = publish
     pushed = average
@@ -135,6 +142,10 @@ class _Pass:
             for node in nodes:
                 node._fresh.clear()
             self._answer("tell", [method.ask(node) for node in nodes])
+            for node in nodes:
+                if node._mean is not None:
+                    method.apply_global_mean(node, node._mean)
+                    node._mean = None
             self._record([method.models(node) for node in nodes])
             for channel in nodes[0]._values:
                 values = [np.atleast_2d(node._values[channel]) for node in nodes]

@@ -20,11 +20,14 @@ from offbeat.runtime.compute.isolation import IsolatedGossip, list_shared
 from offbeat.runtime.experiment.checks import misses_rounds
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.method_trial import adopt_class_state
+from offbeat.topologies.all_reduce import AllReduceSchedule
 from offbeat.workers.fleet.fleet import Fleet, Timing
 from offbeat.workers.fleet.links import Links, Route
 from offbeat.workers.fleet.traffic import Layers
 from offbeat.workers.layout import find_tensor_shapes
 from offbeat.workers.tasks.isolation import guarded, is_builtin
+from offbeat.workers.work.configured import innermost
+from offbeat.workers.work.steps import LocalSteps
 
 KEPT_ROUNDS = 64  # cached
 MAX_PADDING = 4  # a padded neighbour table may have this many entries per message or node
@@ -175,13 +178,17 @@ class Network:
         dropping: Whether nodes have outages that lose their jobs.
         fixed: Whether every round has the same graph.
         mixed_buffers: How many buffer entries a node sends with each message.
+        topology: The part of the run's graph that the method uses.
+        all_reduce: The schedule of the method's all-reduce, if it has one.
     """
 
     def __init__(self, experiment: Experiment) -> None:
         task = experiment.task
-        topology = experiment.topology
-        assert topology is not None
+        assert experiment.topology is not None
         assert isinstance(experiment.algorithm, Gossip)
+        topology = experiment.algorithm.select_topology(experiment.topology)
+        scheme = experiment.algorithm.allreduce_scheme
+        self.all_reduce = None if scheme is None else AllReduceSchedule(scheme, topology.n)
         self.experiment = experiment
         self.topology = topology
         self._links = experiment.fleet.links
@@ -197,17 +204,24 @@ class Network:
         self._lr_schedule = experiment.bind_method_schedule()
         self._lr: float = getattr(algorithm, "lr", math.nan)  # used only with a schedule
         compressor = algorithm.compressor.for_shapes(find_tensor_shapes(task))
-        if self._lr_schedule is not None or compressor is not algorithm.compressor:
+        is_changed_later = self._lr_schedule is not None or algorithm.needs_work_lr
+        is_completed = experiment.mean_optimizer is not None or topology is not experiment.topology
+        if is_changed_later or is_completed or compressor is not algorithm.compressor:
             algorithm = copy(algorithm)
+        if experiment.mean_optimizer is not None:
+            algorithm.mean_optimizer = experiment.mean_optimizer
         if compressor is not algorithm.compressor:
             algorithm.compressor = compressor
         algorithm.setup(topology, task)
         self.method: Any = algorithm  # a ``Gossip``, or a wrapper with the same members
+        shared = list_shared(algorithm, task, topology)
+        scheduled = self._lr_schedule is not None
         if not is_builtin(algorithm):
-            shared = list_shared(algorithm, task, topology)
             algorithm = copy_instance(algorithm, shared)
             adopt_class_state(algorithm, shared, task.dim)
-            self.method = IsolatedGossip(algorithm, shared, scheduled=self._lr_schedule is not None)
+            self.method = IsolatedGossip(algorithm, shared, scheduled=scheduled)
+        elif algorithm.has_neighbour_channels:  # it is called one node at a time
+            self.method = IsolatedGossip(algorithm, shared, scheduled=scheduled, copies=False)
         self._algorithm = algorithm
 
         self._pushes = self.method.pushes
@@ -228,6 +242,10 @@ class Network:
         """Give the method the scheduled learning rate of round ``k``, before it is called."""
         if self._lr_schedule is not None:
             self._algorithm.lr = self._lr * self._lr_schedule.factor(k)  # type: ignore[attr-defined]
+        if self._algorithm.needs_work_lr:
+            work = innermost(self.experiment.work)
+            if isinstance(work, LocalSteps):  # the last step of job k + 1; job 0 is reserved
+                self._algorithm.work_lr = work.rate((k + 2) * work.steps - 1, work.steps - 1)
 
     @cached_property
     def start(self) -> NDArray:

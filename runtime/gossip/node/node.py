@@ -26,8 +26,8 @@ since no message can settle which round was the last; the mean of the models the
 most that one exchange. The sums of ``conserved`` channels stay exact, because each end gives
 back all that it took over the link. Both ends have equal copies whenever a link is open.
 
-A method whose weights must not change, or any method but push-sum on a directed graph, cannot
-tolerate a closed link. Its nodes ignore ``down`` and wait.
+A method that all-reduces or whose weights must not change, or any method but push-sum on a directed
+graph, cannot tolerate a closed link. Its nodes ignore ``down`` and wait.
 """
 
 from abc import ABC, abstractmethod
@@ -116,7 +116,7 @@ class GossipNode(ABC, Stateful):
         self.i = i
         self.n = network.topology.n
         may_reweight = self.method.pushes or (self.method.varying and not network.topology.directed)
-        self.tolerates_failures = closes and may_reweight
+        self.tolerates_failures = closes and may_reweight and network.all_reduce is None
         self.incarnation = incarnation
         self.joining = joining
         self.limit: float = np.inf  # it may begin rounds below this
@@ -269,6 +269,9 @@ class GossipNode(ABC, Stateful):
     @cached_property
     def neighbours(self) -> frozenset[int]:
         """All nodes that it has a link with in some round."""
+        return self._find_neighbours()
+
+    def _find_neighbours(self) -> frozenset[int]:
         period = self.network.topology.period
         if period is None:
             return frozenset(range(self.n)) - {self.i}

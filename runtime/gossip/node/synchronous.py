@@ -11,16 +11,22 @@ from typing import Any
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Points
-from offbeat.core.errors import PeerError
+from offbeat.core.errors import ConfigError, PeerError
+from offbeat.runtime.gossip.node.all_reduce import PIECES, AllReduceProtocol
 from offbeat.runtime.gossip.node.channels import DecodedItem, Item, NodeChannels
 from offbeat.runtime.gossip.node.effects import Effect, RoundDone, Send
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.node import CLOSED, OPENING, Edge, GossipNode
+from offbeat.workers.tasks.torch.buffers import BUFFERS
 
 MAX_EARLY = 2  # stored messages per neighbour: those of this round and the next
 MAX_EARLY_ONE_WAY = 1024  # the same for a neighbour that does not receive from this node
 MAIL = "mail"
 GOT = "got"
+UNEQUAL_ALL_REDUCE = (
+    "the method calls node.all_reduce at some nodes but not at others. Call it in the same rounds "
+    "at every node."
+)
 
 
 class SynchronousNode(GossipNode):
@@ -50,6 +56,14 @@ class SynchronousNode(GossipNode):
         self._is_two_way = not network.topology.directed and not (
             self.method.pushes and network.loss
         )
+        self._all_reduce: AllReduceProtocol | None = None
+        if network.all_reduce is not None:
+            sizes = [self.task.dim, *([network.mixed_buffers] if network.mixed_buffers else [])]
+            self._all_reduce = AllReduceProtocol(network.all_reduce, i, sizes, network.dtype)
+
+    def _find_neighbours(self) -> frozenset[int]:
+        partners = set() if self._all_reduce is None else self._all_reduce.partners
+        return super()._find_neighbours() | partners
 
     # -- Rounds --------------------------------------------------------------------------------
 
@@ -89,6 +103,12 @@ class SynchronousNode(GossipNode):
                     break
                 effects += self._mix_mail(self.current, mail)
             elif self.gradient is not None:
+                effects += self._apply_gradient()
+            elif self._all_reduce is not None and self._all_reduce.is_active:
+                effects += self._count_sent(self._all_reduce.advance())
+                if not self._all_reduce.is_complete:
+                    break
+                self._apply_means(*self._all_reduce.take_means())
                 effects.append(self._finish_round())
             else:
                 break
@@ -134,14 +154,37 @@ class SynchronousNode(GossipNode):
             self._mix_buffers(*self.unmixed)
             self.unmixed = None
 
-    def _finish_round(self) -> RoundDone:
+    def _apply_gradient(self) -> Sequence[Effect]:
+        """Give the method its gradient. Then finish the round, or start its all-reduce."""
         assert self.gradient is not None
         (gradient,) = self.gradient
         self.gradient = None
-        self.current = None
         self._tell(gradient)
         self._mix_received()
+        value = self.node._take_contribution(self._all_reduce is not None)
+        if self._all_reduce is None or value is None:
+            return [self._finish_round()]
+        return self._count_sent(self._all_reduce.start(self.round, [value, *self._pack_buffers()]))
+
+    def _apply_means(self, mean: NDArray, buffers: NDArray | None = None) -> None:
+        if buffers is not None:
+            self.worker_state[BUFFERS][0, : len(buffers)] = buffers
+        self.network.set_learning_rate(self.round)
+        self.method.apply_global_mean(self.node, mean)
+
+    def _count_sent(self, sends: list[Send]) -> list[Send]:
+        self.counts["messages"] += len(sends)
+        self.counts["bytes"] += sum(send.nbytes for send in sends)
+        return sends
+
+    def _check_no_all_reduce_was_skipped(self) -> None:
+        if self._all_reduce is not None and self._all_reduce.has_pieces_before(self.round):
+            raise ConfigError(UNEQUAL_ALL_REDUCE)
+
+    def _finish_round(self) -> RoundDone:
+        self.current = None
         self.round += 1
+        self._check_no_all_reduce_was_skipped()
         return RoundDone(self.round, self.model, self.buffers)
 
     def _usable_view(self, k: int) -> LocalView:
@@ -159,6 +202,11 @@ class SynchronousNode(GossipNode):
         if kind == GOT:
             self.kept.get(sender, {}).pop(number, None)
             return []
+        if kind == PIECES and self._all_reduce is not None:
+            if not self._all_reduce.receive(sender, number, items):
+                return self._drop_message("stale")
+            self._check_no_all_reduce_was_skipped()
+            return self._advance()
         if kind != MAIL:
             raise PeerError(f'node {sender} sent "{kind}", which no synchronous node sends')
         if number < 0 or sender not in self.view(number).takes:
@@ -183,9 +231,10 @@ class SynchronousNode(GossipNode):
         return receipt + self._advance()
 
     def _unacknowledged(self) -> list[Send]:
-        return [
+        mail = [
             Send(j, MAIL, k, items) for j, kept in self.kept.items() for k, items in kept.items()
         ]
+        return mail if self._all_reduce is None else mail + self._all_reduce.list_unacknowledged()
 
     # -- Links ---------------------------------------------------------------------------------
 
@@ -233,12 +282,18 @@ class SynchronousNode(GossipNode):
 
     def _node_state(self) -> dict[str, Any]:
         own = None if self.current is None else self.current.own
-        unmixed = {} if self.unmixed is None else {"unmixed": self.unmixed}
-        return {"peer": self.node.state(), "own": own, **unmixed}
+        state: dict[str, Any] = {"peer": self.node.state(), "own": own}
+        if self.unmixed is not None:
+            state["unmixed"] = self.unmixed
+        if self._all_reduce is not None:
+            state["all_reduce"] = self._all_reduce.state()
+        return state
 
     def _restore_node(self, state: dict[str, Any]) -> None:
         self.node.restore(state["peer"])
         self.unmixed = state.get("unmixed")
+        if self._all_reduce is not None:
+            self._all_reduce.restore(state["all_reduce"])
         self.mail = {
             k: {j: [DecodedItem(*item) for item in items] for j, items in mail.items()}
             for k, mail in self.mail.items()

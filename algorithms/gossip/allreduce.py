@@ -1,0 +1,103 @@
+"""Synchronous data-parallel training: every node steps on the mean of all nodes' gradients.
+
+    g = mean_i g_i ;  u <- beta u + g ;  x <- x - lr u          Nesterov: x <- x - lr (g + beta u)
+
+All nodes hold the same model, as under torch's DistributedDataParallel. A run's ``optimizer`` is
+applied to the mean gradient, so Adam gives the iterates of Adam on the whole batch. If the work is
+local steps, g is the mean pseudo-gradient and this is local SGD or DiLoCo without a server.
+"""
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.algorithms.base import ALGORITHMS
+from offbeat.algorithms.gossip.contract import Gossip, Node
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Fraction, Positive
+from offbeat.topologies.all_reduce import Scheme
+
+__all__ = ["AllReduceAdam", "AllReduceSGD", "allreduce"]
+
+ADAM_BETA2 = 0.999
+ADAM_EPS = 1e-8
+
+
+class AllReduceSGD(Gossip):
+    """SGD on the global mean of the nodes' gradients. ``allreduce`` describes the arguments."""
+
+    asynchronous = False
+    optimizer_use = "mean"
+
+    def __init__(self, lr: float, momentum: float, nesterov: bool, scheme: Scheme) -> None:
+        super().__init__({})
+        self.lr = lr
+        self.momentum = momentum
+        self.nesterov = nesterov
+        self.allreduce_scheme = scheme
+
+    def init(self, node: Node) -> None:
+        node.steps = 0
+        if self.mean_optimizer is not None:
+            node.optimizer_state = self.mean_optimizer.init_state(node.x)
+        else:
+            node.u = 0 * node.x if self.momentum else None
+
+    def ask(self, node: Node) -> NDArray:
+        """Return the model, at which the next gradient is computed."""
+        return node.x
+
+    def tell(self, node: Node, gradient: NDArray) -> None:
+        """Contribute the gradient to the global mean."""
+        node.all_reduce(gradient)
+
+    def apply_global_mean(self, node: Node, mean: NDArray) -> None:
+        """Take a step on the mean gradient."""
+        if self.mean_optimizer is not None:
+            node.x, node.optimizer_state = self.mean_optimizer.step(
+                node.x, mean, node.optimizer_state, node.steps
+            )
+        else:
+            node.x = node.x - self.lr * self._update_direction(node, mean)
+        node.steps += 1
+
+    def _update_direction(self, node: Node, g: NDArray) -> NDArray:
+        """Update the momentum with ``g``, and return the step for a learning rate of 1."""
+        if not self.momentum:
+            return g
+        node.u = g if node.u is None else self.momentum * node.u + g
+        direction: NDArray = g + self.momentum * node.u if self.nesterov else node.u
+        return direction
+
+
+class AllReduceAdam(AllReduceSGD):
+    """Adam on the global mean, with ``momentum`` as beta1: an outer optimiser of DiLoCo."""
+
+    def init(self, node: Node) -> None:
+        node.steps = 0
+        node.u = node.v = 0 * node.x
+
+    def _update_direction(self, node: Node, g: NDArray) -> NDArray:
+        t = node.steps + 1
+        node.u = self.momentum * node.u + (1 - self.momentum) * g
+        node.v = ADAM_BETA2 * node.v + (1 - ADAM_BETA2) * (g * g)
+        root = np.sqrt(node.v / (1 - ADAM_BETA2**t)) + ADAM_EPS
+        direction: NDArray = node.u / (1 - self.momentum**t) / root
+        return direction
+
+
+@ALGORITHMS.register("allreduce")
+def allreduce(
+    lr: Positive = 0.1, momentum: Fraction = 0.0, nesterov: bool = False, scheme: Scheme = "ring"
+) -> AllReduceSGD:
+    """Synchronous SGD with an all-reduce of the gradients, as in DistributedDataParallel.
+
+    Args:
+        lr: Learning rate of the mean gradient.
+        momentum: Momentum, in [0, 1).
+        nesterov: Use Nesterov's form of momentum instead of the heavy ball.
+        scheme: How the mean is computed. "ring" needs the least bandwidth per node, "tree" has
+            few steps for any number of nodes, and "halving" has both for 2^k nodes.
+    """
+    if nesterov and not momentum:
+        raise ConfigError("allreduce: nesterov=true has no effect without momentum. Set both.")
+    return AllReduceSGD(lr, momentum, nesterov, scheme)

@@ -1,0 +1,100 @@
+"""The duration of an all-reduce under the virtual clock, from the fleet's links.
+
+The schedule is simulated step by step, with blocking transfers as in MPI: a transfer starts when
+both ends have finished their previous step, and holds both until it has arrived. So a straggler or
+a slow link delays all nodes, and equal links give the times in ``topologies.all_reduce``.
+"""
+
+import math
+from functools import lru_cache
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.core.randomness import rng
+from offbeat.topologies.all_reduce import AllReduceSchedule, Transfers
+from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.links import Route
+from offbeat.workers.fleet.traffic import Layers
+
+
+class StepRoutes(NamedTuple):
+    """The routes of the m messages of a step, also as arrays ``[m]``."""
+
+    routes: list[Route]
+    latency_s: NDArray
+    bandwidth: NDArray
+    jitter_s: NDArray
+
+
+class AllReduceTiming:
+    """Computes when each node has the result of an all-reduce.
+
+    Args:
+        schedule: The steps.
+        fleet: Specifies the links.
+        seed: The run's seed, for jitter.
+        shared: The state of the links that messages share, if the fleet has any.
+    """
+
+    def __init__(
+        self, schedule: AllReduceSchedule, fleet: Fleet, seed: int, shared: Layers | None
+    ) -> None:
+        self._schedule = schedule
+        self._fleet = fleet
+        self._seed = seed
+        self._shared = shared
+        self._routes = lru_cache(maxsize=None)(self._find_routes)
+
+    def compute_end_times(self, start_s: NDArray, nbytes: int, round_: int) -> NDArray:
+        """Return when the nodes finish, ``[n]``.
+
+        Args:
+            start_s: When each node has its vector, ``[n]``.
+            nbytes: The size of the vector.
+            round_: The round that the all-reduce ends, which selects the jitter.
+        """
+        fleet = self._fleet
+        schedule = self._schedule
+        if not (fleet.links or fleet.latency_s or fleet.bandwidth or fleet.jitter_s):
+            return np.full_like(start_s, start_s.max())
+        generator = rng(self._seed, "all-reduce jitter", 0, round_)
+        time_s = start_s.copy()
+        for step in range(schedule.steps):
+            transfers = schedule.list_transfers(step)
+            routes = self._routes(0 if schedule.scheme == "ring" else step)  # a ring's are fixed
+            size = nbytes * transfers.pieces / schedule.n
+            arrival_s = self._transmit(time_s, transfers, routes, size) + routes.latency_s
+            if routes.jitter_s.any():
+                arrival_s += generator.exponential(routes.jitter_s)
+            time_s[transfers.src] = arrival_s
+            time_s[transfers.dst] = np.maximum(time_s[transfers.dst], arrival_s)
+        return time_s
+
+    def _transmit(
+        self, time_s: NDArray, transfers: Transfers, routes: StepRoutes, nbytes: float
+    ) -> NDArray:
+        """Return when the last byte of each message has left its sender, ``[m]``."""
+        src = transfers.src
+        begin_s = time_s.copy()
+        begin_s[src] = np.maximum(time_s[src], time_s[transfers.dst])
+        if self._shared is None:
+            end_s: NDArray = begin_s[src] + nbytes / routes.bandwidth
+        else:
+            end_s = self._shared.through(begin_s, src, np.full(len(src), nbytes), routes.routes)[
+                src
+            ]
+        return end_s
+
+    def _find_routes(self, step: int) -> StepRoutes:
+        fleet = self._fleet
+        src, dst, _, _ = self._schedule.list_transfers(step)
+        if fleet.links is None:
+            common = Route(fleet.latency_s, fleet.bandwidth or math.inf, fleet.jitter_s)
+            routes = [common] * len(src)
+        else:
+            pairs = zip(src.tolist(), dst.tolist(), strict=True)
+            routes = [fleet.links.route(i, j) for i, j in pairs]
+        table = [(route.latency_s, route.bandwidth, route.jitter_s) for route in routes]
+        return StepRoutes(routes, *np.array(table, float).T)
