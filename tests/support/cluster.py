@@ -39,7 +39,7 @@ SlurmdParameters=config_overrides
 MessageTimeout=60
 ReturnToService=2
 StateSaveLocation={folder}/state
-SlurmdSpoolDir={folder}/spool-%n
+SlurmdSpoolDir=/run/spool-%n
 SlurmdPidFile=/run/slurmd-%n.pid
 SlurmdLogFile={folder}/slurmd-%n.log
 SlurmctldLogFile={folder}/slurmctld.log
@@ -87,7 +87,7 @@ munged -F -f --key-file="$PWD/munge.key" --socket=/run/munge.socket --pid-file=/
 until [ -S /run/munge.socket ]; do sleep 0.1; done
 slurmctld -D &
 for node in {nodes}; do
-    mkdir "spool-$node" "tmp-$node"
+    mkdir "/run/spool-$node" "tmp-$node"  # sockets are made in the first, so its path is short
     unshare --mount bash -euc '
         node=$1
         shift
