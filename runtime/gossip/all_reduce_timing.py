@@ -1,8 +1,9 @@
 """The duration of an all-reduce under the virtual clock, from the fleet's links.
 
-The schedule is simulated step by step, with blocking transfers as in MPI: a transfer starts when
-both ends have finished their previous step, and holds both until it has arrived. So a straggler or
-a slow link delays all nodes, and equal links give the times in ``topologies.all_reduce``.
+The schedule is simulated step by step. A node sends once it has received the previous step's pieces
+and its link is free. So a ring goes at the bandwidth of its slowest link, but pays a long link's
+latency only each time that a piece crosses it. A tree sends whole models, for which both ends wait,
+as in MPI. Equal links give the times in ``topologies.all_reduce``.
 """
 
 import math
@@ -13,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.randomness import rng
-from offbeat.topologies.all_reduce import AllReduceSchedule, Transfers
+from offbeat.topologies.all_reduce import AllReduceSchedule
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.links import Route
 from offbeat.workers.fleet.traffic import Layers
@@ -60,31 +61,30 @@ class AllReduceTiming:
         if not (fleet.links or fleet.latency_s or fleet.bandwidth or fleet.jitter_s):
             return np.full_like(start_s, start_s.max())
         generator = rng(self._seed, "all-reduce jitter", 0, round_)
+        is_blocking = schedule.scheme == "tree"
         time_s = start_s.copy()
         for step in range(schedule.steps):
-            transfers = schedule.list_transfers(step)
+            src, dst, _, pieces = schedule.list_transfers(step)
             routes = self._routes(0 if schedule.scheme == "ring" else step)  # a ring's are fixed
-            size = nbytes * transfers.pieces / schedule.n
-            arrival_s = self._transmit(time_s, transfers, routes, size) + routes.latency_s
+            size = nbytes * pieces / schedule.n
+            if is_blocking:
+                time_s[src] = np.maximum(time_s[src], time_s[dst])
+            sent_s = self._transmit(time_s, src, routes, size)
+            arrival_s = sent_s + routes.latency_s
             if routes.jitter_s.any():
                 arrival_s += generator.exponential(routes.jitter_s)
-            time_s[transfers.src] = arrival_s
-            time_s[transfers.dst] = np.maximum(time_s[transfers.dst], arrival_s)
+            time_s[src] = arrival_s if is_blocking else sent_s
+            time_s[dst] = np.maximum(time_s[dst], arrival_s)
         return time_s
 
     def _transmit(
-        self, time_s: NDArray, transfers: Transfers, routes: StepRoutes, nbytes: float
+        self, time_s: NDArray, src: NDArray, routes: StepRoutes, nbytes: float
     ) -> NDArray:
         """Return when the last byte of each message has left its sender, ``[m]``."""
-        src = transfers.src
-        begin_s = time_s.copy()
-        begin_s[src] = np.maximum(time_s[src], time_s[transfers.dst])
         if self._shared is None:
-            end_s: NDArray = begin_s[src] + nbytes / routes.bandwidth
+            end_s: NDArray = time_s[src] + nbytes / routes.bandwidth
         else:
-            end_s = self._shared.through(begin_s, src, np.full(len(src), nbytes), routes.routes)[
-                src
-            ]
+            end_s = self._shared.through(time_s, src, np.full(len(src), nbytes), routes.routes)[src]
         return end_s
 
     def _find_routes(self, step: int) -> StepRoutes:

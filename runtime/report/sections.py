@@ -293,7 +293,9 @@ def describe_graphs(runs: Sequence[RecordedRun]) -> list[GraphScene]:
     rank_in_family: dict[str, int] = {}
     family_sizes: Counter[str] = Counter()
     for run in gossip_runs:
-        given = run.line["settings"]["topology"]
+        given = run.line["settings"].get("topology")
+        if given is None:  # a cell of a method that only all-reduces
+            continue
         topology = recorded.build_topology(given, run.line["topology"]["n"], run.seed, run.folder)
         if topology is None:
             continue
