@@ -158,7 +158,7 @@ class GossipMethod(AnyMethod):
 
     def test_converges_without_rounds(self) -> None:
         """Asynchronous nodes reach the common optimum too."""
-        if self.made().asynchronous:
+        if self.made().asynchronous and not self.made().needs_rounds:
             task = Quadratic(np.tile(np.arange(5.0), (N, 1)))
             fleet = f"{N} lognormal(0.5)"
             stop = {"steps": 600}

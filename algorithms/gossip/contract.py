@@ -218,6 +218,11 @@ class Gossip(ABC):
         """Whether it sends different messages to different neighbours."""
         return any(isinstance(channel, NeighbourChannel) for channel in self.channels.values())
 
+    @property
+    def needs_rounds(self) -> bool:
+        """Whether it communicates in a way that only synchronous mode offers."""
+        return self.allreduce_scheme is not None or self.has_neighbour_channels
+
     def select_topology(self, topology: Topology) -> Topology:
         """Return the part of the run's graph that the method uses; ``setup`` receives it.
 

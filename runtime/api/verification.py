@@ -98,7 +98,7 @@ def _verify_gossip(
         )
 
     for mode in ("synchronous", "asynchronous"):
-        if not getattr(method, mode):
+        if not getattr(method, mode) or (mode == "asynchronous" and method.needs_rounds):
             continue
         plain = run(Capabilities(), mode)
         if not declared.mutates_inputs:

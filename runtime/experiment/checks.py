@@ -301,7 +301,7 @@ def find_contract_errors(experiment: Experiment, method: Gossip) -> Messages:
     fleet = experiment.fleet
     if method.has_neighbour_channels and not method.exact:
         yield f"{name}: messages on a NeighbourChannel are not compressed. Remove the compressor."
-    if experiment.asynchronous and (method.allreduce_scheme or method.has_neighbour_channels):
+    if experiment.asynchronous and method.needs_rounds:
         yield f'{name} works in synchronous rounds only. Remove mode = "asynchronous".'
     if method.allreduce_scheme is None:
         return

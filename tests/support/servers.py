@@ -18,6 +18,8 @@ METHODS = {
     "ringmaster": {"threshold": 12, "stop_stale": True},
     "rescaled": {},
     "ringleader": {},
+    "ssp": {"staleness": 2},
+    "easgd": {"period": 3, "alpha": 0.3, "lr": 0.2},
     "fedbuff": {"buffer": 3},
     "fedasync": {"weight": "hinge"},
     "local-sgd": {},

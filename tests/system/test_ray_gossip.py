@@ -9,6 +9,7 @@ import time
 import numpy as np
 import pytest
 import ray
+from baselines import BASELINES
 from canonical import METHODS, N, canonical
 
 import offbeat
@@ -110,6 +111,18 @@ def test_every_synchronous_method_matches_the_virtual_run(name, tmp_path):
         for key in ("messages", "bytes"):
             assert ours.facts[key] == whole.facts[key]
         replayed(ours, folder)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("name", BASELINES)
+def test_all_reduce_and_relayed_messages_match_the_virtual_run(name, tmp_path):
+    method, topology = BASELINES[name]
+    ours = run(method, topology=topology, pace=1e-3, folder=tmp_path)
+    whole = run(method, "virtual", topology)
+    np.testing.assert_allclose(ours.x, whole.x, rtol=0, atol=1e-12)
+    for key in ("messages", "bytes"):
+        assert ours.facts[key] == whole.facts[key]
+    replayed(ours, tmp_path)
 
 
 @pytest.mark.wide

@@ -58,7 +58,9 @@ from offbeat.runtime.run.lock import RunLock
 from offbeat.workers.tasks.external import ELSEWHERE
 from offbeat.workers.tasks.torch import device as devices
 
-EXACT = "exact"  # this file marks a checkpoint that all peers took at the same moment
+# This file marks a checkpoint that fits the other peers': all took theirs at the same moment, or
+# after their last message.
+EXACT = "exact"
 STAGE_NAMES = ("gathering", "gathering", "running", "done", "left")
 
 
@@ -137,6 +139,7 @@ class PeerProcess:
             raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
         self._claim = RunLock(folder, "peer")
         node = make_node(experiment, me)
+        self._all_reduces = node.network.all_reduce is not None
         x = experiment.task.initial(experiment.seed)
         # An item of a message is a vector like the model, or the sender's buffers.
         kinds = messages.make_peer_kinds(np.empty(max(x.size, node.network.mixed_buffers), x.dtype))
@@ -186,12 +189,24 @@ class PeerProcess:
         if not checkpoint.has_checkpoint(self.folder / "checkpoint"):
             folders.rename_old_records(self.folder)
             return None, []
+        if self._all_reduces and not self._exact:
+            raise ConfigError(
+                f"{self.address.name} ended without saving, so the other peers are ahead of its "
+                "checkpoint, and an all-reduce cannot go on from there. Read the model from "
+                "another peer's folder with offbeat.weights, and start a new run. A run that is "
+                "started with offbeat run saves all nodes together, and resumes after any failure."
+            )
         state, notes = checkpoint.read(self.folder / "checkpoint")
         folders.check_matches_checkpoint(self.folder, state, self.experiment, apart="evaluate.")
         folders.keep_old_files(self.folder)
         upgrade_checkpoint(self.folder, state, self.experiment)
         notes += describe_resume(find_corrections(self.experiment.table(), state["revision"]))
         return state, notes
+
+    def mark_final_checkpoint(self) -> None:
+        """Record that the peer has sent nothing since its checkpoint, if resuming depends on it."""
+        if self._all_reduces:
+            self.write_text(EXACT, "")
 
     # -- The loop --------------------------------------------------------------------------------
 
@@ -368,6 +383,12 @@ class PeerProcess:
             log_event(event, f"{self.address.name}: {name} is {event}", neighbour=name)
             if event == "down":  # queued messages are useless now, and TCP may retry for long
                 self.sockets.reconnect(j, False)
+            if event == "down" and self._all_reduces:
+                text = (
+                    f"{self.address.name} waits for {name}, because an all-reduce needs every "
+                    f"node. If {name} has ended, stop all peers and start them again."
+                )
+                log_event("waiting", text, WARNING, here=[])
             self.node_loop.notify(event, j)
             self.policy.records.event({"event": event, "node": j}, self.node_loop.now_s())
         if self.protocol.mail:

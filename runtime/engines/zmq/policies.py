@@ -327,6 +327,7 @@ class StandalonePolicy(DrivenPolicy):
             self._record(report)
             if FINAL_SAVE in report.answers:
                 self._write(self._build_state(report.answers[FINAL_SAVE]), time.monotonic())
+                self.peer.mark_final_checkpoint()
                 return
             self.peer.protocol.tick(time.monotonic())
             self.peer.send()

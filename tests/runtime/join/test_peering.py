@@ -56,6 +56,9 @@ METHODS = [
     "choco(lr=1.0, gamma=0.5, compressor='topk(0.5)')",
     "noloco(lr=1.0, momentum=0.5, gamma=0.5)",
     "exact-diffusion(lr=1.0)",
+    "relaysgd(lr=1.0)",
+    "diloco(allreduce=ring)",
+    "slowmo(lr=1.0, period=2)",
 ]
 
 
