@@ -57,7 +57,7 @@ def format_range(values, digits):
     """Return the mean with the smallest and largest value, or how many seeds have no value."""
     if missing := sum(value is None for value in values):
         return "not reached" if missing == len(values) else f"{missing} of {len(values)} missed"
-    return f"{np.mean(values):.{digits}f} ({min(values):.{digits}f}–{max(values):.{digits}f})"  # noqa: RUF001
+    return f"{np.mean(values):.{digits}f} ({min(values):.{digits}f}–{max(values):.{digits}f})"
 
 
 def count_megabytes(line, target):

@@ -10,7 +10,7 @@ local steps, g is the mean pseudo-gradient and this is local SGD or DiLoCo witho
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.base import ALGORITHMS
+from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
 from offbeat.algorithms.gossip.contract import Gossip, Node
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, Positive
@@ -26,7 +26,7 @@ class AllReduceSGD(Gossip):
     """SGD on the global mean of the nodes' gradients. ``allreduce`` describes the arguments."""
 
     asynchronous = False
-    optimizer_use = "mean"
+    optimizer_use: OptimizerUse = "mean"
 
     def __init__(self, lr: float, momentum: float, nesterov: bool, scheme: Scheme) -> None:
         super().__init__({})
