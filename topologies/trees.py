@@ -56,7 +56,7 @@ def find_spanning_trees(topology: Topology) -> Topology:
     Raises:
         ConfigError: The graph changes, is directed or is not connected.
 
-    >>> find_spanning_trees(TOPOLOGIES.parse("ring(5)")).trees[0].tolist()
+    >>> find_spanning_trees(TOPOLOGIES.parse("path(5)")).trees[0].tolist()
     [1, 2, 2, 2, 3]
     """
     if topology.trees:
