@@ -57,7 +57,6 @@ OTHER_METHOD_MODELS = 3
 NODE_MODELS = {
     "Adom": 5,
     "AdomPlus": 8,
-    "AllReduceAdam": 2,
     "Choco": 0,
     "DSGD": 0,
     "DSGT": 2,
