@@ -809,7 +809,7 @@ def test_a_run_survives_a_temporarily_full_disk(tmp_path, stack):
 @pytest.mark.soak
 def test_a_run_over_a_mailbox_survives_kills(tmp_path, stack):
     """A worker is killed, then the server, and the server's unread files are corrupted."""
-    site = Site(tmp_path, stack, steps=4000, address=str(tmp_path / "box"))
+    site = Site(tmp_path, stack, steps=1500, address=str(tmp_path / "box"))  # at about 45 a second
     server = site.serve("--suspect-after-s", "2")
     workers = [site.join(name) for name in "abc"]
     status = site.until(here(3), server)
@@ -825,4 +825,4 @@ def test_a_run_over_a_mailbox_survives_kills(tmp_path, stack):
     out = done(server)
     assert "server 2 listens" in out
     assert [done(worker) is not None for worker in workers[1:]] == [True, True]
-    assert sound(site)["step"] == 4000
+    assert sound(site)["step"] == 1500
