@@ -416,7 +416,8 @@ class PeerProcess:
             self.policy.poll(self.node_loop, now_s)
             self.protocol.blank = is_joining = self.node_loop.nodes[self.me].joining
             alone = self.protocol.standing == messages.RUNNING and self.protocol.alone(now_s)
-            if (alone or is_joining) and self._reminder.due(now_s):
+            goes_on_alone = alone and not self._all_reduces
+            if (goes_on_alone or is_joining) and self._reminder.due(now_s):
                 text = (
                     f"{self.address.name} hears none of its neighbours, and continues alone for now"
                 )

@@ -149,6 +149,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         self._began_s = self._checked_s = now_s
         self._left_s = now_s  # when it finished
         self._differs: tuple[float, str] | None = None  # when and how another run's settings did
+        self._repeated_s: dict[int, float] = {}  # when messages were last repeated, by neighbour
         self.outbox: list[tuple[int, bool, list[Buffer]]] = []
         self.room: Callable[[int], int] = lambda j: WINDOW
         self.events: list[tuple[str, int]] = []
@@ -251,8 +252,12 @@ class PeerProtocol(PacedSender[Neighbour]):
         if not neighbour.up:
             self.counts["unsent"] += 1
             return
-        if envelope.again and neighbour.link.pending:
-            return  # a slow link would otherwise carry nothing but retransmissions
+        if envelope.again:
+            # Skip it while the link is busy, or a slow one would carry nothing else. A node repeats
+            # all its messages at once, and the first of them must not hold back the others.
+            if neighbour.link.pending and self._repeated_s.get(envelope.to) != now_s:
+                return
+            self._repeated_s[envelope.to] = now_s
         arrays = {str(k): item for k, item in enumerate(envelope.items) if item is not None}
         body = messages.GossipMessage(
             envelope.kind, envelope.number, envelope.serial, len(envelope.items)

@@ -8,6 +8,7 @@ from canonical import METHODS, canonical, rounds
 from meshes import LIVENESS, Net
 from simulated import put_in
 
+from offbeat.algorithms.gossip import ALGORITHMS
 from offbeat.core.errors import ConfigError, Fenced, Refused
 from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.channel import MAX_QUEUED
@@ -43,6 +44,25 @@ def test_without_faults_peers_match_the_stacked_run(name, graph):
     assert live.counts["lost"] > 50
     assert live.counts["doubled"] > 50
     assert live.counts["start"] == 8
+    np.testing.assert_allclose(live.x, whole.method.models(whole.node), rtol=0, atol=1e-12)
+
+
+@pytest.mark.each(2)
+@pytest.mark.parametrize("cut_s", [5.0, 7.0, 9.0])
+@pytest.mark.parametrize(
+    "spec", ["allreduce(0.03)", "gossip-pga(0.03, 2)", "exact-diffusion(0.03)"]
+)
+def test_methods_that_wait_for_a_neighbour_continue_after_a_partition(spec, cut_s):
+    """All messages that the reset links have dropped are repeated, not only the oldest."""
+    task = canonical(n=3, noise=0.1)
+    whole = rounds(task, ALGORITHMS.parse(spec))
+    for _ in range(12):
+        whole._advance()
+    live = Net(task, ALGORITHMS.parse(spec), "ring", seed=1, limit=12)
+    live.later(cut_s, live.cut.update, map(frozenset, [(0, 1), (1, 2), (0, 2)]))
+    live.later(cut_s + 15, live.cut.clear)
+    assert live.run(until_s=300).settled
+    assert live.counts["lost"] > 0
     np.testing.assert_allclose(live.x, whole.method.models(whole.node), rtol=0, atol=1e-12)
 
 
