@@ -19,6 +19,7 @@ from offbeat.core.registry import Positive, PositiveInt, Share
 
 __all__ = ["ElasticAveraging"]
 
+DEFAULT_PERIOD = 10
 TOTAL_PULL = 0.9  # n alpha in the authors' experiments
 
 
@@ -27,7 +28,7 @@ class ElasticAveraging(Algorithm):
 
     Args:
         lr: Learning rate of the local SGD steps, unless the run has an optimiser or names its work.
-        period: Number of local steps tau between two exchanges.
+        period: Number of local steps tau between two exchanges. None uses the work's, by default 10.
         alpha: The share of its distance from the centre that a worker gives up in an exchange. None
             uses 0.9 / n, for n workers.
         synchronous: Exchange in rounds of all workers, instead of whenever a worker is ready.
@@ -40,12 +41,13 @@ class ElasticAveraging(Algorithm):
     def __init__(
         self,
         lr: Positive = 0.1,
-        period: PositiveInt = 10,
+        period: PositiveInt | None = None,
         alpha: Share | None = None,
         synchronous: bool = False,
     ) -> None:
-        self.default_work = f"local-steps(sgd(lr={lr}), steps={period})"
-        self.work_with_optimizer = f"local-steps(steps={period})"
+        steps = period or DEFAULT_PERIOD
+        self.default_work = f"local-steps(sgd(lr={lr}), steps={steps})"
+        self.work_with_optimizer = f"local-steps(steps={steps})"
         self.period = period
         self.alpha = alpha
         self.synchronous = synchronous
@@ -62,7 +64,7 @@ class ElasticAveraging(Algorithm):
             )
 
     def start(self, server: Server) -> None:
-        if server.steps != self.period:
+        if self.period not in (None, server.steps):
             raise ConfigError(
                 f"easgd: period={self.period}, but the work takes {server.steps} local steps. Set "
                 "both to the same number."
@@ -73,7 +75,7 @@ class ElasticAveraging(Algorithm):
     def arrive(self, server: Server, update: Update) -> None:
         """Exchange between the worker and the centre."""
         stepped = self.models[update.worker] - update.payload
-        point = self.models[update.worker] if self.period == 1 else stepped
+        point = self.models[update.worker] if server.steps == 1 else stepped
         pull = (self.alpha or TOTAL_PULL / server.n) * (point - server.x)
         self.models[update.worker] = stepped - pull
         self.pull = pull if self.pull is None else self.pull + pull

@@ -74,9 +74,15 @@ def apply_method_options(
     if ":" in name:  # the identity has a digest in place of the file, which may have changed
         table["name"] = experiment.table()["algorithm"]["name"]
     try:
-        original = dump_state(make_part(ALGORITHMS, table))
+        method = make_part(ALGORITHMS, table)
+        original = dump_state(method)
     except ConfigError:  # such as an option that the edited file no longer has
         return [KEEPS_ATTRIBUTES]
+    if getattr(method, "default_work", None) != getattr(experiment.algorithm, "default_work", None):
+        raise ConfigError(
+            f"{files.describe_differences(before, after)}: this option only sets the default work, "
+            "which the run has stored. Restore it, and edit the section [work] instead."
+        )
     try:
         state["loop"]["algorithm"] = _merge(stored, original, dump_state(experiment.algorithm))
     except _ConflictError:

@@ -84,6 +84,6 @@ def test_torch_sgd_replaces_the_methods_learning_rate(name):
 
 def test_easgd_refuses_contradictory_and_divergent_settings():
     with pytest.raises(ConfigError, match="period=10, but the work takes 3"):
-        train("easgd", work="local-steps(steps=3)")
+        train("easgd(period=10)", work="local-steps(steps=3)")
     with pytest.raises(ConfigError, match=r"Set alpha below 0\.4"):
         train("easgd(alpha=0.5, synchronous=true)")
