@@ -28,7 +28,7 @@ class ElasticAveraging(Algorithm):
 
     Args:
         lr: Learning rate of the local SGD steps, unless the run has an optimiser or names its work.
-        period: Number of local steps tau between two exchanges. None uses the work's, by default 10.
+        period: Local steps tau between two exchanges. None uses the work's, by default 10.
         alpha: The share of its distance from the centre that a worker gives up in an exchange. None
             uses 0.9 / n, for n workers.
         synchronous: Exchange in rounds of all workers, instead of whenever a worker is ready.

@@ -93,7 +93,10 @@ def test_an_edit_before_the_first_step_equals_a_new_run_or_is_refused(name, tmp_
     table = tomllib.loads(path.read_text())
     table["algorithm"] |= edits
     path.write_text(tomli_w.dumps(table))
-    if make(name, **edits).needs == make(name).needs:
+    if make(name, **edits).default_work != make(name).default_work:
+        with pytest.raises(offbeat.ConfigError, match="only sets the default work"):
+            offbeat.resume(tmp_path, changed=True)
+    elif make(name, **edits).needs == make(name).needs:
         np.testing.assert_array_equal(offbeat.resume(tmp_path, changed=True).x, expected)
     else:  # the option is also part of the stored work
         with pytest.raises(offbeat.ConfigError, match="its workers must do"):
