@@ -4,7 +4,7 @@
     python benchmarks/standard.py --size full --set experiment.task.device=cuda
     python benchmarks/standard.py --reference      # the check against plain PyTorch
 
-It runs or continues a study of examples/benchmark, prints its results as a Markdown table, and
+It runs or continues a study of examples/benchmark, prints its results as Markdown tables, and
 draws the accuracy against simulated time into accuracy.png in the study's folder.
 """
 
@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 from common import where
 from matplotlib.figure import Figure
+from matplotlib.ticker import LogLocator
 
 import offbeat
 from offbeat.runtime.studies.runner import run_study
@@ -97,6 +98,20 @@ def print_table(study, groups):
         print(f"| {' | '.join([*row, ' / '.join(accuracies), *times, traffic])} |")
 
 
+def print_epoch_costs(groups):
+    """Print the seconds and the traffic per epoch, which do not depend on how well a run learns."""
+    print(f"\n| Method | Graph | {' | '.join(f'Seconds, {fleet}' for fleet in FLEETS)} | MB |")
+    print("|---" * 6 + "|")
+    for (method, graph), by_fleet in groups.items():
+        row = [f"`{method}`", "server" if by_fleet["equal"][0]["topology"] is None else graph]
+        for fleet in FLEETS:
+            finals = [line["final"] for line in by_fleet[fleet]]
+            row.append(f"{np.mean([end['time_s'] / end['epoch'] for end in finals]):.1f}")
+        finals = [line["final"] for line in by_fleet["equal"]]
+        traffic = [(end["bytes"] + end.get("bytes_down", 0)) / end["epoch"] for end in finals]
+        print(f"| {' | '.join(row)} | {np.mean(traffic) / 1e6:.0f} |")
+
+
 def draw_curves(study, groups, path):
     """Draw the mean over the seeds of the accuracy against time, in one panel per fleet."""
     figure = Figure(figsize=(11.5, 4.2), layout="constrained")
@@ -107,14 +122,16 @@ def draw_curves(study, groups, path):
             curves = [line["curve"] for line in by_fleet[fleet]]
             count = min(len(curve["time_s"]) for curve in curves)
             time_s, accuracy = (
-                np.mean([curve[key][:count] for curve in curves], axis=0)
+                np.mean([curve[key][1:count] for curve in curves], axis=0)
                 for key in ("time_s", "test_accuracy")
             )
             style = "--" if graph == "exponential" else "-"
             label = f"{method}, {graph}" if graph else method
             axes.plot(time_s, accuracy, style, color=colours[method], linewidth=1.4, label=label)
         axes.axhline(study.target.level, color="#707070", linewidth=0.7, linestyle=":")
-        axes.set(title=fleet, xlabel="simulated seconds", xlim=(0, None))
+        axes.set(title=fleet, xlabel="simulated seconds", xscale="log")
+        axes.xaxis.set(major_locator=LogLocator(subs=(1, 2, 5)), major_formatter="{x:g}")
+        axes.minorticks_off()
         axes.spines[["top", "right"]].set_visible(False)
     panels[0].set_ylabel("test accuracy of the averaged model")
     legend = panels[0].get_legend_handles_labels()
@@ -171,6 +188,7 @@ def main():
     cells = run_study(study, folder, jobs=args.jobs, engine=args.engine, progress=show_progress)
     groups = group_lines(cells)
     print_table(study, groups)
+    print_epoch_costs(groups)
     draw_curves(study, groups, folder / "accuracy.png")
     print(f"picture: {folder / 'accuracy.png'}")
 
