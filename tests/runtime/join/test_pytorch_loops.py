@@ -218,6 +218,7 @@ def test_workers_that_train_on_the_same_batches_are_warned(same, caplog):
     def step(net, optimizer, index):
         if index == 0:
             both_work.wait()
+        time.sleep(0.01)  # or one worker may end the run before the other hears from the server
         rows = slice(None) if same or net is nets[0] else slice(12)
         return take_step(net, optimizer, X[rows], Y[rows])
 
