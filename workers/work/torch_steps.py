@@ -90,6 +90,7 @@ class TorchSteps(LocalSteps):
         self._check_optimizer(template)
         self._initial_rates = [group["lr"] for group in template.param_groups]
         self.needs_closure = _needs_closure(template)
+        self._is_sparse_only = isinstance(template, torch.optim.SparseAdam)
         # Optimisers from other libraries may call .view(-1) on a gradient.
         self._any_format = type(template).__module__.startswith("torch.")
         inner = SGD(float(self._initial_rates[0] or 1.0), 0.0)  # only its learning rate is used
@@ -165,7 +166,7 @@ class TorchSteps(LocalSteps):
             def closure() -> Tensor:
                 for parameter in parameters:
                     grad = parameter.detach() + 0.5
-                    parameter.grad = grad.to_sparse(1) if _is_sparse_only(optimizer) else grad
+                    parameter.grad = grad.to_sparse(1) if self._is_sparse_only else grad
                 squares = [((p.detach() + 0.5) ** 2).sum() for p in parameters]
                 return sum(squares[1:], squares[0]) / 2
 
@@ -288,7 +289,7 @@ class TorchSteps(LocalSteps):
             def set_gradient(step: int) -> Tensor:
                 pieces = model.split(torch.tensor(gradient, device=model.device))
                 for parameter, piece in zip(model.parameters(), pieces, strict=True):
-                    parameter.grad = piece
+                    parameter.grad = piece.to_sparse(1) if self._is_sparse_only else piece
                 return torch.zeros(())
 
             with seeded(index), model.loaded(torch.tensor(x, device=model.device)):
@@ -328,7 +329,7 @@ class TorchSteps(LocalSteps):
         for step, draw in enumerate(draws):
             check_deadline(deadline_s)
             self._set_rates(optimizer, draw)
-            closure = partial(self._differentiate, optimizer, parameters, backward, step)
+            closure = partial(self._differentiate, parameters, backward, step)
             losses.append(self._step_optimizer(optimizer, closure))
         if layout is not None:
             scalars = layout.save(optimizer, parameters, views)
@@ -349,7 +350,6 @@ class TorchSteps(LocalSteps):
 
     def _differentiate(
         self,
-        optimizer: Optimizer,
         parameters: list[Tensor],
         backward: Callable[[int], Tensor],
         step: int,
@@ -360,7 +360,7 @@ class TorchSteps(LocalSteps):
         loss = backward(step)
         for parameter in parameters:
             grad = parameter.grad
-            if grad is not None and grad.is_sparse and not _is_sparse_only(optimizer):
+            if grad is not None and grad.is_sparse and not self._is_sparse_only:
                 parameter.grad = grad.to_dense()
         if self.clip is not None:
             nn.utils.clip_grad_norm_(parameters, self.clip)
@@ -408,7 +408,3 @@ def _no_arguments(inputs: object, targets: object) -> tuple[tuple[()], dict[str,
 def _needs_closure(optimizer: Optimizer) -> bool:
     closure = inspect.signature(optimizer.step).parameters.get("closure")
     return closure is not None and closure.default is closure.empty
-
-
-def _is_sparse_only(optimizer: Optimizer) -> bool:
-    return isinstance(optimizer, torch.optim.SparseAdam)

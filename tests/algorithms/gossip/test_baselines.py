@@ -207,6 +207,23 @@ def test_the_optimiser_steps_on_the_mean_gradient_as_under_ddp(kind, optimizer, 
     np.testing.assert_allclose(result.x, shared.get(), rtol=0, atol=1e-9)
 
 
+def test_sparse_adam_steps_on_the_rows_that_some_node_used():
+    torch.manual_seed(0)
+    model = torch.nn.EmbeddingBag(40, 3, sparse=True).double()
+    data = torch.utils.data.TensorDataset(torch.randint(40, (12, 2)), torch.randint(3, (12,)))
+    loss = torch.nn.functional.cross_entropy
+    task = offbeat.TorchTask(model, loss, data, batch=2)
+    result = offbeat.run(task, "allreduce", 2, optimizer=torch.optim.SparseAdam, stop={"steps": 5})
+    optimizer = torch.optim.SparseAdam(model.parameters())
+    for step in range(5):
+        rows = result.experiment.task.rows(np.arange(2), np.full(2, step + 1))
+        inputs, targets = data[np.ravel(rows)]
+        optimizer.zero_grad()
+        loss(model(inputs), targets).backward()
+        optimizer.step()
+    np.testing.assert_allclose(result.x, model.weight.detach().flatten(), rtol=0, atol=1e-12)
+
+
 @pytest.mark.parametrize(
     ("method", "options", "problem"),
     [
