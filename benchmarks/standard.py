@@ -25,7 +25,6 @@ from offbeat.runtime.studies.table import build_row
 
 FILES = Path(__file__).parents[1] / "examples" / "benchmark"
 FLEETS = ("equal", "stragglers", "regions")
-GRAPHS = {"one-peer-exponential": "exponential", "double-binary-tree": "two trees"}
 COLOURS = ("#101010", "#0072b2", "#56b4e9", "#009e73", "#e69f00", "#cc79a7", "#d55e00", "#8c564b")
 COLOURS += ("#7f7f7f",)
 # (method, Dirichlet alpha) -> the seeds that a plain PyTorch script was run with.
@@ -42,15 +41,10 @@ def group_lines(cells):
     """Return the lines of all seeds, by (method, graph) and then by fleet."""
     groups = defaultdict(lambda: defaultdict(list))
     for cell, line in cells:
-        settings = cell.table
-        method = settings["algorithm"]["name"]
+        method, graph, fleet = (cell.axes[f"label.{key}"] for key in ("method", "graph", "fleet"))
         if line.get("error"):
             raise SystemExit(f"{method}, seed {cell.seed}: {line['error']}")
-        graph = settings.get("topology", {}).get("name", "")
-        fleet = "stragglers" if settings["fleet"]["stragglers"] else "equal"
-        if "regions" in settings["fleet"]["links"]:
-            fleet = "regions"
-        groups[method, GRAPHS.get(graph, graph)][fleet].append(line)
+        groups[method, graph][fleet].append(line)
     return groups
 
 
@@ -82,8 +76,7 @@ def print_table(study, groups):
     print(f"| Method | Graph | Learning rate | Final accuracy, % | {seconds} | MB |")
     print("|---" * 8 + "|")
     for (method, graph), by_fleet in groups.items():
-        has_server = by_fleet["equal"][0]["topology"] is None
-        trainings = [by_fleet[fleet] for fleet in (FLEETS if has_server else FLEETS[:1])]
+        trainings = [by_fleet[fleet] for fleet in (FLEETS if graph == "server" else FLEETS[:1])]
         rates = [describe_learning_rate(study, lines[0]) for lines in trainings]
         accuracies = [
             format_range([100 * line["final"]["test_accuracy"] for line in lines], 1)
@@ -94,7 +87,7 @@ def print_table(study, groups):
             for lines in map(by_fleet.get, FLEETS)
         ]
         traffic = format_range([count_megabytes(one, study.target) for one in trainings[0]], 0)
-        row = [f"`{method}`", "server" if has_server else graph, " / ".join(rates)]
+        row = [f"`{method}`", graph, " / ".join(rates)]
         print(f"| {' | '.join([*row, ' / '.join(accuracies), *times, traffic])} |")
 
 
@@ -103,7 +96,7 @@ def print_epoch_costs(groups):
     print(f"\n| Method | Graph | {' | '.join(f'Seconds, {fleet}' for fleet in FLEETS)} | MB |")
     print("|---" * 6 + "|")
     for (method, graph), by_fleet in groups.items():
-        row = [f"`{method}`", "server" if by_fleet["equal"][0]["topology"] is None else graph]
+        row = [f"`{method}`", graph]
         for fleet in FLEETS:
             finals = [line["final"] for line in by_fleet[fleet]]
             row.append(f"{np.mean([end['time_s'] / end['epoch'] for end in finals]):.1f}")

@@ -16,6 +16,7 @@ from offbeat.runtime.studies.layout import Layout
 from offbeat.runtime.studies.lines import Done
 from offbeat.runtime.studies.stored import FILE, FOLDERS, describe_corrected_cells
 from offbeat.runtime.studies.study import Study, open_study
+from offbeat.runtime.studies.study_table import LABEL
 from offbeat.runtime.studies.tuning import describe_tuning, warn_of_edges
 
 MAX_NAMED_RUNS = 8  # in one warning
@@ -44,12 +45,15 @@ class RunCollection:
         missing, wanted = study.plan(done)
         runs: list[RecordedRun] = []
         failed: list[RecordedRun] = []
+        hidden = study.labelled_keys
         for cell in wanted:
             if cell.key not in done:
                 continue
             line = done[cell.key]
             axes: dict[str, object] = {"study": study.name} if named else {}
-            axes |= {key: tables.format_axis_value(key, v) for key, v in cell.axes.items()}
+            for key, value in cell.axes.items():
+                if key not in hidden:
+                    axes[key] = tables.format_axis_value(key, value)
             row = tables.build_row(line, study.target)
             for key in study.tune.grid if study.tune else ():
                 row[key] = axes.pop(key)  # a tuned value is a result, not a setting
@@ -151,6 +155,8 @@ class RunCollection:
 def _select(runs: Sequence[RecordedRun], key: str, wanted: object) -> list[RecordedRun]:
     """Return the runs whose axis ``key`` has the wanted value, or one of a list of them."""
     keys = dict.fromkeys(name for run in runs for name in run.axes)
+    if key not in keys and LABEL + key in keys:  # tables show a label without its prefix
+        key = LABEL + key
     if key not in keys:
         raise ConfigError(f'where: "{key}" is not a varied setting{suggest_name(key, keys)}')
     present = list(dict.fromkeys(run.axes.get(key, "") for run in runs))

@@ -22,6 +22,7 @@ from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.graphs import store_graphs
 from offbeat.runtime.studies.runner import Progress, run_study
 from offbeat.runtime.studies.study import Study
+from offbeat.runtime.studies.study_table import LABEL
 from offbeat.runtime.studies.table import Row
 from offbeat.runtime.studies.tuning import describe_tuning, warn_of_edges
 
@@ -155,7 +156,7 @@ class StudyResult:
             The headings, the number of leading columns that name the setting, and the rows as text.
         """
         study = self.study
-        varied = [*study.axes, *(key for group in study.zipped for key in group)]
+        varied = study.shown_keys
         tuned = list(study.tune.grid) if study.tune else []
         present = {key for row in self.rows for key in row}
         if "goodput" in present and study.judge.by != "busy":
@@ -164,7 +165,7 @@ class StudyResult:
         wanted = dict.fromkeys((*criterion, *SUMMARY_COLUMNS, study.judge.metric))
         columns = [key for key in wanted if key in present]
         labels = tables.label_derived_columns(study.judge.metric, self.splits)
-        headings = [*varied, *tuned]
+        headings = [key.removeprefix(LABEL) for key in (*varied, *tuned)]
         headings += [labels.get(key) or describe(key, self.splits).column for key in columns]
 
         groups = tables.group_rows(self.rows, varied)

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict
 
 from offbeat.runtime.api.figure_style import COLOURS, LineStyle, choose_line_styles
+from offbeat.runtime.studies.study_table import LABEL
 from offbeat.runtime.studies.table import label_axis_values, label_setting
 
 MAX_LINES = 12  # settings that a report shows when it opens
@@ -51,7 +52,8 @@ class Layout:
         self.axes: list[Axis] = []
         for key in dict.fromkeys(key for run in runs for key in run):
             values = list(dict.fromkeys(str(run.get(key, "")) for run in runs))
-            label = "method" if key == "algorithm" else key.removeprefix("fleet.")
+            label = "method" if key == "algorithm" else key
+            label = label.removeprefix("fleet.").removeprefix(LABEL)
             short = label_axis_values(key, values)
             self.axes.append(Axis(key=key, label=label, values=values, short=short, first=None))
         members: dict[tuple[int, ...], list[int]] = {}
@@ -64,7 +66,7 @@ class Layout:
             for at, found in members.items()
         ]
         self._varied = [index for index, axis in enumerate(self.axes) if len(axis["values"]) > 1]
-        methods = [index for index in self._varied if self.axes[index]["key"] == "algorithm"]
+        methods = [index for index in self._varied if self.axes[index]["label"] == "method"]
         small = [index for index in self._varied if len(self.axes[index]["values"]) <= len(COLOURS)]
         self.colour_axis = (methods or small or self._varied or [0])[0]
         self._style_settings()

@@ -33,10 +33,13 @@ from offbeat.runtime.studies.lines import VERSION, Done, Line, Table, read_cells
 from offbeat.runtime.studies.stored import FILE, REVISION_KEY, read_study_table
 from offbeat.runtime.studies.study_table import (
     FACTORIES,
+    LABEL,
     PARTS,
     Grid,
+    check_labels_differ,
     expand_part,
     get_section,
+    list_labels,
     locate_files,
     merge_into,
     override_study,
@@ -211,6 +214,8 @@ class Study:
             )
         if (bound := self.bound) is not None and bound.axis not in keys:
             raise ConfigError(f"bound: {bound.axis} is not varied{suggest_name(bound.axis, keys)}")
+        if bound is not None and bound.axis in self.labelled_keys:
+            raise ConfigError(f"bound: labels hide the values of {bound.axis}. Remove the labels.")
         if bound is not None and len(bound.x) != len(bound.y):
             raise ConfigError(
                 f"bound has {len(bound.x)} x and {len(bound.y)} y values. It needs equally many."
@@ -221,6 +226,7 @@ class Study:
                 raise ConfigError(
                     f"zip: paired lists must have the same length, but have {lengths}."
                 )
+            check_labels_differ(group)
         if self.tune is not None and not self.tune.grid:
             raise ConfigError('tune: name a key and its candidates, as grid."algorithm.lr" = [...]')
         settings_count = math.prod(len(next(iter(group.values()))) for group in groups)
@@ -252,6 +258,18 @@ class Study:
         """Return every combination of the grid's and the zipped values, without seeds or tuning."""
         choices = [_split_grid(group) for group in self._list_groups()]
         return [_combine(chosen) for chosen in product(*choices)]
+
+    @property
+    def labelled_keys(self) -> set[str]:
+        """The varied keys for which tables and figures show labels instead."""
+        groups = [group for group in self.zipped if list_labels(group)]
+        return {key for group in groups for key in group if not key.startswith(LABEL)}
+
+    @property
+    def shown_keys(self) -> list[str]:
+        """The varied keys and the labels that identify a setting in tables and figures."""
+        hidden = self.labelled_keys
+        return [key for group in self._list_groups() for key in group if key not in hidden]
 
     def _list_groups(self) -> list[Grid]:
         """Return what is varied, as groups of keys whose values are paired."""
@@ -313,6 +331,8 @@ class Study:
         """Return the experiment with these values, shortened to ``share`` of the full length."""
         table = deepcopy(self.base)
         for key in sorted(axes, key=lambda key: key.count(".")):  # algorithm before algorithm.lr
+            if key.startswith(LABEL):
+                continue
             is_part = key in PARTS or key in FACTORIES
             value = self._expand_part(key, axes[key]) if is_part else deepcopy(axes[key])
             set_key(table, key, value)

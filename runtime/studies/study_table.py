@@ -1,6 +1,7 @@
 """Read and edit the table of a study file: sections, grids, overrides, paths and parts."""
 
 import inspect
+from collections import Counter
 from collections.abc import Mapping
 from copy import deepcopy
 from functools import cache
@@ -22,6 +23,7 @@ from offbeat.workers.work.contract import WORK
 
 PARTS = {"task": TASKS, "algorithm": ALGORITHMS, "topology": TOPOLOGIES, "work": WORK}
 FACTORIES = ("optimizer", "scheduler")  # parts whose options are torch's, not a registry's
+LABEL = "label."  # the prefix of a key in [[zip]] that only names its settings
 
 Grid = dict[str, list[Any]]  # a dotted key of the experiment -> its values
 
@@ -43,11 +45,40 @@ def read_grid(table: object, section: str) -> Grid:
         if not isinstance(values, list) or not values:
             raise ConfigError(f"{section}: {key} must be a list of values, not {values!r}")
         top_key = key.partition(".")[0]
+        if f"{top_key}." == LABEL:
+            _check_labels(section, key, values)
+            continue
         if section != "tune.grid" and top_key not in (*KEYS, "between"):
             raise ConfigError(f'{section}: unknown key "{key}"{suggest_name(top_key, KEYS)}')
         if key == "seed":
             raise ConfigError(f"{section} cannot vary seed. Set seeds = [...] at the top instead.")
     return grid
+
+
+def _check_labels(section: str, key: str, values: list[object]) -> None:
+    if section != "zip" or not key.startswith(LABEL):
+        raise ConfigError(
+            f"{section}: {key} cannot name these settings. Put labels in a [[zip]] table, under a "
+            'heading of your choice, as in label.method = ["a", "b"].'
+        )
+    if not all(isinstance(value, str) for value in values):
+        raise ConfigError(f"zip: {key} must be a list of strings, not {values!r}")
+
+
+def list_labels(group: Grid) -> list[str]:
+    """Return the label keys of a [[zip]] table."""
+    return [key for key in group if key.startswith(LABEL)]
+
+
+def check_labels_differ(group: Grid) -> None:
+    """Raise ConfigError if a table would show two settings of a [[zip]] under the same labels."""
+    keys = list_labels(group)
+    counts = Counter(zip(*(group[key] for key in keys), strict=True))
+    if repeated := [labels for labels, count in counts.items() if count > 1]:
+        raise ConfigError(
+            f'zip: several settings have the label "{" · ".join(repeated[0])}". Make the values of '
+            f"{', '.join(keys)} differ, or add another label."
+        )
 
 
 def read_seeds(given: object) -> list[int]:
@@ -98,7 +129,7 @@ def locate_files(table: Table, folder: Path) -> Table:
         grids += located["zip"]
     for grid in grids:
         for key, values in files.flatten(grid) if isinstance(grid, dict) else ():
-            if isinstance(values, list):
+            if isinstance(values, list) and not key.startswith(LABEL):
                 values[:] = [_locate_value(experiment, key, value, folder) for value in values]
     return located
 

@@ -42,7 +42,7 @@ def warn_of_edges(study: Study, rows: Iterable[Row]) -> list[str]:
 
     Each of ``rows`` has the varied and the tuned values of one cell.
     """
-    varied = [*study.axes, *(key for group in study.zipped for key in group)]
+    varied = study.shown_keys
     names_by_edge: dict[tuple[str, str, float], dict[str, None]] = {}
     for row in rows:
         name = label_setting({key: row[key] for key in varied})
