@@ -261,8 +261,8 @@ def find_gossip_errors(experiment: Experiment, method: Gossip) -> Messages:
     yield from find_contract_errors(experiment, method)
     if isinstance(experiment.work, Compressed):
         yield (
-            f"{name}: gossip compresses with the method's own compressor option; set that, and "
-            "pass the work without compressed(...)"
+            f"{name}: gossip compresses with the method's own compressor option. Pass the work "
+            "without compressed(...), and use a method that has this option, such as choco."
         )
     if method.points > 1 and experiment.own_loops:
         yield (
