@@ -328,6 +328,9 @@ def local_sgd(
 ) -> Method | AllReduceSGD:
     """Synchronous local SGD: each round applies the mean of all workers' updates.
 
+    Without ``work`` or an ``optimizer``, an update is a single gradient, and the default ``lr`` is
+    too large for most networks. ``fedavg`` is the same method with local steps by default.
+
     Args:
         lr: Outer learning rate. With 1, the new model is the average of the workers' models.
         sample_shards: Draw each job's data shard instead of using the worker's own.

@@ -60,7 +60,7 @@ class Ranking:
 
 @ALGORITHMS.register("ranked")
 def ranked(
-    method: Annotated[str | Algorithm, Holds(ALGORITHMS)] = "local-sgd",
+    method: Annotated[str | Algorithm, Holds(ALGORITHMS)] = "fedavg",
     best: PositiveInt = 3,
     *,
     shard: NonNegativeInt = 0,
@@ -71,7 +71,8 @@ def ranked(
 
     Args:
         method: A method whose rounds end with a mean of model differences or gradients, such as
-            ``local-sgd`` or ``diloco``.
+            ``local-sgd`` or ``diloco``. The default, ``fedavg``, is ``local-sgd`` with local steps
+            as its work.
         best: Number of workers whose updates are averaged. It must be below the worker count.
         shard: The data shard on which the server scores updates.
         step: Step size for scoring an update. For gradients, use about the learning rate.

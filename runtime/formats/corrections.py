@@ -157,6 +157,7 @@ EARLIER_DEFAULTS: dict[int, dict[str, dict[str, Any]]] = {
         "algorithm heloco": {"grace_s": 0.0},
         "algorithm look-ahead": {"grace_s": 0.0},
         "algorithm noloco": {"momentum": 0.3},
+        "algorithm ranked": {"method": "local-sgd"},
         "algorithm robust": {"method": "local-sgd"},
         "algorithm savic": {"lr": 0.01},
         "work compressed": {"feedback": True},
