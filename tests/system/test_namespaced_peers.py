@@ -161,7 +161,7 @@ def test_peers_survive_a_one_way_partition(tmp_path, way):
 
 @pytest.mark.soak
 def test_a_second_process_of_a_node_on_another_host_is_refused(tmp_path):
-    steps = 300
+    steps = 1500  # the run must still be going when the second process has started
     with Wide(table(steps, seconds=0.02), tmp_path, suspect_after_s=1.0) as ring:
         ring.start().begun_all()
         second = ring.begun(0, 2, "again", "--bind", f"tcp://*:{PORT + 1}")
