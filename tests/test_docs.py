@@ -88,7 +88,7 @@ def find_dead_links(page):
     return [
         link
         for link, target, anchor in find_links(page)
-        if not target.exists() or (anchor and anchor not in find_anchors(target))
+        if not target.is_file() or (anchor and anchor not in find_anchors(target))
     ]
 
 
