@@ -12,6 +12,7 @@ from torch_models import build
 
 import offbeat
 from offbeat.core.errors import ComputeError
+from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.callbacks import Callback
 
 TASK = "quadratic(20, noise=0.1)"
@@ -83,9 +84,10 @@ def test_separate_peers_are_stopped_and_continue(name, tmp_path):
 @pytest.mark.wide
 def test_a_separate_peer_that_was_killed_explains_why_it_cannot_continue(tmp_path):
     settings = table(10**6, "allreduce", "complete", record={"save_every_s": 0.1})
+    saved = tmp_path / "n2" / "checkpoint"
     with Ring(settings, tmp_path, suspect_after_s=3) as ring:
         ring.start()
-        ring.await_(lambda: ring.round(2) > 20 and any(tmp_path.glob("n2/checkpoint/*.safet*")))
+        ring.await_(lambda: ring.round(2) > 20 and checkpoint.has_checkpoint(saved))
         ring.signal(2, signal.SIGKILL)
         ring.start(2).processes[2].join(30)
         assert "ended without saving" in ring.error(2)
