@@ -33,6 +33,10 @@ class MeanOptimizer:
         state = self._steps.init_state(1, np.atleast_2d(x)[0])
         return {name: rows[0] for name, rows in state.items()}
 
+    def warm_up(self, x: NDArray) -> None:
+        """Take a step and discard it. The first one in a process imports for several seconds."""
+        self.step(x, np.zeros_like(x), self.init_state(x), 0)
+
     def step(
         self, x: NDArray, gradient: NDArray, state: WorkerState, index: int
     ) -> tuple[NDArray, WorkerState]:

@@ -61,6 +61,7 @@ from offbeat.workers.tasks.torch import device as devices
 # This file marks a checkpoint that fits the other peers': all took theirs at the same moment, or
 # after their last message.
 EXACT = "exact"
+MISSING_AFTER_S = 10.0  # a shorter silence may only be a long optimiser step, and gets no warning
 STAGE_NAMES = ("gathering", "gathering", "running", "done", "left")
 
 
@@ -130,7 +131,10 @@ class PeerProcess:
         # From the node's thread: messages to send, or the sender and error of an invalid one.
         self.mail: deque[list[Envelope] | tuple[int, PeerError]] = deque()
         self._exporter: Exporter | None = None
+        if experiment.mean_optimizer is not None:  # it steps in the thread that sends heartbeats
+            experiment.mean_optimizer.warm_up(experiment.task.initial(experiment.seed))
         self._reminder = Reminder()
+        self._missing: dict[int, Reminder] = {}  # the neighbours that an all-reduce waits for
         self._failed_handshakes = 0
         self._closed = False
         try:
@@ -384,11 +388,9 @@ class PeerProcess:
             if event == "down":  # queued messages are useless now, and TCP may retry for long
                 self.sockets.reconnect(j, False)
             if event == "down" and self._all_reduces:
-                text = (
-                    f"{self.address.name} waits for {name}, because an all-reduce needs every "
-                    f"node. If {name} has ended, stop all peers and start them again."
-                )
-                log_event("waiting", text, WARNING, here=[])
+                self._missing[j] = Reminder(first_s=MISSING_AFTER_S)
+            else:
+                self._missing.pop(j, None)
             self.node_loop.notify(event, j)
             self.policy.records.event({"event": event, "node": j}, self.node_loop.now_s())
         if self.protocol.mail:
@@ -414,6 +416,7 @@ class PeerProcess:
                     log_event("key_revoked", text, WARNING, member=name)
         if self.node_loop is not None:
             self.policy.poll(self.node_loop, now_s)
+            self._warn_of_missing_nodes(now_s)
             self.protocol.blank = is_joining = self.node_loop.nodes[self.me].joining
             alone = self.protocol.standing == messages.RUNNING and self.protocol.alone(now_s)
             goes_on_alone = alone and not self._all_reduces
@@ -426,6 +429,16 @@ class PeerProcess:
                         f"{self.address.name} waits for the run's model, which no neighbour has "
                         "sent yet. If none is running, start one that has a checkpoint."
                     )
+                log_event("waiting", text, WARNING, here=[])
+
+    def _warn_of_missing_nodes(self, now_s: float) -> None:
+        for j, reminder in self._missing.items():
+            if reminder.due(now_s):
+                name = self._peers[j].name
+                text = (
+                    f"{self.address.name} waits for {name}, because an all-reduce needs every "
+                    f"node. If {name} has ended, stop all peers and start them again."
+                )
                 log_event("waiting", text, WARNING, here=[])
 
     def _check_connections(self, now_s: float) -> None:
