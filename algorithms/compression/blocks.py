@@ -5,10 +5,9 @@ Zheng et al., Communication-efficient distributed blockwise momentum SGD, NeurIP
 For scaled signs, alpha is 1 / B regardless of d.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import numpy as np
-from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
@@ -18,6 +17,7 @@ from offbeat.algorithms.compression.contract import (
     PURE,
     Coded,
     Compressor,
+    Joined,
     Message,
     Stack,
     codec,
@@ -28,27 +28,20 @@ from offbeat.algorithms.compression.contract import (
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.registry import PositiveInt
-from offbeat.core.tensors import concatenate
-
-if TYPE_CHECKING:
-    import torch
 
 __all__ = ["Blocks", "Blockwise", "blocks"]
 
 
 @codec(10)
-class Blocks(Coded):
+class Blocks(Joined, Coded):
     """A message of one row, made of the messages of its consecutive blocks."""
 
     def __init__(self, parts: list[Message]) -> None:
         super().__init__(1, sum(part.n * part.d for part in parts), parts[0].dtype)
         self.parts = parts  # the full blocks, then the remainder
 
-    def _rows(self) -> NDArray:
-        return np.concatenate([part._rows().ravel() for part in self.parts])[None]
-
-    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
-        return concatenate([part._rows_on_device(device).ravel() for part in self.parts])[None]
+    def _list_parts(self) -> Sequence[Message]:
+        return self.parts
 
     def _sizes(self) -> int:
         block_sizes = {part.d for part in self.parts}

@@ -24,6 +24,7 @@ from offbeat.algorithms.compression.contract import (
     PURE,
     Coded,
     Compressor,
+    Entries,
     Message,
     codec,
     made,
@@ -73,6 +74,13 @@ class Scaled(Coded):
 
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         return self.inner._rows_on_device(device) * float(self.dtype.type(self.factor))
+
+    def _is_sparse(self) -> bool:
+        return self.inner._is_sparse()
+
+    def _entries(self) -> Entries:
+        positions, values = self.inner._entries()
+        return positions, values * self.dtype.type(self.factor)
 
     def _sizes(self) -> NDArray[np.int64]:
         return 8 + self.inner.sizes
@@ -196,6 +204,20 @@ class Sum(Coded):
 
     def _rows(self) -> NDArray:
         return self.one._rows() + self.two._rows()
+
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        return self.one._rows_on_device(device) + self.two._rows_on_device(device)
+
+    def _is_sparse(self) -> bool:
+        return self.one._is_sparse() and self.two._is_sparse()
+
+    def _entries(self) -> Entries:
+        terms = [self.one._entries(), self.two._entries()]
+        positions = np.union1d(terms[0][0], terms[1][0])
+        total = np.zeros(len(positions), self.dtype)
+        for term_positions, values in terms:
+            total[np.searchsorted(positions, term_positions)] += values
+        return positions, total
 
     def _sizes(self) -> NDArray[np.int64]:
         return self.one.sizes + self.two.sizes

@@ -13,6 +13,7 @@ a byte with the dtype in bit 0 and the high 7 bits of d above it, and the low 32
 followed by the codec's payload. Messages nest; a sparse message contains a message of its values.
 """
 
+import math
 import struct
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
@@ -77,6 +78,7 @@ _DTYPES = (np.dtype(np.float32), np.dtype(np.float64))
 
 Shapes = Sequence[tuple[int, ...]]  # the shapes of the tensors that make up a row
 Frame = bytes | bytearray | memoryview
+Entries = tuple[NDArray, NDArray]  # ascending positions in the flattened rows, and their values
 Random = np.random.Generator | Sequence[np.random.Generator]
 
 
@@ -100,6 +102,40 @@ class Message(ABC):
         with np.errstate(all="ignore"):  # a peer may combine finite numbers into infinite ones
             rows = self._rows() if device is None else self._rows_on_device(device)
             return rows.reshape(*self.lead, self.d)
+
+    def add_to(self, target: Array, scale: float = 1.0) -> None:
+        """Add ``scale * dense()`` to ``target`` in place. Sparse messages are added by index.
+
+        The result is bitwise that of ``target += scale * dense()``, except for the sign of zeros.
+
+        >>> target = np.ones(3)
+        >>> made("topk(1)").compress(np.array([1.0, -4.0, 2.0])).add_to(target, 0.5)
+        >>> target
+        array([ 1., -1.,  1.])
+
+        Args:
+            target: An array, or a tensor on any device, of the shape of ``dense()``.
+            scale: A finite factor.
+
+        Raises:
+            ConfigError: ``target`` has another shape.
+        """
+        if tuple(target.shape[-1:]) != (self.d,) or math.prod(target.shape[:-1]) != self.n:
+            raise ConfigError(
+                f"add_to: the target has shape {list(target.shape)}, but the message has shape "
+                f"{[*self.lead, self.d]}."
+            )
+        is_contiguous = target.is_contiguous() if is_tensor(target) else target.flags.c_contiguous
+        with np.errstate(all="ignore"):
+            if is_contiguous:
+                self._add_rows(target.reshape(self.n, self.d), float(scale))
+            else:  # reshaping it would make a copy
+                add_values(target, self._rows_like(target).reshape(target.shape), float(scale))
+
+    def is_finite(self) -> bool:
+        """Return whether all of ``dense()`` is finite, without making a sparse message dense."""
+        with np.errstate(all="ignore"):
+            return is_finite(self._entries()[1] if self._is_sparse() else self._rows())
 
     @property
     def nbytes(self) -> int:
@@ -127,6 +163,93 @@ class Message(ABC):
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         """Return exactly the values of ``_rows`` as a tensor on ``device``."""
         return to_device(self._rows(), device)
+
+    def _rows_like(self, x: Array) -> Array:
+        """Return the decompressed rows as an array, or on the device of ``x`` if it is a tensor."""
+        return self._rows_on_device(x.device) if is_tensor(x) else self._rows()
+
+    def _is_sparse(self) -> bool:
+        """Return whether the message implements ``_entries``."""
+        return False
+
+    def _entries(self) -> Entries:
+        """Return the entries that a sparse message holds. All others are zero."""
+        raise NotImplementedError
+
+    def _add_rows(self, target: Array, scale: float) -> None:
+        """Add ``scale`` times the decompressed rows to the contiguous ``target [n, d]``."""
+        if self._is_sparse():
+            add_entries(target, *self._entries(), scale)
+        else:
+            add_values(target, self._rows_like(target), scale)
+
+
+class Joined(Message):
+    """Base class of messages whose flattened rows are those of their parts, one after another."""
+
+    @abstractmethod
+    def _list_parts(self) -> Sequence[Message]:
+        """Return the parts in order."""
+
+    def is_finite(self) -> bool:
+        return all(part.is_finite() for part in self._list_parts())
+
+    def _rows(self) -> NDArray:
+        flat = np.concatenate([part._rows().reshape(-1) for part in self._list_parts()])
+        return flat.reshape(self.n, self.d)
+
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        parts = [part._rows_on_device(device).reshape(-1) for part in self._list_parts()]
+        return concatenate(parts).reshape(self.n, self.d)
+
+    def _is_sparse(self) -> bool:
+        return all(part._is_sparse() for part in self._list_parts())
+
+    def _entries(self) -> Entries:
+        positions = []
+        values = []
+        first = 0
+        for part in self._list_parts():
+            part_positions, part_values = part._entries()
+            positions.append(part_positions + first)
+            values.append(part_values)
+            first += part.n * part.d
+        return np.concatenate(positions), np.concatenate(values)
+
+    def _add_rows(self, target: Array, scale: float) -> None:
+        if self._is_sparse():  # one copy to the device, instead of one for each part
+            super()._add_rows(target, scale)
+            return
+        flat = target.reshape(-1)
+        first = 0
+        for part in self._list_parts():
+            end = first + part.n * part.d
+            part._add_rows(flat[first:end].reshape(part.n, part.d), scale)
+            first = end
+
+
+def add_values(target: Array, values: Array, scale: float) -> None:
+    """Add ``scale * values`` to ``target`` of the same shape, without modifying ``values``."""
+    if scale == 1:
+        target += values
+    elif is_tensor(target) or target.ndim != 2 or target.size <= CHUNK:
+        target += scale * values
+    else:
+        for piece in pieces(*target.shape):
+            target[piece] += scale * values[piece]
+
+
+def add_entries(target: Array, positions: NDArray, values: Array, scale: float) -> None:
+    """Add ``scale * values [k]`` at distinct flat ``positions [k]`` of a contiguous ``target``."""
+    if is_tensor(target):
+        positions = move_positions(positions, target.numel(), target.device)
+        values = values if is_tensor(values) else to_device(values, target.device)
+    target.reshape(-1)[positions] += values if scale == 1 else scale * values
+
+
+def move_positions(positions: NDArray, size: int, device: "torch.device") -> Array:
+    """Return ``positions`` below ``size`` as int64 on ``device``, sent in 32 bits if they fit."""
+    return to_device(positions.astype(np.int32) if size <= 2**31 else positions, device).long()
 
 
 class Coded(Message):
@@ -186,18 +309,15 @@ def codec(number: int) -> Callable[[type[CodedT]], type[CodedT]]:
     return decorate
 
 
-class Stack(Message):
+class Stack(Joined):
     """A concatenation of messages whose rows differ in codec or size."""
 
     def __init__(self, rows: Sequence[Message]) -> None:
         super().__init__(sum(row.n for row in rows), rows[0].d, rows[0].dtype)
         self.rows = rows
 
-    def _rows(self) -> NDArray:
-        return np.concatenate([row._rows() for row in self.rows])
-
-    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
-        return concatenate([row._rows_on_device(device) for row in self.rows])
+    def _list_parts(self) -> Sequence[Message]:
+        return self.rows
 
     @property
     def sizes(self) -> NDArray[np.int64]:

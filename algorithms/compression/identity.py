@@ -13,8 +13,11 @@ from offbeat.algorithms.compression.contract import (
     Compressor,
     Frame,
     Message,
+    add_values,
     codec,
 )
+from offbeat.core.array_types import Array
+from offbeat.core.tensors import is_finite, is_tensor, to_device
 
 __all__ = ["Dense", "Identity", "identity"]
 
@@ -31,8 +34,15 @@ class Dense(Coded):
     def _together(cls, messages: Sequence["Dense"]) -> Message:
         return cls(np.concatenate([message.values for message in messages]))
 
+    def is_finite(self) -> bool:
+        return is_finite(self.values)
+
     def _rows(self) -> NDArray:
         return self.values.copy()
+
+    def _add_rows(self, target: Array, scale: float) -> None:
+        values = to_device(self.values, target.device) if is_tensor(target) else self.values
+        add_values(target, values, scale)
 
     def _sizes(self) -> int:
         return self.d * self.dtype.itemsize

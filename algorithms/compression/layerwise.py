@@ -14,6 +14,7 @@ from offbeat.algorithms.compression.contract import (
     PURE,
     Coded,
     Compressor,
+    Joined,
     Message,
     Shapes,
     Stack,
@@ -28,15 +29,15 @@ __all__ = ["layerwise"]
 
 
 @codec(20)
-class Concatenated(Coded):
+class Concatenated(Joined, Coded):
     """Messages of consecutive parts of one row, each with its own codec and length."""
 
     def __init__(self, parts: Sequence[Message]) -> None:
         super().__init__(1, sum(part.d for part in parts), parts[0].dtype)
         self.parts = parts
 
-    def _rows(self) -> NDArray:
-        return np.concatenate([part._rows() for part in self.parts], axis=1)
+    def _list_parts(self) -> Sequence[Message]:
+        return self.parts
 
     def _sizes(self) -> int:
         return sum(part.nbytes for part in self.parts)

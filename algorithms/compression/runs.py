@@ -6,7 +6,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import BitReader, choose_position_dtype
-from offbeat.algorithms.compression.contract import Coded, Message, codec, nested
+from offbeat.algorithms.compression.contract import Coded, Message, add_values, codec, nested
+from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 
 __all__ = ["Runs"]
@@ -30,6 +31,17 @@ class Runs(Coded):
             x[:, run] = values[:, start:end]
             start = end
         return x
+
+    def is_finite(self) -> bool:
+        return self.values.is_finite()
+
+    def _add_rows(self, target: Array, scale: float) -> None:
+        values = self.values._rows_like(target)
+        start = 0
+        for run in self.runs:
+            end = start + run.stop - run.start
+            add_values(target[:, run], values[:, start:end], scale)
+            start = end
 
     def _sizes(self) -> NDArray[np.int64]:
         run_bytes = 2 * np.dtype(choose_position_dtype(self.d)).itemsize

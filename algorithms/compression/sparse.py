@@ -23,9 +23,12 @@ from offbeat.algorithms.compression.coding import (
 from offbeat.algorithms.compression.contract import (
     Coded,
     Compressor,
+    Entries,
     Message,
     Stack,
+    add_entries,
     codec,
+    move_positions,
     nested,
     together,
 )
@@ -71,11 +74,42 @@ def scatter(index: NDArray, values: NDArray, d: int) -> NDArray:
 def scatter_there(index: NDArray, values: "torch.Tensor", d: int) -> "torch.Tensor":
     """Return a tensor ``[n, d]`` on the device of ``values``, which it holds at ``index``."""
     out = values.new_zeros(len(values), d)
-    return out.scatter_(1, to_device(index, values.device), values)
+    return out.scatter_(1, move_positions(index, d, values.device), values)
+
+
+class Indexed(Coded):
+    """Base class of messages that hold a message of ``values`` at sorted ``index [n, k]``."""
+
+    values: Message
+    index: NDArray
+
+    def is_finite(self) -> bool:
+        return self.values.is_finite()
+
+    def _rows(self) -> NDArray:
+        return scatter(self.index, self.values._rows(), self.d)
+
+    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        return scatter_there(self.index, self.values._rows_on_device(device), self.d)
+
+    def _is_sparse(self) -> bool:
+        return True
+
+    def _compute_positions(self) -> NDArray:
+        """Return the indices as positions ``[n k]`` in the flattened rows."""
+        index = self.index if self.n == 1 else self.index + _make_row_offsets(self.n, self.d)
+        return index.reshape(-1)
+
+    def _entries(self) -> Entries:
+        return self._compute_positions(), self.values._rows().reshape(-1)
+
+    def _add_rows(self, target: Array, scale: float) -> None:
+        values = self.values._rows_like(target).reshape(-1)
+        add_entries(target, self._compute_positions(), values, scale)
 
 
 @codec(1)
-class Sparse(Coded):
+class Sparse(Indexed):
     """A message of sorted indices ``index [n, k]`` and a nested message of their ``values``."""
 
     def __init__(self, d: int, index: NDArray, values: Message) -> None:
@@ -89,12 +123,6 @@ class Sparse(Coded):
             return Stack(messages)
         index = np.concatenate([message.index for message in messages])
         return cls(messages[0].d, index, together([message.values for message in messages]))
-
-    def _rows(self) -> NDArray:
-        return scatter(self.index, self.values._rows(), self.d)
-
-    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
-        return scatter_there(self.index, self.values._rows_on_device(device), self.d)
 
     def _sizes(self) -> NDArray[np.int64]:
         return support_sizes(self.index, self.d) + self.values.sizes
@@ -111,7 +139,7 @@ class Sparse(Coded):
 
 
 @codec(2)
-class Seeded(Coded):
+class Seeded(Indexed):
     """A sparse message whose indices both ends derive from one 64-bit seed per row."""
 
     def __init__(
@@ -123,17 +151,11 @@ class Seeded(Coded):
         self._index = index
 
     @property
-    def index(self) -> NDArray:
+    def index(self) -> NDArray:  # type: ignore[override]
         """The indices ``[n, k]``, generated lazily because a short frame may declare many."""
         if self._index is None:
             self._index = subsets(self.seeds, self.d, self.values.d)
         return self._index
-
-    def _rows(self) -> NDArray:
-        return scatter(self.index, self.values._rows(), self.d)
-
-    def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
-        return scatter_there(self.index, self.values._rows_on_device(device), self.d)
 
     def _sizes(self) -> NDArray[np.int64]:
         return 8 + self.values.sizes

@@ -26,6 +26,7 @@ from offbeat.algorithms.compression.coding import (
 from offbeat.algorithms.compression.contract import HEADER, MAX_ENTRIES
 from offbeat.algorithms.compression.kashin import hadamard
 from offbeat.core.errors import ConfigError, PeerError
+from offbeat.core.tensors import to_numpy
 
 # Every registered compressor has a row here, under its name.
 TABLE = {
@@ -60,7 +61,11 @@ TABLE = {
     ],
     "dct": ["dct(topk(2, chunk=8), 8)", "dct(qsgd(4), 5)"],
     "clip": ["clip(1.0)", "clip(30.0)"],
-    "induced": ["induced(topk(0.3), qsgd(2))", "induced(randk(0.3), natural)"],
+    "induced": [
+        "induced(topk(0.3), qsgd(2))",
+        "induced(randk(0.3), natural)",
+        "induced(topk(0.3), randk(0.5, unbiased=true))",
+    ],
     "blocks": [
         "blocks(scaled-sign, 4)",
         "blocks(topk(2), 5)",
@@ -130,6 +135,23 @@ def test_device_tensors_compress_to_the_same_frames_as_arrays(text, name, dtype)
         read = there.dense(device)
         assert (read.device.type, str(read.dtype)) == (device.type, f"torch.{there.dtype}")
         assert_identical(read.cpu().numpy(), there.dense())
+
+
+@EACH_COMPRESSOR
+@pytest.mark.parametrize("name", [None, *DEVICES])
+def test_add_to_equals_adding_the_dense_values(text, name):
+    x = gaussian(2, 3, 70, dtype=np.float32)
+    for rows in (x, x[0, 0]):
+        sent = make(text).compress(rows, make_rng(1))
+        for message in (sent, decode(sent.encode())):
+            dense = message.dense()
+            assert message.is_finite()
+            for scale in (1.0, -0.3):
+                start = gaussian(*dense.shape, seed=2, dtype=np.float32)
+                target = start.copy() if name is None else torch.tensor(start, device=name)
+                message.add_to(target, scale)
+                assert_identical(to_numpy(target), start + scale * dense)
+            assert_identical(message.dense(), dense)
 
 
 @pytest.mark.parametrize("name", DEVICES)
