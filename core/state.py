@@ -18,7 +18,7 @@ import safetensors.numpy as safetensors
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, StorageError
-from offbeat.core.tensors import is_tensor, to_numpy
+from offbeat.core.tensors import is_tensor, to_device, to_numpy
 
 log = logging.getLogger("offbeat")
 
@@ -215,6 +215,28 @@ def load_state(target: Any, tree: Tree, where: str = "the algorithm", strict: bo
     for key, item in inner.items():
         setattr(target, key, load_state(getattr(target, key, None), item, f"{where}.{key}", strict))
     return target
+
+
+def move_arrays(value: Any, device: Any, moved: dict[int, Any] | None = None) -> Any:
+    """Return ``value`` with its floating-point arrays as tensors on the torch ``device``.
+
+    It looks into dictionaries, lists and tuples, and leaves everything else as it is.
+
+    Args:
+        value: Usually what ``load_state`` returned.
+        device: Where to move the arrays.
+        moved: Pass the same dictionary to several calls, so that they copy a shared array once.
+    """
+    moved = {} if moved is None else moved
+    if isinstance(value, np.ndarray) and value.dtype.kind == "f":
+        if id(value) not in moved:  # holding the array keeps its id from being reused
+            moved[id(value)] = value, to_device(value, device)
+        return moved[id(value)][1]
+    if type(value) is dict:
+        return {key: move_arrays(item, device, moved) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(move_arrays(item, device, moved) for item in value)
+    return value
 
 
 def extract_arrays(tree: Tree, arrays: dict[str, NDArray]) -> Tree:
