@@ -6,6 +6,8 @@ A test file that parametrises ``name`` with ``DEVICES`` also imports ``simulate_
     with count_transfers() as moved, track_memory(name) as memory:
         offbeat.run(...)
     assert moved.bytes_to_host < model_bytes and memory.peak_bytes < 14 * model_bytes
+
+For other processes, see ``count_in_children`` of ``child_devices``.
 """
 
 from contextlib import contextmanager, nullcontext
@@ -13,11 +15,10 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from simulated_device import SimulatedDevice, simulate
+from simulated_device import SIMULATED, SimulatedDevice, simulate
 from torch.overrides import _get_current_function_mode_stack
 from transfers import TransferCounter
 
-SIMULATED = ("cuda:1", "mps")
 GPU = pytest.mark.skipif(not torch.cuda.is_available(), reason="torch sees no GPU")
 DEVICES = ["cuda:1", pytest.param("mps", marks=pytest.mark.wide), pytest.param("cuda:0", marks=GPU)]
 

@@ -1,10 +1,13 @@
 """The counts of transfers and memory on which the device tests rely."""
 
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
 import torch
+from child_devices import count_in_children
 from devices import DEVICES, count_transfers, simulate_named_device, track_memory  # noqa: F401
 from simulated_device import simulate
 
@@ -59,3 +62,22 @@ def test_memory_is_tracked_until_the_last_view_is_gone(name):
         view = (first + 1)[:2]
         del first
     assert (memory.peak_bytes, memory.live_bytes, len(view)) == (8192, 4096, 2)
+
+
+FORKING = """
+import os, sys, torch
+child = os.fork()
+torch.ones(2048 if child else 1024).to(sys.argv[1])[:2].cpu()
+if child:
+    os.wait()
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize("name", DEVICES)
+def test_child_processes_report_their_counts(name):
+    with count_in_children(name) as children:
+        subprocess.run([sys.executable, "-c", FORKING, name], check=True, timeout=120)
+    devices = [torch.device(name).index or 0]
+    found = sorted(child[:5] for child in children.read())
+    assert found == [(4096, 8, 1, 4096, devices), (8192, 8, 1, 8192, devices)]
