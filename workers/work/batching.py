@@ -29,7 +29,7 @@ from offbeat.core.trial import (
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import Guarded, is_builtin
-from offbeat.workers.work.contract import Work, WorkerState, as_work, updated
+from offbeat.workers.work.contract import Work, WorkerState, as_work, copy_rows, updated
 from offbeat.workers.work.optimizers.contract import InnerOptimizer
 from offbeat.workers.work.optimizers.custom import forget_verdicts
 
@@ -261,7 +261,7 @@ def _update_batches(
     """Call the work once per slice in ``batches``, and concatenate the results."""
     results = []
     for row in batches:
-        state = {name: rows[row].copy() for name, rows in kept.items()}
+        state = copy_rows(kept, row)
         results.append(updated(work, task, x[row], worker[row], draw[row], steps[row], state))
         for name in kept.keys() & state.keys():
             kept[name][row] = state[name]

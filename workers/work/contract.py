@@ -43,7 +43,8 @@ WORK = Registry("work")
 WorkerState = dict[str, NDArray]
 """State that workers keep between jobs: name -> array with one row per worker."""
 Kept = WorkerState  # the name in earlier releases
-SCALARS = "optimizer.scalars"  # the key of a torch optimiser's step counts and the like in it
+TENSORS = "optimizer"  # the key of a torch optimiser's moments in it
+SCALARS = "optimizer.scalars"  # and of its step counts and the like
 
 INIT_STATE = Rename("keep", "init_state", ("n", "x"))
 SERVER_INPUT_SHAPES = Rename("hears", "server_input_shapes", ("d",))
@@ -217,6 +218,14 @@ def iter_layers(work: Work) -> Iterator[Work]:
     yield work
     if work.work is not None and hasattr(work.work, "update"):
         yield from iter_layers(as_work(work.work))
+
+
+def copy_rows(state: WorkerState, rows: int | slice = slice(None)) -> WorkerState:
+    """Return writable copies of some rows of ``state``, or of all, each where its original is."""
+    return {
+        name: get_namespace(values).asarray(values[rows], copy=True)
+        for name, values in state.items()
+    }
 
 
 def hears(work: object, d: int) -> dict[str, tuple[int, ...]]:

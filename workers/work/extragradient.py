@@ -8,6 +8,7 @@ from pydantic import Field
 
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Positive, PositiveInt
+from offbeat.workers.feedback import beside
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work.contract import WORK, WorkerState
@@ -41,14 +42,18 @@ class Extragradient(Corrected):
         steps: NDArray,
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
+        momentum: Array = beside(kept["moved"], x) if self.beta else None
+
         def take_step(z: Array, g: Array, active: NDArray, step: int) -> Array:
             move = -self.lr * slope(task, z - self.lr * g, worker[active], draw[active] + step)[1]
             if self.beta:
-                move = self.beta * kept["moved"][active] + move
-                kept["moved"][active] = move
+                move = self.beta * momentum[active] + move
+                momentum[active] = move
             return z + move
 
         losses, z = walked(task, x, worker, draw, steps, take_step)
+        if self.beta and momentum is not kept["moved"]:
+            kept["moved"][:] = beside(momentum, kept["moved"])
         return losses, x - z
 
 

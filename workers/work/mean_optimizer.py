@@ -1,10 +1,9 @@
 """A run's torch optimiser, applied to the nodes' mean gradient. Importing this imports torch."""
 
-import numpy as np
-from numpy.typing import NDArray
-
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
-from offbeat.workers.work.contract import WorkerState
+from offbeat.core.tensors import get_namespace, is_tensor
+from offbeat.workers.work.contract import TENSORS, WorkerState, copy_rows
 from offbeat.workers.work.torch_steps import TorchSteps
 
 __all__: list[str] = []
@@ -12,6 +11,9 @@ __all__: list[str] = []
 
 class MeanOptimizer:
     """Steps a model that all nodes share. It takes one node's ``[d]``, or equal rows ``[n, d]``.
+
+    Given tensors on the task's device, it returns tensors and has its moments there. Its step
+    counts are always a NumPy array.
 
     Args:
         steps: The optimiser, with the run's schedule, clipping and weight decay.
@@ -28,20 +30,37 @@ class MeanOptimizer:
             )
         self._steps = steps
 
-    def init_state(self, x: NDArray) -> WorkerState:
+    def init_state(self, x: Array) -> WorkerState:
         """Return the state of a new optimiser."""
-        state = self._steps.init_state(1, np.atleast_2d(x)[0])
+        state = self._steps.init_state(1, _select_first(x))
         return {name: rows[0] for name, rows in state.items()}
 
-    def warm_up(self, x: NDArray) -> None:
+    def warm_up(self, x: Array) -> None:
         """Take a step and discard it. The first one in a process imports for several seconds."""
-        self.step(x, np.zeros_like(x), self.init_state(x), 0)
+        self.step_in_place(x, get_namespace(x).zeros_like(x), self.init_state(x), 0)
 
     def step(
-        self, x: NDArray, gradient: NDArray, state: WorkerState, index: int
-    ) -> tuple[NDArray, WorkerState]:
+        self, x: Array, gradient: Array, state: WorkerState, index: int
+    ) -> tuple[Array, WorkerState]:
         """Return the model and the state after step number ``index``; the inputs are unchanged."""
-        stepped, state = self._steps.apply_gradient(
-            np.atleast_2d(x)[0], np.atleast_2d(gradient)[0], state, index
-        )
-        return stepped if x.ndim == 1 else np.tile(stepped, (len(x), 1)), state
+        state = copy_rows(state)
+        return self.step_in_place(x, gradient, state, index), state
+
+    def step_in_place(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
+        """Return the model after step number ``index``, and update ``state``.
+
+        ``x`` and ``gradient`` are unchanged. Entries of ``state`` that are read-only, or on the
+        host while ``x`` is a tensor, are replaced; the others are modified.
+        """
+        if is_tensor(x) and TENSORS in state and not is_tensor(state[TENSORS]):
+            state[TENSORS] = x.new_tensor(state[TENSORS])
+        for name, values in state.items():
+            if not is_tensor(values) and not values.flags.writeable:
+                state[name] = values.copy()
+        rows = {name: values[None] for name, values in state.items()}
+        stepped = self._steps.apply_gradient(_select_first(x), _select_first(gradient), rows, index)
+        return stepped if x.ndim == 1 else get_namespace(x).tile(stepped, (len(x), 1))
+
+
+def _select_first(x: Array) -> Array:
+    return x if x.ndim == 1 else x[0]

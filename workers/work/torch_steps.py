@@ -1,10 +1,14 @@
-"""Local steps of a ``torch.optim`` optimiser on the real module, as in a training loop."""
+"""Local steps of a ``torch.optim`` optimiser on the real module, as in a training loop.
+
+A worker's rows of state are the optimiser's storage: it steps on views of them, in place.
+"""
 
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -17,37 +21,30 @@ from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline, get_deadline_s
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_memory
-from offbeat.core.tensors import is_tensor, to_numpy
+from offbeat.core.tensors import is_tensor, to_device, to_numpy
 from offbeat.workers.schedules import LRSchedule
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import Guarded
 from offbeat.workers.tasks.locking import synchronized
+from offbeat.workers.tasks.torch.execution import POOL
 from offbeat.workers.tasks.torch.jobs import Seeded, map_jobs
 from offbeat.workers.tasks.torch.model import TorchModel
 from offbeat.workers.tasks.torch.samples import generators
 from offbeat.workers.tasks.torch.task import TorchTask
-from offbeat.workers.work.contract import SCALARS, WorkerState
+from offbeat.workers.work.contract import SCALARS, TENSORS, WorkerState, copy_rows
 from offbeat.workers.work.optimizers.builtin import SGD
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
-from offbeat.workers.work.optimizers.torch_state import StateLayout
+from offbeat.workers.work.optimizers.torch_state import SharedOptimizer, StateLayout
 from offbeat.workers.work.steps import LocalSteps
 
 __all__: list[str] = []
 
 log = logging.getLogger("offbeat")
-TENSORS = "optimizer"  # keys of the optimiser's state in a worker's
 TRIAL_STEPS = 3
-EMPTY = np.empty(0)
+JOBS_PER_THREAD = 4  # of which a backup of the state is held at a time
+ALIGNMENT = 256  # bytes; beyond this, the rounding of no kernel depends on an address
 
-
-class JobResult(NamedTuple):
-    """The outcome of a job: its mean loss, parameters, optimiser state and buffers."""
-
-    loss: Tensor
-    parameters: Tensor
-    tensors: Tensor | None
-    scalars: NDArray | None
-    buffers: NDArray | None
+JobResult = tuple[float, NDArray | None]  # the mean loss, and the buffers afterwards
 
 
 class TorchSteps(LocalSteps):
@@ -84,7 +81,7 @@ class TorchSteps(LocalSteps):
             unwrapped
         )
         self._weight_decay = weight_decay
-        self._optimizers: WeakKeyDictionary[TorchModel, Optimizer] = WeakKeyDictionary()
+        self._optimizers: WeakKeyDictionary[TorchModel, SharedOptimizer] = WeakKeyDictionary()
         template = self._build(self._model)
         optimizer.check_groups(template)
         self._check_optimizer(template)
@@ -93,6 +90,8 @@ class TorchSteps(LocalSteps):
         self._is_sparse_only = isinstance(template, torch.optim.SparseAdam)
         # Optimisers from other libraries may call .view(-1) on a gradient.
         self._any_format = type(template).__module__.startswith("torch.")
+        self._is_elementwise = self._any_format and type(template).__name__ != "Adafactor"
+        self._may_write_gradient = like.clip is not None or not _only_reads_gradients(template)
         inner = SGD(float(self._initial_rates[0] or 1.0), 0.0)  # only its learning rate is used
         super().__init__(inner, like.steps, like.clip, like.warmup, like.total, like.last_lr)
         self.fresh = like.fresh
@@ -181,22 +180,64 @@ class TorchSteps(LocalSteps):
                 except (RuntimeError, ValueError, TypeError) as error:
                     raise ConfigError(f"optimizer cannot step this model: {error}") from error
                 layout = StateLayout(optimizer, parameters)
-                self._layout = layout
-                tensors, scalars = layout.read(optimizer, parameters)
+                shared = SharedOptimizer(optimizer, parameters, layout)
+                tensors, scalars = shared.export_state()
             repeats = []
             for _ in range(2):
-                with model.loaded(x.clone()):
-                    layout.load(optimizer, parameters, x.new_tensor(tensors), scalars)
+                repeats.append(x.clone())
+                with model.loaded(repeats[-1]):
+                    shared.attach(tensors.clone(), scalars)
                     step()
-                    repeats.append(model.read_parameters())
+                    _collect_parameters(model, repeats[-1])
         if not torch.allclose(repeats[0], repeats[1], rtol=0, atol=0, equal_nan=True):
             raise ConfigError(
                 f"optimizer: {type(optimizer).__name__} keeps state outside its .state and "
                 '.param_groups, which workers would share. Move it there, or use work="local-steps('
                 'steps=..., fresh=true)".'
             )
-        tensors, self._initial_scalars = layout.read(self._build(model), parameters)
-        self._initial_tensors = tensors if tensors.any() else None
+        unused = SharedOptimizer(self._build(model), parameters, layout)
+        tensors, self._initial_scalars = unused.export_state()
+        self._initial_tensors = to_numpy(tensors) if tensors.any() else None
+        self._layout = layout
+
+    def _follow_model(self) -> None:
+        """Measure the state again if the model has moved: some entries follow their parameter."""
+        if self._layout is not None and self._model.device != self._layout_device:
+            self._optimizers.clear()
+            self._measure_state(self._model.read_parameters())
+            self._layout_device = self._model.device
+
+    @contextmanager
+    def _use_optimizer(
+        self, model: TorchModel, state: WorkerState, row: int
+    ) -> Iterator[Optimizer]:
+        """Yield an optimiser of the loaded ``model`` whose steps update one row of ``state``."""
+        if self._layout is None:
+            yield self._build(model)
+            return
+        parameters = model.parameters()
+        if model not in self._optimizers:
+            self._optimizers[model] = SharedOptimizer(self._build(model), parameters, self._layout)
+        shared = self._optimizers[model]
+        rows: Array = state.get(TENSORS)
+        stored = parameters[0].detach().new_empty(0) if rows is None else _as_tensor(rows[row])
+        in_place = self._can_step_on(stored, parameters[0].device)
+        tensors = stored if in_place else _copy_vector(stored, parameters[0].device)
+        scalars: Array = state[SCALARS][row] if SCALARS in state else np.empty(0)
+        # Views that outlive the run must not hold the memory of a whole fleet.
+        reuse_views = in_place and rows is not None and _count_held_bytes(rows) == stored.nbytes
+        shared.attach(tensors, to_numpy(scalars), reuse_views)
+        yield shared.optimizer
+        after = shared.detach()
+        scalars[:] = torch.from_numpy(after) if is_tensor(scalars) else after
+        if not in_place:
+            stored.copy_(tensors)
+
+    def _can_step_on(self, stored: Tensor, device: torch.device) -> bool:
+        """Return whether the optimiser can use this memory, and rounds there as anywhere else."""
+        if stored.device != device or not stored.is_contiguous():
+            return False
+        return self._is_elementwise or stored.data_ptr() % ALIGNMENT == 0
 
     def _step_optimizer(self, optimizer: Optimizer, closure: Callable[[], Tensor]) -> Tensor:
         """Take one step, and return the loss before it."""
@@ -216,13 +257,15 @@ class TorchSteps(LocalSteps):
             return ()
         return (TENSORS, SCALARS) if self._layout.tensor_size else (SCALARS,)
 
-    def init_state(self, n: int, x: NDArray) -> WorkerState:
-        """Return the state of n new optimisers."""
+    def init_state(self, n: int, x: Array) -> WorkerState:
+        """Return the state of n new optimisers. The moments are tensors if ``x`` is one."""
         if self._layout is None:
             return {}
-        tensors = np.zeros((n, self._layout.tensor_size), x.dtype)
-        if self._initial_tensors is not None:
-            tensors[:] = self._initial_tensors
+        shape = (n, self._layout.tensor_size)
+        tensors = x.new_zeros(shape) if is_tensor(x) else np.zeros(shape, x.dtype)
+        initial = self._initial_tensors
+        if initial is not None:
+            tensors[:] = to_device(initial, x.device) if is_tensor(x) else initial
         state = {TENSORS: tensors, SCALARS: np.tile(self._initial_scalars, (n, 1))}
         return {name: state[name] for name in self.optimizer_state_names}
 
@@ -230,13 +273,8 @@ class TorchSteps(LocalSteps):
     def update(
         self, task: Any, x: Array, worker: NDArray, draw: NDArray, steps: NDArray, kept: WorkerState
     ) -> tuple[NDArray, Array]:
-        device = self._model.device
-        if self._layout is not None and device != self._layout_device:
-            # A worker has moved the model, which shows the entries that follow their parameter.
-            self._layout_device = device
-            self._optimizers.clear()
-            self._measure_state(torch.tensor(task.initial(0), device=device))
-        start = x if is_tensor(x) else torch.tensor(x, device=device)
+        self._follow_model()
+        state = self._select_state(kept)
         total = int(steps.sum())
         deadline_s = get_deadline_s()
         batch = getattr(task, "batch", 1)
@@ -252,90 +290,124 @@ class TorchSteps(LocalSteps):
             buffers = task.find_job_buffers(worker, draw)
             samples = [(task.rows(*job), task.numbers(*job)) for job in jobs]
 
-        def train(model: TorchModel, seeded: Seeded, job: int) -> JobResult:
-            state = {name: kept[name][job] for name in self.optimizer_state_names}
-            backward = partial(self._backward, task, model, seeded, jobs[job], samples[job])
-            channels_last = self._on_module and self._any_format and task.execution.channels_last
-            with model.loaded(start[job].clone(), buffers[job], bool(channels_last)):
-                return self._train(model, backward, jobs[job][1].tolist(), state, deadline_s)
+        channels_last = bool(self._on_module and self._any_format and task.execution.channels_last)
+        start = self._load(x)
+        updates = torch.empty_like(start, memory_format=torch.contiguous_format)
 
-        run_jobs = task.map_jobs if self._on_module else self._map_serially
-        results: list[JobResult] = run_jobs(train, range(len(x)))
-        for job, result in enumerate(results):
-            for name, row in ((TENSORS, result.tensors), (SCALARS, result.scalars)):
-                if name in kept:
-                    rows: Array = kept[name]
-                    rows[job] = torch.as_tensor(row) if is_tensor(rows) else to_numpy(row)
-            if buffers[job] is not None:
-                buffers[job][:] = result.buffers
-        losses = to_numpy(torch.stack([result.loss for result in results]))
-        updates = start - torch.stack([result.parameters for result in results])
+        def train(model: TorchModel, seeded: Seeded, job: int) -> JobResult:
+            backward = partial(self._backward, task, model, seeded, jobs[job], samples[job])
+            # Products round by address, so a job cannot train in just any row of a batch.
+            y = updates[0].copy_(start[0]) if len(x) == 1 else _copy_vector(start[job])
+            with model.loaded(y, buffers[job], channels_last):
+                with self._use_optimizer(model, state, job) as optimizer:
+                    loss = self._train(model, optimizer, backward, jobs[job][1], deadline_s)
+                _collect_parameters(model, y)
+                buffers_after = model.read_buffers()
+            torch.sub(start[job], y, out=updates[job])
+            return loss, buffers_after
+
+        results = self._map_jobs(task, train, state, len(x))
+        for row, (_, buffers_after) in zip(buffers, results, strict=True):
+            if row is not None:
+                row[:] = buffers_after
+        losses = np.array([loss for loss, _ in results])
         if task.worker_weights is not None:
             losses = losses * task.worker_weights[worker]
             updates *= updates.new_tensor(task.worker_weights[worker])[:, None]
         return losses, updates if is_tensor(x) else to_numpy(updates)
 
     @synchronized
-    def apply_gradient(
-        self, x: NDArray, gradient: NDArray, state: WorkerState, index: int
-    ) -> tuple[NDArray, WorkerState]:
+    def apply_gradient(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
         """Take step number ``index`` from ``x [d]`` with a given gradient, instead of a job's.
 
-        Returns:
-            The new model, and the new value of one worker's optimiser ``state``.
-        """
+        Args:
+            x: The model, which is not modified.
+            gradient: The gradient ``[d]``, which is not modified.
+            state: One optimiser's state, with one row. It must be writable, and is updated.
+            index: The number of earlier steps.
 
-        def train(model: TorchModel, seeded: Seeded, item: int) -> JobResult:
+        Returns:
+            The new model, which is a tensor if ``x`` is one.
+        """
+        self._follow_model()
+        y = _copy_vector(self._load(x))
+        g = self._load(gradient)
+        g = _copy_vector(g) if self._may_write_gradient else g.contiguous()
+
+        def train(model: TorchModel, seeded: Seeded, item: int) -> None:
             def set_gradient(step: int) -> Tensor:
-                pieces = model.split(torch.tensor(gradient, device=model.device))
-                for parameter, piece in zip(model.parameters(), pieces, strict=True):
+                for parameter, piece in zip(model.parameters(), model.split(g), strict=True):
                     parameter.grad = piece.to_sparse(1) if self._is_sparse_only else piece
                 return torch.zeros(())
 
-            with seeded(index), model.loaded(torch.tensor(x, device=model.device)):
-                return self._train(model, set_gradient, [index], state)
+            with seeded(index), model.loaded(y):
+                with self._use_optimizer(model, state, 0) as optimizer:
+                    self._train(model, optimizer, set_gradient, np.array([index]))
+                _collect_parameters(model, y)
 
-        (result,) = self._map_serially(train, range(1))
-        after = {TENSORS: result.tensors, SCALARS: result.scalars}
-        return to_numpy(result.parameters), {name: to_numpy(after[name]) for name in state}
+        map_jobs(self._model, train, [0])
+        return y if is_tensor(x) else to_numpy(y)
 
-    def _map_serially(
-        self, compute: Callable[[TorchModel, Seeded, int], JobResult], items: range
+    def _load(self, x: Array) -> Tensor:
+        """Return ``x`` as a tensor for the model, which may share its memory."""
+        tensor: Tensor = x if is_tensor(x) else to_device(x, self._model.device)
+        return tensor
+
+    def _select_state(self, kept: WorkerState) -> WorkerState:
+        """Return the optimiser's entries of ``kept``, in which read-only ones are replaced."""
+        for name in self.optimizer_state_names:
+            if not is_tensor(kept[name]) and not kept[name].flags.writeable:
+                kept[name] = kept[name].copy()
+        return {name: kept[name] for name in self.optimizer_state_names}
+
+    def _map_jobs(
+        self,
+        task: Any,
+        train: Callable[[TorchModel, Seeded, int], JobResult],
+        state: WorkerState,
+        count: int,
     ) -> list[JobResult]:
-        return [map_jobs(self._model, compute, [item])[0] for item in items]
+        """Call ``train`` for each job. Threads may have to repeat jobs, from a backup of state."""
+        if not self._on_module:
+            return [map_jobs(self._model, train, [job])[0] for job in range(count)]
+        pool = POOL.get()
+        results: list[JobResult] = []
+        if pool is None or count == 1 or not state:
+            results += task.map_jobs(train, range(count))
+            return results
+        backups: dict[int, WorkerState] = {}
+
+        def train_repeatably(model: TorchModel, seeded: Seeded, job: int) -> JobResult:
+            if job in backups:
+                for name, rows in state.items():
+                    rows[job] = backups[job][name]
+            else:
+                backups[job] = copy_rows(state, job)
+            return train(model, seeded, job)
+
+        group_size = JOBS_PER_THREAD * pool.size
+        for first in range(0, count, group_size):
+            results += task.map_jobs(train_repeatably, range(first, min(first + group_size, count)))
+            backups.clear()
+        return results
 
     def _train(
         self,
         model: TorchModel,
+        optimizer: Optimizer,
         backward: Callable[[int], Tensor],
-        draws: list[int],
-        state: WorkerState,
+        draws: NDArray,
         deadline_s: float | None = None,
-    ) -> JobResult:
-        """Make a job's steps on the loaded model. ``state`` is not changed."""
+    ) -> float:
+        """Take a job's steps on the loaded model, and return their mean loss."""
         parameters = model.parameters()
-        layout = self._layout
-        tensors = None
-        scalars = None
-        if layout is None:
-            optimizer = self._build(model)
-        else:
-            if model not in self._optimizers:
-                self._optimizers[model] = self._build(model)
-            optimizer = self._optimizers[model]
-            tensors = torch.asarray(state.get(TENSORS, ()), device=model.device, copy=True)
-            views = layout.load(optimizer, parameters, tensors, to_numpy(state.get(SCALARS, EMPTY)))
         losses = []
-        for step, draw in enumerate(draws):
+        for step, draw in enumerate(draws.tolist()):
             check_deadline(deadline_s)
             self._set_rates(optimizer, draw)
             closure = partial(self._differentiate, parameters, backward, step)
             losses.append(self._step_optimizer(optimizer, closure))
-        if layout is not None:
-            scalars = layout.save(optimizer, parameters, views)
-            optimizer.state.clear()
-        loss = torch.stack(losses).cpu().double().mean()
-        return JobResult(loss, model.read_parameters(), tensors, scalars, model.read_buffers())
+        return torch.stack(losses).detach().cpu().double().mean().item()
 
     def _set_rates(self, optimizer: Optimizer, draw: int) -> None:
         """Apply the warm-up and the schedule for minibatch index ``draw``."""
@@ -403,6 +475,47 @@ def make_vector_model(task: Task) -> TorchModel:
 
 def _no_arguments(inputs: object, targets: object) -> tuple[tuple[()], dict[str, object]]:
     return (), {}
+
+
+def _as_tensor(row: Array) -> Tensor:
+    """Return a tensor with the memory of ``row``."""
+    tensor: Tensor = row if is_tensor(row) else torch.from_numpy(row)
+    return tensor
+
+
+def _copy_vector(vector: Tensor, device: torch.device | None = None) -> Tensor:
+    """Return a contiguous copy in new memory, by default on the same device."""
+    copy = torch.empty(len(vector), dtype=vector.dtype, device=device or vector.device)
+    return copy.copy_(vector)
+
+
+def _count_held_bytes(rows: Array) -> int:
+    """Return the size of the memory that a view of ``rows`` keeps alive."""
+    if is_tensor(rows):
+        return int(rows.untyped_storage().nbytes())
+    return int(rows.nbytes if rows.base is None else getattr(rows.base, "nbytes", -1))
+
+
+def _collect_parameters(model: TorchModel, y: Tensor) -> None:
+    """Copy into the loaded vector ``y`` the parameters that are not views of it.
+
+    Those are channels-last weights, and any whose ``.data`` the optimiser or the module replaced.
+    """
+    offset = 0
+    address = y.data_ptr()
+    for parameter, size in zip(model.parameters(), model.sizes, strict=True):
+        if parameter.data_ptr() != address + offset * y.itemsize or not parameter.is_contiguous():
+            y[offset : offset + size].view(parameter.shape).copy_(parameter.detach())
+        offset += size
+
+
+def _only_reads_gradients(optimizer: Optimizer) -> bool:
+    """Return whether a step is known to leave ``.grad`` unchanged. Nesterov SGD may not."""
+    if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
+        return False
+    if any(group.get("nesterov") for group in optimizer.param_groups):
+        return False
+    return type(optimizer) in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 
 
 def _needs_closure(optimizer: Optimizer) -> bool:
