@@ -23,6 +23,11 @@ EXPECTED = {
 RUNS = [(release, name) for release, runs in EXPECTED.items() for name in runs]
 VIRTUAL = [run for run in RUNS if "real" not in EXPECTED[run[0]][run[1]]]
 REAL = [run for run in RUNS if run not in VIRTUAL]
+MIDWAY = [
+    pytest.param(*run, marks=[pytest.mark.wide] if run in REAL else [])
+    for run in RUNS
+    if run[1].startswith("midway-")
+]
 FAMILIES = ("server", "local", "compressed", "gossip", "async-gossip")
 
 
@@ -46,6 +51,7 @@ def test_each_release_has_every_kind_of_run(release):
     assert kinds | {"zmq", "zmq-gossip", "torch", "python-class"} <= EXPECTED[release].keys()
 
 
+@pytest.mark.each(2)
 @pytest.mark.parametrize(("release", "name"), VIRTUAL)
 def test_every_stored_run_opens_with_its_last_model(stored, release, name):
     expected, folder = EXPECTED[release][name]["stored"], stored(release, f"runs/{name}")
@@ -81,6 +87,15 @@ def test_a_stored_run_replays_and_continues(stored, release, name):
     assert len(continued.trace) == expected["continued"]["arrivals"]
 
 
+@pytest.mark.parametrize(("release", "name"), MIDWAY)
+def test_a_run_stopped_midway_reaches_the_same_model_despite_corrections(stored, release, name):
+    """A correction of the clock or of rounding does not excuse state that a migration lost."""
+    expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")
+    continued = offbeat.resume(folder, overrides=expected["overrides"], progress=False)
+    assert_same_model(continued.x, expected["continued"]["x"])
+    assert len(continued.trace) == expected["continued"]["arrivals"]
+
+
 @pytest.mark.parametrize(("release", "name"), REAL)
 def test_a_zeromq_run_replays(stored, release, name):
     folder = stored(release, f"runs/{name}")
@@ -92,7 +107,7 @@ def test_a_zeromq_run_replays(stored, release, name):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize(("release", "name"), REAL)
+@pytest.mark.parametrize(("release", "name"), [run for run in REAL if "midway-" not in run[1]])
 def test_a_zeromq_run_continues(stored, release, name):
     expected, folder = EXPECTED[release][name], stored(release, f"runs/{name}")
     trace = (folder / "trace.jsonl").read_bytes()

@@ -23,6 +23,7 @@ from offbeat.runtime.studies.study import open_study
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the options they used
 
 RELEASES = sorted(path.name for path in Path(__file__).parent.glob("releases/*"))
+SINCE_0_2 = [release for release in RELEASES if release not in ("4b9d885", "9b5398e", "ba5da97")]
 COMMAND = "offbeat.runtime.cli.start:main"
 
 
@@ -106,6 +107,20 @@ def test_stored_peers_continue(stored, tmp_path, monkeypatch, release, mode):
         assert path.read_bytes().startswith(before)
         assert api.read_checkpoint(path.parent)["step"] == 24
         assert api.read_checkpoint(path.parent)["records"]["flushed"] <= 25  # no job was repeated
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("name", stored_runs.ADAMW_PEERS)
+@pytest.mark.parametrize("release", SINCE_0_2)
+def test_stored_peers_with_adamw_reach_the_same_model(stored, tmp_path, monkeypatch, release, name):
+    expected = stored(release, f"peers-{name}-adamw-continued")
+    folder = stored(release, f"peers-{name}-adamw")
+    monkeypatch.setenv("OFFBEAT_ENTRY_POINT", COMMAND)
+    stored_runs.run_peers(f"{folder.name}.toml", folder, tmp_path, *stored_runs.CONTINUE_PEERS)
+    assert [api.read_checkpoint(folder / node)["step"] for node in ("n0", "n1")] == [24, 24]
+    np.testing.assert_allclose(
+        api.read_recorded_model(folder), api.read_recorded_model(expected), rtol=1e-4, atol=1e-6
+    )
 
 
 @pytest.mark.wide

@@ -1,6 +1,6 @@
 """Write small run folders, studies and keys with whichever offbeat is importable.
 
-``write_fixtures.py`` runs this inside each release, so it uses only what all releases offer.
+``write_fixtures.py`` runs this inside each release, so it uses only what 0.2.0 and later offer.
 Settings that a release rejects are skipped. ``expected.json`` records the model that the release
 itself stored in each folder, and the model it reached when it continued the run.
 """
@@ -30,6 +30,7 @@ QUADRATIC = "quadratic(6, noise=0.1)"
 SQUARES = "least-squares(6, rows=8)"
 MLP = 'mlp("~/samples.svm", hidden=[4], batch=4)'
 TORCH = 'torch("~/model.py", batch=8)'
+NORMALIZED = 'torch("~/model.py", make="make_normalized", batch=8)'
 WITH_ARGUMENTS = {
     "attacking": "attacking([3])",
     "blocks": "blocks(topk(0.5), size=4)",
@@ -59,6 +60,13 @@ def make():
 def make_batchnorm():
     model, loss, dataset = make()
     model.insert(1, torch.nn.BatchNorm1d(4))
+    return model, loss, dataset
+
+
+def make_normalized():
+    # A bias before BatchNorm has a gradient of rounding errors, which Adam would magnify.
+    model, loss, dataset = make_batchnorm()
+    model[0].bias = None
     return model, loss, dataset
 """
 LOOP = """import sys
@@ -95,6 +103,19 @@ fleet = {{{{ workers = 2, speeds = "real" }}}}
 stop = {{{{ steps = 12 }}}}
 evaluate = {{{{ steps = 4 }}}}
 """
+ADAMW_PEER_EXPERIMENT = f"""algorithm = "{{algorithm}}"
+{{update}}
+task = '{NORMALIZED}'
+fleet = {{{{ workers = 2, speeds = "real" }}}}
+stop = {{{{ steps = 12 }}}}
+evaluate = {{{{ steps = 4 }}}}
+"""
+ADAMW_PEERS = {  # name: algorithm, and the lines that set its graph and its optimiser
+    "motef": ("motef(compressor='topk(0.4)')", f'topology = "complete"\nwork = "{ADAMW}"'),
+    "choco": ("choco(compressor='topk(0.4)')", f'topology = "complete"\nwork = "{ADAMW}"'),
+    "allreduce": ("allreduce", 'optimizer = "AdamW(lr=0.01)"'),
+}
+CONTINUE_PEERS = ("--set", "stop.steps=24")
 STUDIES = {
     "grid": """seeds = 2
 [experiment]
@@ -232,7 +253,7 @@ def list_runs():
             work = WITH_ARGUMENTS.get(name, name)
             tries = [{"task": task, "work": work} for task in (QUADRATIC, MLP, TORCH)]
             yield f"work-{name}", [{"algorithm": "local-sgd"} | one for one in tries]
-    for name, settings in list_special_runs():
+    for name, settings in (*list_special_runs(), *list_midway_runs()):
         yield name, [settings]
 
 
@@ -319,6 +340,39 @@ def list_special_runs():
     yield "zmq-async-gossip", pair | {"mode": "asynchronous"}
 
 
+def list_midway_runs():
+    """Yield runs whose checkpoints hold messages, clocks, buffers and optimiser state.
+
+    Their models do not depend on the clock of synchronous gossip, so they show whether a later
+    release has migrated all state even if it has corrected that clock or the rounding.
+    """
+    motef = {"algorithm": "motef(compressor='topk(0.4)')", "topology": "ring"}
+    choco = {"algorithm": "choco(compressor='topk(0.4)')", "topology": "ring"}
+    dsgd = {"algorithm": "dsgd", "topology": "ring"}
+    local = {"task": NORMALIZED, "work": ADAMW}
+    adamw = {"task": NORMALIZED, "optimizer": "AdamW(lr=0.01)"}
+    regions = {"west": [0, 1], "east": [2, 3]}
+    shared = LINKS | {"name": "direct", "regions": regions, "shared": {"west": 150.0}}
+    simulated = {
+        "motef-links": motef | {"fleet": FLEET | LINKS},
+        "motef-shared-links": motef | {"fleet": FLEET | {"links": shared}},
+        "dsgd-adamw": dsgd | adamw,
+        "dsgd-local-adamw": dsgd | local,
+        "allreduce-adamw": {"algorithm": "allreduce", "fleet": FLEET | LINKS} | adamw,
+        "delayed-nesterov-adamw": {"algorithm": "delayed-nesterov"} | local,
+    }
+    for name, settings in simulated.items():
+        yield f"midway-{name}", settings
+        yield f"midway-{name}-interrupted", settings
+    real = {"engine": "zmq", "pace": 0.002, "fleet": {"workers": 3, "speeds": "1..2"}}
+    star = {"topology": "star"}  # its nodes differ in their numbers of neighbours
+    yield "midway-zmq-motef-interrupted", motef | real | star | {"pace": 0.05}
+    yield "midway-zmq-motef-adamw", motef | local | real | star
+    yield "midway-zmq-choco-adamw", choco | local | real | star
+    yield "midway-zmq-dsgd-adamw", dsgd | adamw | real | star
+    yield "midway-zmq-allreduce-adamw", {"algorithm": "allreduce"} | adamw | real
+
+
 def interrupt_soon():
     """Return a progress function that sends SIGINT after a few events."""
     calls = []
@@ -345,8 +399,10 @@ def store_run(name, settings):
         options |= {"stop": {"steps": 10**6}, "progress": interrupt_soon()}
     expected = {"stored": describe(offbeat.run(**options, folder=folder))}
     step = json.loads((folder / "summary.json").read_text())["step"]
-    if "engine" in options:  # real time does not repeat
-        return expected | {"overrides": [f"stop.steps={step + STEPS}"], "real": True}
+    if "engine" in options:
+        expected["real"] = True
+        if not name.startswith("midway-"):  # the models of the others may depend on real time
+            return expected | {"overrides": [f"stop.steps={step + STEPS}"]}
     end = "stop.seconds=20.0" if "seconds" in options["stop"] else f"stop.steps={step + STEPS}"
     shutil.rmtree(copy, ignore_errors=True)
     shutil.copytree(folder, copy)
@@ -428,6 +484,17 @@ def store_peers(mode):
     run_peers(f"peers-{mode}.toml", f"peers-{mode}", ".")
 
 
+def store_adamw_peers(name):
+    """Store peers with BatchNorm and AdamW, and beside them a copy that the release continued."""
+    algorithm, update = ADAMW_PEERS[name]
+    folder = f"peers-{name}-adamw"
+    experiment = ADAMW_PEER_EXPERIMENT.format(algorithm=algorithm, update=update)
+    Path(f"{folder}.toml").write_text(experiment)
+    run_peers(f"{folder}.toml", folder, ".")
+    shutil.copytree(folder, f"{folder}-continued")
+    run_peers(f"{folder}.toml", f"{folder}-continued", ".", *CONTINUE_PEERS)
+
+
 def store_studies():
     first_release = "metric" in inspect.signature(offbeat.Stop).parameters
     target = 'metric = "distance2"\nlevel = 0.2' if first_release else "distance2 = 0.2"
@@ -451,6 +518,8 @@ def main():
     store_loop()
     store_peers("synchronous")
     store_peers("asynchronous")
+    for name in ADAMW_PEERS:
+        store_adamw_peers(name)
     store_studies()
     wait_for(start_command("keys", "new", "worker", "--keys", "keys"))
 
