@@ -117,10 +117,10 @@ def test_stored_peers_with_adamw_reach_the_same_model(stored, tmp_path, monkeypa
     folder = stored(release, f"peers-{name}-adamw")
     monkeypatch.setenv("OFFBEAT_ENTRY_POINT", COMMAND)
     stored_runs.run_peers(f"{folder.name}.toml", folder, tmp_path, *stored_runs.CONTINUE_PEERS)
-    assert [api.read_checkpoint(folder / node)["step"] for node in ("n0", "n1")] == [24, 24]
-    np.testing.assert_allclose(
-        api.read_recorded_model(folder), api.read_recorded_model(expected), rtol=1e-4, atol=1e-6
-    )
+    for node in ("n0", "n1"):
+        state, reference = api.read_checkpoint(folder / node), api.read_checkpoint(expected / node)
+        assert state["step"] == reference["step"] == 24
+        np.testing.assert_allclose(state["x"], reference["x"], rtol=1e-4, atol=1e-6)
 
 
 @pytest.mark.wide
