@@ -16,11 +16,12 @@ spans. Each span holds the scales m of its blocks, followed by their integers.
 import struct
 from collections import deque
 from collections.abc import Iterator
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression.arrays import allocate_like, choose_piece_size, make_operand
 from offbeat.algorithms.compression.coding import BitReader, packed_size
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
@@ -33,8 +34,13 @@ from offbeat.algorithms.compression.contract import (
     codec,
     header,
 )
+from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.registry import PositiveInt
+from offbeat.core.tensors import dtype_of, get_namespace, is_finite, to_device, to_numpy
+
+if TYPE_CHECKING:
+    import torch
 
 __all__ = ["Absmax", "Reading", "Rounding", "Steps", "absmax"]
 
@@ -43,18 +49,18 @@ SPAN = 2**17  # approximate number of entries per span; part of the wire format
 _HEAD = struct.Struct("<BI")  # bits, block
 
 
-def _iter_spans(d: int, block: int) -> Iterator[tuple[slice, slice]]:
+def _iter_spans(d: int, block: int, span: int = SPAN) -> Iterator[tuple[slice, slice]]:
     """Yield each span's entries and blocks. An even block count keeps spans byte-aligned."""
-    per_span = 2 * max(1, SPAN // (2 * block))
+    per_span = 2 * max(1, span // (2 * block))
     for first in range(0, -(-d // block), per_span):
         end = first + per_span
         yield slice(first * block, min(end * block, d)), slice(first, end)
 
 
-def _iter_blocks(d: int, block: int) -> Iterator[tuple[slice, slice, int]]:
+def _iter_blocks(d: int, block: int, span: int) -> Iterator[tuple[slice, slice, int]]:
     """Yield (entries, blocks, block width) for each span's full blocks, then for the remainder."""
     whole = d // block
-    for entries, blocks in _iter_spans(whole * block, block):
+    for entries, blocks in _iter_spans(whole * block, block, span):
         yield entries, slice(blocks.start, min(blocks.stop, whole)), block
     if d % block:
         yield slice(whole * block, d), slice(whole, whole + 1), d % block
@@ -86,15 +92,28 @@ class Steps(Coded):
 
     def _rows(self, out: NDArray | None = None) -> NDArray:
         out = np.empty((self.n, self.d), self.dtype) if out is None else out
-        for row, steps, most in zip(out, self.steps, self.most, strict=True):
-            for entries, blocks, width in _iter_blocks(self.d, self.block):
-                part = row[entries].reshape(-1, width)
-                # Divide first, since dividing a denormal scale would underflow.
-                np.divide(
-                    steps[entries].reshape(-1, width), STEPS[self.bits], part, dtype=self.dtype
-                )
-                part *= most[blocks, None]
+        self._multiply_out(self.steps, self.most, out)
         return out
+
+    def _rows_on_device(self, device: "torch.device") -> Array:
+        most = to_device(self.most, device)
+        out = most.new_empty(self.n, self.d)
+        self._multiply_out(to_device(self.steps, device), most, out)
+        return out
+
+    def _multiply_out(self, all_steps: Array, all_most: Array, out: Array) -> None:
+        """Write the values of these levels and scales to ``out [n, d]``, where they all are."""
+        divisor = make_operand(out, STEPS[self.bits])
+        span = choose_piece_size(out)
+        for row, steps, most in zip(out, all_steps, all_most, strict=True):
+            for entries, blocks, width in _iter_blocks(self.d, self.block, span):
+                part = row[entries].reshape(-1, width)
+                part[...] = steps[entries].reshape(-1, width)
+                part /= divisor  # divide first, since dividing a denormal scale would underflow
+                part *= most[blocks, None]
+
+    def is_finite(self) -> bool:
+        return is_finite(self.most)
 
     def _sizes(self) -> int:
         return _HEAD.size + _count_bytes(self.d, self.dtype, self.bits, self.block)
@@ -145,6 +164,7 @@ class Absmax(Compressor):
 
     capabilities = PURE
     draws = False
+    apart = True
 
     def __init__(self, bits: int, block: int) -> None:
         self.bits = bits
@@ -154,19 +174,21 @@ class Absmax(Compressor):
         """Return 1 / (1 + (B - 1) / 4 s^2)."""
         return 1 / (1 + (min(self.block, d) - 1) / (4 * STEPS[self.bits] ** 2))
 
-    def _compress(self, x: NDArray, rng: object = None) -> Steps:
+    def _compress(self, x: Array, rng: object = None) -> Steps:
         n, d = x.shape
-        steps = np.empty((n, d), np.int8)
-        most = np.empty((n, -(-d // self.block)), x.dtype)
+        lib = get_namespace(x)
+        steps = allocate_like(x, (n, d), np.int8)
+        most = allocate_like(x, (n, -(-d // self.block)), dtype_of(x))
+        span = choose_piece_size(x)
         for row, into, largest in zip(x, steps, most, strict=True):
-            for entries, blocks, width in _iter_blocks(d, self.block):
+            for entries, blocks, width in _iter_blocks(d, self.block, span):
                 part = row[entries].reshape(-1, width)
-                m = np.maximum(part.max(-1), -part.min(-1))
+                m = lib.maximum(lib.amax(part, -1), -lib.amin(part, -1))
                 largest[blocks] = m
-                scaled = part / np.where(m, m, 1)[:, None]
+                scaled = part / lib.where(m != 0, m, 1)[:, None]
                 scaled *= STEPS[self.bits]
-                into[entries] = np.rint(scaled, out=scaled).ravel()
-        return Steps(steps, most, self.bits, self.block)
+                into[entries] = lib.round(scaled, out=scaled).ravel()
+        return Steps(to_numpy(steps), to_numpy(most), self.bits, self.block)
 
 
 class Rounding(Message):

@@ -106,6 +106,9 @@ class Blockwise(Compressor):
         omegas = [self.inner.omega(size) for size in self._list_block_sizes(d)]
         return None if None in omegas else max(omegas)  # type: ignore[type-var]
 
+    def _checks_finiteness(self) -> bool:
+        return type(self) is Blockwise and self.inner._checks_finiteness()
+
     def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         rows: list[Message] = [self._compress_row(row, rng) for row in x]
         return rows[0] if len(rows) == 1 else Stack(rows)

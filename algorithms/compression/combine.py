@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression.arrays import sum_squares
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
@@ -167,6 +168,9 @@ class Composed(Compressor):
         b = self.then.omega(self.first.kept(d))
         return None if a is None or b is None else (1 + a) * (1 + b) - 1
 
+    def _checks_finiteness(self) -> bool:
+        return type(self) is Composed and self.first._checks_finiteness()
+
     def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         return self.first.sparsify(x, rng, self.then)
 
@@ -243,6 +247,7 @@ class Induced(Compressor):
             )
         self.biased = biased
         self.unbiased = unbiased
+        self.apart = biased.apart and unbiased.apart and type(self) is Induced
         self.depth = nest(biased, unbiased)
         self.draws = biased.draws or unbiased.draws
         self.batched = not (biased.draws and unbiased.draws) and (
@@ -257,10 +262,10 @@ class Induced(Compressor):
         assert omega is not None
         return omega * (1 - alpha)
 
-    def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         one = self.biased._compress(x, rng)
-        both = Sum(one, self.unbiased._compress(x - one._rows(), rng))
-        if not np.isfinite(np.vecdot(x, x)).all():
+        both = Sum(one, self.unbiased._compress(x - one._rows_like(x), rng))
+        if not np.isfinite(sum_squares(x)).all():
             overflow(self, both._rows())
         return both
 

@@ -16,13 +16,15 @@ followed by the codec's payload. Messages nest; a sparse message contains a mess
 import math
 import struct
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
+from inspect import isabstract
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.coding import CHUNK, BitReader
+from offbeat.algorithms.compression.arrays import add_entries, add_values, move_positions, pieces
+from offbeat.algorithms.compression.coding import BitReader
 from offbeat.core.array_types import Array
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.deprecation import accepts_old_arguments
@@ -90,6 +92,13 @@ class Message(ABC):
     dtype: np.dtype
     lead: tuple[int, ...]
     """The leading dimensions of the original array; their product is n."""
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        if "_rows" in vars(cls):  # inherited shortcuts would decode as the parent does
+            for name in ("is_finite", "_rows_on_device", "_is_sparse", "_add_rows"):
+                if name not in vars(cls):
+                    setattr(cls, name, vars(Message)[name])
 
     def __init__(self, n: int, d: int, dtype: np.dtype) -> None:
         self.n = n
@@ -199,6 +208,13 @@ class Joined(Message):
         return flat.reshape(self.n, self.d)
 
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
+        if self._is_sparse():  # one copy to the device, instead of one for each part
+            positions, values = self._entries()
+            on_device = to_device(values, device)
+            flat = on_device.new_zeros(self.n * self.d)
+            flat[move_positions(positions, len(flat), device)] = on_device
+            rows: torch.Tensor = flat.reshape(self.n, self.d)
+            return rows
         parts = [part._rows_on_device(device).reshape(-1) for part in self._list_parts()]
         return concatenate(parts).reshape(self.n, self.d)
 
@@ -226,30 +242,6 @@ class Joined(Message):
             end = first + part.n * part.d
             part._add_rows(flat[first:end].reshape(part.n, part.d), scale)
             first = end
-
-
-def add_values(target: Array, values: Array, scale: float) -> None:
-    """Add ``scale * values`` to ``target`` of the same shape, without modifying ``values``."""
-    if scale == 1:
-        target += values
-    elif is_tensor(target) or target.ndim != 2 or target.size <= CHUNK:
-        target += scale * values
-    else:
-        for piece in pieces(*target.shape):
-            target[piece] += scale * values[piece]
-
-
-def add_entries(target: Array, positions: NDArray, values: Array, scale: float) -> None:
-    """Add ``scale * values [k]`` at distinct flat ``positions [k]`` of a contiguous ``target``."""
-    if is_tensor(target):
-        positions = move_positions(positions, target.numel(), target.device)
-        values = values if is_tensor(values) else to_device(values, target.device)
-    target.reshape(-1)[positions] += values if scale == 1 else scale * values
-
-
-def move_positions(positions: NDArray, size: int, device: "torch.device") -> Array:
-    """Return ``positions`` below ``size`` as int64 on ``device``, sent in 32 bits if they fit."""
-    return to_device(positions.astype(np.int32) if size <= 2**31 else positions, device).long()
 
 
 class Coded(Message):
@@ -407,6 +399,13 @@ def decode(frames: Sequence[Frame], d: int | None = None) -> Message:
     return rows[0]
 
 
+class NotFinite(ConfigError):
+    """Raised by ``_compress`` for input that is not finite. ``compress`` names the compressor."""
+
+    def __init__(self, message: str = "A compressor cannot compress values that are not finite."):
+        super().__init__(message)
+
+
 class Compressor(ABC):
     """Base class of compressors. A subclass implements ``_compress``.
 
@@ -420,9 +419,19 @@ class Compressor(ABC):
     draws = True
     """Whether it needs a random generator."""
     apart = False
-    """Whether ``_compress`` accepts device tensors. If not, they are first copied to the host."""
+    """Whether ``_compress`` accepts device tensors. If not, they are first copied to the host.
+
+    A subclass of a built-in compressor has to declare it again.
+    """
     batched = True
     """Whether compressing many rows in one call uses the same random numbers as row by row."""
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        # What a built-in compressor declares says nothing about the methods of its subclass.
+        owner = next(base for base in cls.__mro__ if "apart" in vars(base))
+        if owner is not cls and owner.__module__.startswith("offbeat.") and not isabstract(owner):
+            cls.apart = False
 
     @property
     def default_feedback(self) -> str:
@@ -476,22 +485,35 @@ class Compressor(ABC):
         declared = get_declared(self)
         if declared is None or declared.mutates_inputs:
             rows = get_namespace(rows).asarray(rows, copy=True)
-        with np.errstate(all="ignore"):
-            if not is_finite(rows):
-                raise ConfigError(f"{self} cannot compress values that are not finite.")
-            if not self.draws:
-                message = self._compress(rows, _NO_RNG)
-            elif isinstance(rng, np.random.Generator) and (self.batched or len(rows) == 1):
-                message = self._compress(rows, rng)
-            elif isinstance(rng, np.random.Generator):
-                message = Stack([self._compress(row[None], rng) for row in rows])
-            elif rng is not None and len(rng) == len(rows):
-                pairs = zip(rows, rng, strict=True)
-                message = Stack([self._compress(row[None], row_rng) for row, row_rng in pairs])
-            else:
-                raise ConfigError(f"{self} is random. Pass a generator, or one for each row.")
+        try:
+            with np.errstate(all="ignore"):
+                if not self._checks_finiteness() and not is_finite(rows):
+                    raise NotFinite
+                message = self._compress_with_generators(rows, rng)
+        except NotFinite:
+            raise ConfigError(f"{self} cannot compress values that are not finite.") from None
         message.lead = tuple(lead)
         return message
+
+    def _checks_finiteness(self) -> bool:
+        """Return whether ``_compress`` raises ``NotFinite`` itself, which saves a pass over x.
+
+        A class that does so returns True only for itself, since a subclass may compress otherwise.
+        """
+        return False
+
+    def _compress_with_generators(self, rows: Array, rng: Random | None) -> Message:
+        """Compress ``rows [n, d]`` in one call if the generators allow it, else one by one."""
+        if not self.draws:
+            return self._compress(rows, _NO_RNG)
+        if isinstance(rng, np.random.Generator):
+            if self.batched or len(rows) == 1:
+                return self._compress(rows, rng)
+            return Stack([self._compress(row[None], rng) for row in rows])
+        if rng is None or len(rng) != len(rows):
+            raise ConfigError(f"{self} is random. Pass a generator, or one for each row.")
+        pairs = zip(rows, rng, strict=True)
+        return Stack([self._compress(row[None], row_rng) for row, row_rng in pairs])
 
     @abstractmethod
     def _compress(self, x: Array, rng: np.random.Generator) -> Message:
@@ -543,15 +565,6 @@ def nest(*inner: Compressor) -> int:
     if depth > MAX_NESTING:
         raise ConfigError(f"Compressors nest {depth} deep, but at most {MAX_NESTING} is allowed.")
     return depth
-
-
-def pieces(n: int, d: int) -> Iterator[tuple[slice, slice]]:
-    """Yield (rows, columns) slices that cover ``[n, d]`` in row-major, cache-sized pieces."""
-    rows = max(1, CHUNK // d)
-    columns = min(d, CHUNK)
-    for i in range(0, n, rows):
-        for j in range(0, d, columns):
-            yield slice(i, i + rows), slice(j, j + columns)
 
 
 def overflow(compressor: Compressor, values: Array) -> None:

@@ -20,12 +20,22 @@ Rice sends Golomb-Rice coded magnitudes and the signs of the non-zero ones. Spar
 and levels of the non-zero ones. The norm is sent in the dtype of x.
 """
 
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
+from offbeat.algorithms.compression.arrays import (
+    allocate_like,
+    cast,
+    find_largest_magnitudes,
+    iter_pieces,
+    make_operand,
+    move_like,
+    sum_squares,
+    view_as,
+)
 from offbeat.algorithms.compression.coding import (
     CHUNK,
     BitReader,
@@ -48,10 +58,14 @@ from offbeat.algorithms.compression.contract import (
     Message,
     codec,
     overflow,
-    pieces,
 )
 from offbeat.algorithms.compression.natural import FORMS
+from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
+from offbeat.core.tensors import get_namespace, is_finite, is_tensor, to_device, to_numpy
+
+if TYPE_CHECKING:
+    import torch
 
 __all__ = [
     "Dithering",
@@ -87,10 +101,21 @@ class Levels(Coded):
         return (2 * self.s).bit_length()
 
     def _rows(self) -> NDArray:
-        out = self.levels.astype(self.dtype)
-        out /= self.s  # divide first, since dividing a denormal scale would underflow
-        out *= self.scale[:, None]
+        rows: NDArray = self._decode_levels(self.levels)
+        return rows
+
+    def _rows_on_device(self, device: "torch.device") -> Array:
+        return self._decode_levels(to_device(self.levels, device))
+
+    def _decode_levels(self, levels: Array) -> Array:
+        """Return the values of the message's ``levels``, which may be on a device."""
+        out = cast(levels, self.dtype)
+        out /= make_operand(out, self.s)  # first, since dividing a denormal scale would underflow
+        out *= move_like(out, self.scale[:, None])
         return out
+
+    def is_finite(self) -> bool:
+        return is_finite(self.scale)
 
     def _plan(self) -> tuple[NDArray, NDArray]:
         """Return each row's size in bytes ``[n]`` and its (encoding, parameter) ``[n, 2]``.
@@ -206,15 +231,17 @@ def _unsigned(bits: int) -> type[np.unsignedinteger]:
 class Powered(Levels):
     """Like ``Levels``, but level l decodes to scale times sign(l) 2^(|l| - s)."""
 
-    def _rows(self) -> NDArray:
+    def _decode_levels(self, levels: Array) -> Array:
+        lib = get_namespace(levels)
         table = np.ldexp(self.dtype.type(1), np.arange(self.s + 1) - self.s)
         table[0] = 0
-        out = table[np.abs(self.levels)]
-        out *= self.scale[:, None]
-        return np.copysign(out, self.levels, out=out)
+        magnitudes = lib.abs(levels)
+        out = move_like(levels, table)[magnitudes.int() if is_tensor(levels) else magnitudes]
+        out *= move_like(out, self.scale[:, None])
+        return lib.copysign(out, levels, out=out)
 
 
-def euclidean(compressor: Compressor, x: NDArray) -> tuple[NDArray, NDArray, NDArray]:
+def euclidean(compressor: Compressor, x: Array) -> tuple[Array, NDArray, NDArray]:
     """Compute the 2-norms of the rows of ``x [n, d]`` without overflow or underflow.
 
     Returns:
@@ -223,42 +250,43 @@ def euclidean(compressor: Compressor, x: NDArray) -> tuple[NDArray, NDArray, NDA
     Raises:
         ConfigError: A norm is too large for the dtype. The message names ``compressor``.
     """
-    squares = np.vecdot(x, x)
+    squares = sum_squares(x)
     y = x
     r = np.sqrt(squares)
     norms = r.copy()
-    bad = ~np.isfinite(squares) | (squares < np.finfo(x.dtype).tiny ** 0.5)
+    bad = ~np.isfinite(squares) | (squares < np.finfo(r.dtype).tiny ** 0.5)
     if bad.any():  # squares too large, or so small that digits are lost
-        z = x[bad]
-        top = np.abs(z).max(axis=-1)
-        z /= np.where(top > 0, top, 1)[:, None]
-        y = x.copy()
-        y[bad] = z
-        r[bad] = np.sqrt(np.maximum(np.vecdot(z, z), 1))
-        norms[bad] = top * r[bad]
+        top = find_largest_magnitudes(x)
+        y = _divide_rows(x, top, bad)
+        r[bad] = np.sqrt(np.maximum(sum_squares(y)[bad], 1))
+        norms[bad] = top[bad] * r[bad]
         overflow(compressor, norms)
     return y, r, norms
 
 
-def largest(x: NDArray) -> tuple[NDArray, NDArray, NDArray]:
+def largest(x: Array) -> tuple[Array, NDArray, NDArray]:
     """Return ``(y, r, norms)`` for the max-norm of ``x [n, d]``, with |x| / ||x|| = |y| / r."""
-    norms = np.zeros(len(x), x.dtype)
-    for rows, columns in pieces(*x.shape):
-        np.maximum(norms[rows], np.abs(x[rows, columns]).max(axis=-1), out=norms[rows])
+    norms = find_largest_magnitudes(x)
     y = x
     r = norms.copy()
-    bad = norms < np.finfo(x.dtype).tiny ** 0.5  # s / r could overflow
+    bad = norms < np.finfo(r.dtype).tiny ** 0.5  # s / r could overflow
     if bad.any():
-        y = x.copy()
-        y[bad] /= np.where(norms > 0, norms, 1)[bad, None]
+        y = _divide_rows(x, norms, bad)
         r[bad] = 1
     return y, r, norms
+
+
+def _divide_rows(x: Array, top: NDArray, chosen: NDArray) -> Array:
+    """Return ``x [n, d]`` with the ``chosen [n]`` rows divided by ``top [n]``, unless that is 0."""
+    chosen = chosen & (top > 0)
+    return x / move_like(x, np.where(chosen, top, 1)[:, None]) if chosen.any() else x
 
 
 class Dithering(Compressor):
     """Stochastic rounding to ``s`` evenly spaced fractions of the "2" or "max" ``norm``."""
 
     capabilities = PURE
+    apart = True
 
     def __init__(self, s: int, norm: str) -> None:
         self.s = s
@@ -270,19 +298,21 @@ class Dithering(Compressor):
             return min(d / self.s**2, d**0.5 / self.s)
         return min(d / (4 * self.s**2), (d**0.5 - 1) / 2)
 
-    def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
+        lib = get_namespace(x)
         y, r, scale = euclidean(self, x) if self.norm == "2" else largest(x)
-        steps = x.dtype.type(self.s) / r
-        levels = np.empty(x.shape, np.int8 if self.s <= 127 else np.int16)
-        for rows, columns in pieces(*x.shape):
-            p = np.abs(y[rows, columns])
+        steps = move_like(x, r.dtype.type(self.s) / r)
+        top_level = make_operand(x, self.s)
+        levels = allocate_like(x, x.shape, np.int8 if self.s <= 127 else np.int16)
+        for rows, columns in iter_pieces(x):
+            p = lib.abs(y[rows, columns])
             p *= steps[rows, None]  # s |x_j| / ||x||
-            np.minimum(p, self.s, out=p)  # rounding errors may exceed s
-            level = np.floor(p)
+            lib.minimum(p, top_level, out=p)  # rounding errors may exceed s
+            level = lib.floor(p)
             p -= level  # exact; p + u might round up to the next whole number
-            level += rng.random(p.shape, x.dtype) < p
-            levels[rows, columns] = np.copysign(level, x[rows, columns], out=level)
-        return Levels(levels, scale, self.s)
+            level += move_like(x, rng.random(p.shape, r.dtype)) < p
+            levels[rows, columns] = lib.copysign(level, x[rows, columns], out=level)
+        return Levels(to_numpy(levels), scale, self.s)
 
 
 @COMPRESSORS.register("qsgd")
@@ -308,6 +338,7 @@ class NaturalDithering(Compressor):
     """Stochastic rounding to the 2-norm times one of ``s`` powers of two, or to zero."""
 
     capabilities = PURE
+    apart = True
 
     def __init__(self, s: int) -> None:
         self.s = s
@@ -317,24 +348,28 @@ class NaturalDithering(Compressor):
         lowest = d**0.5 * 2.0 ** (1 - self.s)
         return 0.125 + lowest * min(1, lowest)
 
-    def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
+        lib = get_namespace(x)
         y, r, norms = euclidean(self, x)
-        levels = np.empty(x.shape, np.int8)
-        word, mantissa, bits = FORMS[x.dtype.itemsize]
-        for rows, columns in pieces(*x.shape):
-            p = np.abs(y[rows, columns])
-            p /= r[rows, None]
-            np.minimum(p, 1, out=p)  # level s; rounding may exceed it
-            u = rng.random(p.shape, x.dtype)
+        divisors = move_like(x, r)
+        one = make_operand(x, 1)
+        levels = allocate_like(x, x.shape, np.int8)
+        _, mantissa, bits = FORMS[x.itemsize]
+        word = f"i{x.itemsize}"
+        for rows, columns in iter_pieces(x):
+            p = lib.abs(y[rows, columns])
+            p /= divisors[rows, None]
+            lib.minimum(p, one, out=p)  # level s; rounding may exceed it
+            u = move_like(x, rng.random(p.shape, r.dtype))
             # As in natural compression, what is added to the mantissa carries to the exponent.
-            carried = (u * x.dtype.type(2.0**mantissa)).astype(word)
-            carried += p.view(word)
-            level = (carried >> word(mantissa)).astype(np.int16)
+            carried = cast(u * 2.0**mantissa, word)
+            carried += view_as(p, word)
+            level = cast(carried >> mantissa, np.int16)
             level += self.s - (2 ** (bits - 2) - 1)
-            p *= x.dtype.type(2.0 ** (self.s - 1))  # in units of the lowest level
-            level = np.where(p < 1, u < p, level)
-            levels[rows, columns] = np.where(x[rows, columns] < 0, -level, level)
-        return Powered(levels, norms, self.s)
+            p *= 2.0 ** (self.s - 1)  # in units of the lowest level
+            level = lib.where(p < 1, u < p, level)
+            levels[rows, columns] = lib.where(x[rows, columns] < 0, -level, level)
+        return Powered(to_numpy(levels), norms, self.s)
 
 
 @COMPRESSORS.register("natural-dithering")

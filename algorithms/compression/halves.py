@@ -14,6 +14,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression.arrays import (
+    cast,
+    find_largest_magnitudes,
+    scale_by_powers_of_two,
+)
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
@@ -52,6 +57,9 @@ class BFloat(Coded):
         upper = to_device(self.upper.view(np.int16), device)
         lib = get_namespace(upper)
         return upper.view(lib.bfloat16).to(getattr(lib, self.dtype.name))
+
+    def is_finite(self) -> bool:
+        return bool((self.upper & 0x7FFF).max(initial=0) <= _LARGEST)
 
     def _sizes(self) -> int:
         return 2 * self.d
@@ -114,7 +122,22 @@ class Half(Coded):
         self.exponent = exponent
 
     def _rows(self) -> NDArray:
-        return np.ldexp(self.half.astype(self.dtype), self.exponent[:, None].astype(np.int32))
+        rows: NDArray = scale_by_powers_of_two(self.half.astype(self.dtype), self.exponent)
+        return rows
+
+    def _rows_on_device(self, device: "torch.device") -> Array:
+        return scale_by_powers_of_two(cast(to_device(self.half, device), self.dtype), self.exponent)
+
+    def is_finite(self) -> bool:
+        return bool(np.isfinite(self._decode_largest()).all())
+
+    def _decode_largest(self) -> NDArray:
+        """Return the largest decoded magnitude of each row."""
+        # The bits of magnitudes have their order, and NumPy is slow with float16.
+        top = (self.half.view(np.uint16) & 0x7FFF).max(axis=-1, initial=0).view(np.float16)
+        with np.errstate(all="ignore"):
+            largest: NDArray = np.ldexp(top.astype(self.dtype), self.exponent.astype(np.int32))
+        return largest
 
     def _sizes(self) -> int:
         return 2 * self.d + 2
@@ -129,11 +152,10 @@ class Half(Coded):
     def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
         exponent = source.array("<i2", 1).astype(np.int16)
         half = source.array("<f2", d).astype(np.float16)
-        with np.errstate(over="ignore"):
-            top = np.ldexp(np.abs(half).max(initial=0).astype(dtype), exponent.astype(np.int32))
-        if not np.isfinite(top).all():
+        message = cls(half[None], exponent, dtype)
+        if not message.is_finite():
             raise PeerError("A frame carries a number that is not finite.")
-        return cls(half[None], exponent, dtype)
+        return message
 
 
 class FP16(Compressor):
@@ -141,19 +163,21 @@ class FP16(Compressor):
 
     capabilities = PURE
     draws = False
+    apart = True
 
     def alpha(self, d: int) -> float:
         """Return 1 - 2^-20."""
         return 1 - 2.0**-20
 
-    def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
-        _, e = np.frexp(np.abs(x).max(axis=-1))  # the largest is in [2^(e-1), 2^e)
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
+        _, e = np.frexp(find_largest_magnitudes(x))  # the largest is in [2^(e-1), 2^e)
         e = e.astype(np.int32) - 15
-        half = np.ldexp(x, -e[:, None]).astype(np.float16)
+        half = to_numpy(cast(scale_by_powers_of_two(x, -e), np.float16))
+        message = Half(half, e.astype(np.int16), dtype_of(x))
         # Values near the dtype's maximum can round up and overflow when they are scaled back.
-        top = np.ldexp(np.abs(half).max(axis=-1).astype(x.dtype), e)
-        half[~np.isfinite(top)] = np.clip(half[~np.isfinite(top)], -32752, 32752)
-        return Half(half, e.astype(np.int16), x.dtype)
+        overflows = ~np.isfinite(message._decode_largest())
+        half[overflows] = np.clip(half[overflows], -32752, 32752)
+        return message
 
 
 @COMPRESSORS.register("fp16")

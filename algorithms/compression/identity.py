@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression.arrays import add_values, move_like
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
@@ -13,11 +14,10 @@ from offbeat.algorithms.compression.contract import (
     Compressor,
     Frame,
     Message,
-    add_values,
     codec,
 )
 from offbeat.core.array_types import Array
-from offbeat.core.tensors import is_finite, is_tensor, to_device
+from offbeat.core.tensors import is_finite
 
 __all__ = ["Dense", "Identity", "identity"]
 
@@ -41,8 +41,7 @@ class Dense(Coded):
         return self.values.copy()
 
     def _add_rows(self, target: Array, scale: float) -> None:
-        values = to_device(self.values, target.device) if is_tensor(target) else self.values
-        add_values(target, values, scale)
+        add_values(target, move_like(target, self.values), scale)
 
     def _sizes(self) -> int:
         return self.d * self.dtype.itemsize

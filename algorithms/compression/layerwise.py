@@ -6,7 +6,6 @@ from copy import copy
 from itertools import accumulate, pairwise
 
 import numpy as np
-from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
@@ -23,6 +22,7 @@ from offbeat.algorithms.compression.contract import (
     nest,
     nested,
 )
+from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 
 __all__ = ["layerwise"]
@@ -58,7 +58,7 @@ class Concatenated(Joined, Coded):
         return cls(parts)
 
 
-def split_tensors(row: NDArray, shapes: Shapes) -> list[NDArray]:
+def split_tensors(row: Array, shapes: Shapes) -> list[Array]:
     """Return views ``[1, size]`` of the tensors in ``row [d]``."""
     ends = accumulate(map(math.prod, shapes), initial=0)
     return [row[None, first:end] for first, end in pairwise(ends)]
@@ -73,6 +73,7 @@ class Layerwise(Compressor):
     def __init__(self, inner: Compressor) -> None:
         self.inner = inner
         self.draws = inner.draws
+        self.apart = inner.apart and type(self) is Layerwise
         self.depth = nest(inner)
         self.shapes: Shapes = ()
 
@@ -100,7 +101,10 @@ class Layerwise(Compressor):
         known = [omega for omega in omegas if omega is not None]
         return max(known) if known == omegas else None
 
-    def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
+    def _checks_finiteness(self) -> bool:
+        return type(self) is Layerwise and self.inner._checks_finiteness()
+
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         shapes = self._find_shapes(x.shape[1])
         rows = [
             Concatenated([self.inner._compress(part, rng) for part in split_tensors(row, shapes)])

@@ -10,9 +10,18 @@ sent in Golomb-Rice code instead.
 Denormal values become 0 or the smallest normal value. That is unbiased, but can exceed omega.
 """
 
+from typing import TYPE_CHECKING
+
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression.arrays import (
+    allocate_like,
+    cast,
+    iter_pieces,
+    move_like,
+    view_as,
+)
 from offbeat.algorithms.compression.coding import (
     CHUNK,
     BitReader,
@@ -30,9 +39,13 @@ from offbeat.algorithms.compression.contract import (
     Compressor,
     Message,
     codec,
-    pieces,
 )
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError
+from offbeat.core.tensors import dtype_of, to_device, to_numpy
+
+if TYPE_CHECKING:
+    import torch
 
 __all__ = ["Natural", "Powers", "natural"]
 
@@ -51,8 +64,22 @@ class Powers(Coded):
         self.code = code  # [n, d] uint16: the upper bits of the number
 
     def _rows(self) -> NDArray:
-        word, mantissa, _ = FORMS[self.dtype.itemsize]
-        return (self.code.astype(word) << word(mantissa)).view(self.dtype)
+        rows: NDArray = self._shift_up(self.code)
+        return rows
+
+    def _rows_on_device(self, device: "torch.device") -> Array:
+        return self._shift_up(to_device(self.code.view(np.int16), device))
+
+    def _shift_up(self, code: Array) -> Array:
+        """Return the numbers whose upper bits are ``code``."""
+        size = self.dtype.itemsize
+        numbers = cast(code, f"i{size}")
+        numbers <<= FORMS[size][1]
+        return view_as(numbers, self.dtype)
+
+    def is_finite(self) -> bool:
+        highest = 2 ** (FORMS[self.dtype.itemsize][2] - 1) - 1  # this exponent means infinity
+        return bool((self.code & highest).max(initial=0) < highest)
 
     def _find_exponent_gaps(self, rows: slice) -> tuple[NDArray, NDArray]:
         """Return each row's largest exponent, and each entry's distance below it."""
@@ -114,25 +141,30 @@ class Natural(Compressor):
     """Rounds each magnitude stochastically to one of the two nearest powers of two."""
 
     capabilities = PURE
+    apart = True
 
     def omega(self, d: int) -> float:
         """Return 1 / 8."""
         return 0.125
 
-    def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
-        word, mantissa, bits = FORMS[x.dtype.itemsize]
-        code = np.empty(x.shape, np.uint16)
-        for rows, columns in pieces(*x.shape):
-            noise = rng.integers(2**mantissa, size=code[rows, columns].shape, dtype=word)
-            noise += x[rows, columns].view(word)
-            noise >>= word(mantissa)
-            code[rows, columns] = noise
-        highest = 2 ** (bits - 1) - 1
-        if (code & highest).max() == highest:
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
+        word, mantissa, bits = FORMS[x.itemsize]
+        signed = f"i{x.itemsize}"  # torch cannot compute with unsigned words
+        code = allocate_like(x, x.shape, np.int16)
+        for piece in iter_pieces(x):
+            numbers = view_as(x[piece], signed)
+            drawn = rng.integers(2**mantissa, size=numbers.shape, dtype=word)
+            noise = move_like(x, drawn.view(signed))
+            noise += numbers
+            noise >>= mantissa
+            code[piece] = noise
+        code &= 2**bits - 1  # the shift has repeated the sign
+        message = Powers(to_numpy(code).view(np.uint16), dtype_of(x))
+        if not message.is_finite():
             raise ConfigError(
-                f"{self} received a value whose next power of two overflows {x.dtype}."
+                f"{self} received a value whose next power of two overflows {dtype_of(x)}."
             )
-        return Powers(code, x.dtype)
+        return message
 
 
 @COMPRESSORS.register("natural")

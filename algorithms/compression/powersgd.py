@@ -26,10 +26,12 @@ with the larger singular value keeps the larger share. Equal singular values att
 
 import math
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression.arrays import allocate_like, find_largest_magnitudes, move_like
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
@@ -44,8 +46,13 @@ from offbeat.algorithms.compression.contract import (
 )
 from offbeat.algorithms.compression.identity import Dense
 from offbeat.algorithms.compression.layerwise import Concatenated, split_tensors
+from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
 from offbeat.core.registry import PositiveInt
+from offbeat.core.tensors import dtype_of, get_namespace, is_finite, to_device, to_numpy
+
+if TYPE_CHECKING:
+    import torch
 
 __all__ = ["Factors", "PowerSGD", "powersgd"]
 
@@ -60,11 +67,24 @@ class Factors(Coded):
         self.q = q
 
     def _rows(self) -> NDArray:
+        rows: NDArray = self._multiply(self.p, self.q)
+        return rows
+
+    def _rows_on_device(self, device: "torch.device") -> Array:
+        return self._multiply(to_device(self.p, device), to_device(self.q, device))
+
+    def _multiply(self, p: Array, q: Array) -> Array:
         # Sum term by term, because a matrix product's summation order depends on the library.
-        out = self.p[:, 0, :, None] * self.q[:, 0, None, :]
-        for i in range(1, self.p.shape[1]):
-            out += self.p[:, i, :, None] * self.q[:, i, None, :]
+        out = p[:, 0, :, None] * q[:, 0, None, :]
+        for i in range(1, p.shape[1]):
+            out += p[:, i, :, None] * q[:, i, None, :]
         return out.reshape(self.n, -1)[:, : self.d]
+
+    def is_finite(self) -> bool:
+        with np.errstate(all="ignore"):
+            largest_terms = np.abs(self.p).max(axis=-1) * np.abs(self.q).max(axis=-1)
+            bound = 2 * largest_terms.sum(axis=-1)  # twice, to cover rounding
+        return is_finite(bound) or super().is_finite()
 
     def _sizes(self) -> int:
         return 8 + self.dtype.itemsize * (self.p[0].size + self.q[0].size)
@@ -95,6 +115,7 @@ class PowerSGD(Compressor):
     """Reshapes a row into a matrix and approximates it with rank ``r`` by power iteration."""
 
     capabilities = PURE
+    apart = True
 
     def __init__(self, r: int, columns: int | None, steps: int) -> None:
         self.r = r
@@ -119,23 +140,28 @@ class PowerSGD(Compressor):
         """Return r / min(rows, columns)."""
         return min(1.0, self.r / min(self.shape(d)))
 
-    def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         rows, columns = self.shape(x.shape[1])
         r = min(self.r, rows, columns)
-        return self.factorise(x, rng.standard_normal((len(x), columns, r), x.dtype))
+        return self.factorise(x, rng.standard_normal((len(x), columns, r), dtype_of(x)))
 
-    def factorise(self, x: NDArray, q: NDArray) -> Factors:
-        """Return the factors of ``x [n, d]`` after power iteration from ``q [n, columns, r]``."""
+    def factorise(self, x: Array, q: NDArray) -> Factors:
+        """Return the factors of ``x [n, d]`` after power iteration from ``q [n, columns, r]``.
+
+        If ``x`` is a tensor, its device computes the products, and the host orthonormalises them.
+        """
         n, d = x.shape
         _, columns, r = q.shape
         rows = -(-d // columns)
-        m = np.zeros((n, rows * columns), x.dtype)
-        top = np.abs(x).max(axis=-1, keepdims=True)
-        m[:, :d] = x / np.where(top > 0, top, 1)  # products of large values would overflow
+        top = find_largest_magnitudes(x)[:, None]
+        m = allocate_like(x, (n, rows * columns), top.dtype)
+        m[:, d:] = 0
+        # Products of large values would overflow.
+        get_namespace(x).divide(x, move_like(x, np.where(top > 0, top, 1)), out=m[:, :d])
         m = m.reshape(n, rows, columns)
         for step in range(self.steps):
-            p, _ = np.linalg.qr(m @ q)
-            q = m.mT @ p
+            p, _ = np.linalg.qr(to_numpy(m @ move_like(m, q)))
+            q = to_numpy(m.mT @ move_like(m, p))
             if step + 1 < self.steps:
                 q, _ = np.linalg.qr(q)
         q = q * top[:, :, None]
@@ -152,6 +178,7 @@ class LayerwisePowerSGD(Compressor):
 
     def __init__(self, flat: PowerSGD, shapes: Shapes) -> None:
         self.flat = flat
+        self.apart = flat.apart
         self.spec = flat.spec
         self.shapes = shapes
         self.columns = [self._count_columns(shape) for shape in shapes]
@@ -179,7 +206,7 @@ class LayerwisePowerSGD(Compressor):
         return self.flat.r / max(ranks) if ranks else 1.0
 
     def compress_warm(
-        self, x: NDArray, generators: Sequence[np.random.Generator], warm: NDArray
+        self, x: Array, generators: Sequence[np.random.Generator], warm: NDArray
     ) -> Message:
         """Compress the finite ``x [n, d]``, starting from each row's last Q.
 
@@ -193,19 +220,20 @@ class LayerwisePowerSGD(Compressor):
             rows = [self._compress_row(*job) for job in jobs]
         return rows[0] if len(rows) == 1 else Stack(rows)
 
-    def _compress(self, x: NDArray, rng: np.random.Generator) -> Message:
+    def _compress(self, x: Array, rng: np.random.Generator) -> Message:
         if x.shape[1] != sum(map(math.prod, self.shapes)):  # a gossip channel that is no model
             return self.flat._compress(x, rng)
-        return self.compress_warm(x, [rng] * len(x), np.zeros((len(x), self.warm_size), x.dtype))
+        warm = np.zeros((len(x), self.warm_size), dtype_of(x))
+        return self.compress_warm(x, [rng] * len(x), warm)
 
-    def _compress_row(self, row: NDArray, rng: np.random.Generator, warm: NDArray) -> Message:
+    def _compress_row(self, row: Array, rng: np.random.Generator, warm: NDArray) -> Message:
         parts: list[Message] = []
         starts = split_tensors(warm, [(columns, self.flat.r) for columns in self.columns])
         for tensor, start in zip(split_tensors(row, self.shapes), starts, strict=True):
             if not start.size:
-                parts.append(Dense(tensor.copy()))
+                parts.append(Dense(to_numpy(tensor).copy()))
                 continue
-            q = start if start.any() else rng.standard_normal(start.shape, row.dtype)
+            q = start if start.any() else rng.standard_normal(start.shape, dtype_of(row))
             factors = self.flat.factorise(tensor, q.reshape(1, -1, self.flat.r))
             parts.append(factors)
             # An orthonormal Q spans the same space, and neither overflows nor loses rank.

@@ -13,7 +13,7 @@ on that. For a Gaussian in blocks of 4096, the relative error is 7e-4.
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,7 +28,12 @@ from offbeat.algorithms.compression.contract import (
     Message,
     codec,
 )
+from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
+from offbeat.core.tensors import is_finite, to_device
+
+if TYPE_CHECKING:
+    import torch
 
 __all__ = ["Codebook", "Quantile", "quantile"]
 
@@ -50,6 +55,14 @@ class Codebook(Coded):
         for codes, which, row in zip(self.codes, self.which, out, strict=True):
             codes.take(which, out=row, mode="wrap")  # the default mode would buffer the output
         return out
+
+    def _rows_on_device(self, device: "torch.device") -> Array:
+        starts = np.cumsum([0, *map(len, self.codes)])[:-1, None]  # of each row's codes
+        positions = to_device(np.stack(self.which), device) + to_device(starts, device)
+        return to_device(np.concatenate(self.codes), device)[positions]
+
+    def is_finite(self) -> bool:
+        return is_finite(np.concatenate(self.codes)) or super().is_finite()
 
     def _sizes(self) -> NDArray[np.int64]:
         books = np.array([1 + codes.nbytes for codes in self.codes])
@@ -111,7 +124,8 @@ class Quantile(Compressor):
         sizes = np.diff(starts, append=d)
         # Divide first, since the sum of large values could overflow.
         ascending /= np.repeat(sizes, sizes)
-        codes = np.unique(np.add.reduceat(ascending, starts).astype(x.dtype))
+        top = np.finfo(x.dtype).max  # a mean of the largest numbers can round to infinity
+        codes = np.unique(np.add.reduceat(ascending, starts).clip(-top, top).astype(x.dtype))
         middles = codes[:-1] / 2.0 + codes[1:] / 2.0
         return codes, np.searchsorted(middles, x).astype(np.uint8)
 

@@ -1,14 +1,19 @@
 """Messages that cover a few contiguous ranges of a vector, such as some modules of a model."""
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression.arrays import add_values
 from offbeat.algorithms.compression.coding import BitReader, choose_position_dtype
-from offbeat.algorithms.compression.contract import Coded, Message, add_values, codec, nested
+from offbeat.algorithms.compression.contract import Coded, Message, codec, nested
 from offbeat.core.array_types import Array
 from offbeat.core.errors import PeerError
+
+if TYPE_CHECKING:
+    import torch
 
 __all__ = ["Runs"]
 
@@ -23,8 +28,15 @@ class Runs(Coded):
         self.values = values
 
     def _rows(self) -> NDArray:
-        x = np.zeros((1, self.d), self.dtype)
         values = self.values._rows()
+        x: NDArray = self._fill_runs(np.zeros((1, self.d), self.dtype), values)
+        return x
+
+    def _rows_on_device(self, device: "torch.device") -> Array:
+        values = self.values._rows_on_device(device)
+        return self._fill_runs(values.new_zeros(1, self.d), values)
+
+    def _fill_runs(self, x: Array, values: Array) -> Array:
         start = 0
         for run in self.runs:
             end = start + run.stop - run.start

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.compression.arrays import allocate_like, iter_pieces
 from offbeat.algorithms.compression.coding import BitReader
 from offbeat.algorithms.compression.contract import (
     COMPRESSORS,
@@ -29,6 +30,7 @@ from offbeat.core.tensors import (
     dtype_of,
     get_namespace,
     has_float64,
+    is_finite,
     is_tensor,
     to_device,
     to_numpy,
@@ -56,8 +58,9 @@ def sign_bits(x: NDArray) -> NDArray[np.uint8]:
 
 def sign_bits_there(x: "torch.Tensor") -> NDArray[np.uint8]:
     """Compute ``sign_bits`` on the device of ``x [n, d]``, and return them as a host array."""
-    bits = get_namespace(x).nn.functional.pad(x >= 0, (0, -x.shape[1] % 8))
-    return to_numpy((bits.reshape(len(x), -1, 8) * _make_bit_values(x.device)).sum(2).byte())
+    lib = get_namespace(x)
+    bits = lib.nn.functional.pad(x >= 0, (0, -x.shape[1] % 8)).reshape(len(x), -1, 8)
+    return to_numpy((bits * _make_bit_values(x.device)).sum(2, dtype=lib.uint8))
 
 
 def _make_bit_values(device: "torch.device") -> "torch.Tensor":
@@ -86,11 +89,13 @@ class Signs(Coded):
 
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         bits = to_device(self.bits, device)
-        scale = to_device(self.scale, device)
-        is_positive = (bits[:, :, None] & _make_bit_values(device)).reshape(self.n, -1)[
-            :, : self.d
-        ] != 0
-        return (2 * is_positive.to(scale.dtype) - 1) * scale[:, None]
+        scale = to_device(self.scale[:, None], device)
+        is_positive = (bits[:, :, None] & _make_bit_values(device)).reshape(self.n, -1) != 0
+        rows: torch.Tensor = scale.where(is_positive[:, : self.d], -scale)
+        return rows
+
+    def is_finite(self) -> bool:
+        return is_finite(self.scale)
 
     def _sizes(self) -> int:
         return self.dtype.itemsize + (self.d + 7) // 8
@@ -137,8 +142,11 @@ class Sign(Compressor):
     def _scale(self, x: Array) -> NDArray[np.float64]:
         n, d = x.shape
         if is_tensor(x):
-            sizes = x.abs().double() if has_float64(x.device) else x.abs()
-            return to_numpy((sizes / d).sum(1))
+            total = allocate_like(x, [n], np.float64 if has_float64(x.device) else np.float32)
+            total.zero_()
+            for rows, columns in iter_pieces(x):
+                total[rows] += x[rows, columns].abs().to(total.dtype).div_(d).sum(1)
+            return to_numpy(total)
         scale = np.zeros(n)
         for rows, columns in pieces(n, d):
             # Divide first, since the sum of large values could overflow.

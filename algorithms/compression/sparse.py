@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
+from offbeat.algorithms.compression.arrays import add_entries, move_positions
 from offbeat.algorithms.compression.coding import (
     BitReader,
     read_support,
@@ -26,15 +27,13 @@ from offbeat.algorithms.compression.contract import (
     Entries,
     Message,
     Stack,
-    add_entries,
     codec,
-    move_positions,
     nested,
     together,
 )
 from offbeat.algorithms.compression.identity import Dense
 from offbeat.core.array_types import Array
-from offbeat.core.tensors import is_tensor, to_device, to_numpy
+from offbeat.core.tensors import dtype_of, get_namespace, is_tensor, to_numpy
 
 if TYPE_CHECKING:
     import torch
@@ -59,8 +58,22 @@ def _make_row_offsets(n: int, d: int) -> NDArray:
 def gather(x: Array, index: Array) -> NDArray:
     """Return the values of ``x [n, d]`` at ``index [n, k]`` as a host array ``[n, k]``."""
     if is_tensor(x):
-        return to_numpy(x.gather(1, index if is_tensor(index) else to_device(index, x.device)))
-    return x.reshape(-1).take(index + _make_row_offsets(*x.shape))
+        index = index if is_tensor(index) else move_positions(index, x.shape[1], x.device)
+        return to_numpy(x.gather(1, index))
+    return x.reshape(-1).take(index if len(x) == 1 else index + _make_row_offsets(*x.shape))
+
+
+def gather_entries(x: Array, index: Array) -> tuple[NDArray, NDArray]:
+    """Return ``index [n, k]`` and the values of ``x [n, d]`` there, both as host arrays."""
+    if not is_tensor(index) or x.shape[1] > 2**31:
+        return to_numpy(index), gather(x, index)
+    # Both cross in one copy, since each copy waits for the device.
+    lib = get_namespace(x)
+    values = x.gather(1, index).reshape(-1)
+    both = to_numpy(lib.concatenate([values.view(lib.int32), index.int().reshape(-1)]))
+    value_words, positions = np.split(both, [len(both) - index.numel()])
+    shape = tuple(index.shape)
+    return positions.astype(np.int64).reshape(shape), value_words.view(dtype_of(x)).reshape(shape)
 
 
 def scatter(index: NDArray, values: NDArray, d: int) -> NDArray:
@@ -90,7 +103,8 @@ class Indexed(Coded):
         return scatter(self.index, self.values._rows(), self.d)
 
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
-        return scatter_there(self.index, self.values._rows_on_device(device), self.d)
+        values = self.values._rows_on_device(device)
+        return values if self.values.d == self.d else scatter_there(self.index, values, self.d)
 
     def _is_sparse(self) -> bool:
         return True
@@ -104,6 +118,9 @@ class Indexed(Coded):
         return self._compute_positions(), self.values._rows().reshape(-1)
 
     def _add_rows(self, target: Array, scale: float) -> None:
+        if self.values.d == self.d:  # it keeps every entry
+            self.values._add_rows(target, scale)
+            return
         values = self.values._rows_like(target).reshape(-1)
         add_entries(target, self._compute_positions(), values, scale)
 

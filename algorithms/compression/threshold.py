@@ -16,10 +16,10 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from offbeat.algorithms.compression.contract import COMPRESSORS, PURE, Compressor, Message, Stack
-from offbeat.algorithms.compression.sparse import Sparse, Sparsifier, carry
+from offbeat.algorithms.compression.sparse import Sparse, Sparsifier, carry, gather_entries
 from offbeat.core.array_types import Array
 from offbeat.core.registry import Positive
-from offbeat.core.tensors import get_namespace, to_numpy
+from offbeat.core.tensors import get_namespace
 
 __all__ = ["Bernoulli", "Threshold", "bernoulli", "threshold"]
 
@@ -30,9 +30,8 @@ def _keep_masked(
     """Return the message of the entries of ``x`` where the mask ``keep`` is true."""
     rows: list[Message] = []
     for row, mask in zip(x, keep, strict=True):
-        index = get_namespace(mask).argwhere(mask)[:, 0]
-        held = to_numpy(row[index])
-        rows.append(Sparse(len(row), to_numpy(index)[None], carry(held[None], values, rng)))
+        index, held = gather_entries(row[None], get_namespace(mask).argwhere(mask).T)
+        rows.append(Sparse(len(row), index, carry(held, values, rng)))
     return rows[0] if len(rows) == 1 else Stack(rows)
 
 

@@ -12,17 +12,32 @@ values, so two-bit values need only one codebook. SparseLoCo is ``diloco(outer="
                feedback="ef14(decay=0.95)")
 """
 
+from functools import cache
 from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.compression.coding import CHUNK
-from offbeat.algorithms.compression.contract import COMPRESSORS, PURE, Compressor, Message
-from offbeat.algorithms.compression.sparse import Kept, Sparse, Sparsifier, carry, count, gather
+from offbeat.algorithms.compression.arrays import view_as
+from offbeat.algorithms.compression.coding import CHUNK, words
+from offbeat.algorithms.compression.contract import (
+    COMPRESSORS,
+    PURE,
+    Compressor,
+    Message,
+    NotFinite,
+)
+from offbeat.algorithms.compression.sparse import (
+    Kept,
+    Sparse,
+    Sparsifier,
+    carry,
+    count,
+    gather_entries,
+)
 from offbeat.core.array_types import Array
 from offbeat.core.registry import PositiveInt
-from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
+from offbeat.core.tensors import get_namespace, is_finite, is_tensor, to_numpy
 
 if TYPE_CHECKING:
     import torch
@@ -42,8 +57,7 @@ def largest(x: NDArray, k: int) -> NDArray:
     index = np.empty((n, k), np.int64)
     step = max(1, CHUNK // d)
     for first in range(0, n, step):
-        # Viewed as integers, magnitudes keep their order and compare faster.
-        keys = np.abs(x[first : first + step]).view(f"i{x.itemsize}")
+        keys = _make_keys(x[first : first + step])
         if keys.itemsize == 4 and d <= SHORT:  # append the position, which makes all keys distinct
             keys = keys.astype(np.int64)
             keys <<= 32
@@ -75,46 +89,86 @@ def largest(x: NDArray, k: int) -> NDArray:
 def largest_of_many(x: NDArray, k: int) -> NDArray:
     """Return the sorted indices ``[1, k]`` of the k largest magnitudes in a long ``x [d]``.
 
-    A sample gives a threshold that is almost surely below the k-th largest magnitude. Only the
-    entries that reach it are searched. If there are too few, the whole row is searched instead.
+    A sample gives a threshold that is almost surely not above the k-th largest magnitude. Only the
+    entries above it are searched, and they are few even if most of the row equals the threshold.
+    If they are fewer than k, the first entries that equal it are added. If that is not enough
+    either, the search is repeated with a lower threshold.
     """
     d = len(x)
-    sample = np.abs(x[:: max(1, d // SAMPLE)])
-    share = len(sample) * k / d
+    sample = _make_keys(x[(_make_sample_points() * d).astype(np.int64)])
+    share = SAMPLE * k / d
     rank = int(share + 4 * share**0.5 + 4)  # four standard deviations beyond the k-th
-    if rank >= len(sample) // 2:
+    if rank >= SAMPLE // 2:
         return largest(x[None], k)
-    threshold = np.partition(sample, len(sample) - rank)[len(sample) - rank]
-    index = []
-    candidates = []
-    buffer = np.empty(CHUNK, x.dtype)
-    reached = np.empty(CHUNK, bool)
-    for first in range(0, d, CHUNK):
+    while True:
+        threshold = np.partition(sample, -rank)[-rank] if rank < SAMPLE else 0
+        above, keys = _find_keys(x, np.greater, threshold, d)
+        if len(above) >= k:
+            return above[largest(keys.view(x.dtype)[None], k)]
+        missing = k - len(above)
+        tied, _ = _find_keys(x, np.equal, threshold, missing)
+        if len(tied) == missing:
+            return np.sort(np.concatenate([above, tied]))[None]
+        rank *= 2
+
+
+@cache
+def _make_sample_points() -> NDArray:
+    """Return one fixed random point in each of ``SAMPLE`` equal parts of [0, 1).
+
+    A regular stride would see only some of the columns of a matrix.
+    """
+    jitter = words(np.zeros(1, np.uint64), SAMPLE)[0] >> np.uint64(40)
+    return (np.arange(SAMPLE) + jitter / 2**24) / SAMPLE
+
+
+def _make_keys(x: NDArray, out: NDArray | None = None) -> NDArray:
+    """Return the magnitudes' bits as integers, which keep their order and compare faster.
+
+    Infinity and NaN have the largest keys.
+    """
+    return np.abs(x, out=out).view(f"i{x.itemsize}")
+
+
+def _find_keys(
+    x: NDArray, compare: np.ufunc, threshold: int, limit: int
+) -> tuple[NDArray, NDArray]:
+    """Return positions and keys of the first ``limit`` entries with ``compare(key, threshold)``."""
+    buffer = np.empty(min(len(x), CHUNK), x.dtype)
+    mask = np.empty(len(buffer), bool)
+    found_positions = []
+    found_keys = []
+    for first in range(0, len(x), CHUNK):
         piece = x[first : first + CHUNK]
-        magnitudes = np.abs(piece, out=buffer[: len(piece)])
-        positions = np.flatnonzero(
-            np.greater_equal(magnitudes, threshold, out=reached[: len(piece)])
-        )
-        candidates.append(magnitudes[positions])
+        keys = _make_keys(piece, buffer[: len(piece)])
+        positions = compare(keys, threshold, out=mask[: len(piece)]).nonzero()[0][:limit]
+        found_keys.append(keys.take(positions))
         positions += first
-        index.append(positions)
-    survivors = np.concatenate(index)
-    if len(survivors) < k:
-        return largest(x[None], k)
-    return survivors[largest(np.concatenate(candidates)[None], k)]
+        found_positions.append(positions)
+        limit -= len(positions)
+        if not limit:
+            break
+    return np.concatenate(found_positions), np.concatenate(found_keys)
 
 
 def largest_there(x: "torch.Tensor", k: int) -> "torch.Tensor":
-    """Return the sorted indices ``[n, k]`` of each row's k largest magnitudes, on the device."""
-    magnitudes = x.abs()
-    threshold = magnitudes.topk(k, sorted=False).values.amin(1, keepdim=True)
-    keep = magnitudes >= threshold
-    surplus = keep.sum(1, keepdim=True) - k
-    if surplus.any():
-        tied = magnitudes == threshold
-        order = tied.cumsum(1)
-        keep &= ~tied | (order <= order[:, -1:] - surplus)
-    return keep.nonzero()[:, 1].reshape(-1, k)
+    """Return the sorted indices ``[n, k]`` of each row's k largest magnitudes, on the device.
+
+    It does not wait for the device, and makes one temporary of the size of ``x``.
+    """
+    lib = get_namespace(x)
+    keys = view_as(x.abs().contiguous(), f"i{x.itemsize}")
+    if x.shape[1] >= 2**31:  # the keys are reused for counts
+        keys = keys.long()
+    top, index = keys.topk(k, sorted=False)
+    threshold = top.amin(1, keepdim=True)
+    # torch picks any of the entries that equal the threshold. The j-th of them is replaced by the
+    # j-th such entry of the row, which is where the running count of those entries reaches j.
+    is_tied = top == threshold
+    counts = keys.eq_(threshold).cumsum_(1)
+    first_tied = lib.searchsorted(counts, is_tied.cumsum(1, dtype=counts.dtype))
+    sorted_index: torch.Tensor = lib.where(is_tied, first_tied, index).sort(1).values
+    return sorted_index
 
 
 class TopK(Sparsifier):
@@ -146,8 +200,16 @@ class TopK(Sparsifier):
 
     def sparsify(self, x: Array, rng: np.random.Generator, values: Compressor | None) -> Message:
         d = x.shape[1]
+        if is_tensor(x) and x.is_cpu:  # NumPy selects many times faster
+            x = to_numpy(x)
         index = self._select(x, self.kept(d)) if self.chunk is None else self._select_per_chunk(x)
-        return Sparse(d, to_numpy(index), carry(gather(x, index), values, rng))
+        index, chosen = gather_entries(x, index)
+        if not is_finite(chosen):  # entries that are not finite are selected first
+            raise NotFinite
+        return Sparse(d, index, carry(chosen, values, rng))
+
+    def _checks_finiteness(self) -> bool:
+        return type(self) is TopK
 
     def _select_per_chunk(self, x: Array) -> Array:
         n, d = x.shape

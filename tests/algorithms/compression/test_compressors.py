@@ -1,6 +1,7 @@
 """Properties that every compressor must have, followed by checks of each one's own theory."""
 
 import math
+import re
 
 import numpy as np
 import pytest
@@ -128,8 +129,12 @@ def test_device_tensors_compress_to_the_same_frames_as_arrays(text, name, dtype)
     for rows in (x, x[1]):
         here = c.compress(rows, make_rng(1))
         there = c.compress(torch.from_numpy(rows).to(device), make_rng(1))
-        if "scaled-sign" in text:  # its sum is computed in a different order
-            np.testing.assert_allclose(there.dense(), here.dense(), rtol=1e-6)
+        if "powersgd" in text:  # its products are summed in a different order
+            top = np.abs(rows).max(-1, keepdims=True)
+            tolerance = 100 * np.finfo(dtype).eps
+            np.testing.assert_allclose(there.dense() / top, here.dense() / top, atol=tolerance)
+        elif re.search(r"scaled-sign|qsgd\(\d+\)|natural-dithering", text):  # so are their norms
+            np.testing.assert_allclose(there.dense(), here.dense(), rtol=8 * np.finfo(dtype).eps)
         else:
             assert there.encode() == here.encode()
         read = there.dense(device)
@@ -161,6 +166,12 @@ def test_bf16_of_the_largest_number_is_finite_on_a_device(name):
     if name != "mps":
         with pytest.raises(ConfigError, match="too large for float32"):
             make("bf16").compress(x.double() * 10)
+
+
+def test_quantile_of_the_largest_number_is_finite():
+    x = np.full(9, np.finfo(np.float64).max)
+    for text in TABLE["quantile"]:
+        np.testing.assert_allclose(decode(make(text).compress(x).encode()).dense(), x, rtol=1e-15)
 
 
 def test_tensors_of_unsupported_dtypes_are_refused():

@@ -1,0 +1,132 @@
+"""Array operations that compressors and messages use alike on the host and on a device."""
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import numpy as np
+from numpy.typing import DTypeLike, NDArray
+
+from offbeat.algorithms.compression.coding import CHUNK
+from offbeat.core.array_types import Array
+from offbeat.core.tensors import dtype_of, get_namespace, is_tensor, to_device, to_numpy
+
+if TYPE_CHECKING:
+    import torch
+
+__all__: list[str] = []
+
+DEVICE_CHUNK = 2**22  # entries processed at a time on a device; it bounds the temporaries
+
+
+def pieces(n: int, d: int, size: int = CHUNK) -> Iterator[tuple[slice, slice]]:
+    """Yield (rows, columns) slices that cover ``[n, d]`` in row-major pieces of up to ``size``."""
+    rows = max(1, size // d)
+    columns = min(d, size)
+    for i in range(0, n, rows):
+        for j in range(0, d, columns):
+            yield slice(i, i + rows), slice(j, j + columns)
+
+
+def choose_piece_size(x: Array) -> int:
+    """Return how many entries of ``x`` to process at a time."""
+    return DEVICE_CHUNK if is_tensor(x) else CHUNK
+
+
+def iter_pieces(x: Array) -> Iterator[tuple[slice, slice]]:
+    """Return the ``pieces`` of ``x [n, d]``, of a size that suits its device."""
+    n, d = x.shape
+    return pieces(n, d, choose_piece_size(x))
+
+
+def _get_torch_dtype(x: "torch.Tensor", dtype: DTypeLike) -> "torch.dtype":
+    found: torch.dtype = getattr(get_namespace(x), np.dtype(dtype).name)
+    return found
+
+
+def allocate_like(x: Array, shape: Sequence[int], dtype: DTypeLike) -> Array:
+    """Return an uninitialised array, or a tensor on the device of ``x`` if that is one."""
+    if is_tensor(x):
+        return x.new_empty(tuple(shape), dtype=_get_torch_dtype(x, dtype))
+    return np.empty(shape, dtype)
+
+
+def move_like(x: Array, array: NDArray) -> Array:
+    """Return ``array``, on the device of ``x`` if that is a tensor. It may share memory."""
+    return to_device(array, x.device) if is_tensor(x) else array
+
+
+def cast(x: Array, dtype: DTypeLike) -> Array:
+    """Return a copy of ``x`` converted to ``dtype``."""
+    return x.to(_get_torch_dtype(x, dtype), copy=True) if is_tensor(x) else x.astype(dtype)
+
+
+def view_as(x: Array, dtype: DTypeLike) -> Array:
+    """Return the bits of ``x`` as numbers of ``dtype``."""
+    return x.view(_get_torch_dtype(x, dtype) if is_tensor(x) else dtype)
+
+
+def make_operand(x: Array, number: float) -> Array:
+    """Return ``number`` as an operand for ``x``, which for a tensor is a tensor on its device.
+
+    CUDA divides by a Python number by multiplying with its reciprocal, which rounds differently.
+    """
+    return x.new_full((), number) if is_tensor(x) else number
+
+
+def find_largest_magnitudes(x: Array) -> NDArray:
+    """Return the largest magnitude in each row of ``x [n, d]``, as a host array ``[n]``."""
+    if is_tensor(x):
+        return to_numpy(x.amax(1).abs().maximum(x.amin(1).abs()))
+    if x.size <= CHUNK:
+        whole: NDArray = np.abs(x).max(axis=-1)
+        return whole
+    largest = np.zeros(len(x), x.dtype)
+    for rows, columns in pieces(*x.shape):
+        np.maximum(largest[rows], np.abs(x[rows, columns]).max(axis=-1), out=largest[rows])
+    return largest
+
+
+def sum_squares(x: Array) -> NDArray:
+    """Return the squared norm of each row of ``x [n, d]``, as a host array ``[n]``."""
+    return to_numpy(get_namespace(x).linalg.vecdot(x, x) if is_tensor(x) else np.vecdot(x, x))
+
+
+def scale_by_powers_of_two(x: Array, exponent: NDArray) -> Array:
+    """Return each row of ``x [n, d]`` times 2^``exponent [n]``, as NumPy's ``ldexp`` does.
+
+    On a device, either ``x`` or the result must be within the range of float16.
+    """
+    exponent = exponent[:, None].astype(np.int32)
+    if not is_tensor(x):
+        return np.ldexp(x, exponent)
+    # The power may be beyond the dtype's range, so it is applied in two halves. The first is exact.
+    dtype = dtype_of(x)
+    limit = 2 * (np.finfo(dtype).maxexp - 28)  # beyond it, nothing finite and non-zero remains
+    exponent = exponent.clip(-limit, limit)
+    halves = np.stack([exponent // 2, exponent - exponent // 2])
+    first, second = move_like(x, np.ldexp(dtype.type(1), halves))
+    return (x * first).mul_(second)
+
+
+def add_values(target: Array, values: Array, scale: float) -> None:
+    """Add ``scale * values`` to ``target`` of the same shape, without modifying ``values``."""
+    if scale == 1:
+        target += values
+    elif is_tensor(target) or target.ndim != 2 or target.size <= CHUNK:
+        target += scale * values
+    else:
+        for piece in pieces(*target.shape):
+            target[piece] += scale * values[piece]
+
+
+def add_entries(target: Array, positions: NDArray, values: Array, scale: float) -> None:
+    """Add ``scale * values [k]`` at distinct flat ``positions [k]`` of a contiguous ``target``."""
+    if is_tensor(target):
+        positions = move_positions(positions, target.numel(), target.device)
+        values = values if is_tensor(values) else to_device(values, target.device)
+    target.reshape(-1)[positions] += values if scale == 1 else scale * values
+
+
+def move_positions(positions: NDArray, size: int, device: "torch.device") -> Array:
+    """Return ``positions`` below ``size`` as int64 on ``device``, sent in 32 bits if they fit."""
+    return to_device(positions.astype(np.int32) if size <= 2**31 else positions, device).long()
