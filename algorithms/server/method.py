@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import completed
+from offbeat.algorithms.server.arithmetic import divide
 from offbeat.algorithms.server.contract import Algorithm, Server, Update
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
@@ -265,7 +266,9 @@ class StepSize(Rule):
     scale: NDArray | None = field(default=None, init=False)
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
-        return np.asarray(self.lr, g.dtype) * g
+        if isinstance(g, np.ndarray):
+            return np.asarray(self.lr, g.dtype) * g
+        return float(self.lr) * g  # a tensor
 
     def rows(self, server: Server, g: NDArray, tau: NDArray) -> None:
         """Transform the updates ``g [k, d]``, of staleness ``tau [k]``, in place."""
@@ -299,7 +302,7 @@ class StalenessWeight(Rule):
         tau = server.step - update.step
         if self.slope is None:
             return (1 + tau) ** -self.power * g
-        return g if tau <= self.grace else g / (self.slope * (tau - self.grace) + 1)
+        return g if tau <= self.grace else divide(g, self.slope * (tau - self.grace) + 1)
 
     def rows(self, server: Server, g: NDArray, tau: NDArray) -> None:
         if self.slope is None:
@@ -322,7 +325,7 @@ class Buffer(Rule):
         self.count += 1
         if self.count < self.size:
             return None
-        mean = self.total / self.size
+        mean = divide(self.total, self.size)
         self.total = None
         self.count = 0
         return mean
@@ -364,7 +367,7 @@ class BarrierMean(Rule):
             self.count = 0
             return self.combine(server, rows, workers)
         assert self.total is not None
-        mean = self.total / self.count
+        mean = divide(self.total, self.count)
         self.total = None
         self.count = 0
         return mean

@@ -2,17 +2,17 @@
 
 Follow one with ``StepSize``, as in ``[Momentum(0.9, nesterov=True), StepSize(0.7)]``. In the
 formulas, g is an update's payload: a gradient or a pseudo-gradient. Optimiser state is modified
-in place.
+in place. The vectors are NumPy arrays, or tensors on the task's device.
 """
 
 from dataclasses import dataclass
 
-import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.server.arithmetic import apply_in_blocks, divide
 from offbeat.algorithms.server.contract import Server, Update
 from offbeat.algorithms.server.method import Rule
-from offbeat.core.tensors import apply_in_pieces
+from offbeat.core.tensors import get_namespace
 
 __all__ = ["Adam", "Compensate", "DelayedNesterov", "Momentum"]
 
@@ -31,13 +31,13 @@ class Momentum(Rule):
     def step(self, g: NDArray) -> NDArray:
         """Update the momentum with ``g [d]``, and return the step for a learning rate of 1."""
         if self.m is None:
-            self.m = np.zeros_like(g)
-        return apply_in_pieces(self._update_block, g, self.m)
+            self.m = get_namespace(g).zeros_like(g)
+        return apply_in_blocks(self._update_block, g, self.m)
 
     def _update_block(self, g: NDArray, m: NDArray) -> NDArray:
         m *= self.beta
         m += g
-        return g + self.beta * m if self.nesterov else m.copy()
+        return g + self.beta * m if self.nesterov else get_namespace(m).asarray(m, copy=True)
 
 
 @dataclass
@@ -68,18 +68,18 @@ class Adam(Rule):
 
     def __call__(self, server: Server, update: Update, g: NDArray) -> NDArray:
         if self.m is None or self.v is None:
-            self.m = np.zeros_like(g)
-            self.v = np.zeros_like(g)
+            self.m = get_namespace(g).zeros_like(g)
+            self.v = get_namespace(g).zeros_like(g)
         self.t += 1
-        return apply_in_pieces(self._update_block, g, self.m, self.v)
+        return apply_in_blocks(self._update_block, g, self.m, self.v)
 
     def _update_block(self, g: NDArray, m: NDArray, v: NDArray) -> NDArray:
         m *= self.beta1
         m += (1 - self.beta1) * g
         v *= self.beta2
         v += (1 - self.beta2) * (g * g)
-        root = np.sqrt(v / (1 - self.beta2**self.t)) + self.eps
-        return m / (1 - self.beta1**self.t) / root
+        root = get_namespace(v).sqrt(divide(v, 1 - self.beta2**self.t)) + self.eps
+        return divide(m, 1 - self.beta1**self.t) / root
 
 
 @dataclass
@@ -110,23 +110,23 @@ class DelayedNesterov(Rule):
 
         The attribute ``n`` must be set.
         """
-        if not isinstance(self.m, np.ndarray):
-            self.m = np.full_like(g, self.m)
-        if not isinstance(self.total, np.ndarray):
-            self.total = np.full_like(g, self.total)
+        if not getattr(self.m, "ndim", 0):
+            self.m = get_namespace(g).full_like(g, self.m)
+        if not getattr(self.total, "ndim", 0):
+            self.total = get_namespace(g).full_like(g, self.total)
         self.t += 1
-        return apply_in_pieces(self._update_block, g, self.m, self.total)
+        return apply_in_blocks(self._update_block, g, self.m, self.total)
 
     def _update_block(self, g: NDArray, m: NDArray, total: NDArray) -> NDArray:
         n = self.n
         assert n is not None
         total += g
         if self.t % n:
-            return (self.c * self.beta) * m + g / n if self.c else g / n
+            return (self.c * self.beta) * m + divide(g, n) if self.c else divide(g, n)
         m *= self.beta
-        m += total / n
-        total.fill(0)
-        return ((1 - self.c * n + self.c) * self.beta) * m + g / n
+        m += divide(total, n)
+        total[:] = 0
+        return ((1 - self.c * n + self.c) * self.beta) * m + divide(g, n)
 
 
 @dataclass

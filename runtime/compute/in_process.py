@@ -3,10 +3,8 @@
 import math
 from collections.abc import Sequence
 
-import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.tensors import to_numpy
 from offbeat.core.trial import BATCHES
 from offbeat.runtime.compute.backend import ComputeBackend, ComputeEvent
 from offbeat.runtime.compute.jobs import Job
@@ -17,6 +15,7 @@ from offbeat.runtime.compute.runner import (
     compute_results,
     select_row,
 )
+from offbeat.workers.feedback import beside
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.execution import POOL, computes_in_threads
@@ -88,9 +87,10 @@ class InProcessBackend(ComputeBackend):
         # A large job is computed only when it is due, and may update the state in place.
         is_large = jobs[0].x.nbytes >= self._large_model_bytes
         in_place = is_large and not isinstance(self.work, Compressed)
+        views = select_row(self.kept, jobs[0].worker) if in_place else {}
         state: Kept = {}
         if in_place:
-            state = select_row(self.kept, jobs[0].worker)
+            state = dict(views)
         elif self.kept:
             workers = [job.worker for job in jobs]
             state = {name: rows[workers] for name, rows in self.kept.items()}
@@ -104,11 +104,9 @@ class InProcessBackend(ComputeBackend):
                 job.nbytes = nbytes
 
         if in_place:
-            worker = jobs[0].worker
-            for name, row in state.items():
-                row = to_numpy(row)
-                if not np.may_share_memory(row, self.kept[name]):  # the work replaced the array
-                    self.kept[name][worker : worker + 1] = row
+            for name, view in views.items():
+                if state[name] is not view:  # the work replaced the array
+                    view[:] = beside(state[name], view)
         elif state:
             for index, job in enumerate(jobs):
                 job.kept = select_row(state, index)

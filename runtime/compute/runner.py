@@ -9,7 +9,14 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import Message
 from offbeat.core.system import retain_freed_memory
-from offbeat.core.tensors import concatenate, is_finite, is_tensor, to_numpy
+from offbeat.core.tensors import (
+    concatenate,
+    dtype_of,
+    get_namespace,
+    is_finite,
+    is_tensor,
+    to_numpy,
+)
 from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.moments import LOST, STAMP
@@ -136,7 +143,7 @@ def stack_server_inputs(
     """Return the jobs' server inputs as rows ``[k, ...]``, with zeros for missing ones."""
     stacked: Kept = {}
     for name, shape in work.server_input_shapes(d).items():
-        zeros = np.zeros(shape, jobs[0].x.dtype)
+        zeros = np.zeros(shape, dtype_of(jobs[0].x))
         rows = np.array([(job.note or {}).get(name, zeros) for job in jobs])
         stacked[name] = to_device(rows) if shape else rows  # scalars stay on the host
     return stacked
@@ -150,7 +157,7 @@ def compute_results(
     Args:
         task: Supplies the gradients.
         work: The local update rule.
-        jobs: The jobs.
+        jobs: The jobs. If their models are tensors, so are the updates.
         state: Their workers' state ``[k, ...]``. It is updated to the state after the jobs.
         on_device: Whether to move the models to the task's device and leave the updates there.
 
@@ -158,7 +165,10 @@ def compute_results(
         The losses, NaN for results that are not finite; the updates ``[k, d]``; and their
         compressed message if the work compresses.
     """
-    x = np.array([job.x for job in jobs]) if len(jobs) > 1 else jobs[0].x[None]
+    x = jobs[0].x[None]
+    if len(jobs) > 1:
+        models = [job.x for job in jobs]
+        x = get_namespace(x).stack(models) if is_tensor(x) else np.array(models)
     if on_device:
         x = task.load(x)
     shards = np.array([job.shard for job in jobs])

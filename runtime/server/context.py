@@ -13,6 +13,7 @@ from offbeat.algorithms.server import Update
 from offbeat.algorithms.server.neurons import NeuronLayout
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
+from offbeat.core.tensors import dtype_of
 from offbeat.runtime.compute.jobs import JobOptions, ServerInputs, select_model_part
 from offbeat.runtime.run.records import Records
 from offbeat.runtime.server.scheduler import JobScheduler
@@ -29,6 +30,7 @@ class ServerState:
 
     It implements the protocol ``offbeat.extend.Server``, which documents every member. The model is
     read-only and is replaced at each step, because outstanding jobs refer to earlier versions.
+    If ``on_device`` is set, it is a tensor; only built-in methods that allow for that get one.
 
     Args:
         x: The initial model ``[d]``.
@@ -46,6 +48,7 @@ class ServerState:
         "cancel",
         "carry",
         "n",
+        "on_device",
         "regions",
         "shards",
         "speed",
@@ -58,6 +61,7 @@ class ServerState:
     def __init__(self, x: NDArray, scheduler: JobScheduler, records: Records, seed: int) -> None:
         x.flags.writeable = False
         self.x = x
+        self.on_device = False  # whether the model and the updates are tensors
         self.step = 0
         self.n = scheduler.n
         self.shards = scheduler.task.workers
@@ -79,8 +83,11 @@ class ServerState:
 
     def apply(self, delta: NDArray) -> None:
         """Take the step ``x - delta``."""
-        x = np.subtract(self.x, delta, dtype=self.x.dtype)  # delta may be double precision
-        x.setflags(write=False)
+        if self.on_device:
+            x = self.x - delta
+        else:
+            x = np.subtract(self.x, delta, dtype=self.x.dtype)  # delta may be double precision
+            x.setflags(write=False)
         self.x = x
         self.step += 1
 
@@ -134,11 +141,12 @@ class ServerState:
         x = self.x if like is None else like.x
         step = self.step if like is None else like.step
         if at is not None:
-            x = np.asarray(at, self.x.dtype)
+            x = at if self.on_device else np.asarray(at, self.x.dtype)
         inputs = self._validate_inputs(note)
         task = self._scheduler.task
         x = select_model_part(work, task, x, worker if shard is None else shard, inputs)
-        x.flags.writeable = False
+        if not self.on_device:
+            x.flags.writeable = False
         self._scheduler.assign(worker, x, step, JobOptions(steps, shard, since_s, inputs))
 
     def tell(self, worker: int, note: Mapping[str, ArrayLike]) -> None:
@@ -154,7 +162,7 @@ class ServerState:
         shapes = self._scheduler.store.input_shapes
         arrays = {}
         for name, value in inputs.items():
-            arrays[name] = np.array(value, self.x.dtype)
+            arrays[name] = np.array(value, dtype_of(self.x))
             if name not in shapes:
                 raise ConfigError(
                     f'the method sends the input "{name}", which {spec} does not accept'

@@ -18,9 +18,9 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.server import Algorithm, Server
 from offbeat.core.errors import Diverged
-from offbeat.core.state import dump_state, load_state
+from offbeat.core.state import dump_state, load_state, move_arrays
 from offbeat.core.system import retain_freed_memory
-from offbeat.core.tensors import is_finite
+from offbeat.core.tensors import is_finite, to_numpy
 from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.compute.isolation import IsolatedServer
 from offbeat.runtime.compute.jobs import Job, Joined, Left, Timer, TraceNote
@@ -31,6 +31,7 @@ from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, Records
 from offbeat.runtime.server.context import ScheduledServerState, ServerState
 from offbeat.runtime.server.linked import LinkedScheduler
 from offbeat.runtime.server.live import LiveScheduler
+from offbeat.runtime.server.placement import choose_device, fetch_tensors, move_rules
 from offbeat.runtime.server.scheduler import JobScheduler, ServerEvent
 from offbeat.runtime.server.vectorized.blocks import ArrivalBlocks, LoopCallbacks, find_obstacle
 from offbeat.workers.fleet.traces import UNEVEN
@@ -86,6 +87,22 @@ class ServerLoop(Loop):
         self._lost: dict[int, int] = {}  # unavailable worker -> number of jobs it lost
         self._uneven = False  # whether any job's local steps differed from the work's default
 
+        self._device = choose_device(experiment, workers, x)
+        self._host_x: NDArray | None = None  # a copy of the device's model at ``_host_step``
+        self._host_step = 0
+        self._move_to_device()
+
+    def _move_to_device(self) -> None:
+        """Move the initial or the restored state to the device that the run has chosen, if any."""
+        if self._device is None:
+            return
+        moved: dict[int, Any] = {}
+        self._host_x = None
+        self.server.x = move_arrays(self.server.x, self._device, moved)
+        self.server.on_device = True
+        self.workers.move_to_device(self._device, moved)
+        move_rules(self.algorithm, self._device, moved)
+
     # -- State of the run ------------------------------------------------------------------------
 
     @property
@@ -98,7 +115,13 @@ class ServerLoop(Loop):
 
     @property
     def x(self) -> NDArray:
-        return self.server.x
+        if self._device is None:
+            return self.server.x
+        if self._host_x is None or self._host_step != self.step:
+            self._host_x = to_numpy(self.server.x)
+            self._host_x.flags.writeable = False
+            self._host_step = self.step
+        return self._host_x
 
     @property
     def buffers(self) -> NDArray | None:
@@ -375,10 +398,19 @@ class ServerLoop(Loop):
         super()._checkpoint()
 
     def _list_constants(self) -> list[NDArray]:
+        if self._device is not None:
+            return [self.x]
         return [*(job.x for job in self.workers.jobs()), self.server.x]
+
+    def state(self) -> dict[str, Any]:
+        state = super().state()
+        if self._device is not None:
+            state["loop"] = fetch_tensors(state["loop"], {id(self.server.x): self.x})
+        return state
 
     def restore(self, state: Mapping[str, Any]) -> None:
         super().restore(state)
         self.server.x = state["x"]
         self.server.x.flags.writeable = False
         self.server.step = state["step"]
+        self._move_to_device()

@@ -114,6 +114,10 @@ class Outages:
             worker = self.loads.find_least_loaded(self.unavailable)
         return worker
 
+    def replace_models(self, convert: Callable[[NDArray], NDArray]) -> None:
+        """Replace the model of each stranded job by ``convert`` of it."""
+        self._stranded = [job._replace(x=convert(job.x)) for job in self._stranded]
+
     def strand(self, job: StrandedJob) -> None:
         """Hold an assignment until a worker that may take it rejoins."""
         self._stranded.append(job)

@@ -11,12 +11,12 @@ from abc import ABC, abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from heapq import heapify, heappop, heappush
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ComputeError
-from offbeat.core.state import Stateful, check_keys, dump_state, load_state
+from offbeat.core.state import Stateful, check_keys, dump_state, load_state, move_arrays
 from offbeat.runtime.compute.backend import (
     ComputeBackend,
     ComputeEvent,
@@ -39,6 +39,10 @@ from offbeat.runtime.server.outages import Outages, StrandedJob
 from offbeat.runtime.server.worker_state import WorkerStateStore
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.work.compressed import Compressed
+from offbeat.workers.work.device_state import move_worker_state
+
+if TYPE_CHECKING:
+    import torch
 
 log = logging.getLogger("offbeat")
 
@@ -521,6 +525,16 @@ class JobScheduler(ABC, Stateful):
         self._update_next_change()
         for fields in state["jobs"]:
             self._insert_job(_restore_job(fields))
+
+    def move_to_device(self, device: "torch.device", moved: dict[int, Any]) -> None:
+        """Move the jobs and the workers' moments to ``device``. ``move_arrays`` uses ``moved``."""
+        self.store.rows.update(move_worker_state(self.work, self.store.rows, device))
+        for job in self.jobs():
+            job.x = move_arrays(job.x, device, moved)
+            job.payload = move_arrays(job.payload, device, moved)
+            if job.kept:
+                job.kept = move_worker_state(self.work, job.kept, device)
+        self.outages.replace_models(lambda x: move_arrays(x, device, moved))
 
     def _insert_job(self, job: Job) -> None:
         """Put back a job that was already assigned, as running or as queued."""

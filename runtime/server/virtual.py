@@ -14,6 +14,7 @@ from itertools import chain
 from typing import Any, Protocol
 
 from offbeat.core.deadline import check_deadline
+from offbeat.core.tensors import get_namespace
 from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.in_process import InProcessBackend
 from offbeat.runtime.compute.jobs import Job
@@ -21,6 +22,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.records import Trace, job_times
 from offbeat.runtime.server.outages import Transition
 from offbeat.runtime.server.scheduler import JobScheduler, ServerEvent
+from offbeat.workers.work.contract import copy_rows, count_held_bytes
 
 POLL_S = 0.1  # a wait for a result is interrupted this often, to handle signals
 
@@ -109,10 +111,10 @@ class VirtualScheduler(JobScheduler):
         for job in chain(self._running, *self._queues.values()):
             if job is None or job.payload is None:
                 continue
-            if getattr(job.payload.base, "nbytes", 0) > job.payload.nbytes:
-                job.payload = job.payload.copy()
+            if count_held_bytes(job.payload) > job.payload.nbytes:
+                job.payload = get_namespace(job.payload).asarray(job.payload, copy=True)
                 if job.kept:
-                    job.kept = {name: row.copy() for name, row in job.kept.items()}
+                    job.kept = copy_rows(job.kept)
 
     def _start_job(self, job: Job, start_s: float) -> None:
         worker = job.worker

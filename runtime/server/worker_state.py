@@ -10,6 +10,7 @@ from collections.abc import Collection
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression import decode
+from offbeat.core.tensors import dtype_of
 from offbeat.runtime.compute.jobs import Job, ServerInputs
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.server.buffers import BufferMean
@@ -88,7 +89,7 @@ class WorkerStateStore:
         if AVERAGE in self.input_shapes:
             mean = self.average_buffers(concurrency, unavailable)
             assert mean is not None
-            floats = mean[: self.input_shapes[AVERAGE][0]].astype(job.x.dtype)
+            floats = mean[: self.input_shapes[AVERAGE][0]].astype(dtype_of(job.x))
             job.note = (job.note or {}) | {AVERAGE: floats}
         if pending:
             self.inputs_in_flight[job.serial] = pending

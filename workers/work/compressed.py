@@ -154,6 +154,7 @@ class Compressed(Work):
 
         Returns:
             The losses, the updates as the server will reconstruct them, and the message of k rows.
+            The updates are a tensor if ``x`` is one and the compressor computes on the device.
         """
         feedback = self.feedback
         d = self.update_size(x.shape[1])
@@ -163,6 +164,7 @@ class Compressed(Work):
         h: Array = kept.get(SENT)
         on_device = self.there(task)
         h_on_device = is_tensor(h)
+        returns_tensor = on_device and is_tensor(x)
         if on_device and not is_tensor(x):
             x = task.load(x)
         losses, updates = updated(self.work, task, x, worker, draw, steps, work_state)
@@ -185,7 +187,7 @@ class Compressed(Work):
         else:
             message = self._compress_rows(updates, jobs)
         if not uses_feedback:
-            return losses, message.dense(), message
+            return losses, message.dense(updates.device if returns_tensor else None), message
         decoded = message.dense(updates.device if on_device else None)
         feedback.sent(updates, decoded, rows, jobs)
         for name, row in rows.items():
@@ -193,9 +195,7 @@ class Compressed(Work):
         update, h = feedback.receive(h, decoded, jobs)
         if h is not None:
             kept[SENT] = h if h_on_device else to_numpy(h)
-        if h is None or not h_on_device:
-            update = to_numpy(update)
-        return losses, update, message
+        return losses, update if returns_tensor else to_numpy(update), message
 
     def _make_generators(self, jobs: Jobs) -> list[np.random.Generator]:
         address = zip(jobs.shard.tolist(), jobs.draw.tolist(), strict=True)

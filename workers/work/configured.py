@@ -318,6 +318,11 @@ class CompressedWithExtras(Compressed):
         self.steps = compressed.steps
 
     @property
+    def compressed(self) -> Compressed:
+        """The work without the extras."""
+        return self._compressed
+
+    @property
     def reads_whole_model(self) -> bool:
         return self._compressed.reads_whole_model
 

@@ -20,7 +20,7 @@ from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import PositiveInt, Registry, Spec
 from offbeat.core.renamed_members import Rename, renamed_members
-from offbeat.core.tensors import get_namespace
+from offbeat.core.tensors import get_namespace, is_tensor
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.external import ELSEWHERE
 from offbeat.workers.tasks.isolation import is_builtin
@@ -226,6 +226,13 @@ def copy_rows(state: WorkerState, rows: int | slice = slice(None)) -> WorkerStat
         name: get_namespace(values).asarray(values[rows], copy=True)
         for name, values in state.items()
     }
+
+
+def count_held_bytes(rows: Array) -> int:
+    """Return the size of the memory that ``rows`` keeps alive, which for a view is its owner's."""
+    if is_tensor(rows):
+        return int(rows.untyped_storage().nbytes())
+    return int(getattr(rows.base, "nbytes", rows.nbytes))
 
 
 def hears(work: object, d: int) -> dict[str, tuple[int, ...]]:

@@ -6,7 +6,13 @@ from offbeat.core.array_types import Array
 from offbeat.core.tensors import is_tensor
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.work.adaptive import DeltaSteps
-from offbeat.workers.work.configured import ScheduledWork, WorkWithExtras, innermost
+from offbeat.workers.work.compressed import SENT, Compressed
+from offbeat.workers.work.configured import (
+    CompressedWithExtras,
+    ScheduledWork,
+    WorkWithExtras,
+    innermost,
+)
 from offbeat.workers.work.contract import TENSORS, Gradient, Work, WorkerState, as_work, iter_layers
 from offbeat.workers.work.corrected import Proximal
 from offbeat.workers.work.entropy import EntropySteps
@@ -37,12 +43,20 @@ def accepts_tensors(work: Work) -> bool:
     Its state may then be on the host or where ``move_worker_state`` puts it. Its losses may be a
     tensor or a NumPy array. A custom work gets NumPy arrays.
     """
-    layers = iter_layers(as_work(work))
-    return is_builtin(work) and all(isinstance(layer, TENSOR_RULES) for layer in layers)
+    return is_builtin(work) and all(
+        isinstance(layer, TENSOR_RULES) or _compresses_on_device(layer)
+        for layer in iter_layers(as_work(work))
+    )
+
+
+def _compresses_on_device(work: Work) -> bool:
+    if isinstance(work, CompressedWithExtras):
+        work = work.compressed
+    return type(work) is Compressed and work.compressor.apart
 
 
 def move_worker_state(work: Work, state: WorkerState, device: "torch.device") -> WorkerState:
-    """Return ``state`` with copies on ``device`` of the moments of a built-in work's optimiser.
+    """Return ``state`` with copies on ``device`` of a built-in work's moments and error feedback.
 
     Buffers, step counts and entries that are tensors already are the same objects as in ``state``.
     The work can use the result whether its models are tensors or NumPy arrays.
@@ -50,17 +64,22 @@ def move_worker_state(work: Work, state: WorkerState, device: "torch.device") ->
     import torch
 
     moved: WorkerState = dict(state)
-    for name in _list_moment_names(work):
+    for name in _list_device_names(work):
         if name in state and not is_tensor(state[name]):
             rows: Array = torch.tensor(state[name], device=device)
             moved[name] = rows
     return moved
 
 
-def _list_moment_names(work: Work) -> tuple[str, ...]:
+def _list_device_names(work: Work) -> list[str]:
     if not is_builtin(work):
-        return ()
+        return []
+    names: list[str] = []
+    if isinstance(work, Compressed) and _compresses_on_device(work):
+        names += [SENT, *work.feedback.names]
     rule = innermost(work)
     if isinstance(rule, LocalSteps):
-        return (TENSORS, *rule.inner.moments)
-    return ("moved",) if isinstance(rule, Extragradient) else ()
+        names += [TENSORS, *rule.inner.moments]
+    elif isinstance(rule, Extragradient):
+        names.append("moved")
+    return names

@@ -31,7 +31,7 @@ from offbeat.workers.tasks.torch.jobs import Seeded, map_jobs
 from offbeat.workers.tasks.torch.model import TorchModel
 from offbeat.workers.tasks.torch.samples import generators
 from offbeat.workers.tasks.torch.task import TorchTask
-from offbeat.workers.work.contract import SCALARS, TENSORS, WorkerState, copy_rows
+from offbeat.workers.work.contract import SCALARS, TENSORS, WorkerState, copy_rows, count_held_bytes
 from offbeat.workers.work.optimizers.builtin import SGD
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 from offbeat.workers.work.optimizers.torch_state import SharedOptimizer, StateLayout
@@ -225,7 +225,7 @@ class TorchSteps(LocalSteps):
         tensors = stored if in_place else _copy_vector(stored, parameters[0].device)
         scalars: Array = state[SCALARS][row] if SCALARS in state else np.empty(0)
         # Views that outlive the run must not hold the memory of a whole fleet.
-        reuse_views = in_place and rows is not None and _count_held_bytes(rows) == stored.nbytes
+        reuse_views = in_place and rows is not None and count_held_bytes(rows) == stored.nbytes
         shared.attach(tensors, to_numpy(scalars), reuse_views)
         yield shared.optimizer
         after = shared.detach()
@@ -487,13 +487,6 @@ def _copy_vector(vector: Tensor, device: torch.device | None = None) -> Tensor:
     """Return a contiguous copy in new memory, by default on the same device."""
     copy = torch.empty(len(vector), dtype=vector.dtype, device=device or vector.device)
     return copy.copy_(vector)
-
-
-def _count_held_bytes(rows: Array) -> int:
-    """Return the size of the memory that a view of ``rows`` keeps alive."""
-    if is_tensor(rows):
-        return int(rows.untyped_storage().nbytes())
-    return int(rows.nbytes if rows.base is None else getattr(rows.base, "nbytes", -1))
 
 
 def _collect_parameters(model: TorchModel, y: Tensor) -> None:
