@@ -1,6 +1,7 @@
 """Helpers for values that may be NumPy arrays or torch tensors, and copies to and from a device.
 
-Host memory for copies to and from a CUDA GPU is pinned; torch caches freed pinned memory for reuse.
+Copies to and from a CUDA GPU go through pinned host memory, unless they are large: torch rounds
+each pinned block up to a power of two, and keeps it for reuse until the process ends.
 The device "cpu:0" runs the same code as a GPU would, without one.
 """
 
@@ -27,6 +28,7 @@ Array = Any
 
 BLOCK = 8192  # entries; BLAS would use threads for a longer dot product, which is slower here
 PIECE = 2**15  # entries per piece, so that temporaries stay in the CPU cache
+MAX_PINNED_BYTES = 2**27  # of a temporary block
 
 
 def is_tensor(x: object) -> bool:
@@ -114,6 +116,8 @@ def to_device(x: NDArray, device: Any) -> Array:
             host = torch.from_numpy(x)
     if device.type != "cuda":  # only CUDA keeps the source of an unfinished copy alive
         return host.to(device)
+    if host.nbytes > MAX_PINNED_BYTES and not host.is_pinned():
+        return host.to(device)
     return host.pin_memory().to(device, non_blocking=True)  # pinned memory is not copied again
 
 
@@ -122,7 +126,7 @@ def to_numpy(x: Array) -> NDArray:
     if not is_tensor(x):
         array: NDArray = x
         return array
-    if x.device.type == "cuda":
+    if x.device.type == "cuda" and x.nbytes <= MAX_PINNED_BYTES:
         import torch
 
         host = allocate_host(x.shape, x.dtype, x.device)
@@ -136,13 +140,14 @@ def to_numpy(x: Array) -> NDArray:
 def is_finite(x: Array) -> bool:
     """Return whether all entries of a contiguous array or a tensor are finite.
 
-    The dot product of ``x`` with itself is the fastest test; only an overflow needs a second look.
+    The dot product of an array with itself, or the sum of a tensor, takes one pass and no
+    temporary. Only a result that is not finite, which may be an overflow, needs a second look.
 
     >>> is_finite(np.full(10**5, 1e300)), is_finite(np.full(10**5, np.inf))
     (True, False)
     """
     if is_tensor(x):
-        return bool(x.isfinite().all())
+        return bool(x.sum().isfinite()) or bool(x.isfinite().all())
     if x.size > BLOCK:
         flat = x.reshape(-1)
         whole = len(flat) // BLOCK * BLOCK

@@ -164,9 +164,7 @@ class LanguageModel(TorchTask):
         self._held = held_out[starts[selected][:, None] + self._span].long()
         module = Transformer(vocabulary, length, *shape, seed=seed)
         super().__init__(module, next_token_loss, range(windows), seed=seed, **options)
-        if not self.apart:  # the module's parameters are never trained, so they can share memory
-            start = torch.from_numpy(self._initial)
-            torch.nn.utils.vector_to_parameters(start, module.parameters())
+        self.share_initial_parameters()
 
     def to(self, device: str) -> "LanguageModel":
         """Move the model and the text to ``device``, and return this task."""

@@ -154,7 +154,7 @@ def _build_task(
         network = build_network(train.pixels.shape[1:], int(train.labels.max()) + 1)
     model = nn.Sequential(Normalize(*_measure_channels(train)), *network)
     augmentation = RandomCropFlip(flip=_can_flip(train) if flip is None else flip)
-    return TorchTask(
+    task = TorchTask(
         model,
         nn.functional.cross_entropy,
         _to_dataset(train),
@@ -163,6 +163,8 @@ def _build_task(
         seed=seed,
         **options,
     )
+    task.share_initial_parameters()
+    return task
 
 
 def _can_flip(images: Images) -> bool:

@@ -197,6 +197,14 @@ class TorchModel:
             root.to(device)
         self.loss = move_function(self.loss, device)
 
+    def share_parameters(self, x: NDArray) -> None:
+        """Make the module's own parameters views of ``x [d]``, and so free their memory."""
+        # One storage for each, since a pickle would hold a shared one once per parameter.
+        pieces = np.split(x, np.cumsum(self.sizes)[:-1])
+        for parameter, piece in zip(self.parameters(), pieces, strict=True):
+            if parameter.is_contiguous():  # a copy of the module has the same memory format
+                parameter.data = torch.from_numpy(piece).view(parameter.shape)
+
     def parameters(self) -> list[Tensor]:
         """Return the trainable parameters, in the order of the model vector."""
         parameters = [owner._parameters[key] for owner, key in self._parameter_places]
@@ -324,14 +332,14 @@ class TorchModel:
         for name, buffer, size in zip(self.layout.names, buffers, self.layout.sizes, strict=True):
             if buffer.numel() != size:
                 raise ConfigError(describe_resized_buffer(name))
-        pieces = [buffer.detach().cpu().reshape(-1) for buffer in buffers]
+        pieces = [buffer.detach().reshape(-1) for buffer in buffers]
         row = np.empty(len(self.layout.initial))
         floats = [piece for piece in pieces if piece.is_floating_point()]
         others = pieces[len(floats) :]
-        if floats:
-            row[: self.layout.floats] = torch.cat(floats).double().numpy()
+        if floats:  # joined first, because each copy from a device waits for it
+            row[: self.layout.floats] = torch.cat(floats).cpu().double().numpy()
         if others:
-            row[self.layout.floats :] = torch.cat(others).numpy()
+            row[self.layout.floats :] = torch.cat(others).cpu().numpy()
         return row
 
     def read_parameters(self) -> Tensor:
@@ -339,7 +347,10 @@ class TorchModel:
         return torch.cat([p.detach().reshape(-1) for p in self.parameters()])
 
     def read_gradient(self, out: Tensor | None = None) -> Tensor:
-        """Return the loaded module's gradient ``[d]``; zero where the loss uses no parameter."""
+        """Return the loaded module's gradient ``[d]``; zero where the loss uses no parameter.
+
+        ``out`` may be the vector that is loaded, if the parameters are no longer needed.
+        """
         pieces = []
         for parameter in self.parameters():
             grad = parameter.grad
@@ -347,6 +358,8 @@ class TorchModel:
                 grad = torch.zeros_like(parameter)
             elif grad.layout != torch.strided:
                 grad = grad.to_dense()
+            elif out is not None and _shares_memory(grad, out):
+                grad = grad.clone()  # a custom backward function has returned a parameter
             pieces.append(grad.detach().reshape(-1))
         return torch.cat(pieces, out=out)
 
@@ -381,24 +394,31 @@ class TorchModel:
         return self.objective.compute(self, inputs, targets)
 
     def backward(self, batches: Sequence[Batch]) -> Tensor:
-        """Add the mean gradient of the batches to ``.grad``, and return their mean loss."""
-        total = None
+        """Add the mean gradient of the batches to ``.grad``, and return their mean loss.
+
+        A batch whose labels are all ignored has the loss 0 / 0 and a zero gradient. PyTorch trains
+        on, so that loss counts as zero. A model that has diverged has no finite gradient.
+        """
+        losses = []
         for inputs, targets in batches:
             loss = self.training_loss(inputs, targets).reshape(())
             if len(batches) > 1:
                 loss = loss / len(batches)
             loss.backward()
-            loss = loss.detach()
-            if loss.device.type == "cpu" and math.isnan(loss) and self._has_finite_gradient():
-                # A batch whose labels are all ignored has the loss 0 / 0 and a zero gradient.
-                # PyTorch trains on. A model that has diverged has no finite gradient.
-                loss = torch.zeros_like(loss)
-            total = loss if total is None else total + loss
-        assert total is not None
-        return total
+            losses.append(loss.detach().clone())  # it may be a view of a parameter
+        # On a device, asking whether a loss is NaN would make the host wait in every step.
+        if losses[0].device.type != "cpu" or any(math.isnan(loss) for loss in losses):
+            is_finite = self._has_finite_gradient()
+            losses = [loss.masked_fill(loss.isnan() & is_finite, 0.0) for loss in losses]
+        return sum(losses[1:], losses[0])
 
-    def _has_finite_gradient(self) -> bool:
-        return bool(self.read_gradient().isfinite().all())
+    def _has_finite_gradient(self) -> Tensor:
+        """Return a boolean on the device, from one pass over the gradients and without a copy."""
+        grads = [p.grad for p in self.parameters() if p.grad is not None]
+        values = [grad._values() if grad.is_sparse else grad for grad in grads]
+        if not values:
+            return torch.tensor(True, device=self.device)
+        return torch.stack(torch._foreach_norm(values, 1)).isfinite().all()
 
     def multiply_hessian(self, batches: Sequence[Batch], v: Tensor) -> Tensor:
         """Return the Hessian of the batches' mean loss times ``v [d]``."""
@@ -454,6 +474,10 @@ class TorchModel:
                 root.train(training)  # a module may do more in train() than set the flag
             for part, training in modes:
                 part.training = training
+
+
+def _shares_memory(one: Tensor, other: Tensor) -> bool:
+    return one.untyped_storage().data_ptr() == other.untyped_storage().data_ptr()
 
 
 def move_function(function: Function, device: torch.device) -> Function:

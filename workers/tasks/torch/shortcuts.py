@@ -17,6 +17,7 @@ from torch.overrides import TorchFunctionMode
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import has_float64
+from offbeat.workers.tasks.torch.device import is_out_of_memory
 from offbeat.workers.tasks.torch.execution import Execution
 from offbeat.workers.tasks.torch.model import TorchModel
 from offbeat.workers.tasks.torch.samples import Batch, drawn, leaves, stacked
@@ -31,6 +32,7 @@ MAX_VMAP_WORK = 2e7  # beyond, calls are no longer what takes the time
 MIN_THREAD_WORK = 5e6  # below, threads mostly wait for the interpreter lock
 MIN_SPLIT_WORK = 2e7  # below, one job gains nothing from several cores
 MAX_THREAD_BYTES = 2**26  # of a model of which several are trained at a time
+MAX_VMAP_BYTES = 2**31  # on a device, of the jobs of all workers in one call, as estimated
 ROUNDING = 1e-5  # relative difference of the same kernels with other threads, or on a GPU
 # Rounding puts a few activations on the other side of a ReLU's kink, which moves the gradient of
 # a ResNet-20 on 8 samples by up to 2%. Mistaking the memory format would move it by about 100%.
@@ -39,11 +41,12 @@ CHECKPOINTING = "activation checkpointing is in use"
 
 
 class OperationCounter(TorchFunctionMode):
-    """Estimates the multiply-adds within the block, and notes whether there are convolutions."""
+    """Estimates the multiply-adds and activation bytes within the block, and notes convolutions."""
 
     def __init__(self) -> None:
         super().__init__()
         self.work = 0
+        self.nbytes = 0
         self.convolves = False
 
     def __torch_function__(
@@ -51,6 +54,10 @@ class OperationCounter(TorchFunctionMode):
     ) -> Any:
         result = func(*args, **(kwargs or {}))
         name = getattr(func, "__name__", "")
+        if name != "__get__":  # an attribute, such as weight.T, is no activation
+            outputs = result if isinstance(result, tuple) else (result,)
+            dense = [one for one in outputs if isinstance(one, Tensor) and not one.is_sparse]
+            self.nbytes += sum(one.numel() * one.element_size() for one in dense)
         if not isinstance(result, Tensor):
             return result
         if name.startswith("conv") and len(args) > 1 and isinstance(args[1], Tensor):
@@ -101,6 +108,8 @@ class Shortcuts:
             with self._trial.seeding() as seed:
                 passed = trial(seed)
         except Exception as error:
+            if is_out_of_memory(error):  # it says nothing about the model, and may not recur
+                raise
             log.info("this model cannot use %s: %s", name, error)
             return False
         finally:
@@ -123,6 +132,17 @@ class Shortcuts:
     def sample_work(self) -> float:
         """The multiply-adds of one sample's forward pass."""
         return max(self._operations.work / len(self._trial.rows), len(self._trial.x))
+
+    def fits_vmap(self, batch: int, workers: int) -> bool:
+        """Return whether the jobs of all workers are small enough for one call on a device.
+
+        A job is taken to need its activations and their gradients, and three times the model. The
+        limit is fixed, so that the choice does not depend on the device or on its free memory.
+        """
+        if self._model.device.type == "cpu":
+            return True
+        activations = self._operations.nbytes * batch / len(self._trial.rows)
+        return workers * (2 * activations + 3 * self._trial.initial.nbytes) <= MAX_VMAP_BYTES
 
     @cached_property
     def _has_hooks(self) -> bool:
@@ -297,7 +317,8 @@ class Shortcuts:
         convolves = self._operations.convolves
         path = given.path
         if path is None and self._model.device.type != "cpu":
-            path = "vmap" if may_vmap and self.vmap else "serial"
+            vmaps = may_vmap and self.fits_vmap(batch, workers) and self.vmap
+            path = "vmap" if vmaps else "serial"
         elif path is None:
             small = work <= MAX_VMAP_WORK and not convolves
             parallel = (convolves or work >= MIN_THREAD_WORK) and workers > 1

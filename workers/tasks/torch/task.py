@@ -19,6 +19,7 @@ from offbeat.workers.data.partition import PARTITIONS
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
+from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.tasks.torch import validation
 from offbeat.workers.tasks.torch.buffers import BufferMode
 from offbeat.workers.tasks.torch.execution import Execution
@@ -102,7 +103,8 @@ class TorchTask(GradientMethods):
             and the saved model, instead of averaging the workers'.
         seed: Seeds the partition, the batches and the model's random draws. By default the run's.
         device: Where gradients are computed and a ``TensorDataset`` is kept, such as "cuda:1" or
-            "mps". On a device without float64, such data become float32.
+            "mps". By default where the model is; otherwise the model is moved there. On a device
+            without float64, such data become float32.
         compile: Use ``torch.compile`` for the gradients of all workers at once, as in a round of
             gossip. It needs 16 workers and a model that can be vmapped, and may take minutes.
 
@@ -139,7 +141,7 @@ class TorchTask(GradientMethods):
         stateful_buffers: Sequence[str] | None = None,
         recompute_buffers: bool | None = None,
         seed: Seed | None = None,
-        device: str = "cpu",
+        device: str | None = None,
         compile: bool = False,
     ) -> None:
         from offbeat.workers.tasks.torch.model import TorchModel
@@ -155,7 +157,11 @@ class TorchTask(GradientMethods):
         self.workers = workers or DEFAULT_WORKERS
         self.seed = seed or 0
         self.execution = Execution()
-        self._open_settings = {"workers": workers is None, "seed": seed is None}
+        self._open_settings = {
+            "workers": workers is None,
+            "seed": seed is None,
+            "device": device is None,
+        }
         self._partition = partition
         self._mean = mean
         self._sampling = sampling
@@ -174,7 +180,7 @@ class TorchTask(GradientMethods):
         model = TorchModel(module, loss, self._data.arguments, autocast)
         self._torch_model = model
         validation.check_parameters(model.trainable_parameters())
-        self.to(device)
+        self.to(devices.find_module_device(module) if device is None else device)
         self.tensor_names = model.names
         self.tensors = model.sizes
         self.dim = sum(model.sizes)
@@ -260,6 +266,11 @@ class TorchTask(GradientMethods):
     def has_own_seed(self) -> bool:
         """Whether it was given a seed, which a run does not replace."""
         return not self._open_settings["seed"]
+
+    @property
+    def has_own_device(self) -> bool:
+        """Whether it was given a device, instead of following its model."""
+        return not self._open_settings["device"]
 
     def with_execution(self, given: Execution, cores: int, batched: bool = False) -> Self:
         """Return the task with ``execution`` chosen by rule, wherever ``given`` leaves it open.

@@ -113,6 +113,15 @@ class TorchTaskBase(Task):
                 data.to(self.device)
         return self
 
+    def share_initial_parameters(self) -> None:
+        """Keep one copy of the initial parameters instead of two, if the task is on the CPU.
+
+        Changing the module's parameters then changes the task's start, so this is only for a
+        module that no caller has access to.
+        """
+        if self.device.type == "cpu":
+            self._torch_model.share_parameters(self._initial)
+
     @property
     def apart(self) -> bool:
         """Whether it computes on a device other than the plain CPU, and so returns tensors."""

@@ -1,6 +1,7 @@
 """The task ``torch``: a ``TorchTask`` built by a function in a user's Python file."""
 
 import inspect
+import logging
 import runpy
 from contextlib import suppress
 from importlib.machinery import PathFinder
@@ -15,11 +16,13 @@ from offbeat.core.user_code import get_folder
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
 from offbeat.workers.tasks.torch import device as devices
+from offbeat.workers.tasks.torch import validation
 from offbeat.workers.tasks.torch.samples import generators
 from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__ = ["imported", "torch_file"]
 
+log = logging.getLogger("offbeat")
 OWN_FILE = "torch"  # the task that runs a file of the user's
 # Arguments of TorchTask that the file's function may return in a dict.
 RETURNED_OPTIONS = {
@@ -98,7 +101,7 @@ def torch_file(
         autocast: "bfloat16" runs the forward pass and the loss under ``torch.autocast``.
         recompute_buffers: Recompute BatchNorm statistics for the evaluated and the saved model.
         seed: Seeds ``make``, the partition, the batches and the model's random draws.
-        device: The torch device that computes the gradients.
+        device: The torch device that computes the gradients. The model is moved there.
 
     Raises:
         ConfigError: The function is missing, or returns something else.
@@ -136,6 +139,14 @@ def torch_file(
             f'task "{OWN_FILE}": {make}() in {path} returned the unknown "{min(unknown)}"'
             f"{suggest_name(min(unknown), RETURNED_OPTIONS)}; "
             f"known: {', '.join(sorted(RETURNED_OPTIONS))}"
+        )
+    validation.check_module(parts[0])
+    made_on = devices.list_module_devices(parts[0])
+    if device == "cpu" and (others := [name for name in made_on if name != "cpu"]):
+        log.warning(
+            f'task "{OWN_FILE}": {make}() in {path} put the model on {others[0]}, but the task\'s '
+            f'device is "cpu", so it is moved to the CPU. To compute on {others[0]}, use '
+            f'{OWN_FILE}("{file}", device="{others[0]}").'
         )
     return TorchTask(
         *parts[:3],

@@ -10,11 +10,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
-from offbeat.core.errors import ConfigError
+from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.tensors import dtype_of, to_numpy
 from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.shards import scaled
 from offbeat.workers.tasks.torch.buffers import JOB_BUFFERS
+from offbeat.workers.tasks.torch.device import is_out_of_memory
 from offbeat.workers.tasks.torch.samples import generators, stacked
 from offbeat.workers.tasks.torch.scope import SCOPE
 from offbeat.workers.tasks.torch.task_evaluation import EvaluationMethods
@@ -45,9 +46,14 @@ class GradientMethods(EvaluationMethods):
             return self.execution.path == "vmap"
         if self._is_trusted and self.device.type == "cpu":  # a CPU is faster in a loop
             return False
+        if self.execution.path is None and not self._fits_vmap():
+            return False
         if not self.shortcuts.vmap:
             log.warning("this module cannot be vmapped; jobs are computed one at a time")
         return self.shortcuts.vmap
+
+    def _fits_vmap(self) -> bool:
+        return self.batch == "full" or self.shortcuts.fits_vmap(self.batch, self.workers)
 
     def map_jobs(
         self, compute: Callable[["TorchModel", "Seeded", Item], Value], items: Sequence[Item]
@@ -104,15 +110,23 @@ class GradientMethods(EvaluationMethods):
         buffers = self.find_job_buffers(worker, draw)
         gradients = torch.empty_like(x, memory_format=torch.contiguous_format)
         channels_last = bool(self.execution.channels_last)
+        # The result's memory can hold the module's copy of x until the gradient replaces it. Rows
+        # after the first are not aligned as a new tensor is, which could change the rounding.
+        reuses_result = len(x) == 1 and not self._is_trusted
 
         def differentiate(
             model: "TorchModel", seeded: "Seeded", job: int
         ) -> tuple["Tensor", NDArray | None]:
             batches = self.load_batches(rows[job], numbers[job], seeded)
-            with model.loaded(self.copy_for_module(x[job]), buffers[job], channels_last):
+            if reuses_result:
+                parameters = gradients[job].copy_(x[job].detach())
+            else:
+                parameters = self.copy_for_module(x[job])
+            with model.loaded(parameters, buffers[job], channels_last):
                 loss = model.backward(batches)
+                after = model.read_buffers()
                 model.read_gradient(out=gradients[job])
-                return loss, model.read_buffers()
+                return loss, after
 
         results = self.map_jobs(differentiate, range(len(x)))
         for row, (_, after) in zip(buffers, results, strict=True):
@@ -135,21 +149,28 @@ class GradientMethods(EvaluationMethods):
         self, x: "Tensor", rows: NDArray, numbers: list[int]
     ) -> tuple["Tensor", "Tensor"] | None:
         """Return losses and gradients from one call; None if they must be computed singly."""
+        compiled = self._compiles and len(x) == self.workers
         with generators(self.device) as seed:
-            if self._compiles and len(x) == self.workers:
-                try:
-                    return self.together(x, rows, numbers, seed, _compile_vmap_gradients())
-                except Exception as error:  # torch's compilation errors share no base class
-                    reason = str(error).strip().partition("\n")[0]
+            try:
+                call = _compile_vmap_gradients() if compiled else None
+                losses, gradients = self.together(x, rows, numbers, seed, call)
+            except Exception as error:  # torch's compilation errors share no base class
+                reason = str(error).strip().partition("\n")[0]
+                if is_out_of_memory(error):  # a loop would fit, but would round differently
+                    raise ComputeError(
+                        f"TorchTask: {len(x)} jobs in one call of vmap do not fit in the memory of "
+                        f'{self.device}. Free memory, or start the run with execution.path = '
+                        f'"serial" ({reason})'
+                    ) from error
+                if compiled:
                     raise ConfigError(
                         f"TorchTask: leave compile out; it failed: {reason}"
                     ) from error
-            try:
-                losses, gradients = self.together(x, rows, numbers, seed)
-            except (RuntimeError, ValueError) as error:  # a real mistake shows again in the loop
+                if not isinstance(error, RuntimeError | ValueError):
+                    raise
                 log.info("these jobs cannot be vmapped and are computed singly: %s", error)
-                return None
-        if self.device.type == "cpu" and math.isnan(losses.sum()):
+                return None  # a real mistake shows again in the loop
+        if math.isnan(losses.sum()):  # on a device, this waits once for all the jobs
             return None  # only the loop can tell a batch of ignored labels from divergence
         return losses, gradients
 

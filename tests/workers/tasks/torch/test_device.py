@@ -280,6 +280,7 @@ def test_gpu_results_are_fetched_through_pinned_memory_after_a_sync(monkeypatch)
         device = SimpleNamespace(type="cuda")
         shape = (3,)
         dtype = torch.float32
+        nbytes = 12
 
     class FakePinnedTensor:
         def copy_(self, x, non_blocking):
