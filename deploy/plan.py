@@ -414,7 +414,7 @@ def _check_engine(
             f"{file}: the engine would start its own Ray; to join the cluster, set [engine] "
             'address = "auto"'
         )
-    if device != "cpu" and not (options["num_gpus"] and options["device"] != "cpu"):
+    if device != "cpu" and not (options["num_gpus"] and options.get("device") != "cpu"):
         raise ConfigError(
             f"{file}: for actors to compute on the GPUs of --device {device}, set [engine] "
             'num_gpus = 1 and device = "cuda"'

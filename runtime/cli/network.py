@@ -18,6 +18,7 @@ from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.engines import ENGINES, Liveness
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import read
+from offbeat.workers.tasks.torch import device as devices
 
 TaskFiles = Annotated[
     list[Path] | None,
@@ -60,6 +61,11 @@ def _override_failed_saves(limit: int | None) -> list[str]:
     return [] if limit is None else [f"record.max_failed_saves={limit}"]
 
 
+def _read_device(name: str) -> str | None:
+    """Return where to move a task; None for "cpu", the default, which leaves it on its device."""
+    return None if name == "cpu" else name
+
+
 def serve(
     file: Annotated[Path, typer.Argument(help="An experiment file (TOML).")],
     bind: Annotated[
@@ -88,6 +94,9 @@ def serve(
     max_failed_saves: FailedSaves = None,
     metrics: Metrics = "",
     form: LogFormat = "text",
+    device: Annotated[
+        str | None, typer.Option(help="Where the server evaluates a torch task: cuda:0, ...")
+    ] = None,
 ) -> None:
     """Start or resume a parameter server that workers join."""
     options = {
@@ -96,6 +105,7 @@ def serve(
         "processes": processes,
         "suspect_after_s": suspect_after_s,
         "most_idle_s": max_idle_s,
+        "server_device": device,
     }
     given = {key: value for key, value in options.items() if value is not None}
     from offbeat.runtime.api.api import load_experiment
@@ -131,8 +141,9 @@ def join(
     """Work for a server until its run ends, reconnecting if needed."""
     from offbeat.runtime.engines.zmq.worker import Worker
 
+    target = _read_device(device)
     with log_events(form):
-        Worker(address, name, folder, device, max_wait_s, metrics, code=task or ()).run()
+        Worker(address, name, folder, target, max_wait_s, metrics, code=task or ()).run()
 
 
 def relay(
@@ -195,17 +206,20 @@ def peer(
             suspect_after_s = getattr(experiment.engine, "suspect_after_s", usual)
         if not bind and folder is not None and not listed.through:
             bind = f"tcp://*:{this_node.port}"
-        reason = PeerProcess(
-            make_standalone(experiment),
-            ordered,
-            ordered.index(addresses[node]),
-            run_folder,
-            bind=bind,
-            keys_folder=folder,
-            device=device or this_node.device,
-            suspect_after_s=suspect_after_s,
-            metrics=metrics,
-        ).run()
+        target = _read_device(device or this_node.device)
+        experiment = make_standalone(experiment)
+        devices.adopt_task(experiment.task, target)
+        with devices.make_current(target):
+            reason = PeerProcess(
+                experiment,
+                ordered,
+                ordered.index(addresses[node]),
+                run_folder,
+                bind=bind,
+                keys_folder=folder,
+                suspect_after_s=suspect_after_s,
+                metrics=metrics,
+            ).run()
     typer.echo(f"{node}: the run is over ({reason})")
     if reason == "interrupted":
         raise typer.Exit(INTERRUPTED)

@@ -136,12 +136,14 @@ class Ray(Engine):
         workers_per_actor: How many workers share one process.
         address: "local" starts a private Ray instance; "auto" or "host:port" joins a cluster.
         num_cpus: CPUs that Ray reserves for each actor. With 0, only memory limits their number.
-        num_gpus: GPUs that Ray reserves for each actor.
+        num_gpus: GPUs that Ray reserves for each actor, such as 1 or 0.25. A torch task computes
+            on its actor's GPU.
         resources: Custom resources that Ray reserves for each actor.
         placement: "spread" uses all machines, "pack" as few as possible.
         restarts: How many times each actor is replaced after its process dies.
-        device: Where a torch task computes, such as "cuda" or "mps". With ``num_gpus=1`` each
-            actor has its own GPU.
+        device: Where a torch task computes, such as "cuda" or "mps"; by default on the reserved
+            GPU, or else where the task is. "cuda" without ``num_gpus`` divides the cluster's GPUs
+            among the actors.
     """
 
     clocks = "real", "virtual"
@@ -154,7 +156,7 @@ class Ray(Engine):
     resources: dict[str, Positive] | None = None
     placement: Literal["spread", "pack"] = "spread"
     restarts: NonNegativeInt = 10
-    device: str = "cpu"
+    device: str | None = None
 
     def backend(self, experiment: "Experiment", folder: Path | None = None) -> "ComputeBackend":
         return _import_backend("ray.server", "RayBackend")(experiment, self, folder)
@@ -178,6 +180,9 @@ class Zmq(Engine):
             from it.
         most_idle_s: The run ends after this long without any worker; None waits forever.
         metrics: Deprecated; use the ``--metrics`` flag. The address of the Prometheus endpoint.
+        device: Where a torch task computes in the processes that the run starts; by default where
+            the task is. "cuda" gives process i the GPU i modulo the number of visible GPUs.
+        server_device: Where a server evaluates a torch task; by default where the task is.
     """
 
     clocks = "real", "virtual"
@@ -189,6 +194,8 @@ class Zmq(Engine):
     suspect_after_s: Positive = 1.0
     most_idle_s: Positive | None = None
     metrics: str | None = None
+    device: str | None = None
+    server_device: str | None = None
 
     def __post_init__(self) -> None:
         Liveness(self.suspect_after_s)  # validates the range

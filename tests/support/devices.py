@@ -20,7 +20,9 @@ from torch.overrides import _get_current_function_mode_stack
 from transfers import TransferCounter
 
 GPU = pytest.mark.skipif(not torch.cuda.is_available(), reason="torch sees no GPU")
-DEVICES = ["cuda:1", pytest.param("mps", marks=pytest.mark.wide), pytest.param("cuda:0", marks=GPU)]
+REAL = pytest.param("cuda:0", marks=[GPU, pytest.mark.gpu])  # `make gpu` selects this mark
+CUDA_DEVICES = ["cuda:1", REAL]
+DEVICES = ["cuda:1", pytest.param("mps", marks=pytest.mark.wide), REAL]
 
 
 @pytest.fixture(autouse=True)

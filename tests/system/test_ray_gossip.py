@@ -46,7 +46,7 @@ class Borrowing(RayGossip):
             return
         slot = self._slots[process]
         slot.actor = ACTORS.pop()
-        parts = self._ray.get(self._parts), self.nodes[process], self._options.device
+        parts = self._ray.get(self._parts), self.nodes[process], self._device
         slot.actor.__ray_call__.remote(lambda actor: actor._node_loop.end())
         slot.ready = slot.actor.__ray_call__.remote(GossipActor.__init__, *parts, **options)
 

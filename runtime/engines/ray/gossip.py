@@ -17,6 +17,7 @@ from offbeat.core.model_state import Arrays
 from offbeat.core.system import retain_freed_memory
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.engines.ray.gpus import choose_actor_device, reserve_gpus
 from offbeat.runtime.engines.ray.loops import ActorLoops, adopt_initial_model, finish_loops
 from offbeat.runtime.engines.ray.server import (
     INLINE_BYTES,
@@ -49,7 +50,7 @@ class GossipActor:
     Args:
         experiment: The experiment to run.
         nodes: The indices of the nodes to host.
-        device: The device to move the task to. "cpu" leaves the task where it is.
+        device: The device to move the task to.
         options: Keyword arguments for ``NodeLoop``.
     """
 
@@ -60,7 +61,7 @@ class GossipActor:
         threadpool_limits(1)  # there may be more actors than cores
         if "torch" in sys.modules:
             sys.modules["torch"].set_num_threads(1)
-        devices.placed(experiment.task, device)
+        devices.adopt_task(experiment.task, device)
         self._ray = load()
         self._posts: dict[int, Any] = {}  # node -> its actor's deliver method
         self._loops: ActorLoops | None = None
@@ -162,9 +163,8 @@ class RayGossip(GossipBackend):
     def __init__(
         self, experiment: "Experiment", options: "Ray", folder: Path | None = None
     ) -> None:
-        devices.check(experiment.task, options.device, here=options.address == "local")
-        self._options = options
         self._ray = load()
+        self._device = choose_actor_device(self._ray, experiment.task, options)
         n = experiment.task.workers
         count = math.ceil(n / options.workers_per_actor)
         self.nodes = [list(range(first, n, count)) for first in range(count)]
@@ -174,6 +174,7 @@ class RayGossip(GossipBackend):
         self._loops = experiment.own_loops
         self._session = start(options.address)
         try:
+            self._options = options = reserve_gpus(self._ray, count, options)
             self._placements = place_actors(self._ray, count, options)
             self.loop_model = adopt_initial_model(self._ray, experiment, options, folder)
             self._actor_class = self._ray.remote(concurrency_groups={"watch": 1})(GossipActor)
@@ -181,7 +182,7 @@ class RayGossip(GossipBackend):
                 portable = copy.copy(experiment)
                 object.__setattr__(portable, "engine", None)  # the nodes do not need it
                 parts = experiment.task, experiment.work, experiment.algorithm
-                self._parts = self._ray.put(copy_if_mutable(portable, *parts))
+                self._parts = self._ray.put(copy_if_mutable(portable, *parts, device=self._device))
             except (TypeError, AttributeError) as error:
                 raise ConfigError(
                     f'engine = "ray": the experiment cannot be sent to an actor ({error})'
@@ -267,7 +268,7 @@ class RayGossip(GossipBackend):
     def _start_actor(self, process: int, **options: Any) -> None:
         """Start the actor with index ``process``."""
         slot = self._slots[process]
-        parts = (self._parts, self.nodes[process], self._options.device)
+        parts = (self._parts, self.nodes[process], self._device)
         slot.actor = self._actor_class.options(**self._placements[process]).remote(
             *parts, **options
         )

@@ -29,6 +29,7 @@ from offbeat.runtime.compute.backend import (
 )
 from offbeat.runtime.compute.jobs import Job, ServerInputs
 from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, Runner
+from offbeat.runtime.engines.ray.gpus import choose_actor_device, count_fitting_actors, reserve_gpus
 from offbeat.runtime.engines.ray.loops import LoopRunner, adopt_initial_model, finish_loops
 from offbeat.runtime.engines.ray.start import copy_if_mutable, last_line, load, start
 from offbeat.workers.tasks.contract import Task
@@ -74,7 +75,7 @@ class ServerActor:
 
     Args:
         parts: The task and the work.
-        device: The device to move the task to. "cpu" leaves the task where it is.
+        device: The device to move the task to.
     """
 
     def __init__(self, parts: tuple[Task, Work], device: str) -> None:
@@ -82,7 +83,7 @@ class ServerActor:
         if "torch" in sys.modules:
             sys.modules["torch"].set_num_threads(1)
         task, work = parts
-        task = devices.placed(task, device)
+        task = devices.adopt_task(task, device)
         self._runner = LoopRunner(task, work) if isinstance(work, OwnLoop) else Runner(task, work)
 
     def ready(self) -> None:
@@ -167,7 +168,6 @@ class RayBackend(ComputeBackend):
     ) -> None:
         n = experiment.fleet.workers
         count = math.ceil(n / options.workers_per_actor)
-        self._options = options
         self._ray = load()
         self._calls: dict[Any, tuple[ActorSlot, list[Job]]] = {}  # by the reply's ObjectRef
         self._events: list[ComputeEvent] = []
@@ -175,10 +175,11 @@ class RayBackend(ComputeBackend):
         self._job_s: float | None = None  # moving average of the compute time per job
         self._slots = [ActorSlot(list(range(first, n, count))) for first in range(count)]
         self._slot_of = {worker: slot for slot in self._slots for worker in slot.workers}
-        devices.check(experiment.task, options.device, here=options.address == "local")
+        device = choose_actor_device(self._ray, experiment.task, options)
         self._loops = experiment.own_loops
         self._session = start(options.address)
         try:
+            self._options = options = reserve_gpus(self._ray, count, options)
             self._placements = place_actors(self._ray, count, options)
             self.loop_model = adopt_initial_model(self._ray, experiment, options, folder)
             groups = {"concurrency_groups": CONCURRENCY_GROUPS} if self._loops else {}
@@ -187,7 +188,7 @@ class RayBackend(ComputeBackend):
             )
             try:
                 parts = experiment.task, experiment.work
-                self._parts = self._ray.put(copy_if_mutable(parts, *parts)), options.device
+                self._parts = self._ray.put(copy_if_mutable(parts, *parts, device=device)), device
             except (TypeError, AttributeError) as error:  # Ray's own message is very long
                 raise ConfigError(
                     'engine = "ray": the task or its work cannot be sent to an actor '
@@ -423,7 +424,7 @@ def place_actors(ray: Any, count: int, options: "Ray") -> list[dict[str, Any]]:
     nodes = {node["NodeID"]: node["Resources"] for node in ray.nodes() if node["Alive"]}
     capacities = {
         node: min(
-            (int(has.get(name, 0.0) / amount + 1e-9) for name, amount in needs.items()),
+            (count_fitting_actors(name, has.get(name, 0.0), need) for name, need in needs.items()),
             default=count,
         )
         for node, has in nodes.items()

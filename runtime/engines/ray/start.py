@@ -2,7 +2,6 @@
 
 import logging
 import os
-import pickle
 import re
 import shutil
 import socket
@@ -26,6 +25,7 @@ from offbeat.core.user_pickle import dump_with_folders, has_helper_modules
 from offbeat.runtime.engines.ray.loopback import loopback_only
 from offbeat.runtime.run.loop import defer_interrupts
 from offbeat.workers.tasks.isolation import is_builtin
+from offbeat.workers.tasks.torch.device import get_task_device, load_pickle
 
 MIN_VERSION = 2, 40
 # Ray's own log lines about events that the run reports itself.
@@ -142,19 +142,30 @@ class PrivateCopy:
 
     Arrays in Ray's object store are shared by all processes on a machine, and torch would write
     into them.
+
+    Args:
+        held: The contents.
+        source: The device of the task among them.
+        target: The device on which the tensors of ``source`` are unpickled; None for the same.
     """
 
-    def __init__(self, held: Any) -> None:
+    def __init__(self, held: Any, source: str = "cpu", target: str | None = None) -> None:
         self._held = held
+        self._devices = source, target
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return pickle.loads, (dump_with_folders(self._held, load().cloudpickle),)
+        return load_pickle, (dump_with_folders(self._held, load().cloudpickle), *self._devices)
 
 
-def copy_if_mutable(held: Any, *parts: Any) -> Any:
-    """Wrap ``held`` in ``PrivateCopy`` if any of ``parts`` uses torch or user code."""
+def copy_if_mutable(held: Any, *parts: Any, device: str | None = None) -> Any:
+    """Wrap ``held`` in ``PrivateCopy`` if any of ``parts`` uses torch or user code.
+
+    The first part is the task, which the receiver moves to ``device``.
+    """
     shared = all(is_builtin(part) and not hasattr(part, "to") for part in parts)
-    return held if shared and not has_helper_modules() else PrivateCopy(held)
+    if shared and not has_helper_modules():
+        return held
+    return PrivateCopy(held, get_task_device(parts[0]), device)
 
 
 def _check_reachable(address: str) -> None:

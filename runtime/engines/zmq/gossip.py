@@ -23,7 +23,9 @@ from offbeat.core.state import deserialize_tree, load_state
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.engines.zmq.local_objects import (
     PEER_PARTS,
+    choose_devices,
     dump_objects,
+    get_device_of,
     has_python_objects,
     load_objects,
 )
@@ -35,6 +37,7 @@ from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.gossip.backend import GossipBackend, States
 from offbeat.runtime.gossip.messages import Command, NodeReport, encode_command
 from offbeat.runtime.run import checkpoint
+from offbeat.workers.tasks.torch import device as devices
 
 if TYPE_CHECKING:
     from offbeat.runtime.experiment.engines import Zmq
@@ -72,15 +75,19 @@ def plan_peer(folder: Path, objects: bytes = b"") -> tuple[list[str], Callable[[
     names = [peer.name for peer in peers]
 
     def run(name: str) -> None:
-        (experiment,) = [load_objects(objects)] if objects else shared or read(file)
-        PeerProcess(
-            experiment,
-            peers,
-            names.index(name),
-            folder / name,
-            suspect_after_s=plan["suspect_after_s"],
-            policy=DrivenPolicy,
-        ).run()
+        index = names.index(name)
+        device = get_device_of(index, plan["devices"])
+        with devices.make_current(device):
+            (experiment,) = [load_objects(objects, device)] if objects else shared or read(file)
+            devices.adopt_task(experiment.task, device)
+            PeerProcess(
+                experiment,
+                peers,
+                index,
+                folder / name,
+                suspect_after_s=plan["suspect_after_s"],
+                policy=DrivenPolicy,
+            ).run()
 
     return names, run
 
@@ -124,6 +131,12 @@ class ZmqGossip(GossipBackend):
             raise ConfigError(
                 f"processes = {options.processes}: a gossip run needs one for each of its {n} nodes"
             )
+        if options.server_device is not None:
+            raise ConfigError(
+                'engine = "zmq": a gossip method has no server, so remove server_device. The run '
+                "evaluates on the task's device."
+            )
+        device_names = choose_devices(experiment.task, options.device)
         self._liveness = Liveness(options.suspect_after_s)
         self._launcher: ProcessLauncher | None = None
         links = experiment.fleet.links
@@ -139,11 +152,13 @@ class ZmqGossip(GossipBackend):
             names = [f"node-{i}" for i in range(n)]
             peers = [PeerAddress(name, f"ipc://{self._folder}/{name}.ipc") for name in names]
             needs_objects = has_python_objects(experiment, PEER_PARTS)
-            self._objects = dump_objects(experiment) if needs_objects else b""
+            task_device = devices.get_task_device(experiment.task)
+            self._objects = dump_objects(experiment, task_device) if needs_objects else b""
             plan = {
                 "peers": peers,
                 "suspect_after_s": options.suspect_after_s,
                 "uses_torch": hasattr(experiment.task, "to"),
+                "devices": device_names,
             }
             (self._folder / PLAN).write_text(json.dumps(plan), encoding="utf-8")
             table, graph_files = experiment.serialize()

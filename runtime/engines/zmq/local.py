@@ -1,6 +1,6 @@
 """Runs workers or peers on this machine: one process imports what they need and forks them.
 
-    python -m offbeat.runtime.engines.zmq.local MODULES worker ENDPOINT COUNT KEYS
+    python -m offbeat.runtime.engines.zmq.local MODULES worker ENDPOINT COUNT KEYS [DEVICE ...]
     python -m offbeat.runtime.engines.zmq.local MODULES peer FOLDER
 
 MODULES is a comma-separated list of slow imports to do before forking. Standard input carries the
@@ -61,15 +61,19 @@ def _run_child(run: Callable[[str], object], name: str, parent: int) -> None:
 
 
 def _prepare_workers(
-    objects: bytes, endpoint: str, count: str, keys: str
+    objects: bytes, endpoint: str, count: str, keys: str, *device_names: str
 ) -> tuple[list[str], Callable[[str], object]]:
     import offbeat.runtime.experiment.experiment  # noqa: F401 - imported once, before forking
+    from offbeat.runtime.engines.zmq.local_objects import get_device_of
     from offbeat.runtime.engines.zmq.worker import Worker
 
-    def run(name: str) -> None:
-        Worker(endpoint, name, Path(keys) if keys else None, objects=objects).run()
+    names = [f"local-{i}" for i in range(int(count))]
 
-    return [f"local-{i}" for i in range(int(count))], run
+    def run(name: str) -> None:
+        device = get_device_of(names.index(name), device_names)
+        Worker(endpoint, name, Path(keys) if keys else None, device, objects=objects).run()
+
+    return names, run
 
 
 def _prepare_peers(objects: bytes, folder: str) -> tuple[list[str], Callable[[str], object]]:

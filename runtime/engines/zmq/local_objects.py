@@ -8,6 +8,7 @@ unpickled from the network.
 
 import pickle
 import sys
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import cloudpickle
@@ -15,6 +16,8 @@ import cloudpickle
 from offbeat.core.errors import ConfigError
 from offbeat.core.user_pickle import dump_with_folders
 from offbeat.runtime.experiment.code_files import WORKER_PARTS, list_worker_code
+from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.torch import device as devices
 
 if TYPE_CHECKING:
     from offbeat.runtime.experiment.experiment import Experiment
@@ -41,8 +44,25 @@ def workers_need_objects(experiment: "Experiment") -> bool:
     return bool(list_worker_code(experiment.table()))
 
 
-def dump_objects(value: object) -> bytes:
-    """Pickle ``value`` for ``load_objects`` in a child process.
+def choose_devices(task: Task, device: str | None) -> list[str]:
+    """Return the devices that local processes take in turn; none if the task stays where it is.
+
+    Raises:
+        ConfigError: This machine lacks the device, or the task cannot use it.
+    """
+    if device is None:
+        return []
+    devices.check(task, device, here=True)
+    return devices.list_devices(device)
+
+
+def get_device_of(process: int, names: Sequence[str]) -> str | None:
+    """Return a process's device among those of ``choose_devices``."""
+    return names[process % len(names)] if names else None
+
+
+def dump_objects(value: object, device: str = "cpu") -> bytes:
+    """Pickle ``value``, whose task is on ``device``, for ``load_objects`` in a child process.
 
     Raises:
         ConfigError: It cannot be pickled.
@@ -54,19 +74,21 @@ def dump_objects(value: object) -> bytes:
             f'engine = "zmq": the experiment cannot be sent to a worker process ({error}). Make '
             "the model, the data and the method picklable: open files and locks on first use."
         ) from None
-    return pickle.dumps((sys.path, pickled))
+    return pickle.dumps((sys.path, pickled, device))
 
 
-def load_objects(data: bytes) -> Any:
+def load_objects(data: bytes, device: str | None = None) -> Any:
     """Unpickle the result of ``dump_objects``, importing modules from where the parent does.
+
+    Tensors that were on the task's device are put on ``device``, if that is given.
 
     Raises:
         ConfigError: It cannot be unpickled.
     """
-    paths, pickled = pickle.loads(data)
+    paths, pickled, source = pickle.loads(data)
     sys.path[:] = paths
     try:
-        return pickle.loads(pickled)
+        return devices.load_pickle(pickled, source, device)
     except Exception as error:  # unpickling runs the user's code, which may raise anything
         raise ConfigError(
             f'engine = "zmq": a worker process cannot unpickle the experiment '

@@ -25,7 +25,11 @@ from offbeat.core.logs import REMINDER_INTERVAL_S, Reminder, log_event, set_log_
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.backend import ComputeBackend, ComputeEvent, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.zmq.local_objects import dump_objects, workers_need_objects
+from offbeat.runtime.engines.zmq.local_objects import (
+    choose_devices,
+    dump_objects,
+    workers_need_objects,
+)
 from offbeat.runtime.engines.zmq.peer_config import check_portable
 from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
 from offbeat.runtime.engines.zmq.protocol.messages import make_work_kinds
@@ -41,6 +45,7 @@ from offbeat.runtime.run import model_files
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.workers.tasks.external import ELSEWHERE, External
+from offbeat.workers.tasks.torch import device as devices
 
 if TYPE_CHECKING:
     from offbeat.runtime.experiment.engines import Zmq
@@ -81,10 +86,15 @@ class ZmqBackend(ComputeBackend):
         key_folder = Path(options.keys).expanduser() if options.keys else None
         self._route = make_incoming_route(options.bind, key_folder, keys.SERVER)
         self._objects = b""
+        self._task = experiment.task
+        self._task_device = devices.get_task_device(experiment.task)
+        self._devices = choose_devices(self._task, options.device) if options.processes != 0 else []
+        if options.server_device is not None:
+            devices.check(self._task, options.server_device, here=True)
         if experiment.own_loops or not options.starts_all(experiment.fleet.workers):
             check_portable(experiment, "workers")
         if not experiment.own_loops and options.processes != 0 and workers_need_objects(experiment):
-            self._objects = dump_objects((experiment.task, experiment.work))
+            self._objects = dump_objects((experiment.task, experiment.work), self._task_device)
         table = experiment.worker_table()
         if not experiment.own_loops:
             table |= describe_worker_code(table, experiment.task)
@@ -130,9 +140,15 @@ class ZmqBackend(ComputeBackend):
             text = f"server {self._claim.incarnation} listens at {self.endpoint}"
             log_event("listens", text, endpoint=self.endpoint)
             self._start_workers(experiment, options, folder)
+            self._move_task(options.server_device or self._task_device)
         except BaseException:
             self.close()
             raise
+
+    def _move_task(self, device: str) -> None:
+        """Move the server's own task, which it only evaluates."""
+        if devices.is_torch_task(self._task) and device != devices.get_task_device(self._task):
+            self._task.to(device)  # type: ignore[attr-defined]
 
     def _start_workers(self, experiment: "Experiment", options: "Zmq", folder: Path | None) -> None:
         """Start the local workers, and wait until they or a training loop have joined."""
@@ -146,7 +162,7 @@ class ZmqBackend(ComputeBackend):
         if count:
             address = keys.make_local_address(self.endpoint)
             self._launcher = ProcessLauncher(
-                "worker", address, str(count), options.keys, objects=self._objects
+                "worker", address, str(count), options.keys, *self._devices, objects=self._objects
             )
             self._objects = b""  # the supervisor keeps them for restarts
             self._wait_for_workers(min(count, slots))
@@ -315,6 +331,7 @@ class ZmqBackend(ComputeBackend):
         self._listener.close(sockets.LINGER_MS)
         self._route.close()
         self._claim.close()
+        self._move_task(self._task_device)  # it may be the caller's
 
     def _announce_end(self) -> None:
         """Announce the end, and wait briefly for the acknowledgements."""

@@ -58,7 +58,7 @@ class Worker:
         endpoint: The server's address.
         name: The worker's name, which must be that of its key if there are keys.
         folder: The folder of keys, or None.
-        device: Where a torch task computes.
+        device: Where a torch task computes; None for the device in its own settings.
         most_wait_s: How long to wait for a server; None waits forever.
         metrics: The address to serve Prometheus metrics at; "" for none.
         objects: The pickled task and work, from the run that started this process. If empty, they
@@ -74,7 +74,7 @@ class Worker:
         endpoint: str,
         name: str = "",
         folder: Path | None = None,
-        device: str = "cpu",
+        device: str | None = None,
         most_wait_s: float | None = None,
         metrics: str = "",
         *,
@@ -86,7 +86,7 @@ class Worker:
                 raise ConfigError(f"--task: there is no file {path}")
         self._code = code
         system.require_posix("A ZeroMQ worker")
-        if device != "cpu":
+        if device not in (None, "cpu"):
             devices.found(device)
         self.endpoint = endpoint
         self._device = device
@@ -169,7 +169,8 @@ class Worker:
         before[alarm] = signal.signal(alarm, self._on_alarm)
         self._heartbeat_thread.start()
         try:
-            self._work()
+            with devices.make_current(self._device):
+                self._work()
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)
@@ -309,7 +310,7 @@ class Worker:
             self._computing = True  # it may take long, so it can be abandoned like a job
             try:
                 if self._objects:
-                    built = build_from_objects(welcome.experiment, self._objects)
+                    built = build_from_objects(welcome.experiment, self._objects, self._device)
                 else:
                     built = build_from_welcome(welcome.experiment, self._device, *self._code)
                 self._runner, self._kinds = built
@@ -439,7 +440,9 @@ class Worker:
                     self._forgotten = True
 
 
-def build_from_welcome(text: str, device: str, *code: Path) -> tuple[Runner, dict[str, Kind]]:
+def build_from_welcome(
+    text: str, device: str | None, *code: Path
+) -> tuple[Runner, dict[str, Kind]]:
     """Return the runner and the message kinds for the experiment in the TOML ``text``.
 
     It runs no Python file but those in ``code``.
@@ -460,15 +463,17 @@ def build_from_welcome(text: str, device: str, *code: Path) -> tuple[Runner, dic
             f"the server's experiment cannot be built here: {type(error).__name__}: {error}. Copy "
             "the data that the task reads to this machine, and install the packages it imports."
         ) from error
-    return _make_runner(table, devices.placed(task, device), work)
+    return _make_runner(table, devices.adopt_task(task, device), work)
 
 
-def build_from_objects(text: str, objects: bytes) -> tuple[Runner, dict[str, Kind]]:
+def build_from_objects(
+    text: str, objects: bytes, device: str | None = None
+) -> tuple[Runner, dict[str, Kind]]:
     """Like ``build_from_welcome``, with the task and the work that the parent process pickled."""
     from offbeat.runtime.engines.zmq.local_objects import load_objects
 
-    task, work = load_objects(objects)
-    return _make_runner(tomllib.loads(text), task, work)
+    task, work = load_objects(objects, device)
+    return _make_runner(tomllib.loads(text), devices.adopt_task(task, device), work)
 
 
 def _make_runner(table: dict[str, Any], task: Task, work: Work) -> tuple[Runner, dict[str, Kind]]:
