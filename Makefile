@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS ?= 1
 export OPENBLAS_NUM_THREADS ?= 1
 
-.PHONY: demo test all smoke soak hard storm lint types generate pictures docs clean
+.PHONY: demo test all smoke gpu soak hard storm lint types generate pictures docs clean
 .DELETE_ON_ERROR:
 
 $(VENV)/.installed: pyproject.toml constraints.txt deploy/packaging.py
@@ -30,6 +30,20 @@ test: $(VENV)/.installed  ## the fast suite: a sample of every kind of test
 
 all: $(VENV)/.installed  ## the fast and the wide suite: every method on every graph, every claim
 	$(SUITE) -m "not soak"
+
+# The tests' packages go into an environment of their own, which also sees those of $(PYTHON). So
+# the tests use that interpreter's torch, and nothing of it is replaced.
+GPU_VENV := build/gpu
+
+gpu:  ## the device tests on a real CUDA GPU, with the torch of PYTHON; options: TESTS="-k ray"
+	@$(PYTHON) tests/support/require_gpu.py
+	$(PYTHON) -m venv $(GPU_VENV)
+	$(PYTHON) -c 'import sys; print(*filter(None, sys.path), sep="\n")' > \
+	    "$$($(GPU_VENV)/bin/python -c 'import site; print(site.getsitepackages()[0])')/outer.pth"
+	$(GPU_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -e '.[dev]' \
+	    "torch==$$($(PYTHON) -c 'from importlib.metadata import version; print(version("torch"))')"
+	@$(GPU_VENV)/bin/python tests/support/require_gpu.py
+	CUBLAS_WORKSPACE_CONFIG=:4096:8 $(GPU_VENV)/bin/python -m pytest -q -m gpu $(TESTS)
 
 $(VENV)/.soaked: $(VENV)/.installed
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[soak]'
