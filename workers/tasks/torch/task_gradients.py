@@ -159,7 +159,7 @@ class GradientMethods(EvaluationMethods):
                 if is_out_of_memory(error):  # a loop would fit, but would round differently
                     raise ComputeError(
                         f"TorchTask: {len(x)} jobs in one call of vmap do not fit in the memory of "
-                        f'{self.device}. Free memory, or start the run with execution.path = '
+                        f"{self.device}. Free memory, or start the run with execution.path = "
                         f'"serial" ({reason})'
                     ) from error
                 if compiled:
