@@ -57,13 +57,18 @@ def _iter_spans(d: int, block: int, span: int = SPAN) -> Iterator[tuple[slice, s
         yield slice(first * block, min(end * block, d)), slice(first, end)
 
 
-def _iter_blocks(d: int, block: int, span: int) -> Iterator[tuple[slice, slice, int]]:
-    """Yield (entries, blocks, block width) for each span's full blocks, then for the remainder."""
+def _iter_blocks(x: Array, block: int) -> Iterator[tuple[slice, slice, slice, int]]:
+    """Yield (rows, entries, blocks, block width) of pieces of equal blocks of ``x [n, d]``."""
+    n, d = x.shape
+    size = choose_piece_size(x)
     whole = d // block
-    for entries, blocks in _iter_spans(whole * block, block, span):
-        yield entries, slice(blocks.start, min(blocks.stop, whole)), block
-    if d % block:
-        yield slice(whole * block, d), slice(whole, whole + 1), d % block
+    step = max(1, size // max(d, 1))
+    for first in range(0, n, step):
+        rows = slice(first, first + step)
+        for entries, blocks in _iter_spans(whole * block, block, size):
+            yield rows, entries, slice(blocks.start, min(blocks.stop, whole)), block
+        if d % block:
+            yield rows, slice(whole * block, d), slice(whole, whole + 1), d % block
 
 
 def _count_bytes(d: int, dtype: np.dtype, bits: int, block: int) -> int:
@@ -101,16 +106,15 @@ class Steps(Coded):
         self._multiply_out(to_device(self.steps, device), most, out)
         return out
 
-    def _multiply_out(self, all_steps: Array, all_most: Array, out: Array) -> None:
+    def _multiply_out(self, steps: Array, most: Array, out: Array) -> None:
         """Write the values of these levels and scales to ``out [n, d]``, where they all are."""
         divisor = make_operand(out, STEPS[self.bits])
-        span = choose_piece_size(out)
-        for row, steps, most in zip(out, all_steps, all_most, strict=True):
-            for entries, blocks, width in _iter_blocks(self.d, self.block, span):
-                part = row[entries].reshape(-1, width)
-                part[...] = steps[entries].reshape(-1, width)
-                part /= divisor  # divide first, since dividing a denormal scale would underflow
-                part *= most[blocks, None]
+        for rows, entries, blocks, width in _iter_blocks(out, self.block):
+            part = out[rows, entries]
+            part[...] = steps[rows, entries]
+            part /= divisor  # divide first, since dividing a denormal scale would underflow
+            part = part.reshape(len(part), -1, width)  # splitting an axis never copies
+            part *= most[rows, blocks, None]
 
     def is_finite(self) -> bool:
         return is_finite(self.most)
@@ -179,15 +183,14 @@ class Absmax(Compressor):
         lib = get_namespace(x)
         steps = allocate_like(x, (n, d), np.int8)
         most = allocate_like(x, (n, -(-d // self.block)), dtype_of(x))
-        span = choose_piece_size(x)
-        for row, into, largest in zip(x, steps, most, strict=True):
-            for entries, blocks, width in _iter_blocks(d, self.block, span):
-                part = row[entries].reshape(-1, width)
-                m = lib.maximum(lib.amax(part, -1), -lib.amin(part, -1))
-                largest[blocks] = m
-                scaled = part / lib.where(m != 0, m, 1)[:, None]
-                scaled *= STEPS[self.bits]
-                into[entries] = lib.round(scaled, out=scaled).ravel()
+        for rows, entries, blocks, width in _iter_blocks(x, self.block):
+            part = x[rows, entries]
+            part = part.reshape(len(part), -1, width)
+            m = lib.maximum(lib.amax(part, -1), -lib.amin(part, -1))
+            most[rows, blocks] = m
+            scaled = part / lib.where(m != 0, m, 1)[..., None]
+            scaled *= STEPS[self.bits]
+            steps[rows, entries] = lib.round(scaled, out=scaled).reshape(len(part), -1)
         return Steps(to_numpy(steps), to_numpy(most), self.bits, self.block)
 
 

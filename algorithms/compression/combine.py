@@ -76,6 +76,9 @@ class Scaled(Coded):
     def _rows_on_device(self, device: "torch.device") -> "torch.Tensor":
         return self.inner._rows_on_device(device) * float(self.dtype.type(self.factor))
 
+    def is_finite(self) -> bool:
+        return self.inner.is_finite() if 0 <= self.factor <= 1 else super().is_finite()
+
     def _is_sparse(self) -> bool:
         return self.inner._is_sparse()
 

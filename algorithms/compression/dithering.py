@@ -181,7 +181,7 @@ class Levels(Coded):
         return frames
 
     @classmethod
-    def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> Message:
+    def _read(cls, source: BitReader, d: int, dtype: np.dtype, depth: int) -> "Levels":
         scale = source.array(dtype.newbyteorder("<").str, 1).astype(dtype, copy=False)
         s = source.number("<u2")
         mode = source.number("<u1")
@@ -217,6 +217,17 @@ class Levels(Coded):
         levels = np.zeros(d, kind)
         levels[index] = np.where(code & 1, level, -level)
         return cls(levels[None], scale, s)
+
+    @classmethod
+    def _read_rows(
+        cls, source: BitReader, n: int, d: int, dtype: np.dtype, depth: int
+    ) -> list[Message]:
+        """Join the rows, so that they reach a device in one copy and are decoded together."""
+        rows = [cls._read(source, d, dtype, depth) for _ in range(n)]
+        if len({row.s for row in rows}) != 1:
+            return list(rows)
+        levels = np.concatenate([row.levels for row in rows])
+        return [cls(levels, np.concatenate([row.scale for row in rows]), rows[0].s)]
 
 
 def _magnitudes(levels: NDArray) -> NDArray:

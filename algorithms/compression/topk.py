@@ -158,7 +158,7 @@ def largest_there(x: "torch.Tensor", k: int) -> "torch.Tensor":
     """
     lib = get_namespace(x)
     keys = view_as(x.abs().contiguous(), f"i{x.itemsize}")
-    if x.shape[1] >= 2**31:  # the keys are reused for counts
+    if x.shape[1] > lib.iinfo(keys.dtype).max:  # the keys are reused for counts
         keys = keys.long()
     top, index = keys.topk(k, sorted=False)
     threshold = top.amin(1, keepdim=True)

@@ -63,6 +63,12 @@ def test_no_row_needs_a_temporary_of_its_own_size(kind):
         tracemalloc.stop()
 
 
+@pytest.mark.parametrize("name", DEVICES)
+def test_ties_among_16_bit_numbers_are_counted_without_overflow(name):
+    x = torch.ones(1, 70_000, dtype=torch.bfloat16, device=name)
+    assert topk.largest_there(x, 40_000)[0].tolist() == list(range(40_000))
+
+
 @pytest.mark.parametrize("factor", [0.0, 1e6])
 def test_a_misleading_sample_does_not_change_the_selection(factor):
     x = make_row("gaussian", 512)

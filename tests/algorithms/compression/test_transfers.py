@@ -135,6 +135,22 @@ def test_every_exponent_of_a_half_message_decodes_as_on_the_host(name):
 
 
 @pytest.mark.parametrize("name", DEVICES)
+@pytest.mark.parametrize("inner", ["topk(2)", "scaled-sign", "qsgd(4)", "natural-dithering"])
+def test_received_blocks_do_not_cross_one_by_one(monkeypatch, name, inner):
+    x = make_row(name)[:6400]
+    sent = make(f"blocks({inner}, 64)").compress(x, np.random.default_rng(0))
+    received = decode(sent.encode())
+    assert received.encode() == sent.encode()
+    expected = x + sent.dense(x.device)
+    copies = []
+    from_numpy = torch.from_numpy
+    monkeypatch.setattr(torch, "from_numpy", lambda array: copies.append(0) or from_numpy(array))
+    received.add_to(x)
+    assert 1 <= len(copies) <= 3
+    assert torch.equal(x, expected)
+
+
+@pytest.mark.parametrize("name", DEVICES)
 def test_ranges_are_filled_on_the_device(name):
     message = Runs(1000, [slice(1, 2), slice(7, 9)], Dense(np.float32([[1, 2, 3]])))
     with count_transfers() as moved:
