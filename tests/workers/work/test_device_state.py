@@ -127,6 +127,9 @@ WORKS = [
     {"work": "extragradient(momentum=-0.5)"},
     {"work": "delta-steps(steps=2)"},
     {"work": "entropy-sgd(steps=2)"},
+    {"work": "compressed(topk(0.1), feedback=ef21)"},
+    {"work": "compressed(topk(0.1), feedback=ef14)"},
+    {"work": "compressed(topk(0.1), feedback=false)"},
 ]
 
 
