@@ -22,7 +22,8 @@ class Capabilities:
         batch_invariant: The class may be given several nodes or jobs at once, as rows ``[k, d]``,
             and computes for each row what it would compute for that row alone.
         elementwise: An inner optimiser's ``step`` treats each coordinate separately, so it may be
-            given blocks of columns, which stay in the CPU cache.
+            given blocks of columns, which stay in the CPU cache. Built-in gossip methods declare
+            it too; for a custom one it has no effect.
         mutates_inputs: A gossip method may change arrays in place, so it is given copies.
     """
 

@@ -10,8 +10,14 @@ bit. With latency a, bandwidth B and a vector of M bytes, the schemes take
 
 and all of them send 2 (n - 1) M bytes in total. Thakur, Rabenseifner, Gropp, Optimization of
 Collective Communication Operations in MPICH, 2005.
+
+A large vector is pipelined: it is cut into segments that each follow the schedule on their own, so
+one segment travels while another is added or waits out a latency. With S segments, a ring takes
+
+    max(2 (n - 1) (a + M / (n B S)) + (S - 1) M / (n B S),  a + 2 (n - 1) M / (n B))
 """
 
+import math
 from typing import Literal, NamedTuple, get_args
 
 import numpy as np
@@ -22,6 +28,9 @@ from offbeat.core.errors import ConfigError
 __all__ = ["AllReduceSchedule", "Scheme", "Transfers"]
 
 Scheme = Literal["ring", "tree", "halving"]
+
+TRANSFER_BYTES = 2**20  # the size of a message at which segments aim
+MAX_SEGMENTS = 32
 
 
 class Transfers(NamedTuple):
@@ -66,6 +75,11 @@ class AllReduceSchedule:
         self.n = n
         self.steps = 2 * (n - 1 if scheme == "ring" else (n - 1).bit_length())
         self.messages = 2 * (n - 1) if scheme == "tree" else n * self.steps
+
+    def count_segments(self, nbytes: int) -> int:
+        """Return the number of segments in which a vector of ``nbytes`` is pipelined."""
+        smallest_transfer = nbytes if self.scheme == "tree" else nbytes / self.n
+        return min(max(1, math.ceil(smallest_transfer / TRANSFER_BYTES)), MAX_SEGMENTS)
 
     def is_adding(self, step: int) -> bool:
         """Return whether the receivers of ``step`` add the pieces, instead of overwriting."""

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive
 from offbeat.topologies import Topology
@@ -98,6 +98,7 @@ class Adom(Accelerated):
         high: Largest eigenvalue of I - W. None computes it from the graph.
     """
 
+    capabilities = ELEMENTWISE
     compatible_work = ("dual()",)
 
     def __init__(
@@ -163,6 +164,7 @@ class AdomPlus(Accelerated):
         high: Largest eigenvalue of I - W. None computes it from the graph.
     """
 
+    capabilities = ELEMENTWISE
     overlap = True
 
     def __init__(

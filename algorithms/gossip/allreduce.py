@@ -7,13 +7,13 @@ applied to the mean gradient, so Adam gives the iterates of Adam on the whole ba
 local steps, g is the mean pseudo-gradient and this is local SGD or DiLoCo without a server.
 """
 
-import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
 from offbeat.algorithms.gossip.contract import Gossip, Node
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, Positive
+from offbeat.core.tensors import get_namespace
 from offbeat.topologies.all_reduce import Scheme
 
 __all__ = ["AllReduceAdam", "AllReduceSGD", "allreduce"]
@@ -53,9 +53,8 @@ class AllReduceSGD(Gossip):
     def apply_global_mean(self, node: Node, mean: NDArray) -> None:
         """Take a step on the mean gradient."""
         if self.mean_optimizer is not None:
-            node.x, node.optimizer_state = self.mean_optimizer.step(
-                node.x, mean, node.optimizer_state, node.steps
-            )
+            state = node.optimizer_state
+            node.x = self.mean_optimizer.step_in_place(node.x, mean, state, node.steps)
         else:
             node.x = node.x - self.lr * self._update_direction(node, mean)
         node.steps += 1
@@ -80,7 +79,7 @@ class AllReduceAdam(AllReduceSGD):
         t = node.steps + 1
         node.u = self.momentum * node.u + (1 - self.momentum) * g
         node.v = ADAM_BETA2 * node.v + (1 - ADAM_BETA2) * (g * g)
-        root = np.sqrt(node.v / (1 - ADAM_BETA2**t)) + ADAM_EPS
+        root = get_namespace(g).sqrt(node.v / (1 - ADAM_BETA2**t)) + ADAM_EPS
         direction: NDArray = node.u / (1 - self.momentum**t) / root
         return direction
 

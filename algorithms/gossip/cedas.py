@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression import Compressor
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive, Share
 
@@ -28,6 +28,7 @@ LARGE = 2**20  # a model size at which every sparsifier drops something
 class Cedas(Gossip):
     """Exact diffusion with compressed differences. ``cedas`` builds it with default arguments."""
 
+    capabilities = ELEMENTWISE
     varying = False
     asynchronous = False
 

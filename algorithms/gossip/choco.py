@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression import Compressor
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Positive
 
 __all__ = ["Choco", "choco", "safe_gamma"]
@@ -26,6 +26,7 @@ __all__ = ["Choco", "choco", "safe_gamma"]
 class Choco(Gossip):
     """CHOCO-SGD. With ``overlap``, messages travel while the next gradient is computed."""
 
+    capabilities = ELEMENTWISE
     optimizer_use = "step"
 
     def __init__(

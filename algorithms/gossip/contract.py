@@ -19,8 +19,8 @@ One round of node i, where h are the public copies, C is the compressor and "x" 
                   h_i <- h_i + q
     ask    again, once every neighbour's q has arrived
 
-Messages travel once per round, between ``tell`` and the next ``ask``. Synchronous methods have two
-more ways to communicate:
+Messages travel once per round, between ``tell`` and the next ``ask``; with ``overlap``, until the
+next ``tell``. Synchronous methods have two more ways to communicate:
 
     node.all_reduce(value)            in ``tell``; the round ends with ``apply_global_mean``
     method.compose_message(...)       a separate message for each neighbour, on a NeighbourChannel
@@ -28,6 +28,7 @@ more ways to communicate:
 A custom method is written for one node: each node has its own instance and vectors ``[d]``.
 A method that works on the last dimension, as the built-in ones do, is faster in synchronous
 simulations, because it is given all nodes at once as ``[n, d]``. See ``Capabilities``.
+Custom methods get NumPy arrays. Built-in ones get tensors if the task computes on a device.
 """
 
 from abc import ABC, abstractmethod
@@ -57,6 +58,10 @@ __all__ = ["Channel", "Gossip", "NeighbourChannel", "Node", "own_gossip"]
 
 Points = NDArray | tuple[NDArray, ...]
 """The point or points at which to compute gradients. Several points share one minibatch."""
+
+
+ELEMENTWISE = Capabilities(batch_invariant=True, elementwise=True, mutates_inputs=False)
+"""Declared by a built-in method whose ``ask`` and ``tell`` may run on slices of the model."""
 
 
 @warns_of_ambiguous_position
@@ -198,6 +203,9 @@ class Gossip(ABC):
     """Whether the runtime must keep ``work_lr`` up to date."""
     work_lr = 1.0
     """The learning rate of this round's local steps or optimiser; 1 for other work."""
+    # Built-in methods name the channels whose messages can leave sooner or arrive later than usual.
+    _published_in_ask: Sequence[str] = ()  # and nowhere else after the start, and read in ``ask``
+    _read_in_tell: Sequence[str] = ()  # and not in ``ask``
 
     def __init__(
         self, channels: Mapping[str, Channel], compressor: str | Compressor = "identity"

@@ -14,7 +14,7 @@ from typing import Literal
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Fraction, Positive
 
 __all__ = ["ADPSGD", "DSGD", "ad_psgd", "dsgd"]
@@ -25,6 +25,7 @@ Order = Literal["adapt-then-combine", "combine-then-adapt"]
 class DSGD(Gossip):
     """Decentralised SGD without compression. ``dsgd`` builds it with default arguments."""
 
+    capabilities = ELEMENTWISE
     optimizer_use = "step"
 
     def __init__(self, lr: float, momentum: float, order: Order) -> None:

@@ -10,7 +10,7 @@ x <- (psi + x - psi_previous)(I + W)/2, starting from psi_previous = x_0.
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Positive
 
 __all__ = ["ExactDiffusion", "exact_diffusion"]
@@ -19,6 +19,7 @@ __all__ = ["ExactDiffusion", "exact_diffusion"]
 class ExactDiffusion(Gossip):
     """Exact diffusion (D2) with learning rate ``lr``. It needs a fixed, symmetric graph."""
 
+    capabilities = ELEMENTWISE
     varying = False
     asynchronous = False
 

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Node
 from offbeat.algorithms.gossip.dsgd import DSGD
 from offbeat.core.registry import Positive, PositiveInt
 from offbeat.topologies.all_reduce import Scheme
@@ -31,6 +31,7 @@ class GossipPGA(DSGD):
         allreduce: The scheme of the all-reduce: "ring", "tree" or "halving".
     """
 
+    capabilities = ELEMENTWISE
     asynchronous = False
 
     def __init__(

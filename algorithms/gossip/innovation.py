@@ -14,7 +14,7 @@ UNVERIFIED. The paper takes its weights from the graph's Laplacian.
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, Positive, Share
 from offbeat.core.tensors import get_namespace
@@ -35,6 +35,7 @@ class Innovation(Gossip):
         gain_fade: Decay exponent of the mixing rate, tb. It must be below ``fade``.
     """
 
+    capabilities = ELEMENTWISE
     asynchronous = False
     overlap = True
 

@@ -10,6 +10,7 @@ H and G are the public copies of X and V.
     Q = C(V - G) ; G <- G + Q
 
 lam is the weight of the *new* gradient, and lam = 1 gives BEER. Each round sends two messages.
+Both travel during a gradient: that of X leaves before it, and that of V is not needed until after.
 We initialise M_0 = V_0 = g(X_0). With M_0 = 0, as in the authors' logistic regression code,
 mean(V) = mean(M) never holds and the method converges to a wrong point.
 
@@ -31,7 +32,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.compression import Compressor
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Positive, Share
 
 __all__ = ["MoTEF", "MoTEFVR", "beer", "motef", "motef_vr"]
@@ -39,6 +40,10 @@ __all__ = ["MoTEF", "MoTEFVR", "beer", "motef", "motef_vr"]
 
 class MoTEF(Gossip):
     """Momentum tracking with compression and error feedback. ``lam = 1`` gives BEER."""
+
+    capabilities = ELEMENTWISE
+    _published_in_ask = ("x",)
+    _read_in_tell = ("v",)
 
     def __init__(self, lr: float, gamma: float, lam: float, compressor: str | Compressor) -> None:
         channels = {"x": Channel(gain=gamma), "v": Channel(gain=gamma, conserved=True)}
@@ -75,6 +80,7 @@ class MoTEF(Gossip):
 class MoTEFVR(MoTEF):
     """MoTEF with STORM variance reduction, which needs two gradients on the same minibatch."""
 
+    capabilities = ELEMENTWISE
     points = 2
 
     def ask(self, node: Node) -> tuple[NDArray, NDArray]:  # type: ignore[override]

@@ -19,7 +19,7 @@ between pipelines is not implemented.
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Fraction, Positive
 
 __all__ = ["NoLoCo", "noloco"]
@@ -28,9 +28,12 @@ __all__ = ["NoLoCo", "noloco"]
 class NoLoCo(Gossip):
     """An outer momentum step that averages updates and models with one partner."""
 
+    capabilities = ELEMENTWISE
+
     # Momentum spreads one exchange over many rounds, so asynchronous pairs would change the sum.
     asynchronous = False
     optimizer_use = "outer"
+    _published_in_ask = ("x",)
 
     def __init__(self, lr: float, momentum: float, gamma: float) -> None:
         super().__init__({"x": Channel(gain=gamma), "g": Channel()})

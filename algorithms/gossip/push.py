@@ -16,12 +16,12 @@ of the total weight always circulates. The cost is that weight held by a very sl
 available for mixing among the others. Background: Assran, Rabbat, 2018 (arXiv:1803.08950).
 """
 
-import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Positive
+from offbeat.core.tensors import get_namespace
 
 __all__ = ["GradientPush", "gradient_push"]
 
@@ -30,12 +30,13 @@ RESERVE = 0.5
 
 def _find_kept_share(w: NDArray) -> NDArray:
     """Return the share of its x and w that a node of weight ``w`` does not push."""
-    return RESERVE / np.maximum(w, RESERVE)
+    return RESERVE / w.clip(min=RESERVE)
 
 
 class GradientPush(Gossip):
     """D-SGD over push-sum. A node holds a numerator x and a weight w, and its model is x / w."""
 
+    capabilities = ELEMENTWISE
     pushes = True
     optimizer_use = "step"
 
@@ -44,7 +45,7 @@ class GradientPush(Gossip):
         self.lr = lr
 
     def init(self, node: Node) -> None:
-        node.w = np.ones_like(node.x[..., :1])
+        node.w = get_namespace(node.x).ones_like(node.x[..., :1])
         self._push(node)
 
     def ask(self, node: Node) -> NDArray:

@@ -15,7 +15,7 @@ Heterogeneous Data, ICML 2021 (arXiv:2102.04761). We follow the authors' code
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Fraction, Positive
 
 __all__ = ["QuasiGlobalDSGD"]
@@ -31,6 +31,7 @@ class QuasiGlobalDSGD(Gossip):
         mu: The decay of the momentum buffer. None uses ``momentum``.
     """
 
+    capabilities = ELEMENTWISE
     asynchronous = False  # the movement between two gradients would span many exchanges
 
     def __init__(

@@ -18,12 +18,12 @@ Heterogeneous Data, NeurIPS 2021 (arXiv:2110.04175). We follow the authors' code
 
 from typing import TYPE_CHECKING
 
-import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
 from offbeat.algorithms.gossip.contract import Gossip, NeighbourChannel, Node
 from offbeat.core.registry import Positive
+from offbeat.core.tensors import get_namespace
 from offbeat.topologies import Topology
 from offbeat.topologies.trees import find_spanning_trees, measure_height
 
@@ -72,14 +72,16 @@ class RelaySGD(Gossip):
         parents = self._topology.trees[tree]
         if parents[sender] != receiver and parents[receiver] != sender:
             return None
-        own = node.x[tree :: self._tree_count] if channel.startswith("sum") else np.ones(1)
+        own = node.x[tree :: self._tree_count]
+        if channel.startswith("count"):
+            own = get_namespace(own).ones_like(own[:1])
         relayed = [m for k, m in node.get_messages(channel).items() if k != receiver]
         return sum(relayed, own)
 
     def ask(self, node: Node) -> NDArray:
         """Average the relayed models, and return where the next gradient is computed."""
         n = self._topology.n
-        x = np.empty_like(node.x)
+        x = get_namespace(node.x).empty_like(node.x)
         for tree in range(self._tree_count):
             part = slice(tree, None, self._tree_count)
             total = sum(node.get_messages(f"sum {tree}").values(), node.x[part])

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Positive, Share
 
 __all__ = ["GraphScaffnew"]
@@ -32,6 +32,7 @@ class GraphScaffnew(Gossip):
         gain: How far a node moves towards its neighbours' average, in (0, 1].
     """
 
+    capabilities = ELEMENTWISE
     asynchronous = False
 
     def __init__(self, lr: Positive = 0.1, p: Share = 0.3, gain: Share = 0.5) -> None:

@@ -14,7 +14,7 @@ method is gradient push, which equals D-SGD on the doubly stochastic graphs that
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Node
 from offbeat.algorithms.gossip.gossip_pga import GossipPGA
 from offbeat.core.registry import Fraction, Positive, PositiveInt
 from offbeat.topologies.all_reduce import Scheme
@@ -33,6 +33,7 @@ class SlowMo(GossipPGA):
         allreduce: The scheme of the all-reduce: "ring", "tree" or "halving".
     """
 
+    capabilities = ELEMENTWISE
     needs_work_lr = True
 
     def __init__(

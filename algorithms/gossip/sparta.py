@@ -16,7 +16,7 @@ average over all nodes; other graphs are our extension.
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.core.registry import Positive, Share
 
 __all__ = ["Sparta"]
@@ -30,6 +30,7 @@ class Sparta(Gossip):
         share: Fraction of the coordinates averaged per round, in (0, 1].
     """
 
+    capabilities = ELEMENTWISE
     asynchronous = False  # nodes in different rounds would draw different coordinates
     optimizer_use = "step"
 

@@ -18,7 +18,7 @@ code starts from one exact average of the first gradients.
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
 from offbeat.algorithms.gossip.dsgd import Order
 from offbeat.core.registry import Fraction, Positive
 
@@ -28,11 +28,21 @@ __all__ = ["DSGT", "dsgt", "momentum_tracking"]
 class DSGT(Gossip):
     """Tracks the nodes' mean gradient, or their mean momentum if ``momentum`` is not zero."""
 
+    capabilities = ELEMENTWISE
+
     def __init__(self, lr: float, momentum: float, order: Order) -> None:
         super().__init__({"x": Channel(), "v": Channel(conserved=True)})
         self.lr = lr
         self.momentum = momentum
         self.adapt_first = order == "adapt-then-combine"
+
+    @property
+    def _published_in_ask(self) -> tuple[str, ...]:  # type: ignore[override]
+        return () if self.adapt_first else ("x",)
+
+    @property
+    def _read_in_tell(self) -> tuple[str, ...]:  # type: ignore[override]
+        return () if self.adapt_first else ("v",)
 
     def init(self, node: Node) -> NDArray:
         if not self.adapt_first:

@@ -42,6 +42,7 @@ from offbeat.runtime.formats.corrections import describe_replay, describe_resume
 from offbeat.runtime.formats.originals import ORIGINALS
 from offbeat.runtime.formats.settings import stamp_settings, upgrade_settings
 from offbeat.runtime.gossip.replayed import (
+    Inputs,
     ReplayLoop,
     ReplayStalled,
     find_peer_folders,
@@ -395,13 +396,16 @@ def read_revision(folder: Path) -> int:
     return revision
 
 
+def _replay_nodes(experiment: Experiment, inputs: Inputs, revision: int) -> Result:
+    records = Records(experiment.fleet, None, seed=experiment.seed)
+    return _finish(ReplayLoop(experiment, inputs, records, revision))
+
+
 def _replay(folder: Path, objects: Objects) -> Result:
     if parts := find_peer_folders(folder):
         experiment = load_experiment(parts[0], **objects)
         inputs = read_peer_inputs(parts, experiment.fleet.workers)[0]
-        return _finish(
-            ReplayLoop(experiment, inputs, Records(experiment.fleet, None, seed=experiment.seed))
-        )
+        return _replay_nodes(experiment, inputs, read_revision(folder))
     experiment = load_experiment(folder, **objects)
     if not checkpoint.has_checkpoint(folder / "checkpoint"):
         raise ConfigError(f"{folder}: has not started; there is nothing to replay")
@@ -413,9 +417,7 @@ def _replay(folder: Path, objects: Objects) -> Result:
     if experiment.real and isinstance(experiment.algorithm, Gossip):
         length = state["records"]["lengths"]["trace.jsonl"]
         inputs = read_inputs(folder / "trace.jsonl", length)
-        return _finish(
-            ReplayLoop(experiment, inputs, Records(experiment.fleet, None, seed=experiment.seed))
-        )
+        return _replay_nodes(experiment, inputs, state["revision"])
     path = folder / "trace.jsonl"
     rows = read_trace(path)[: state["records"]["flushed"]]
     timers = read_timers(path) if experiment.real or experiment.fleet.links else None

@@ -12,11 +12,12 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.halves import BFloat
 from offbeat.core import shapes
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.model_state import Arrays, Digests, list_names
 from offbeat.core.modules import unwrap_names
 from offbeat.core.shapes import Shapes, describe_difference
-from offbeat.core.tensors import allocate_host, to_device
+from offbeat.core.tensors import allocate_host, is_tensor, to_device
 from offbeat.runtime.compute.local_state import LocalState
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.tasks.contract import Task
@@ -250,9 +251,9 @@ class FlatParameters:
         buffer: NDArray[np.uint8] = allocate_host(nbytes, self._torch.uint8, self._device).numpy()
         return buffer
 
-    def receive(self, x: NDArray) -> None:
+    def receive(self, x: Array) -> None:
         """Set the job's starting model ``x [d]``, which must not change until the job ends."""
-        self._base = to_device(x, self._device)
+        self._base = x if is_tensor(x) else to_device(x, self._device)
 
     def load(self) -> None:
         """Copy the model that was received into the parameters, in place."""
@@ -273,11 +274,28 @@ class FlatParameters:
         out = allocate_host(self.dim, self._torch_dtype, self._device) if fresh else self._out
         # On a GPU the received model is a private copy, so it can be overwritten.
         change = self._base if self._gpu else out
+        self._subtract_into(change)
+        return self._packed(change, out, exact)
+
+    @property
+    def stays_on_device(self) -> bool:
+        """Whether the loop computes on a device on which a gossip node can hold its vectors."""
+        return self._gpu
+
+    def compute_change(self) -> Tensor:
+        """Like ``moved``, but return a new tensor on the device, and leave the received model."""
+        self._find_parameters()
+        assert self._base is not None
+        change = self._torch.empty_like(self._base)
+        self._subtract_into(change)
+        return change
+
+    def _subtract_into(self, change: Tensor) -> None:
+        assert self._base is not None
         pairs = zip(self._pair_with(self._base), self._pair_with(change), strict=True)
         for (data, received), (_, piece) in pairs:
             self._torch.sub(received, data.to(self._device), out=piece)
         self._base = None
-        return self._packed(change, out, exact)
 
     def _packed(self, change: Tensor, out: Tensor, exact: bool) -> NDArray | bytes:
         """Return ``change [d]`` as bfloat16 bytes, or as an array in the host memory ``out``."""

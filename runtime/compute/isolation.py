@@ -16,6 +16,7 @@ from offbeat.core.instances import (
     find_generators,
     load_changes,
 )
+from offbeat.core.tensors import is_tensor
 from offbeat.workers.tasks.isolation import copied
 
 if TYPE_CHECKING:
@@ -171,7 +172,8 @@ class IsolatedGossip:
         instance = self.get_instance(node)
         fields = dict(vars(node))
         try:
-            return np.array(instance.models(self._view(node)))
+            model: Any = instance.models(self._view(node))
+            return model.clone() if is_tensor(vars(node)["x"]) else np.array(model)
         finally:
             vars(node).clear()
             vars(node).update(fields)

@@ -20,6 +20,9 @@ POLL_S = 0.5  # a wait is interrupted this often, to handle signals
 class Source(Protocol):
     """Supplies a training loop with jobs and takes its results."""
 
+    accepts_tensors: bool = False
+    """Whether a result may be a tensor on the loop's device, as for a gossip node."""
+
     def start(self) -> None:
         """Called when the loop is ready for its first job."""
         return

@@ -14,6 +14,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.attributes import upgrade_attributes
 from offbeat.runtime.formats.format1 import upgrade_1_to_2
 from offbeat.runtime.formats.format2 import upgrade_2_to_3
+from offbeat.runtime.formats.format4 import upgrade_4_to_5
 from offbeat.runtime.formats.versions import CHECKPOINT_FORMAT
 
 State = dict[str, Any]
@@ -32,6 +33,7 @@ MIGRATIONS: Mapping[int, Callable[[State, Experiment], None]] = {
     1: upgrade_1_to_2,
     2: upgrade_2_to_3,
     3: _upgrade_3_to_4,
+    4: upgrade_4_to_5,
 }
 
 

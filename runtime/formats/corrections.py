@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-REVISION = 4  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
+REVISION = 5  # up to 3 it is the checkpoint format: 1 and 3 are the two 0.1 releases
 FIRST_REVISION = 1
 LAST_UNRECORDED_REVISION = 3
 TASKS_WITHOUT_LAYERS = ("quadratic", "least-squares")
@@ -88,6 +88,36 @@ def _weights_local_steps_by_samples(settings: Settings) -> bool:
     return _get_option(settings, "task", "mean") == "samples" and _uses("local-steps")(settings)
 
 
+def _sends_in_parts(settings: Settings) -> bool:
+    combines_first = _get_option(settings, "algorithm", "order") == "combine-then-adapt"
+    is_tracking = _is_method("dsgt", "momentum-tracking")(settings) and combines_first
+    has_parts = is_tracking or _is_method("motef", "motef-vr", "beer", "noloco")(settings)
+    return has_parts and not _is_asynchronous_gossip(settings)
+
+
+def _all_reduces(settings: Settings) -> bool:
+    has_scheme = bool(_get_option(settings, "algorithm", "allreduce"))
+    return has_scheme or _is_method("allreduce", "gossip-pga", "slowmo")(settings)
+
+
+def _times_all_reduces(settings: Settings) -> bool:
+    links = ("latency_s", "bandwidth", "links")
+    return _all_reduces(settings) and any(_get_option(settings, "fleet", key) for key in links)
+
+
+def _sums_on_live_nodes(settings: Settings) -> bool:
+    engine = _get_option(settings, "engine", "name") or settings.get("engine", "virtual")
+    if "virtual" in (engine, settings.get("clock")) or _is_asynchronous_gossip(settings):
+        return False
+    is_compressed = "topology" in settings and _get_option(settings, "algorithm", "compressor")
+    return bool(is_compressed) or _all_reduces(settings)
+
+
+def _uses_device(settings: Settings) -> bool:
+    parts = [settings.get("task"), settings.get("engine")]
+    return re.search(r"\b(cuda|mps|xpu)\b", str(parts)) is not None
+
+
 CORRECTIONS = (
     Correction(
         2,
@@ -139,6 +169,19 @@ CORRECTIONS = (
     Correction(4, "low-rank steps now also move convolutions and other weights", _trains_low_rank),
     Correction(4, "microadam now keeps the largest entries of each tensor", _uses("microadam")),
     Correction(4, "fedbr now builds its pseudo inputs as the authors' code does", _uses("fedbr")),
+    Correction(
+        5,
+        "a message now leaves when it is published and is awaited only where it is read, which "
+        "shortens rounds",
+        _sends_in_parts,
+    ),
+    Correction(
+        5,
+        "an all-reduce of several megabytes is now pipelined, which shortens it",
+        _times_all_reduces,
+    ),
+    Correction(5, "nodes on real processes now round their sums differently", _sums_on_live_nodes),
+    Correction(5, "a method's arithmetic now runs on the device, with its rounding", _uses_device),
 )
 
 # Revision -> "kind name" of a registered part -> the defaults that its options had before. A run

@@ -7,7 +7,7 @@ from typing import Any
 
 from offbeat.core.errors import StorageError
 
-CHECKPOINT_FORMAT = 4
+CHECKPOINT_FORMAT = 5
 RUN_FORMAT = 2
 STUDY_FORMAT = 2
 FORMAT_KEY = "format"  # of experiment.toml and study.toml; a file without it has format 1

@@ -3,7 +3,8 @@
 The schedule is simulated step by step. A node sends once it has received the previous step's pieces
 and its link is free. So a ring goes at the bandwidth of its slowest link, but pays a long link's
 latency only each time that a piece crosses it. A tree sends whole models, for which both ends wait,
-as in MPI. Equal links give the times in ``topologies.all_reduce``.
+as in MPI. The segments of a large vector follow one another on each link. Equal links give the
+times in ``topologies.all_reduce``.
 """
 
 import math
@@ -62,20 +63,26 @@ class AllReduceTiming:
             return np.full_like(start_s, start_s.max())
         generator = rng(self._seed, "all-reduce jitter", 0, round_)
         is_blocking = schedule.scheme == "tree"
-        time_s = start_s.copy()
+        segments = schedule.count_segments(nbytes)
+        ready_s = np.tile(start_s, (segments, 1))  # when each node may go on with each segment
+        sending_s = start_s.copy()  # until when each node's link is busy, in either direction
+        receiving_s = start_s.copy()
         for step in range(schedule.steps):
             src, dst, _, pieces = schedule.list_transfers(step)
             routes = self._routes(0 if schedule.scheme == "ring" else step)  # a ring's are fixed
-            size = nbytes * pieces / schedule.n
-            if is_blocking:
-                time_s[src] = np.maximum(time_s[src], time_s[dst])
-            sent_s = self._transmit(time_s, src, routes, size)
-            arrival_s = sent_s + routes.latency_s
-            if routes.jitter_s.any():
-                arrival_s += generator.exponential(routes.jitter_s)
-            time_s[src] = arrival_s if is_blocking else sent_s
-            time_s[dst] = np.maximum(time_s[dst], arrival_s)
-        return time_s
+            size = nbytes * pieces / schedule.n / segments
+            jitter_s = generator.exponential(routes.jitter_s) if routes.jitter_s.any() else 0.0
+            for time_s in ready_s:
+                time_s[src] = np.maximum(time_s[src], sending_s[src])
+                if is_blocking:
+                    time_s[src] = np.maximum(time_s[src], np.maximum(time_s, receiving_s)[dst])
+                sent_s = self._transmit(time_s, src, routes, size)
+                sending_s[src] = receiving_s[dst] = sent_s
+                arrival_s = sent_s + routes.latency_s + jitter_s
+                time_s[src] = arrival_s if is_blocking else sent_s
+                time_s[dst] = np.maximum(time_s[dst], arrival_s)
+        end_s: NDArray = ready_s.max(axis=0)
+        return end_s
 
     def _transmit(
         self, time_s: NDArray, src: NDArray, routes: StepRoutes, nbytes: float

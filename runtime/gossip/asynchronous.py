@@ -12,24 +12,26 @@ unchanged; 0 means that it was new every time.
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from heapq import heappop, heappush
 from typing import Any, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, make_divergence_error
-from offbeat.core.tensors import is_finite
+from offbeat.core.tensors import is_finite, to_numpy
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, MAX_BATCH_BYTES, PARALLEL_BATCH_FACTOR
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.loop import VirtualGossipLoop
 from offbeat.runtime.gossip.node.asynchronous import ANSWER, OFFER, SHARES, AsynchronousNode
-from offbeat.runtime.gossip.node.channels import ChannelValues
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
+from offbeat.runtime.gossip.node.items import ChannelValues, get_device, load_vector
 from offbeat.runtime.gossip.node.network import Uplink
+from offbeat.runtime.gossip.node.vectors import stack_vectors
 from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, Records
 from offbeat.workers.fleet.traffic import Traffic
 from offbeat.workers.tasks.torch.buffers import BUFFERS
@@ -75,8 +77,9 @@ class AsynchronousLoop(VirtualGossipLoop):
         fleet = self.fleet
         self.nodes = [AsynchronousNode(self.network, i, closes=False) for i in range(self.n)]
         self.uplinks = [Uplink(fleet, experiment.seed, i) for i in range(self.n)]
-        # the worker state of all nodes
-        self.kept = self.work.init_state(self.n, self.network.start)
+        for node in self.nodes:
+            node.device = self.device
+        self.kept = self._make_worker_state()  # of all nodes
         self._lend_buffers()
         self._batch_factor = PARALLEL_BATCH_FACTOR if computes_in_threads(experiment.task) else 1
         self.now_s = 0.0
@@ -174,7 +177,7 @@ class AsynchronousLoop(VirtualGossipLoop):
                     return True
             return False
         except ConfigError:
-            if np.isfinite(self.nodes[i].node.x).all():
+            if is_finite(self.nodes[i].node.x):
                 raise
             raise make_divergence_error(
                 f"the model of node {i}", f"at {self.now_s:.6g} s"
@@ -266,7 +269,8 @@ class AsynchronousLoop(VirtualGossipLoop):
         if job["gradients"] is None:
             self._compute_missing(job)
         for name, row in job["kept"].items():
-            self.kept[name][i] = row
+            rows = self.kept[name]  # after a restore, the job's rows are arrays
+            rows[i] = row if self.device is None else load_vector(row, get_device(rows))
         now_s = self.now_s
         self.records.rows.append(
             (now_s, i, job["number"], job["read"], self.gradients_done, job["start_s"], now_s)
@@ -332,11 +336,16 @@ class AsynchronousLoop(VirtualGossipLoop):
         numbers = np.array([job["number"] for job in jobs.values()])
         kept = {name: values[nodes] for name, values in self.kept.items()}
         by_point = zip(*(job["points"] for job in jobs.values()), strict=True)
-        points = tuple(np.concatenate(rows).reshape(len(rows), -1) for rows in by_point)
+        points = tuple(map(self._stack_points, by_point))
         at_points = self._compute_gradients(points, nodes, numbers, kept)
         for row, (job, *gradients) in enumerate(zip(jobs.values(), *at_points, strict=True)):
             job["gradients"] = tuple(gradients)
             job["kept"] = {name: rows[row] for name, rows in kept.items()}
+
+    def _stack_points(self, rows: Sequence[Array]) -> Array:
+        if self.device is None:
+            return np.concatenate(rows).reshape(len(rows), -1)
+        return stack_vectors([load_vector(row, self.device) for row in rows])
 
     def _compute_gradients(
         self, points: tuple[NDArray, ...], nodes: NDArray, numbers: NDArray, kept: Kept
@@ -349,7 +358,8 @@ class AsynchronousLoop(VirtualGossipLoop):
             results = [*self._compute_at_points(points, nodes, numbers * steps, steps, kept)]
         for losses, gradients in results:
             if not (is_finite(losses) and is_finite(gradients)):
-                finite_rows = np.isfinite(losses) & np.isfinite(gradients).all(axis=1)
+                finite_rows = np.isfinite(to_numpy(losses))
+                finite_rows &= np.isfinite(to_numpy(gradients)).all(axis=1)
                 what = f"the gradient or loss of node {nodes[finite_rows.argmin()]}"
                 raise make_divergence_error(what, f"in its job {numbers[finite_rows.argmin()]}")
         return [gradients for _, gradients in results]
@@ -357,7 +367,7 @@ class AsynchronousLoop(VirtualGossipLoop):
     # -- Records -------------------------------------------------------------------------------
 
     def models(self) -> NDArray:
-        return np.stack([node.model for node in self.nodes])
+        return np.stack([to_numpy(node.model) for node in self.nodes])
 
     def _measure_staleness(self) -> dict[str, float]:
         ages = np.array(list(self.ages.values())).reshape(-1, 4)
@@ -370,4 +380,4 @@ class AsynchronousLoop(VirtualGossipLoop):
         return [sum(self.records.pauses.worked_s(*span) for span in spans)]
 
     def _is_finite(self) -> bool:
-        return all(np.isfinite(node.node.x).all() for node in self.nodes)
+        return all(is_finite(node.node.x) for node in self.nodes)

@@ -20,7 +20,8 @@ from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.tasks.torch.scope import EvaluationScope, use_scope
 from offbeat.workers.work.batching import update_jobs
-from offbeat.workers.work.contract import Kept
+from offbeat.workers.work.contract import Kept, copy_rows
+from offbeat.workers.work.device_state import move_worker_state
 
 COUNTS = ("bytes", "messages", "messages_lost")  # summed over all nodes
 CHUNK_SIZE = 2**20  # numbers processed at a time when distances between models are measured
@@ -160,6 +161,8 @@ class VirtualGossipLoop(GossipLoop):
             self.work = RemoteWork(experiment.work, backend)
         self.network = Network(experiment)
         self.method = self.network.method
+        # Where the nodes' vectors are tensors; None if they are arrays.
+        self.device = self.network.device if backend is None else None
         self.fleet = experiment.fleet
         self.timing = self.fleet.timing(experiment.seed, 0)
 
@@ -167,11 +170,18 @@ class VirtualGossipLoop(GossipLoop):
     def _worker_state(self) -> Kept:
         """Return the optimiser state and the buffers ``[n, ...]`` of all nodes."""
 
+    def _make_worker_state(self) -> Kept:
+        """Return the initial state of all nodes' workers."""
+        return self._move_worker_state(self.work.init_state(self.n, self.network.start))
+
+    def _move_worker_state(self, state: Kept) -> Kept:
+        return state if self.device is None else move_worker_state(self.work, state, self.device)
+
     def restore(self, state: Mapping[str, Any]) -> None:
         fresh = self._worker_state()
         super().restore(state)
         saved = self._worker_state()
-        saved.update(merge_worker_state(fresh, saved))
+        saved.update(self._move_worker_state(merge_worker_state(fresh, saved)))
 
     def node_buffers(self) -> NDArray | None:
         return self._worker_state().get(BUFFERS)
@@ -187,7 +197,7 @@ class VirtualGossipLoop(GossipLoop):
 
         All points start from the same worker state. Only the first updates ``kept [k, ...]``.
         """
-        copies = [{name: rows.copy() for name, rows in kept.items()} for _ in points[1:]]
+        copies = [copy_rows(kept) for _ in points[1:]]
         for x, state in zip(points, [kept, *copies], strict=True):
             yield update_jobs(self.work, self.task, x, node, draw, steps, state)
 

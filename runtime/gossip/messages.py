@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple
 from numpy.typing import NDArray
 
 from offbeat.core import errors
-from offbeat.runtime.gossip.node.channels import Item
+from offbeat.runtime.gossip.node.items import Item
 
 
 @dataclass(frozen=True)

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Points
 from offbeat.core.errors import OffbeatError, PeerError
+from offbeat.core.tensors import to_numpy
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.messages import Begin, Command, Envelope, NodeReport, Notify, Query
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
@@ -186,7 +187,11 @@ class NodeLoop:
         with self._lock:
             now_s = self.now_s()
             nodes = self.nodes.items()
-            return {i: (now_s, node.model, node.buffers) for i, node in nodes if not node.joining}
+            return {
+                i: (now_s, to_numpy(node.model), node.buffers)
+                for i, node in nodes
+                if not node.joining
+            }
 
     def computed(self, i: int, number: int, losses: list[float], gradient: Points) -> None:
         """Deliver the result of job ``number`` of node ``i``, which was computed elsewhere."""
@@ -417,7 +422,7 @@ class NodeLoop:
             elif isinstance(effect, Compute):
                 self._jobs.append((i, effect, self.now_s()))
             elif self._snapshot_every is not None and effect.round % self._snapshot_every == 0:
-                snapshot = (effect.round, i, self.now_s(), effect.model, effect.buffers)
+                snapshot = (effect.round, i, self.now_s(), to_numpy(effect.model), effect.buffers)
                 self._report.models.append(snapshot)
 
     def _post(self, i: int, send: Send, is_repeat: bool) -> None:

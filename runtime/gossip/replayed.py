@@ -22,7 +22,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ConfigError, PeerError, StorageError
+from offbeat.core.tensors import to_numpy
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
 from offbeat.runtime.gossip.messages import Input
 from offbeat.runtime.gossip.node.effects import Effect, Send
@@ -34,6 +36,8 @@ from offbeat.runtime.run.records import Records, job_times
 from offbeat.workers.fleet.speeds import Clock
 
 Key = tuple[int, int, int]  # sender, its incarnation, serial
+Inputs = dict[int, deque[Input]]  # by node
+FIRST_PIPELINED_REVISION = 5  # earlier traces list one message where there are now several
 PEER = "peer.json"  # marks the run directory of a single peer
 
 
@@ -117,13 +121,15 @@ class ReplayLoop(GossipLoop):
         experiment: The recorded run's settings.
         inputs: Each node's inputs, in order.
         records: Receives the metrics.
+        revision: The revision that the run started with.
     """
 
     def __init__(
-        self, experiment: Experiment, inputs: dict[int, deque[Input]], records: Records
+        self, experiment: Experiment, inputs: Inputs, records: Records, revision: int = REVISION
     ) -> None:
         super().__init__(experiment, records)
         self._inputs = inputs
+        self._is_pipelined = revision >= FIRST_PIPELINED_REVISION
         self.nodes: dict[int, GossipNode] = {}
         self._dead: list[GossipNode] = []  # earlier incarnations
         # The id of a dead node -> the number of messages fed to it after its death.
@@ -148,7 +154,7 @@ class ReplayLoop(GossipLoop):
         return self._done * self.work.steps
 
     def models(self) -> NDArray:
-        return np.stack([self.nodes[i].model for i in sorted(self.nodes)])
+        return np.stack([to_numpy(self.nodes[i].model) for i in sorted(self.nodes)])
 
     def node_buffers(self) -> NDArray | None:
         return stack_buffers([self.nodes[i].buffers for i in sorted(self.nodes)])
@@ -186,7 +192,13 @@ class ReplayLoop(GossipLoop):
             if i in self.nodes:
                 self._dead.append(self.nodes[i])
                 self._fed_after_death[id(self.nodes[i])] = 0
-            self.nodes[i] = make_node(self.experiment, i, incarnation=incarnation, joining=joining)
+            self.nodes[i] = make_node(
+                self.experiment,
+                i,
+                incarnation=incarnation,
+                joining=joining,
+                is_pipelined=self._is_pipelined,
+            )
             self.nodes[i].limit = limit
             self._collect_messages(self.nodes[i], self.nodes[i].start())
             return
@@ -194,9 +206,13 @@ class ReplayLoop(GossipLoop):
         if kind == "mail":
             sender, incarnation, serial = args
             send = self._sent[i][sender, incarnation, serial]
-            effects = node.receive(sender, send.kind, send.number, send.items, incarnation)
+            try:
+                effects = node.receive(sender, send.kind, send.number, send.items, incarnation)
+            except PeerError as error:
+                raise ReplayStalled(f"node {i} rejects a recorded message: {error}") from error
         elif kind == "done":
-            assert node.job is not None
+            if node.job is None:
+                raise ReplayStalled(f"node {i} has not requested its recorded job {args[0]}")
             self._done += 1
             effects = node.computed(args[0], *node.compute_job(node.job))
         elif kind == "restore":

@@ -18,15 +18,14 @@ from offbeat.core.capabilities import get_declared
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import Stateful
 from offbeat.runtime.compute.isolation import IsolatedGossip
-from offbeat.runtime.gossip.node.channels import (
-    ChannelState,
-    MethodNode,
-    NeighbourEnd,
-    count_item_bytes,
-)
+from offbeat.runtime.gossip.node.channels import NeighbourEnd
+from offbeat.runtime.gossip.node.items import count_item_bytes, get_device
+from offbeat.runtime.gossip.node.method_node import ChannelState, MethodNode
 from offbeat.runtime.gossip.node.method_trial import try_method
-from offbeat.runtime.gossip.node.network import NOTHING, Network, RoundGraph
+from offbeat.runtime.gossip.node.network import Network, RoundGraph
+from offbeat.runtime.gossip.node.parts import MessagePart
 from offbeat.runtime.gossip.node.synchronous import UNEQUAL_ALL_REDUCE
+from offbeat.runtime.gossip.node.vectors import NOTHING, stack_vectors
 from offbeat.runtime.gossip.stacked import Broadcast, StackedChannel, StackedNodes
 
 log = logging.getLogger("offbeat")
@@ -132,7 +131,7 @@ class SeparateNodes(Stateful):
                     end = NeighbourEnd(name, partial(method.compose_message, node, name, i), x)
                     lines[name] = end
                     self._neighbour_ends.setdefault(name, []).append(end)
-        self._shape = stacked.x.shape[1:]
+        self._shape = tuple(stacked.x.shape[1:])
         self.present: NDArray | None = None  # a mask of the nodes that take part in this round
 
     @staticmethod
@@ -142,18 +141,18 @@ class SeparateNodes(Stateful):
     @property
     def x(self) -> NDArray:
         """The nodes' models ``[n, d]``."""
-        return np.stack([node.x for node in self._nodes])
+        return stack_vectors([node.x for node in self._nodes])
 
     def begun(self) -> None:
         for node in self._nodes:
             node.begun()
 
-    def exchange(self, graph: RoundGraph) -> NDArray:
-        """Deliver this round's messages, and return the bytes that each node sends."""
+    def exchange(self, graph: RoundGraph, parts: Sequence[MessagePart]) -> list[NDArray]:
+        """Deliver this round's messages, and return the bytes that each node sends, by part."""
         self.begun()
         for name, wire in self._wires.items():
             self._gather(name, wire)
-        sent = self._stacked.exchange(graph)
+        sent = self._stacked.exchange(graph, parts)
         for name, wire in self._wires.items():
             if wire.value is None:
                 continue
@@ -161,7 +160,9 @@ class SeparateNodes(Stateful):
             average = wire.average() if isinstance(wire, Broadcast) else None
             for i, lines in enumerate(self._lines):
                 lines[name].deliver(mixed[i], None if average is None else average[i])
-        return sent + self._exchange_composed(graph) if self._neighbour_ends else sent
+        if self._neighbour_ends:  # such a method has one part
+            sent[-1] = sent[-1] + self._exchange_composed(graph)
+        return sent
 
     def _exchange_composed(self, graph: RoundGraph) -> NDArray:
         """Deliver a separate message over each link, and return the bytes that each node sends."""
@@ -248,7 +249,7 @@ class SeparateNodes(Stateful):
         self._hand_out(self._method.apply_global_mean, means)
 
     def models(self) -> NDArray:
-        return np.stack([self._method.models(node) for node in self._nodes])
+        return stack_vectors([self._method.models(node) for node in self._nodes])
 
     def _find_present(self) -> Sequence[int]:
         if self.present is None:
@@ -266,7 +267,7 @@ class SeparateNodes(Stateful):
         points = {i: one if isinstance(one, tuple) else (one,) for i, one in wanted.items()}
         count = max(map(len, points.values()))
         for i, own in points.items():
-            shapes = [np.shape(point) for point in own]
+            shapes = [tuple(np.shape(point)) for point in own]
             if shapes != [self._shape] * count:
                 raise ConfigError(
                     f"{self._name}.{call} must return {count} point(s) of shape "
@@ -274,7 +275,9 @@ class SeparateNodes(Stateful):
                     "Each call is for one node."
                 )
         stacks = tuple(
-            np.stack([points[i][at] if i in points else n.x for i, n in enumerate(self._nodes)])
+            stack_vectors(
+                [points[i][at] if i in points else n.x for i, n in enumerate(self._nodes)]
+            )
             for at in range(count)
         )
         return stacks if several else stacks[0]
@@ -292,7 +295,10 @@ class SeparateNodes(Stateful):
         for name, wire in self._wires.items():
             wire.restore(state["wires"][name])
         for node, own, changes in zip(self._nodes, state["nodes"], state["instances"], strict=True):
+            device = get_device(node.x)
             node.restore(own)
+            if device is not None:
+                node._move_to(device, {})
             self._method.load_state(node, changes)
 
     def take_rows(self, instance: Mapping[str, list[Any]]) -> None:

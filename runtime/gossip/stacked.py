@@ -27,40 +27,32 @@ from scipy import sparse
 from offbeat.algorithms.compression import Compressor
 from offbeat.algorithms.compression.contract import HEADER, Message, together
 from offbeat.algorithms.gossip import Channel
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
-from offbeat.core.tensors import dtype_of, is_tensor, to_device
+from offbeat.core.tensors import concatenate, get_namespace, is_tensor
 from offbeat.core.trial import BATCHES
-from offbeat.runtime.gossip.node.channels import ChannelState, MethodNode
-from offbeat.runtime.gossip.node.network import NOTHING, RoundGraph
+from offbeat.runtime.gossip.mixing import MixingProduct, add_rows, scale_rows
+from offbeat.runtime.gossip.node.items import get_device, load_vector
+from offbeat.runtime.gossip.node.method_node import ChannelState, MethodNode
+from offbeat.runtime.gossip.node.network import RoundGraph
+from offbeat.runtime.gossip.node.parts import MessagePart
+from offbeat.runtime.gossip.node.vectors import NOTHING, copy_vector
 
-MAX_DENSE_NODES = 16  # up to this many, a dense product is faster than a sparse one
 MAX_NODE_STREAMS = 256  # beyond this many nodes, one random stream serves all
 SMALL_MESSAGE_SIZE = 2**16  # entries of a message up to which its bytes are counted lazily
 MAX_LINK_BYTES = 2**33  # of the per-link copies of one channel
 
 
-class MixingProduct:
-    """Computes W x for ``x [n, d]``, caching W in the dtype and on the device of x."""
+def _choose_rows(nodes: NDArray, chosen: Array, others: Array) -> Array:
+    """Return the rows of ``chosen`` for the mask ``nodes``, and those of ``others`` elsewhere."""
+    mask = load_vector(nodes[:, None], get_device(others))
+    return get_namespace(others).where(mask, chosen, others)
 
-    _matrix: sparse.csr_array | None = None
-    _signature: tuple[object, ...] | None = None
 
-    def __call__(self, matrix: sparse.csr_array, x: Any) -> Any:
-        """Return a new array, or a new tensor if ``x`` is one."""
-        if self._matrix is not matrix or self._signature != (x.dtype, x.shape):
-            self._matrix = matrix
-            self._signature = (x.dtype, x.shape)
-            data = matrix.data.astype(dtype_of(x))  # the indices are shared to save memory
-            w = sparse.csr_array((data, matrix.indices, matrix.indptr), matrix.shape)
-            if matrix.shape[0] <= MAX_DENSE_NODES or is_tensor(x):
-                w = w.toarray()
-            if is_tensor(x):
-                w = to_device(w, x.device)
-            self._multiply = w.__matmul__
-            if x.shape[:-1] == w.shape[1:]:  # skip scipy's checks, a quarter of a small product
-                self._multiply = getattr(w, "_matmul_multivector", self._multiply)
-        return self._multiply(x)
+def _make_zero_rows(count: int, like: Array) -> Array:
+    """Return ``count`` rows of zeros like those of ``like [m, d]``."""
+    return get_namespace(like).zeros((count, like.shape[1]), dtype=like.dtype, device=like.device)
 
 
 def compress_rows(
@@ -103,7 +95,7 @@ class StackedChannel(ChannelState):
     def revert(self, value: NDArray | None, sizes: NDArray, nodes: NDArray) -> None:
         """Reset the nodes in the mask ``nodes`` to an earlier ``value``, or zero if it is None."""
         if self.value is not None:
-            self.value = np.where(nodes[:, None], 0 if value is None else value, self.value)
+            self.value = _choose_rows(nodes, 0 if value is None else value, self.value)
         self.sizes = np.where(nodes, sizes, self.sizes)
 
 
@@ -159,7 +151,7 @@ class Broadcast(StackedChannel):
 
     def start(self, value: NDArray) -> None:
         if self._channel.memory or self._exact:
-            self.value = value if self._exact else value.copy()
+            self.value = value if self._exact else copy_vector(value)
             if self._channel.damping < 1:
                 self.h = value
         else:
@@ -173,23 +165,27 @@ class Broadcast(StackedChannel):
         damped = self._channel.damping < 1
         h = self.h if damped else self.value
         if h is None:
-            h = np.zeros_like(value)
+            h = get_namespace(value).zeros_like(value)
         difference = value - h if self._channel.memory else value
         message = self._compress(difference, self._stream_ids, self.count)
-        q = message.dense()
-        if value.size > SMALL_MESSAGE_SIZE:
+        is_large = len(value) * message.d > SMALL_MESSAGE_SIZE
+        if is_large:
             self.sizes = message.sizes
         else:
             self.message = message
             self._sizes = None
         self.count += 1
         if not self._channel.memory:
-            self.value = q
+            self.value = message.dense(self._device)
         elif damped:
+            q = message.dense(self._device)
             self.value = h + q
             self.h = h + self._channel.damping * q
         else:
-            h += q
+            if is_large:
+                message.add_to(h)
+            else:  # small rows are faster made dense than indexed
+                h += message.dense(self._device)
             self.value = h
         return self.value
 
@@ -240,8 +236,7 @@ class LinkRows:
                         f"{size / 2**30:.1f} GiB per channel. Use fewer nodes, a fixed graph, or "
                         'replicas = "global"'
                     )
-                zeros = np.zeros((len(new), table.shape[1]), table.dtype)
-                grown[place] = np.concatenate([table, zeros])
+                grown[place] = concatenate([table, _make_zero_rows(len(new), table)])
         return self.at[np.searchsorted(self.keys, keys)], grown
 
 
@@ -262,9 +257,9 @@ class PerEdge(StackedChannel):
     def exchange(self, graph: RoundGraph) -> NDArray:
         if self.value is None:
             return np.zeros_like(graph.out)
-        n, d = self.value.shape
+        n = len(self.value)
         if self.h is None:
-            self.h = np.zeros((0, d), self.value.dtype)
+            self.h = _make_zero_rows(0, self.value)
         rows, (self.h,) = self.slots.find(graph.src, graph.dst, self.h)
         sizes = np.zeros_like(graph.out)
         if len(rows):
@@ -273,9 +268,15 @@ class PerEdge(StackedChannel):
             message = self._compress(differences, edges, self.count)
             np.add.at(sizes, graph.src, message.sizes)
             rows = graph.received(rows)
-            self.h[rows] += graph.received(message.dense())
+            self.h[rows] += graph.received(message.dense(self._device))
         self.count += 1
         src, dst, weight = map(graph.received, (graph.src, graph.dst, graph.weight))
+        if is_tensor(self.value):
+            moved = scale_rows(weight, self.h[rows])
+            self.mixed = _make_zero_rows(n, self.value)
+            add_rows(self.mixed, dst, moved)
+            add_rows(self.mixed, src, -moved)
+            return sizes
         weight = weight.astype(self.value.dtype)
         positions = np.concatenate([dst, src]), np.concatenate([rows, rows])
         gains = sparse.coo_array(
@@ -306,18 +307,16 @@ class Shares(StackedChannel):
         if not self._lossy:
             self.arrived = self._product(graph.matrix, self.value)
             return sizes
-        d = self.value.shape[1]
         if self.given is None:
-            self.given = self.taken = np.zeros((0, d), self.value.dtype)
+            self.given = self.taken = _make_zero_rows(0, self.value)
         rows, (self.given, self.taken) = self.slots.find(
             graph.src, graph.dst, self.given, self.taken
         )
-        weight = graph.weight.astype(self.value.dtype)[:, None]
-        self.given[rows] += weight * self.value[graph.src]
-        self.arrived = graph.matrix.diagonal().astype(self.value.dtype)[:, None] * self.value
+        self.given[rows] += scale_rows(graph.weight, self.value[graph.src])
+        self.arrived = scale_rows(graph.matrix.diagonal(), self.value)
         rows = graph.received(rows)
         dst = graph.received(graph.dst)
-        np.add.at(self.arrived, dst, self.given[rows] - self.taken[rows])
+        add_rows(self.arrived, dst, self.given[rows] - self.taken[rows])
         self.taken[rows] = self.given[rows]
         return sizes
 
@@ -336,24 +335,19 @@ class StackedNodes(MethodNode):
     _lines: Mapping[str, StackedChannel]
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        device = self.x.device if is_tensor(self.x) else None
+        device = get_device(self.x)
         super().restore(state)
-        if not device:
-            return
-        for owner in (self, *self._lines.values()):
-            for name, value in list(vars(owner).items()):
-                if isinstance(value, np.ndarray) and value.ndim > 1:
-                    setattr(owner, name, to_device(value, device))
+        if device is not None:
+            self._move_to(device, {})
 
-    def exchange(self, graph: RoundGraph) -> NDArray:
-        """Deliver the messages of all channels, and return the bytes that each node sends."""
+    def exchange(self, graph: RoundGraph, parts: Sequence[MessagePart]) -> list[NDArray]:
+        """Deliver the messages of all channels; return the bytes that each node sends, by part."""
         self._starting = False
-        if not self._lines:
-            return graph.uniform_bytes(0)
-        first, *others = self._lines.values()
-        sent = first.exchange(graph)
-        for wire in others:
-            sent = sent + wire.exchange(graph)
+        sent = []
+        for part in parts:
+            wires = [self._lines[name] for name in part.channels if name in self._lines]
+            first, *others = [wire.exchange(graph) for wire in wires] or [graph.uniform_bytes(0)]
+            sent.append(sum(others, first))
         return sent
 
     def last_messages(self) -> list[Message | None]:
@@ -368,6 +362,6 @@ class StackedNodes(MethodNode):
         """Undo a round for the unavailable nodes in the mask ``nodes``."""
         fields, values = snapshot
         for key, old in fields.items():
-            setattr(self, key, np.where(nodes[:, None], old, getattr(self, key)))
+            setattr(self, key, _choose_rows(nodes, old, getattr(self, key)))
         for wire, (value, sizes) in zip(self._lines.values(), values, strict=True):
             wire.revert(value, sizes, nodes)

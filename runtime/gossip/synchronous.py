@@ -1,21 +1,14 @@
 """Synchronous gossip under the virtual clock: each round is one computation on all nodes.
 
-A node waits only for its neighbours. It begins a round once it has finished the previous one and
-received this round's messages:
-
-    start_i(k) = max(end_i(k-1), max_j end_j(k-1) + delay_j) ;  end_i(k) = start_i(k) + work_i(k)
-
-So a slow node delays its neighbours at once, and nodes at distance r after r rounds. A method
-that overlaps communication with the gradient waits for the messages at the end of the round
-instead. A lost message is noticed when it would have arrived. A node sends to its neighbours one
-after the other: delay_j = latency + all its bytes / bandwidth + jitter. An all-reduce follows
-the round's gradient, and ``all_reduce_timing`` computes when it ends.
+``stacked`` has the nodes' arithmetic, and ``round_clock`` their times. An all-reduce follows the
+round's gradient, and ``all_reduce_timing`` computes when it ends.
 """
 
 import logging
 import math
+import operator
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Unpack, cast
 
@@ -24,9 +17,10 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import HEADER, Message, together
 from offbeat.algorithms.gossip import NeighbourChannel, Points
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, make_divergence_error
 from offbeat.core.system import retain_freed_memory
-from offbeat.core.tensors import is_finite, to_numpy
+from offbeat.core.tensors import dtype_of, get_namespace, is_finite, to_numpy
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.fast_paths import use_fast_path
 from offbeat.runtime.compute.isolation import IsolatedGossip
@@ -34,7 +28,9 @@ from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.all_reduce_timing import AllReduceTiming
 from offbeat.runtime.gossip.loop import COUNTS, VirtualGossipLoop
-from offbeat.runtime.gossip.node.network import RoundGraph, RoundTraffic
+from offbeat.runtime.gossip.node.items import load_vector
+from offbeat.runtime.gossip.node.network import RoundGraph
+from offbeat.runtime.gossip.round_clock import RoundClock, Waits
 from offbeat.runtime.gossip.separate import SeparateNodes, needs_separate_nodes
 from offbeat.runtime.gossip.stacked import (
     SMALL_MESSAGE_SIZE,
@@ -49,11 +45,10 @@ from offbeat.topologies import Topology
 from offbeat.workers.fleet.speeds import Constant
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.batching import choose_compressor_batching, update_jobs
-from offbeat.workers.work.contract import Kept
+from offbeat.workers.work.contract import Kept, copy_rows
 
 log = logging.getLogger("offbeat")
 
-MAX_NODES_ON_DEVICE = 2**12  # the mixing matrix is dense there
 MIN_BLOCK_ROUNDS = 4  # fewer are not worth a block
 # Model entries in a block; four times as many if it keeps no messages.
 BLOCK_SIZE = 16 * SMALL_MESSAGE_SIZE
@@ -73,11 +68,8 @@ class SynchronousLoop(VirtualGossipLoop):
         *COUNTS,
         "round",
         "node",
-        "end_s",
-        "free_s",
-        "_sent",
+        "clock",
         "_kept",
-        "_crossing",
     )
 
     def __init__(
@@ -108,30 +100,23 @@ class SynchronousLoop(VirtualGossipLoop):
             if not isinstance(channel, NeighbourChannel)
         }
         x = np.repeat(network.start[None], self.n, axis=0) if initial is None else np.array(initial)
-        self._kept = self.work.init_state(self.n, network.start)  # the worker state of all nodes
-        if self._mixes_on_device():
-            x = self.task.load(x)
-        self.node = StackedNodes(x, wires, initial is None)
+        self._kept = self._make_worker_state()  # of all nodes
+        self.node = StackedNodes(load_vector(x, self.device), wires, initial is None)
         # Replaces ``node`` if a custom method must be called one node at a time.
         self._separate: SeparateNodes | None = None
         if needs_separate_nodes(network):
             self._separate = SeparateNodes(method, self.node)
 
         self.round = 0
-        self.end_s = np.zeros(self.n)  # of each node's last round
-        self.free_s = np.zeros(self.n)  # that plus the latency of its messages
-        # Each node's transmission time in the last round, or its bytes if there are links. It is
-        # per message if ``_sent_is_per_message``, since the number of neighbours then varies.
-        self._sent = np.zeros(self.n)
-        self._sent_is_per_message = links is not None or network.dropping
-        self._crossing = None if links is None else RoundTraffic(links, self.timing)
+        self.clock = RoundClock(network, self.timing)
         self._all_reduce_timing: AllReduceTiming | None = None
         if network.all_reduce is not None:
-            shared = self._crossing.layers if self._crossing and links and links.capacity else None
+            traffic = self.clock.traffic
+            shared = traffic.layers if traffic and links and links.capacity else None
             self._all_reduce_timing = AllReduceTiming(
                 network.all_reduce, self.fleet, experiment.seed, shared
             )
-        self._last_node_bytes: NDArray | None = None  # [n], bytes sent in the last round
+        self._last_node_bytes: list[NDArray] = []  # [n] for each part: sent in the last round
         self._last_round_bytes = 0  # their sum
         self._cached_end_s = self.end_s  # the array whose maximum ``_time_s`` caches
         self._time_s = 0.0
@@ -139,20 +124,6 @@ class SynchronousLoop(VirtualGossipLoop):
         self._steps = np.full(self.n, self.work.steps)
         self._all = np.arange(self.n)
         self._draws = np.zeros(self.n, np.int64)
-
-    def _mixes_on_device(self) -> bool:
-        """Return whether the models can stay on the device that computes their gradients."""
-        return (
-            self.task.apart
-            and self._backend is None
-            and not self._kept
-            and not self.network.dropping
-            and self.n <= MAX_NODES_ON_DEVICE
-            and self.method.exact
-            and not self.method.pushes
-            and self.network.all_reduce is None
-            and type(self.method) is not IsolatedGossip
-        )
 
     def _make_channel(self, name: str, seed: int) -> StackedChannel:
         method = self.method
@@ -174,11 +145,17 @@ class SynchronousLoop(VirtualGossipLoop):
         return self.round
 
     @property
+    def end_s(self) -> NDArray:
+        """When each node finished the last round, ``[n]``."""
+        return self.clock.end_s
+
+    @property
     def time_s(self) -> float:
         """The time at which the slowest node finished the last round."""
-        if self._cached_end_s is not self.end_s:  # ``end_s`` is replaced, never modified
-            self._cached_end_s = self.end_s
-            self._time_s = float(self.end_s.max())
+        end_s = self.clock.end_s
+        if self._cached_end_s is not end_s:  # it is replaced, never modified
+            self._cached_end_s = end_s
+            self._time_s = float(end_s.max())
         return self._time_s
 
     # -- Rounds --------------------------------------------------------------------------------
@@ -188,7 +165,9 @@ class SynchronousLoop(VirtualGossipLoop):
 
     def _start(self) -> None:
         if self._initialize_method():
-            self._advance_clocks(0, np.zeros(self.n), None)
+            zero_s = np.zeros(self.n)
+            self._advance_clocks(0, Waits(zero_s, zero_s, zero_s), None)
+            self.clock.start_s = self.end_s  # the first round has no ``ask`` before it
 
     def _initialize_method(self) -> bool:
         """Initialise the nodes, and return whether that took a gradient."""
@@ -214,17 +193,18 @@ class SynchronousLoop(VirtualGossipLoop):
                 soonest_s = rejoin_s.min()
                 if soonest_s == math.inf:
                     return False
-                self.end_s = np.full(self.n, max(self.time_s, soonest_s))
+                self.clock.end_s = np.full(self.n, max(self.time_s, soonest_s))
                 return True
         graph = self.network.round(k, present)
         self._send(graph)
         # Before computing, so its caches do not split a freed [n, d].
-        ready = self._find_ready_times(graph)
+        waits = self.clock.find_waits(graph, k)
         before = None
         kept = {}
         if present is not None:  # an unavailable node's clock follows its neighbours'
-            ready = np.where(present, ready, would_be_ready_s)
-            kept = {name: rows.copy() for name, rows in self._kept.items()}
+            ready_s = np.where(present, waits.ready_s, would_be_ready_s)
+            waits = Waits(np.where(present, waits.start_s, ready_s), ready_s, waits.uplink_s)
+            kept = copy_rows(self._kept)
             if self._separate is None:
                 before = self.node.snapshot()
         if self._separate is not None:
@@ -235,14 +215,15 @@ class SynchronousLoop(VirtualGossipLoop):
         self._compute_round()
         if self.method.overlap:  # the messages came while the nodes computed
             self._mix_buffers(graph, received)
-        self._advance_clocks(k + 1, ready, present)
+        self._advance_clocks(k + 1, waits, present)
         if self._all_reduce():
             self._count_all_reduce()
         if present is not None:
             if before is not None:
                 self.node.revert(before, ~present)
             for name, rows in kept.items():
-                self._kept[name][~present] = rows[~present]
+                for node in np.flatnonzero(~present).tolist():
+                    self._kept[name][node] = rows[node]
         self.round += 1
         if self.round == 1:  # all long-lived arrays exist now, so freed blocks stay whole
             retain_freed_memory()
@@ -289,8 +270,8 @@ class SynchronousLoop(VirtualGossipLoop):
             return False
         if floats := self.network.mixed_buffers:
             buffers = self._kept[BUFFERS][:, :floats]
-            buffers[:] = buffers.astype(values.dtype).mean(axis=0)
-        means = np.tile(values.mean(axis=0), (self.n, 1))
+            buffers[:] = buffers.astype(dtype_of(values)).mean(axis=0)
+        means = get_namespace(values).tile(values.mean(axis=0), (self.n, 1))
         if self._separate is None:
             self.method.apply_global_mean(self.node, means)
         else:
@@ -306,8 +287,7 @@ class SynchronousLoop(VirtualGossipLoop):
         self.bytes += 2 * (self.n - 1) * nbytes
         self.messages += schedule.messages
         end_s = self._all_reduce_timing.compute_end_times(self.end_s, nbytes, self.round)
-        self.free_s = self.free_s + (end_s - self.end_s)
-        self.end_s = end_s
+        self.clock.delay(end_s)
 
     # -- Fast path: blocks of rounds whose times are known in advance ----------------------------
 
@@ -371,7 +351,7 @@ class SynchronousLoop(VirtualGossipLoop):
         self._send(graph)
         spans = self._plan_times(graph, rounds)
         late = np.flatnonzero(spans[2].max(axis=1) >= mark_s)
-        start_s, done_s, ends_s = spans.repeat(self.n // spans.shape[2], axis=2)
+        start_s, done_s, ends_s, uplink_s = spans.repeat(self.n // spans.shape[2], axis=2)
         if len(late):
             ends_s = ends_s[: late[0] + 1]
         try:
@@ -379,14 +359,15 @@ class SynchronousLoop(VirtualGossipLoop):
                 if is_compressed and self.round > first:
                     messages += cast(list[Message], self.node.last_messages())
                 self._compute_round()
-                self.end_s = end_s
+                self.clock.end_s = end_s
                 self.round += 1
                 if time.monotonic() >= self._alarm_s:
                     break
         finally:
             done = self.round - first
             uncounted = max(done - 1, 0)  # ``_send`` counted the first round's messages
-            self.free_s = self.end_s + self.fleet.latency_s
+            if done:
+                self.clock.skip_to(start_s[done - 1], ends_s[done - 1], uplink_s[done - 1])
             self.records.rounds(first, start_s[:done], done_s[:done])
             self.messages += uncounted * graph.messages
             if messages:
@@ -396,28 +377,9 @@ class SynchronousLoop(VirtualGossipLoop):
                 self.bytes += uncounted * self._last_round_bytes
 
     def _plan_times(self, graph: RoundGraph, rounds: int) -> NDArray:
-        """Return when jobs start, when they end, and when rounds end: ``[3, rounds, n or 1]``."""
         clock = self.timing.clock
         assert isinstance(clock, Constant)
-        # Arrays [n], or plain floats if all nodes are alike.
-        times: Sequence[Any] = (self.end_s, self.free_s, self._sent, self.work.steps * clock.means)
-        wait_for: Callable[[Any, Any], Any] = graph.latest
-        maximum: Callable[[Any, Any], Any] = np.maximum
-        if graph.all_receive and all((column == column[0]).all() for column in times):
-            times = [column.item(0) for column in times]
-            wait_for = maximum = max
-        end_s, free_s, sent_s, work_s = times
-        overlap = self.method.overlap
-        latency_s = self.fleet.latency_s
-        spans = []
-        for _ in range(rounds):
-            ready_s = wait_for(end_s, free_s + sent_s)
-            start_s = end_s if overlap else ready_s
-            done_s = start_s + work_s
-            end_s = maximum(done_s, ready_s) if overlap else done_s
-            free_s = end_s + latency_s
-            spans += [start_s, done_s, end_s]
-        return np.array(spans).reshape(rounds, 3, -1).swapaxes(0, 1)
+        return self.clock.plan(graph, self.work.steps * clock.means, rounds)
 
     # -- Gradients, messages and time ------------------------------------------------------------
 
@@ -433,7 +395,7 @@ class SynchronousLoop(VirtualGossipLoop):
             )
         return self._check_finite(*update_jobs(self.work, self.task, points, *job))
 
-    def _check_finite(self, losses: NDArray | None, gradients: NDArray) -> NDArray:
+    def _check_finite(self, losses: Array | None, gradients: Array) -> Array:
         if losses is not None and not math.isfinite(losses.dot(losses)):
             finite_rows = np.isfinite(to_numpy(losses)) & np.isfinite(to_numpy(gradients)).all(
                 axis=1
@@ -445,9 +407,9 @@ class SynchronousLoop(VirtualGossipLoop):
                 )
         return gradients
 
-    def _exchange(self, graph: RoundGraph) -> NDArray:
-        """Deliver the messages of all channels, and return the bytes that each node sends."""
-        return self._nodes.exchange(graph)
+    def _exchange(self, graph: RoundGraph) -> list[NDArray]:
+        """Deliver the messages of all channels; return the bytes that each node sends, by part."""
+        return self._nodes.exchange(graph, self.network.parts)
 
     def _send(self, graph: RoundGraph) -> None:
         """Deliver and count the messages that were published in the previous round."""
@@ -455,43 +417,30 @@ class SynchronousLoop(VirtualGossipLoop):
             graph = replace(graph, reach=self._reach)
         sent = self._exchange(graph)
         if floats := self.network.mixed_buffers:
-            sent = sent + graph.uniform_bytes(HEADER + floats * self.network.start.itemsize)
-        if sent is not self._last_node_bytes:  # the same array means the same sizes as before
+            buffers = graph.uniform_bytes(HEADER + floats * self.network.start.itemsize)
+            pairs = zip(sent, self.network.parts, strict=True)
+            sent = [nbytes + buffers if part.has_buffers else nbytes for nbytes, part in pairs]
+        # The same arrays mean the same sizes as before.
+        if not (self._last_node_bytes and all(map(operator.is_, sent, self._last_node_bytes))):
             self._last_node_bytes = sent
-            self._last_round_bytes = int(sent.sum())
-            bandwidth = self.fleet.bandwidth
-            if bandwidth is not None or self._crossing is not None:
-                sent = sent if bandwidth is None else sent / bandwidth
-                if self._sent_is_per_message:  # a node that sends nothing keeps its previous value
-                    sent = np.where(graph.out, sent / np.maximum(graph.out, 1), self._sent)
-                self._sent = sent
+            self._last_round_bytes = int(sum(sent[1:], sent[0]).sum())
+            self.clock.set_sizes(graph, sent)
         self.bytes += self._last_round_bytes
         self.messages += graph.messages
         if graph.through is not None:
             self.messages_lost += len(graph.src) - int(graph.through.sum())
 
-    def _find_ready_times(self, graph: RoundGraph, sent: bool = True) -> NDArray:
-        """Return when each node has this round's messages; if not ``sent``, when it would."""
-        if self._crossing is not None:
-            number = self.round if self.free_s.any() else None  # initial values have no latency
-            return self._crossing.latest(graph, self.end_s, self._sent, number, sent)
-        sent_s = self._sent * graph.out if self._sent_is_per_message else self._sent
-        return graph.latest(self.end_s, self.free_s + sent_s)
-
-    def _advance_clocks(self, number: int, ready: NDArray, present: NDArray | None) -> None:
+    def _advance_clocks(self, number: int, waits: Waits, present: NDArray | None) -> None:
         """Advance the clocks by job ``number`` of every available node, and record it."""
-        start = self.end_s if self.method.overlap else ready
-        end = self.timing.finish_all(number, start, self.work.steps)
+        start_s = waits.start_s
+        done_s = self.timing.finish_all(number, start_s, self.work.steps)
         if present is None:
-            self.records.round(self.round, number, None, start, end)
+            self.records.round(self.round, number, None, start_s, done_s)
         else:
             active = np.flatnonzero(present)
-            self.records.round(self.round, number, active, start[active], end[active])
-            end = np.where(present, end, ready)
-        if self.method.overlap:
-            end = np.maximum(end, ready)
-        self.end_s = end
-        self.free_s = end + (self.fleet.latency_s + self.timing.jitters(number))
+            self.records.round(self.round, number, active, start_s[active], done_s[active])
+            done_s = np.where(present, done_s, waits.ready_s)
+        self.clock.advance(number, waits, done_s)
 
     def _find_unavailable(self, k: int) -> tuple[NDArray, NDArray] | None:
         """Find the nodes that are unavailable when round ``k`` begins.
@@ -502,7 +451,7 @@ class SynchronousLoop(VirtualGossipLoop):
         """
         if self._absences is None:
             return None
-        ready_s = self._find_ready_times(self.network.round(k), sent=False)
+        ready_s = self.clock.find_waits(self.network.round(k), k, is_sent=False).ready_s
         rejoin_s = np.zeros(self.n)
         for node in self._absences.subject(self._all):
             available_s = self._absences[node].back_s(ready_s.item(node))
@@ -510,13 +459,13 @@ class SynchronousLoop(VirtualGossipLoop):
                 rejoin_s[node] = available_s
         if not rejoin_s.any():
             return None
-        return rejoin_s, self._find_ready_times(self.network.whole(k), sent=False)
+        return rejoin_s, self.clock.find_waits(self.network.whole(k), k, is_sent=False).ready_s
 
     # -- Records -------------------------------------------------------------------------------
 
     def models(self) -> NDArray:
         if self._separate is not None:
-            return self._separate.models()
+            return to_numpy(self._separate.models())
         return to_numpy(self.method.models(self.node))
 
     def _worker_state(self) -> Kept:

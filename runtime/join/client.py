@@ -40,6 +40,8 @@ class BackgroundClient(Worker):
             whole models.
     """
 
+    accepts_tensors = False
+
     def __init__(
         self,
         endpoint: str,

@@ -36,6 +36,8 @@ class LoopSource(JobSource):
         ConfigError: The run's work is not "own-loop", or its model differs from the loop's.
     """
 
+    accepts_tensors = True
+
     def __init__(
         self,
         experiment: Experiment,

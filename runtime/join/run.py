@@ -29,6 +29,7 @@ import numpy as np
 
 from offbeat.algorithms.compression.absmax import Absmax, absmax
 from offbeat.core import shapes, system
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.jobs import Job
@@ -194,7 +195,11 @@ class Run:
         return sum(finite) / len(finite) if finite else None
 
     def _send_result(self, job: Job, loss: float | None) -> None:
-        moved = self._flat.moved(fresh=not self._source.delivered, exact=not job.steps)
+        moved: Array
+        if self._source.accepts_tensors and self._flat.stays_on_device:
+            moved = self._flat.compute_change()
+        else:
+            moved = self._flat.moved(fresh=not self._source.delivered, exact=not job.steps)
         if job.steps:
             job.buffers = self._flat.collect_buffers()
         else:

@@ -216,6 +216,11 @@ class DistributedParameters(FlatParameters):
         assert self.initial is not None
         return self.initial.numpy()
 
+    @property
+    def stays_on_device(self) -> bool:
+        """False: the whole model may not fit on one device, so the leader has it on the host."""
+        return False
+
     def receive(self, x: NDArray | None) -> None:
         """Set the job's starting model on the leader; the other processes pass None."""
         if x is not None:

@@ -32,7 +32,7 @@ class RecordingLoop(SynchronousLoop):
     def __init__(self, experiment: Experiment) -> None:
         super().__init__(experiment, _make_records(experiment))
         self.has_first_job = False
-        self.sent: list[NDArray] = []  # the bytes ``[n]`` that the nodes sent, by round
+        self.sent: list[list[NDArray]] = []  # the bytes ``[n]`` that nodes sent, by round and part
         self.all_reduced: list[bool] = []  # by round
 
     def find_obstacle(self) -> str | None:
@@ -42,7 +42,7 @@ class RecordingLoop(SynchronousLoop):
         self.has_first_job = super()._initialize_method()
         return self.has_first_job
 
-    def _exchange(self, graph: RoundGraph) -> NDArray:
+    def _exchange(self, graph: RoundGraph) -> list[NDArray]:
         self.sent.append(super()._exchange(graph))
         return self.sent[-1]
 
@@ -70,7 +70,7 @@ class RetimedLoop(SynchronousLoop):
     def _initialize_method(self) -> bool:
         return self._recorded.has_first_job
 
-    def _exchange(self, graph: RoundGraph) -> NDArray:
+    def _exchange(self, graph: RoundGraph) -> list[NDArray]:
         return self._recorded.sent[self.round]
 
     def _compute_round(self) -> None:

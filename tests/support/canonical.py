@@ -147,7 +147,7 @@ def mixed(made):
     late = made.method.spec.options.get("order") in ("adapt-then-combine", "paper")
     if not late and made.method.spec.name != "deepsqueeze":
         return node.x
-    node.exchange(made.network.round(made.round))
+    node.exchange(made.network.round(made.round), made.network.parts)
     return node.x + channel.gain * node.mix(name)
 
 

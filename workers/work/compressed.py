@@ -205,7 +205,7 @@ class Compressed(Work):
         """Return PowerSGD's message of v, and replace the factors in ``kept``."""
         assert isinstance(self.compressor, LayerwisePowerSGD)
         warm = np.array(to_numpy(kept[WARM]))
-        message = self.compressor.compress_warm(to_numpy(v), self._make_generators(jobs), warm)
+        message = self.compressor.compress_warm(v, self._make_generators(jobs), warm)
         kept[WARM] = beside(warm, kept[WARM])
         return message
 

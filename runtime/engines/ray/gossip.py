@@ -29,8 +29,8 @@ from offbeat.runtime.engines.ray.server import (
 from offbeat.runtime.engines.ray.start import copy_if_mutable, last_line, load, start
 from offbeat.runtime.gossip.backend import GossipBackend, States
 from offbeat.runtime.gossip.messages import Command, Envelope, NodeReport, Notify
-from offbeat.runtime.gossip.node.channels import count_item_bytes
 from offbeat.runtime.gossip.node.effects import Compute
+from offbeat.runtime.gossip.node.items import count_item_bytes
 from offbeat.runtime.gossip.node.make import make_loop_job
 from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.workers.tasks.torch import device as devices
@@ -67,7 +67,9 @@ class GossipActor:
         self._loops: ActorLoops | None = None
         self._buffers: dict[int, Arrays] = {}  # node -> training loop buffers not yet reported
         if isinstance(experiment.work, OwnLoop):
-            self._loops = ActorLoops(experiment.work, self._on_outcome, experiment.task)
+            self._loops = ActorLoops(
+                experiment.work, self._on_outcome, experiment.task, accepts_tensors=True
+            )
             options |= {"compute_elsewhere": self._submit}
         self._steps = experiment.work.steps
         self._node_loop = NodeLoop(experiment, nodes, self._send_envelopes, **options)

@@ -49,9 +49,17 @@ class ActorLoops:
         work: The work that names the loop function.
         came: Called with a worker and its completed job, or with the error that prevented it.
         task: The run's task, whose frozen parameters must match those of the loops.
+        accepts_tensors: Whether results may stay on the loops' devices.
     """
 
-    def __init__(self, work: OwnLoop, outcome: OnOutcome, task: Task | None = None) -> None:
+    def __init__(
+        self,
+        work: OwnLoop,
+        outcome: OnOutcome,
+        task: Task | None = None,
+        accepts_tensors: bool = False,
+    ) -> None:
+        self._accepts_tensors = accepts_tensors
         self._frozen = task.frozen if isinstance(task, External) else None
         self._loop = resolve_loop(work.loop)
         self._on_outcome = outcome
@@ -65,6 +73,7 @@ class ActorLoops:
             self._sources[worker] = ActorSource(
                 lambda done: self._on_outcome(worker, done), self._frozen
             )
+            self._sources[worker].accepts_tensors = self._accepts_tensors
             run = threading.Thread(target=self._run, args=(worker,), name="loop", daemon=True)
             self._threads[worker] = run
             self._sources[worker].put(job)

@@ -30,7 +30,7 @@ An exchange does not start if either of its messages would be lost.
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,21 +38,27 @@ from numpy.typing import NDArray
 from offbeat.algorithms.gossip import Points
 from offbeat.core.errors import PeerError
 from offbeat.core.randomness import rng
-from offbeat.core.state import check_keys, dump_state, load_state
-from offbeat.runtime.gossip.node.channels import (
+from offbeat.core.state import check_keys, dump_state, load_state, move_arrays
+from offbeat.core.tensors import dtype_of, get_namespace
+from offbeat.runtime.gossip.node.effects import Effect, Send
+from offbeat.runtime.gossip.node.items import (
     ChannelValues,
     CodedVector,
     Item,
-    LocalView,
-    MethodNode,
-    compress_vector,
+    add_vector,
+    compress_message,
     count_item_bytes,
     decode_items,
+    load_vector,
 )
-from offbeat.runtime.gossip.node.effects import Effect, Send
-from offbeat.runtime.gossip.node.network import NOTHING, Network
+from offbeat.runtime.gossip.node.method_node import MethodNode
+from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.node import OPEN, Edge, GossipNode
 from offbeat.runtime.gossip.node.synchronous import GOT
+from offbeat.runtime.gossip.node.vectors import NOTHING, copy_vector
+
+if TYPE_CHECKING:
+    import torch
 
 OFFER = "offer"
 ANSWER = "answer"
@@ -132,9 +138,13 @@ class PairChannels(MethodNode):
     def mix(self, channel: str) -> NDArray:
         self._cached_content = None
         received = self._got.pop(channel, None)
-        if received is None:
-            return np.zeros_like(self._values[channel]) if channel in self._values else NOTHING
-        return received
+        if received is not None:
+            return received
+        value = self._values.get(channel)
+        return NOTHING if value is None else get_namespace(value).zeros_like(value)
+
+    def _get_published(self, channel: str) -> NDArray:
+        return self._values[channel]
 
     def publish(self, channel: str, value: NDArray) -> NDArray:
         coded = self._coded[channel] = self._encode(channel, value)
@@ -194,6 +204,15 @@ class PairChannels(MethodNode):
 
     # -- Checkpoints -----------------------------------------------------------------------------
 
+    def _move_to(self, device: "torch.device", moved: dict[int, Any]) -> None:
+        super()._move_to(device, moved)
+        for name in self._HELD:
+            setattr(self, name, move_arrays(getattr(self, name), device, moved))
+        for name, coded in self._coded.items():
+            if coded is not None:
+                coded.value = self._values[name]
+        self._cached_content = None
+
     def state(self) -> dict[str, Any]:
         held = {name: getattr(self, name) for name in self._HELD}
         frames = {name: coded and coded.frame for name, coded in self._coded.items()}
@@ -244,6 +263,10 @@ class AsynchronousNode(GossipNode):
     def _create_node(self, x: NDArray, *, common: bool) -> None:
         self._starts_differently |= not common
         self.node = PairChannels(x, tuple(self.method.channels), self._encode_published)
+
+    def _move_to(self, device: "torch.device") -> None:
+        super()._move_to(device)
+        self.flow = move_arrays(self.flow, device)
 
     # -- Gradients -------------------------------------------------------------------------------
 
@@ -396,6 +419,9 @@ class AsynchronousNode(GossipNode):
             if name == SENDERS_BUFFERS:
                 self.unmixed[j] = exchange.weight, theirs
                 continue
+            if self.device is not None:  # after a restore they are arrays
+                mine = load_vector(mine, self.device)
+                theirs = load_vector(theirs, self.device)
             if name in self.channels_with_memory:
                 node._out[name][j] = mine
                 node._back[name][j] = theirs
@@ -452,15 +478,20 @@ class AsynchronousNode(GossipNode):
 
     def _decode(self, j: int, items: Sequence[Item]) -> ChannelValues:
         names = self.method.channels
-        sizes = [len(self.node._values.get(name, self.node.x)) for name in names]
+        model: NDArray = self.node.x
+        sizes = [len(self.node._values.get(name, model)) for name in names]
         items, buffers = self._unpack_buffers(items)
-        decoded = decode_items(items, sizes, self.node.x.dtype)
-        values = dict(zip(names, (item.value for item in decoded), strict=True))
-        values[SENDERS_BUFFERS] = buffers
-        for name in self.channels_with_memory:
-            if values[name] is not None and j in self.node._back[name]:
-                values[name] = self.node._back[name][j] + values[name]
-        return {name: value for name, value in values.items() if value is not None}
+        decoded = decode_items(items, sizes, dtype_of(self.node.x))
+        values = {}
+        for name, (value, _) in zip(names, decoded, strict=True):
+            if value is None:
+                continue
+            if name in self.channels_with_memory and j in self.node._back[name]:
+                values[name] = copy_vector(self.node._back[name][j])
+                add_vector(values[name], value)
+            else:
+                values[name] = load_vector(value, self.device)
+        return values if buffers is None else values | {SENDERS_BUFFERS: buffers}
 
     def _encode_published(self, name: str, value: NDArray) -> CodedVector | None:
         """Compress a published value if its channel is compressed without memory."""
@@ -472,9 +503,10 @@ class AsynchronousNode(GossipNode):
         index = self.count
         self.count += 1
         link = self.i * self.n + j
-        return compress_vector(
+        message = compress_message(
             self.method.compressor, x, self.seed, f"compress {name}", link, index
         )
+        return CodedVector(message.dense(self.device), message)
 
     def _count_sent(self, send: Send) -> Send:
         self.counts["messages"] += 1
@@ -527,6 +559,7 @@ class AsynchronousNode(GossipNode):
                 if name == SENDERS_BUFFERS:
                     self.unmixed[j] = 0.5, given  # a receiver does not know the sender's weights
                     continue
+                given = load_vector(given, self.device)
                 back = node._back[name]
                 node.add_received(name, given if j not in back else given - back[j])
                 back[j] = given

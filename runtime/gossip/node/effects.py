@@ -1,13 +1,14 @@
 """The actions that a gossip node requests from whatever runs it."""
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.compression.contract import HEADER
-from offbeat.runtime.gossip.node.channels import ChannelValues, CodedVector, Item, count_item_bytes
+from offbeat.core.array_types import Array
+from offbeat.runtime.gossip.node.items import ChannelValues, Item, count_item_bytes, encode_item
 
 WEIGHT_BYTES = HEADER + 8
 
@@ -19,7 +20,7 @@ class Send:
         to: The receiving node.
         kind: The message type.
         number: The round or exchange that it belongs to.
-        items: The content, one item per channel.
+        items: The content: for each channel an ``Item``, a tensor or a ``CodedVector``.
         values: The decoded items, so that a receiver in this process need not decode them.
         weight: The weight of an offered exchange. It is sent before the items.
         nbytes: The size of the items, if it is known.
@@ -32,7 +33,7 @@ class Send:
         to: int,
         kind: str,
         number: int,
-        items: Sequence[Item | CodedVector] = (),
+        items: Sequence[Any] = (),
         values: ChannelValues | None = None,
         weight: float | None = None,
         nbytes: int | None = None,
@@ -48,7 +49,7 @@ class Send:
     @property
     def items(self) -> tuple[Item, ...]:
         """The items as they are transmitted."""
-        items = tuple(item.frame if isinstance(item, CodedVector) else item for item in self._items)
+        items = tuple(map(encode_item, self._items))
         return items if self.weight is None else (np.array([self.weight]), *items)
 
     @property
@@ -63,14 +64,14 @@ class Compute(NamedTuple):
     """A request for job ``number``: the gradients at ``points``, each ``[d]``, on one minibatch."""
 
     number: int
-    points: tuple[NDArray, ...]
+    points: tuple[Array, ...]
 
 
 class RoundDone(NamedTuple):
     """A notice that the node has completed ``round`` rounds, with its model and buffers."""
 
     round: int
-    model: NDArray
+    model: Array
     buffers: NDArray | None = None
 
 

@@ -11,16 +11,25 @@ from offbeat.runtime.gossip.node.synchronous import SynchronousNode
 
 
 def make_node(
-    experiment: Experiment, i: int, *, incarnation: int = 0, joining: bool = False
+    experiment: Experiment,
+    i: int,
+    *,
+    incarnation: int = 0,
+    joining: bool = False,
+    is_pipelined: bool = True,
 ) -> GossipNode:
     """Return node ``i`` of ``experiment``, synchronous or asynchronous.
+
+    ``GossipNode`` and ``Network`` describe the options.
 
     Raises:
         ConfigError: The experiment has settings that need the virtual clock.
     """
     raise_first(find_real_clock_errors(experiment))
     node_class: type[GossipNode] = AsynchronousNode if experiment.asynchronous else SynchronousNode
-    return node_class(Network(experiment), i, incarnation=incarnation, joining=joining)
+    return node_class(
+        Network(experiment, is_pipelined), i, incarnation=incarnation, joining=joining
+    )
 
 
 def make_loop_job(i: int, request: Compute, steps: int) -> Job:

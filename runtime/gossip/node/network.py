@@ -4,15 +4,16 @@ import math
 from bisect import bisect_right
 from collections.abc import Sequence
 from copy import copy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 from scipy import sparse
 
 from offbeat.algorithms.gossip import Gossip
+from offbeat.core.capabilities import get_declared
 from offbeat.core.instances import copy_instance
 from offbeat.core.randomness import Streams, rng
 from offbeat.core.state import Stateful
@@ -20,18 +21,21 @@ from offbeat.runtime.compute.isolation import IsolatedGossip, list_shared
 from offbeat.runtime.experiment.checks import misses_rounds
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.method_trial import adopt_class_state
+from offbeat.runtime.gossip.node.parts import divide_message
 from offbeat.topologies.all_reduce import AllReduceSchedule
-from offbeat.workers.fleet.fleet import Fleet, Timing
-from offbeat.workers.fleet.links import Links, Route
-from offbeat.workers.fleet.traffic import Layers
+from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.links import Route
 from offbeat.workers.layout import find_tensor_shapes
 from offbeat.workers.tasks.isolation import guarded, is_builtin
 from offbeat.workers.work.configured import innermost
+from offbeat.workers.work.device_state import accepts_tensors
 from offbeat.workers.work.steps import LocalSteps
+
+if TYPE_CHECKING:
+    import torch
 
 KEPT_ROUNDS = 64  # cached
 MAX_PADDING = 4  # a padded neighbour table may have this many entries per message or node
-NOTHING: Any = 0.0  # stands for a vector of zeros before anything is published
 
 
 @dataclass(frozen=True)
@@ -171,6 +175,7 @@ class Network:
 
     Args:
         experiment: The run's settings.
+        is_pipelined: False sends messages and all-reduces undivided, to replay an old trace.
 
     Attributes:
         method: The gossip method, set up for this run; wrapped for isolation if it is custom.
@@ -180,9 +185,12 @@ class Network:
         mixed_buffers: How many buffer entries a node sends with each message.
         topology: The part of the run's graph that the method uses.
         all_reduce: The schedule of the method's all-reduce, if it has one.
+        parts: The parts of a synchronous round's message.
+        is_builtin: Whether the method is ours. A custom one is given NumPy arrays.
+        is_elementwise: Whether its ``ask`` and ``tell`` may run on slices of the model.
     """
 
-    def __init__(self, experiment: Experiment) -> None:
+    def __init__(self, experiment: Experiment, is_pipelined: bool = True) -> None:
         task = experiment.task
         assert experiment.topology is not None
         assert isinstance(experiment.algorithm, Gossip)
@@ -190,6 +198,7 @@ class Network:
         scheme = experiment.algorithm.allreduce_scheme
         self.all_reduce = None if scheme is None else AllReduceSchedule(scheme, topology.n)
         self.experiment = experiment
+        self.seed = experiment.seed
         self.topology = topology
         self._links = experiment.fleet.links
         self.loss = experiment.fleet.loss if self._links is None else float(self._links.lossy)
@@ -216,7 +225,12 @@ class Network:
         self.method: Any = algorithm  # a ``Gossip``, or a wrapper with the same members
         shared = list_shared(algorithm, task, topology)
         scheduled = self._lr_schedule is not None
-        if not is_builtin(algorithm):
+        self.parts = divide_message(algorithm, self.mixed_buffers > 0, is_pipelined)
+        self.is_pipelined = is_pipelined
+        self.is_builtin = is_builtin(algorithm)
+        declared = get_declared(algorithm)
+        self.is_elementwise = self.is_builtin and declared is not None and declared.elementwise
+        if not self.is_builtin:
             algorithm = copy_instance(algorithm, shared)
             adopt_class_state(algorithm, shared, task.dim)
             self.method = IsolatedGossip(algorithm, shared, scheduled=scheduled)
@@ -256,6 +270,18 @@ class Network:
     def dtype(self) -> np.dtype:
         """The dtype of the initial model."""
         return self.start.dtype
+
+    @cached_property
+    def device(self) -> "torch.device | None":
+        """Where the nodes hold their vectors as tensors; None if they are NumPy arrays.
+
+        On the plain CPU a tensor and an array share their memory, so arrays serve there.
+        """
+        task = guarded(self.experiment.task)
+        if not (task.apart and self.is_builtin and accepts_tensors(self.experiment.work)):
+            return None
+        device: torch.device = task.load(np.zeros(1, np.float32)).device
+        return device
 
     def release_start(self) -> None:
         """Free the initial model. It is built again if it is needed."""
@@ -387,64 +413,3 @@ class Uplink(Stateful):
             link = self._i * self._fleet.workers + to
             delay_s += rng(self._seed, "message jitter", link, serial).exponential(route.jitter_s)
         return delay_s
-
-
-class RoundTraffic(Stateful):
-    """Computes when the messages of synchronous rounds arrive over a fleet's links.
-
-    Args:
-        links: The simulated network.
-        timing: Supplies the random jitter.
-    """
-
-    _STATE = ("layers",)
-
-    def __init__(self, links: Links, timing: Timing) -> None:
-        self._links = links
-        self._unit_jitter = replace(timing, jitter_s=1.0)
-        self.layers = Layers(links.capacity)
-        self._graph: RoundGraph | None = None  # the graph whose routes are cached
-        self._routes: list[Route] = []
-        self._route_table = np.zeros((3, 0))  # [3, m]: latency, seconds per byte and jitter
-
-    def latest(
-        self,
-        graph: RoundGraph,
-        end_s: NDArray,
-        nbytes: NDArray,
-        number: int | None,
-        sent: bool = True,
-    ) -> NDArray:
-        """Return when each node has received all messages of a round, ``[n]``.
-
-        Args:
-            graph: The round's messages.
-            end_s: When each node starts sending.
-            nbytes: The size of each of a node's messages.
-            number: The job after which they are sent, which selects the jitter. If None, only
-                the bytes take time.
-            sent: If False, leave the links as if nothing had been sent.
-        """
-        if graph is not self._graph:
-            pairs = zip(graph.src.tolist(), graph.dst.tolist(), strict=True)
-            self._graph = graph
-            self._routes = [self._links.route(i, j) for i, j in pairs]
-            properties = [(p.latency_s, 1 / p.bandwidth, p.jitter_s) for p in self._routes]
-            self._route_table = np.array(properties, float).reshape(-1, 3).T
-        latency_s, byte_s, jitter_s = self._route_table
-        size = nbytes[graph.src]
-        if self._links.capacity:
-            backlog = [*self.layers.left]
-            sent_s = self.layers.through(end_s, graph.src, size, self._routes)
-            if not sent:
-                self.layers.left = backlog
-        else:
-            sent_s = end_s + np.bincount(graph.src, size * byte_s, len(end_s))
-        arrival_s = sent_s[graph.src]
-        if number is not None:
-            arrival_s = arrival_s + latency_s
-            if jitter_s.any():
-                arrival_s += jitter_s * np.asarray(self._unit_jitter.jitters(number))[graph.src]
-        latest = end_s.copy()
-        np.maximum.at(latest, graph.dst, arrival_s)
-        return latest

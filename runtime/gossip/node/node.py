@@ -32,26 +32,34 @@ graph, cannot tolerate a closed link. Its nodes ignore ``down`` and wait.
 
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from functools import cached_property, lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Points
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError, make_divergence_error
 from offbeat.core.state import Stateful, check_keys
-from offbeat.core.tensors import is_finite
+from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.compute.worker_state import merge_worker_state
-from offbeat.runtime.gossip.node.channels import Item, MethodNode, decode_items
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
+from offbeat.runtime.gossip.node.items import Item, decode_items, load_vector
+from offbeat.runtime.gossip.node.method_node import MethodNode
 from offbeat.runtime.gossip.node.network import LocalView, Network
+from offbeat.runtime.gossip.node.slices import call_in_slices
+from offbeat.runtime.gossip.node.vectors import is_sliced
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
-from offbeat.workers.work.contract import Kept, updated
+from offbeat.workers.work.contract import Kept, copy_rows, updated
+from offbeat.workers.work.device_state import move_worker_state
+
+if TYPE_CHECKING:
+    import torch
 
 MAX_OPENINGS = 2**32  # of one link by one incarnation of a node
 KEPT_VIEWS = 64  # rounds whose graphs a node caches
@@ -114,6 +122,7 @@ class GossipNode(ABC, Stateful):
         self.task = guarded(network.experiment.task)
         self.seed = network.experiment.seed
         self.i = i
+        self.device = network.device  # of its vectors; None if they are arrays
         self.n = network.topology.n
         may_reweight = self.method.pushes or (self.method.varying and not network.topology.directed)
         self.tolerates_failures = closes and may_reweight and network.all_reduce is None
@@ -149,7 +158,7 @@ class GossipNode(ABC, Stateful):
         """Start the run from the common initial model, or from this node's own ``x [d]``."""
         if self.joining:
             return []
-        self._create_node(self._copy_start() if x is None else x, common=x is None)
+        self._create(self._copy_start() if x is None else x, common=x is None)
         return self._initialize_method()
 
     def receive(
@@ -187,20 +196,22 @@ class GossipNode(ABC, Stateful):
         """
         if self.job is None or number != self.job.number:
             return self._drop_message("jobs")
-        gradients = result if isinstance(result, tuple) else (result,)
+        gradients: tuple[Array, ...] = result if isinstance(result, tuple) else (result,)
         if not all(np.isfinite(losses)) or not all(is_finite(g) for g in gradients):
             raise make_divergence_error(
                 f"the gradient or loss of node {self.i}", f"in round {self.round}"
             )
+        if is_tensor(gradients[0]) and self.device is None and self.network.is_builtin:
+            self._move_to(gradients[0].device)  # a training loop's first result shows its device
         try:
             return self.accept(gradients)
         except ConfigError:
-            if np.isfinite(self.node.x).all():
+            if is_finite(self.node.x):
                 raise
             when = f"after round {self.round}"
             raise make_divergence_error(f"the model of node {self.i}", when) from None
 
-    def accept(self, gradients: tuple[NDArray, ...]) -> list[Effect]:
+    def accept(self, gradients: tuple[Array, ...]) -> list[Effect]:
         """Take the gradients of the current job, which the caller has checked to be finite."""
         self.job = None
         if self._state_after is not None:
@@ -256,9 +267,9 @@ class GossipNode(ABC, Stateful):
         steps = np.array([work.steps])
         rows = np.array([self.i])
         draws = steps * job.number
-        states = [{k: row.copy() for k, row in self.worker_state.items()} for _ in job.points]
+        states = [copy_rows(self.worker_state) for _ in job.points]
         updates = [
-            updated(work, self.task, x[None], rows, draws, steps, state)
+            updated(work, self.task, load_vector(x, self.device)[None], rows, draws, steps, state)
             for x, state in zip(job.points, states, strict=True)
         ]
         self._state_after = states[0]
@@ -279,8 +290,8 @@ class GossipNode(ABC, Stateful):
         return frozenset(j for view in views for j in (*view.shares, *view.takes))
 
     @property
-    def model(self) -> NDArray:
-        """The node's model ``[d]``."""
+    def model(self) -> Array:
+        """The node's model ``[d]``, on its device."""
         return self.method.models(self.node)
 
     @property
@@ -304,7 +315,7 @@ class GossipNode(ABC, Stateful):
     """The node that the method sees."""
 
     @abstractmethod
-    def _create_node(self, x: NDArray, *, common: bool) -> None:
+    def _create_node(self, x: Array, *, common: bool) -> None:
         """Create ``node`` with the model ``x [d]``, which all nodes share if ``common``."""
 
     @abstractmethod
@@ -357,17 +368,45 @@ class GossipNode(ABC, Stateful):
             self.network.release_start()
         return x
 
-    def _ask(self) -> Compute:
+    def _create(self, x: NDArray, *, common: bool) -> None:
+        """Create ``node`` with the model ``x [d]``, and move all state to the device."""
+        self._create_node(load_vector(x, self.device), common=common)
+        self._move_worker_state()
+
+    def _move_to(self, device: "torch.device") -> None:
+        """Make the node's vectors tensors on ``device``. Messages move when they are used."""
+        self.device = device
+        self.node._move_to(device, {})
+
+    def _move_worker_state(self) -> None:
+        if self.device is not None and self._owns_state:
+            work = self.network.experiment.work
+            self.worker_state = move_worker_state(work, self.worker_state, self.device)
+
+    def _call_method(self, hook: Callable[..., Any], *arguments: Points) -> Any:
+        """Return the result of the method's ``ask`` or ``tell``."""
         self.network.set_learning_rate(self.round)
-        return self._request_job(self.method.ask(self.node))
+        if self.network.is_elementwise and is_sliced(self.node.x):
+            return call_in_slices(hook, self.node, *arguments)
+        return hook(self.node, *arguments)
+
+    def _ask(self) -> Compute:
+        return self._request_job(self._call_method(self.method.ask))
 
     def _tell(self, gradient: Points) -> None:
-        self.network.set_learning_rate(self.round)
-        self.method.tell(self.node, gradient)
+        self._call_method(self.method.tell, self._load_gradient(gradient))
 
     def _tell_first(self, gradient: Points) -> None:
         self.network.set_learning_rate(self.round)
-        self.method.begin(self.node, gradient)
+        self.method.begin(self.node, self._load_gradient(gradient))
+
+    def _load_gradient(self, gradient: Points) -> Points:
+        """Return the gradient, or several, where the node's vectors are."""
+        if isinstance(gradient, tuple):
+            return tuple(map(self._load_gradient, gradient))  # type: ignore[arg-type]
+        if self.device is not None:
+            return load_vector(gradient, self.device)
+        return gradient if isinstance(gradient, np.ndarray) else to_numpy(gradient)
 
     def _pack_buffers(self) -> list[NDArray]:
         """Return the item that ends each message where buffers are averaged; else none."""
@@ -386,7 +425,7 @@ class GossipNode(ABC, Stateful):
         (buffers,) = decode_items(items[-1:], [floats], self.network.dtype)
         if buffers.value is None:
             raise PeerError("a message has no buffers")
-        return items[:-1], buffers.value
+        return items[:-1], load_vector(buffers.value, None)
 
     def _mix_buffers(self, own_weight: float, received: list[tuple[float, NDArray]]) -> None:
         mix_buffers(self.worker_state[BUFFERS][0], own_weight, received)
@@ -435,7 +474,7 @@ class GossipNode(ABC, Stateful):
             progress = LINK_IS_OPEN if link.state is OPEN else WAITING
             round_ = self._joining_round(link)
             if link.blank:
-                model = self.model
+                model = to_numpy(self.model)
         header = np.array([link.mine, link.theirs, progress, round_])
         return Send(j, HELLO, link.since, (header, model))
 
@@ -499,7 +538,7 @@ class GossipNode(ABC, Stateful):
         self.joining = False
         self.models.clear()
         self.counts["joined"] += 1
-        self._create_node(x, common=False)
+        self._create(x, common=False)
         for j in asked:
             self._start_opening(j)
         return [*self._initialize_method(), *(self._make_handshake(j) for j in asked)]
@@ -516,12 +555,17 @@ class GossipNode(ABC, Stateful):
             if instance:
                 state["instance"] = instance
         if self._owns_state and self.worker_state:
-            state["worker_state"] = {name: row.copy() for name, row in self.worker_state.items()}
+            # A job replaces these arrays. Only the buffers are also changed in place.
+            state["worker_state"] = {
+                name: row.copy() if name == BUFFERS else to_numpy(row)
+                for name, row in self.worker_state.items()
+            }
         links = [[j, vars(link) | {"state": link.state.value}] for j, link in self.links.items()]
+        job = None if self.job is None else [self.job.number, list(map(to_numpy, self.job.points))]
         return state | {
             "node": None if self.joining else self._node_state(),
             "links": links,
-            "job": None if self.job is None else [self.job.number, list(self.job.points)],
+            "job": job,
             "counts": dict(self.counts),
             "fields": super().state(),
         }
@@ -541,8 +585,10 @@ class GossipNode(ABC, Stateful):
         if (job := state["job"]) is not None:
             self.job = Compute(job[0], tuple(job[1]))
         if state["node"] is not None:
-            self._create_node(self._copy_start(), common=True)
+            self._create(self._copy_start(), common=True)
             self._restore_node(state["node"])
+            if self.device is not None:
+                self._move_to(self.device)
             if "instance" in state:
                 self.method.load_state(self.node, state["instance"])
         effects: list[Effect] = [] if self.job is None else [self.job]

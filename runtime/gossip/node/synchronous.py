@@ -1,8 +1,18 @@
 """A synchronous gossip node: it moves to the next round once it has all messages of this one.
 
+A round's message has up to three parts, which ``parts`` describes. The node waits for each only
+where its method reads it:
+
+    begin      send the round's parts, except an early one that has left already
+    ask        once the early and the usual part of every neighbour are there;
+               then send the early part of the next round
+    tell       once the gradient and the late part of every neighbour are there
+    all-reduce if the method asked for one
+
 Messages are stored by round. A neighbour that also receives from this node cannot be more than
-one of their common rounds ahead, since it needs this node's message to continue. A neighbour
-that only sends can be ahead by the length of the path back to it.
+one of their common rounds ahead, since it needs this node's message to continue, and its early part
+is for the round after that. A neighbour that only sends can be ahead by the length of the path
+back to it.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,17 +21,27 @@ from typing import Any
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Points
+from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.runtime.gossip.node.all_reduce import PIECES, AllReduceProtocol
-from offbeat.runtime.gossip.node.channels import DecodedItem, Item, NodeChannels
+from offbeat.runtime.gossip.node.channels import NodeChannels
 from offbeat.runtime.gossip.node.effects import Effect, RoundDone, Send
+from offbeat.runtime.gossip.node.items import (
+    EMPTY_ITEM,
+    DecodedItem,
+    Item,
+    count_item_bytes,
+    encode_item,
+    load_vector,
+)
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.node import CLOSED, OPENING, Edge, GossipNode
+from offbeat.runtime.gossip.node.parts import EARLY, LATE, MessagePart
+from offbeat.runtime.gossip.node.vectors import copy_vector
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 
-MAX_EARLY = 2  # stored messages per neighbour: those of this round and the next
+MAX_EARLY = 2  # stored messages per neighbour: those of this round and the next; and an early part
 MAX_EARLY_ONE_WAY = 1024  # the same for a neighbour that does not receive from this node
-MAIL = "mail"
 GOT = "got"
 UNEQUAL_ALL_REDUCE = (
     "the method calls node.all_reduce at some nodes but not at others. Call it in the same rounds "
@@ -45,12 +65,26 @@ class SynchronousNode(GossipNode):
     ) -> None:
         super().__init__(network, i, incarnation=incarnation, joining=joining, closes=closes)
         self.current: LocalView | None = None  # of the current round, once it has begun
-        self.full = False  # whether that round's messages are mixed in
+        self.full = False  # whether all of that round's messages are mixed in
+        self._has_asked = False  # whether the method has asked for that round's gradient
         self.begun = False  # whether the method's initialisation is complete
         self.gradient: tuple[Points] | None = None  # held if it is ready before the messages
-        self.mail: dict[int, dict[int, list[DecodedItem]]] = {}  # received, by round and sender
+        # A message has a place for each channel and for the buffers, which one of its parts fills.
+        names = list(self.method.channels)
+        self._width = len(names) + bool(network.mixed_buffers)
+        self._parts = {part.kind: part for part in network.parts}
+        self._places = {
+            part.kind: [*map(names.index, part.channels), *([len(names)] * part.has_buffers)]
+            for part in network.parts
+        }
+        self._before_ask = [part for part in network.parts if part.kind != LATE]
+        self._before_tell = [part for part in network.parts if part.kind == LATE]
+        # Received, by round and sender. A place is None until its part arrives.
+        self.mail: dict[int, dict[int, list[DecodedItem | None]]] = {}
         # Sent but not known to have arrived, by receiver and round.
         self.kept: dict[int, dict[int, tuple[Item, ...]]] = {}
+        # The size of the next round's early part, if it has left. It counts when that round begins.
+        self.early_bytes: int | None = None
         self.unmixed: list[Any] | None = None  # its own weight, and (weight, buffers) received
         # Whether all links are used both ways in each round, so that replies acknowledge messages.
         self._is_two_way = not network.topology.directed and not (
@@ -59,7 +93,10 @@ class SynchronousNode(GossipNode):
         self._all_reduce: AllReduceProtocol | None = None
         if network.all_reduce is not None:
             sizes = [self.task.dim, *([network.mixed_buffers] if network.mixed_buffers else [])]
-            self._all_reduce = AllReduceProtocol(network.all_reduce, i, sizes, network.dtype)
+            segments = network.all_reduce.count_segments(sum(sizes) * network.dtype.itemsize)
+            self._all_reduce = AllReduceProtocol(
+                network.all_reduce, i, sizes, network.dtype, segments if network.is_pipelined else 1
+            )
 
     def _find_neighbours(self) -> frozenset[int]:
         partners = set() if self._all_reduce is None else self._all_reduce.partners
@@ -67,7 +104,7 @@ class SynchronousNode(GossipNode):
 
     # -- Rounds --------------------------------------------------------------------------------
 
-    def _create_node(self, x: NDArray, *, common: bool) -> None:
+    def _create_node(self, x: Array, *, common: bool) -> None:
         self.node = NodeChannels(self.network, self.i, x, common)
 
     def _initialize_method(self) -> list[Effect]:
@@ -97,12 +134,13 @@ class SynchronousNode(GossipNode):
                 if waits or self.round >= self.limit:
                     break
                 effects += self._begin_round()
-            elif not self.full:
-                mail = self.mail.get(self.round, {})
-                if not self.current.takes.keys() <= mail.keys():
+            elif not self._has_asked:
+                if not self._mix_parts(self.current, self._before_ask):
                     break
-                effects += self._mix_mail(self.current, mail)
+                effects += self._ask_and_send_early()
             elif self.gradient is not None:
+                if not self._mix_parts(self.current, self._before_tell):
+                    break
                 effects += self._apply_gradient()
             elif self._all_reduce is not None and self._all_reduce.is_active:
                 effects += self._count_sent(self._all_reduce.advance())
@@ -118,35 +156,88 @@ class SynchronousNode(GossipNode):
         """Send this round's messages."""
         k = self.round
         self.current = view = self._usable_view(k)
-        self.full = False
-        reopened = [j for j in view.shares if self.links[j].anew]
-        effects: list[Effect] = []
-        for j, items in self.node.outbox(view, reopened).items():
-            mail = Send(j, MAIL, k, [*items, *self._pack_buffers()])
-            self.counts["messages"] += 1
-            self.counts["bytes"] += mail.nbytes
-            if j in view.gives:
-                self.kept.setdefault(j, {})[k] = mail.items
-                effects.append(mail)
-            else:
-                self.counts["messages_lost"] += 1
-        if self.method.overlap:
-            effects.append(self._ask())
+        self.full = self._has_asked = False
+        parts = self.network.parts if self.early_bytes is None else self.network.parts[1:]
+        effects, nbytes = self._send_parts(k, view, parts)
+        if view.shares:
+            self.counts["messages"] += len(view.shares)
+            self.counts["bytes"] += nbytes + (self.early_bytes or 0)
+        if lost := len(view.shares) - len(view.gives):
+            self.counts["messages_lost"] += lost
+        self.early_bytes = None
         return effects
 
-    def _mix_mail(self, view: LocalView, mail: Mapping[int, list[DecodedItem]]) -> list[Effect]:
-        """Mix in this round's messages, all of which have arrived."""
-        self.node.inbox(view, mail)
-        if self.network.mixed_buffers:
-            received = [(weight, mail[j][-1].value) for j, weight in view.takes.items()]
-            self.unmixed = [view.own, received]
-            if not self.method.overlap:
-                self._mix_received()
-        self.mail.pop(self.round, None)
-        self.full = True
-        for j in view.gives:
-            self.links[j].anew = False
-        return [] if self.method.overlap else [self._ask()]
+    def _send_parts(
+        self, k: int, view: LocalView, parts: Sequence[MessagePart]
+    ) -> tuple[list[Effect], int]:
+        """Return some parts of the messages of round ``k``, and their size with the lost ones."""
+        reopened = [j for j in view.shares if self.links[j].anew]
+        effects: list[Effect] = []
+        nbytes = 0
+        for part in parts:
+            outbox = self.node.outbox(view, reopened, part.channels)
+            # Neighbours mostly get the same vector, which then leaves the device once.
+            distinct = {id(item): item for items in outbox.values() for item in items}
+            encoded = {key: encode_item(item) for key, item in distinct.items()}
+            buffers = self._pack_buffers() if part.has_buffers else []
+            for j, values in outbox.items():
+                items = [*(encoded[id(value)] for value in values), *buffers]
+                nbytes += sum(map(count_item_bytes, items))
+                if j in view.gives:
+                    sent = self.kept.setdefault(j, {})
+                    sent[k] = tuple(self._fill_places(sent.get(k), part, items))
+                    effects.append(Send(j, part.kind, k, items))
+        return effects, nbytes
+
+    def _fill_places(
+        self, message: Sequence[Any] | None, part: MessagePart, items: Sequence[Any]
+    ) -> list[Any]:
+        """Return ``message``, or an empty one, with the places of ``part`` taken from ``items``."""
+        filled = list(message or [None] * self._width)
+        for place in self._places[part.kind]:
+            filled[place] = items[place]
+        return filled
+
+    def _has_part(self, message: Sequence[Any] | None, part: MessagePart) -> bool:
+        places = self._places[part.kind]
+        return message is not None and all(message[place] is not None for place in places)
+
+    def _mix_parts(self, view: LocalView, parts: Sequence[MessagePart]) -> bool:
+        """Mix in ``parts`` of this round's messages and return True, if all have arrived."""
+        if self.full or not parts:
+            return True
+        mail: Mapping[int, list[Any]] = self.mail.get(self.round, {})
+        if not all(self._has_part(mail.get(j), part) for j in view.takes for part in parts):
+            return False
+        for part in parts:
+            self.node.inbox(view, mail, part.channels)
+            if part.has_buffers:
+                received = [(weight, mail[j][-1].value) for j, weight in view.takes.items()]
+                self.unmixed = [view.own, received]
+            for j in view.takes:
+                for place in self._places[part.kind]:
+                    mail[j][place] = EMPTY_ITEM
+        if parts[-1] is self.network.parts[-1]:
+            self.mail.pop(self.round, None)
+            self.full = True
+            for j in view.gives:
+                self.links[j].anew = False
+        return True
+
+    def _ask_and_send_early(self) -> list[Effect]:
+        """Request the gradient, and send what the method has published for the next round."""
+        self._mix_received()
+        job = self._ask()
+        self._has_asked = True
+        for part in self._before_ask:
+            self.node.drop_mixes(part.channels)
+        k = self.round + 1
+        if EARLY not in self._parts or k >= self.limit:
+            return [job]
+        if any(link.state is OPENING or link.anew for link in self.links.values()):
+            return [job]  # the links of round k are settled when it begins
+        effects, self.early_bytes = self._send_parts(k, self._usable_view(k), [self._parts[EARLY]])
+        return [*effects, job]
 
     def _mix_received(self) -> None:
         """Average the buffers with the neighbours': before the job, or after one that overlaps."""
@@ -160,20 +251,24 @@ class SynchronousNode(GossipNode):
         (gradient,) = self.gradient
         self.gradient = None
         self._tell(gradient)
+        self.node.drop_mixes(self.method.channels)
         self._mix_received()
         value = self.node._take_contribution(self._all_reduce is not None)
         if self._all_reduce is None or value is None:
             return [self._finish_round()]
         return self._count_sent(self._all_reduce.start(self.round, [value, *self._pack_buffers()]))
 
-    def _apply_means(self, mean: NDArray, buffers: NDArray | None = None) -> None:
+    def _apply_means(self, mean: Array, buffers: NDArray | None = None) -> None:
         if buffers is not None:
             self.worker_state[BUFFERS][0, : len(buffers)] = buffers
         self.network.set_learning_rate(self.round)
-        self.method.apply_global_mean(self.node, mean)
+        if not self.network.is_builtin:  # it may write to it, while pieces are still being sent
+            mean = copy_vector(mean)
+        self.method.apply_global_mean(self.node, load_vector(mean, self.device))
 
     def _count_sent(self, sends: list[Send]) -> list[Send]:
-        self.counts["messages"] += len(sends)
+        assert self._all_reduce is not None
+        self.counts["messages"] += self._all_reduce.count_transfers(sends)
         self.counts["bytes"] += sum(send.nbytes for send in sends)
         return sends
 
@@ -207,34 +302,55 @@ class SynchronousNode(GossipNode):
                 return self._drop_message("stale")
             self._check_no_all_reduce_was_skipped()
             return self._advance()
-        if kind != MAIL:
-            raise PeerError(f'node {sender} sent "{kind}", which no synchronous node sends')
+        if kind not in self._parts:
+            raise PeerError(f'node {sender} sent "{kind}", which no node of this run sends')
         if number < 0 or sender not in self.view(number).takes:
             raise PeerError(f"node {sender} is not a neighbour in round {number}")
         link = self.links[sender]
         if link.state is CLOSED or number < link.since:
             return self._drop_message("closed")
+        part = self._parts[kind]
         receipt: list[Effect] = [] if self._is_two_way else [Send(sender, GOT, number)]
         if number < self.round or (number == self.round and self.full and self.current is not None):
             return receipt + self._drop_message("stale")
-        if sender in self.mail.get(number, {}):
-            return receipt + self._drop_message("doubled")
-        held = sum(sender in mail for mail in self.mail.values())
-        if held >= (MAX_EARLY if self._is_two_way else MAX_EARLY_ONE_WAY):
+        message = self.mail.get(number, {}).get(sender)
+        is_new = not self._has_part(message, part)
+        if is_new:
+            message = self._store_part(sender, number, part, items)
+        if not all(self._has_part(message, one) for one in self.network.parts):
+            receipt = []  # it is for the whole message
+        return receipt + (self._advance() if is_new else self._drop_message("doubled"))
+
+    def _store_part(
+        self, sender: int, number: int, part: MessagePart, items: Sequence[Item]
+    ) -> list[DecodedItem | None]:
+        """Validate and store a part of a message, and return the message so far."""
+        held = sum(sender in mail for k, mail in self.mail.items() if k != number)
+        most = MAX_EARLY + (EARLY in self._parts) if self._is_two_way else MAX_EARLY_ONE_WAY
+        if held >= most:
             raise PeerError(f"node {sender} is in round {number} and this one in {self.round}")
-        items, buffers = self._unpack_buffers(items)
+        items, buffers = self._unpack_buffers(items) if part.has_buffers else (items, None)
         reads = self.node.read(items) + ([] if buffers is None else [DecodedItem(buffers, True)])
-        self.mail.setdefault(number, {})[sender] = reads
+        places = self._places[part.kind]
+        if any(read.value is not None for at, read in enumerate(reads) if at not in places):
+            raise PeerError(f'node {sender} sent a channel that does not belong in "{part.kind}"')
+        mail = self.mail.setdefault(number, {})
+        mail[sender] = self._fill_places(mail.get(sender), part, reads)
+        senders_round = number - (part.kind == EARLY)
         kept = self.kept.get(sender, {})
-        for k in [k for k in kept if k < number]:  # it could not have continued without them
+        for k in [k for k in kept if k < senders_round]:  # it could not continue without them
             del kept[k]
-        return receipt + self._advance()
+        return mail[sender]
 
     def _unacknowledged(self) -> list[Send]:
-        mail = [
-            Send(j, MAIL, k, items) for j, kept in self.kept.items() for k, items in kept.items()
-        ]
-        return mail if self._all_reduce is None else mail + self._all_reduce.list_unacknowledged()
+        sends = []
+        for j, kept in self.kept.items():
+            for k, message in kept.items():
+                for part in self.network.parts if k < self.reached else self.network.parts[:1]:
+                    items = self._fill_places(None, part, message)
+                    count = len(self.method.channels) + part.has_buffers
+                    sends.append(Send(j, part.kind, k, items[:count]))
+        return sends if self._all_reduce is None else sends + self._all_reduce.list_unacknowledged()
 
     # -- Links ---------------------------------------------------------------------------------
 
@@ -243,7 +359,7 @@ class SynchronousNode(GossipNode):
         return self.round + (self.current is not None)
 
     def _promise(self, j: int) -> int:
-        return self.reached
+        return self.reached + (self.early_bytes is not None)
 
     def _joining_round(self, link: Edge) -> int:
         return link.since
@@ -278,7 +394,7 @@ class SynchronousNode(GossipNode):
     # -- Checkpoints ---------------------------------------------------------------------------
 
     # These attribute names are checkpoint keys.
-    _STATE = (*GossipNode._STATE, "full", "begun", "gradient", "mail", "kept")
+    _STATE = (*GossipNode._STATE, "full", "begun", "gradient", "mail", "kept", "early_bytes")
 
     def _node_state(self) -> dict[str, Any]:
         own = None if self.current is None else self.current.own
@@ -294,10 +410,10 @@ class SynchronousNode(GossipNode):
         self.unmixed = state.get("unmixed")
         if self._all_reduce is not None:
             self._all_reduce.restore(state["all_reduce"])
-        self.mail = {
-            k: {j: [DecodedItem(*item) for item in items] for j, items in mail.items()}
-            for k, mail in self.mail.items()
-        }
+        for mail in self.mail.values():
+            for j, items in mail.items():
+                mail[j] = [item and DecodedItem(*item) for item in items]
+        self._has_asked = self.full or self.job is not None or self.gradient is not None
         if state["own"] is not None:
             self.current = self._usable_view(self.round).without([], self.method.pushes)
             self.current.own = state["own"]

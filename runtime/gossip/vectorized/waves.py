@@ -31,8 +31,8 @@ from offbeat.runtime.gossip.node.asynchronous import (
     LinkCopies,
     PairChannels,
 )
-from offbeat.runtime.gossip.node.channels import ChannelValues
 from offbeat.runtime.gossip.node.effects import WEIGHT_BYTES, Compute
+from offbeat.runtime.gossip.node.items import ChannelValues
 
 # (points [k, d], nodes [k], job numbers [k]) -> gradients [k, d] at each of the points
 Oracle = Callable[[tuple[NDArray, ...], NDArray, NDArray], list[NDArray]]

@@ -16,7 +16,7 @@ from offbeat.core.errors import ComputeError
 from offbeat.runtime.gossip.driver import GossipDriver, ProcessStatus
 from offbeat.runtime.gossip.messages import Envelope, NodeReport, Transmitted
 from offbeat.runtime.gossip.node.node import HELLO
-from offbeat.runtime.gossip.node.synchronous import MAIL
+from offbeat.runtime.gossip.node.parts import MAIL
 from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.run.records import Records
 

@@ -57,7 +57,7 @@ from offbeat.runtime.engines.zmq.protocol.wire import (
 )
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.gossip.messages import Envelope
-from offbeat.runtime.gossip.node.channels import Item
+from offbeat.runtime.gossip.node.items import Item
 
 MAX_INCARNATIONS = 2**16
 MAX_DIFFERENCE_LENGTH = 500  # characters of a message about differing settings

@@ -12,7 +12,6 @@ from simulated import Simulation, experiment
 
 from offbeat.algorithms.gossip import dsgd, motef
 from offbeat.core.state import hash_tree, serialize_tree
-from offbeat.runtime.gossip.node import channels
 from offbeat.runtime.gossip.node.effects import Compute, Send
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node_loop import NodeLoop
@@ -22,28 +21,28 @@ from offbeat.workers.tasks import quadratic
 
 @pytest.mark.each(10)
 @pytest.mark.parametrize("topology", ["ring", "matching"])
-@pytest.mark.parametrize("name", ["motef", "choco, overlapped", "sparta", "deepsqueeze"])
-def test_packed_vectors_give_the_same_states(name, topology, monkeypatch):
-    def list_states():
-        states = []
+@pytest.mark.parametrize("name", ["motef", "choco, overlapped", "sparta", "cedas"])
+def test_changes_in_place_never_reach_a_state_that_was_taken(name, topology):
+    taken = []
 
-        def record(simulation, i):
-            states.append(hash_tree(simulation.nodes[i].state()))
+    def record(simulation, i):
+        if simulation.counts["events"] % 7 == 0:
+            state = simulation.nodes[i].state()
+            taken.append((state, hash_tree(state)))
 
-        settings = experiment(canonical(n=4), METHODS[name], topology)
-        simulation = Simulation(settings, 0, 6, check=record)
+    def run(check):
+        graph = topology if METHODS[name].varying else "ring"
+        simulation = Simulation(experiment(canonical(n=4), METHODS[name], graph), 0, 9, check=check)
         simulation.later(3.0, simulation.part, 0, 1)
         simulation.later(8.0, simulation.heal, 0, 1)
-        simulation.run()
-        return states
+        return simulation.run().x
 
-    dense = list_states()
-    monkeypatch.setattr(channels, "PACKED_FROM", 1)
-    assert list_states() == dense
+    np.testing.assert_array_equal(run(record), run(None))
+    assert len(taken) > 10
+    assert all(hash_tree(state) == digest for state, digest in taken)
 
 
-def test_a_checkpoint_holds_packed_vectors_as_plain_arrays(tmp_path, monkeypatch):
-    monkeypatch.setattr(channels, "PACKED_FROM", 1)
+def test_a_checkpoint_holds_packed_vectors_as_plain_arrays(tmp_path):
     simulation = Simulation(experiment(canonical(n=4), METHODS["motef"]), 0, 6).run(until_s=5.0)
     states = [node.state() for node in simulation.nodes.values()]
     assert "PackedVector" in repr(states)
@@ -53,11 +52,10 @@ def test_a_checkpoint_holds_packed_vectors_as_plain_arrays(tmp_path, monkeypatch
     assert hash_tree(stored) == hash_tree(states)
 
 
-@pytest.mark.parametrize(("method", "most"), [(dsgd(), 3.1), (motef(), 14.1)])
-def test_a_node_holds_only_the_state_of_its_method(method, most, monkeypatch):
-    """D-SGD: x, its published value, the mix. MoTEF: x, m, v, 6 copies, 2 mixes and 2 flows."""
-    d = 2**15
-    monkeypatch.setattr(channels, "PACKED_FROM", 1)
+@pytest.mark.parametrize(("method", "most"), [(dsgd(), 2.1), (motef(), 12.1)])
+def test_a_node_holds_only_the_state_of_its_method(method, most):
+    """D-SGD: x and its published value. MoTEF: x, m, v, 6 copies, 2 flows and its messages."""
+    d = 2**17
     settings = experiment(quadratic(d, workers=3), method)
     gc.disable()  # a reference cycle must not hide behind a collection
     tracemalloc.start()
