@@ -1,6 +1,7 @@
 """The commands that start the processes of a ZeroMQ run: serve, join, relay and peer."""
 
 from collections.abc import Sequence
+from logging import getLogger
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -20,6 +21,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import read
 from offbeat.workers.tasks.torch import device as devices
 
+log = getLogger("offbeat")
 TaskFiles = Annotated[
     list[Path] | None,
     typer.Option(
@@ -207,6 +209,12 @@ def peer(
         if not bind and folder is not None and not listed.through:
             bind = f"tcp://*:{this_node.port}"
         target = _read_device(device or this_node.device)
+        unused = getattr(experiment.engine, "device", None)
+        if target is None and unused not in (None, "cpu"):
+            log.warning(
+                f'{file}: the engine\'s device="{unused}" is for peers that offbeat run starts. '
+                "Pass --device, or set device in the host file."
+            )
         experiment = make_standalone(experiment)
         devices.adopt_task(experiment.task, target)
         with devices.make_current(target):

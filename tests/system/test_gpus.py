@@ -116,6 +116,13 @@ def test_zmq_refuses_a_device_before_it_starts_a_process(task, engine, settings,
         offbeat.run(task, fleet=2, engine=engine, **settings)
 
 
+def test_a_server_that_starts_no_workers_says_that_its_device_is_unused(caplog):
+    engine = "zmq(device='cuda', processes=0, most_idle_s=0.1)"
+    with pytest.raises(offbeat.ComputeError, match="no worker has been connected"):
+        offbeat.run(LM, fleet=2, engine=engine, **SERVER)
+    assert "Pass --device to offbeat join" in caplog.text
+
+
 # -- Ray ---------------------------------------------------------------------------------------
 
 

@@ -89,6 +89,11 @@ class ZmqBackend(ComputeBackend):
         self._task = experiment.task
         self._task_device = devices.get_task_device(experiment.task)
         self._devices = choose_devices(self._task, options.device) if options.processes != 0 else []
+        if options.device is not None and options.processes == 0:
+            log.warning(
+                f'engine = "zmq": device="{options.device}" is for workers that the server starts, '
+                "and it starts none. Pass --device to offbeat join."
+            )
         if options.server_device is not None:
             devices.check(self._task, options.server_device, here=True)
         if experiment.own_loops or not options.starts_all(experiment.fleet.workers):

@@ -130,6 +130,17 @@ def test_a_batch_of_ignored_labels_has_no_loss_and_no_gradient(name, jobs, accum
     assert np.isnan(task.gradient(x * np.nan, worker, draw)[0]).all()  # divergence still shows
 
 
+def test_a_compiled_call_survives_a_batch_of_ignored_labels(monkeypatch):
+    uncompiled = task_gradients._vmap_gradients  # compiling takes a minute
+    monkeypatch.setattr(task_gradients, "_compile_vmap_gradients", lambda: uncompiled)
+    found = []
+    for compile in (True, False):
+        options = {"workers": 16, "batch": 2, "compile": compile}
+        task = TorchTask(make_model(), cross_entropy, make_data(ignored=0.7), **options)
+        found.append(offbeat.run(task, "minibatch", 16, stop={"steps": 2}, **QUIET).x)
+    np.testing.assert_array_equal(*found)
+
+
 # -- Waiting for the device --------------------------------------------------------------------
 
 
