@@ -99,11 +99,12 @@ def run_ranks(row: str, model: str, steps: int, folder: Path) -> list[np.ndarray
 
 def describe_experiment(method: str, model: str, steps: int) -> dict[str, Any]:
     settings: dict[str, Any] = {
-        "task": f"torch('{ddp_models.__file__}:{model}', batch={BATCH})",
+        "task": f"torch('{ddp_models.__file__}', make='{model}', batch={BATCH})",
         "algorithm": METHODS[method],
         "fleet": {"workers": PROCESSES, "speeds": "real"},
         "stop": {"steps": WARM_UP_STEPS + steps},
         "evaluate": {"steps": WARM_UP_STEPS + steps},
+        "record": {"save_every_s": 10**5},  # DDP writes no checkpoints either
     }
     if method != "allreduce":
         settings["topology"] = "complete"
@@ -134,13 +135,18 @@ def run_peers(settings: dict[str, Any], folder: Path) -> list[np.ndarray]:
     (folder / "run.toml").write_text(tomli_w.dumps(settings))
     command = [sys.executable, "-m", "offbeat", "peer", "run.toml", "--hosts", "hosts.toml"]
     command += ["--task", ddp_models.__file__]
+    captured: dict[str, Any] = {
+        "stdout": subprocess.PIPE,
+        "stderr": subprocess.STDOUT,
+        "text": True,
+    }
     peers = [
-        subprocess.Popen([*command, "--node", name, "--out", name], cwd=folder, stdout=sys.stderr)
+        subprocess.Popen([*command, "--node", name, "--out", name], cwd=folder, **captured)
         for name in names
     ]
-    codes = [peer.wait() for peer in peers]
-    if any(codes):
-        raise SystemExit(f"the peers exited with {codes}")
+    logs = [peer.communicate()[0] for peer in peers]
+    if any(peer.returncode for peer in peers):
+        raise SystemExit("\n".join(["a peer failed:", *logs]))
     return [list_job_ends(read_trace(folder / name / "trace.jsonl"))[0] for name in names]
 
 

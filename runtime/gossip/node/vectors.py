@@ -10,10 +10,11 @@ from typing import Any
 import numpy as np
 
 from offbeat.core.array_types import Array
-from offbeat.core.tensors import PIECE, get_namespace, is_tensor
+from offbeat.core.tensors import get_namespace, is_tensor
 
 NOTHING: Any = 0.0  # stands for a vector of zeros before anything is published
 WHOLE = slice(None)
+SLICE_SIZE = 2**17  # entries; smaller slices fit a faster cache, but lose more time in Python
 
 
 def copy_vector(x: Array) -> Array:
@@ -28,7 +29,7 @@ def stack_vectors(vectors: Sequence[Array]) -> Array:
 
 def is_sliced(x: Array) -> bool:
     """Return whether formulas on vectors like ``x`` are computed in several slices."""
-    return isinstance(x, np.ndarray) and x.ndim == 1 and len(x) > PIECE
+    return isinstance(x, np.ndarray) and x.ndim == 1 and len(x) > SLICE_SIZE
 
 
 def iter_slices(x: Array) -> Iterator[slice]:
@@ -36,7 +37,7 @@ def iter_slices(x: Array) -> Iterator[slice]:
     if not is_sliced(x):
         yield WHOLE
         return
-    count = -(-len(x) // PIECE)
+    count = -(-len(x) // SLICE_SIZE)
     for index in range(count):
         yield slice(index * len(x) // count, (index + 1) * len(x) // count)
 

@@ -29,12 +29,12 @@ def test_slices_give_bitwise_the_numbers_of_whole_vectors(name, mode, monkeypatc
         return live.run().x
 
     whole = run()
-    monkeypatch.setattr(vectors, "PIECE", 7)
+    monkeypatch.setattr(vectors, "SLICE_SIZE", 7)
     np.testing.assert_array_equal(run(), whole)
 
 
 def test_a_round_of_motef_allocates_only_its_results():
-    d = 2**20
+    d = 2**22
     made = experiment(quadratic(d, workers=2), motef(compressor="topk(0.01)"), "complete")
     live = Simulation(made, 0, 4).run()
     node, other = live.nodes.values()
