@@ -47,6 +47,9 @@ PR_SET_PDEATHSIG = 1  # option of prctl(2)
 TRIM_THRESHOLD = -1  # parameters of mallopt(3)
 MMAP_THRESHOLD = -3
 MAX_THRESHOLD = 2**31 - 1
+TOP_PAD = -2
+ARENA_MAX = -8
+THREAD_HEAP_BYTES = 2**26
 _TCP_RECEIVED = struct.Struct("=128xQ")  # tcpi_bytes_received in Linux's TCP_INFO
 _TCP_SENT = struct.Struct("=200xQQ")  # tcpi_bytes_sent and tcpi_bytes_retrans
 
@@ -284,6 +287,18 @@ def retain_freed_memory() -> bool:
         return False
     malloc_trim(0)
     return bool(mallopt(TRIM_THRESHOLD, MAX_THRESHOLD) and mallopt(MMAP_THRESHOLD, MAX_THRESHOLD))
+
+
+def retain_memory_of_threads() -> None:
+    """Like ``retain_freed_memory``, for a process that allocates its models on other threads.
+
+    glibc gives those threads heaps of 64 MiB, and returns each to the system once it is empty.
+    """
+    if retain_freed_memory():
+        mallopt = _find_c_function("mallopt")
+        assert mallopt is not None
+        mallopt(ARENA_MAX, 1)  # new threads share the main heap, unless others exist already
+        mallopt(TOP_PAD, THREAD_HEAP_BYTES)  # with this much to spare, no heap counts as surplus
 
 
 # -- Sockets -------------------------------------------------------------------------------------

@@ -464,7 +464,10 @@ class NodeLoop:
     def _compute(self, i: int, job: Compute, requested_s: float) -> None:
         self._job_start_s[i] = self.now_s() if self._speeds_are_measured else requested_s
         if self._compute_elsewhere is None:
-            self._on_result(i, job.number, *self.nodes[i].compute_job(job))
+            with self._lock:  # a new query is not handled until the job's result has been
+                is_read = bool(self._state_questions) or self._frozen
+            in_place = self._speeds_are_measured and not is_read
+            self._on_result(i, job.number, *self.nodes[i].compute_job(job, in_place))
         else:
             self._compute_elsewhere(i, job)
 

@@ -14,7 +14,7 @@ from threadpoolctl import threadpool_limits
 
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.model_state import Arrays
-from offbeat.core.system import retain_freed_memory
+from offbeat.core.system import retain_memory_of_threads
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.engines.ray.gpus import choose_actor_device, reserve_gpus
@@ -57,7 +57,7 @@ class GossipActor:
     def __init__(
         self, experiment: "Experiment", nodes: Sequence[int], device: str, **options: Any
     ) -> None:
-        retain_freed_memory()
+        retain_memory_of_threads()
         threadpool_limits(1)  # there may be more actors than cores
         if "torch" in sys.modules:
             sys.modules["torch"].set_num_threads(1)

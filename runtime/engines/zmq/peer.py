@@ -114,7 +114,7 @@ class PeerProcess:
             if "torch" in sys.modules:
                 sys.modules["torch"].set_num_threads(1)
             devices.placed(experiment.task, device)
-            system.retain_freed_memory()  # every round frees and allocates whole models
+            system.retain_memory_of_threads()  # every round frees and allocates whole models
         self.experiment = experiment
         self.me = me
         self.folder = folder

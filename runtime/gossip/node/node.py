@@ -261,13 +261,20 @@ class GossipNode(ABC, Stateful):
             return hellos
         return [*hellos, *self._unacknowledged()]
 
-    def compute_job(self, job: Compute) -> tuple[list[float], Points]:
-        """Compute ``job`` here, and return the losses and gradients to pass to ``computed``."""
+    def compute_job(self, job: Compute, in_place: bool = False) -> tuple[list[float], Points]:
+        """Compute ``job`` here, and return the losses and gradients to pass to ``computed``.
+
+        Args:
+            job: The current job.
+            in_place: Update the optimiser's state without a copy. The caller must not hold a
+                ``state`` of this node, or take one before it has called ``computed``.
+        """
         work = self.network.experiment.work
         steps = np.array([work.steps])
         rows = np.array([self.i])
         draws = steps * job.number
-        states = [copy_rows(self.worker_state) for _ in job.points]
+        states = [self.worker_state if in_place else copy_rows(self.worker_state)]
+        states += [copy_rows(self.worker_state) for _ in job.points[1:]]
         updates = [
             updated(work, self.task, load_vector(x, self.device)[None], rows, draws, steps, state)
             for x, state in zip(job.points, states, strict=True)
