@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     )
     from offbeat.runtime.api.api import replay, resume, run
     from offbeat.runtime.api.result import Result
+    from offbeat.runtime.distributed.optimizer import DistributedOptimizer
     from offbeat.runtime.experiment.experiment import Experiment
     from offbeat.runtime.experiment.settings import Evaluate, Stop
     from offbeat.runtime.join.run import join
@@ -49,6 +50,7 @@ _EXPORTS = {
         "Refused",
         "StorageError",
     ),
+    "offbeat.runtime.distributed.optimizer": ("DistributedOptimizer",),
     "offbeat.runtime.experiment.experiment": ("Experiment",),
     "offbeat.runtime.join.run": ("join",),
     "offbeat.runtime.report.studied": ("StudyResult", "study"),
@@ -64,6 +66,7 @@ __all__ = [
     "Callback",
     "ComputeError",
     "ConfigError",
+    "DistributedOptimizer",
     "Diverged",
     "Evaluate",
     "Experiment",

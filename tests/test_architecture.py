@@ -27,6 +27,7 @@ LAYERS = (
     "runtime/server/",
     "runtime/gossip/node/",
     "runtime/gossip/",
+    "runtime/distributed/",
     "runtime/engines/zmq/protocol/",
     "runtime/engines/zmq/transport/",
     "runtime/engines/zmq/routes/",

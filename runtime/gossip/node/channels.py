@@ -165,14 +165,17 @@ class PublicCopyChannel(ChannelEnd):
 
     Args:
         compress: Compresses the differences.
-        channel: The method's declaration.
+        conserved: Whether the sum over nodes must survive a link that closes.
+        damping: How far the copies move with each message.
         returns_copy: Whether ``publish`` returns the next public copy, which takes a pass.
     """
 
-    def __init__(self, compress: Compress, channel: Channel, returns_copy: bool) -> None:
-        super().__init__(channel.conserved)
+    def __init__(
+        self, compress: Compress, conserved: bool, damping: float, returns_copy: bool
+    ) -> None:
+        super().__init__(conserved)
         self._compress = compress
-        self._damping = channel.damping
+        self._damping = damping
         self._returns_copy = returns_copy
         self.count = 0  # of publications
         self.first: Array = NOTHING  # the copy of a neighbour that has sent nothing yet
@@ -400,11 +403,14 @@ class NodeChannels(MethodNode):
         i: The node's index.
         x: Its starting model ``[d]``.
         common: Whether all nodes start from the same model.
+        closes: Whether links may close, so that conserved channels must track their flows.
     """
 
     _lines: Mapping[str, ChannelEnd]
 
-    def __init__(self, network: Network, i: int, x: Array, common: bool) -> None:
+    def __init__(
+        self, network: Network, i: int, x: Array, common: bool, closes: bool = True
+    ) -> None:
         method = network.method
         n = network.topology.n
         seed = network.seed
@@ -421,15 +427,18 @@ class NodeChannels(MethodNode):
                 )
                 return PackedVector(message), message.encode()[0]
 
+            conserved = channel.conserved and closes
             if isinstance(channel, NeighbourChannel):
                 return NeighbourEnd(name, partial(method.compose_message, self, name, i), x)
             if method.pushes:
                 return PushChannel()
             if method.exact or not channel.memory:
-                return ValueChannel(None if method.exact else compress, channel.conserved)
+                return ValueChannel(None if method.exact else compress, conserved)
             if network.fixed:
-                return PublicCopyChannel(compress, channel, returns_copy=not self._is_builtin)
-            return LinkCopyChannel(compress, channel.conserved)
+                return PublicCopyChannel(
+                    compress, conserved, channel.damping, returns_copy=not self._is_builtin
+                )
+            return LinkCopyChannel(compress, conserved)
 
         ends = {name: make_end(name, channel) for name, channel in method.channels.items()}
         super().__init__(x, ends, common)

@@ -261,6 +261,12 @@ class Network:
             if isinstance(work, LocalSteps):  # the last step of job k + 1; job 0 is reserved
                 self._algorithm.work_lr = work.rate((k + 2) * work.steps - 1, work.steps - 1)
 
+    def override_rate(self, name: str, rate: float) -> None:
+        """Set the method's "lr" or "work_lr", where a training loop has the schedule."""
+        setattr(self._algorithm, name, rate)
+        if name == "lr" and isinstance(self.method, IsolatedGossip):
+            self.method._scheduled = True
+
     @cached_property
     def start(self) -> NDArray:
         """The initial model ``[d]`` of all nodes."""

@@ -105,7 +105,7 @@ class SynchronousNode(GossipNode):
     # -- Rounds --------------------------------------------------------------------------------
 
     def _create_node(self, x: Array, *, common: bool) -> None:
-        self.node = NodeChannels(self.network, self.i, x, common)
+        self.node = NodeChannels(self.network, self.i, x, common, self.tolerates_failures)
 
     def _initialize_method(self) -> list[Effect]:
         self.jobs = self.round
@@ -176,18 +176,26 @@ class SynchronousNode(GossipNode):
         nbytes = 0
         for part in parts:
             outbox = self.node.outbox(view, reopened, part.channels)
-            # Neighbours mostly get the same vector, which then leaves the device once.
-            distinct = {id(item): item for items in outbox.values() for item in items}
-            encoded = {key: encode_item(item) for key, item in distinct.items()}
             buffers = self._pack_buffers() if part.has_buffers else []
-            for j, values in outbox.items():
-                items = [*(encoded[id(value)] for value in values), *buffers]
-                nbytes += sum(map(count_item_bytes, items))
-                if j in view.gives:
-                    sent = self.kept.setdefault(j, {})
-                    sent[k] = tuple(self._fill_places(sent.get(k), part, items))
-                    effects.append(Send(j, part.kind, k, items))
+            messages = {j: [*items, *buffers] for j, items in outbox.items()}
+            nbytes += sum(count_item_bytes(item) for items in messages.values() for item in items)
+            effects += self._transmit(k, view, part, {j: messages[j] for j in view.gives})
         return effects, nbytes
+
+    def _transmit(
+        self, k: int, view: LocalView, part: MessagePart, messages: Mapping[int, Sequence[Any]]
+    ) -> list[Effect]:
+        """Return the effects that send one part of round ``k``, given its items by receiver."""
+        # Neighbours mostly get the same vector, which then leaves the device once.
+        distinct = {id(item): item for items in messages.values() for item in items}
+        encoded = {key: encode_item(item) for key, item in distinct.items()}
+        effects: list[Effect] = []
+        for j, values in messages.items():
+            items = [encoded[id(value)] for value in values]
+            sent = self.kept.setdefault(j, {})
+            sent[k] = tuple(self._fill_places(sent.get(k), part, items))
+            effects.append(Send(j, part.kind, k, items))
+        return effects
 
     def _fill_places(
         self, message: Sequence[Any] | None, part: MessagePart, items: Sequence[Any]
@@ -256,7 +264,11 @@ class SynchronousNode(GossipNode):
         value = self.node._take_contribution(self._all_reduce is not None)
         if self._all_reduce is None or value is None:
             return [self._finish_round()]
-        return self._count_sent(self._all_reduce.start(self.round, [value, *self._pack_buffers()]))
+        return self._start_all_reduce([value, *self._pack_buffers()])
+
+    def _start_all_reduce(self, vectors: Sequence[Array]) -> Sequence[Effect]:
+        assert self._all_reduce is not None
+        return self._count_sent(self._all_reduce.start(self.round, vectors))
 
     def _apply_means(self, mean: Array, buffers: NDArray | None = None) -> None:
         if buffers is not None:

@@ -1,0 +1,1 @@
+"""Gossip over ``torch.distributed``: the transport, its node, and ``DistributedOptimizer``."""

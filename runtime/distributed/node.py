@@ -1,0 +1,110 @@
+"""The synchronous gossip node, with ``torch.distributed`` as its transport.
+
+It posts each part of a message where another node would return a ``Send``, and blocks where another
+would wait for more input. So its only effects are ``Compute`` and ``RoundDone``. All ranks must
+make the same calls in the same order.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from offbeat.algorithms.compression.contract import decode
+from offbeat.core.array_types import Array
+from offbeat.core.state import dump_state, load_state
+from offbeat.core.tensors import to_numpy
+from offbeat.runtime.distributed.transport import Exchange, Transport
+from offbeat.runtime.gossip.node.effects import Effect, Send
+from offbeat.runtime.gossip.node.items import EMPTY_ITEM, DecodedItem, PackedVector
+from offbeat.runtime.gossip.node.network import LocalView, Network
+from offbeat.runtime.gossip.node.parts import MessagePart
+from offbeat.runtime.gossip.node.synchronous import SynchronousNode
+
+
+class DistributedNode(SynchronousNode):
+    """One rank's node. Its links never close: if a rank fails, the launcher restarts all of them.
+
+    Args:
+        network: The run's graph and method.
+        transport: Connects the ranks.
+    """
+
+    def __init__(self, network: Network, transport: Transport) -> None:
+        super().__init__(network, transport.index)
+        self.tolerates_failures = False
+        self._transport = transport
+        self._in_flight: dict[tuple[int, str], Exchange] = {}  # by round and part, as posted
+        self.is_contribution_mean = False
+        """Whether the caller's gradients, which the method all-reduces, are means already."""
+
+    def _transmit(
+        self, k: int, view: LocalView, part: MessagePart, messages: Mapping[int, Sequence[Any]]
+    ) -> list[Effect]:
+        places = self._places[part.kind]
+        self._post(k, part.kind, {j: [items[p] for p in places] for j, items in messages.items()})
+        return []
+
+    def _post(self, k: int, kind: str, outgoing: Mapping[int, Sequence[Any]]) -> None:
+        senders = list(self.view(k).takes)
+        width = len(self._places[kind])
+        self._in_flight[k, kind] = self._transport.post(kind, outgoing, senders, width)
+
+    def _mix_parts(self, view: LocalView, parts: Sequence[MessagePart]) -> bool:
+        mail = self.mail.setdefault(self.round, {}) if parts else {}
+        for part in parts:
+            received = self._transport.finish(self._in_flight.pop((self.round, part.kind)))
+            for j, items in received.items():
+                message = mail.setdefault(j, [None] * self._width)
+                for place, item in zip(self._places[part.kind], items, strict=True):
+                    message[place] = self._decode(
+                        item, is_buffers=place == len(self.method.channels)
+                    )
+        return super()._mix_parts(view, parts)
+
+    def _decode(self, item: Any, is_buffers: bool) -> DecodedItem:
+        """Return a received item as the channels take it. All ranks of a job trust each other."""
+        if item is None:
+            return EMPTY_ITEM
+        if isinstance(item, bytes):
+            return DecodedItem(PackedVector(decode([item])), whole=False)
+        is_array = is_buffers or self.device is None
+        return DecodedItem(to_numpy(item) if is_array else item.to(self.device), whole=True)
+
+    def _start_all_reduce(self, vectors: Sequence[Array]) -> Sequence[Effect]:
+        schedule = self.network.all_reduce
+        assert schedule is not None
+        if not self.is_contribution_mean:
+            self.count_all_reduce(sum(vector.nbytes for vector in vectors))
+            vectors = [self._transport.compute_mean(vector) for vector in vectors]
+        self._apply_means(*vectors)
+        return [self._finish_round()]
+
+    def count_all_reduce(self, nbytes: int) -> None:
+        """Count this node's share of an all-reduce of ``nbytes``, as the simulator does."""
+        assert self.network.all_reduce is not None
+        for key, total in (
+            ("bytes", 2 * (self.n - 1) * nbytes),
+            ("messages", self.network.all_reduce.messages),
+        ):
+            self.counts[key] += total // self.n + (self.i < total % self.n)
+
+    def _unacknowledged(self) -> list[Send]:
+        return []  # the backend loses nothing
+
+    def discard_messages(self) -> None:
+        """Wait for the messages in flight and drop them, before all ranks replace their nodes."""
+        for key in list(self._in_flight):
+            self._transport.finish(self._in_flight.pop(key))
+
+    def _node_state(self) -> dict[str, Any]:
+        """Each rank stores what it is sending, so that it need not wait for what it receives."""
+        state = super()._node_state()
+        if self._in_flight:
+            sending = {key: dict(exchange.outgoing) for key, exchange in self._in_flight.items()}
+            state["in_flight"] = dump_state(sending)
+        return state
+
+    def _restore_node(self, state: dict[str, Any]) -> None:
+        super()._restore_node(state)
+        if "in_flight" in state:
+            for (k, kind), outgoing in load_state(None, state["in_flight"]).items():
+                self._post(k, kind, outgoing)

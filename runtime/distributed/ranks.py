@@ -1,0 +1,142 @@
+"""Agreement between ranks: which of them gossip, and that a mistake on one is reported on all."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from offbeat.core.errors import ConfigError
+from offbeat.core.tensors import use_device
+from offbeat.runtime.distributed.transport import choose_wire_device
+
+T = TypeVar("T")
+
+
+class Ranks:
+    """Small collective calls of a process group.
+
+    Args:
+        group: The ranks; None for all.
+        device: The model's device.
+
+    Raises:
+        ConfigError: There is no process group, or this process is not in ``group``.
+    """
+
+    def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
+        if not (dist.is_available() and dist.is_initialized()):
+            raise ConfigError(
+                "DistributedOptimizer: torch.distributed is not initialised. Start the script with "
+                "torchrun, and call torch.distributed.init_process_group() first."
+            )
+        if group is not None and dist.get_rank(group) < 0:
+            raise ConfigError(
+                f"group: rank {dist.get_rank()} is not in it. Pass every rank the group that it "
+                "gossips in, or leave group out."
+            )
+        self.group: Any = dist.group.WORLD if group is None else group
+        self.members = dist.get_process_group_ranks(self.group)
+        self._device = choose_wire_device(self.group, device)
+
+    def gather(self, value: T) -> list[T]:
+        """Return every rank's ``value``."""
+        values: list[Any] = [None] * len(self.members)
+        with use_device(self._device):
+            dist.all_gather_object(values, value, self.group)
+        return values
+
+    def run_on_all(self, function: Callable[[], T]) -> T:
+        """Return the result of ``function``. If it fails on any rank, raise on all of them."""
+        try:
+            result = function()
+        except Exception as error:
+            text = str(error) if isinstance(error, ConfigError) else repr(error)
+            self.gather(text)
+            raise
+        for rank, problem in zip(self.members, self.gather(""), strict=True):
+            if problem:
+                raise ConfigError(f"on rank {rank}: {problem}")
+        return result
+
+    def check_equal(self, settings: Mapping[str, Any]) -> None:
+        """Raise ConfigError on all ranks, unless all have the same ``settings``."""
+        first, *others = self.gather(dict(settings))
+        for rank, theirs in zip(self.members[1:], others, strict=True):
+            if difference := find_difference(first, theirs):
+                name, expected, found = difference
+                raise ConfigError(
+                    f"DistributedOptimizer: {name} is {expected} on rank {self.members[0]}, but "
+                    f"{found} on rank {rank}. Use the same on all ranks."
+                )
+
+
+def find_difference(
+    first: Mapping[str, Any], second: Mapping[str, Any]
+) -> tuple[str, Any, Any] | None:
+    """Return the first setting that differs, with both values; None if there is none."""
+    for name in {**first, **second}:
+        values = first.get(name, "missing"), second.get(name, "missing")
+        if values[0] != values[1]:
+            return name, *values
+    return None
+
+
+def find_island(model: nn.Module) -> list[int]:
+    """Return the ranks that hold ``model`` together with this one, by DDP or ``fully_shard``.
+
+    Raises:
+        ConfigError: The model is wrapped in a way that hides its parameters.
+    """
+    ranks = {dist.get_rank()}
+    for module in model.modules():
+        if type(module).__name__ == "FullyShardedDataParallel":
+            raise ConfigError(
+                "model: FullyShardedDataParallel is not supported. Use "
+                "torch.distributed.fsdp.fully_shard."
+            )
+        if isinstance(module, nn.parallel.DistributedDataParallel):
+            ranks.update(dist.get_process_group_ranks(module.process_group))
+    for parameter in model.parameters():
+        if (mesh := getattr(parameter, "device_mesh", None)) is not None:
+            ranks.update(mesh.mesh.flatten().tolist())
+    return sorted(ranks)
+
+
+def select_gossip_group(ranks: Ranks, island: list[int]) -> dist.ProcessGroup:
+    """Return the group in which this rank gossips, which has one rank of each island.
+
+    Raises:
+        ConfigError: There is only one island, or no such group can be made.
+    """
+    islands = sorted({tuple(one) for one in ranks.gather(island)})
+    members = set(ranks.members)
+    if len(islands) == 1 and len(island) > 1:
+        raise ConfigError(
+            f"model: ranks {island} already train it together, with DistributedDataParallel or "
+            "fully_shard, so there is nobody to gossip with. Pass the model without that wrapper, "
+            "or wrap it over a subgroup, such as the ranks of one machine."
+        )
+    if len({len(one) for one in islands}) > 1:
+        raise ConfigError(
+            f"model: it is wrapped over groups of different sizes, {[*map(list, islands)]}. Use "
+            "groups of one size."
+        )
+    if all(len(members.intersection(one)) == 1 for one in islands):
+        group: dist.ProcessGroup = ranks.group
+        return group
+    if len(members) != dist.get_world_size():
+        raise ConfigError(
+            f"group: it has several of the ranks {island}, which hold one model together. Give it "
+            "one rank of each model, or leave group out."
+        )
+    # Each rank gossips with those that have the same place in their islands.
+    columns = [list(column) for column in zip(*islands, strict=True)]
+    if any(column != sorted(column) for column in columns):
+        raise ConfigError(
+            f"model: the groups {[*map(list, islands)]} over which it is wrapped cannot be matched "
+            "rank by rank. Use consecutive ranks for each."
+        )
+    group, _ = dist.new_subgroups_by_enumeration(columns)
+    return group

@@ -1,0 +1,143 @@
+"""Turns the arguments of ``DistributedOptimizer`` into a gossip network, or refuses them."""
+
+import hashlib
+from typing import Any
+
+from torch.optim import Optimizer
+
+from offbeat.algorithms.gossip import ALGORITHMS, Gossip
+from offbeat.core.errors import ConfigError
+from offbeat.core.state import hash_state
+from offbeat.runtime.distributed.parameters import LoopParameters, LoopTask
+from offbeat.runtime.experiment.checks import get_method_name
+from offbeat.runtime.experiment.components import make_part
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.loading import from_table
+from offbeat.runtime.experiment.training import adapt_to_optimizer, find_optimizer_use
+from offbeat.topologies import Topology
+from offbeat.topologies.convert import as_topology
+
+COMPARED_ROUNDS = 16  # of a graph that changes
+
+
+def make_method(
+    algorithm: Any, optimizer: Optimizer | None, local_steps: int
+) -> tuple[Gossip, str]:
+    """Return the method as it runs with ``optimizer``, and a note if an option is ignored.
+
+    Raises:
+        ConfigError: It is no synchronous gossip method, or does not fit the other arguments.
+    """
+    method = make_part(ALGORITHMS, algorithm)
+    name = get_method_name(method)
+    if not isinstance(method, Gossip) or not method.synchronous:
+        kind = "is asynchronous" if isinstance(method, Gossip) else "needs a parameter server"
+        raise ConfigError(
+            f"algorithm: {name} {kind}, and DistributedOptimizer runs synchronous gossip and "
+            "all-reduce. Use offbeat.join for it, or a method such as dsgd, motef or "
+            "diloco(allreduce=ring)."
+        )
+    if type(local_steps) is not int or local_steps < 1:
+        raise ConfigError(f"local_steps must be a whole number of at least 1, not {local_steps!r}.")
+    if method.compatible_work and "local-steps" not in method.compatible_work:
+        raise ConfigError(
+            f"algorithm: {name} needs {' or '.join(method.compatible_work)} instead of the "
+            "gradients of a training loop. Use offbeat.run for it."
+        )
+    if optimizer is None:
+        if local_steps > 1 or method.compatible_work:
+            raise ConfigError(
+                f"optimizer: {name} with local steps needs one. Pass a torch optimiser; or, for a "
+                "method that makes its own step, leave local_steps out."
+            )
+        return method, ""
+    if not isinstance(optimizer, Optimizer):
+        raise ConfigError(f"optimizer must be a torch optimiser or None, not {optimizer!r}.")
+    use = find_optimizer_use(method)
+    if use is None:
+        declare = "" if method.spec else ' If it can apply one, declare optimizer_use = "step".'
+        raise ConfigError(
+            f"optimizer: {name} makes its own step. Pass optimizer=None, and set the learning rate "
+            f"of the method.{declare}"
+        )
+    if use == "mean" and local_steps > 1:
+        raise ConfigError(
+            f"local_steps: {name} averages every gradient. Leave local_steps out, or use "
+            '"local-sgd(allreduce=ring)".'
+        )
+    return adapt_to_optimizer(method)
+
+
+def check_optimized_parameters(optimizer: Optimizer, parameters: LoopParameters) -> None:
+    """Raise ConfigError if ``optimizer`` trains a tensor that the ranks would not share."""
+    known = {id(p) for p in (*parameters.trainable.values(), *parameters.frozen.values())}
+    if any(id(p) not in known for group in optimizer.param_groups for p in group["params"]):
+        raise ConfigError(
+            "optimizer: it has parameters that are not the model's, so the ranks would not share "
+            "them. Put them into the model, and create the optimiser after any fully_shard."
+        )
+
+
+def make_experiment(
+    method: Gossip, topology: Any, parameters: LoopParameters, nodes: int, seed: int
+) -> Experiment:
+    """Return the settings of ``nodes`` nodes that each train ``parameters``."""
+    table = {
+        "task": LoopTask(parameters, nodes),
+        "algorithm": [method],
+        "fleet": {"workers": nodes},
+        "work": "local-steps(steps=1)" if method.compatible_work else "gradient",
+        "seed": seed,
+        "evaluate": {},
+    }
+    if topology is not None:
+        graph = as_topology(topology)
+        if isinstance(graph, Topology) and graph.n != nodes:
+            raise ConfigError(
+                f"topology: it has {graph.n} nodes, but {nodes} ranks or groups of ranks gossip. "
+                f'Pass a graph of {nodes} nodes, or a name such as "ring".'
+            )
+        table["topology"] = [topology]
+    (experiment,) = from_table(table)
+    return experiment
+
+
+def describe_settings(
+    experiment: Experiment, parameters: LoopParameters, optimizer: Optimizer | None, steps: int
+) -> dict[str, Any]:
+    """Return what all ranks must agree on, and what must not change when a run resumes."""
+    method = experiment.algorithm
+    assert experiment.topology is not None
+    return {
+        "the world size": experiment.fleet.workers,
+        "algorithm": str(method.spec) if method.spec else _describe_object(method),
+        "topology": _describe_graph(experiment.topology),
+        "optimizer": None if optimizer is None else type(optimizer).__name__,
+        "local_steps": steps,
+        "seed": experiment.seed,
+        "the dtype of the parameters": str(parameters.dtype),
+        **{f'the shape of "{name}"': list(shape) for name, shape in parameters.shapes},
+        "the order of the parameters": _digest(repr(list(parameters.trainable)).encode()),
+    }
+
+
+def _describe_object(method: object) -> str:
+    """Return a custom method's class and a digest of those attributes that can be stored."""
+    digests = {}
+    for name, value in sorted(vars(method).items()):
+        try:
+            digests[name] = hash_state(value)
+        except ConfigError:  # such as a random generator
+            digests[name] = type(value).__name__
+    return f"{type(method).__name__} with settings {_digest(repr(digests).encode())}"
+
+
+def _describe_graph(topology: Topology) -> str:
+    rounds = range(min(topology.period or COMPARED_ROUNDS, COMPARED_ROUNDS))
+    weights = b"".join(topology.matrix(k).toarray().round(9).tobytes() for k in rounds)
+    name = topology.spec.name if topology.spec else "a graph"
+    return f"{name} with weights {_digest(weights)}"
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=4).hexdigest()

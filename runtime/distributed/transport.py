@@ -1,0 +1,265 @@
+"""Moves a node's messages over a ``torch.distributed`` process group, by the rules of NCCL.
+
+NCCL has no tags, matches the messages between two ranks in the order in which they are posted, and
+needs their sizes in advance. So all ranks post and finish the same exchanges in the same order,
+each as one batch, and both ends of a link predict an item's size from the previous one:
+
+    post      a header with the true sizes, and each item in a tensor of the predicted size
+    finish    wait; then exchange the items that did not fit, in a second batch
+
+A dense vector is sent from the node's own memory. Compressed bytes vary in length, and get a little
+room to grow. Only the first message on a link, and one that outgrows that room, is not overlapped.
+"""
+
+import time
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from offbeat.core.array_types import Array
+from offbeat.core.errors import ComputeError
+from offbeat.core.tensors import is_tensor, to_device, to_numpy, use_device
+
+SLACK = 1 / 64  # of the room for compressed bytes, beyond the previous message
+MIN_SLACK_BYTES = 32
+
+
+class Size(NamedTuple):
+    """The length of an item: bytes if it is compressed, else entries; 0 if there is none."""
+
+    is_compressed: bool = False
+    length: int = 0
+
+    def fits(self, room: "Size") -> bool:
+        """Return whether such an item can travel in a tensor of the size ``room``."""
+        if self.is_compressed:
+            return room.is_compressed and self.length <= room.length
+        return self.length == 0 or self == room
+
+    def predict_next(self) -> "Size":
+        """Return the room for the item that follows one of this size."""
+        if not self.is_compressed:
+            return self
+        return Size(True, int(self.length * (1 + SLACK)) + MIN_SLACK_BYTES)
+
+
+def measure_item(item: Any) -> Size:
+    """Return the size of compressed bytes, a vector or None."""
+    return Size() if item is None else Size(isinstance(item, bytes), len(item))
+
+
+class Exchange:
+    """A batch of transfers that has been posted, with the memory that they use."""
+
+    def __init__(self, key: Hashable, outgoing: Mapping[int, Sequence[Any]]) -> None:
+        self.key = key
+        self.outgoing = outgoing
+        self.requests: list[Any] = []
+        self.operations: list[dist.P2POp] = []
+        self.oversized: list[tuple[int, Any]] = []  # receivers and items for the second batch
+        self.incoming: dict[int, tuple[Tensor, list[Tensor]]] = {}  # by sender: header and items
+
+
+def choose_wire_device(group: dist.ProcessGroup, device: torch.device) -> torch.device:
+    """Return where the tensors of a model on ``device`` must be for ``group`` to send them."""
+    pairs = (entry.partition(":") for entry in dist.get_backend_config(group).split(","))
+    backends = {kind: backend for kind, _, backend in pairs}
+    if backends.get(device.type, "gloo") != "gloo":
+        return device
+    if "cpu" in backends:
+        return torch.device("cpu")
+    kind = next(iter(backends))
+    return torch.device(kind, torch.get_device_module(kind).current_device())
+
+
+class Transport:
+    """Exchanges with neighbours, and means over all nodes. Node i is rank i of the group.
+
+    Args:
+        group: The ranks that are the nodes.
+        device: The model's device.
+        dtype: The type of its vectors.
+
+    Attributes:
+        waited_s: The time for which the host has waited for other ranks.
+        waiting: Since when it has been waiting and for which ranks, or None if it is not.
+    """
+
+    def __init__(self, group: dist.ProcessGroup, device: torch.device, dtype: torch.dtype) -> None:
+        self.group = group
+        self.index = dist.get_rank(group)
+        self.ranks = dist.get_process_group_ranks(group)
+        self.device = choose_wire_device(group, device)
+        self._dtype = dtype
+        self._sent_rooms: dict[Hashable, Size] = {}  # by key, neighbour and place
+        self._received_rooms: dict[Hashable, Size] = {}
+        self.waited_s = 0.0
+        self.waiting: tuple[float, list[int]] | None = None
+        self.barrier()  # all ranks must take part in a group's first call
+
+    def post(
+        self,
+        key: Hashable,
+        outgoing: Mapping[int, Sequence[Any]],
+        senders: Sequence[int],
+        width: int,
+    ) -> Exchange:
+        """Start sending and receiving messages, and return without waiting.
+
+        Args:
+            key: Names the series of messages, whose items have similar sizes.
+            outgoing: The items for each receiver. They must not change until ``finish``.
+            senders: The nodes that send to this one.
+            width: The number of items in a message.
+        """
+        exchange = Exchange(key, outgoing)
+        packed: dict[tuple[int, Size], Tensor] = {}  # neighbours mostly get the same items
+        for j, items in outgoing.items():
+            sizes = [measure_item(item) for item in items]
+            self._add(exchange, dist.isend, torch.tensor(sizes, device=self.device).long(), j)
+            for place, (item, size) in enumerate(zip(items, sizes, strict=True)):
+                room = self._sent_rooms.get((key, j, place), Size())
+                self._sent_rooms[key, j, place] = size.predict_next()
+                if not size.fits(room):
+                    exchange.oversized.append((j, item))
+                    item = None
+                if (id(item), room) not in packed:
+                    packed[id(item), room] = self._pack(item, room)
+                self._add(exchange, dist.isend, packed[id(item), room], j)
+        for j in senders:
+            header = torch.empty((width, 2), dtype=torch.int64, device=self.device)
+            rooms = [self._received_rooms.get((key, j, place), Size()) for place in range(width)]
+            exchange.incoming[j] = header, [self._allocate(room) for room in rooms]
+            for tensor in (header, *exchange.incoming[j][1]):
+                self._add(exchange, dist.irecv, tensor, j)
+        self._start(exchange)
+        return exchange
+
+    def finish(self, exchange: Exchange) -> dict[int, list[Any]]:
+        """Wait for an exchange, and return each sender's items: bytes, a tensor or None."""
+        self._wait(exchange)
+        rest = Exchange(exchange.key, {})
+        for j, item in exchange.oversized:
+            self._add(rest, dist.isend, self._pack(item, measure_item(item)), j)
+        received: dict[int, list[tuple[Size, Tensor]]] = {}
+        for j, (header, tensors) in exchange.incoming.items():
+            with self.waiting_for([j]):  # on a GPU, only reading makes the host wait
+                sizes = [Size(bool(flag), length) for flag, length in header.tolist()]
+            received[j] = []
+            for place, (size, tensor) in enumerate(zip(sizes, tensors, strict=True)):
+                if not size.fits(self._received_rooms.get((exchange.key, j, place), Size())):
+                    tensor = self._allocate(size)
+                    self._add(rest, dist.irecv, tensor, j)
+                self._received_rooms[exchange.key, j, place] = size.predict_next()
+                received[j].append((size, tensor))
+        self._start(rest)
+        self._wait(rest)
+        return {j: [_unpack(*pair) for pair in pairs] for j, pairs in received.items()}
+
+    def add_over_nodes(self, tensor: Tensor) -> None:
+        """Replace the contiguous ``tensor`` by its sum over all nodes."""
+        self.start_sum(tensor)()
+
+    def start_sum(self, tensor: Tensor) -> "PendingSum":
+        """Start ``add_over_nodes``. Call the result to finish it."""
+        return PendingSum(self, tensor)
+
+    def compute_mean(self, vector: Array) -> Array:
+        """Return the mean over all nodes of an array or a tensor, as a new one of that kind."""
+        share = vector / len(self.ranks)
+        self.add_over_nodes(share if is_tensor(share) else torch.from_numpy(share))
+        return share
+
+    def broadcast(self, tensor: Tensor) -> None:
+        """Overwrite ``tensor`` with that of node 0."""
+        on_wire = tensor.to(self.device).contiguous()
+        with self.waiting_for(None):
+            dist.broadcast(on_wire, self.ranks[0], self.group)
+        if on_wire is not tensor:
+            tensor.copy_(on_wire)
+
+    def barrier(self) -> None:
+        """Return once all nodes have called this."""
+        token = torch.zeros(1, device=self.device)
+        with self.waiting_for(None):
+            dist.all_reduce(token, group=self.group)
+            token.item()
+
+    @contextmanager
+    def waiting_for(self, nodes: Sequence[int] | None) -> Iterator[None]:
+        """Count the block as a wait for some nodes or for all, and explain a backend's error."""
+        others = [j for j in range(len(self.ranks)) if j != self.index] if nodes is None else nodes
+        ranks = sorted({self.ranks[j] for j in others})
+        began_s = time.monotonic()
+        self.waiting = began_s, ranks
+        try:
+            with use_device(self.device):
+                yield
+        except RuntimeError as error:  # gloo's errors have no class of their own
+            raise ComputeError(
+                f"rank {self.ranks[self.index]} failed to communicate with ranks {ranks}. If one "
+                "of them ended without an error, it had fewer batches: give all ranks the same "
+                "number, or call optimizer.synchronize() on every rank after the loop. The "
+                f"backend reports: {error}"
+            ) from error
+        finally:
+            self.waiting = None
+            self.waited_s += time.monotonic() - began_s
+
+    def _allocate(self, size: Size) -> Tensor:
+        dtype = torch.uint8 if size.is_compressed else self._dtype
+        return torch.empty(size.length, dtype=dtype, device=self.device)
+
+    def _pack(self, item: Any, room: Size) -> Tensor:
+        """Return the tensor of the size ``room`` that carries ``item``."""
+        if item is None:
+            return self._allocate(room).zero_()
+        if isinstance(item, bytes):
+            item = np.frombuffer(bytearray(item.ljust(room.length, b"\0")), np.uint8)
+        tensor: Tensor = item.to(self.device) if is_tensor(item) else to_device(item, self.device)
+        return (tensor if room.is_compressed else tensor.to(self._dtype)).contiguous()
+
+    def _add(self, exchange: Exchange, operation: Any, tensor: Tensor, j: int) -> None:
+        if tensor.numel():
+            exchange.operations.append(dist.P2POp(operation, tensor, self.ranks[j], self.group))
+
+    def _list_partners(self, exchange: Exchange) -> list[int]:
+        return [self.ranks.index(operation.peer) for operation in exchange.operations]
+
+    def _start(self, exchange: Exchange) -> None:
+        if exchange.operations:
+            with self.waiting_for(self._list_partners(exchange)):
+                exchange.requests = dist.batch_isend_irecv(exchange.operations)
+
+    def _wait(self, exchange: Exchange) -> None:
+        with self.waiting_for(self._list_partners(exchange)):
+            for request in exchange.requests:
+                request.wait()
+
+
+class PendingSum:
+    """An all-reduce that has started. Calling it waits, and leaves the sum in its tensor."""
+
+    def __init__(self, transport: Transport, tensor: Tensor) -> None:
+        self._transport = transport
+        self._tensor = tensor
+        self._on_wire = tensor.to(transport.device)
+        with transport.waiting_for(None):
+            self._request = dist.all_reduce(self._on_wire, group=transport.group, async_op=True)
+
+    def __call__(self) -> None:
+        with self._transport.waiting_for(None):
+            self._request.wait()
+        if self._on_wire is not self._tensor:
+            self._tensor.copy_(self._on_wire)
+
+
+def _unpack(size: Size, tensor: Tensor) -> Any:
+    if not size.length:
+        return None
+    return to_numpy(tensor[: size.length]).tobytes() if size.is_compressed else tensor
