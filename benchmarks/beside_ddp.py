@@ -3,6 +3,8 @@
 All rows train the same model with batches of 32 and one thread per process. They use AdamW, except
 `motef`, which has its own step. Compressed methods send the top 1%. "alone" does not communicate.
 "zmq" and "ray" are started by `offbeat.run`, and "peers" are two `offbeat peer` commands over TCP.
+"optimizer" is `offbeat.DistributedOptimizer` over gloo. "decent-dp" needs `pip install decent-dp`,
+and is left out otherwise.
 Each round of measurements runs every row once; the table has the medians.
 
 The slow link is the loopback device of a new network namespace, which the kernel limits to
@@ -17,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,8 +31,10 @@ import tomli_w
 import torch
 import torch.distributed as dist
 from common import arguments, finish, where
+from torch.nn.parallel import DistributedDataParallel
 
 import offbeat
+from offbeat.core.system import retain_freed_memory
 from offbeat.runtime.run.records import get_column, read_trace
 
 PROCESSES = 2
@@ -40,6 +45,7 @@ SLOW_LINK = "ip link set lo up && tc qdisc add dev lo root tbf rate 1gbit burst 
 METHODS = {
     "allreduce": "allreduce",
     "dsgd": "dsgd",
+    "overlapped dsgd": "dsgd(order='combine-then-adapt')",
     "choco": "choco(compressor='topk(0.01)', order='overlapped')",
     "motef": "motef(lr=1e-3, compressor='topk(0.01)')",
 }
@@ -55,10 +61,12 @@ class Setting(NamedTuple):
 
 def list_loopback_rows(aim: float) -> dict[str, float | None]:
     dense = {f"{engine} {name}": aim for engine in ("zmq", "ray") for name in ("allreduce", "dsgd")}
-    return {"alone": None, "ddp": None, **dense, "zmq motef": None}
+    others = dict.fromkeys(["alone", "ddp", *(["decent-dp"] if find_spec("decent_dp") else [])])
+    in_loop = {"optimizer allreduce": 0.9, "optimizer overlapped dsgd": 1.0}
+    return {**others, **in_loop, **dense, "zmq motef": None}
 
 
-SLOW_ROWS = {"ddp": None, "peers allreduce": None, "peers choco": 3.5, "peers motef": 3.5}
+SLOW_ROWS = {"ddp": None, "optimizer motef": 4.0, "peers choco": 3.5, "peers motef": 3.5}
 SETTINGS = {
     "mlp": Setting("mlp", False, list_loopback_rows(0.9)),
     "slow": Setting("mlp", True, SLOW_ROWS),
@@ -66,23 +74,44 @@ SETTINGS = {
 }
 
 
-# -- Plain PyTorch -------------------------------------------------------------------------------
+# -- Training loops ------------------------------------------------------------------------------
+
+
+def make_adamw(named: Any) -> torch.optim.AdamW:
+    return torch.optim.AdamW([parameter for _, parameter in named], lr=LEARNING_RATE)
+
+
+def wrap_for_row(row: str, model: Any) -> tuple[Any, Any]:
+    """Return the model and the optimiser of a loop; no optimiser if the model's hooks step."""
+    if row == "decent-dp":
+        from decent_dp.ddp import DecentralizedDataParallel
+
+        return DecentralizedDataParallel(model, make_adamw, _local_world_size=PROCESSES), None
+    optimizer = make_adamw(model.named_parameters())
+    if row == "ddp":
+        return DistributedDataParallel(model, gradient_as_bucket_view=True), optimizer
+    if row == "alone":
+        return model, optimizer
+    method = row.partition(" ")[2]
+    inner = None if method == "motef" else optimizer
+    topology = None if method == "allreduce" else "complete"
+    return model, offbeat.DistributedOptimizer(model, inner, METHODS[method], topology)
 
 
 def train_rank(rank: int, row: str, model_name: str, steps: int, folder: Path) -> None:
+    retain_freed_memory()  # offbeat does this, so the other rows do too
     model, criterion, data = getattr(ddp_models, model_name)()
     store = f"file://{folder / 'store'}"
     dist.init_process_group("gloo", init_method=store, rank=rank, world_size=PROCESSES)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=LEARNING_RATE)
-    if row == "ddp":
-        model = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+    model, optimizer = wrap_for_row(row, model)
     torch.manual_seed(rank)
     ends_s = []
     for _ in range(WARM_UP_STEPS + steps):
         inputs, labels = data[torch.randint(len(data), (BATCH,))]
-        optimizer.zero_grad()
         criterion(model(inputs), labels).backward()
-        optimizer.step()
+        if optimizer is not None:
+            optimizer.step()
+            optimizer.zero_grad()
         ends_s.append(time.perf_counter())
     np.save(folder / f"{rank}.npy", ends_s)
     dist.barrier()
@@ -188,7 +217,7 @@ def main() -> None:
         print(measure_step_ms(*args.single, args.steps))
         return
     if args.quick:
-        args.settings, args.rows, args.steps, args.rounds = ["mlp"], ["zmq dsgd"], 10, 1
+        args.settings, args.rows, args.steps, args.rounds = ["mlp"], ["optimizer allreduce"], 10, 1
     print(f"{where()}, torch {torch.__version__}")
     figures = {}
     targets = {}
@@ -200,12 +229,12 @@ def main() -> None:
             {row: measure(row, model, args.steps) for row in rows} for _ in range(args.rounds)
         ]
         print(f"\n{model}, {'1 Gbit/s' if is_slow else 'loopback'}")
-        print(f"{'':22}{'ms':>8}{'vs. DDP':>10}{'aim':>6}")
+        print(f"{'':26}{'ms':>8}{'vs. DDP':>10}{'aim':>6}")
         for row in rows:
             step_ms = statistics.median(times[row] for times in rounds)
             ratio = statistics.median(times["ddp"] / times[row] for times in rounds)
             aim = aims[row]
-            print(f"{row:22}{step_ms:8.0f}{ratio:10.2f}{aim or '':>6}", flush=True)
+            print(f"{row:26}{step_ms:8.0f}{ratio:10.2f}{aim or '':>6}", flush=True)
             figures[f"{name}: {row}"] = {"ms": round(step_ms, 1), "ratio": round(ratio, 2)}
             if aim is not None:
                 targets[f"{name}: {row}"] = ratio >= aim

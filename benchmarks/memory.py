@@ -36,7 +36,7 @@ def make():
     data = torch.utils.data.TensorDataset(torch.randn(32, {columns}), torch.randint(9, (32,)))
     return model, torch.nn.CrossEntropyLoss(), data
 """
-PEER_AIMS = {"dsgd": 8, "motef": 20}
+PEER_AIMS = {"dsgd": 8, "motef": 14}
 
 
 class Setup(NamedTuple):

@@ -115,7 +115,7 @@ def _sums_on_live_nodes(settings: Settings) -> bool:
 
 def _uses_device(settings: Settings) -> bool:
     parts = [settings.get("task"), settings.get("engine")]
-    return re.search(r"\b(cuda|mps|xpu)\b", str(parts)) is not None
+    return re.search(r"\b(cuda|mps|xpu|cpu:0)\b", str(parts)) is not None
 
 
 CORRECTIONS = (

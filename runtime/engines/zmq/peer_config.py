@@ -10,6 +10,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX
 from offbeat.runtime.experiment import code_files, files
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.formats.corrections import REVISION
 from offbeat.workers.tasks.external import External
 from offbeat.workers.tasks.torch.summary import TRAINING_DATA
 
@@ -59,7 +60,7 @@ def describe_settings(experiment: Experiment, peers: Sequence[PeerAddress]) -> s
     """Return the settings that all peers must share, one per line."""
     # Files are compared by content, since their paths may differ between machines.
     table = files.rewrite_paths(experiment.table(), code_files.hash_shared_option)
-    settings = [f"offbeat {version('offbeat')}"]
+    settings = [f"offbeat {version('offbeat')}", f"revision {REVISION}"]
     for key in COMMON:
         values = files.flatten(table.get(key), key)
         settings += [f"{path} = {value}" for path, value in values if value is not None]
