@@ -1,3 +1,3 @@
-"""Callbacks that make a Hugging Face or Lightning trainer one worker of a run."""
+"""Callbacks and a strategy for the Hugging Face and Lightning trainers."""
 
 __all__: list[str] = []

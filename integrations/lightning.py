@@ -2,6 +2,8 @@
 
 trainer = Trainer(callbacks=[LightningCallback("tcp://host:5555")])
 trainer.fit(module, data)
+
+``GossipStrategy`` instead lets the trainer's own ranks gossip, by ``offbeat.DistributedOptimizer``.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from offbeat.core.imports import import_optional
+from offbeat.integrations.lightning_strategy import GossipStrategy
 from offbeat.integrations.shuffling import reseed_samplers
 from offbeat.runtime.join.run import Run, join
 
@@ -17,7 +20,7 @@ if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
     from torch import Tensor
 
-__all__ = ["LightningCallback"]
+__all__ = ["GossipStrategy", "LightningCallback"]
 
 try:
     from lightning.pytorch import Callback
