@@ -2,16 +2,21 @@
 
 import gc
 import queue
+import time
 import tracemalloc
 from copy import deepcopy
+from dataclasses import replace
 
 import numpy as np
 import pytest
 from canonical import METHODS, canonical
 from simulated import Simulation, experiment
+from torch_models import build
 
+import offbeat
 from offbeat.algorithms.gossip import dsgd, motef
-from offbeat.core.state import hash_tree, serialize_tree
+from offbeat.core.state import deserialize_tree, hash_tree, serialize_tree
+from offbeat.runtime.experiment.engines import zmq
 from offbeat.runtime.gossip.node.effects import Compute, Send
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node_loop import NodeLoop
@@ -98,3 +103,35 @@ def test_a_frozen_node_handles_nothing_until_it_is_thawed():
         assert jobs.get(timeout=30).number == job.number + 1
     finally:
         loop.end(30)
+
+
+def test_a_state_never_holds_part_of_a_step_that_is_made_in_place():
+    rounds = 150
+    task = offbeat.TorchTask(*build("batch norm"), batch=8, workers=1)
+    options = {"optimizer": "AdamW(lr=0.01)", "stop": {"steps": 1}, "progress": False}
+    made = offbeat.run(task, "dsgd", 1, "complete", **options).experiment
+    fleet = offbeat.Fleet(workers=1, speeds="real")
+    made = replace(made, fleet=fleet, engine=zmq(), clock="real")
+    loop = NodeLoop(made, [0], print)
+    loop.begin(0.0, rounds)
+    saved = []
+    try:
+        while not saved or loop.nodes[0].round < rounds:
+            loop.freeze(7)
+            while 7 not in (report := loop.report(30)).answers:
+                report.check()
+            time.sleep(0.01)  # a job that was requested goes on meanwhile
+            saved.append(serialize_tree(report.answers[7][0]["node"]))
+            loop.thaw()
+            time.sleep(0.02)
+        while not loop.report(0.1).rests:
+            pass
+    finally:
+        loop.end(30)
+    for data in saved[:: max(1, len(saved) // 3)]:
+        node = make_node(made, 0)
+        node.limit = rounds
+        node.restore(deserialize_tree(data))
+        while node.job is not None:
+            node.computed(node.job.number, *node.compute_job(node.job))
+        np.testing.assert_array_equal(node.model, loop.nodes[0].model)
