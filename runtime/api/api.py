@@ -22,11 +22,14 @@ from offbeat.core.logs import log, log_event
 from offbeat.core.registry import to_plain
 from offbeat.runtime.api.launch import Progress, loop
 from offbeat.runtime.api.plots import label_runs
+from offbeat.runtime.api.ranks import claim_folder, is_follower, run_on_ranks
 from offbeat.runtime.api.result import Result
 from offbeat.runtime.api.shown import open_progress
+from offbeat.runtime.engines.torch.group import RANK_STATES, RankGroup
+from offbeat.runtime.engines.torch.launcher import is_launched
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
-from offbeat.runtime.experiment.engines import ENGINES, Engine, Zmq
+from offbeat.runtime.experiment.engines import ENGINES, Engine, Torch, Zmq, uses_process_group
 from offbeat.runtime.experiment.experiment import GRAPH, Experiment, Record
 from offbeat.runtime.experiment.loading import (
     SEVERAL,
@@ -151,6 +154,8 @@ def run(
         record: What to record and how often to save, such as ``{"track": ["tensorboard"]}``.
         seed: Seed of all randomness: sampling, compute times and the initial model.
         engine: "virtual" simulates the workers in this process; "ray" and "zmq" start processes.
+            With "torch", every rank of a torchrun job calls this function and gets the result;
+            only rank 0 writes the folder and calls the callbacks.
         clock: What orders the arrivals, "virtual" or "real". By default the engine's usual one.
         pace: The time scale under a real clock: real seconds per second of the fleet.
         execution: How a torch task uses the cores; see ``Execution``. Chosen by default.
@@ -206,6 +211,7 @@ def run(
     several = {key: [given[key]] for key in SEVERAL if key in given}
     (experiment,) = from_table(given | several)
     path = None if folder is None else Path(folder)
+    progress = False if is_follower(experiment) else progress
     with open_progress(progress, label_runs([experiment])[0]) as report_progress:
         result = execute(experiment, path, callbacks=callbacks, progress=report_progress)
     # Studies and the command line mark it in their tables instead.
@@ -232,10 +238,19 @@ def execute(
     """Run ``experiment`` from its beginning, recorded in ``folder`` if one is given."""
     stacked_nodes = experiment.topology is not None and not experiment.real
     check_run_memory(experiment.fleet.workers, experiment.task.dim, stacked_nodes)
-    hooks = Callbacks([*build_trackers(experiment), *callbacks])
-    if folder is not None:
-        prepare(experiment, folder)
-    return _finish(loop(experiment, folder, progress), folder, hooks)
+
+    def start(ranks: RankGroup | None = None) -> Result:
+        hooks = Callbacks([*build_trackers(experiment), *callbacks])
+        if folder is not None and ranks is not None and claim_folder(folder):
+            if checkpoint.has_checkpoint(folder / "checkpoint"):
+                return _continue(experiment, folder, hooks, progress or False, ranks)
+            write_task_files(folder, experiment.task)
+            _write_settings(experiment, folder)
+        elif folder is not None:
+            prepare(experiment, folder)
+        return _finish(loop(experiment, folder, progress, ranks=ranks), folder, hooks)
+
+    return run_on_ranks(experiment, start) if isinstance(experiment.engine, Torch) else start()
 
 
 def run_loop(engine: Loop) -> Result:
@@ -316,18 +331,42 @@ def resume(
     if engine is not None:
         clock = "real" if experiment.real else "virtual"
         experiment = replace(experiment, engine=make_part(ENGINES, engine), clock=clock)
-    hooks = Callbacks([*build_trackers(experiment), *callbacks])
+    is_edited = bool(overrides) or engine is not None
+
+    def start(ranks: RankGroup | None = None) -> Result:
+        hooks = Callbacks([*build_trackers(experiment), *callbacks])
+        return _continue(
+            experiment, folder, hooks, progress, ranks, bool(overrides), is_edited, changed
+        )
+
+    # Without torchrun, a finished run can still be loaded.
+    is_rank = isinstance(experiment.engine, Torch) and is_launched()
+    return run_on_ranks(experiment, start) if is_rank else start()
+
+
+def _continue(
+    experiment: Experiment,
+    folder: Path,
+    hooks: Callbacks,
+    progress: Progress | bool,
+    ranks: RankGroup | None,
+    has_new_stop: bool = False,
+    is_edited: bool = False,
+    changed: bool = False,
+) -> Result:
+    """Continue the run in ``folder``. If ``is_edited`` or ``changed``, store its settings again."""
     state = None
     notes = list[str]()
     if checkpoint.has_checkpoint(folder / "checkpoint"):
         state, notes = checkpoint.read(folder / "checkpoint")
+        _check_same_transport(folder, state, experiment)
         check_matches_checkpoint(folder, state, experiment, changed=changed)
         stored_options = read_method_options(state, experiment) if changed else {}
         upgrade_checkpoint(folder, state, experiment)
         experiment.notes.extend(apply_method_options(state, stored_options, experiment))
         corrections = find_corrections(experiment.table(), state["revision"])
         experiment.notes.extend(describe_resume(corrections))
-        if overrides and experiment.stop.steps and experiment.stop.steps < state["step"]:
+        if has_new_stop and experiment.stop.steps and experiment.stop.steps < state["step"]:
             raise ConfigError(
                 f"{folder}: stop.steps={experiment.stop.steps} is behind the run, which has "
                 f"reached step {state['step']}"
@@ -340,11 +379,22 @@ def resume(
             f"{' and '.join(path.name for path in started)} of a run; restore the subfolder "
             "checkpoint, or remove these files to start again"
         )
-    if overrides or engine is not None or changed:
+    if is_edited or changed:
         keep_old_files(folder)
         _write_settings(experiment, folder)
     with open_progress(progress, folder.name) as done:
-        return _finish(loop(experiment, folder, done), folder, hooks, state, notes, changed)
+        built = loop(experiment, folder, done, ranks=ranks)
+        return _finish(built, folder, hooks, state, notes, changed)
+
+
+def _check_same_transport(folder: Path, state: Mapping[str, Any], experiment: Experiment) -> None:
+    """Raise ConfigError if a run would move to or from torch.distributed."""
+    if (RANK_STATES in state) != uses_process_group(experiment.engine):
+        raise ConfigError(
+            f'{folder}: a run cannot move between the engines "torch" or '
+            """"ray(transport='torch')" and the others, whose nodes store a different state. """
+            "Resume it on its own engine."
+        )
 
 
 def replay(folder: str | Path, **objects: Unpack[Objects]) -> Result:
@@ -409,6 +459,12 @@ def _replay(folder: Path, objects: Objects) -> Result:
     experiment = load_experiment(folder, **objects)
     if not checkpoint.has_checkpoint(folder / "checkpoint"):
         raise ConfigError(f"{folder}: has not started; there is nothing to replay")
+    if uses_process_group(experiment.engine):
+        raise ConfigError(
+            f"{folder}: a run over torch.distributed cannot be replayed. Its result does not "
+            "depend on timing: run it again to get the same model, or simulate it with engine = "
+            '"virtual" to get that model up to rounding.'
+        )
     if not (folder / "trace.jsonl").exists():
         raise ConfigError(f"{folder}: has no trace.jsonl; run with record.trace = true")
     state = read_checkpoint(folder)

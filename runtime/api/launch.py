@@ -2,14 +2,26 @@
 
 from collections.abc import Callable
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Unpack
 
 from offbeat.algorithms.gossip import Gossip
+from offbeat.core import system
 from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.compute.backend import ComputeBackend
-from offbeat.runtime.experiment.engines import Engine, LoopHooks, Ray, Virtual, Zmq
+from offbeat.runtime.engines.torch.driver import RankDriver
+from offbeat.runtime.engines.torch.group import RankGroup
+from offbeat.runtime.engines.torch.launcher import check_launched
+from offbeat.runtime.experiment.engines import (
+    Engine,
+    LoopHooks,
+    Ray,
+    Virtual,
+    Zmq,
+    uses_process_group,
+)
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.asynchronous import AsynchronousLoop
 from offbeat.runtime.gossip.backend import GossipBackend
@@ -35,6 +47,7 @@ def loop(
     folder: Path | None,
     progress: Progress | None,
     trace: Trace | None = None,
+    ranks: RankGroup | None = None,
 ) -> Loop:
     """Return the loop that runs ``experiment``, with its backend started.
 
@@ -43,6 +56,7 @@ def loop(
         folder: The run directory, or None to keep nothing on disk.
         progress: Called regularly with the fraction of the run that is done.
         trace: Replay the job times of this trace in this process instead.
+        ranks: The ranks of the torchrun job, if this process is its rank 0.
     """
     with ExitStack() as cleanup:  # closes what was started if a later step fails
         record = experiment.record
@@ -50,7 +64,8 @@ def loop(
         cleanup.enter_context(closing(records))
         if trace is None:
             save = None if folder is None else CheckpointSaver(folder, experiment.identity())
-            built = _launch(experiment, folder, cleanup, records, save=save, progress=progress)
+            hooks = LoopHooks(save=save, progress=progress)
+            built = _launch(experiment, folder, cleanup, records, ranks, **hooks)
         else:
             built = _build_replay(experiment, records, trace)
         cleanup.pop_all()
@@ -62,11 +77,15 @@ def _launch(
     folder: Path | None,
     cleanup: ExitStack,
     records: Records,
+    ranks: RankGroup | None,
     **hooks: Unpack[LoopHooks],
 ) -> Loop:
     """Start the engine's backend, register it with ``cleanup``, and return the loop."""
     _check_task_is_repeatable(experiment)
     engine = experiment.engine
+    if uses_process_group(engine):
+        open_ranks = partial(_open_ranks, experiment, ranks)
+        return RankDriver(experiment, open_ranks, folder, records, **hooks)
     if isinstance(experiment.algorithm, Gossip):
         custom_loop = engine.gossip(experiment, records, **hooks)
         if custom_loop is not None:
@@ -138,6 +157,18 @@ def _start_gossip_backend(experiment: Experiment, folder: Path | None) -> Gossip
     if not hasattr(experiment.engine, "gossip_backend"):  # it need not derive from ``Engine``
         return None
     return experiment.engine.gossip_backend(experiment, folder)
+
+
+def _open_ranks(experiment: Experiment, launched: RankGroup | None) -> RankGroup:
+    """Return the ranks that torchrun has ``launched``, or start them on Ray."""
+    if isinstance(experiment.engine, Ray):
+        system.require_posix('engine = "ray"')
+        from offbeat.runtime.engines.ray.ranks import RayRanks  # Ray and torch are slow to import
+
+        return RayRanks(experiment, experiment.engine)
+    check_launched()
+    assert launched is not None
+    return launched
 
 
 def _check_task_is_repeatable(experiment: Experiment) -> None:

@@ -4,6 +4,7 @@ import logging
 import os
 import sys
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Annotated, Any
@@ -31,6 +32,7 @@ from offbeat.runtime.cli.keys import keyring
 from offbeat.runtime.cli.launch import launch
 from offbeat.runtime.cli.new import new
 from offbeat.runtime.cli.options import Metrics
+from offbeat.runtime.cli.ranks import follow_runs, is_following, run_under_torchrun
 from offbeat.runtime.cli.runs import (
     RUNS,
     choose_run_folder,
@@ -47,7 +49,7 @@ from offbeat.runtime.cli.strict import StrictGroup
 from offbeat.runtime.cli.studies import mount
 from offbeat.runtime.cli.threads import limit_threads, release_torch_threads
 from offbeat.runtime.experiment.components import make_part
-from offbeat.runtime.experiment.engines import ENGINES
+from offbeat.runtime.experiment.engines import ENGINES, Torch
 from offbeat.runtime.experiment.loading import from_table, read, read_toml
 from offbeat.runtime.experiment.overrides import apply_overrides
 from offbeat.runtime.formats.corrections import REVISION
@@ -107,7 +109,10 @@ BUFFERS = "Whether BatchNorm statistics and other buffers stay with each worker:
 PACE = "Time scale under a real clock: real seconds per second of the fleet."
 OUT = "A new folder for the records and the picture (default: runs/NAME-NNN)."
 EngineOption = Annotated[
-    str | None, typer.Option(help='Where jobs are computed: virtual, zmq or "ray(num_cpus=1)".')
+    str | None,
+    typer.Option(
+        help='Where jobs are computed: virtual, zmq, "ray(num_cpus=1)", or torch under torchrun.'
+    ),
 ]
 
 
@@ -180,6 +185,9 @@ def run(
         stem = file.stem
     if overwrite and out is None:
         raise ConfigError("--overwrite needs --out, the folder to replace")
+    if isinstance(experiments[0].engine, Torch):
+        run_under_torchrun(experiments, stem, out, overwrite, metrics)
+        return
     folder = out or choose_run_folder(stem)
     with replace_run(folder) if overwrite else nullcontext():
         if len(experiments) == 1:
@@ -205,6 +213,10 @@ def resume(
     """Continue a stopped run from its last checkpoint."""
     parts = list_compared_runs(folder)
     _restore_threads(parts or [folder])
+    if is_following((parts or [folder])[0], engine):
+        options: dict[str, Any] = {"overrides": overrides, "engine": engine, "changed": changed}
+        follow_runs([partial(api.resume, one, **options) for one in parts or [folder]])
+        return
     labels = {part.name: part for part in parts} or {folder.name: folder}
     served = network.read_zmq_engine(folder / "experiment.toml") and engine is None
     with (

@@ -17,12 +17,12 @@ from offbeat.algorithms.server import Algorithm, Cohorts
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import SEED_LIMIT
 from offbeat.runtime.experiment import metrics
-from offbeat.runtime.experiment.engines import Zmq
+from offbeat.runtime.experiment.engines import Ray, Zmq, uses_process_group
 from offbeat.runtime.experiment.evaluation import evaluates_subsets
 from offbeat.runtime.experiment.settings import BOUNDS
 from offbeat.topologies.all_reduce import AllReduceSchedule
 from offbeat.topologies.weights import TOLERANCE
-from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.fleet import LINK_SETTINGS, Fleet
 from offbeat.workers.fleet.links import SERVER
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.work.attacking import Attacking
@@ -57,6 +57,8 @@ def find_experiment_errors(experiment: Experiment) -> Messages:
             f"the task is divided among {parts} workers, but the fleet has {workers}"
             + (hint if parts > workers and any_shard is False else "")
         )
+    if uses_process_group(experiment.engine):
+        yield from find_process_group_errors(experiment)
     yield from find_clock_errors(experiment)
     if isinstance(experiment.engine, Zmq) and not experiment.engine.starts_all(workers):
         yield from find_remote_worker_errors(experiment)
@@ -100,6 +102,45 @@ def find_remote_worker_errors(experiment: Experiment) -> Messages:
                 "Use a torch.optim class with plain options, such as "
                 "partial(torch.optim.SGD, lr=0.1), or its text."
             )
+
+
+def find_process_group_errors(experiment: Experiment) -> Messages:
+    """Yield an error for each setting that nodes on torch.distributed do not support."""
+    engine = experiment.engine
+    fleet = experiment.fleet
+    name = get_method_name(experiment.algorithm)
+    where = 'engine = "torch"'
+    if isinstance(engine, Ray):
+        where = """engine = "ray(transport='torch')\""""
+        if engine.workers_per_actor != 1:
+            yield f"{where}: each actor is one rank with one node. Remove workers_per_actor."
+        if engine.restarts not in (0, Ray.restarts):
+            yield f"{where}: a failed actor ends the run, which can be resumed. Remove restarts."
+    others = 'engine = "ray" or "zmq"'
+    if not isinstance(experiment.algorithm, Gossip):
+        yield (
+            f"{where}: {name} needs a parameter server. Use {others}, or a gossip or all-reduce "
+            "method."
+        )
+    if experiment.asynchronous:
+        yield f"{where}: ranks work in synchronous rounds. For asynchronous {name}, use {others}."
+    if experiment.own_loops:
+        yield f"{where}: runs no training loops. Use offbeat.DistributedOptimizer in the loop."
+    if not experiment.real:
+        yield f'{where}: has only the real clock, not clock = "{experiment.clock}". Remove clock.'
+    # Message loss is not timing: all ranks draw it from the seed.
+    timing = ["stragglers", *LINK_SETTINGS, "links", "outages", "availability"]
+    emulated = [f"fleet.{key}" for key in timing if key != "loss" and getattr(fleet, key)]
+    if not fleet.law().measured:
+        emulated.insert(0, "fleet.speeds")
+    if experiment.pace != 1.0:
+        emulated.append("pace")
+    if emulated:
+        yield (
+            f"{where}: ranks run at their real speed, and do not emulate {', '.join(emulated)}. "
+            f"Remove {'it' if len(emulated) == 1 else 'them'}, or use {others}."
+        )
+    yield from find_real_clock_errors(experiment)
 
 
 def find_seed_errors(seed: object) -> Messages:

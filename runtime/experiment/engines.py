@@ -1,5 +1,7 @@
-"""Engines: where a run's jobs are computed. Built in are this process, Ray and ZeroMQ."""
+"""Engines: where a run's jobs are computed. Built in: this process, Ray, ZeroMQ and torchrun."""
 
+import os
+import sys
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from importlib import import_module
@@ -144,6 +146,9 @@ class Ray(Engine):
         device: Where a torch task computes, such as "cuda" or "mps"; by default on the reserved
             GPU, or else where the task is. "cuda" without ``num_gpus`` divides the cluster's GPUs
             among the actors.
+        transport: "torch" sends the messages of a synchronous gossip or all-reduce method with
+            torch.distributed instead of through Ray: by NCCL if each actor has its own GPU, else by
+            gloo. Nothing is emulated, and a failed actor ends the run.
     """
 
     clocks = "real", "virtual"
@@ -157,6 +162,7 @@ class Ray(Engine):
     placement: Literal["spread", "pack"] = "spread"
     restarts: NonNegativeInt = 10
     device: str | None = None
+    transport: Literal["torch"] | None = None
 
     def backend(self, experiment: "Experiment", folder: Path | None = None) -> "ComputeBackend":
         return _import_backend("ray.server", "RayBackend")(experiment, self, folder)
@@ -213,6 +219,34 @@ class Zmq(Engine):
         return _import_backend("zmq.gossip", "ZmqGossip")(experiment, self)
 
 
+@dataclass(kw_only=True)
+class Torch(Engine):
+    """The ranks that torchrun has started, one gossip or all-reduce node each, on NCCL or gloo.
+
+    Args:
+        device: Where a torch task computes; by default on the kind of device where it is. "cuda"
+            gives each rank the GPU of its LOCAL_RANK.
+    """
+
+    clocks = ("real",)
+
+    device: str | None = None
+
+    def count_ranks(self) -> int | None:
+        """Return the number of ranks in this process's job; None if it was started alone."""
+        dist = sys.modules.get("torch.distributed")
+        if dist is not None and dist.is_available() and dist.is_initialized():
+            return int(dist.get_world_size())
+        size = os.environ.get("WORLD_SIZE", "")
+        return int(size) if size.isdecimal() else None
+
+
+def uses_process_group(engine: object) -> bool:
+    """Return whether the nodes of ``engine`` communicate with torch.distributed."""
+    return isinstance(engine, Torch) or (isinstance(engine, Ray) and engine.transport == "torch")
+
+
 virtual = ENGINES.register("virtual")(Virtual)
 ray = ENGINES.register("ray")(Ray)
 zmq = ENGINES.register("zmq")(Zmq)
+torch = ENGINES.register("torch")(Torch)

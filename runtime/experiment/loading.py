@@ -25,7 +25,7 @@ from offbeat.runtime.experiment.components import (
     make_work,
     settings_to_table,
 )
-from offbeat.runtime.experiment.engines import ENGINES
+from offbeat.runtime.experiment.engines import ENGINES, Torch, uses_process_group
 from offbeat.runtime.experiment.evaluation import evaluates_subsets, plan_evaluation
 from offbeat.runtime.experiment.experiment import SAVING_KEYS, Experiment, Record
 from offbeat.runtime.experiment.overrides import apply_overrides
@@ -33,6 +33,7 @@ from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
 from offbeat.topologies import TOPOLOGIES
 from offbeat.topologies.convert import as_topology
 from offbeat.topologies.saved import SAVED
+from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.tasks import TASKS, Task, TorchTask
 from offbeat.workers.tasks.torch.execution import Execution
 from offbeat.workers.work.configured import WorkSettings, configure_work
@@ -117,7 +118,12 @@ def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
     has_real_loops = real_clock and any(isinstance(work, OwnLoop) for work in works)
     if has_real_loops and isinstance(given, Mapping) and not EMULATED & given.keys():
         given = {**given, "speeds": "real"}
-    fleet = attempt(make_fleet, given)
+    if uses_process_group(engine):
+        fleet = attempt(_make_fleet_of_ranks, given, engine)
+        if fleet is not None and isinstance(given, Mapping):
+            given = {"speeds": fleet.speeds, **given}
+    else:
+        fleet = attempt(make_fleet, given)
     topologies: list[Any] = [None]
     if "topology" in table and fleet is not None:
         make = partial(attempt, make_part, TOPOLOGIES, n=fleet.workers, seed=seed)
@@ -171,6 +177,17 @@ def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
     if open_interval and evaluates_subsets(task):
         return [_with_planned_evaluation(one, given_evaluate) for one in experiments]
     return experiments
+
+
+def _make_fleet_of_ranks(given: object, engine: object) -> Fleet:
+    """Return the fleet, which by default has a worker per rank that runs at its real speed."""
+    if isinstance(given, Mapping):
+        ranks = engine.count_ranks() if isinstance(engine, Torch) else None
+        size = {} if ranks is None else {"workers": ranks}
+        return make_fleet({"speeds": "real", **size, **given})
+    fleet = make_fleet(given)
+    has_default_speeds = isinstance(fleet.speeds, float) and fleet.speeds == Fleet.speeds
+    return replace(fleet, speeds="real") if has_default_speeds else fleet
 
 
 def _with_planned_evaluation(experiment: Experiment, given: Evaluate) -> Experiment:

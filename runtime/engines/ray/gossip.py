@@ -44,6 +44,23 @@ REPORT_INTERVAL_S = 0.1, 1.0  # bounds on the interval between an actor's routin
 REPORTS_PER_S = 20  # target reports per second from all actors; each costs as much as a message
 
 
+def store_experiment(ray: Any, experiment: "Experiment", device: str) -> Any:
+    """Put an experiment in Ray's object store, for actors that compute on ``device``.
+
+    Raises:
+        ConfigError: It cannot be pickled.
+    """
+    try:
+        portable = copy.copy(experiment)
+        object.__setattr__(portable, "engine", None)  # the nodes do not need it
+        parts = experiment.task, experiment.work, experiment.algorithm
+        return ray.put(copy_if_mutable(portable, *parts, device=device))
+    except (TypeError, AttributeError) as error:
+        raise ConfigError(
+            f'engine = "ray": the experiment cannot be sent to an actor ({error})'
+        ) from None
+
+
 class GossipActor:
     """A Ray actor that hosts gossip nodes.
 
@@ -180,15 +197,7 @@ class RayGossip(GossipBackend):
             self._placements = place_actors(self._ray, count, options)
             self.loop_model = adopt_initial_model(self._ray, experiment, options, folder)
             self._actor_class = self._ray.remote(concurrency_groups={"watch": 1})(GossipActor)
-            try:
-                portable = copy.copy(experiment)
-                object.__setattr__(portable, "engine", None)  # the nodes do not need it
-                parts = experiment.task, experiment.work, experiment.algorithm
-                self._parts = self._ray.put(copy_if_mutable(portable, *parts, device=self._device))
-            except (TypeError, AttributeError) as error:
-                raise ConfigError(
-                    f'engine = "ray": the experiment cannot be sent to an actor ({error})'
-                ) from None
+            self._parts = store_experiment(self._ray, experiment, self._device)
         except BaseException:
             self.close()
             raise

@@ -1,0 +1,1 @@
+"""Gossip experiments over ``torch.distributed``: one node per rank, in chunks of rounds."""

@@ -1,0 +1,176 @@
+"""The loop of a gossip run whose nodes are the ranks of a process group.
+
+A rank blocks until its neighbours' messages arrive, so all ranks must stop at the same round. The
+driver lets them train for a chunk of rounds, and evaluates, saves and stops between two chunks.
+Where a chunk ends depends on time, but has no effect on the models.
+"""
+
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Unpack
+
+import numpy as np
+from numpy.typing import NDArray
+
+from offbeat.core.tensors import to_numpy
+from offbeat.runtime.engines.torch.group import RANK_STATES, RankGroup
+from offbeat.runtime.experiment.engines import LoopHooks
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
+from offbeat.runtime.gossip.node.network import Network
+from offbeat.runtime.gossip.node.synchronous import SynchronousNode
+from offbeat.runtime.run.lock import RunLock
+from offbeat.runtime.run.records import Records
+
+# At the end of a chunk all ranks wait for the slowest, and one message is not sent early.
+CHUNK_S = 1.0
+MIN_CHUNK_ROUNDS = 20  # unless they take longer than:
+MAX_CHUNK_S = 10.0  # torchrun and Slurm kill a process 30 s after SIGTERM
+MAX_CHUNK_GROWTH = 4  # over the longest chunk so far
+
+
+class RankDriver(GossipLoop):
+    """Runs a synchronous gossip experiment with one node per rank, under the real clock.
+
+    Args:
+        experiment: The run's settings.
+        open_ranks: Returns the ranks. It is not called if a finished run is only loaded.
+        folder: The run folder, which is locked until the driver is closed.
+        records: Receives the trace and the metrics.
+        **hooks: Callbacks for checkpoints and progress.
+    """
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        open_ranks: Callable[[], RankGroup],
+        folder: Path | None,
+        records: Records,
+        **hooks: Unpack[LoopHooks],
+    ) -> None:
+        super().__init__(experiment, records, **hooks)
+        self._open_ranks = open_ranks
+        self._ranks: RankGroup | None = None
+        self._saved_states: list[dict[str, Any]] = []  # until the ranks have them
+        self._round = 0
+        self._now_s = 0.0  # at the end of the last chunk
+        self._zero_s = 0.0  # the monotonic clock at the start of the run
+        self._round_s = math.inf  # in the last chunk
+        self._longest_chunk = 0
+        self._counts: Counter[str] = Counter()
+        self._snapshot: tuple[NDArray, NDArray | None] | None = None  # all models and buffers
+        self._lock = RunLock(folder)
+
+    @property
+    def step(self) -> int:
+        return self._round
+
+    @property
+    def time_s(self) -> float:
+        return self._now_s
+
+    def counts(self) -> Counter[str]:
+        return self._counts
+
+    def models(self) -> NDArray:
+        return self._take_snapshot()[0]
+
+    def node_buffers(self) -> NDArray | None:
+        return self._take_snapshot()[1]
+
+    def close(self) -> None:
+        try:
+            if self._ranks is not None:
+                self._ranks.close()
+        finally:
+            self._lock.close()
+
+    def _is_finite(self) -> bool:
+        return bool(np.isfinite(self.models()).all())
+
+    def _start(self) -> None:
+        self._launch([None] * self.n)
+
+    def _launch(self, states: Sequence[dict[str, Any] | None]) -> None:
+        self._ranks = self._open_ranks()
+        self._zero_s = time.monotonic() - self._now_s
+        self._record(self._ranks.call("start", [(state, self._now_s) for state in states]))
+
+    def _loop(self) -> str:
+        while True:
+            if reason := self._find_stop_reason():
+                return reason
+            if self._ranks is None:
+                self._launch(self._saved_states)
+                self._saved_states = []
+            self._run_chunk(self._count_chunk_rounds())
+            if reason := self._run_periodic_tasks():
+                return reason
+
+    def _count_chunk_rounds(self) -> int:
+        """Return the length of the next chunk, which ends where something else is due."""
+        now_s = time.monotonic()
+        chunk_s = min(max(CHUNK_S, MIN_CHUNK_ROUNDS * self._round_s), MAX_CHUNK_S)
+        due_s = min(self._next_s, self.stop.seconds or math.inf) + self._zero_s
+        seconds = min(now_s + chunk_s, due_s, self._wall_end_s, self._next_save_s) - now_s
+        gradients = min(self._next_gradients, self.stop.gradients or math.inf) - self.gradients
+        rounds = min(
+            min(self._next_step, self.stop.steps or math.inf) - self._round,
+            gradients / (self.n * self.work.steps),
+            seconds / self._round_s,
+            MAX_CHUNK_GROWTH * self._longest_chunk,
+        )
+        return max(1, math.ceil(rounds))
+
+    def _run_chunk(self, rounds: int) -> None:
+        began_s = time.monotonic() - self._zero_s
+        self._snapshot = None
+        self._round += rounds
+        self._record(self._call_all("run_until", self._round, began_s))
+        self._round_s = (self._now_s - began_s) / rounds
+        self._longest_chunk = max(self._longest_chunk, rounds)
+
+    def _call_all(self, method: str, *arguments: object) -> list[Any]:
+        assert self._ranks is not None
+        return self._ranks.call(method, [arguments] * self.n)
+
+    def _record(self, reports: list[Any]) -> None:
+        """Record each rank's ``RankReport``."""
+        self._now_s = time.monotonic() - self._zero_s
+        self._counts = sum((Counter(report.counts) for report in reports), Counter())
+        self.records.rows += sorted(row for report in reports for row in report.rows)
+        self.records.flush()
+        if self._ranks is not None and self._ranks.is_interrupted:
+            self._interrupt()
+
+    def _take_snapshot(self) -> tuple[NDArray, NDArray | None]:
+        """Return the current models ``[n, d]`` and buffers. They are fetched once per chunk."""
+        if self._snapshot is None:
+            if self._ranks is None:
+                pairs = [self._read_saved_model(i) for i in range(self.n)]
+            else:
+                pairs = self._call_all("read_model")
+            models, buffers = zip(*pairs, strict=True)
+            self._snapshot = np.stack(models), stack_buffers(list(buffers))
+        return self._snapshot
+
+    def _read_saved_model(self, i: int) -> tuple[NDArray, NDArray | None]:
+        node = SynchronousNode(Network(self.experiment), i)
+        node.tolerates_failures = False  # as on a rank; it decides what the channels store
+        node.limit = 0
+        node.restore(self._saved_states[i])
+        return to_numpy(node.model), node.buffers
+
+    def state(self) -> dict[str, Any]:
+        states = self._saved_states if self._ranks is None else self._call_all("read_state")
+        return super().state() | {"time_s": self._now_s, RANK_STATES: states}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        super().restore(state)
+        self._round = state["step"]
+        self._now_s = state["time_s"]
+        self._saved_states = state[RANK_STATES]
+        self._counts = sum((Counter(node["counts"]) for node in self._saved_states), Counter())

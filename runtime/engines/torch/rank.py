@@ -1,0 +1,116 @@
+"""One rank's node, which computes its own gradients and runs until a given round."""
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from numpy.typing import NDArray
+
+from offbeat.core.deadline import limit_jobs
+from offbeat.core.errors import ComputeError
+from offbeat.core.system import retain_freed_memory
+from offbeat.core.tensors import to_numpy, use_device
+from offbeat.runtime.distributed.node import DistributedNode
+from offbeat.runtime.distributed.transport import Transport
+from offbeat.runtime.engines.torch.group import RankLost
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.gossip.node.network import Network
+from offbeat.workers.tasks import TorchTask
+from offbeat.workers.tasks.torch.device import get_task_device
+from offbeat.workers.tasks.torch.execution import use_cores
+
+
+class RankReport(NamedTuple):
+    """The trace rows of a rank's latest jobs, and its counters since the start of the run."""
+
+    rows: list[tuple[float, ...]]
+    counts: dict[str, int]
+
+
+def choose_backend(device: str) -> str:
+    """Return the backend for ranks that each have their own ``device``."""
+    return "nccl" if device.startswith("cuda") and dist.is_nccl_available() else "gloo"
+
+
+class _RankTransport(Transport):
+    """A transport whose errors are told apart from those of the rank's own code."""
+
+    @contextmanager
+    def waiting_for(self, nodes: Sequence[int] | None) -> Iterator[None]:
+        try:
+            with super().waiting_for(nodes):
+                yield
+        except ComputeError as error:
+            raise RankLost(str(error.__cause__ or error)) from error
+
+
+class RankNode:
+    """The node of this process. All ranks make the same calls, between which nothing is in flight.
+
+    Args:
+        experiment: The run's settings, with the task on this rank's device.
+        group: The ranks that are the nodes.
+    """
+
+    def __init__(self, experiment: Experiment, group: dist.ProcessGroup) -> None:
+        self._task = experiment.task
+        self._device = torch.device(get_task_device(self._task))
+        network = Network(experiment)
+        dtype = torch.from_numpy(np.empty(0, network.dtype)).dtype
+        with self._computing():
+            self._node = DistributedNode(network, _RankTransport(group, self._device, dtype))
+        self._node.limit = 0
+        if self._device.type == "cpu":
+            retain_freed_memory()  # every round frees and allocates whole models
+
+    def start(self, state: Mapping[str, Any] | None, now_s: float) -> RankReport:
+        """Start the node, or continue from ``state``. ``now_s`` is the run's time."""
+        zero_s = time.monotonic() - now_s
+        with self._computing():
+            if state is None:
+                self._node.start()
+            else:
+                self._node.restore(state)
+            return self._compute_jobs(zero_s)
+
+    def run_until(self, rounds: int, now_s: float) -> RankReport:
+        """Train until this many rounds are complete. ``now_s`` is the run's time."""
+        zero_s = time.monotonic() - now_s
+        with self._computing():
+            self._node.extend(rounds)
+            return self._compute_jobs(zero_s)
+
+    def read_model(self) -> tuple[NDArray, NDArray | None]:
+        """Return the node's model ``[d]`` and its buffers."""
+        return to_numpy(self._node.model), self._node.buffers
+
+    def read_state(self) -> dict[str, Any]:
+        """Return the node's state. It is valid until the node trains again."""
+        return self._node.state()
+
+    def _compute_jobs(self, zero_s: float) -> RankReport:
+        node = self._node
+        rows: list[tuple[float, ...]] = []
+        while (job := node.job) is not None:
+            start_s = time.monotonic() - zero_s
+            losses, gradient = node.compute_job(job, in_place=True)
+            end_s = time.monotonic() - zero_s
+            rows.append((end_s, node.i, job.number, node.round, node.round, start_s, end_s))
+            node.computed(job.number, losses, gradient)
+            del gradient  # before the next one is allocated
+        return RankReport(rows, dict(node.counts))
+
+    @contextmanager
+    def _computing(self) -> Iterator[None]:
+        """Compute in the same way on all ranks, whether or not the process also drives the run."""
+        with ExitStack() as stack:
+            stack.enter_context(limit_jobs(None))  # the others would wait for an abandoned job
+            stack.enter_context(np.errstate(over="ignore", invalid="ignore"))
+            stack.enter_context(use_device(self._device))
+            if isinstance(task := self._task, TorchTask):
+                stack.enter_context(use_cores(task.torch_model, task.execution, workers=1))
+            yield
