@@ -1,8 +1,9 @@
 """``offbeat run`` and ``resume`` under torchrun, where rank 0 alone writes files and prints."""
 
+import shutil
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from offbeat.runtime.cli.runs import (
     INTERRUPTED,
     choose_run_folder,
     list_compared_runs,
+    locate_replaced_run,
     prepare_comparison,
     replace_run,
     run_and_report,
@@ -34,15 +36,14 @@ def run_under_torchrun(
         follow_runs([partial(api.execute, experiment) for experiment in experiments])
         return
     key = f"command/{sys.argv[1:]}"
-    earlier = launcher.recall(key)
     if launcher.has_forgotten() and (out is None or overwrite):
         raise ConfigError(
             "torchrun has restarted the ranks without keeping its store, so the run's folder is "
             "not known. Pass --out, without --overwrite."
         )
-    folder = out or Path(earlier or choose_run_folder(stem))
-    with replace_run(folder) if overwrite and earlier is None else nullcontext():
-        launcher.remember(key, str(folder))
+    folder = out or Path(launcher.recall(key) or choose_run_folder(stem))
+    launcher.remember(key, str(folder))
+    with replace_run_once(folder) if overwrite else nullcontext():
         if len(experiments) == 1:
             label = str(experiments[0].algorithm.spec.called)  # type: ignore[union-attr]
             run_and_report({label: folder}, folder, experiments[0], metrics)
@@ -50,6 +51,24 @@ def run_under_torchrun(
         claimed = api.claim_folder(folder)
         parts = {part.name: part for part in list_compared_runs(folder)} if claimed else {}
         run_and_report(parts or prepare_comparison(experiments, folder), folder, metrics=metrics)
+
+
+@contextmanager
+def replace_run_once(folder: Path) -> Iterator[None]:
+    """Like ``replace_run``, but after a restart leave the run that this job has begun.
+
+    The old run is recognised by its folder's inode, since it returns if the new one fails early.
+    """
+    key = f"replaced/{folder.resolve()}"
+    has_files = folder.is_dir() and any(folder.iterdir())
+    inode = str(folder.stat().st_ino) if has_files else ""
+    if launcher.recall(key) in (None, inode):
+        launcher.remember(key, inode)
+        with replace_run(folder):
+            yield
+    else:
+        yield
+        shutil.rmtree(locate_replaced_run(folder), ignore_errors=True)  # if rank 0 was killed
 
 
 def is_following(folder: Path, engine: str | None) -> bool:

@@ -41,6 +41,11 @@ def choose_run_folder(stem: str) -> Path:
     return folder
 
 
+def locate_replaced_run(folder: Path) -> Path:
+    """Return where ``replace_run`` keeps the old run until the new one has ended."""
+    return folder.with_name(f".{folder.name}.replaced")
+
+
 @contextmanager
 def replace_run(folder: Path) -> Iterator[None]:
     """Let the block replace the run in ``folder``; the old run is restored if no new one starts.
@@ -52,7 +57,7 @@ def replace_run(folder: Path) -> Iterator[None]:
         yield
         return
     _check_replaced(folder)
-    aside = folder.with_name(f".{folder.name}.replaced")
+    aside = locate_replaced_run(folder)
     try:
         shutil.rmtree(aside, ignore_errors=True)  # left by a process that was killed
         folder.rename(aside)

@@ -3,6 +3,7 @@
 import os
 import socket
 import time
+import traceback
 from collections.abc import Sequence
 from contextlib import suppress
 from ipaddress import ip_address
@@ -13,7 +14,7 @@ import torch
 import torch.distributed as dist
 from threadpoolctl import threadpool_limits
 
-from offbeat.core.errors import ComputeError
+from offbeat.core.errors import ComputeError, OffbeatError
 from offbeat.runtime.engines.ray.gossip import store_experiment
 from offbeat.runtime.engines.ray.gpus import choose_actor_device, reserve_gpus
 from offbeat.runtime.engines.ray.server import START_EACH_S, START_S, describe_death, place_actors
@@ -80,8 +81,11 @@ class RankActor:
                 assert dist.group.WORLD is not None
                 self._node = RankNode(self._experiment, dist.group.WORLD)
             return getattr(self._node, method)(*arguments)
-        except Exception as error:
+        except OffbeatError as error:
             return Failure.describe(self._rank, error)
+        except Exception:  # the driver does not show an actor's output
+            message = f"rank {self._rank} failed:\n{traceback.format_exc()}"
+            return Failure(ComputeError.__name__, message)
 
 
 class RayRanks(RankGroup):
