@@ -1,6 +1,7 @@
 """A training loop's parameters and gradients as one vector. They keep their own storage."""
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 import numpy as np
 import torch
@@ -19,6 +20,11 @@ def get_local(tensor: Tensor) -> Tensor:
     """Return this rank's memory of a tensor that may be sharded. Writing to it is not tracked."""
     data = tensor.data
     return data.to_local() if hasattr(data, "to_local") else data
+
+
+def get_dense(gradient: Tensor) -> Tensor:
+    """Return this rank's entries of a gradient that may be sparse or sharded."""
+    return gradient.to_dense() if gradient.is_sparse else get_local(gradient)
 
 
 class LoopParameters:
@@ -41,22 +47,34 @@ class LoopParameters:
         first = get_local(next(iter(self.trainable.values())))
         self.device = first.device
         self.dtype = first.dtype
-        self._versions = self._list_versions()
 
     def reshard(self) -> None:
         """Drop the gathered copies that ``fully_shard`` keeps after a forward pass."""
         for part in self.module.modules():
             if hasattr(part, "reshard") and hasattr(part, "unshard"):
-                part.reshard()
+                part.reshard()  # type: ignore[operator]
+
+    def list_buffers(self) -> list[Tensor]:
+        """Return the memory of the buffers."""
+        return [get_local(buffer) for buffer in self.module.buffers()]
 
     def list_state(self) -> list[Tensor]:
         """Return the memory of all parameters and buffers."""
-        tensors = [*self.trainable.values(), *self.frozen.values(), *self.module.buffers()]
-        return [get_local(tensor) for tensor in tensors]
+        tensors = [*self.trainable.values(), *self.frozen.values()]
+        return [*map(get_local, tensors), *self.list_buffers()]
 
-    def allocate(self, extra: int = 0) -> Tensor:
-        """Return an uninitialised vector, with room for ``extra`` further entries."""
-        return torch.empty(sum(self.sizes) + extra, dtype=self.dtype, device=self.device)
+    def describe_untrained(self) -> dict[str, str]:
+        """Return the dtype and shape of each frozen parameter and buffer."""
+        buffers = dict(self.module.named_buffers())
+        named = {name: buffers[full] for name, full in unwrap_names(self.module, buffers).items()}
+        return {
+            f'"{name}"': f"{tensor.dtype} {list(get_local(tensor).shape)}"
+            for name, tensor in {**self.frozen, **named}.items()
+        }
+
+    def allocate(self) -> Tensor:
+        """Return an uninitialised vector."""
+        return torch.empty(sum(self.sizes), dtype=self.dtype, device=self.device)
 
     def split(self, vector: Array) -> Iterator[tuple[nn.Parameter, Tensor]]:
         """Yield each parameter with a view of its entries in ``vector``."""
@@ -80,7 +98,6 @@ class LoopParameters:
         """Copy ``vector`` into the parameters."""
         for p, piece in self.split(vector):
             get_local(p).copy_(piece)
-        self._versions = self._list_versions()
 
     def subtract_from(self, start: Array) -> Tensor:
         """Return ``start`` minus the parameters."""
@@ -96,16 +113,40 @@ class LoopParameters:
             if p.grad is None:
                 piece.zero_()
             else:
-                piece.copy_(p.grad.to_dense() if p.grad.is_sparse else get_local(p.grad))
+                piece.copy_(get_dense(p.grad))
         return vector
 
-    @property
-    def were_modified(self) -> bool:
-        """Whether other code has written to the parameters since ``write``, except by ``.data``."""
-        return self._list_versions() != self._versions
+    def list_gradients(self) -> list[Tensor]:
+        """Return the memory of the gradients that exist."""
+        gradients = [p.grad for p in self.trainable.values() if p.grad is not None]
+        return [g if g.is_sparse else get_local(g) for g in gradients]
 
-    def _list_versions(self) -> list[int]:
-        return [p._version for p in self.trainable.values()]
+    def differ_from(self, vector: Array) -> bool:
+        """Return whether the parameters differ from ``vector``.
+
+        Version counters would be cheaper, but miss what is written through ``.data``.
+        """
+        if self.device.type != "cpu":
+            return bool(self.subtract_from(vector).any())  # the host waits once
+        pairs = ((get_local(p).numpy(), piece.numpy()) for p, piece in self.split(vector))
+        return not all(np.array_equal(*pair) for pair in pairs)  # faster than torch.equal
+
+    @contextmanager
+    def preserved(self) -> Iterator[Tensor]:
+        """Yield a copy of the parameters. Afterwards, restore them and the buffers."""
+        self.reshard()
+        own = self.read()
+        tables = [(part._buffers, dict(part._buffers)) for part in self.module.modules()]
+        values = [(buffer, buffer.clone()) for buffer in self.list_buffers()]
+        try:
+            yield own
+        finally:
+            self.reshard()
+            self.write(own)
+            for table, buffers in tables:  # a forward pass may assign new tensors
+                table.update(buffers)
+            for buffer, value in values:
+                buffer.copy_(value)
 
     def check_frozen(self) -> None:
         """Raise ConfigError if a parameter that the ranks do not share is being trained."""

@@ -6,6 +6,7 @@ whose loop has ended reads these numbers, and keeps exchanging until all loops h
 
 import json
 import logging
+import os
 import threading
 import time
 import weakref
@@ -19,8 +20,14 @@ from offbeat.runtime.distributed.transport import Transport
 
 log = logging.getLogger("offbeat")
 
+# The kinds of exchanges. A rank waits for the result of a loss, so a later kind never hides one.
+ROUND = "round"
+LOSS = "loss"
+ENDED = "ended"  # there will be no more
+
 POLL_S = 0.001, 0.05  # the first and the longest pause between two reads of the store
 WARN_AFTER_S = 60.0
+MANY_IDLE_EXCHANGES = 100  # more suggest that only some ranks made a call that all must make
 ADVICE = (
     "Every rank must call averaged(), synchronize(), consensus_distance() and load_state_dict(). "
     "If ranks have unequal numbers of batches, call optimizer.synchronize() after the loop."
@@ -33,10 +40,12 @@ class Position(NamedTuple):
     Attributes:
         exchanges: The steps in which it has communicated, including those without a batch.
         meetings: How often it has begun to wait for all others.
+        kind: What its latest exchange is.
     """
 
     exchanges: int = 0
     meetings: int = 0
+    kind: str = ROUND
 
 
 class Progress:
@@ -49,60 +58,94 @@ class Progress:
 
     def __init__(self, transport: Transport, name: str) -> None:
         self._transport = transport
-        self._store: dist.Store | None = transport.group.get_group_store()
+        store = transport.group.get_group_store()
+        self._store: dist.Store | None = store
+        self._timeout_s = store.timeout.total_seconds()  # type: ignore[attr-defined]
         self._keys = [f"offbeat/{name}/{rank}" for rank in transport.ranks]
         self._position = Position()
         self._publish()
         transport.barrier()
+        weakref.finalize(self, _publish_end, store, self._keys[transport.index], os.getpid())
         watched = weakref.ref(transport)
         threading.Thread(target=_warn_of_long_waits, args=(watched,), daemon=True).start()
 
-    def count_exchange(self) -> None:
+    def count_exchange(self, kind: str = ROUND) -> None:
         """Announce an exchange, before it begins."""
-        self._position = self._position._replace(exchanges=self._position.exchanges + 1)
+        self._position = self._position._replace(exchanges=self._position.exchanges + 1, kind=kind)
         self._publish()
 
-    def wait_for_all(self, exchange_idly: Callable[[], None]) -> None:
-        """Return once all ranks have called this, and take part in their exchanges until then.
+    def wait_for_all(self, exchange_idly: Callable[[str], None]) -> int:
+        """Wait until all ranks have called this, and take part in their exchanges until then.
+
+        Args:
+            exchange_idly: Makes one exchange of the given kind.
+
+        Returns:
+            The number of those exchanges.
 
         Raises:
-            ComputeError: They did not come within the process group's timeout.
+            ComputeError: A rank has ended, or did not come within the process group's timeout.
         """
         self._position = self._position._replace(meetings=self._position.meetings + 1)
         self._publish()
-        while self._wait_for_news():
-            exchange_idly()
+        count = 0
+        while (kind := self._wait_for_exchange()) is not None:
+            exchange_idly(kind)
+            count += 1
+            if count == MANY_IDLE_EXCHANGES:
+                text = "rank %d has waited for the others for %d rounds, without training. %s"
+                log.warning(text, dist.get_rank(), count, ADVICE)
         self._transport.barrier()  # nobody moves on while another still reads the positions
+        return count
 
-    def _wait_for_news(self) -> bool:
-        """Return True once a rank is ahead of this one, or False once all are where it is."""
-        if self._store is None:
-            raise ComputeError(f"the rank that hosts the process group's store has ended. {ADVICE}")
+    def _wait_for_exchange(self) -> str | None:
+        """Return the kind of the next exchange once a rank has begun it, or None once all wait."""
+        own = self._position
         pause_s, longest_s = POLL_S
-        timeout_s = self._store.timeout.total_seconds()
-        end_s = time.monotonic() + timeout_s
+        end_s = time.monotonic() + self._timeout_s
+        problem = f"the other ranks did not arrive within {self._timeout_s:.0f} s"
         with self._transport.waiting_for(None):
             while time.monotonic() < end_s:
-                positions = [
-                    Position(*json.loads(text)) for text in self._store.multi_get(self._keys)
-                ]
-                if any(one.exchanges > self._position.exchanges for one in positions):
-                    return True
-                if all(one == self._position for one in positions):
-                    return False
+                positions = self._read_positions()
+                if ended := [rank for rank, one in positions.items() if one.kind == ENDED]:
+                    problem = f"ranks {ended} have ended, while rank {dist.get_rank()} waits"
+                    break
+                if ahead := [one for one in positions.values() if one.exchanges > own.exchanges]:
+                    return ahead[0].kind if ahead[0].exchanges == own.exchanges + 1 else ROUND
+                if all(one[:2] == own[:2] for one in positions.values()):
+                    return None
                 time.sleep(pause_s)
                 pause_s = min(2 * pause_s, longest_s)
-        raise ComputeError(f"the other ranks did not arrive within {timeout_s:.0f} s. {ADVICE}")
+        raise ComputeError(f"{problem}. {ADVICE}")
+
+    def _read_positions(self) -> dict[int, Position]:
+        if self._store is not None:
+            try:
+                positions = [Position(*json.loads(t)) for t in self._store.multi_get(self._keys)]
+                return dict(zip(self._transport.ranks, positions, strict=True))
+            except dist.DistError as error:
+                log.info("the process group's store is gone: %s", error)
+        return {0: Position(kind=ENDED)}  # rank 0 hosted it
 
     def _publish(self) -> None:
-        if self._store is None:
-            return
-        try:
-            self._store.set(self._keys[self._transport.index], json.dumps(self._position))
-        except dist.DistError as error:
-            # Rank 0 may host the store, and end a few steps before a distant rank does.
-            log.info("the process group's store is gone: %s", error)
+        key = self._keys[self._transport.index]
+        if self._store is not None and not _write_position(self._store, key, self._position):
             self._store = None
+
+
+def _write_position(store: dist.Store, key: str, position: Position) -> bool:
+    """Return False if the store is gone: rank 0 may host it, and end before a distant rank does."""
+    try:
+        store.set(key, json.dumps(position))
+    except dist.DistError as error:
+        log.info("the process group's store is gone: %s", error)
+        return False
+    return True
+
+
+def _publish_end(store: dist.Store, key: str, pid: int) -> None:
+    if os.getpid() == pid:  # a forked data loader shares the store's connection
+        _write_position(store, key, Position(kind=ENDED))
 
 
 def _warn_of_long_waits(watched: "weakref.ref[Transport]") -> None:

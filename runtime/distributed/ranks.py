@@ -1,11 +1,12 @@
 """Agreement between ranks: which of them gossip, and that a mistake on one is reported on all."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import use_device
@@ -20,12 +21,18 @@ class Ranks:
     Args:
         group: The ranks; None for all.
         device: The model's device.
+        island: The groups with which this rank holds its model. They learn of its errors too.
 
     Raises:
         ConfigError: There is no process group, or this process is not in ``group``.
     """
 
-    def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
+    def __init__(
+        self,
+        group: dist.ProcessGroup | None,
+        device: torch.device,
+        island: Sequence[dist.ProcessGroup] = (),
+    ) -> None:
         if not (dist.is_available() and dist.is_initialized()):
             raise ConfigError(
                 "DistributedOptimizer: torch.distributed is not initialised. Start the script with "
@@ -36,9 +43,11 @@ class Ranks:
                 f"group: rank {dist.get_rank()} is not in it. Pass every rank the group that it "
                 "gossips in, or leave group out."
             )
-        self.group: Any = dist.group.WORLD if group is None else group
+        world: Any = dist.group.WORLD
+        self.group: dist.ProcessGroup = world if group is None else group
         self.members = dist.get_process_group_ranks(self.group)
         self._device = choose_wire_device(self.group, device)
+        self._island = [Ranks(one, device) for one in island]
 
     def gather(self, value: T) -> list[T]:
         """Return every rank's ``value``."""
@@ -53,12 +62,17 @@ class Ranks:
             result = function()
         except Exception as error:
             text = str(error) if isinstance(error, ConfigError) else repr(error)
-            self.gather(text)
+            self._share_problem(f"on rank {dist.get_rank()}: {text}")
             raise
-        for rank, problem in zip(self.members, self.gather(""), strict=True):
-            if problem:
-                raise ConfigError(f"on rank {rank}: {problem}")
+        if problem := self._share_problem(None):
+            raise ConfigError(problem)
         return result
+
+    def _share_problem(self, problem: str | None) -> str | None:
+        """Return a problem that any rank of the group, or of its ranks' islands, has."""
+        for ranks in (self, *self._island):
+            problem = next(filter(None, ranks.gather(problem)), None)
+        return problem
 
     def check_equal(self, settings: Mapping[str, Any]) -> None:
         """Raise ConfigError on all ranks, unless all have the same ``settings``."""
@@ -83,12 +97,14 @@ def find_difference(
     return None
 
 
-def find_island(model: nn.Module) -> list[int]:
+def find_island(model: object) -> list[int]:
     """Return the ranks that hold ``model`` together with this one, by DDP or ``fully_shard``.
 
     Raises:
-        ConfigError: The model is wrapped in a way that hides its parameters.
+        ConfigError: The model is no module, or is wrapped in a way that hides its parameters.
     """
+    if not isinstance(model, nn.Module):
+        raise ConfigError(f"model must be a torch module, not {type(model).__name__}.")
     ranks = {dist.get_rank()}
     for module in model.modules():
         if type(module).__name__ == "FullyShardedDataParallel":
@@ -96,12 +112,21 @@ def find_island(model: nn.Module) -> list[int]:
                 "model: FullyShardedDataParallel is not supported. Use "
                 "torch.distributed.fsdp.fully_shard."
             )
-        if isinstance(module, nn.parallel.DistributedDataParallel):
+        if isinstance(module, DistributedDataParallel):
             ranks.update(dist.get_process_group_ranks(module.process_group))
     for parameter in model.parameters():
         if (mesh := getattr(parameter, "device_mesh", None)) is not None:
             ranks.update(mesh.mesh.flatten().tolist())
     return sorted(ranks)
+
+
+def list_island_groups(model: nn.Module) -> list[dist.ProcessGroup]:
+    """Return the groups that connect the ranks of ``find_island``, in one order on all of them."""
+    wrappers = [one for one in model.modules() if isinstance(one, DistributedDataParallel)]
+    meshes = dict.fromkeys(getattr(p, "device_mesh", None) for p in model.parameters())
+    groups = [wrapper.process_group for wrapper in wrappers]
+    groups += [group for mesh in meshes if mesh is not None for group in mesh.get_all_groups()]
+    return list(dict.fromkeys(groups))
 
 
 def select_gossip_group(ranks: Ranks, island: list[int]) -> dist.ProcessGroup:
@@ -110,7 +135,8 @@ def select_gossip_group(ranks: Ranks, island: list[int]) -> dist.ProcessGroup:
     Raises:
         ConfigError: There is only one island, or no such group can be made.
     """
-    islands = sorted({tuple(one) for one in ranks.gather(island)})
+    by_member = [tuple(one) for one in ranks.gather(island)]
+    islands = sorted(set(by_member))
     members = set(ranks.members)
     if len(islands) == 1 and len(island) > 1:
         raise ConfigError(
@@ -124,8 +150,12 @@ def select_gossip_group(ranks: Ranks, island: list[int]) -> dist.ProcessGroup:
             "groups of one size."
         )
     if all(len(members.intersection(one)) == 1 for one in islands):
-        group: dist.ProcessGroup = ranks.group
-        return group
+        if len(island) > 1 and by_member != islands:  # one model would be two different nodes
+            raise ConfigError(
+                f"group: its ranks {ranks.members} are not in the order of their models' groups, "
+                f"{[*map(list, islands)]}. Use consecutive ranks for each model."
+            )
+        return ranks.group
     if len(members) != dist.get_world_size():
         raise ConfigError(
             f"group: it has several of the ranks {island}, which hold one model together. Give it "

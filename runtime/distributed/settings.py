@@ -1,8 +1,11 @@
 """Turns the arguments of ``DistributedOptimizer`` into a gossip network, or refuses them."""
 
 import hashlib
-from typing import Any
+import logging
+from typing import Any, NamedTuple
 
+import torch.distributed as dist
+from torch import nn
 from torch.optim import Optimizer
 
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
@@ -14,10 +17,51 @@ from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.experiment.training import adapt_to_optimizer, find_optimizer_use
+from offbeat.runtime.gossip.node.network import Network
 from offbeat.topologies import Topology
 from offbeat.topologies.convert import as_topology
 
+log = logging.getLogger("offbeat")
+
 COMPARED_ROUNDS = 16  # of a graph that changes
+
+
+class Setup(NamedTuple):
+    """The validated arguments.
+
+    Attributes:
+        parameters: The model's parameters.
+        experiment: The method and its graph.
+        settings: What all ranks must agree on, and what must not change when a run resumes.
+    """
+
+    parameters: LoopParameters
+    experiment: Experiment
+    settings: dict[str, Any]
+
+
+def make_setup(
+    model: nn.Module,
+    optimizer: Optimizer | None,
+    algorithm: Any,
+    topology: Any,
+    *,
+    local_steps: int,
+    nodes: int,
+    seed: int,
+) -> Setup:
+    """Validate the arguments on this rank, without communicating."""
+    method, note = make_method(algorithm, optimizer, local_steps)
+    parameters = LoopParameters(model)
+    if optimizer is not None:
+        check_optimized_parameters(optimizer, parameters)
+    experiment = make_experiment(method, topology, parameters, nodes, seed)
+    Network(experiment)  # the method's own checks of the graph
+    if dist.get_rank() == 0:
+        for text in filter(None, [note, *experiment.notes]):
+            log.warning("%s", text)
+    settings = describe_settings(experiment, parameters, optimizer, local_steps)
+    return Setup(parameters, experiment, settings)
 
 
 def make_method(
@@ -110,15 +154,23 @@ def describe_settings(
     assert experiment.topology is not None
     return {
         "the world size": experiment.fleet.workers,
+        "optimizer": None if optimizer is None else type(optimizer).__name__,
         "algorithm": str(method.spec) if method.spec else _describe_object(method),
         "topology": _describe_graph(experiment.topology),
-        "optimizer": None if optimizer is None else type(optimizer).__name__,
         "local_steps": steps,
         "seed": experiment.seed,
+        "the shard of the model": _describe_shard(parameters),
         "the dtype of the parameters": str(parameters.dtype),
         **{f'the shape of "{name}"': list(shape) for name, shape in parameters.shapes},
         "the order of the parameters": _digest(repr(list(parameters.trainable)).encode()),
     }
+
+
+def _describe_shard(parameters: LoopParameters) -> str:
+    """Return this rank's coordinates in the device meshes of the parameters."""
+    meshes = {getattr(p, "device_mesh", None) for p in parameters.trainable.values()}
+    places = {str(list(mesh.get_coordinate())) for mesh in meshes if mesh is not None}
+    return ", ".join(sorted(places)) or "the whole"
 
 
 def _describe_object(method: object) -> str:

@@ -28,7 +28,7 @@ def read_entry(
     Raises:
         ConfigError: It is not.
     """
-    if KEY not in state_dict:
+    if not isinstance(state_dict, Mapping) or KEY not in state_dict:
         raise ConfigError(
             "load_state_dict: this is not the state of a DistributedOptimizer. Load the state of a "
             "plain optimiser into that optimiser, before wrapping it."
@@ -53,6 +53,16 @@ def read_entry(
     return entry
 
 
+def check_same_step(steps: list[int]) -> None:
+    """Raise ConfigError unless the ranks saved their states after equal numbers of ``steps``."""
+    if len(set(steps)) > 1:
+        raise ConfigError(
+            f"load_state_dict: the ranks' states are of different steps, {steps}. Load a "
+            "checkpoint that all ranks completed. If they have unequal numbers of batches, call "
+            "optimizer.synchronize() before saving."
+        )
+
+
 def convert_to_tensors(tree: Tree) -> dict[str, Any]:
     """Return a state tree as plain Python values and copies of its arrays as tensors."""
     arrays: dict[str, Any] = {}
@@ -61,9 +71,7 @@ def convert_to_tensors(tree: Tree) -> dict[str, Any]:
     return {"structure": structure, "tensors": tensors}
 
 
-def convert_to_arrays(stored: Mapping[str, Any] | None) -> Tree:
-    """Invert ``convert_to_tensors``; None stays None. The tensors may be on any device."""
-    if stored is None:
-        return None
+def convert_to_arrays(stored: Mapping[str, Any]) -> Tree:
+    """Invert ``convert_to_tensors``. The tensors may be on any device."""
     arrays = {key: np.array(to_numpy(tensor)) for key, tensor in stored["tensors"].items()}
     return insert_arrays(stored["structure"], arrays)

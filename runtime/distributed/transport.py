@@ -11,7 +11,11 @@ A dense vector is sent from the node's own memory. Compressed bytes vary in leng
 room to grow. Only the first message on a link, and one that outgrows that room, is not overlapped.
 """
 
+import atexit
+import logging
+import sys
 import time
+import weakref
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -24,6 +28,8 @@ from torch import Tensor
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError
 from offbeat.core.tensors import is_tensor, to_device, to_numpy, use_device
+
+log = logging.getLogger("offbeat")
 
 SLACK = 1 / 64  # of the room for compressed bytes, beyond the previous message
 MIN_SLACK_BYTES = 32
@@ -65,6 +71,30 @@ class Exchange:
         self.incoming: dict[int, tuple[Tensor, list[Tensor]]] = {}  # by sender: header and items
 
 
+# The unfinished exchanges of each transport. The backend writes to their memory, and the neighbours
+# have yet to post their side, so they outlive the transport, and the process waits at its end.
+_unfinished: dict["weakref.ref[Transport]", list[Exchange]] = {}
+
+
+def _drain(exchanges: list[Exchange]) -> None:
+    """Wait for exchanges whose messages nobody will read."""
+    while exchanges:
+        exchange = exchanges.pop(0)  # it keeps the memory alive
+        try:
+            for request in exchange.requests:
+                request.wait()
+        except RuntimeError as error:
+            log.info("a last message, which no rank needs, was not delivered: %s", error)
+
+
+@atexit.register
+def _drain_at_exit() -> None:
+    if not hasattr(sys, "last_value"):  # after an uncaught exception, end at once
+        for exchanges in _unfinished.values():
+            _drain(exchanges)
+    _unfinished.clear()
+
+
 def choose_wire_device(group: dist.ProcessGroup, device: torch.device) -> torch.device:
     """Return where the tensors of a model on ``device`` must be for ``group`` to send them."""
     pairs = (entry.partition(":") for entry in dist.get_backend_config(group).split(","))
@@ -101,6 +131,9 @@ class Transport:
         self.waited_s = 0.0
         self.waiting: tuple[float, list[int]] | None = None
         self.barrier()  # all ranks must take part in a group's first call
+        for owner in [owner for owner in _unfinished if owner() is None]:
+            _drain(_unfinished.pop(owner))
+        self._posted = _unfinished[weakref.ref(self)] = []
 
     def post(
         self,
@@ -121,7 +154,7 @@ class Transport:
         packed: dict[tuple[int, Size], Tensor] = {}  # neighbours mostly get the same items
         for j, items in outgoing.items():
             sizes = [measure_item(item) for item in items]
-            self._add(exchange, dist.isend, torch.tensor(sizes, device=self.device).long(), j)
+            self._add(exchange, dist.isend, to_device(np.array(sizes, np.int64), self.device), j)
             for place, (item, size) in enumerate(zip(items, sizes, strict=True)):
                 room = self._sent_rooms.get((key, j, place), Size())
                 self._sent_rooms[key, j, place] = size.predict_next()
@@ -138,10 +171,12 @@ class Transport:
             for tensor in (header, *exchange.incoming[j][1]):
                 self._add(exchange, dist.irecv, tensor, j)
         self._start(exchange)
+        self._posted.append(exchange)
         return exchange
 
     def finish(self, exchange: Exchange) -> dict[int, list[Any]]:
         """Wait for an exchange, and return each sender's items: bytes, a tensor or None."""
+        self._posted.remove(exchange)
         self._wait(exchange)
         rest = Exchange(exchange.key, {})
         for j, item in exchange.oversized:

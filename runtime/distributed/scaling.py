@@ -1,0 +1,44 @@
+"""``GradScaler``'s part of a step, for an optimiser that must be called even if it is skipped.
+
+During ``scaler.step(optimizer)``, such an optimiser has the attribute ``found_inf``, and also
+``grad_scale`` unless ``scaler.unscale_`` was called.
+"""
+
+import math
+
+import torch
+from torch.optim import Optimizer
+
+from offbeat.core.tensors import is_finite
+from offbeat.runtime.distributed.gradients import GradientAverager
+from offbeat.runtime.distributed.parameters import LoopParameters
+
+
+@torch.no_grad()
+def unscale_gradients(optimizer: Optimizer, parameters: LoopParameters) -> bool:
+    """Unscale the gradients, or return False if the step must be skipped."""
+    if bool(getattr(optimizer, "found_inf", False)):
+        return False
+    if (scale := getattr(optimizer, "grad_scale", None)) is not None:
+        factor = scale.double().reciprocal().float() if scale.is_cpu else scale.reciprocal()
+        for gradient in parameters.list_gradients():
+            gradient.mul_(factor)
+    return True
+
+
+@torch.no_grad()
+def unscale_and_average(
+    optimizer: Optimizer, parameters: LoopParameters, averager: GradientAverager
+) -> bool:
+    """Leave the unscaled mean gradient, or return False on all ranks if one must skip the step."""
+    is_valid = unscale_gradients(optimizer, parameters)
+    if averager.is_averaged or not hasattr(optimizer, "found_inf"):
+        averager.finish()
+        return is_valid
+    # Each scaler has seen only its rank's gradient and has its own scale, so unscaling comes first.
+    if not is_valid:  # the overflow may be in another shard
+        for gradient in parameters.list_gradients():
+            gradient.mul_(math.nan)
+    averager.finish()
+    gradients = parameters.list_gradients()
+    return all(is_finite(g._values() if g.is_sparse else g) for g in gradients)
