@@ -1,9 +1,11 @@
 """A pool of real ``torch.distributed`` processes on loopback, which run functions of test files."""
 
 import os
+import signal
 import sys
 import traceback
 from datetime import timedelta
+from importlib import import_module
 from multiprocessing.connection import wait
 from tempfile import TemporaryDirectory
 
@@ -13,10 +15,13 @@ import torch.distributed as dist
 import torch.multiprocessing as mp
 
 LIMIT_S = 120.0
+PRELOADED = ["torch._dynamo", "offbeat.runtime.distributed.optimizer"]
 
 
 def serve(rank, size, store, connection):
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    # With few cores, gloo's thread would preempt the one that holds its lock, and spin on it.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     torch.set_num_threads(1)
     timeout = timedelta(seconds=LIMIT_S)
     dist.init_process_group("gloo", f"file://{store}", timeout, world_size=size, rank=rank)
@@ -29,26 +34,63 @@ def serve(rank, size, store, connection):
         connection.send_bytes(cloudpickle.dumps(outcome))
 
 
+def fork_rank(rank, store, connections):
+    if (pid := os.fork()) == 0:
+        try:
+            for other in connections[rank + 1 :]:
+                other.close()
+            serve(rank, len(connections), store, connections[rank])
+        except EOFError:  # the tests have ended
+            pass
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+    connections[rank].close()
+    return pid
+
+
+def launch_ranks(control):
+    """Import once what takes seconds. Each request replaces the ranks, until ``control`` closes."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the pool ends them
+    for name in PRELOADED:
+        import_module(name)
+    while True:
+        try:
+            connections = control.recv()
+        except EOFError:
+            os._exit(0)  # torch takes seconds to unload
+        with TemporaryDirectory() as folder:
+            store = f"{folder}/store"
+            pids = [fork_rank(rank, store, connections) for rank in range(len(connections))]
+            control.poll(None)
+            for pid in pids:
+                os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, 0)
+
+
 class RankPool:
     """``size`` ranks in one gloo group. They start again after a call that failed."""
 
     def __init__(self, size):
         self.size = size
-        self._processes = []
+        self._launcher = None
+        self._connections = []
 
     def _start(self):
-        self._folder = TemporaryDirectory()
         context = mp.get_context("spawn")
+        if self._launcher is None:
+            self._control, theirs = context.Pipe()
+            self._launcher = context.Process(target=launch_ranks, args=(theirs,), daemon=True)
+            self._launcher.start()
+            theirs.close()
         pipes = [context.Pipe() for _ in range(self.size)]
         self._connections = [ours for ours, _ in pipes]
-        for rank, (_, theirs) in enumerate(pipes):
-            arguments = rank, self.size, f"{self._folder.name}/store", theirs
-            self._processes.append(context.Process(target=serve, args=arguments, daemon=True))
-            self._processes[-1].start()
+        self._control.send([theirs for _, theirs in pipes])
 
     def run(self, function, *arguments):
         """Return ``function(rank, *arguments)`` of each rank. Its module is pickled by value."""
-        if not self._processes:
+        if not self._connections:
             self._start()
         module = sys.modules[function.__module__]
         cloudpickle.register_pickle_by_value(module)
@@ -65,14 +107,13 @@ class RankPool:
                     succeeded, results[connection] = cloudpickle.loads(connection.recv_bytes())
                     assert succeeded, results[connection]
         except BaseException:
-            self.close()
+            self._connections = []
             raise
         return [results[connection] for connection in self._connections]
 
     def close(self):
-        for process in self._processes:
-            process.kill()
-            process.join()
-        if self._processes:
-            self._folder.cleanup()
-        self._processes = []
+        if self._launcher is not None:
+            self._control.close()
+            self._launcher.join()
+        self._launcher = None
+        self._connections = []
