@@ -160,7 +160,8 @@ class TorchrunJob(RankGroup):
         """Send a Python object. Its arrays are sent from their own memory."""
         buffers: list[pickle.PickleBuffer] = []
         head = pickle.dumps(value, 5, buffer_callback=buffers.append)
-        parts = [np.frombuffer(part, np.uint8) for part in (head, *(b.raw() for b in buffers))]
+        views = [memoryview(head), *(buffer.raw() for buffer in buffers)]
+        parts = [np.frombuffer(view, np.uint8) for view in views]
         sizes = torch.tensor([len(part) for part in parts])
         with _transferring():
             dist.send(torch.tensor([len(parts)]), rank, self._calls)

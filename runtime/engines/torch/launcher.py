@@ -61,7 +61,7 @@ def open_empty_store(rank: int, world_size: int) -> "Store":
     each rank with a random name.
 
     Raises:
-        ComputeError: A rank did not arrive within the store's timeout.
+        ComputeError: A rank did not arrive within the default timeout of a process group.
     """
     import torch.distributed as dist
 
@@ -72,7 +72,7 @@ def open_empty_store(rank: int, world_size: int) -> "Store":
         name = store.get(f"reply/{name}").decode()
         store.set(f"{name}/arrived/{rank}", "")
         return dist.PrefixStore(name, store)
-    end_s = time.monotonic() + store.timeout.total_seconds()
+    end_s = time.monotonic() + dist.default_pg_timeout.total_seconds()
     missing = list(range(1, world_size))
     while missing := [other for other in missing if not store.check([f"{name}/arrived/{other}"])]:
         if time.monotonic() > end_s:

@@ -10,6 +10,7 @@ from offbeat.runtime.experiment.engines import ENGINES
 
 ENGINE = "ray(transport='torch')"
 MOTEF = "motef(lr=0.1, compressor='topk(0.1)')"
+FLOAT32_ERROR = 4 * np.finfo(np.float32).eps  # the task's parameters are float32, and below 1
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +40,7 @@ def test_an_all_reduce_equals_the_simulator_and_stays_on_loopback(session):
             hosts.update(c.laddr.ip for actor in list_actors() for c in actor.net_connections())
 
     result = train("allreduce", ENGINE, callbacks=[Sockets()])
-    np.testing.assert_allclose(result.x, train("allreduce", "virtual").x, rtol=1e-9, atol=1e-12)
+    np.testing.assert_allclose(result.x, train("allreduce", "virtual").x, atol=FLOAT32_ERROR)
     assert {host.removeprefix("::ffff:") for host in hosts} == {"127.0.0.1"}
 
 
@@ -54,7 +55,7 @@ def test_a_killed_actor_ends_the_run_which_resumes_bitwise(session, tmp_path):
         train(MOTEF, ENGINE, folder=tmp_path, callbacks=[Killer()], record={"save_every_s": 0.01})
     resumed = offbeat.resume(tmp_path)
     np.testing.assert_array_equal(resumed.x, train(MOTEF, ENGINE).x)
-    np.testing.assert_allclose(resumed.x, train(MOTEF, "virtual").x, rtol=1e-9, atol=1e-12)
+    np.testing.assert_allclose(resumed.x, train(MOTEF, "virtual").x, atol=FLOAT32_ERROR)
 
 
 @pytest.mark.soak
