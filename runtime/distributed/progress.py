@@ -4,9 +4,11 @@ Each rank writes its number of exchanges to the process group's store, which tak
 whose loop has ended reads these numbers, and keeps exchanging until all loops have.
 """
 
+import atexit
 import json
 import logging
 import os
+import sys
 import threading
 import time
 import weakref
@@ -27,6 +29,7 @@ ENDED = "ended"  # there will be no more
 
 POLL_S = 0.001, 0.05  # the first and the longest pause between two reads of the store
 WARN_AFTER_S = 60.0
+KEEP_STORE_S = 10.0  # how long rank 0 may wait at its end for the others
 MANY_IDLE_EXCHANGES = 100  # more suggest that only some ranks made a call that all must make
 ADVICE = (
     "Every rank must call averaged(), synchronize(), consensus_distance() and load_state_dict(). "
@@ -65,7 +68,9 @@ class Progress:
         self._position = Position()
         self._publish()
         transport.barrier()
-        weakref.finalize(self, _publish_end, store, self._keys[transport.index], os.getpid())
+        end = weakref.finalize(self, _publish_end, store, self._keys[transport.index], os.getpid())
+        if dist.get_rank() == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
+            atexit.register(_keep_store_open, store, self._keys, end)
         watched = weakref.ref(transport)
         threading.Thread(target=_warn_of_long_waits, args=(watched,), daemon=True).start()
 
@@ -146,6 +151,20 @@ def _write_position(store: dist.Store, key: str, position: Position) -> bool:
 def _publish_end(store: dist.Store, key: str, pid: int) -> None:
     if os.getpid() == pid:  # a forked data loader shares the store's connection
         _write_position(store, key, Position(kind=ENDED))
+
+
+def _keep_store_open(store: dist.Store, keys: list[str], end: Callable[[], object]) -> None:
+    """Let the others end first: torch prints a stack trace if they write to a closed store."""
+    end()
+    end_s = time.monotonic() + KEEP_STORE_S
+    while time.monotonic() < end_s and not hasattr(sys, "last_value"):
+        try:
+            if all(Position(*json.loads(text)).kind == ENDED for text in store.multi_get(keys)):
+                return
+        except dist.DistError as error:  # another process hosted it
+            log.info("the process group's store is gone: %s", error)
+            return
+        time.sleep(POLL_S[1])
 
 
 def _warn_of_long_waits(watched: "weakref.ref[Transport]") -> None:
