@@ -35,7 +35,7 @@ all: $(VENV)/.installed  ## the fast and the wide suite: every method on every g
 # the tests use that interpreter's torch, and nothing of it is replaced.
 GPU_VENV := build/gpu
 
-gpu:  ## the device tests on a real CUDA GPU, with the torch of PYTHON; options: TESTS="-k ray"
+gpu:  ## the device tests on a real CUDA GPU, and NCCL on two, with the torch of PYTHON; options: TESTS="-k ray"
 	@$(PYTHON) tests/support/require_gpu.py
 	$(PYTHON) -m venv $(GPU_VENV)
 	$(PYTHON) -c 'import sys; print(*filter(None, sys.path), sep="\n")' > \

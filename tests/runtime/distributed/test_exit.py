@@ -1,0 +1,105 @@
+"""Processes end cleanly with messages in flight, and promptly if one has too few batches."""
+
+import os
+import socket
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.soak
+
+RANKS = 4
+LIMIT_S = 200
+SCRIPT = """
+import sys, time
+import torch, torch.distributed as dist
+import offbeat
+
+method, topology, ending = sys.argv[1:]
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+
+def train():
+    model = torch.nn.Linear(1000, 1000)
+    inner = None if method == "motef" else torch.optim.SGD(model.parameters(), lr=0.01)
+    optimizer = offbeat.DistributedOptimizer(model, inner, method, topology or None)
+    for step in range(3 if rank == 0 and ending in ("early", "synchronize") else 6):
+        if rank == 2 and step >= 4:
+            time.sleep(2)  # the others reach their end first
+        optimizer.zero_grad()
+        model(torch.randn(2, 1000)).square().mean().backward()
+        optimizer.step()
+    if ending == "synchronize" or (ending == "alone" and rank == 1):
+        optimizer.synchronize()
+    return optimizer if ending == "global" else None
+
+optimizer = train()
+if ending in ("destroy", "global"):
+    dist.destroy_process_group()
+"""
+OVERLAPPED = "dsgd(order=combine-then-adapt)"
+
+
+def launch(folder, launcher, *arguments):
+    """Return the exit code and the output of each process."""
+    script = folder / "train.py"
+    script.write_text(SCRIPT)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = str(listener.getsockname()[1])
+    if launcher == "torchrun":
+        command = ["-m", "torch.distributed.run", f"--nproc-per-node={RANKS}"]
+        command += ["--master-addr=127.0.0.1", f"--master-port={port}"]
+        variables = [{}]
+    else:
+        command = []
+        shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "WORLD_SIZE": str(RANKS)}
+        variables = [shared | {"RANK": str(rank)} for rank in range(RANKS)]
+    processes = [
+        subprocess.Popen(
+            [sys.executable, *command, script, *arguments],
+            env=os.environ | own | {"GLOO_SOCKET_IFNAME": "lo"},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        for own in variables
+    ]
+    try:
+        outputs = [process.communicate(timeout=LIMIT_S)[0] for process in processes]
+    finally:
+        for process in processes:
+            process.terminate()
+            process.wait()
+    return [process.returncode for process in processes], outputs
+
+
+@pytest.mark.parametrize(
+    ("launcher", "method", "topology", "ending"),
+    [
+        ("env", "motef", "ring", "return"),
+        ("env", OVERLAPPED, "one-peer-exponential", "global"),
+        ("torchrun", "motef", "ring", "destroy"),
+        ("torchrun", OVERLAPPED, "ring", "return"),
+        ("env", "motef", "ring", "synchronize"),
+    ],
+)
+def test_ranks_end_cleanly_with_messages_in_flight(launcher, method, topology, ending, tmp_path):
+    codes, outputs = launch(tmp_path, launcher, method, topology, ending)
+    assert set(codes) == {0}, outputs
+    for output in outputs:
+        assert "Error" not in output
+        assert "Exception" not in output
+
+
+@pytest.mark.parametrize(("method", "topology"), [("motef", "ring"), ("allreduce", "")])
+def test_ranks_report_one_that_ended_with_fewer_batches(method, topology, tmp_path):
+    codes, outputs = launch(tmp_path, "env", method, topology, "early")
+    assert codes == [0, 1, 1, 1], outputs
+    assert all("it had fewer batches" in output for output in outputs[1:])
+
+
+def test_a_call_that_only_one_rank_makes_fails_when_the_others_end(tmp_path):
+    codes, outputs = launch(tmp_path, "env", "motef", "ring", "alone")
+    assert codes[1] == 1, outputs  # a neighbour that is still training may fail with it
+    assert "Every rank must call averaged()" in outputs[1]
