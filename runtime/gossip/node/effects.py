@@ -26,7 +26,7 @@ class Send:
         nbytes: The size of the items, if it is known.
     """
 
-    __slots__ = ("_items", "_size", "kind", "number", "to", "values", "weight")
+    __slots__ = ("_encoded", "_items", "_size", "kind", "number", "to", "values", "weight")
 
     def __init__(
         self,
@@ -44,12 +44,15 @@ class Send:
         self.values = values or {}
         self.weight = weight
         self._items = items
+        self._encoded: tuple[Item, ...] | None = None
         self._size = nbytes
 
     @property
     def items(self) -> tuple[Item, ...]:
-        """The items as they are transmitted."""
-        items = tuple(map(encode_item, self._items))
+        """The items as they are transmitted. Tensors leave their device on the first use."""
+        if self._encoded is None:
+            self._encoded = tuple(map(encode_item, self._items))
+        items = self._encoded
         return items if self.weight is None else (np.array([self.weight]), *items)
 
     @property

@@ -193,6 +193,7 @@ def test_only_messages_leave_the_device_of_a_live_node(case, name):
     def count(key):
         return sum(node.counts[key] for node in live.nodes.values())
 
+    live.heap = [event for event in live.heap if event[2] != live._again]  # which is not counted
     sent = -count("bytes")
     with count_transfers() as moved:
         for i, node in live.nodes.items():
