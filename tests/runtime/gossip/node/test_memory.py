@@ -66,8 +66,10 @@ def test_a_node_holds_only_the_state_of_its_method(method, most):
     tracemalloc.start()
     try:
         nodes = [make_node(settings, i) for i in range(3)]
+        for node in nodes:
+            node.limit = 4
         pending = [(node, effect) for node in nodes for effect in node.start()]
-        while min(node.round for node in nodes) < 4 or any(type(e) is Send for _, e in pending):
+        while pending:
             node, effect = pending.pop(0)
             if isinstance(effect, Send):
                 sender, node = node.i, nodes[effect.to]
@@ -78,6 +80,7 @@ def test_a_node_holds_only_the_state_of_its_method(method, most):
             else:
                 continue
             pending += [(node, effect) for effect in effects]
+        assert all(node.round == 4 for node in nodes)
         assert tracemalloc.get_traced_memory()[0] / (3 * 8 * d) < most
     finally:
         tracemalloc.stop()
