@@ -15,6 +15,7 @@ from offbeat.runtime.compute.flat import FlatParameters
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.experiment.loading import from_table
+from offbeat.runtime.server import loop as server_loop
 from offbeat.workers.tasks import (
     TorchTask,
     noisy,
@@ -23,7 +24,7 @@ from offbeat.workers.tasks import (
     wasserstein,
 )
 from offbeat.workers.tasks.crop_flip import RandomCropFlip
-from offbeat.workers.tasks.torch import metrics, model, samples, task_gradients
+from offbeat.workers.tasks.torch import metrics, model, samples
 from offbeat.workers.work.fedbr import TwoPartTask
 
 EACH_DEVICE = pytest.mark.parametrize("name", SIMULATED)
@@ -262,7 +263,7 @@ def leave_in_place(value, *args, **options):
         ("cuda:1", model, "move_function", leave_in_place, "partial loss", "same device"),
         ("cuda:1", samples, "move_tensor", leave_in_place, "class weights", "same device"),
         ("mps", metrics.torch, "as_tensor", torch.Tensor.double, "class weights", "float64"),
-        ("mps", task_gradients, "to_numpy", np.asarray, "class weights", "to numpy"),
+        ("mps", server_loop, "to_numpy", np.asarray, "class weights", "to numpy"),
     ],
 )
 def test_the_simulation_notices_a_planted_mistake(
