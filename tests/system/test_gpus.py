@@ -20,6 +20,8 @@ from offbeat.runtime.engines.ray.start import start as start_ray
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.workers.tasks import quadratic
 
+pytestmark = pytest.mark.wide
+
 LIMIT_S = 180.0
 SERVER = {"algorithm": "minibatch(lr=0.1)", "stop": {"steps": 4}, "progress": False}
 GOSSIP = SERVER | {"algorithm": "dsgd(lr=0.1)", "topology": "complete", "mode": "synchronous"}

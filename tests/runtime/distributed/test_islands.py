@@ -11,6 +11,8 @@ from torch.nn.parallel import DistributedDataParallel
 import offbeat
 from offbeat.core.errors import ConfigError
 
+pytestmark = pytest.mark.wide
+
 METHODS = {
     "dsgd": ("dsgd(order=combine-then-adapt)", "ring"),
     "allreduce": ("allreduce", None),

@@ -16,6 +16,8 @@ import offbeat
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.distributed import transport
 
+pytestmark = pytest.mark.wide
+
 STEPS = 6
 
 

@@ -14,6 +14,8 @@ from torch.nn.parallel import DistributedDataParallel
 import offbeat
 from offbeat.core.errors import ComputeError, ConfigError, Diverged
 
+pytestmark = pytest.mark.wide
+
 
 def make_sgd(model):
     return torch.optim.SGD(model.parameters(), lr=0.1)

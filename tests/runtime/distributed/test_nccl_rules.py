@@ -21,6 +21,8 @@ from offbeat.runtime.distributed.gradients import GradientAverager
 from offbeat.runtime.distributed.transport import Transport
 from offbeat.runtime.gossip.node.vectors import SLICE_SIZE
 
+pytestmark = pytest.mark.wide
+
 STEPS = 7
 
 
