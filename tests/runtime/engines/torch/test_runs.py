@@ -17,6 +17,8 @@ import offbeat
 from offbeat.algorithms.gossip import Channel, Gossip
 from offbeat.runtime.run.lock import RunLock
 
+pytestmark = pytest.mark.wide
+
 N = 3
 ADAMW = {"optimizer": "AdamW(lr=0.01)"}
 LOCAL = ADAMW | {"work": "local-steps(steps=3)"}
