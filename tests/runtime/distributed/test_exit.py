@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.wide
 
 RANKS = 4
 LIMIT_S = 200

@@ -44,7 +44,7 @@ def test_an_all_reduce_equals_the_simulator_and_stays_on_loopback(session):
     assert {host.removeprefix("::ffff:") for host in hosts} == {"127.0.0.1"}
 
 
-@pytest.mark.soak
+@pytest.mark.wide
 def test_a_killed_actor_ends_the_run_which_resumes_bitwise(session, tmp_path):
     class Killer:
         def on_evaluation(self, row):
@@ -58,7 +58,7 @@ def test_a_killed_actor_ends_the_run_which_resumes_bitwise(session, tmp_path):
     np.testing.assert_allclose(resumed.x, train(MOTEF, "virtual").x, atol=FLOAT32_ERROR)
 
 
-@pytest.mark.soak
+@pytest.mark.wide
 def test_an_actors_error_is_raised_by_the_driver(session):
     with pytest.raises(offbeat.Diverged, match=r"rank \d: .*not finite"):
         offbeat.run("quadratic(5)", "dsgd(lr=1e6)", 2, "ring", engine=ENGINE, evaluate={})

@@ -13,7 +13,7 @@ import pytest
 import offbeat
 from offbeat.runtime.api import api
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.wide
 
 LIMIT_S = 300
 ROUNDS = 600
