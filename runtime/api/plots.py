@@ -42,7 +42,8 @@ GOSSIP_AXES = (
     ("bytes", "megabytes sent", 1e6),
     ("time_s", "virtual seconds", 1),
 )
-TEST_CURVES = ("test_loss", "test_accuracy")  # drawn below the loss, if a run has them
+# Drawn below the loss, if a run has them.
+TEST_CURVES = ("validation_loss", "validation_accuracy", "test_loss", "test_accuracy")
 MAX_TIMELINES = 6  # a comparison of more runs gets none
 # The bars of a timeline: label, kind, colour index, offset from the lane's centre, and height.
 TIMELINE_BARS = (

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from offbeat.core.errors import ConfigError, suggest_name
-from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.contract import SPLIT_PREFIXES, Task
 from offbeat.workers.tasks.isolation import guarded
 
 LOWER = "lower"
@@ -45,6 +45,9 @@ METRICS = {
     "accuracy": Metric("accuracy", "accuracy", "{:.3f}", HIGHER),
     "certified": Metric("certified accuracy", "certified", "{:.3f}", HIGHER),
     "perplexity": Metric("perplexity", "perplexity", "{:.3f}"),
+    "validation_loss": Metric("validation loss", "validation loss"),
+    "validation_accuracy": Metric("validation accuracy", "validation accuracy", "{:.3f}", HIGHER),
+    "validation_perplexity": Metric("validation perplexity", "validation perplexity", "{:.3f}"),
     "test_loss": Metric("test loss", "test loss"),
     "test_accuracy": Metric("test accuracy", "test accuracy", "{:.3f}", HIGHER),
     "test_perplexity": Metric("test perplexity", "test perplexity", "{:.3f}"),
@@ -70,8 +73,9 @@ METRICS = {
 }
 # The counters in which the cost of reaching a target is reported.
 COSTS = ("step", "time_s", "gradients", "epoch", "bytes", "epsilon")
-TEST_PREFIX = "test_"
-TEST_METRICS = ("test_loss", "test_accuracy", "test_perplexity")
+TEST_METRICS = tuple(  # of the validation set and the test set
+    prefix + name for prefix in SPLIT_PREFIXES for name in ("loss", "accuracy", "perplexity")
+)
 NODE_SUFFIXES = {"_node_mean": "node mean", "_node_worst": "worst node"}  # and their labels
 OUTAGE_METRICS = ("goodput", "lost_work", "participation")  # only for fleets with outages
 QUALITIES = (
@@ -97,13 +101,13 @@ HIDDEN = ("outstanding", "bytes_down", "bytes_edge")  # recorded, but not shown 
 
 
 def parse_name(name: str) -> tuple[str, str, str]:
-    """Split a metric's name into its test prefix, its base and its node suffix.
+    """Split a metric's name into its test or validation prefix, its base and its node suffix.
 
     >>> parse_name("test_f1_node_worst"), parse_name("loss")
     (('test_', 'f1', '_node_worst'), ('', 'loss', ''))
     """
     suffix = next((suffix for suffix in NODE_SUFFIXES if name.endswith(suffix)), "")
-    prefix = TEST_PREFIX if name.startswith(TEST_PREFIX) else ""
+    prefix = next((prefix for prefix in SPLIT_PREFIXES if name.startswith(prefix)), "")
     return prefix, name.removesuffix(suffix).removeprefix(prefix), suffix
 
 
@@ -119,7 +123,7 @@ def describe(name: str, splits: Mapping[str, str] | None = None) -> Metric:
     """
     prefix, base, suffix = parse_name(name)
     metric = METRICS.get(base, Metric(base, base, better=None))
-    split = "test" if prefix else (splits or {}).get(base)
+    split = prefix.removesuffix("_") or (splits or {}).get(base)
     before = f"{split} " if split else ""
     after = f" ({NODE_SUFFIXES[suffix]})" if suffix else ""
     return metric._replace(

@@ -24,6 +24,7 @@ DATA_OPTIONS = (
     "text",
     "target",
     "train_samples",
+    "validation_samples",
     "test_samples",
     "partition",
     "holdout",

@@ -321,7 +321,9 @@ function addProgress() {
 
 function addTestCurves() {
   if (!DATA.curves.length || !DATA.test_y.length) return;
-  const section = addFigureSection("test", "Test set", "The same runs as under Progress.");
+  const validates = DATA.test_y.some((metric) => metric.startsWith("validation_"));
+  const title = validates ? "Validation and test sets" : "Test set";
+  const section = addFigureSection("test", title, "The same runs as under Progress.");
   for (const metric of DATA.test_y) {
     addFigure(section, metric, labelOf(metric), (width) => describeCurves(metric, width));
   }

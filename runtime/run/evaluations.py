@@ -7,6 +7,7 @@ from numpy.typing import NDArray
 
 from offbeat.runtime.experiment.evaluation import default_samples, evaluates_subsets, is_small
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.workers.tasks.contract import TEST, VALIDATION
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.scope import EvaluationScope
 
@@ -71,7 +72,7 @@ class Evaluations:
         wanted = given.grad_norm or GRAD_NORM in experiment.stop.targets
         if given.grad_norm is None and recorded and self.uses_subsets:
             # A file cannot defer it, and programs from before test sets read it from every line.
-            wanted = wanted or "test" not in task.count_samples()
+            wanted = wanted or not task.count_samples().keys() & {VALIDATION, TEST}
         self._grad_norm = bool(wanted or not self.uses_subsets or task.is_customised)
 
     def scope(self, x: NDArray, buffers: NDArray | None, final: bool = False) -> EvaluationScope:
@@ -118,7 +119,7 @@ class Evaluations:
         notes = []
         for split, size in self._task.count_samples().items():
             if size > self._samples:
-                name = {"train": "Training", "holdout": "Held-out", "test": "Test"}[split]
+                name = {"train": "Training", "holdout": "Held-out"}.get(split, split.title())
                 whole = split != "train" or is_small(self._task)
                 notes.append(
                     f"{name} metrics are measured on a fixed random subset of about "

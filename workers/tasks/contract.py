@@ -23,7 +23,10 @@ TASKS = Registry("task", group="offbeat.tasks")
 # The values of Task.splits.
 TRAIN = "train"
 HELD_OUT = "held-out"
+VALIDATION = "validation"
 TEST = "test"
+# A metric on one of these data sets is named after it, as "test_loss" is.
+SPLIT_PREFIXES = (f"{VALIDATION}_", f"{TEST}_")
 
 PROX = Rename("nearest", "prox", ("z", "y", "rho", "worker"))
 CORRECT_PREDICTIONS = Rename("right", "correct_predictions", ("x", "worker", "noise", "draw"))
@@ -47,7 +50,8 @@ class Task(ABC):
     """The direction in which each custom metric improves, such as ``{"auc": "higher"}``."""
     splits: Mapping[str, str] = MappingProxyType({})
     """The data that each metric is measured on, "train", "held-out" or "test", for the labels of
-    tables and plots: ``{"loss": "train"}``. Metrics named ``test_*`` need no entry."""
+    tables and plots: ``{"loss": "train"}``. Metrics named ``validation_*`` or ``test_*`` need no
+    entry."""
     tensor_names: Sequence[str] = ()
     """Names of the tensors in x, such as "head.weight". If empty, the tensors are numbered."""
     matrices: Sequence[tuple[int, int, int]] = ()

@@ -101,9 +101,9 @@ class TorchRouter(Router):
             if name == "holdout":
                 metrics["accuracy"] = means["accuracy"]
                 continue
-            metrics |= {f"test_{key}": value for key, value in means.items()}
+            metrics |= {f"{name}_{key}": value for key, value in means.items()}
             if self._task.reports_perplexity:
-                metrics["test_perplexity"] = math.exp(min(means["loss"], 700.0))
+                metrics[f"{name}_perplexity"] = math.exp(min(means["loss"], 700.0))
         return metrics
 
     def _average(

@@ -20,7 +20,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegativeInt, Positive, Seed
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.workers.tasks import newton
-from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.contract import SPLIT_PREFIXES, TEST, VALIDATION, Task
 from offbeat.workers.tasks.torch.scope import SCOPE, EvaluationScope, use_scope
 from offbeat.workers.tasks.torch.task import TorchTask
 from offbeat.workers.work.compressed import Compressed
@@ -179,10 +179,10 @@ def evaluated(task: Task, models: NDArray, mine: NDArray[np.intp]) -> dict[str, 
     known = [marks for marks in correct if marks is not None]
     if known:
         metrics["accuracy"] = float(np.concatenate(known).mean())
-    if isinstance(task, TorchTask) and "test" in task.count_samples():
+    if isinstance(task, TorchTask) and task.count_samples().keys() & {VALIDATION, TEST}:
         with use_scope((SCOPE.get() or EvaluationScope())._replace(grad_norm=False)):
             rows = [task.evaluate(x) for x in models]
-        tested = [name for name in rows[0] if name.startswith("test_")]
+        tested = [name for name in rows[0] if name.startswith(SPLIT_PREFIXES)]
         metrics |= {name: float(np.mean([row[name] for row in rows])) for name in tested}
     return metrics
 

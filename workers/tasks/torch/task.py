@@ -16,11 +16,12 @@ from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Fraction, PositiveInt, Seed, validated
 from offbeat.workers.data.partition import PARTITIONS
+from offbeat.workers.tasks.contract import TEST, VALIDATION
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
 from offbeat.workers.tasks.torch import device as devices
-from offbeat.workers.tasks.torch import validation
+from offbeat.workers.tasks.torch import validation as trials
 from offbeat.workers.tasks.torch.buffers import BufferMode
 from offbeat.workers.tasks.torch.execution import Execution
 from offbeat.workers.tasks.torch.samples import Samples
@@ -75,9 +76,13 @@ class TorchTask(GradientMethods):
         dataset: A map-style data set of (input, target) pairs, or of dicts, which are passed to
             the model as keyword arguments. A ``TensorDataset`` is fastest.
         test: A test set, for ``test_loss``, ``test_accuracy`` and ``test_`` plus each metric.
+        validation: A validation set, for ``validation_loss`` and so on. Use it to stop a run or to
+            choose its best model, so that the test set stays unseen.
         metrics: More metrics by name, each ``metric(outputs, targets)``. One that returns a value
             per sample or token is averaged. One that returns a number is called once, with the
             outputs for all evaluated samples. ``["perplexity"]`` adds exp(loss).
+        better: The direction in which a metric improves, such as ``{"f1": "higher"}``. A metric
+            needs one to be a target, or to select the best model.
         augment: ``augment(inputs, generator)`` changes each training batch, drawing from the
             given ``torch.Generator``. Evaluation does not use it.
         workers: The number of workers. By default that of the run's fleet, or else 10.
@@ -123,7 +128,9 @@ class TorchTask(GradientMethods):
         dataset: Dataset,
         *,
         test: Dataset | None = None,
+        validation: Dataset | None = None,
         metrics: Mapping[str, OfBatch | str] | Sequence[str] | None = None,
+        better: Mapping[str, Literal["lower", "higher"]] | None = None,
         augment: Callable[[Any, Generator], Any] | None = None,
         workers: PositiveInt | None = None,
         partition: str = "iid",
@@ -146,7 +153,7 @@ class TorchTask(GradientMethods):
     ) -> None:
         from offbeat.workers.tasks.torch.model import TorchModel
 
-        validation.check_module(module)
+        trials.check_module(module)
         PARTITIONS.parse(partition)
         if batch == "full" and (accumulate or 1) > 1:
             raise ConfigError('TorchTask: accumulate needs a batch size, not batch="full".')
@@ -169,24 +176,30 @@ class TorchTask(GradientMethods):
         self._given_labels = labels
         self._accumulate = accumulate or 1
         self._augment = augment
-        self._metrics, self._perplexity = _read_metrics(metrics)
+        self._metrics, self._perplexity = _read_metrics(metrics, validation is not None)
         self._compiles = compile
         self._data = Samples(dataset, target, collate, own_loss=loss is None)
-        self._test = None if test is None else Samples(test, target, collate, loss is None)
+        self._evaluation_sets = {
+            name: Samples(given, target, collate, loss is None)
+            for name, given in {VALIDATION: validation, TEST: test}.items()
+            if given is not None
+        }
+        if better is not None:
+            self.better = dict(better)
         # The built-in language model uses no randomness and has no state, so it needs no trial.
         self._is_trusted = is_builtin(module) and is_builtin(loss) and isinstance(dataset, range)
         if not any(part.training for part in module.modules()):
             module.train()
         model = TorchModel(module, loss, self._data.arguments, autocast)
         self._torch_model = model
-        validation.check_parameters(model.trainable_parameters())
+        trials.check_parameters(model.trainable_parameters())
         self.to(devices.find_module_device(module) if device is None else device)
         self.tensor_names = model.names
         self.tensors = model.sizes
         self.dim = sum(model.sizes)
         self.matrices = self._find_matrices()
         self._initial = model.read_parameters().cpu().numpy()
-        self._findings = validation.Findings(
+        self._findings = trials.Findings(
             hits=None, per_sample=frozenset(), sample_bytes=0, whole_batch=False, foreign=False
         )
         if workers is not None:
@@ -200,21 +213,21 @@ class TorchTask(GradientMethods):
         """Validate the model, loss and data on a few samples, and find the stateful buffers."""
         model = self._torch_model
         trial = self.trial
-        found = validation.find_stateful_buffers(trial)
+        found = trials.find_stateful_buffers(trial)
         model.track_buffers(list(dict.fromkeys([*found, *stateful_buffers])))
         self.buffer_layout = model.layout
-        self._findings = validation.check_batch(trial, accuracy, self._metrics)
+        self._findings = trials.check_batch(trial, accuracy, self._metrics)
         if self._holdout and self._findings.hits is None:
             raise ConfigError(
                 f"TorchTask: holdout={self._holdout} is used to measure accuracy, which cannot be "
                 "inferred from this loss. Pass accuracy=, or remove holdout."
             )
-        validation.check_repeatability(trial)
-        if self._test is not None:
-            rows, _ = validation.choose_trial_rows(len(self._test), self.batch)
-            validation.check_test_set(trial._replace(load_batch=self._test.batch, rows=rows))
+        trials.check_repeatability(trial)
+        for name, data in self._evaluation_sets.items():
+            rows, _ = trials.choose_trial_rows(len(data), self.batch)
+            trials.check_evaluation_set(trial._replace(load_batch=data.batch, rows=rows), name)
         if self._augment is not None:
-            validation.check_augmentation(trial, partial(self._augment_batch, number=0))
+            trials.check_augmentation(trial, partial(self._augment_batch, number=0))
 
     def _find_matrices(self) -> list[tuple[int, int, int]]:
         """Return the first entry, the rows and the columns of each linear layer's weight."""
@@ -349,11 +362,13 @@ class TorchTask(GradientMethods):
     def summarize(self) -> dict[str, str | int]:
         """Return a short description of the model and the data, as a report shows it."""
         partition = self._partition
+        counts = {f"{name}_samples": len(data) for name, data in self._evaluation_sets.items()}
         return {
             "model": type(self.module).__name__,
             "trainable_parameters": int(self.dim),
             "train_samples": int(self.sizes.sum()),
-            "test_samples": 0 if self._test is None else len(self._test),
+            "test_samples": 0,
+            **counts,
             "partition": partition if isinstance(partition, str) else "custom",
             "batch": self.batch if isinstance(self.batch, str) else int(self.batch),
         }
@@ -369,19 +384,20 @@ def chunks(rows: NDArray) -> list[NDArray]:
 
 
 def _read_metrics(
-    given: Mapping[str, OfBatch | str] | Sequence[str] | None,
+    given: Mapping[str, OfBatch | str] | Sequence[str] | None, has_validation: bool
 ) -> tuple[dict[str, OfBatch], bool]:
     """Return the metric functions by name, and whether the perplexity is wanted."""
     if isinstance(given, str):
         given = [given]
     named = given if isinstance(given, Mapping) else {name: name for name in given or ()}
+    prefixes = (f"{TEST}_", f"{VALIDATION}_") if has_validation else (f"{TEST}_",)
     for name, metric in named.items():
         if isinstance(metric, str) and (name, metric) != (PERPLEXITY, PERPLEXITY):
             raise ConfigError(
                 f'TorchTask: metrics has "{metric}", but only "perplexity" is built in. Pass a '
                 f'function, as in metrics={{"{name}": lambda outputs, targets: ...}}.'
             )
-        if name in RESERVED or name.startswith("test_"):
+        if name in RESERVED or name.startswith(prefixes):
             raise ConfigError(
                 f'TorchTask: metrics cannot define "{name}", which the run reports itself. Choose '
                 "another name; for accuracy, pass accuracy=."

@@ -49,7 +49,7 @@ class TorchTaskBase(Task):
     _torch_model: "TorchModel"
     _initial: NDArray  # [d], the parameters as they were given
     _data: Samples
-    _test: Samples | None
+    _evaluation_sets: dict[str, Samples]  # "validation" and "test", where given
     _partition: str
     _mean: Mean
     _sampling: Sampling
@@ -108,9 +108,8 @@ class TorchTaskBase(Task):
         self._augment = move_function(self._augment, target)
         self._metrics = {name: move_function(one, target) for name, one in self._metrics.items()}
         vars(self).pop("_evaluator", None)  # it holds the metrics
-        for data in (self._data, self._test):
-            if data is not None:
-                data.to(self.device)
+        for data in (self._data, *self._evaluation_sets.values()):
+            data.to(self.device)
         return self
 
     def share_initial_parameters(self) -> None:

@@ -67,9 +67,8 @@ class EvaluationMethods(TorchTaskBase):
         splits = {"train": DataSplit(self._samples, shards, shares, self.seed)}
         if len(holdout_rows):
             splits["holdout"] = DataSplit(self._samples, [holdout_rows], [1.0], self.seed)
-        if self._test is not None:
-            rows = np.arange(len(self._test))
-            splits["test"] = DataSplit(self._test.batch, [rows], [1.0], self.seed)
+        for name, data in self._evaluation_sets.items():
+            splits[name] = DataSplit(data.batch, [np.arange(len(data))], [1.0], self.seed)
         return splits
 
     @cached_property
@@ -151,9 +150,9 @@ class EvaluationMethods(TorchTaskBase):
             metrics |= {
                 name: value for name, value in holdout_metrics.items() if name == "accuracy"
             }
-        if "test" in splits and scope.test_samples != 0:
-            test = self._evaluator.measure(splits["test"], scope.test_samples, flat, buffers)
-            metrics |= {f"test_{name}": value for name, value in test.items()}
+        for split in self._evaluation_sets if scope.test_samples != 0 else ():
+            found = self._evaluator.measure(splits[split], scope.test_samples, flat, buffers)
+            metrics |= {f"{split}_{name}": value for name, value in found.items()}
         return metrics
 
     @synchronized

@@ -27,7 +27,9 @@ OWN_FILE = "torch"  # the task that runs a file of the user's
 # Arguments of TorchTask that the file's function may return in a dict.
 RETURNED_OPTIONS = {
     "test",
+    "validation",
     "metrics",
+    "better",
     "augment",
     "labels",
     "accuracy",
@@ -89,8 +91,9 @@ def torch_file(
             ``--include``.
         make: The name of a function in the file. It is called without arguments, with torch,
             NumPy and Python's random seeded by ``seed``. It returns (module, loss, dataset),
-            optionally followed by a dict with any of the ``TorchTask`` arguments test, metrics,
-            augment, labels, accuracy, target, collate, buffers, stateful_buffers and compile.
+            optionally followed by a dict with any of the ``TorchTask`` arguments test,
+            validation, metrics, better, augment, labels, accuracy, target, collate, buffers,
+            stateful_buffers and compile.
         workers: Number of workers.
         partition: How the samples are divided among workers, such as "iid" or "dirichlet(0.1)".
         mean: Weight all "workers" equally in the objective, or all "samples".

@@ -275,16 +275,16 @@ def check_batch(trial: Trial, accuracy: Hits | None, metrics: Mapping[str, Hits]
     return Findings(hits, per_sample, nbytes // count, isinstance(inputs, WholeBatch), foreign)
 
 
-def check_test_set(trial: Trial) -> None:
-    """Check that the model and the loss accept a batch of the test set."""
+def check_evaluation_set(trial: Trial, name: str) -> None:
+    """Check that the model and the loss accept a batch of the "test" or "validation" set."""
     import torch
 
     model = trial.model
     with trial.seeding(), model.loaded(trial.x.clone()), model.evaluation_mode(), torch.no_grad():
-        subject = "the test samples cannot be collated into a batch"
+        subject = f"the {name} samples cannot be collated into a batch"
         inputs, targets = attempt(subject, trial.load_batch, trial.rows)
-        outputs = attempt("the model fails on the test set", model.forward, inputs, targets)
-        attempt("the loss fails on the test set", model.compute_loss, outputs, targets)
+        outputs = attempt(f"the model fails on the {name} set", model.forward, inputs, targets)
+        attempt(f"the loss fails on the {name} set", model.compute_loss, outputs, targets)
 
 
 def check_augmentation(trial: Trial, augment: Callable[[Batch], Batch]) -> None:

@@ -315,3 +315,23 @@ def test_a_memory_mapped_data_set_is_not_read_at_the_start(direct, tmp_path):
 def test_invalid_settings_are_refused_when_the_task_is_created(options, message):
     with pytest.raises(ConfigError, match=message):
         offbeat.TorchTask(*build("plain"), **options)
+
+
+def test_a_validation_set_has_metrics_of_its_own_and_can_end_a_run(tmp_path):
+    sets = {"validation": vectors(70, seed=1), "test": vectors(50, seed=2)}
+    task = offbeat.TorchTask(
+        *build("plain"), **sets, metrics={"recall": recall}, better={"recall": "higher"}
+    )
+    stop = {"steps": 2000, "validation_recall": 0.5}
+    result = offbeat.run(task, "allreduce", 2, stop=stop, folder=tmp_path / "run")
+    for name, data in sets.items():
+        inputs, targets = data.tensors
+        outputs = result.model()(inputs).detach()
+        expected = {
+            f"{name}_loss": F.cross_entropy(outputs, targets).item(),
+            f"{name}_accuracy": (outputs.argmax(1) == targets).double().mean().item(),
+            f"{name}_recall": recall(outputs, targets).item(),
+        }
+        assert {key: result.final[key] for key in expected} == pytest.approx(expected, rel=1e-10)
+    assert ", validation_loss" in str(result)
+    assert result.final["step"] < 2000
