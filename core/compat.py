@@ -495,7 +495,7 @@ PRIVATE_NAMES = {
     "runtime.run.checkpoint:Attempts": "runtime.run.checkpoint:SaveSchedule",
     "runtime.run.checkpoint:exist": "runtime.run.checkpoint:has_checkpoint",
     "runtime.run.checkpoint:write_whole": "runtime.run.checkpoint:write_atomically",
-    "runtime.run.loop:uninterrupted": "runtime.run.loop:defer_interrupts",
+    "runtime.run.loop:uninterrupted": "runtime.run.signals:defer_interrupts",
     "runtime.run.records:Growing": "runtime.run.records:AppendOnlyFile",
     "runtime.run.records:MOST_TRACED": "runtime.run.records:MAX_TRACED_WORKERS",
     "runtime.run.records:ROWS_HELD": "runtime.run.records:MAX_BUFFERED_ROWS",

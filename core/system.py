@@ -223,6 +223,14 @@ def leave_process_group() -> None:
     os.setpgid(0, 0)
 
 
+def signal_main_thread(number: int) -> None:
+    """Send a signal to the main thread, which also wakes it from a sleep, except on Windows."""
+    if IS_POSIX:
+        signal.pthread_kill(threading.main_thread().ident or 0, number)
+    else:
+        signal.raise_signal(number)
+
+
 def get_alarm_signal() -> signal.Signals:
     """Return the signal that ``set_alarm`` sends. Not on Windows."""
     return signal.SIGALRM

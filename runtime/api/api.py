@@ -62,9 +62,10 @@ from offbeat.runtime.run.folders import (
     keep_old_files,
     list_started_records,
 )
-from offbeat.runtime.run.loop import Loop, defer_interrupts
+from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.model_files import CONSTANTS, write_task_files
 from offbeat.runtime.run.records import Records, Trace, read_timers, read_trace
+from offbeat.runtime.run.signals import defer_interrupts
 from offbeat.runtime.run.trackers import EVENTS, TRACKED_RUNS, TRACKERS
 from offbeat.topologies import Topology, saved
 from offbeat.topologies.convert import TopologyLike, with_legacy_numbering
@@ -644,7 +645,7 @@ def _run_loop(
         facts=facts,
         outstanding=engine.outstanding(),
         events=records.events,
-        notes=[*notes, *experiment.notes, *engine.evaluations.describe()],
+        notes=[*notes, *experiment.notes, *engine.notes, *engine.evaluations.describe()],
         folder=folder,
         _trace=records.trace() if folder is None else None,
     )

@@ -24,7 +24,7 @@ from offbeat.runtime.experiment.metrics import format_value, list_columns
 from offbeat.runtime.experiment.splits import get_splits, merge_splits
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.checkpoint import write_atomically
-from offbeat.runtime.run.loop import finish_after_interrupt
+from offbeat.runtime.run.signals import finish_after_interrupt
 
 INTERRUPTED = 130  # the exit code after Ctrl-C
 MAX_NAME_BYTES = 200  # of a folder; file systems allow 255

@@ -478,6 +478,7 @@ class GossipDriver(GossipLoop):
         in_nodes = sum((Counter(node["node"]["counts"]) for node in state["nodes"]), Counter())
         self._counts_before_resume = Counter(state["totals"]) - in_nodes
         self._launch(dict(enumerate(state["nodes"])), state["time_s"])
+        self.models()
 
 
 def _stack_snapshots(snapshots: dict[int, Snapshot]) -> tuple[NDArray, NDArray | None]:

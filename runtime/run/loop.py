@@ -1,12 +1,10 @@
 """The base class of all training loops: stop rules, evaluation, checkpoints and signals."""
 
 import math
-import signal
-import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
 import numpy as np
@@ -16,11 +14,13 @@ from offbeat.core.state import Stateful
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.corrections import REVISION
+from offbeat.runtime.run import signals
 from offbeat.runtime.run.checkpoint import SaveSchedule
 from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import Records
 from offbeat.runtime.run.saver import CheckpointSaver
+from offbeat.runtime.run.signals import Abandoned, abandon_after, defer_interrupts
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.execution import use_cores
@@ -30,64 +30,8 @@ from offbeat.workers.work.batching import choose_batching
 PROGRESS_EVERY_S = 0.1
 MAX_INSTANT_JOBS = 1_000_000  # arrivals without virtual time advancing
 MAX_LOST_JOBS = 10_000  # jobs lost since the last result; at least a hundred per worker
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 Save = Callable[[dict[str, Any]], None]
-
-
-def _terminate(number: int, frame: object) -> None:
-    """End the process as the signal would without a handler."""
-    signal.signal(number, signal.SIG_DFL)
-    signal.raise_signal(number)
-
-
-@contextmanager
-def finish_after_interrupt() -> Iterator[None]:
-    """Once a run in the block is interrupted, ignore SIGTERM until the block ends.
-
-    A command thus writes all of a run's files, however late a repeated signal arrives.
-    """
-    is_main = threading.current_thread() is threading.main_thread()
-    if not is_main or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
-        yield
-        return
-    signal.signal(signal.SIGTERM, _terminate)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-
-
-@contextmanager
-def defer_interrupts(interrupt: Callable[[], None] | None = None) -> Iterator[None]:
-    """Within the block, Ctrl-C or SIGTERM calls ``interrupt``; a second Ctrl-C acts as usual.
-
-    A repeated SIGTERM is ignored: Slurm signals every process of a job, and supervisors forward the
-    signal too. Without ``interrupt`` both are ignored, which protects a shutdown from being left
-    half done.
-    """
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-
-    def restore() -> None:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-
-    def once(number: int, frame: object) -> None:
-        signal.signal(signal.SIGINT, before[signal.SIGINT])
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        if before[signal.SIGTERM] is _terminate:
-            before[signal.SIGTERM] = signal.SIG_IGN
-        if interrupt is not None:
-            interrupt()
-
-    given = signal.SIG_IGN if interrupt is None else once
-    before = {number: signal.signal(number, given) for number in STOP_SIGNALS}
-    try:
-        yield
-    finally:
-        restore()
 
 
 class Loop(ABC, Stateful):
@@ -143,6 +87,7 @@ class Loop(ABC, Stateful):
         self._next_step = self._next_s = self._next_gradients = math.inf
         self._alarm_s = self._next_save_s = self._wall_end_s = math.inf  # on the monotonic clock
         self._interrupted = False
+        self.notes: list[str] = []  # about what happened during the run, for its result
         self._moved = 0.0, 0  # the time and the arrivals when time was last seen to advance
         self._lost_streak = 0, 0  # the arrivals, and the jobs lost since the last of them
         self.on_evaluation: Callable[[dict[str, float]], None] = lambda row: (
@@ -246,28 +191,66 @@ class Loop(ABC, Stateful):
     def run(self) -> tuple[str, dict[str, float]]:
         """Run to the end, and return the reason for stopping and the final metrics."""
         # Overflow raises Diverged at the arrival that it spoils, instead of NumPy warnings.
-        signals = nullcontext() if self._save is None else defer_interrupts(self._interrupt)
+        deferred = nullcontext() if self._save is None else defer_interrupts(self._interrupt)
         quiet = np.errstate(over="ignore", invalid="ignore")
-        with signals, self._use_cores(), quiet, self._finishing_saves():
-            if not self._started:
-                self._started = True
-                self._start()
-                self._evaluate()
-                self._save_and_wait()
-            start_s = time.monotonic()
-            self._alarm_s = start_s
-            self._wall_end_s = start_s + (self.stop.wall_s or math.inf)
-            self._next_save_s = start_s + self._saves.wait_s
-            self._moved = self.time_s, self.records.arrivals
-            reason = self._loop()
-            is_current = (
-                self._is_evaluated and reason != "idle" and not self.evaluations.uses_subsets
-            )
-            self._final = True
-            final = dict(self.records.metrics[-1]) if is_current else self._measure()
-            self._final = False
+        with deferred, self._use_cores(), quiet, self._finishing_saves():
+            try:
+                with abandon_after(signals.JOB_LIMIT_S):
+                    self._begin()
+                    reason = self._loop()
+                return self._end(reason)
+            except Abandoned:
+                return self._end_without_saving()
+
+    def _begin(self) -> None:
+        """Start the run unless it was restored, and start its wall clocks."""
+        if not self._started:
+            self._started = True
+            self._start()
+            self._evaluate()
             self._save_and_wait()
-        return self._name_reason(reason), final
+        elif not self.experiment.real and self._is_evaluation_due():  # SIGTERM abandoned it
+            self._evaluate()
+            self._is_evaluated = True
+        start_s = time.monotonic()
+        self._alarm_s = start_s
+        self._wall_end_s = start_s + (self.stop.wall_s or math.inf)
+        self._next_save_s = start_s + self._saves.wait_s
+        self._moved = self.time_s, self.records.arrivals
+
+    def _end(self, reason: str) -> tuple[str, dict[str, float]]:
+        """Make the final evaluation and the last checkpoint. After SIGTERM, only save."""
+        is_saved = self._interrupted
+        if is_saved:
+            self._save_and_wait()
+        final = None
+        if self._is_evaluated and reason != "idle" and not self.evaluations.uses_subsets:
+            final = dict(self.records.metrics[-1])
+        elif not signals.is_terminating():
+            self._final = True
+            with suppress(Abandoned):
+                final = self._measure()
+            self._final = False
+        if not is_saved:
+            self._save_and_wait()
+        if final is not None:
+            return self._name_reason(reason), final
+        last = self.records.metrics[-1]
+        self.notes.append(
+            "The final evaluation was skipped after SIGTERM. The metrics are those of the "
+            f"evaluation at step {last['step']:,}."
+        )
+        return "interrupted", {**last, **self._make_row()}
+
+    def _end_without_saving(self) -> tuple[str, dict[str, float]]:
+        """End a run that SIGTERM stopped in the middle of an event."""
+        if not self.records.metrics:  # there is no result yet
+            raise KeyboardInterrupt
+        self.notes.append(
+            "Unfinished work was abandoned after SIGTERM. The metrics are those of the last "
+            "evaluation, and the run resumes from its last checkpoint."
+        )
+        return "interrupted", dict(self.records.metrics[-1])
 
     def _use_cores(self) -> AbstractContextManager[None]:
         experiment = self.experiment
@@ -292,15 +275,22 @@ class Loop(ABC, Stateful):
 
     def _run_periodic_tasks(self) -> str | None:
         """Evaluate and save if due, between two events; return the reason to stop, if any."""
-        self._is_evaluated = (
+        self._is_evaluated = self._is_evaluation_due()
+        if self._is_evaluated:
+            try:
+                self._evaluate()
+            except Abandoned:
+                self._is_evaluated = False
+                return "interrupted"
+        self._check_time()
+        return self._check_wall_clock() if time.monotonic() >= self._alarm_s else None
+
+    def _is_evaluation_due(self) -> bool:
+        return (
             self.step >= self._next_step
             or self.time_s >= self._next_s
             or self.gradients >= self._next_gradients
         )
-        if self._is_evaluated:
-            self._evaluate()
-        self._check_time()
-        return self._check_wall_clock() if time.monotonic() >= self._alarm_s else None
 
     def _check_time(self) -> None:
         """Raise ConfigError if a million jobs in a row took no virtual time."""
@@ -334,7 +324,7 @@ class Loop(ABC, Stateful):
         if now_s >= self._wall_end_s:
             return "wall time"
         if now_s >= self._next_save_s:
-            with self._saves.attempt():
+            with self._saves.attempt(), abandon_after(math.inf):
                 self._checkpoint()
             self._next_save_s = math.inf  # until this one is complete
         pending = self._saves.pending
@@ -395,7 +385,8 @@ class Loop(ABC, Stateful):
 
     def _scope(self, x: np.ndarray, buffers: np.ndarray | None) -> EvaluationScope:
         """Return what the evaluation at hand measures of the model ``x [d]``."""
-        return self.evaluations.scope(x, buffers, self._final)
+        with abandon_after(signals.EVALUATION_LIMIT_S):
+            return self.evaluations.scope(x, buffers, self._final)
 
     def _evaluate(self) -> None:
         """Evaluate, record, and set the next time to do so."""
@@ -417,7 +408,8 @@ class Loop(ABC, Stateful):
 
     def _evaluate_task(self, x: np.ndarray) -> dict[str, float]:
         """Return the task's metrics at ``x [d]``; raises Diverged if the loss is not finite."""
-        return self._check_loss(self.task.evaluate(x))
+        with abandon_after(signals.EVALUATION_LIMIT_S):
+            return self._check_loss(self.task.evaluate(x))
 
     def _check_loss(self, values: dict[str, float]) -> dict[str, float]:
         if not math.isfinite(values.get("loss", 0.0)):  # training loops may not have reported one
@@ -431,7 +423,8 @@ class Loop(ABC, Stateful):
         """Return the probes' metrics for the model ``x [d]`` and the nodes' ``models [n, d]``."""
         found: dict[str, float] = {}
         for probe in self._probes:
-            found |= probe.measure(self.task, x, models)
+            with abandon_after(signals.EVALUATION_LIMIT_S):
+                found |= probe.measure(self.task, x, models)
         return found
 
     def _interrupt(self) -> None:
@@ -469,10 +462,11 @@ class Loop(ABC, Stateful):
 
     def _save_and_wait(self) -> None:
         """Write the first or the last checkpoint, whose failure ends the run."""
-        self._saves.finish_pending()
-        self._waits_for_save = True
-        self._checkpoint()
-        self._waits_for_save = False
+        with abandon_after(math.inf):
+            self._saves.finish_pending()
+            self._waits_for_save = True
+            self._checkpoint()
+            self._waits_for_save = False
 
     @contextmanager
     def _finishing_saves(self) -> Iterator[None]:

@@ -23,7 +23,7 @@ from offbeat.core.imports import USER_MODULE_PREFIX
 from offbeat.core.install import describe_install_command
 from offbeat.core.user_pickle import dump_with_folders, has_helper_modules
 from offbeat.runtime.engines.ray.loopback import loopback_only
-from offbeat.runtime.run.loop import defer_interrupts
+from offbeat.runtime.run.signals import defer_interrupts
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.torch.device import get_task_device, load_pickle
 

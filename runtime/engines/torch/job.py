@@ -24,7 +24,7 @@ from offbeat.runtime.engines.torch import launcher
 from offbeat.runtime.engines.torch.group import Failure, RankGroup, RankLost
 from offbeat.runtime.engines.torch.rank import RankNode, choose_backend
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.run.loop import defer_interrupts
+from offbeat.runtime.run.signals import defer_interrupts
 from offbeat.workers.tasks.torch import device as devices
 
 END = "end"  # in place of a method's name

@@ -1,0 +1,138 @@
+"""Ctrl-C and SIGTERM: end a run between two events, and abandon work that would take too long.
+
+Slurm, Kubernetes and torchrun kill a process 30 s after SIGTERM. All limits here are seconds since
+that signal, and leave time to exit within 25 s.
+"""
+
+import math
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from offbeat.core import system
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+EVALUATION_LIMIT_S = 2.0  # then an evaluation is abandoned, and the run is saved
+JOB_LIMIT_S = 15.0  # then the current event is abandoned, and the last checkpoint stays
+REPEAT_S = 0.25  # between two checks of these limits
+
+
+class Abandoned(BaseException):
+    """Work outlasted its limit after SIGTERM.
+
+    Like ``KeyboardInterrupt``, it passes through the handlers of errors in users' code.
+    """
+
+
+class _Termination:
+    """The SIGTERM that the main thread is handling, if any."""
+
+    def __init__(self) -> None:
+        self.since_s = math.inf  # on the monotonic clock
+        self.limit_s = math.inf  # of the innermost ``abandon_after``
+
+
+_termination = _Termination()
+
+
+def is_main_thread() -> bool:
+    """Return whether this is the only thread that can handle signals."""
+    return threading.current_thread() is threading.main_thread()
+
+
+def measure_termination_s() -> float:
+    """Return the seconds since the SIGTERM that ``defer_interrupts`` deferred, or -inf."""
+    return time.monotonic() - _termination.since_s
+
+
+def is_terminating() -> bool:
+    """Return whether ``defer_interrupts`` has deferred a SIGTERM."""
+    return _termination.since_s < math.inf
+
+
+@contextmanager
+def abandon_after(limit_s: float) -> Iterator[None]:
+    """Raise Abandoned within the block once a deferred SIGTERM is ``limit_s`` old.
+
+    The innermost block decides, so an infinite limit protects its work.
+    """
+    if not is_main_thread():
+        yield
+        return
+    outer_s, _termination.limit_s = _termination.limit_s, limit_s
+    try:
+        yield
+    finally:
+        _termination.limit_s = outer_s
+
+
+def _terminate(number: int, frame: object) -> None:
+    """End the process as the signal would without a handler."""
+    signal.signal(number, signal.SIG_DFL)
+    signal.raise_signal(number)
+
+
+@contextmanager
+def finish_after_interrupt() -> Iterator[None]:
+    """Once a run in the block is interrupted, ignore SIGTERM until the block ends.
+
+    A command thus writes all of a run's files, however late a repeated signal arrives.
+    """
+    if not is_main_thread() or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
+        yield
+        return
+    signal.signal(signal.SIGTERM, _terminate)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+@contextmanager
+def defer_interrupts(interrupt: Callable[[], None] | None = None) -> Iterator[None]:
+    """Within the block, Ctrl-C or SIGTERM calls ``interrupt``; a second Ctrl-C acts as usual.
+
+    A repeated SIGTERM only checks the limit of ``abandon_after``: Slurm signals every process of a
+    job, and supervisors forward the signal too. Without ``interrupt`` both signals are ignored,
+    which protects a shutdown from being left half done.
+    """
+    if not is_main_thread():
+        yield
+        return
+    ended = threading.Event()
+
+    def repeat_sigterm() -> None:
+        while not ended.wait(REPEAT_S):
+            system.signal_main_thread(signal.SIGTERM)
+
+    repeater = threading.Thread(target=repeat_sigterm, name="offbeat-sigterm", daemon=True)
+
+    def on_signal(number: int, frame: object) -> None:
+        if not is_terminating():
+            if number == signal.SIGTERM:
+                _termination.since_s = time.monotonic()
+                repeater.start()
+            signal.signal(signal.SIGINT, before[signal.SIGINT])
+            if before[signal.SIGTERM] is _terminate:
+                before[signal.SIGTERM] = signal.SIG_IGN
+            assert interrupt is not None
+            interrupt()
+        elif measure_termination_s() > _termination.limit_s:
+            _termination.limit_s = math.inf  # so that cleaning up is not abandoned too
+            raise Abandoned
+
+    handler = signal.SIG_IGN if interrupt is None else on_signal
+    before = {number: signal.getsignal(number) for number in STOP_SIGNALS}
+    try:
+        for number in STOP_SIGNALS:
+            signal.signal(number, handler)
+        yield
+    finally:
+        ended.set()
+        if repeater.ident is not None:
+            repeater.join()
+            _termination.since_s = math.inf
+        for number, previous in before.items():
+            signal.signal(number, previous)
