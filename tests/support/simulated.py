@@ -199,6 +199,13 @@ def is_open(node, j):
     return (node.links[j].state is OPEN) if j in node.links else not node.newcomer
 
 
+def find_last_mixed_round(node, channel):
+    """Return the last round whose messages on a channel are mixed in; a round mixes in parts."""
+    is_read_by_ask = any(channel in part.channels for part in node._before_ask)
+    is_mixed = node.full or (is_read_by_ask and node._has_asked)
+    return node.round - (node.current is None or not is_mixed)
+
+
 def copies_agree(simulation, i):
     """Check that at equal rounds every copy equals its owner's vector bit for bit."""
     node = simulation.nodes[i]
@@ -209,15 +216,16 @@ def copies_agree(simulation, i):
         back = other.links.get(i)
         if link.state is not OPEN or back is None or back.state is not OPEN:
             continue
-        last, theirs_last = (n.round - (n.current is None or not n.full) for n in (node, other))
-        if last != theirs_last or (link.theirs, link.mine) != (back.mine, back.theirs):
+        if (link.theirs, link.mine) != (back.mine, back.theirs) or link.anew or back.anew:
             continue
-        if last < link.since or link.anew or back.anew:
-            continue
-        for mine, theirs in zip(node.node._lines.values(), other.node._lines.values(), strict=True):
+        for name, mine in node.node._lines.items():
+            theirs = other.node._lines[name]
+            last = find_last_mixed_round(node, name)
+            if last != find_last_mixed_round(other, name) or last < link.since:
+                continue
             if isinstance(mine, PublicCopyChannel) and i in other.view(last).takes:
-                if mine.q is None and theirs.q is None and mine.h is not None:
-                    assert np.array_equal(theirs.copies.get(i, theirs.first), mine.h)
+                if mine.h is not None:
+                    assert np.all(theirs.copies.get(i, theirs.first) == mine.h)  # may be 0.0
                     simulation.counts["copies compared"] += 1
             elif isinstance(mine, LinkCopyChannel) and j in mine.out:
                 assert np.array_equal(mine.out[j], theirs.back[i])
