@@ -32,6 +32,7 @@ NAMES = {
     "workers.tasks.contract:copied": "workers.tasks.isolation:copied",
     "workers.tasks.contract:guarded": "workers.tasks.isolation:guarded",
     "workers.tasks.contract:ours": "workers.tasks.isolation:is_builtin",
+    "workers.work.torch_steps:JobResult": "runtime.compat.optimizer_state:JobResult",
     "workers.work.contract:Momentum": "workers.work.optimizers.builtin:MomentumSGD",
 }
 
@@ -57,6 +58,9 @@ WRAPPERS = {
     "crew engine": "runtime.compat.engines:start_crew",
     "muloco compressor": "runtime.compat.algorithms:build_muloco_with_compressor",
     "old work": "runtime.compat.algorithms:adapt_to_old_work",
+    "StateLayout.load": "runtime.compat.optimizer_state:bind_load",
+    "StateLayout.read": "runtime.compat.optimizer_state:bind_read",
+    "StateLayout.save": "runtime.compat.optimizer_state:bind_save",
     "Stop.loss": "runtime.compat.settings:get_stop_loss",
     "Stop.metric": "runtime.compat.settings:get_stop_metric",
     "stop metric": "runtime.compat.settings:convert_stop_metric",

@@ -23,6 +23,7 @@ import pydantic
 import pydantic.dataclasses
 from pydantic import ConfigDict, Field, ValidationError
 
+from offbeat.core.defaults import with_earlier_defaults
 from offbeat.core.errors import ConfigError, format_validation_error, suggest_name
 from offbeat.core.imports import load_from_file
 from offbeat.core.limits import check_nesting
@@ -107,6 +108,10 @@ class Holds:
 _STRICT = ConfigDict(strict=True, extra="forbid", arbitrary_types_allowed=True, defer_build=True)
 
 
+class Unset(str):
+    """A default that tells a part that its option was not given. It is left out of files."""
+
+
 @dataclass(frozen=True)
 class Spec:
     """The registered name and the options that an object was built from."""
@@ -119,9 +124,15 @@ class Spec:
         return all(_is_plain(value) for value in self.options.values())
 
     def table(self) -> dict[str, Any]:
-        """Return the spec as a TOML table, without the options that are None."""
-        given = {key: value for key, value in self.options.items() if value is not None}
-        return {"name": self.name, **given}
+        """Return the spec as a TOML table, without the options that are None or ``Unset``."""
+        return {"name": self.name, **self._list_set_options()}
+
+    def _list_set_options(self) -> dict[str, Any]:
+        return {
+            key: value
+            for key, value in self.options.items()
+            if value is not None and not isinstance(value, Unset)
+        }
 
     @property
     def called(self) -> str:
@@ -129,7 +140,7 @@ class Spec:
         return self.name.rpartition(":")[2]
 
     def __str__(self) -> str:
-        inner = ", ".join(f"{k}={v!r}" for k, v in self.options.items() if v is not None)
+        inner = ", ".join(f"{k}={v!r}" for k, v in self._list_set_options().items())
         return f"{self.name}({inner})" if inner else self.name
 
 
@@ -292,7 +303,12 @@ class Registry:
         """
 
         def decorate(factory: F) -> F:
-            self._factories[name] = self._wrap_factory(name, factory)
+            if isinstance(factory, type):  # programs may also call the class itself
+                initialize = with_earlier_defaults(factory.__init__, self.kind, name)  # type: ignore[misc]
+                if initialize is not factory.__init__:  # type: ignore[misc]
+                    factory.__init__ = initialize  # type: ignore[misc]
+            build = self._wrap_factory(name, factory)
+            self._factories[name] = with_earlier_defaults(build, self.kind, name)
             return self._factories[name]  # type: ignore[return-value]
 
         return decorate

@@ -6,11 +6,14 @@ folder, it imports the plain name.
 """
 
 import io
+import sys
 from collections.abc import Callable
 from functools import reduce
+from importlib import import_module
 from types import FunctionType, ModuleType
 from typing import Any
 
+from offbeat.core.imports import USER_MODULE_PREFIX
 from offbeat.core.user_code import CodeFolder
 
 
@@ -21,6 +24,9 @@ def has_helper_modules() -> bool:
 
 def dump_with_folders(value: object, cloudpickle: ModuleType) -> bytes:
     """Pickle ``value`` with the given cloudpickle module; ``pickle.loads`` reads the result."""
+    for name, module in list(sys.modules.items()):
+        if name.startswith(USER_MODULE_PREFIX):  # a user's file, which the receiver cannot import
+            cloudpickle.register_pickle_by_value(module)
     storages: dict[tuple[int, object], object] = {}
 
     class FolderPickler(cloudpickle.CloudPickler):  # type: ignore[name-defined]
@@ -42,6 +48,10 @@ def dump_with_folders(value: object, cloudpickle: ModuleType) -> bytes:
                 return super().reducer_override(part)
             if (reference := _find_reference(part)) is not None:
                 return _load_reference, reference
+            is_special_module = isinstance(part, ModuleType) and type(part) is not ModuleType
+            if is_special_module and sys.modules.get(part.__name__) is part:
+                # cloudpickle fails on a module of a class of its own, such as torch.backends.cudnn.
+                return import_module, (part.__name__,)
             reduced = super().reducer_override(part)
             if isinstance(part, FunctionType) and reduced is not NotImplemented:
                 for folder in CodeFolder.known.values():

@@ -39,7 +39,7 @@ Program = Annotated[str, typer.Option(help="The name or path of the offbeat prog
 Image = Annotated[
     str, typer.Option("--image", help="The container image; a Dockerfile for it is written.")
 ]
-Cpus = Annotated[float, typer.Option(help="CPUs per pod.")]
+Cpus = Annotated[float, typer.Option(help="CPUs per pod; 1 means one per process and loader.")]
 Memory = Annotated[str, typer.Option(help="Memory per node, such as 16Gi (default: estimated).")]
 ServerMemory = Annotated[str, typer.Option(help="The server's memory, if not that of --memory.")]
 ScriptFile = Annotated[
@@ -78,7 +78,9 @@ def slurm(
     file: File,
     nodes: Count = None,
     per_machine: Annotated[int, typer.Option(help="Tasks per machine.")] = 1,
-    cpus: Annotated[int, typer.Option(min=1, help="CPUs per task.")] = 1,
+    cpus: Annotated[
+        int, typer.Option(min=1, help="CPUs per task; 1 means one per process and loader.")
+    ] = 1,
     time: Annotated[str, typer.Option(help="The job's time limit.")] = "1-00:00:00",
     partition: Annotated[str | None, typer.Option(help="The Slurm partition.")] = None,
     device: Device = "cpu",

@@ -10,8 +10,10 @@ from typing import Any
 import tomli_w
 
 from offbeat.algorithms.gossip import Gossip
+from offbeat.core import defaults
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Unset
 from offbeat.core.tables import read_text
 from offbeat.deploy.resources import MIN_MEMORY_MB, parse_memory_mb, request_memory_mb
 from offbeat.deploy.scripts import Script, check_script, ship_loop_module, ship_script
@@ -71,6 +73,7 @@ class Deployment:
         script: The training script that workers or peers start, with its path on the machines.
         python_path: The folder on the machines from which Ray imports a training loop.
         requirements: The packages that an image needs for the user's code and the trackers.
+        loaders: The data loaders that each process starts.
     """
 
     name: str
@@ -92,6 +95,7 @@ class Deployment:
     script: Script | None = None
     python_path: str = ""
     requirements: tuple[str, ...] = ()
+    loaders: int = 0
 
     @property
     def server_mb(self) -> int:
@@ -102,6 +106,11 @@ class Deployment:
     def processes(self) -> int:
         """The number of processes of each worker or peer, and of its GPUs if it has any."""
         return self.script.processes if self.script else 1
+
+    @property
+    def cores(self) -> int:
+        """The cores that each worker or peer needs: one for every process and data loader."""
+        return self.processes * (1 + self.loaders)
 
     @property
     def through(self) -> str:
@@ -298,6 +307,7 @@ def plan(
         memory_mb=memory_mb,
         server_memory_mb=server_memory_mb,
         requirements=(*requirements, *list_tracker_requirements(settings.record.track)),
+        loaders=getattr(settings.task, "num_workers", 0),
         **shipped,
     )
 
@@ -347,6 +357,9 @@ def _ship(
     apply_overrides(table, {}, overrides)
     table = shipment.add_experiment(table)
     is_changed = shipment.sources or overrides
+    if defaults.KEY not in table and defaults.get_release() != defaults.CURRENT:
+        table = {defaults.KEY: defaults.get_release(), **table}  # the machines lack the variable
+        is_changed = True
     fields: dict[str, Any] = {"text": tomli_w.dumps(table) if is_changed else read_text(file)}
     if script is not None:
         fields["script"] = ship_script(script, shipment)
@@ -414,7 +427,8 @@ def _check_engine(
             f"{file}: the engine would start its own Ray; to join the cluster, set [engine] "
             'address = "auto"'
         )
-    if device != "cpu" and not (options["num_gpus"] and options.get("device") != "cpu"):
+    stays_on_cpu = options["device"] == "cpu" and not isinstance(options["device"], Unset)
+    if device != "cpu" and (stays_on_cpu or not options["num_gpus"]):
         raise ConfigError(
             f"{file}: for actors to compute on the GPUs of --device {device}, set [engine] "
             'num_gpus = 1 and device = "cuda"'

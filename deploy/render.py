@@ -113,7 +113,7 @@ def slurm(
     Args:
         plan: The deployment. Slurm chooses the hosts.
         per_machine: Tasks per machine.
-        cpus: CPUs per task.
+        cpus: CPUs per task. The default is raised to ``plan.cores``.
         time: The time limit in Slurm's notation. The job then requeues itself and resumes.
         partition: The Slurm partition.
     """
@@ -125,6 +125,7 @@ def slurm(
     checked("--time", r"(\d+-)?\d+(:\d+){0,2}", time, problem)
     if partition is not None:
         checked("--partition", r"[\w-]+(,[\w-]+)*", partition, "is not a partition name")
+    cpus = plan.cores if cpus == 1 else cpus
     # All machines of a job get the same resources, so a server that needs no GPU, or much more
     # memory, becomes a component of its own.
     apart = not plan.peers and (plan.cuda or plan.server_mb > 2 * plan.memory_mb)
@@ -262,7 +263,7 @@ def kubernetes(
     Args:
         plan: The deployment.
         image: The container image of all pods.
-        cpus: CPUs per pod.
+        cpus: CPUs per pod. The default is raised to ``plan.cores``.
         memory: Memory per pod, such as "4Gi"; by default the deployment's estimate.
         storage: The size of each run folder's volume.
     """
@@ -281,7 +282,7 @@ def kuberay(
     Args:
         plan: The deployment.
         image: The container image of all pods.
-        cpus: CPUs per pod.
+        cpus: CPUs per pod. The default is raised to ``plan.cores``.
         memory: Memory per pod, such as "4Gi"; by default the deployment's estimate.
         storage: The size of the run folder's volume.
     """
@@ -409,7 +410,7 @@ def _check_resources(plan: Deployment, cpus: float, memory: str, storage: str) -
     if len(plan.participants) > MAX_PODS:
         raise ConfigError(f"{len(plan.participants)} pods; at most {MAX_PODS}")
     return {
-        "cpus": f"{cpus:g}",
+        "cpus": f"{plan.cores if cpus == 1 else cpus:g}",
         "memory": memory,
         "server_memory": server_memory,
         "storage": storage,

@@ -4,6 +4,7 @@ A method derives from ``Algorithm``. The runtime passes it each finished job as 
 and the method reacts through ``Server``: it changes the model and assigns new jobs.
 """
 
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol, TypeVar
@@ -304,16 +305,19 @@ def find_smoothness(
 ) -> float:
     """Return the option ``smooth`` of the method ``name``, or else the task's own bound.
 
-    Without either, it is 1, or ``of_networks`` if the model is a network of several layers.
+    Without either, it is 1, or ``of_networks`` if the model is a network of several layers. A
+    network without that value gets 1, with a warning.
 
     Raises:
-        ConfigError: There is no value for a network, or it is below the strong convexity ``mu``.
+        ConfigError: The value is below the strong convexity ``mu``.
     """
     smooth = given or server.smoothness or (of_networks if server.is_network else 1.0)
     if smooth is None:
-        raise ConfigError(
+        smooth = 1.0
+        logging.getLogger("offbeat").warning(
             f"{name} is for convex tasks of known curvature, and this model is a neural network. "
-            f"Choose a method such as scaffold or fedavg, or override with {name}(smooth=10)."
+            f"It runs with smooth=1, and may diverge. Choose a method such as scaffold or fedavg, "
+            f"or set a value, as in {name}(smooth=10)."
         )
     if mu > smooth:
         raise ConfigError(f"{name}: mu = {mu} must not exceed smooth = {smooth}.")

@@ -28,8 +28,8 @@ class FiveGCS(Cohorts):
     The sum of all workers' dual variables is tracked by v <- v + sum_i q_i / (1 + omega).
 
     Args:
-        smooth: Smoothness constant L of every f_i. None uses the task's bound, or else 1. It is
-            required for a neural network.
+        smooth: Smoothness constant L of every f_i. None uses the task's bound, or else 1, with
+            a warning for a neural network.
         mu: Strong convexity constant.
         compressor: Spec string of an unbiased compressor.
         cohort: Number of workers per round. None uses all workers.

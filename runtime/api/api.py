@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm
-from offbeat.core import input_rules
+from offbeat.core import defaults, input_rules
 from offbeat.core.deadline import JobOverran, limit_jobs
 from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError, Diverged, StorageError, suggest_name
@@ -532,7 +532,7 @@ def load_experiment(folder: Path, *, changed: bool = False, **parts: Any) -> Exp
         parts["topology"] = [parts["topology"]]  # one topology, even if it is a list of graphs
     table |= {key: value for key, value in parts.items() if value is not None}
     try:
-        return from_table(table)[0]
+        return from_table(table | {defaults.KEY: defaults.CURRENT})[0]  # it spells out its options
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
 

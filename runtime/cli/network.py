@@ -46,12 +46,18 @@ def read_zmq_engine(file: Path) -> dict[str, Any]:
 
 
 def read_served_experiment(
-    file: Path, given: dict[str, Any], overrides: list[str]
+    file: Path, given: dict[str, Any], overrides: list[str], folder: Path | None = None
 ) -> tuple[Experiment, dict[str, Any]]:
-    """Read an experiment with a ZeroMQ engine that has these options; also return its table."""
+    """Read an experiment with a ZeroMQ engine that has these options; also return its table.
+
+    If ``folder`` has a run, the file is read as it was when that run started.
+    """
+    from offbeat.runtime.run.folders import read_original_rules
+
+    original = {} if folder is None else read_original_rules(folder)
     table = read_zmq_engine(file) or {"name": "zmq", "bind": f"tcp://127.0.0.1:{PORT}"}
     table |= {"processes": 0} | given
-    runs = read(file, {"engine": table}, overrides)
+    runs = read(file, {"engine": table, **original}, overrides)
     if len(runs) > 1:
         raise ConfigError(f"{file}: is a comparison of {len(runs)} runs; serve one at a time")
     if isinstance(runs[0].algorithm, Gossip):
@@ -115,7 +121,7 @@ def serve(
 
     with log_events(form):
         saves = _override_failed_saves(max_failed_saves)
-        experiment, table = read_served_experiment(file, given, (overrides or []) + saves)
+        experiment, table = read_served_experiment(file, given, (overrides or []) + saves, out)
         place = out or choose_run_folder(file.stem)
         assert experiment.algorithm.spec is not None
         parts = {experiment.algorithm.spec.called: place}
@@ -237,10 +243,10 @@ def _read_peer_experiment(
     file: Path, overrides: list[str], folder: Path, code: Sequence[Path]
 ) -> Experiment:
     """Read the single experiment of ``file``, under a real clock, for the peer in ``folder``."""
-    from offbeat.runtime.run.folders import read_input_rules
+    from offbeat.runtime.run.folders import read_original_rules
 
     engine = read_zmq_engine(file) or "zmq"
-    given = {"engine": engine, "clock": "real", **read_input_rules(folder)}
+    given = {"engine": engine, "clock": "real", **read_original_rules(folder)}
     experiments = read(file, given, overrides, code=code)
     if len(experiments) > 1:
         raise ConfigError(f"{file}: is a comparison of {len(experiments)} runs; run one at a time")

@@ -19,6 +19,7 @@ from offbeat.algorithms.base import completed, find_default_work
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.gossip.contract import own_gossip
 from offbeat.algorithms.server import ALGORITHMS, Algorithm
+from offbeat.core import defaults
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_nesting
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX, Registry, Spec
@@ -107,7 +108,8 @@ def _build_part(registry: Registry, given: str | Mapping[str, Any], extra: dict[
     try:
         if isinstance(given, str):
             return registry.parse(given, **extra)
-        return registry.table(given, **extra)
+        with defaults.ignore_environment():  # a stored table leaves out options that are None
+            return registry.table(given, **extra)
     except (MemoryError, OverflowError) as error:  # of a size that has no estimate
         raise ConfigError(f"{registry.kind} {given!s:.200} is too large: {error}") from None
 

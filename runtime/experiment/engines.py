@@ -10,7 +10,15 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack
 
 from offbeat.core import system
 from offbeat.core.errors import ConfigError
-from offbeat.core.registry import NonNegative, NonNegativeInt, Positive, PositiveInt, Registry, Spec
+from offbeat.core.registry import (
+    NonNegative,
+    NonNegativeInt,
+    Positive,
+    PositiveInt,
+    Registry,
+    Spec,
+    Unset,
+)
 
 if TYPE_CHECKING:
     from offbeat.runtime.compute.backend import ComputeBackend
@@ -143,9 +151,9 @@ class Ray(Engine):
         resources: Custom resources that Ray reserves for each actor.
         placement: "spread" uses all machines, "pack" as few as possible.
         restarts: How many times each actor is replaced after its process dies.
-        device: Where a torch task computes, such as "cuda" or "mps"; by default on the reserved
-            GPU, or else where the task is. "cuda" without ``num_gpus`` divides the cluster's GPUs
-            among the actors.
+        device: Where a torch task computes, such as "cuda" or "mps". If it is not given, the
+            task computes on the reserved GPU, or else where it is. "cuda" without ``num_gpus``
+            divides the cluster's GPUs among the actors.
         transport: "torch" sends the messages of a synchronous gossip or all-reduce method with
             torch.distributed instead of through Ray: by NCCL if each actor has its own GPU, else by
             gloo. Nothing is emulated, and a failed actor ends the run.
@@ -161,7 +169,7 @@ class Ray(Engine):
     resources: dict[str, Positive] | None = None
     placement: Literal["spread", "pack"] = "spread"
     restarts: NonNegativeInt = 10
-    device: str | None = None
+    device: str = Unset("cpu")
     transport: Literal["torch"] | None = None
 
     def backend(self, experiment: "Experiment", folder: Path | None = None) -> "ComputeBackend":

@@ -11,7 +11,7 @@ from typing import Any
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import ALGORITHMS
-from offbeat.core import input_rules
+from offbeat.core import defaults, input_rules
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.imports import ALLOWED_CODE, CODE_FORBIDDEN, forbid_code
 from offbeat.core.limits import check_nesting
@@ -43,6 +43,7 @@ EMULATED = {"speeds", "stragglers"}  # the fleet's settings that emulate compute
 PLAIN_KEYS = "replicas", "seed", "clock", "pace", input_rules.KEY
 SEVERAL = "algorithm", "topology", "mode"  # keys for which a file may have a list
 KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files", "splits", "format"]
+KEYS += [defaults.KEY]
 
 
 def read(
@@ -87,8 +88,21 @@ def read_toml(path: Path) -> dict[str, Any]:
 def from_table(table: Mapping[str, Any]) -> list[Experiment]:
     """Build the experiments that a table describes; one ConfigError lists all its mistakes."""
     check_nesting("", table)
-    with input_rules.use(table.get(input_rules.KEY, input_rules.CURRENT)):
-        return _build_experiments(table)
+    rules = table.get(input_rules.KEY, input_rules.CURRENT)
+    # A run folder's own file, which has a format, spells out its options.
+    release = table.get(defaults.KEY, defaults.CURRENT if "format" in table else None)
+    with defaults.use(release or defaults.get_release()), input_rules.use(rules):
+        return _build_experiments(_add_earlier_settings(table))
+
+
+def _add_earlier_settings(table: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return ``table`` with the settings that the release in use implied, unless it has them."""
+    if defaults.REVISIONS[defaults.get_release()] > defaults.REVISIONS["0.1"]:
+        return table
+    record = table.get("record", {})
+    if isinstance(record, Mapping):
+        record = {"moments": True, **record}
+    return {"execution": {"path": "legacy"}, **table, "record": record}
 
 
 def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
@@ -249,7 +263,8 @@ def build_for_worker(table: Mapping[str, Any], code: Sequence[Path] = ()) -> tup
         )
         return task, configure_work(make_part(WORK, table["work"], seed=seed), task, applied)
 
-    with input_rules.use(table.get(input_rules.KEY, input_rules.CURRENT)):
+    rules = table.get(input_rules.KEY, input_rules.CURRENT)
+    with defaults.use(defaults.CURRENT), input_rules.use(rules):
         return copy_context().run(build)
 
 

@@ -184,43 +184,10 @@ CORRECTIONS = (
     Correction(5, "a method's arithmetic now runs on the device, with its rounding", _uses_device),
 )
 
-# Revision -> "kind name" of a registered part -> the defaults that its options had before. A run
-# folder spells out every option. A study does not, and keeps the defaults that it started with.
-EARLIER_DEFAULTS: dict[int, dict[str, dict[str, Any]]] = {
-    4: {
-        "algorithm 5gcs": {"smooth": 1.0},
-        "algorithm adiana": {"smooth": 1.0},
-        "algorithm async-local-sgd": {"lr": 0.7, "grace_s": 0.0},
-        "algorithm clip-local-gdj": {"c0": 30.0, "c1": 2.0},
-        "algorithm clipped-rr-cli": {"c0": 30.0, "c1": 2.0},
-        "algorithm consensus-innovation": {"lr": 0.1},
-        "algorithm decoupled-diloco": {"quorum": 2},
-        "algorithm delayed-nesterov": {"grace_s": 0.0},
-        "algorithm eager-diloco": {"lr": 0.7},
-        "algorithm heloco": {"grace_s": 0.0},
-        "algorithm look-ahead": {"grace_s": 0.0},
-        "algorithm noloco": {"momentum": 0.3},
-        "algorithm ranked": {"method": "local-sgd"},
-        "algorithm robust": {"method": "local-sgd"},
-        "algorithm savic": {"lr": 0.01},
-        "work compressed": {"feedback": True},
-        "work dual-steps": {"smooth": 1.0},
-    }
-}
-
 
 def find_corrections(settings: Settings, revision: int) -> list[str]:
     """Return the summaries of the corrections since ``revision`` that affect an experiment."""
     return [one.summary for one in CORRECTIONS if one.revision > revision and one.affects(settings)]
-
-
-def find_earlier_defaults(kind: str, name: str, revision: int) -> dict[str, Any]:
-    """Return the defaults that a registered part had at ``revision``, where they have changed."""
-    defaults: dict[str, Any] = {}
-    for changed_in in sorted(EARLIER_DEFAULTS, reverse=True):
-        if changed_in > revision:
-            defaults |= EARLIER_DEFAULTS[changed_in].get(f"{kind} {name}", {})
-    return defaults
 
 
 def describe_resume(corrections: list[str]) -> list[str]:

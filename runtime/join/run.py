@@ -40,7 +40,7 @@ from offbeat.runtime.join.client import BackgroundClient
 from offbeat.runtime.join.island import make_island
 from offbeat.runtime.join.placement import read_placement
 from offbeat.runtime.join.sharded_params import DistributedParameters
-from offbeat.runtime.run.folders import read_input_rules
+from offbeat.runtime.run.folders import read_original_rules
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -407,7 +407,7 @@ def _prepare_peer(
     if options["keys_folder"] is not None and not options["bind"] and is_direct(hosts[name]):
         options |= {"bind": f"tcp://*:{hosts[name].rpartition(':')[2]}"}
     run_folder = Path("runs") / f"{file.stem}-{name}" if folder is None else Path(folder)
-    experiments = read(file, {"engine": "zmq", "clock": "real", **read_input_rules(run_folder)})
+    experiments = read(file, {"engine": "zmq", "clock": "real", **read_original_rules(run_folder)})
     if len(experiments) > 1:
         raise ConfigError(f"{file}: describes {len(experiments)} runs; join needs exactly one")
     listed = {node: PeerAddress(node, endpoint) for node, endpoint in hosts.items()}

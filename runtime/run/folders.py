@@ -4,12 +4,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from offbeat.core import input_rules
+from offbeat.core import defaults, input_rules
 from offbeat.core.errors import ConfigError
 from offbeat.core.tables import read_text
 from offbeat.core.toml_files import load_toml
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment, Record
+from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.formats.identity import upgrade_identity
 from offbeat.runtime.formats.originals import keep_originals
 from offbeat.runtime.formats.settings import upgrade_settings
@@ -36,13 +37,26 @@ def check_complete(path: Path) -> None:
         )
 
 
-def read_input_rules(folder: Path) -> dict[str, int]:
-    """Return the setting with which a peer that restarts in ``folder`` keeps its numbering."""
+def read_original_rules(folder: Path) -> dict[str, Any]:
+    """Return the settings with which a file is read as it was when its run in ``folder`` started.
+
+    They are the defaults and the input rules of that release; none for a folder without a run.
+    """
     path = folder / "experiment.toml"
-    if not path.is_file() or not checkpoint.has_checkpoint(folder / "checkpoint"):
+    if not path.is_file():
         return {}
-    table = upgrade_settings(path, load_toml(path))
-    return {input_rules.KEY: table[input_rules.KEY]} if input_rules.KEY in table else {}
+    stored = load_toml(path)
+    rules = upgrade_settings(path, stored).get(input_rules.KEY)
+    if rules is None:  # only runs of 0.1 have them, and no default has changed since 0.2
+        return {}
+    if checkpoint.has_checkpoint(folder / "checkpoint"):
+        revision = checkpoint.read(folder / "checkpoint")[0]["revision"]
+    elif read_format(path, stored, "run folder", RUN_FORMAT) == 1:
+        revision = LAST_UNRECORDED_REVISION
+    else:
+        revision = REVISION
+    earlier = {defaults.KEY: defaults.find_release(revision)} if revision < REVISION else {}
+    return {input_rules.KEY: rules, **earlier}
 
 
 def check_matches_checkpoint(

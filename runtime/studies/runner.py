@@ -2,10 +2,12 @@
 
 from collections.abc import Callable, Generator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.logs import log
+from offbeat.core.torch_settings import call_with_torch_settings, capture_torch_settings
 from offbeat.runtime.experiment import files
 from offbeat.runtime.studies import pool
 from offbeat.runtime.studies.cell import CellJob, run_cell
@@ -99,6 +101,7 @@ def _run_jobs(
     """Yield each cell's encoded line: first those that share a run, and then the rest."""
     remaining = {job.cell: job for job in work}
     limit_s = study.limits.cell_s
+    torch_settings = capture_torch_settings()
     is_timed = study.tune is not None and "wall_s" in (study.tune.by or "")
     fast_paths: list[tuple[pool.Function, list[list[CellJob]]]] = []
     if not is_timed:  # a shared run has no time per cell
@@ -107,6 +110,7 @@ def _run_jobs(
     for run_group, groups in fast_paths:
         if not groups:
             continue
+        run_group = partial(call_with_torch_settings, torch_settings, run_group)
         with closing(runner(run_group, groups, jobs, limit_s * min(map(len, groups)))) as outcomes:
             for _, (lines, _) in outcomes:  # after an error, the cells run alone and report it
                 for key, text in (lines or {}).items():
@@ -114,7 +118,8 @@ def _run_jobs(
                     yield text
     work = list(remaining.values())
     if work:
-        with closing(runner(run_cell, work, jobs, limit_s)) as outcomes:
+        run_one = partial(call_with_torch_settings, torch_settings, run_cell)
+        with closing(runner(run_one, work, jobs, limit_s)) as outcomes:
             for index, (encoded, error) in outcomes:
                 job = work[index]
                 yield encoded or encode_line(start_line(job.cell, job.table) | {"error": error})

@@ -15,7 +15,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from offbeat.core import input_rules
+from offbeat.core import defaults, input_rules
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.imports import forbid_code
 from offbeat.core.limits import MAX_CELLS, check_limit, check_nesting
@@ -135,7 +135,7 @@ class Study:
         # The digest of each file that the cells read, by its path.
         self.files: dict[str, str] = {} if build else dict(get_section(table, "files"))
         # A study keeps the defaults and the input rules that it started with.
-        self.revision = table.get(REVISION_KEY, REVISION)
+        self.revision = table.get(REVISION_KEY, _choose_revision(table))
         if type(self.revision) is not int:
             raise ConfigError(f"{REVISION_KEY} is written by offbeat; remove it from this file.")
         self.name = str(table.get("name", "study"))
@@ -289,7 +289,10 @@ class Study:
 
     def for_folder(self, folder: Path) -> "Study":
         """Return this study with the defaults of the revision that ``folder`` was started with."""
-        revision = read_study_table(folder)[REVISION_KEY] if (folder / FILE).exists() else REVISION
+        is_stored = (folder / FILE).exists()
+        revision = (
+            read_study_table(folder)[REVISION_KEY] if is_stored else _choose_revision(self.source)
+        )
         return self if revision == self.revision else Study({**self.source, REVISION_KEY: revision})
 
     def read_done(self, folder: Path) -> Done:
@@ -471,3 +474,9 @@ def open_study(folder: Path) -> tuple[Study, Done]:
     except ConfigError as error:
         raise ConfigError(f"{folder / FILE}: {error}") from None
     return study, study.read_done(folder)
+
+
+def _choose_revision(table: Table) -> int:
+    """Return the revision whose defaults a new study takes."""
+    named = get_section(table, "experiment").get(defaults.KEY, defaults.get_release())
+    return defaults.REVISIONS[defaults.parse_release(named, defaults.KEY)]

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from offbeat.algorithms.gossip import ALGORITHMS
+from offbeat.core.defaults import find_earlier_defaults
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.limits import MAX_SEEDS, check_limit
 from offbeat.core.registry import Registry, parse_call
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.loading import KEYS
 from offbeat.runtime.experiment.overrides import apply_override
-from offbeat.runtime.formats.corrections import find_earlier_defaults
 from offbeat.runtime.studies.lines import Table
 from offbeat.topologies import TOPOLOGIES
 from offbeat.workers.tasks import TASKS

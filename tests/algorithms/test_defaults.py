@@ -17,7 +17,6 @@ MAX_PEAK = 1.25  # of the initial loss, on the way
 
 # Methods for convex tasks, and part of the error with which they refuse a network.
 CONVEX_ONLY = {
-    "5gcs": "convex tasks of known curvature",
     "adom": "curvature bounds",
     "adom-plus": "curvature bounds",
     "consensus-admm": "minimisers",
@@ -53,6 +52,8 @@ def list_modes(name):
 )
 @pytest.mark.parametrize("kind", ["convex", "network"])
 def test_a_method_with_default_options_lowers_the_loss(kind, name, mode, speeds):
+    if (kind, name) == ("network", "5gcs"):
+        pytest.skip("it only warns; see the next test")
     convex = "least-squares" if name in EXACT_SOLVERS else "logistic(digits, l2=0.001)"
     task = make_network() if kind == "network" else convex
     gradients = BUDGETS.get(name, GRADIENTS)
@@ -65,6 +66,13 @@ def test_a_method_with_default_options_lowers_the_loss(kind, name, mode, speeds)
     losses = offbeat.run(*arguments, mode=mode, **options).column("loss")
     assert losses[-1] < MAX_LEFT * losses[0]
     assert losses.max() < MAX_PEAK * losses[0]
+
+
+def test_5gcs_runs_a_network_as_the_first_releases_did_with_a_warning(caplog):
+    result = offbeat.run(make_network(), "5gcs(mu=0.5)", 2, stop={"steps": 2})
+    assert "5gcs is for convex tasks of known curvature" in caplog.text
+    explicit = offbeat.run(make_network(), "5gcs(mu=0.5, smooth=1.0)", 2, stop={"steps": 2})
+    assert result.x.tolist() == explicit.x.tolist()
 
 
 @pytest.mark.wide

@@ -259,3 +259,29 @@ def test_what_users_extend_with_is_public():
     import offbeat.extend as extend
 
     assert all(hasattr(extend, name) for name in extend.__all__)
+
+
+def test_a_state_layout_still_reads_loads_and_saves_an_optimizer():
+    import torch
+
+    from offbeat.workers.work.optimizers.torch_state import StateLayout
+
+    def step(optimizer, parameter):
+        parameter.grad = parameter.detach() + 1
+        optimizer.step()
+
+    first, second = (torch.nn.Parameter(torch.arange(3.0)) for _ in range(2))
+    source, target = torch.optim.Adam([first]), torch.optim.Adam([second])
+    step(source, first)
+    second.data.copy_(first)
+    layout = StateLayout(source, [first])
+    with pytest.warns(DeprecationWarning, match="SharedOptimizer"):
+        read, load, save = layout.read, layout.load, layout.save
+    tensors, scalars = read(source, [first])
+    tensors = torch.tensor(tensors)
+    views = load(target, [second], tensors, scalars)
+    step(source, first)
+    step(target, second)
+    assert second.tolist() == first.tolist()
+    assert save(target, [second], views).tolist() == read(source, [first])[1].tolist()
+    assert tensors.tolist() == read(source, [first])[0].tolist()

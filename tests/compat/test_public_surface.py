@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from compat.tools import surface
 
-from offbeat.runtime.formats.corrections import EARLIER_DEFAULTS
+from offbeat.core.defaults import EARLIER_DEFAULTS
 
 SNAPSHOTS = {
     path.parent.name: json.loads(path.read_text())
@@ -105,9 +105,7 @@ def test_every_changed_default_is_recorded_for_stored_studies(release):
             is_filled_in = option in ("n", "workers", "seed")
             if default not in (None, "...", new.get(option), *recorded) and not is_filled_in:
                 unrecorded.append(f"{key}: {option} was {default}")
-    assert unrecorded == (
-        ["algorithm muloco: compressor was 'quantile(2)'"] if release == "4b9d885" else []
-    )
+    assert unrecorded == []
 
 
 @pytest.mark.parametrize("release", SNAPSHOTS)

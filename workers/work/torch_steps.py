@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 
 from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline, get_deadline_s
+from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_memory
 from offbeat.core.tensors import is_tensor, to_device, to_numpy
@@ -44,7 +45,7 @@ TRIAL_STEPS = 3
 JOBS_PER_THREAD = 4  # of which a backup of the state is held at a time
 ALIGNMENT = 256  # bytes; beyond this, the rounding of no kernel depends on an address
 
-JobResult = tuple[float, NDArray | None]  # the mean loss, and the buffers afterwards
+JobOutcome = tuple[float, NDArray | None]  # the mean loss, and the buffers afterwards
 
 
 class TorchSteps(LocalSteps):
@@ -294,7 +295,7 @@ class TorchSteps(LocalSteps):
         start = self._load(x)
         updates = torch.empty_like(start, memory_format=torch.contiguous_format)
 
-        def train(model: TorchModel, seeded: Seeded, job: int) -> JobResult:
+        def train(model: TorchModel, seeded: Seeded, job: int) -> JobOutcome:
             backward = partial(self._backward, task, model, seeded, jobs[job], samples[job])
             # Products round by address, so a job cannot train in just any row of a batch.
             y = updates[0].copy_(start[0]) if len(x) == 1 else _copy_vector(start[job])
@@ -363,21 +364,21 @@ class TorchSteps(LocalSteps):
     def _map_jobs(
         self,
         task: Any,
-        train: Callable[[TorchModel, Seeded, int], JobResult],
+        train: Callable[[TorchModel, Seeded, int], JobOutcome],
         state: WorkerState,
         count: int,
-    ) -> list[JobResult]:
+    ) -> list[JobOutcome]:
         """Call ``train`` for each job. Threads may have to repeat jobs, from a backup of state."""
         if not self._on_module:
             return [map_jobs(self._model, train, [job])[0] for job in range(count)]
         pool = POOL.get()
-        results: list[JobResult] = []
+        results: list[JobOutcome] = []
         if pool is None or count == 1 or not state:
             results += task.map_jobs(train, range(count))
             return results
         backups: dict[int, WorkerState] = {}
 
-        def train_repeatably(model: TorchModel, seeded: Seeded, job: int) -> JobResult:
+        def train_repeatably(model: TorchModel, seeded: Seeded, job: int) -> JobOutcome:
             if job in backups:
                 for name, rows in state.items():
                     rows[job] = backups[job][name]
@@ -514,3 +515,6 @@ def _only_reads_gradients(optimizer: Optimizer) -> bool:
 def _needs_closure(optimizer: Optimizer) -> bool:
     closure = inspect.signature(optimizer.step).parameters.get("closure")
     return closure is not None and closure.default is closure.empty
+
+
+__getattr__ = old_names(__name__)

@@ -9,6 +9,7 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.registry import Unset
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.torch import device as devices
 
@@ -29,7 +30,7 @@ def choose_actor_device(ray: Any, task: Task, options: "Ray") -> str:
         raise ConfigError(
             f'engine = "ray": num_gpus={options.num_gpus:g} must be a whole number, or less than 1.'
         )
-    device = options.device
+    device = None if isinstance(options.device, Unset) else options.device
     if device == "cpu" and getattr(task, "has_own_device", False):
         # Runs of earlier releases record "cpu" for an engine that left the task where it was.
         device = None if devices.get_task_device(task) != "cpu" else device

@@ -21,6 +21,7 @@ from offbeat.core import system
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.imports import USER_MODULE_PREFIX
 from offbeat.core.install import describe_install_command
+from offbeat.core.torch_settings import call_with_torch_settings, capture_torch_settings
 from offbeat.core.user_pickle import dump_with_folders, has_helper_modules
 from offbeat.runtime.engines.ray.loopback import loopback_only
 from offbeat.runtime.run.signals import defer_interrupts
@@ -138,7 +139,7 @@ def _warn_of_upload(ray: ModuleType) -> None:
 
 
 class PrivateCopy:
-    """A wrapper that unpickles as a private copy of its contents.
+    """Unpickles as a private copy of its contents, under the sender's torch settings.
 
     Arrays in Ray's object store are shared by all processes on a machine, and torch would write
     into them.
@@ -154,7 +155,9 @@ class PrivateCopy:
         self._devices = source, target
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return load_pickle, (dump_with_folders(self._held, load().cloudpickle), *self._devices)
+        data = dump_with_folders(self._held, load().cloudpickle)
+        arguments = capture_torch_settings(), load_pickle, data, *self._devices
+        return call_with_torch_settings, arguments
 
 
 def copy_if_mutable(held: Any, *parts: Any, device: str | None = None) -> Any:

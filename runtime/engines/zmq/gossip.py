@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import tomli_w
 import zmq
 
-from offbeat.core import system
+from offbeat.core import defaults, system
 from offbeat.core.errors import ComputeError, ConfigError, StorageError
 from offbeat.core.state import deserialize_tree, load_state
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
@@ -164,6 +164,7 @@ class ZmqGossip(GossipBackend):
             table, graph_files = experiment.serialize()
             for name, data in graph_files.items():
                 (self._folder / name).write_bytes(data)
+            table = {defaults.KEY: defaults.CURRENT, **table}  # it spells out its options
             (self._folder / "experiment.toml").write_text(tomli_w.dumps(table), encoding="utf-8")
             self._slots = [PeerSlot(peer.name, self._connect(peer.endpoint)) for peer in peers]
         except BaseException:

@@ -1,14 +1,16 @@
 """Runs workers or peers on this machine: one process imports what they need and forks them.
 
-    python -m offbeat.runtime.engines.zmq.local MODULES worker ENDPOINT COUNT KEYS [DEVICE ...]
-    python -m offbeat.runtime.engines.zmq.local MODULES peer FOLDER
+    python -m offbeat.runtime.engines.zmq.local MODULES TORCH worker ENDPOINT COUNT KEYS [DEVICE...]
+    python -m offbeat.runtime.engines.zmq.local MODULES TORCH peer FOLDER
 
-MODULES is a comma-separated list of slow imports to do before forking. Standard input carries the
-pickled objects of ``local_objects``, after their length. This process and all its children exit
-when it closes, so none is left behind whatever happens to the caller. Where forking is unsafe, as
-on macOS, each child is a new interpreter that prepares its work itself.
+MODULES is a comma-separated list of slow imports to do before forking, and TORCH is the caller's
+torch settings as JSON. Standard input carries the pickled objects of ``local_objects``, after their
+length. This process and all its children exit when it closes, so none is left behind whatever
+happens to the caller. Where forking is unsafe, as on macOS, each child is a new interpreter that
+prepares its work itself.
 """
 
+import json
 import logging
 import os
 import select
@@ -23,6 +25,7 @@ from pathlib import Path
 
 from offbeat.core import logs, system
 from offbeat.core.errors import OffbeatError
+from offbeat.core.torch_settings import apply_torch_settings, call_with_torch_settings
 from offbeat.runtime.engines.zmq.transport.launcher import END_S, LENGTH_BYTES
 
 log = getLogger("offbeat.net")
@@ -103,7 +106,7 @@ def _prepare_and_run(role: str, objects: bytes, arguments: list[str], name: str)
 
 def main() -> None:
     """Start the children and restart those that die, until standard input closes."""
-    modules, role, *arguments = sys.argv[1:]
+    modules, torch_settings, role, *arguments = sys.argv[1:]
     system.exit_with_parent(os.getppid())
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -111,10 +114,14 @@ def main() -> None:
     objects = sys.stdin.buffer.read(length)  # unpickled after the fork, which CUDA requires
     for name in filter(None, modules.split(",")):
         __import__(name)
+    settings = json.loads(torch_settings)
+    apply_torch_settings(settings)
     names, run = _prepare(role, objects, arguments)
     system.raise_open_file_limit()  # each child takes two descriptors
     if not system.can_fork():
-        run = partial(_prepare_and_run, role, objects, arguments)
+        run = partial(
+            call_with_torch_settings, settings, _prepare_and_run, role, objects, arguments
+        )
     children = {name: _start_child(run, name) for name in names}
     restart_at_s: dict[str, float] = {}  # when to restart each dead child
     restarts = dict.fromkeys(names, 0)

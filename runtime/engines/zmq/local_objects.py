@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 from offbeat.core.errors import ConfigError
+from offbeat.core.torch_settings import call_with_torch_settings, capture_torch_settings
 from offbeat.core.user_pickle import dump_with_folders
 from offbeat.runtime.experiment.code_files import WORKER_PARTS, list_worker_code
 from offbeat.workers.tasks.contract import Task
@@ -74,7 +75,7 @@ def dump_objects(value: object, device: str = "cpu") -> bytes:
             f'engine = "zmq": the experiment cannot be sent to a worker process ({error}). Make '
             "the model, the data and the method picklable: open files and locks on first use."
         ) from None
-    return pickle.dumps((sys.path, pickled, device))
+    return pickle.dumps((sys.path, capture_torch_settings(), pickled, device))
 
 
 def load_objects(data: bytes, device: str | None = None) -> Any:
@@ -85,10 +86,10 @@ def load_objects(data: bytes, device: str | None = None) -> Any:
     Raises:
         ConfigError: It cannot be unpickled.
     """
-    paths, pickled, source = pickle.loads(data)
+    paths, settings, pickled, source = pickle.loads(data)
     sys.path[:] = paths
     try:
-        return devices.load_pickle(pickled, source, device)
+        return call_with_torch_settings(settings, devices.load_pickle, pickled, source, device)
     except Exception as error:  # unpickling runs the user's code, which may raise anything
         raise ConfigError(
             f'engine = "zmq": a worker process cannot unpickle the experiment '

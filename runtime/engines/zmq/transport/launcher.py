@@ -1,11 +1,13 @@
 """Starts local workers or peers that exit together with the process that started them."""
 
+import json
 import subprocess
 import sys
 from contextlib import suppress
 
 from offbeat.core import system
 from offbeat.core.errors import ComputeError
+from offbeat.core.torch_settings import capture_torch_settings
 
 PROGRAM = "offbeat.runtime.engines.zmq.local"  # the supervisor that forks them
 LENGTH_BYTES = 8  # of the length that precedes the pickled objects
@@ -27,6 +29,7 @@ class ProcessLauncher:
     def __init__(self, *arguments: str, objects: bytes = b"") -> None:
         heavy = [name for name in SLOW_IMPORTS if name in sys.modules and system.can_fork()]
         program = [sys.executable, "-m", PROGRAM, ",".join(heavy)]
+        program.append(json.dumps(capture_torch_settings()))
         self._role = arguments[0]
         self._process = subprocess.Popen([*program, *arguments], stdin=subprocess.PIPE)
         assert self._process.stdin is not None
