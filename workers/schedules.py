@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegative, Positive, Registry, Spec
+from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.work.optimizers.factories import (
     Given,
     describe_factory,
@@ -39,8 +40,31 @@ class Decay:
 
     def factor(self, step: int, steps_per_unit: float) -> float:
         """Return the factor for the learning rate of a step, counted from 0."""
+        return self._warm_up(step, steps_per_unit) * self.decay(step / steps_per_unit)
+
+    def factor_in_run(self, step: float, progress: RunProgress, steps_per_unit: float) -> float:
+        """Return the factor of a worker's step, given how far the whole run has come."""
+        return self._warm_up(step, steps_per_unit) * self.decay(step / steps_per_unit)
+
+    def _warm_up(self, step: float, steps_per_unit: float) -> float:
         warmed = min(1.0, (step + 1) / (self.warmup * steps_per_unit)) if self.warmup else 1.0
-        return self.scale * warmed * self.decay(step / steps_per_unit)
+        return self.scale * warmed
+
+
+class CosineToEnd(Decay):
+    """A cosine that ends with the run. Its warm-up counts as that of any other schedule."""
+
+    def __init__(self, warmup: float, final: float, scale: float) -> None:
+        super().__init__(warmup, partial(_cosine_decay, warmup, math.inf, final), scale)
+        self._final = final
+
+    def factor_in_run(self, step: float, progress: RunProgress, steps_per_unit: float) -> float:
+        warmed = self._warm_up(step, steps_per_unit)
+        total = progress.total / steps_per_unit
+        if total <= self.warmup:  # an early estimate, or a run that ends within its warm-up
+            return warmed
+        position = progress.position / steps_per_unit
+        return warmed * _cosine_decay(self.warmup, total, self._final, position)
 
 
 @SCHEDULES.register("warmup")
@@ -73,9 +97,11 @@ def cosine_schedule(
 
     It ends at ``total``, by default the end of the run, and stays there.
     """
-    if total is not None and total <= warmup:
+    if total is None:
+        return CosineToEnd(warmup, final, scale)
+    if total <= warmup:
         raise ConfigError(f"scheduler: total={total:g} must be more than warmup={warmup:g}.")
-    return Decay(warmup, partial(_cosine_decay, warmup, total or math.inf, final), scale)
+    return Decay(warmup, partial(_cosine_decay, warmup, total, final), scale)
 
 
 def _step_decay(milestones: list[float], gamma: float, position: float) -> float:
@@ -96,7 +122,8 @@ class LRSchedule:
             that takes the optimiser. Or a function from the position to a factor for the learning
             rate. Text and tables may have the option ``unit``.
         unit: "steps" (the default) or "epochs". With "epochs", a torch scheduler advances once
-            per epoch, and a function is passed the fractional epoch.
+            per epoch, and a function is passed the fractional epoch. Steps are a worker's own,
+            and epochs are those of the whole run.
 
     Raises:
         ConfigError: The schedule is unknown, or one of its options is.
@@ -141,9 +168,14 @@ class LRSchedule:
 
     @property
     def open_ended(self) -> bool:
-        """Whether it ends with the run, whose length has yet to be filled in."""
+        """Whether it ends with the run."""
         spec = self._given.spec
         return spec is not None and spec.name == "cosine" and spec.options.get("total") is None
+
+    @property
+    def follows_run(self) -> bool:
+        """Whether it needs the progress of the whole run, and not only a worker's own steps."""
+        return self.open_ended or self.unit == "epochs"
 
     def ending_at(self, total: float) -> "LRSchedule":
         """Return the schedule with its ``total``."""
@@ -167,41 +199,78 @@ class LRSchedule:
             make_optimizer: Builds the torch optimiser that is scheduled, instead.
         """
         per_unit = 1.0
-        if self.unit == "epochs":
+        in_epochs = self.unit == "epochs"
+        if in_epochs:
             if steps_per_epoch is None:
                 raise ConfigError('scheduler: this task has no epochs. Use unit = "steps".')
             per_unit = steps_per_epoch
         if self._factory is not None:
             make_optimizer = make_optimizer or partial(_make_stand_in, lr)
-            return TorchSchedulerRates(self._factory, make_optimizer, per_unit)
+            return TorchSchedulerRates(self._factory, make_optimizer, per_unit, in_epochs)
         if self._decay is not None:
-            return ScheduledRates(partial(self._decay.factor, steps_per_unit=per_unit))
+            factor = partial(self._decay.factor_in_run, steps_per_unit=per_unit)
+            return ScheduledRates(factor, in_epochs)
         assert self._function is not None
-        return ScheduledRates(partial(_call_function, self._function, per_unit))
+        return ScheduledRates(partial(_call_function, self._function, per_unit), in_epochs)
 
 
 class ScheduledRates:
-    """A schedule as a function of the step, so that nothing of it has to be checkpointed."""
+    """A schedule as a function of the step, so that nothing of it has to be checkpointed.
 
-    def __init__(self, factor: Callable[[int], float]) -> None:
+    Its methods take a worker's own step, counted from 0, and the run's progress at that step.
+    Without the progress, the run is taken to be where the worker is, and to have no end.
+    """
+
+    def __init__(self, factor: Callable[[float, RunProgress], float], in_epochs: bool) -> None:
         self._factor = factor
+        self._in_epochs = in_epochs
 
-    def factor(self, step: int) -> float:
-        """Return the factor for the learning rate of a step, counted from 0."""
-        return self._factor(step)
+    def factor(self, step: int, progress: RunProgress | None = None) -> float:
+        """Return the factor for the learning rate of a step."""
+        progress = progress or RunProgress(step, 1.0, math.inf)
+        return self._factor(progress.position if self._in_epochs else step, progress)
 
-    def settings(self, step: int, initial_rates: list[float]) -> GroupSettings:
+    def settings(
+        self, step: int, initial_rates: list[float], progress: RunProgress | None = None
+    ) -> GroupSettings:
         """Return what to set in the optimiser's parameter groups before a step."""
-        factor = self.factor(step)
+        factor = self.factor(step, progress)
         return [{"lr": rate * factor} for rate in initial_rates]
+
+    @property
+    def sets_momentum(self) -> bool:
+        """Whether it schedules an optimiser's momentum too."""
+        return False
+
+
+class JobRates(ScheduledRates):
+    """The schedule of one job, at whose first step, ``first``, the run is at ``progress``."""
+
+    def __init__(self, rates: ScheduledRates, first: int, progress: RunProgress) -> None:
+        self._rates = rates
+        self._first = first
+        self._progress = progress
+
+    def factor(self, step: int, progress: RunProgress | None = None) -> float:
+        return self._rates.factor(step, self._progress.advance(step - self._first))
+
+    def settings(
+        self, step: int, initial_rates: list[float], progress: RunProgress | None = None
+    ) -> GroupSettings:
+        return self._rates.settings(step, initial_rates, self._progress.advance(step - self._first))
 
 
 class TorchSchedulerRates(ScheduledRates):
     """Advances a real scheduler on an optimiser that never steps, and remembers what it set."""
 
     def __init__(
-        self, factory: Callable[[Any], Any], make_optimizer: Callable[[], Any], per_unit: float
+        self,
+        factory: Callable[[Any], Any],
+        make_optimizer: Callable[[], Any],
+        per_unit: float,
+        in_epochs: bool,
     ) -> None:
+        self._in_epochs = in_epochs
         self._factory = factory
         self._make_optimizer = make_optimizer
         self._per_unit = per_unit
@@ -212,11 +281,18 @@ class TorchSchedulerRates(ScheduledRates):
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_history": [], "_scheduler": None}
 
-    def factor(self, step: int) -> float:
-        return float(self.settings(step, [])[0]["lr"] / self._lr)
+    @property
+    def sets_momentum(self) -> bool:
+        return bool(self.settings(0, [])[0].get("momentum") != self._momentum)
 
-    def settings(self, step: int, initial_rates: list[float]) -> GroupSettings:
-        position = math.floor(step / self._per_unit + 1e-9)
+    def factor(self, step: int, progress: RunProgress | None = None) -> float:
+        return float(self.settings(step, [], progress)[0]["lr"] / self._lr)
+
+    def settings(
+        self, step: int, initial_rates: list[float], progress: RunProgress | None = None
+    ) -> GroupSettings:
+        steps = progress.position if self._in_epochs and progress is not None else step
+        position = math.floor(steps / self._per_unit + 1e-9)
         if position >= len(self._history):
             with _ADVANCING:
                 self._advance_to(position)
@@ -235,7 +311,8 @@ class TorchSchedulerRates(ScheduledRates):
         from torch.optim.lr_scheduler import ReduceLROnPlateau
 
         optimizer = self._make_optimizer()
-        self._lr = float(optimizer.param_groups[0]["lr"])
+        self._lr = float(optimizer.param_groups[0]["lr"] or 1.0)
+        self._momentum = optimizer.param_groups[0].get("momentum")
         try:
             self._scheduler = self._factory(optimizer)
         except (TypeError, ValueError, KeyError) as error:
@@ -297,7 +374,9 @@ def _returns_factors(function: Callable[..., Any]) -> bool:
     )
 
 
-def _call_function(function: Callable[[float], float], per_unit: float, step: int) -> float:
+def _call_function(
+    function: Callable[[float], float], per_unit: float, step: float, progress: RunProgress
+) -> float:
     factor = float(function(step if per_unit == 1 else step / per_unit))
     if not 0 <= factor < math.inf:
         raise ConfigError(f"scheduler returned {factor} for step {step}; a factor must be >= 0.")

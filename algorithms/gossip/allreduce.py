@@ -7,6 +7,8 @@ applied to the mean gradient, so Adam gives the iterates of Adam on the whole ba
 local steps, g is the mean pseudo-gradient and this is local SGD or DiLoCo without a server.
 """
 
+from typing import NamedTuple
+
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
@@ -22,11 +24,25 @@ ADAM_BETA2 = 0.999
 ADAM_EPS = 1e-8
 
 
+class MeanClip(NamedTuple):
+    """Clips the mean gradient and then adds weight decay, as ``clip_grad_norm_`` and SGD do."""
+
+    norm: float
+    weight_decay: float
+
+    def apply(self, mean: NDArray, x: NDArray) -> NDArray:
+        """Return the gradient to step on, for one node's ``[d]`` or all nodes' ``[n, d]``."""
+        length = get_namespace(mean).linalg.vecdot(mean, mean)[..., None] ** 0.5
+        clipped: NDArray = mean / (length / self.norm).clip(min=1)
+        return clipped + self.weight_decay * x if self.weight_decay else clipped
+
+
 class AllReduceSGD(Gossip):
     """SGD on the global mean of the nodes' gradients. ``allreduce`` describes the arguments."""
 
     asynchronous = False
     optimizer_use: OptimizerUse = "mean"
+    mean_clip: MeanClip | None = None  # set by a run that clips and has no optimiser
 
     def __init__(self, lr: float, momentum: float, nesterov: bool, scheme: Scheme) -> None:
         super().__init__({})
@@ -56,6 +72,8 @@ class AllReduceSGD(Gossip):
             state = node.optimizer_state
             node.x = self.mean_optimizer.step_in_place(node.x, mean, state, node.steps)
         else:
+            if self.mean_clip is not None:
+                mean = self.mean_clip.apply(mean, node.x)
             node.x = node.x - self.lr * self._update_direction(node, mean)
         node.steps += 1
 

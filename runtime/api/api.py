@@ -37,6 +37,7 @@ from offbeat.runtime.experiment.loading import (
     from_table,
     read_toml,
 )
+from offbeat.runtime.experiment.run_length import RunEnd
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
 from offbeat.runtime.experiment.sizes import check_run_memory
 from offbeat.runtime.experiment.splits import get_splits
@@ -66,12 +67,14 @@ from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.model_files import CONSTANTS, write_task_files
 from offbeat.runtime.run.records import Records, Trace, read_timers, read_trace
 from offbeat.runtime.run.signals import defer_interrupts
+from offbeat.runtime.run.spent_schedule import describe_spent_schedule
 from offbeat.runtime.run.trackers import EVENTS, TRACKED_RUNS, TRACKERS
 from offbeat.topologies import Topology, saved
 from offbeat.topologies.convert import TopologyLike, with_legacy_numbering
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.schedules import LRSchedule
 from offbeat.workers.tasks import Task
+from offbeat.workers.tasks.passes import samples_in_passes
 from offbeat.workers.tasks.torch.execution import Execution
 from offbeat.workers.work.contract import Work
 
@@ -145,7 +148,8 @@ def run(
             steps between two communications.
         scheduler: The learning-rate schedule of any method: a ``torch.optim.lr_scheduler`` class
             or factory, a function from the step to a factor, or text such as "cosine(warmup=100)";
-            see ``LRSchedule``. It counts local steps if workers make them, and else the method's.
+            see ``LRSchedule``. Epochs and the end of a cosine are those of the whole run. Steps are
+            a worker's own local steps if it makes them, and else the method's.
         weight_decay: This multiple of the parameters is added to every gradient.
         buffers: Whether workers keep BatchNorm statistics and other buffers "local" (the default
             in gossip) or "average" them (the default with a server).
@@ -365,12 +369,18 @@ def _continue(
         stored_options = read_method_options(state, experiment) if changed else {}
         upgrade_checkpoint(folder, state, experiment)
         experiment.notes.extend(apply_method_options(state, stored_options, experiment))
-        corrections = find_corrections(experiment.table(), state["revision"])
+        corrections = find_corrections(
+            _add_sampling(experiment.table(), experiment.task), state["revision"]
+        )
         experiment.notes.extend(describe_resume(corrections))
         if has_new_stop and experiment.stop.steps and experiment.stop.steps < state["step"]:
             raise ConfigError(
                 f"{folder}: stop.steps={experiment.stop.steps} is behind the run, which has "
                 f"reached step {state['step']}"
+            )
+        if has_new_stop or changed:
+            experiment.notes.extend(
+                describe_spent_schedule(experiment, state["step"], state["gradients"])
             )
     elif started := list_started_records(
         folder
@@ -417,7 +427,7 @@ def replay(folder: str | Path, **objects: Unpack[Objects]) -> Result:
         StorageError: The trace does not match the checkpoint.
     """
     folder = Path(folder)
-    explanation = explain_replay(folder)
+    explanation = explain_replay(folder, objects.get("task"))
     try:
         result = _replay(folder, objects)
     except (ReplayStalled, Diverged) as error:
@@ -430,14 +440,21 @@ def replay(folder: str | Path, **objects: Unpack[Objects]) -> Result:
     return result
 
 
-def explain_replay(folder: Path) -> str | None:
+def _add_sampling(table: dict[str, Any], task: Task | None) -> dict[str, Any]:
+    """Return the settings with the sampling of a task made in Python, which they do not name."""
+    if task is None or not samples_in_passes(task):
+        return table
+    return table | {"task": table["task"] | {"sampling": "passes"}}
+
+
+def explain_replay(folder: Path, task: Task | None = None) -> str | None:
     """Return why a replay of the run in ``folder`` may differ from it, or None if it must not."""
     first = (find_peer_folders(folder) or [folder])[0]
     path = first / "experiment.toml"
     if not (path.exists() and checkpoint.has_checkpoint(first / "checkpoint")):
         return None
     check_complete(path)
-    corrections = find_corrections(read_toml(path), read_revision(folder))
+    corrections = find_corrections(_add_sampling(read_toml(path), task), read_revision(folder))
     return describe_replay(corrections) if corrections else None
 
 
@@ -479,6 +496,8 @@ def _replay(folder: Path, objects: Objects) -> Result:
     rows = read_trace(path)[: state["records"]["flushed"]]
     timers = read_timers(path) if experiment.real or experiment.fleet.links else None
     engine = loop(experiment, None, None, Trace(rows, state["records"]["events"], timers))
+    if "schedule_ends" in state:
+        engine.length.ends = [RunEnd(*end) for end in state["schedule_ends"]]
     engine.stop = Stop(gradients=max(1, state["gradients"]))
     engine.run()
     if engine.step < state["step"]:  # steps that a timer made after the last arrival

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple, final
 
 from numpy.typing import NDArray
 
+from offbeat.workers.run_progress import PROGRESS
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.contract import Kept, Work
 
@@ -96,8 +97,8 @@ class Job:
 
     @property
     def note_bytes(self) -> int:
-        """The size of the server inputs in bytes."""
-        return sum(value.nbytes for value in (self.note or {}).values())
+        """The size of the server inputs in bytes. The run's progress counts as a header."""
+        return sum(value.nbytes for name, value in (self.note or {}).items() if name != PROGRESS)
 
     def set_input(self, shard: int, draw: int, steps: int, kept: Kept | None = None) -> "Job":
         """Set what the job computes.

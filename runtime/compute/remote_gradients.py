@@ -10,6 +10,7 @@ from offbeat.core.errors import ComputeError
 from offbeat.core.registry import Spec
 from offbeat.runtime.compute.backend import ComputeBackend, JobFailed, ProcessReady
 from offbeat.runtime.compute.jobs import Job
+from offbeat.workers.run_progress import PROGRESS, find_progress
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.contract import Kept, Work
 
@@ -41,6 +42,8 @@ class RemoteWork(Work):
             state = {name: rows[index : index + 1].copy() for name, rows in kept.items()}
             job = Job(next(self._serials), node, draw.item(index), x[index])
             jobs.append(job.set_input(node, draw.item(index), steps.item(index), state or None))
+            if (progress := find_progress(node, job.draw)) is not None:
+                job.note = {PROGRESS: np.array(progress, np.float64)}
             self.backend.submit(job)
         while missing := [job for job in jobs if job.payload is None]:
             check_deadline()

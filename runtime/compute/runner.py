@@ -20,6 +20,7 @@ from offbeat.core.tensors import (
 from offbeat.runtime.compute import moments
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.moments import LOST, STAMP
+from offbeat.workers.run_progress import PROGRESS, FindStarts, JobStart, RunProgress, use_progress
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.buffers import BUFFERS
@@ -149,6 +150,16 @@ def stack_server_inputs(
     return stacked
 
 
+def _read_progress(jobs: Sequence[Job]) -> FindStarts | None:
+    """Return how far the run had come at each job, if the server has said so."""
+    starts: dict[int, list[JobStart]] = {}
+    for job in jobs:
+        if job.note is not None and PROGRESS in job.note:
+            progress = RunProgress(*job.note[PROGRESS].tolist())
+            starts.setdefault(job.shard, []).append((job.draw, progress))
+    return (lambda shard: starts.get(shard, ())) if starts else None
+
+
 def compute_results(
     task: Task, work: Work, jobs: Sequence[Job], state: Kept, on_device: bool = False
 ) -> tuple[list[float], NDArray, Message | None]:
@@ -180,10 +191,11 @@ def compute_results(
         steps = np.array([job.steps for job in jobs])
         to_device = task.load if on_device else np.asarray
         rows = state | stack_server_inputs(jobs, work, task.dim, to_device)
-        if isinstance(work, Compressed):
-            losses, updates, message = work.coded(task, x, shards, draws, steps, rows)
-        else:
-            losses, updates = updated(work, task, x, shards, draws, steps, rows)
+        with use_progress(_read_progress(jobs)):
+            if isinstance(work, Compressed):
+                losses, updates, message = work.coded(task, x, shards, draws, steps, rows)
+            else:
+                losses, updates = updated(work, task, x, shards, draws, steps, rows)
         for name in state:
             state[name] = rows[name]
     return mark_non_finite(losses, updates), updates, message

@@ -363,6 +363,11 @@ def find_contract_errors(experiment: Experiment, method: Gossip) -> Messages:
         )
 
 
+def all_reduces(method: Algorithm | Gossip) -> bool:
+    """Return whether ``method`` is a gossip method that takes the mean of all nodes."""
+    return isinstance(method, Gossip) and method.allreduce_scheme is not None
+
+
 def misses_rounds(fleet: Fleet) -> bool:
     """Return whether gossip nodes miss rounds during their outages, instead of pausing."""
     return fleet.on_outage != "pause" and fleet.unsteady
@@ -456,6 +461,13 @@ def find_peer_errors(experiment: Experiment) -> Messages:
         )
     if experiment.stop.epochs is not None and experiment.asynchronous:
         yield "stop.epochs: asynchronous peers cannot count each other's gradients. Use stop.steps."
+    ends_with_run = experiment.scheduler is not None and experiment.scheduler.open_ended
+    ends_by_time = ends_with_run and experiment.estimate_schedule_end() is None
+    if ends_by_time and all_reduces(experiment.algorithm):
+        yield (
+            "scheduler: peers that all-reduce need the same learning rate, but each has its own "
+            "clock. Set the cosine's total, or start them with offbeat run."
+        )
     if unseen := [
         *experiment.stop.targets,
         *(["gradients"] if experiment.stop.gradients is not None else []),

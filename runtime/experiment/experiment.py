@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import tomli_w
 
 from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.gossip.allreduce import AllReduceSGD, MeanClip
 from offbeat.algorithms.server import Algorithm
 from offbeat.core import input_rules as rules
 from offbeat.core.deprecation import load_wrapper
@@ -43,6 +44,7 @@ from offbeat.workers.tasks.torch.execution import Execution, count_cores
 from offbeat.workers.work.configured import (
     WorkSettings,
     configure_work,
+    find_gradient_clip,
     has_learning_rate,
     make_mean_optimizer,
 )
@@ -173,10 +175,11 @@ class Experiment:
             default = "local" if isinstance(self.algorithm, Gossip) else "average"
             self._set("buffers", getattr(self.task, "buffers", None) or default)
         if self.scheduler is not None and self.scheduler.open_ended:
-            self._set("scheduler", self.scheduler.ending_at(self._find_schedule_end()))
+            self._check_schedule_end()
         self._configure_work()
         # Each of these raises now if the task has no epochs to count.
-        _ = self.ends, self.intervals, self.bind_method_schedule()
+        _ = self.ends, self.intervals
+        self._note_unused_momentum()
 
     def _set(self, name: str, value: object) -> None:
         object.__setattr__(self, name, value)
@@ -264,20 +267,66 @@ class Experiment:
         self._set("task", task)
         self._set("execution", task.execution)
 
-    def _find_schedule_end(self) -> float:
-        """Return the length of the run in the unit of its schedule."""
+    def _check_schedule_end(self) -> None:
+        """Raise ConfigError unless a schedule can end with this run."""
+        assert self.scheduler is not None
+        if (total := self.estimate_schedule_end()) is not None:
+            self.scheduler.ending_at(total)  # raises if the warm-up is longer
+        elif self.stop.seconds is None:
+            raise ConfigError(
+                "scheduler: a run that ends only by wall_s has no known length. Set the cosine's "
+                "total, or stop.seconds."
+            )
+
+    def estimate_schedule_end(self) -> float | None:
+        """Return the run's length in the unit of its schedule; None if it ends by time alone."""
         assert self.scheduler is not None
         step_gradients = training.estimate_step_gradients(
             self.algorithm, self.fleet.workers, self.work.steps
         )
         gradients = training.estimate_gradients(self.stop, self.task, step_gradients)
         if gradients is None:
-            raise ConfigError(
-                "scheduler: a run that ends by time has no known length. Set the cosine's total."
-            )
+            return None
         if self.scheduler.unit == "epochs":
             return gradients / training.count_epoch_gradients(self.task, "scheduler")
         return gradients / (step_gradients if self.schedules_method else self.task.workers)
+
+    def _note_unused_momentum(self) -> None:
+        """Warn of a torch scheduler that cycles the momentum of a run without an optimiser."""
+        rates = self.bind_method_schedule()
+        if rates is None and self.scheduler is not None and self.optimizer is None:
+            rates = self.scheduler.bind(1.0)
+        if rates is not None and rates.sets_momentum:
+            self.notes.append(
+                "scheduler: it also cycles the momentum, which needs optimizer=, so here it sets "
+                "only the learning rate. Pass an optimizer, or cycle_momentum=False."
+            )
+
+    @property
+    def mean_clip(self) -> MeanClip | None:
+        """The clipping of the all-reduced gradient, in a run without an optimiser."""
+        method = self.algorithm
+        steps_on_mean = isinstance(method, AllReduceSGD) and method.optimizer_use == "mean"
+        if self.optimizer is not None or not steps_on_mean:
+            return None
+        work: Any = self.given_work
+        norm = find_gradient_clip(work)
+        if norm is None or work.warmup or work.total is not None:
+            return None
+        return MeanClip(norm, self.weight_decay)
+
+    def _note_scaled_clip(self) -> None:
+        """Warn if work that only asks for clipping also scales a method's gradients."""
+        takes_gradients = self.algorithm.optimizer_use != "outer" and not (
+            self.algorithm.compatible_work
+        )
+        norm = find_gradient_clip(self.given_work)
+        if norm is not None and self.optimizer is None and takes_gradients:
+            self.notes.append(
+                "work: without optimizer=, a local step has its own learning rate of 0.1, which "
+                "multiplies the method's lr. To clip and nothing else, use "
+                f'"local-steps(sgd(lr=1), steps=1, clip={norm})".'
+            )
 
     def _configure_work(self) -> None:
         gossip = isinstance(self.algorithm, Gossip)
@@ -291,7 +340,10 @@ class Experiment:
         if self.optimizer is not None and self.algorithm.optimizer_use == "mean":
             self._set("mean_optimizer", make_mean_optimizer(self.work, self.task, applied))
             work: Any = configure_work(gradient(), self.task, WorkSettings())
+        elif self.mean_clip is not None:
+            work = configure_work(gradient(), self.task, WorkSettings())
         else:
+            self._note_scaled_clip()
             work = configure_work(self.work, self.task, applied)
         if work is not self.work:
             work.unconfigured = self.given_work  # for ``dataclasses.replace``, which starts over
@@ -318,7 +370,12 @@ class Experiment:
         """Whether the scheduler scales the method's steps, since workers make no local ones."""
         if self.scheduler is None or self.optimizer is not None:
             return False
-        return not has_learning_rate(self.given_work)
+        return self.mean_clip is not None or not has_learning_rate(self.given_work)
+
+    @property
+    def schedule_follows_run(self) -> bool:
+        """Whether the schedule is in epochs or ends with the run, and so needs its progress."""
+        return self.scheduler is not None and self.scheduler.follows_run
 
     def bind_method_schedule(self) -> ScheduledRates | None:
         """Return the schedule of the method's steps; None if there is none.
@@ -414,7 +471,7 @@ class Experiment:
     def worker_table(self) -> dict[str, Any]:
         """Return ``table`` for a remote worker, without the settings that it must not apply."""
         table = self.table()
-        if self.mean_optimizer is None:
+        if self.mean_optimizer is None and self.mean_clip is None:
             return table
         applied_to_mean = ("optimizer", "scheduler", "weight_decay")
         table = {key: value for key, value in table.items() if key not in applied_to_mean}

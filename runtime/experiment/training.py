@@ -96,12 +96,18 @@ def convert_epochs(rule: Rule, task: Task, round_gradients: int | None) -> Rule:
     return replace(rule, epochs=None, **converted)
 
 
+def get_cohort(method: Algorithm | Gossip) -> int | None:
+    """Return how many workers a method samples for each round; None if it samples none."""
+    return method.cohort if isinstance(method, Cohorts) else None
+
+
 def estimate_step_gradients(method: Algorithm | Gossip, workers: int, local_steps: int) -> int:
     """Return about how many gradients one server step or one round of gossip takes."""
     if isinstance(method, Gossip):
         return workers * local_steps
+    workers = get_cohort(method) or workers
     if isinstance(method, Cohorts):
-        return (method.cohort or workers) * local_steps
+        return workers * local_steps
     for rule in getattr(method, "rules", ()):
         if isinstance(rule, BarrierMean):
             return workers * local_steps

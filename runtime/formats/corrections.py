@@ -113,6 +113,26 @@ def _sums_on_live_nodes(settings: Settings) -> bool:
     return bool(is_compressed) or _all_reduces(settings)
 
 
+def _schedule_follows_run(settings: Settings) -> bool:
+    """Synchronous gossip is not affected, unless it ends by time. A folder has a cosine's total."""
+    text = str(settings.get("scheduler"))
+    follows = "epochs" in text or ("cosine" in text and "total" not in text)
+    in_rounds = "topology" in settings and not _is_asynchronous_gossip(settings)
+    return follows and (not in_rounds or bool(_get_option(settings, "stop", "seconds")))
+
+
+def _gossips_in_passes(settings: Settings) -> bool:
+    in_rounds = "topology" in settings or _all_reduces(settings)
+    is_passes = _get_option(settings, "task", "sampling") == "passes"
+    return is_passes and in_rounds and not _is_asynchronous_gossip(settings)
+
+
+def _clips_mean_gradient(settings: Settings) -> bool:
+    steps, clip, inner = (_get_option(settings, "work", key) for key in ("steps", "clip", "inner"))
+    only_clips = steps == 1 and clip is not None and inner in (None, "sgd")
+    return _is_method("allreduce")(settings) and only_clips and not settings.get("optimizer")
+
+
 def _uses_device(settings: Settings) -> bool:
     parts = [settings.get("task"), settings.get("engine")]
     return re.search(r"\b(cuda|mps|xpu|cpu:0)\b", str(parts)) is not None
@@ -182,6 +202,21 @@ CORRECTIONS = (
     ),
     Correction(5, "nodes on real processes now round their sums differently", _sums_on_live_nodes),
     Correction(5, "a method's arithmetic now runs on the device, with its rounding", _uses_device),
+    Correction(
+        5,
+        "a schedule in epochs, or one that ends with the run, now follows the whole run's progress",
+        _schedule_follows_run,
+    ),
+    Correction(
+        5,
+        'with sampling = "passes", synchronous gossip no longer skips its first minibatches',
+        _gossips_in_passes,
+    ),
+    Correction(
+        5,
+        "allreduce without an optimizer now clips the mean gradient and keeps its learning rate",
+        _clips_mean_gradient,
+    ),
 )
 
 

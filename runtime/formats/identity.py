@@ -42,12 +42,21 @@ def upgrade_identity(
     for key, value in current.items():
         if key not in identity and _is_default(key, value, current):
             identity[key] = value
+    identity = drop_derived_total(identity, experiment)
     if version < CHECKPOINT_FORMAT:  # the digest of a part made in Python covers its attributes
         for name, part in (("algorithm", experiment.algorithm), ("work", experiment.given_work)):
             key = f"{name}.digest"
             if key in current and identity.get(key) == hash_tree(dump_as_of(part, version)):
                 identity[key] = current[key]
     return identity
+
+
+def drop_derived_total(identity: dict[str, Any], experiment: Experiment) -> dict[str, Any]:
+    """Remove the ``total`` that release 0.2.0 stored for a cosine that ends with the run."""
+    is_open = experiment.scheduler is not None and experiment.scheduler.open_ended
+    if not is_open or identity.get("scheduler.total") != experiment.estimate_schedule_end():
+        return identity
+    return {key: value for key, value in identity.items() if key != "scheduler.total"}
 
 
 def _migrate(identity: Mapping[str, Any]) -> dict[str, Any]:

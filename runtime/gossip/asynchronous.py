@@ -34,6 +34,7 @@ from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.runtime.gossip.node.vectors import stack_vectors
 from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, Records
 from offbeat.workers.fleet.traffic import Traffic
+from offbeat.workers.run_progress import JobStart, RunProgress, use_progress
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.tasks.torch.execution import computes_in_threads
 from offbeat.workers.work.contract import Kept
@@ -152,6 +153,7 @@ class AsynchronousLoop(VirtualGossipLoop):
 
     def _start(self) -> None:
         for i, node in enumerate(self.nodes):
+            self._tell_progress(node, 0)
             self._apply_effects(
                 i, node.start(None if self._initial is None else self._initial[i].copy())
             )
@@ -241,6 +243,8 @@ class AsynchronousLoop(VirtualGossipLoop):
             "gradients": None,
             "kept": {},
         }
+        if (progress := self.nodes[i].job_progress) is not None:
+            self.jobs[i]["progress"] = list(progress)
         end_s = self.timing.clock.finish(i, job.number, self.now_s, self.work.steps)
         if self._absences:
             absences = self._absences[i]
@@ -261,7 +265,14 @@ class AsynchronousLoop(VirtualGossipLoop):
         self._schedule(to_s, "back", i)
 
     def _on_rejoined(self, i: int) -> None:
-        self._apply_effects(i, self.nodes[i].repeat())
+        node = self.nodes[i]
+        self._tell_progress(node, node.round)
+        self._apply_effects(i, node.repeat())
+
+    def _tell_progress(self, node: AsynchronousNode, k: int) -> None:
+        """Tell a node how far the run has come at the start of its round ``k``, which is now."""
+        if node.followed is not None:
+            node.follow(k, *self.length.plan_node_job(k, self.gradients, self.now_s))
 
     def _on_job_done(self, i: int) -> None:
         """Give node ``i`` the gradient of its finished job."""
@@ -278,7 +289,9 @@ class AsynchronousLoop(VirtualGossipLoop):
         if len(self.records.rows) >= MAX_BUFFERED_ROWS:
             self.records.flush()
         self.gradients_done += 1
-        self._apply_effects(i, self.nodes[i].accept(job["gradients"]))
+        node = self.nodes[i]
+        self._tell_progress(node, node.round + 1)
+        self._apply_effects(i, node.accept(job["gradients"]))
 
     def _on_mail(
         self,
@@ -342,6 +355,12 @@ class AsynchronousLoop(VirtualGossipLoop):
             job["gradients"] = tuple(gradients)
             job["kept"] = {name: rows[row] for name, rows in kept.items()}
 
+    def _list_job_starts(self, i: int) -> list[JobStart]:
+        job = self.jobs.get(i, {})
+        if "progress" not in job:
+            return []
+        return [(job["number"] * self.work.steps, RunProgress(*job["progress"]))]
+
     def _stack_points(self, rows: Sequence[Array]) -> Array:
         if self.device is None:
             return np.concatenate(rows).reshape(len(rows), -1)
@@ -355,7 +374,8 @@ class AsynchronousLoop(VirtualGossipLoop):
             results = [self.task.gradient(x, nodes, numbers) for x in points]
         else:
             steps = np.full(len(nodes), self.work.steps)
-            results = [*self._compute_at_points(points, nodes, numbers * steps, steps, kept)]
+            with use_progress(self._list_job_starts):
+                results = [*self._compute_at_points(points, nodes, numbers * steps, steps, kept)]
         for losses, gradients in results:
             if not (is_finite(losses) and is_finite(gradients)):
                 finite_rows = np.isfinite(to_numpy(losses))

@@ -30,6 +30,7 @@ from offbeat.runtime.gossip.backend import GossipBackend, States
 from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
 from offbeat.runtime.gossip.messages import Begin, NodeReport, Notify, Query, Transmitted
 from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.progress import ProgressCommands
 from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, Records
 from offbeat.workers.fleet.traffic import Traffic
 
@@ -118,6 +119,7 @@ class GossipDriver(GossipLoop):
         self._last_models: NDArray | None = None  # ``[n, d]``, from the last query
         self._last_buffers: NDArray | None = None
         self._questions = 0
+        self._progress_commands = ProgressCommands(experiment)
         self._zero_s = 0.0  # the monotonic clock at the start of the run
         self._paused_at_s: float | None = None
         links = experiment.fleet.links
@@ -178,10 +180,12 @@ class GossipDriver(GossipLoop):
         self._pause()
 
     def _loop(self) -> str:
+        self._send_progress()
         self._paused_at_s = None
         self._unpause()
         while True:
             self._poll(POLL_S)
+            self._send_progress()
             self._evaluate_if_due()
             reason = self._find_stop_reason()
             if reason is None and time.monotonic() >= self._alarm_s:
@@ -190,6 +194,28 @@ class GossipDriver(GossipLoop):
                 self._pause()
                 self._evaluate_if_due()
                 return reason
+
+    def _send_progress(self) -> None:
+        """Tell the nodes how far the run has come, if their schedule needs that by now."""
+        if not self._progress_commands.is_due(self._reported_gradients, self.time_s):
+            return
+        # Synchronous nodes must change their learning rate in the same round.
+        must_pause = not self.experiment.asynchronous and self._paused_at_s is None
+        if must_pause:
+            self._pause()
+        commands = self._progress_commands.build(
+            self._rounds, self._reported_gradients, self.time_s
+        )
+        for slot in self._slots:
+            if own := [commands[i] for i in slot.nodes if i in commands]:
+                self._backend.send(slot.process, *own)
+        if must_pause:
+            self._paused_at_s = None
+            self._unpause()
+
+    @property
+    def _reported_gradients(self) -> int:
+        return (self.records.arrivals + len(self._rows)) * self.work.steps
 
     def _evaluate_if_due(self) -> None:
         """Make the evaluations that are due, on completed rounds or on the current models."""
@@ -299,6 +325,10 @@ class GossipDriver(GossipLoop):
         """Send the current round limit to a process whose nodes have started."""
         slot.status = ProcessStatus.RUNNING
         slot.limits = 0
+        if self._progress_commands.is_needed:
+            now = self.step, self._reported_gradients, self.time_s
+            commands = [self._progress_commands.build_first(i, *now) for i in slot.nodes]
+            self._backend.send(slot.process, *commands)
         self._set_limit(self._limit, slot)
         if slot.lost:
             slot.lost = False

@@ -29,6 +29,17 @@ class Notify:
 
 
 @dataclass(frozen=True)
+class Follow:
+    """Tell ``node`` the run's ``RunProgress`` at the start of its ``round``."""
+
+    node: int
+    round: int
+    position: float
+    rate: float
+    total: float
+
+
+@dataclass(frozen=True)
 class Query:
     """Report each node's model or state in ``NodeReport.answers[question]``."""
 
@@ -46,12 +57,13 @@ class Transmitted:
     time_s: float
 
 
-Command = Begin | Notify | Query | Transmitted
+Command = Begin | Notify | Follow | Query | Transmitted
 """What the driver sends to a process."""
 
 _COMMANDS: dict[str, type[Command]] = {  # by their names on the wire
     "begin": Begin,
     "tell": Notify,
+    "follow": Follow,
     "ask": Query,
     "through": Transmitted,
 }

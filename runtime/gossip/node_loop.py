@@ -23,7 +23,15 @@ from offbeat.algorithms.gossip import Points
 from offbeat.core.errors import OffbeatError, PeerError
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.messages import Begin, Command, Envelope, NodeReport, Notify, Query
+from offbeat.runtime.gossip.messages import (
+    Begin,
+    Command,
+    Envelope,
+    Follow,
+    NodeReport,
+    Notify,
+    Query,
+)
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.network import Uplink
@@ -127,6 +135,8 @@ class NodeLoop:
             self.begin(command.now_s)
         elif isinstance(command, Notify):
             self.notify(command.event, command.argument)
+        elif isinstance(command, Follow):
+            self._put(partial(self._follow, command))
         elif isinstance(command, Query):
             self.query(command.question, command.subject)
         else:
@@ -367,13 +377,17 @@ class NodeLoop:
     def _start_nodes(self) -> None:
         for i, node in self.nodes.items():
             self._last_progress_s[i] = time.monotonic()
+            # A replay may have other stop rules than this start, and so another schedule.
+            followed = () if node.followed is None else (node.followed[0], *node.followed[1])
             if self._states is None:
-                self._record_input(i, "start", node.incarnation, node.joining, node.limit)
+                self._record_input(
+                    i, "start", node.incarnation, node.joining, node.limit, *followed
+                )
                 self._apply_effects(i, node.start())
             else:
                 state = self._states[i]
                 self._uplinks[i].restore({**state["uplink"], "free_s": 0.0})
-                self._record_input(i, "restore", node.limit)
+                self._record_input(i, "restore", node.limit, *followed)
                 self._apply_effects(i, node.restore(state["node"]))
         self._states = None
         self._begun = True
@@ -401,6 +415,11 @@ class NodeLoop:
                 self._record_input(i, event, *args)
                 self._last_progress_s[i] = time.monotonic()
                 self._apply_effects(i, getattr(node, event)(*args))
+
+    def _follow(self, command: Follow) -> None:
+        arguments = command.round, command.position, command.rate, command.total
+        self._record_input(command.node, "follow", *arguments)
+        self.nodes[command.node].follow(*arguments)
 
     def _answer(self, question: int, subject: str) -> None:
         if subject == "model":

@@ -188,7 +188,7 @@ class ReplayLoop(GossipLoop):
     def _feed(self, i: int, entry: Input) -> None:
         kind, *args = entry
         if kind == "start":
-            incarnation, joining, limit = args
+            incarnation, joining, limit, *followed = args
             if i in self.nodes:
                 self._dead.append(self.nodes[i])
                 self._fed_after_death[id(self.nodes[i])] = 0
@@ -200,6 +200,8 @@ class ReplayLoop(GossipLoop):
                 is_pipelined=self._is_pipelined,
             )
             self.nodes[i].limit = limit
+            if followed:
+                self.nodes[i].follow(*followed)
             self._collect_messages(self.nodes[i], self.nodes[i].start())
             return
         node = self.nodes[i]
@@ -216,7 +218,9 @@ class ReplayLoop(GossipLoop):
             self._done += 1
             effects = node.computed(args[0], *node.compute_job(node.job))
         elif kind == "restore":
-            node.limit = args[0]
+            node.limit, *followed = args
+            if followed:
+                node.follow(*followed)
             effects = node.restore(node.state())
         else:
             effects = getattr(node, kind)(*args)

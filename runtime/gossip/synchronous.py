@@ -43,6 +43,7 @@ from offbeat.runtime.gossip.stacked import (
 from offbeat.runtime.run.records import Records
 from offbeat.topologies import Topology
 from offbeat.workers.fleet.speeds import Constant
+from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.batching import choose_compressor_batching, update_jobs
 from offbeat.workers.work.contract import Kept, copy_rows
@@ -124,6 +125,8 @@ class SynchronousLoop(VirtualGossipLoop):
         self._steps = np.full(self.n, self.work.steps)
         self._all = np.arange(self.n)
         self._draws = np.zeros(self.n, np.int64)
+        self._follows_run = experiment.schedule_follows_run
+        self._round_progress: RunProgress | None = None
 
     def _make_channel(self, name: str, seed: int) -> StackedChannel:
         method = self.method
@@ -175,7 +178,7 @@ class SynchronousLoop(VirtualGossipLoop):
         wanted = self.method.init(self.node) if separate is None else separate.init()
         if wanted is not None:
             self._nodes.begun()
-            self.network.set_learning_rate(0)
+            self._set_learning_rate()
             if separate is None:
                 self.method.begin(self.node, self._compute_gradients(wanted, 0))
             else:
@@ -248,9 +251,14 @@ class SynchronousLoop(VirtualGossipLoop):
         for node, messages in received.items():
             mix_buffers(self._kept[BUFFERS][node], own_weights[node], messages)
 
+    def _set_learning_rate(self) -> None:
+        if self._follows_run:
+            self._round_progress = self.length.plan_round(self.round, self.time_s)
+        self.network.set_learning_rate(self.round, self._round_progress)
+
     def _compute_round(self) -> None:
         """Run the method's ``ask``, the gradients and ``tell`` for one round."""
-        self.network.set_learning_rate(self.round)
+        self._set_learning_rate()
         try:
             if self._separate is not None:
                 self._separate.tell(self._compute_gradients(self._separate.ask(), self.round + 1))
@@ -345,7 +353,7 @@ class SynchronousLoop(VirtualGossipLoop):
         graph = self.network.round(self.round)
         first = self.round
         messages: list[Message] = []
-        draws = self.work.steps * np.arange(first + 1, first + rounds + 1)
+        draws = self.network.find_first_draw(first + 1) + self.work.steps * np.arange(rounds)
         self.task.prefetch(np.tile(self._all, rounds), draws.repeat(self.n))
         is_compressed = not self.method.exact
         self._send(graph)
@@ -385,15 +393,17 @@ class SynchronousLoop(VirtualGossipLoop):
 
     def _compute_gradients(self, points: Points, number: int) -> Points:
         """Return the gradients of job ``number`` of all nodes."""
-        self._draws.fill(number * self.work.steps)
+        draw = self.network.find_first_draw(number)
+        self._draws.fill(draw)
         if self.work.is_plain_gradient and not isinstance(points, tuple):  # no losses are needed
             return self._check_finite(*self.task.slopes(points, self._all, self._draws))
         job = (self._all, self._draws, self._steps, self._kept)
-        if isinstance(points, tuple):
-            return tuple(
-                self._check_finite(*result) for result in self._compute_at_points(points, *job)
-            )
-        return self._check_finite(*update_jobs(self.work, self.task, points, *job))
+        starts = [] if self._round_progress is None else [(draw, self._round_progress)]
+        with use_progress(lambda shard: starts):
+            if isinstance(points, tuple):
+                results = self._compute_at_points(points, *job)
+                return tuple(self._check_finite(*result) for result in results)
+            return self._check_finite(*update_jobs(self.work, self.task, points, *job))
 
     def _check_finite(self, losses: Array | None, gradients: Array) -> Array:
         if losses is not None and not math.isfinite(losses.dot(losses)):

@@ -11,7 +11,7 @@ from offbeat.core.toml_files import load_toml
 from offbeat.runtime.experiment import files
 from offbeat.runtime.experiment.experiment import Experiment, Record
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
-from offbeat.runtime.formats.identity import upgrade_identity
+from offbeat.runtime.formats.identity import drop_derived_total, upgrade_identity
 from offbeat.runtime.formats.originals import keep_originals
 from offbeat.runtime.formats.settings import upgrade_settings
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
@@ -107,7 +107,7 @@ def check_matches_file(folder: Path, stored: Experiment, given: Experiment) -> N
         _without(one.identity(), "evaluate.") | dict(files.flatten(one.table()["stop"], "stop"))
         for one in (stored, given)
     )
-    if differences := files.describe_differences(was, now):
+    if differences := files.describe_differences(drop_derived_total(was, given), now):
         raise ConfigError(
             f"{folder}: the run in this folder differs from the file: {differences}; use another "
             f"--out, or change when it stops: offbeat resume {folder} --set stop.KEY=VALUE"

@@ -10,9 +10,11 @@ from typing import Any
 import numpy as np
 
 from offbeat.core.errors import ConfigError, Diverged, suggest_name
+from offbeat.core.logs import log
 from offbeat.core.state import Stateful
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.run_length import RunLength
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.run import signals
 from offbeat.runtime.run.checkpoint import SaveSchedule
@@ -30,6 +32,10 @@ from offbeat.workers.work.batching import choose_batching
 PROGRESS_EVERY_S = 0.1
 MAX_INSTANT_JOBS = 1_000_000  # arrivals without virtual time advancing
 MAX_LOST_JOBS = 10_000  # jobs lost since the last result; at least a hundred per worker
+MOVED_END = (
+    "scheduler: the cosine ends with the run, so it now follows the new stop rules. The learning "
+    "rate jumps to where a run of the new length would be."
+)
 
 Save = Callable[[dict[str, Any]], None]
 
@@ -66,6 +72,7 @@ class Loop(ABC, Stateful):
         )
         self.stop = experiment.ends
         self.evaluate = experiment.intervals
+        self.length = RunLength(experiment)
         self._probes = experiment.evaluate.probes()
         self.evaluations = Evaluations(experiment, recorded=save is not None)
         self._final = False  # whether the evaluation at hand is the run's last
@@ -166,11 +173,16 @@ class Loop(ABC, Stateful):
         if self.loop_model is not None:
             shared |= self.loop_model.state()
         shared["revision"] = self.revision
+        if self.length.ends:
+            shared["schedule_ends"] = [list(end) for end in self.length.ends]
         return {**shared, "records": self.records.state(), "loop": super().state()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self._started = True
         self.revision = state["revision"]
+        if self.length.restore(state.get("schedule_ends", ()), state["gradients"]):
+            self.experiment.notes.append(MOVED_END)
+            log.warning("%s", MOVED_END)
         self.records.restore(state["records"])
         super().restore(state["loop"])
         if self.loop_model is not None:

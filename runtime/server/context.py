@@ -18,6 +18,7 @@ from offbeat.runtime.compute.jobs import JobOptions, ServerInputs, select_model_
 from offbeat.runtime.run.records import Records
 from offbeat.runtime.server.scheduler import JobScheduler
 from offbeat.workers.layout import find_embeddings, is_network
+from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.work.configured import innermost
 from offbeat.workers.work.steps import LocalSteps
 
@@ -47,6 +48,7 @@ class ServerState:
         "attackers",
         "cancel",
         "carry",
+        "find_total_steps",
         "n",
         "on_device",
         "regions",
@@ -71,6 +73,7 @@ class ServerState:
         self.transfer_model = self.carry = scheduler.transfer_model
         self.speed = records.speed
         self.attackers: Attackers | None = None
+        self.find_total_steps: Callable[[], float] | None = None  # where a schedule ends
         self._seed = seed
         self._scheduler = scheduler
         self._sends_model_parts = not scheduler.work.reads_whole_model
@@ -233,6 +236,8 @@ class ServerState:
         if not isinstance(work, LocalSteps):
             raise ConfigError(f"{work.spec} has no learning-rate schedule. Use local-steps.")
         position = max(position, work.warmup)
+        if self.find_total_steps is not None:
+            work = work.follow_run(0, RunProgress(0.0, 1.0, self.find_total_steps()))
         if work.lr_schedule is not None:
             if position > MAX_SCHEDULED_STEPS:  # a torch scheduler does not expose its end
                 return 0.0

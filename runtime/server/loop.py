@@ -32,9 +32,11 @@ from offbeat.runtime.server.context import ScheduledServerState, ServerState
 from offbeat.runtime.server.linked import LinkedScheduler
 from offbeat.runtime.server.live import LiveScheduler
 from offbeat.runtime.server.placement import choose_device, fetch_tensors, move_rules
+from offbeat.runtime.server.progress import ServerProgress
 from offbeat.runtime.server.scheduler import JobScheduler, ServerEvent
 from offbeat.runtime.server.vectorized.blocks import ArrivalBlocks, LoopCallbacks, find_obstacle
 from offbeat.workers.fleet.traces import UNEVEN
+from offbeat.workers.run_progress import PROGRESS
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.torch.scope import use_scope
 from offbeat.workers.work.compressed import Compressed
@@ -77,6 +79,12 @@ class ServerLoop(Loop):
         self.server = server_class(x, workers, records, experiment.seed)
         if isinstance(self.server, ScheduledServerState):
             self.server.lr_factor = self._find_lr_factor
+        self._positions: ServerProgress | None = None
+        if experiment.schedule_follows_run:
+            self._positions = ServerProgress(experiment, self.length)
+            if self._lr_schedule is None:
+                workers.mark_job = self._mark_job
+                self.server.find_total_steps = self._estimate_total_steps
         self.attackers = self.server.attackers = experiment.fleet.liars()
 
         # A custom algorithm may modify arrays in place, so it is given copies.
@@ -135,10 +143,20 @@ class ServerLoop(Loop):
     def _find_lr_factor(self) -> float:
         """Return the schedule's factor for the next server step."""
         assert self._lr_schedule is not None
-        assert self.experiment.scheduler is not None
-        if self.experiment.scheduler.unit == "epochs":  # the current result is already counted
-            return self._lr_schedule.factor(max(0, self.gradients - 1))
-        return self._lr_schedule.factor(self.step)
+        progress = None
+        if self._positions is not None:
+            progress = self._positions.locate_step(self.step, self.gradients, self.time_s)
+        return self._lr_schedule.factor(self.step, progress)
+
+    def _mark_job(self, job: Job) -> None:
+        # A replay knows the times of arrivals, but not of every assignment.
+        assert self._positions is not None
+        self._positions.mark_job(job, self.step, self.gradients, self.workers.arrived_s)
+
+    def _estimate_total_steps(self) -> float:
+        """Return the mean local steps per shard at the end of the run; inf if not known."""
+        total = self.length.estimate_gradients(self.step, self.gradients, self.workers.arrived_s)
+        return total / self.task.workers
 
     def facts(self) -> dict[str, Any]:
         return {"concurrency": self.workers.peak, **self.workers.summarize()}
@@ -348,7 +366,8 @@ class ServerLoop(Loop):
         """Assign a job like ``job`` on the newest model; the scheduler picks a substitute."""
         steps = None if self.workers.work.is_plain_gradient else job.steps
         shard = None if job.shard == job.worker else job.shard  # None: the substitute's own data
-        self.server.assign(worker, steps=steps, shard=shard, note=job.note)
+        inputs = {name: value for name, value in (job.note or {}).items() if name != PROGRESS}
+        self.server.assign(worker, steps=steps, shard=shard, note=inputs or None)
 
     # -- Evaluation ------------------------------------------------------------------------------
 

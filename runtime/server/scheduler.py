@@ -9,7 +9,7 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Any
 
@@ -72,6 +72,8 @@ class JobScheduler(ABC, Stateful):
         regional: The number of regional servers. The loop copies it from the algorithm.
         job_end_s: Returns when a job ends, given worker, job number and start. None if the fleet
             has network delays.
+        mark_job: Adds the run's progress to a new job, if the schedule follows it.
+        arrived_s: The time of the last arrival, unless jobs are plain gradients.
     """
 
     def __init__(self, experiment: Experiment, backend: ComputeBackend | None = None) -> None:
@@ -107,7 +109,9 @@ class JobScheduler(ABC, Stateful):
         self.outages = Outages(fleet, experiment.seed, self._list_jobs)
         self._mark_load_changed = self.outages.loads.changed.add  # called for every job
 
+        self.mark_job: Callable[[Job], None] | None = None
         self.now_s = 0.0
+        self.arrived_s = 0.0
         self.outstanding = 0
         self.peak = 0
         self.extra = 0
@@ -228,6 +232,8 @@ class JobScheduler(ABC, Stateful):
         job.draw = self._drawn[job.shard]
         self._drawn[job.shard] += job.steps
         self.most_steps = max(self.most_steps, job.steps)
+        if self.mark_job is not None:
+            self.mark_job(job)
 
     def transfer_model(self, region: int, back: bool, token: int) -> bool:
         """Send a model from a regional server to the global one, or ``back``.
@@ -377,6 +383,7 @@ class JobScheduler(ABC, Stateful):
     def _commit(self, job: Job) -> None:
         """Count the gradients of an arrived job, and store its worker's new state."""
         self.extra += job.steps - 1
+        self.arrived_s = job.time_s
         self.store.commit(job)
 
     def _retry(self, job: Job, traceback: str) -> None:
@@ -495,6 +502,8 @@ class JobScheduler(ABC, Stateful):
         state["counters"] = self._collect_counters()
         state["told"] = dump_state([store.pending_inputs, store.inputs_in_flight])
         state["timers"] = sorted(self._timers)
+        if self.mark_job is not None:
+            state["arrived_s"] = self.arrived_s
         state["jobs"] = [
             {key: getattr(job, key) for key in Job.__slots__ if hasattr(job, key)}
             for job in self.jobs()
@@ -519,6 +528,7 @@ class JobScheduler(ABC, Stateful):
         if store.buffer_mean is not None:
             store.buffer_mean.reporters = dict.fromkeys(state["buffer_reporters"])
 
+        self.arrived_s = state.get("arrived_s", self.now_s)
         self.outages.restore(state)
         self.outages.spares = counters["_spare"]
         self._timers = [(time_s, order, token) for time_s, order, token in state["timers"]]

@@ -106,3 +106,52 @@ def test_a_users_model_reaches_rays_actors_whole(kind, one_ray):
         for engine in ("virtual", "ray")
     ]
     assert_same_model(*results, 1e-10)
+
+
+SLOPE = """
+import numpy as np
+
+class Slope:
+    "Its gradient is 1, so it moves by the sum of its learning rates."
+
+    workers = 3
+    dim = 1
+
+    def initial(self, seed):
+        return np.zeros(1)
+
+    def gradient(self, x, worker, draw):
+        return np.zeros(len(x)), np.ones_like(x)
+
+    def evaluate(self, x):
+        return {"loss": 1.0}
+"""
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("method", "topology", "stop"),
+    [
+        ("fedasync", None, "seconds"),
+        ("ad-psgd", "ring", "steps"),
+        ("allreduce", None, "seconds"),
+        ("dsgd", "ring", "steps"),
+    ],
+)
+@pytest.mark.parametrize("engine", ENGINES, indirect=True)
+def test_a_schedule_follows_a_live_run_that_is_extended_and_replayed(
+    engine, method, topology, stop, tmp_path
+):
+    (tmp_path / "slope.py").write_text(SLOPE)
+    options = {"optimizer": "SGD(lr=1)", "scheduler": "cosine", "stop": {stop: 100}, "pace": 0.04}
+    run = partial(offbeat.run, f"{tmp_path / 'slope.py'}:Slope", method, "3 1..3", topology)
+    virtual = run(**options)
+    folder = tmp_path / "run"
+    live = run(**options, engine=engine, folder=folder)
+    mean_rates = [one.x[0] / one.final["gradients"] for one in (live, virtual)]
+    assert mean_rates[0] == pytest.approx(mean_rates[1], rel=0.2)  # without a decay it is doubled
+    extended = offbeat.resume(folder, overrides=[f"stop.{stop}=150"])
+    assert extended.x[0] < live.x[0] - 0.1
+    assert offbeat.replay(folder).x == extended.x
+    if method == "allreduce":
+        assert extended.final["consensus"] < 1e-12

@@ -13,9 +13,11 @@ from offbeat.algorithms.compression import Message
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import concatenate, is_tensor, to_numpy
+from offbeat.workers.run_progress import find_progress
 from offbeat.workers.schedules import LRSchedule, ScheduledRates
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import guarded
+from offbeat.workers.tasks.passes import samples_in_passes
 from offbeat.workers.tasks.torch.buffers import BUFFERS, BufferLayout, JobBuffers, use_job_buffers
 from offbeat.workers.tasks.views import WithWeightDecay
 from offbeat.workers.work.compressed import Compressed
@@ -61,7 +63,8 @@ def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
     """
     task = guarded(task)
     work = _bind_to_task(as_work(work), task)
-    first_draw = work.steps if settings.synchronous_gossip else 0
+    skips_first_job = settings.synchronous_gossip and not samples_in_passes(task)
+    first_draw = work.steps if skips_first_job else 0
     weight_decay = settings.weight_decay
     rule: Any = innermost(work)
     if settings.optimizer is not None:
@@ -135,6 +138,14 @@ def has_learning_rate(work: Work) -> bool:
     """Return whether the work takes local steps with a learning rate that can be scheduled."""
     rule = innermost(work)
     return isinstance(rule, LocalSteps) or (isinstance(rule, Corrected) and hasattr(rule, "lr"))
+
+
+def find_gradient_clip(work: Work) -> float | None:
+    """Return the norm if the work names nothing but that: "local-steps(steps=1, clip=1.0)"."""
+    work = as_work(work)
+    if type(work) is not LocalSteps or work.spec is None or work.steps > 1:
+        return None
+    return work.clip if work.spec.options["inner"] == "sgd" else None
 
 
 def _replace_innermost(work: Work, rule: Work) -> Work:
@@ -216,7 +227,7 @@ class ScheduledWork(WorkWrapper):
 
     def __init__(self, work: Corrected, rates: ScheduledRates, first_draw: int) -> None:
         super().__init__(work)
-        self._rates = rates
+        self.rates = rates
         self._first_draw = first_draw
 
     def update(
@@ -231,7 +242,8 @@ class ScheduledWork(WorkWrapper):
         results = []
         for job in range(len(x)):
             row = slice(job, job + 1)
-            factor = self._rates.factor(max(0, int(draw[job]) - self._first_draw))
+            progress = find_progress(int(worker[job]), int(draw[job]))
+            factor = self.rates.factor(max(0, int(draw[job]) - self._first_draw), progress)
             state = {name: rows[row] for name, rows in kept.items()}
             work = self.work.with_lr_factor(max(factor, MIN_FACTOR))
             results.append(work.update(task, x[row], worker[row], draw[row], steps[row], state))

@@ -3,6 +3,7 @@
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.tensors import get_namespace, is_tensor
+from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.work.contract import TENSORS, WorkerState, copy_rows
 from offbeat.workers.work.torch_steps import TorchSteps
 
@@ -18,6 +19,9 @@ class MeanOptimizer:
     Args:
         steps: The optimiser, with the run's schedule, clipping and weight decay.
 
+    Attributes:
+        progress: How far the run has come at the next step, if the schedule follows that.
+
     Raises:
         ConfigError: The optimiser needs more than one gradient per step.
     """
@@ -28,11 +32,12 @@ class MeanOptimizer:
                 "optimizer: it evaluates the loss again within a step, which an all-reduce of one "
                 "gradient cannot provide. Use another optimiser, or local-sgd."
             )
-        self._steps = steps
+        self.steps = steps
+        self.progress: RunProgress | None = None
 
     def init_state(self, x: Array) -> WorkerState:
         """Return the state of a new optimiser."""
-        state = self._steps.init_state(1, _select_first(x))
+        state = self.steps.init_state(1, _select_first(x))
         return {name: rows[0] for name, rows in state.items()}
 
     def warm_up(self, x: Array) -> None:
@@ -58,7 +63,9 @@ class MeanOptimizer:
             if not is_tensor(values) and not values.flags.writeable:
                 state[name] = values.copy()
         rows = {name: values[None] for name, values in state.items()}
-        stepped = self._steps.apply_gradient(_select_first(x), _select_first(gradient), rows, index)
+        stepped = self.steps.apply_gradient(
+            _select_first(x), _select_first(gradient), rows, index, self.progress
+        )
         return stepped if x.ndim == 1 else get_namespace(x).tile(stepped, (len(x), 1))
 
 

@@ -1,6 +1,8 @@
 """Local steps: a job that runs an inner optimiser for several steps and sends the change."""
 
 import math
+from copy import copy
+from typing import Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,7 +12,8 @@ from offbeat.core.deadline import check_deadline
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegative, NonNegativeInt, Positive, PositiveInt
 from offbeat.core.tensors import get_namespace, is_tensor, to_device, to_numpy
-from offbeat.workers.schedules import ScheduledRates
+from offbeat.workers.run_progress import RunProgress, find_progress
+from offbeat.workers.schedules import JobRates, ScheduledRates
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work.contract import WORK, Work, WorkerState
@@ -83,6 +86,21 @@ class LocalSteps(Work):
         """Return how many local steps were made on a shard before ``draw``."""
         return max(0, draw - self.first_draw)
 
+    def follow_run(self, draw: int, progress: RunProgress | None) -> Self:
+        """Return the rule whose ``rate`` is that of a job from ``draw``, at the run's progress."""
+        if progress is None or self.lr_schedule is None:
+            return self
+        rule = copy(self)
+        rule.lr_schedule = JobRates(self.lr_schedule, self.count_steps(draw), progress)
+        return rule
+
+    def _list_job_rules(self, worker: NDArray, draw: NDArray) -> list[Self]:
+        """Return ``follow_run`` for each of the jobs that are being computed."""
+        if self.lr_schedule is None:
+            return [self] * len(worker)
+        jobs = zip(worker.tolist(), draw.tolist(), strict=True)
+        return [self.follow_run(first, find_progress(shard, first)) for shard, first in jobs]
+
     def rate(self, position: int, step: int) -> float:
         """Return the learning rate at a shard's ``position``, which is step ``step`` of its job."""
         rate = self.unscheduled_rate(position)
@@ -132,6 +150,7 @@ class LocalSteps(Work):
         step_losses: list[Array] = []  # read only at the end, to avoid waiting for a GPU
         active = len(x)
         counts = steps.tolist()
+        rules = self._list_job_rules(worker, draw)
         for step in range(counts[0] if counts else 0):
             check_deadline()
             while counts[active - 1] <= step:
@@ -139,7 +158,7 @@ class LocalSteps(Work):
             positions = draw[:active] + step
             losses, g = task.gradient(y[:active], worker[:active], positions)
             step_losses.append(losses)
-            rates = [self.rate(position, step) for position in positions.tolist()]
+            rates = [rules[job].rate(at, step) for job, at in enumerate(positions.tolist())]
             rows = {name: row[:active] for name, row in state.items()}
             self._step(task, y[:active], g, rates, rows)
         for name in host_moments:

@@ -23,7 +23,8 @@ from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import check_memory
 from offbeat.core.tensors import is_tensor, to_device, to_numpy
-from offbeat.workers.schedules import LRSchedule
+from offbeat.workers.run_progress import RunProgress
+from offbeat.workers.schedules import LRSchedule, ScheduledRates, TorchSchedulerRates
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import Guarded
 from offbeat.workers.tasks.locking import synchronized
@@ -101,6 +102,8 @@ class TorchSteps(LocalSteps):
         if scheduler is not None:
             per_epoch = task.gradients_per_epoch and task.gradients_per_epoch / task.workers
             self.lr_schedule = scheduler.bind(per_epoch, 1.0, partial(self._build, self._model))
+        if None in self._initial_rates:
+            self._leave_rates_to_optimizer(type(template).__name__)
         self._layout: StateLayout | None = None
         self._layout_device = self._model.device  # where the model was when it was measured
         if not self.fresh:
@@ -156,14 +159,30 @@ class TorchSteps(LocalSteps):
                 omitted[0],
             )
 
+    def _leave_rates_to_optimizer(self, name: str) -> None:
+        """Drop the schedule of an optimiser with lr=None, if it only reports that one's rates."""
+        # A torch scheduler that multiplies the rate has already failed on None.
+        only_reports = isinstance(self.lr_schedule, TorchSchedulerRates)
+        if (self.lr_schedule and not only_reports) or self.warmup or self.total is not None:
+            raise ConfigError(
+                f"scheduler: {name} has lr=None and chooses its own learning rate. Remove the "
+                "schedule, or give it an lr (Adafactor also needs relative_step=False)."
+            )
+        self.lr_schedule = None
+
     def _measure_state(self, x: Tensor) -> None:
         """Find the layout of the state from steps with made-up gradients, and check it."""
         model = self._model
         optimizer = self._build(self._model)
         parameters = model.parameters()
+        if self.lr_schedule is not None:  # OneCycleLR gives a plain SGD its momentum
+            settings = self.lr_schedule.settings(0, self._initial_rates)
+            for group, values in zip(optimizer.param_groups, settings, strict=True):
+                group.update(values, lr=group["lr"])
 
         def step() -> None:
             def closure() -> Tensor:
+                _clear_gradients(optimizer, parameters)
                 for parameter in parameters:
                     grad = parameter.detach() + 0.5
                     parameter.grad = grad.to_sparse(1) if self._is_sparse_only else grad
@@ -292,6 +311,7 @@ class TorchSteps(LocalSteps):
             samples = [(task.rows(*job), task.numbers(*job)) for job in jobs]
 
         channels_last = bool(self._on_module and self._any_format and task.execution.channels_last)
+        schedules = [rule.lr_schedule for rule in self._list_job_rules(worker, draw)]
         start = self._load(x)
         updates = torch.empty_like(start, memory_format=torch.contiguous_format)
 
@@ -301,7 +321,10 @@ class TorchSteps(LocalSteps):
             y = updates[0].copy_(start[0]) if len(x) == 1 else _copy_vector(start[job])
             with model.loaded(y, buffers[job], channels_last):
                 with self._use_optimizer(model, state, job) as optimizer:
-                    loss = self._train(model, optimizer, backward, jobs[job][1], deadline_s)
+                    draws = jobs[job][1]
+                    loss = self._train(
+                        model, optimizer, backward, draws, schedules[job], deadline_s
+                    )
                 _collect_parameters(model, y)
                 buffers_after = model.read_buffers()
             torch.sub(start[job], y, out=updates[job])
@@ -318,7 +341,14 @@ class TorchSteps(LocalSteps):
         return losses, updates if is_tensor(x) else to_numpy(updates)
 
     @synchronized
-    def apply_gradient(self, x: Array, gradient: Array, state: WorkerState, index: int) -> Array:
+    def apply_gradient(
+        self,
+        x: Array,
+        gradient: Array,
+        state: WorkerState,
+        index: int,
+        progress: RunProgress | None = None,
+    ) -> Array:
         """Take step number ``index`` from ``x [d]`` with a given gradient, instead of a job's.
 
         Args:
@@ -326,12 +356,14 @@ class TorchSteps(LocalSteps):
             gradient: The gradient ``[d]``, which is not modified.
             state: One optimiser's state, with one row. It must be writable, and is updated.
             index: The number of earlier steps.
+            progress: How far the run has come, if the schedule follows that.
 
         Returns:
             The new model, which is a tensor if ``x`` is one.
         """
         self._follow_model()
         y = _copy_vector(self._load(x))
+        schedule = self.follow_run(index, progress).lr_schedule
         g = self._load(gradient)
         g = _copy_vector(g) if self._may_write_gradient else g.contiguous()
 
@@ -343,7 +375,7 @@ class TorchSteps(LocalSteps):
 
             with seeded(index), model.loaded(y):
                 with self._use_optimizer(model, state, 0) as optimizer:
-                    self._train(model, optimizer, set_gradient, np.array([index]))
+                    self._train(model, optimizer, set_gradient, np.array([index]), schedule)
                 _collect_parameters(model, y)
 
         map_jobs(self._model, train, [0])
@@ -398,6 +430,7 @@ class TorchSteps(LocalSteps):
         optimizer: Optimizer,
         backward: Callable[[int], Tensor],
         draws: NDArray,
+        schedule: ScheduledRates | None,
         deadline_s: float | None = None,
     ) -> float:
         """Take a job's steps on the loaded model, and return their mean loss."""
@@ -405,31 +438,31 @@ class TorchSteps(LocalSteps):
         losses = []
         for step, draw in enumerate(draws.tolist()):
             check_deadline(deadline_s)
-            self._set_rates(optimizer, draw)
-            closure = partial(self._differentiate, parameters, backward, step)
+            self._set_rates(optimizer, draw, schedule)
+            closure = partial(self._differentiate, optimizer, parameters, backward, step)
             losses.append(self._step_optimizer(optimizer, closure))
         return torch.stack(losses).detach().cpu().double().mean().item()
 
-    def _set_rates(self, optimizer: Optimizer, draw: int) -> None:
+    def _set_rates(self, optimizer: Optimizer, draw: int, schedule: ScheduledRates | None) -> None:
         """Apply the warm-up and the schedule for minibatch index ``draw``."""
-        if self.lr_schedule is None and not self.warmup and self.total is None:
+        if schedule is None and not self.warmup and self.total is None:
             return
         settings: list[dict[str, Any]] = [{"lr": rate} for rate in self._initial_rates]
-        if self.lr_schedule is not None:
-            settings = self.lr_schedule.settings(self.count_steps(draw), self._initial_rates)
+        if schedule is not None:
+            settings = schedule.settings(self.count_steps(draw), self._initial_rates)
         factor = self.unscheduled_rate(draw) / self.inner.lr
         for group, values in zip(optimizer.param_groups, settings, strict=True):
             group.update(values, lr=values["lr"] * factor)
 
     def _differentiate(
         self,
+        optimizer: Optimizer,
         parameters: list[Tensor],
         backward: Callable[[int], Tensor],
         step: int,
     ) -> Tensor:
         """Set the gradients for a step, and return the loss."""
-        for parameter in parameters:
-            parameter.grad = None
+        _clear_gradients(optimizer, parameters)
         loss = backward(step)
         for parameter in parameters:
             grad = parameter.grad
@@ -476,6 +509,13 @@ def make_vector_model(task: Task) -> TorchModel:
 
 def _no_arguments(inputs: object, targets: object) -> tuple[tuple[()], dict[str, object]]:
     return (), {}
+
+
+def _clear_gradients(optimizer: Optimizer, parameters: list[Tensor]) -> None:
+    """Start a step as a training loop does. Some optimisers clear more than ``.grad``."""
+    for parameter in parameters:  # first, since a gradient may be a view of the caller's memory
+        parameter.grad = None
+    optimizer.zero_grad()
 
 
 def _as_tensor(row: Array) -> Tensor:

@@ -128,6 +128,8 @@ class RankDriver(GossipLoop):
     def _run_chunk(self, rounds: int) -> None:
         began_s = time.monotonic() - self._zero_s
         self._snapshot = None
+        if self.length.depends_on_time:
+            self._call_all("follow", self._round, *self.length.plan_round(self._round, began_s))
         self._round += rounds
         self._record(self._call_all("run_until", self._round, began_s))
         self._round_s = (self._now_s - began_s) / rounds

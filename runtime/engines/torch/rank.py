@@ -77,6 +77,10 @@ class RankNode:
                 self._node.restore(state)
             return self._compute_jobs(zero_s)
 
+    def follow(self, k: int, position: float, rate: float, total: float) -> None:
+        """Tell the node the run's progress at the start of round ``k``, for its schedule."""
+        self._node.follow(k, position, rate, total)
+
     def run_until(self, rounds: int, now_s: float) -> RankReport:
         """Train until this many rounds are complete. ``now_s`` is the run's time."""
         zero_s = time.monotonic() - now_s

@@ -17,12 +17,13 @@ from offbeat.core.state import dump_state, serialize_tree
 from offbeat.runtime.engines.zmq.peer_config import check_portable
 from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
-from offbeat.runtime.experiment.checks import find_peer_errors, raise_first
+from offbeat.runtime.experiment.checks import all_reduces, find_peer_errors, raise_first
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.formats.settings import stamp_settings
 from offbeat.runtime.gossip.messages import Begin, NodeReport, decode_command
 from offbeat.runtime.gossip.node_loop import NodeLoop
+from offbeat.runtime.gossip.progress import ProgressCommands
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
@@ -145,6 +146,7 @@ class StandalonePolicy(DrivenPolicy):
         super().__init__(peer)
         self._saver = CheckpointSaver(peer.folder, self.experiment.identity(), peer.address.name)
         self._revision = REVISION
+        self._progress_commands = ProgressCommands(self.experiment)
         self.limit = self.experiment.ends.steps or math.inf
         self._evaluations = Evaluations(self.experiment, recorded=True)
         self._background = ThreadPoolExecutor(1)  # evaluates
@@ -193,11 +195,24 @@ class StandalonePolicy(DrivenPolicy):
 
     def poll(self, node_loop: NodeLoop, now_s: float) -> None:
         self._record(node_loop.report(0.0))
+        self._follow_clock(node_loop)
         is_saving = self._awaits_state or self._saving is not None
         if now_s - self._save_s >= self._saves.wait_s and not is_saving:
             self._save_s = now_s
             self._awaits_state = True
             node_loop.freeze(PERIODIC_SAVE)
+
+    def _follow_clock(self, node_loop: NodeLoop) -> None:
+        """Let a schedule end with the run's seconds. The peer's own rounds stand for everyone's."""
+        experiment = self.experiment
+        if experiment.stop.seconds is None or all_reduces(experiment.algorithm):
+            return  # nodes that all-reduce would disagree on the learning rate
+        done = self.peer.protocol.round
+        gradients = done * experiment.work.steps * experiment.fleet.workers
+        time_s = node_loop.now_s()
+        if self._progress_commands.is_due(gradients, time_s):
+            me = self.peer.me
+            node_loop.execute(self._progress_commands.build({me: done}, gradients, time_s)[me])
 
     def _record(self, report: NodeReport) -> None:
         """Record a report, and start or finish the background evaluation and save."""

@@ -26,7 +26,9 @@ from offbeat.topologies.all_reduce import AllReduceSchedule
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.links import Route
 from offbeat.workers.layout import find_tensor_shapes
+from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.tasks.isolation import guarded, is_builtin
+from offbeat.workers.tasks.passes import samples_in_passes
 from offbeat.workers.work.configured import innermost
 from offbeat.workers.work.device_state import accepts_tensors
 from offbeat.workers.work.steps import LocalSteps
@@ -214,11 +216,15 @@ class Network:
         self._lr: float = getattr(algorithm, "lr", math.nan)  # used only with a schedule
         compressor = algorithm.compressor.for_shapes(find_tensor_shapes(task))
         is_changed_later = self._lr_schedule is not None or algorithm.needs_work_lr
-        is_completed = experiment.mean_optimizer is not None or topology is not experiment.topology
+        mean_clip = experiment.mean_clip
+        steps_on_mean = experiment.mean_optimizer is not None or mean_clip is not None
+        is_completed = steps_on_mean or topology is not experiment.topology
         if is_changed_later or is_completed or compressor is not algorithm.compressor:
             algorithm = copy(algorithm)
         if experiment.mean_optimizer is not None:
             algorithm.mean_optimizer = experiment.mean_optimizer
+        if mean_clip is not None:
+            algorithm.mean_clip = mean_clip  # type: ignore[attr-defined]
         if compressor is not algorithm.compressor:
             algorithm.compressor = compressor
         algorithm.setup(topology, task)
@@ -238,6 +244,11 @@ class Network:
             self.method = IsolatedGossip(algorithm, shared, scheduled=scheduled, copies=False)
         self._algorithm = algorithm
 
+        # Synchronous job 0 is for a method's first gradient. A pass must not lose its minibatches.
+        has_first_job = type(experiment.algorithm).begin is not Gossip.begin
+        is_idle_first = not (experiment.asynchronous or has_first_job)
+        self._unused_jobs = int(is_idle_first and samples_in_passes(task))
+        self._job_steps = experiment.work.steps
         self._pushes = self.method.pushes
         self._asynchronous = experiment.asynchronous
         is_static = topology.period == 1 and not self.method.pauses
@@ -252,14 +263,28 @@ class Network:
         if note not in self.experiment.notes:
             self.experiment.notes.append(note)
 
-    def set_learning_rate(self, k: int) -> None:
-        """Give the method the scheduled learning rate of round ``k``, before it is called."""
+    def find_first_draw(self, number: int) -> int:
+        """Return the index of the first minibatch of a node's job ``number``."""
+        return max(0, number - self._unused_jobs) * self._job_steps
+
+    def set_learning_rate(self, k: int, progress: RunProgress | None = None) -> None:
+        """Give the method the scheduled learning rate of round ``k``, before it is called.
+
+        Args:
+            k: The node's round.
+            progress: How far the run had come when that round began, if the schedule follows it.
+        """
         if self._lr_schedule is not None:
-            self._algorithm.lr = self._lr * self._lr_schedule.factor(k)  # type: ignore[attr-defined]
+            factor = self._lr_schedule.factor(k, progress and progress.rescale(self._job_steps))
+            self._algorithm.lr = self._lr * factor  # type: ignore[attr-defined]
+        if self.experiment.mean_optimizer is not None:
+            self.experiment.mean_optimizer.progress = progress
         if self._algorithm.needs_work_lr:
             work = innermost(self.experiment.work)
             if isinstance(work, LocalSteps):  # the last step of job k + 1; job 0 is reserved
-                self._algorithm.work_lr = work.rate((k + 2) * work.steps - 1, work.steps - 1)
+                first = self.find_first_draw(k + 1)
+                last = work.steps - 1
+                self._algorithm.work_lr = work.follow_run(first, progress).rate(first + last, last)
 
     def override_rate(self, name: str, rate: float) -> None:
         """Set the method's "lr" or "work_lr", where a training loop has the schedule."""

@@ -47,12 +47,14 @@ from offbeat.core.state import Stateful, check_keys
 from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.compute.isolation import IsolatedGossip
 from offbeat.runtime.compute.worker_state import merge_worker_state
+from offbeat.runtime.experiment.run_length import RunLength
 from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
 from offbeat.runtime.gossip.node.items import Item, decode_items, load_vector
 from offbeat.runtime.gossip.node.method_node import MethodNode
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.slices import call_in_slices
 from offbeat.runtime.gossip.node.vectors import is_sliced
+from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.contract import Kept, copy_rows, updated
@@ -97,8 +99,8 @@ class Edge:
 class GossipNode(ABC, Stateful):
     """What synchronous and asynchronous nodes share: links, jobs and checkpoints.
 
-    The methods ``down``, ``up``, ``meet``, ``forget``, ``extend`` and ``again`` are called by name
-    from recorded traces, so their names are part of the trace format.
+    The methods ``down``, ``up``, ``meet``, ``forget``, ``extend``, ``follow`` and ``again`` are
+    called by name from recorded traces, so their names are part of the trace format.
 
     Args:
         network: The run's graph and method.
@@ -132,6 +134,11 @@ class GossipNode(ABC, Stateful):
         self.round = 0  # the current or next round
         self.jobs = 0  # the number of the next job
         self.job: Compute | None = None  # in progress
+        # A round, and the run's progress at its start; None unless the schedule follows the run.
+        self.followed: tuple[int, RunProgress] | None = None
+        if network.experiment.schedule_follows_run:
+            self.followed = 0, RunLength(network.experiment).plan_round(0, 0.0)
+        self.job_progress: RunProgress | None = None  # when the current job was requested
         self.newcomer = joining  # if so, links are closed until they are reported up
         self.links: defaultdict[int, Edge] = defaultdict(
             lambda: Edge(CLOSED if self.newcomer else OPEN)
@@ -252,6 +259,19 @@ class GossipNode(ABC, Stateful):
         self.limit = limit
         return [] if self.joining else self._advance()
 
+    def follow(self, k: int, position: float, rate: float, total: float) -> list[Effect]:
+        """Take the run's ``RunProgress`` at the start of this node's round ``k``."""
+        self.followed = k, RunProgress(position, rate, total)
+        return []
+
+    @property
+    def progress(self) -> RunProgress | None:
+        """The run's progress at the start of the current round, as far as the node knows."""
+        if self.followed is None:
+            return None
+        k, progress = self.followed
+        return progress.advance((self.round - k) * self.network.experiment.work.steps)
+
     def again(self) -> Sequence[Effect]:
         """Return earlier messages that may not have arrived, for retransmission."""
         hellos = [
@@ -272,13 +292,17 @@ class GossipNode(ABC, Stateful):
         work = self.network.experiment.work
         steps = np.array([work.steps])
         rows = np.array([self.i])
-        draws = steps * job.number
+        draw = self.network.find_first_draw(job.number)
+        draws = np.array([draw])
         states = [self.worker_state if in_place else copy_rows(self.worker_state)]
         states += [copy_rows(self.worker_state) for _ in job.points[1:]]
-        updates = [
-            updated(work, self.task, load_vector(x, self.device)[None], rows, draws, steps, state)
-            for x, state in zip(job.points, states, strict=True)
-        ]
+        points = (load_vector(x, self.device)[None] for x in job.points)
+        starts = [] if self.job_progress is None else [(draw, self.job_progress)]
+        with use_progress(lambda shard: starts):
+            updates = [
+                updated(work, self.task, x, rows, draws, steps, state)
+                for x, state in zip(points, states, strict=True)
+            ]
         self._state_after = states[0]
         losses = [float(loss[0]) for loss, _ in updates]
         gradients = tuple(gradient[0] for _, gradient in updates)
@@ -392,7 +416,7 @@ class GossipNode(ABC, Stateful):
 
     def _call_method(self, hook: Callable[..., Any], *arguments: Points) -> Any:
         """Return the result of the method's ``ask`` or ``tell``."""
-        self.network.set_learning_rate(self.round)
+        self.network.set_learning_rate(self.round, self.progress)
         if self.network.is_elementwise and is_sliced(self.node.x):
             return call_in_slices(hook, self.node, *arguments)
         return hook(self.node, *arguments)
@@ -404,7 +428,7 @@ class GossipNode(ABC, Stateful):
         self._call_method(self.method.tell, self._load_gradient(gradient))
 
     def _tell_first(self, gradient: Points) -> None:
-        self.network.set_learning_rate(self.round)
+        self.network.set_learning_rate(self.round, self.progress)
         self.method.begin(self.node, self._load_gradient(gradient))
 
     def _load_gradient(self, gradient: Points) -> Points:
@@ -444,6 +468,8 @@ class GossipNode(ABC, Stateful):
     def _request_job(self, points: Points) -> Compute:
         self.job = Compute(self.jobs, points if isinstance(points, tuple) else (points,))
         self.jobs += 1
+        if self.followed is not None:
+            self.job_progress = self.progress
         return self.job
 
     def _drop_message(self, why: str) -> list[Effect]:
@@ -591,6 +617,7 @@ class GossipNode(ABC, Stateful):
             self.worker_state = merge_worker_state(self.worker_state, rows)
         if (job := state["job"]) is not None:
             self.job = Compute(job[0], tuple(job[1]))
+            self.job_progress = self.progress
         if state["node"] is not None:
             self._create(self._copy_start(), common=True)
             self._restore_node(state["node"])

@@ -273,7 +273,7 @@ class SynchronousNode(GossipNode):
     def _apply_means(self, mean: Array, buffers: NDArray | None = None) -> None:
         if buffers is not None:
             self.worker_state[BUFFERS][0, : len(buffers)] = buffers
-        self.network.set_learning_rate(self.round)
+        self.network.set_learning_rate(self.round, self.progress)
         if not self.network.is_builtin:  # it may write to it, while pieces are still being sent
             mean = copy_vector(mean)
         self.method.apply_global_mean(self.node, load_vector(mean, self.device))

@@ -112,7 +112,7 @@ class VectorizedPairLoop(AsynchronousLoop):
             return "jobs are not gradients or local steps in this process"
         if method.pauses:
             return "the method skips communication in some rounds"
-        if self.experiment.schedules_method:
+        if self.experiment.schedules_method or self.experiment.schedule_follows_run:
             return "the method follows a learning-rate schedule"
         if not (method.exact or all(channel.memory for channel in method.channels.values())):
             return "a channel is compressed without memory"

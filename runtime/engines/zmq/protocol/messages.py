@@ -21,6 +21,7 @@ from offbeat.runtime.engines.zmq.protocol.wire import (
     Kind,
     Name,
 )
+from offbeat.workers.run_progress import PROGRESS, RunProgress
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import SENT
 from offbeat.workers.work.contract import Kept, OwnLoop, Work
@@ -262,6 +263,7 @@ def kinds(
     update = ArraySpec(x.dtype.str, (update_size or x.size,))
     for name, shape in (input_shapes or {}).items():
         optional[NOTE + name] = ArraySpec(x.dtype.str, shape, optional=True)
+    optional[NOTE + PROGRESS] = ArraySpec("<f8", (len(RunProgress._fields),), optional=True)
     return HANDSHAKE_KINDS | {
         "ready": Kind(Ready),
         "pulse": Kind(WorkerHeartbeat),

@@ -1,0 +1,59 @@
+"""Tells live gossip nodes how far the run has come, for the schedules that follow it.
+
+Between two commands a node extrapolates from its own rounds, so few are needed.
+"""
+
+import math
+from collections.abc import Mapping
+
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.run_length import RunLength
+from offbeat.runtime.gossip.messages import Follow
+
+MIN_GROWTH = 1.01  # of the gradients between two commands to asynchronous nodes
+TIME_SHARE = 0.02  # of the run between two commands to synchronous nodes
+
+
+class ProgressCommands:
+    """Decides when nodes are told the run's progress, and builds the commands.
+
+    Args:
+        experiment: The run's settings.
+
+    Attributes:
+        is_needed: False if the nodes' own rounds tell them all that their schedule needs.
+    """
+
+    def __init__(self, experiment: Experiment) -> None:
+        self._length = RunLength(experiment)
+        self._asynchronous = experiment.asynchronous
+        self._seconds = experiment.stop.seconds or math.inf
+        self._next_gradients = 0.0
+        self._next_s = 0.0
+        self.is_needed = experiment.schedule_follows_run and (
+            self._asynchronous or self._length.depends_on_time
+        )
+
+    def is_due(self, gradients: int, time_s: float) -> bool:
+        """Return whether the nodes should be told again."""
+        has_grown = self._asynchronous and gradients > self._next_gradients
+        return self.is_needed and (has_grown or time_s >= self._next_s)
+
+    def build(self, rounds: Mapping[int, int], gradients: int, time_s: float) -> dict[int, Follow]:
+        """Return the command for each node, given the ``rounds`` that it has completed."""
+        self._next_gradients = MIN_GROWTH * gradients
+        self._next_s = time_s + TIME_SHARE * self._seconds
+        commands = {}
+        for node, done in rounds.items():
+            if self._asynchronous:
+                progress = self._length.plan_node_job(done, gradients, time_s)
+            else:
+                progress = self._length.plan_round(done, time_s)
+            commands[node] = Follow(node, done, *progress)
+        return commands
+
+    def build_first(self, node: int, step: int, gradients: int, time_s: float) -> Follow:
+        """Return the command for a node that starts, whose round may not be known yet."""
+        command = self.build({node: step}, gradients, time_s)[node]
+        self._next_s = time_s
+        return Follow(node, step, command.position, 0.0, command.total)

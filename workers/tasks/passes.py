@@ -1,0 +1,22 @@
+"""Finds out how a task draws its minibatches."""
+
+from typing import Any
+
+from offbeat.workers.tasks.shards import Draws
+
+__all__: list[str] = []
+
+
+def find_draws(task: Any) -> Draws | None:
+    """Return what selects the task's minibatches; None if it has no data set that we divide."""
+    for owner in (task, getattr(task, "data_division", None), getattr(task, "shards", None)):
+        for name in ("draws", "_draws"):
+            if isinstance(draws := getattr(owner, name, None), Draws):
+                return draws
+    return None
+
+
+def samples_in_passes(task: Any) -> bool:
+    """Return whether the task's minibatches are consecutive pieces of its shuffled shards."""
+    draws = find_draws(task)
+    return draws is not None and draws.sampling == "passes" and draws.batch != "full"
