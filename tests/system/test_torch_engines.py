@@ -132,7 +132,7 @@ class Slope:
 @pytest.mark.parametrize(
     ("method", "topology", "stop"),
     [
-        ("fedasync", None, "seconds"),
+        ("fedasync", None, "steps"),
         ("ad-psgd", "ring", "steps"),
         ("allreduce", None, "seconds"),
         ("dsgd", "ring", "steps"),

@@ -369,7 +369,7 @@ MISTAKES = [
     ({"scheduler": "StepLR"}, "scheduler cannot be made: .*step_size"),
     ({"scheduler": "cosine(unit=rounds)"}, 'unit must be "steps" or "epochs"'),
     ({"scheduler": lambda step: None}, "must return a factor"),
-    ({"scheduler": "cosine", "stop": {"seconds": 5}}, "Set the cosine's total"),
+    ({"scheduler": "cosine", "stop": {"wall_s": 5}}, "Set the cosine's total"),
     ({"task": "quadratic", "stop": {"epochs": 1}}, "has no epochs"),
     ({"buffers": "shared"}, 'buffers must be "local" or "average"'),
 ]
