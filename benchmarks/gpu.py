@@ -87,8 +87,8 @@ def steps(device: Any, size: str, repeats: int) -> tuple[dict[str, float], dict[
 
     def bare() -> None:
         for at in range(first := next(draw), first + STEPS):
-            rows = task._draws.rows(np.array([0]), np.array([at]))[0]
-            inputs, targets = task._samples(task._order[rows])
+            rows = task.data_division.draws.rows(np.array([0]), np.array([at]))[0]
+            inputs, targets = task.task_data.train.batch(task.data_division.order[rows])
             optimiser.zero_grad()
             next_token_loss(module(inputs), targets).backward()
             optimiser.step()

@@ -212,8 +212,10 @@ def throughput(steps: int, repeats: int) -> tuple[dict[str, float], dict[str, bo
 
     def bare() -> None:
         for draw in range(steps):
-            inputs, targets = task._samples(
-                task._order[task._draws.rows(np.array([0]), np.array([draw]))[0]]
+            inputs, targets = task.task_data.train.batch(
+                task.data_division.order[
+                    task.data_division.draws.rows(np.array([0]), np.array([draw]))[0]
+                ]
             )
             optimiser.zero_grad()
             next_token_loss(module(inputs), targets).backward()

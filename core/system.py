@@ -12,6 +12,7 @@ import os
 import re
 import signal
 import socket
+import stat
 import struct
 import sys
 import tempfile
@@ -216,6 +217,31 @@ def exit_with_parent(parent: int) -> None:
             os._exit(1)
     else:
         threading.Thread(target=watch, name="parent-watch", daemon=True).start()
+
+
+def detach_from_parent_files(keep: int) -> None:
+    """In a forked child, stop sharing open files with the parent, except the descriptor ``keep``.
+
+    Regular files are opened again, so that they have their own position and none of the parent's
+    locks. Sockets and pipes are closed, so that their other ends notice when the parent's close.
+    """
+    null = os.open(os.devnull, os.O_RDWR)
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        if descriptor <= 2 or descriptor == keep:
+            continue
+        try:
+            mode = os.fstat(descriptor).st_mode
+        except OSError:  # that of the listing itself
+            continue
+        if stat.S_ISREG(mode):
+            flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+            reopened = os.open(f"/proc/self/fd/{descriptor}", flags)
+            os.lseek(reopened, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
+            os.dup2(reopened, descriptor, inheritable=False)
+            os.close(reopened)
+        elif stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode):
+            os.dup2(null, descriptor, inheritable=False)
+    os.close(null)
 
 
 def leave_process_group() -> None:

@@ -56,6 +56,7 @@ from offbeat.runtime.gossip.replayed import (
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.callbacks import Callback, Callbacks
 from offbeat.runtime.run.changed_options import apply_method_options, read_method_options
+from offbeat.runtime.run.data_check import DATA_RECORD, write_data_record
 from offbeat.runtime.run.folders import (
     check_complete,
     check_matches_checkpoint,
@@ -90,6 +91,7 @@ RUN_FOLDER_FILES = {
     "server.lock",
     "shapes.json",
     "task.json",
+    DATA_RECORD,
     CONSTANTS,
     EVENTS,
     TRACKED_RUNS,
@@ -315,8 +317,8 @@ def resume(
         folder: The run folder.
         engine: Where gradients are computed from now on. The run keeps its clock.
         overrides: New stop rules, such as ``["stop.steps=20000"]``.
-        changed: Continue although the settings, or files that they name, have changed. An
-            edited option of the method, such as its learning rate, applies from now on.
+        changed: Continue although the settings, files that they name, or a task's data have
+            changed. An edited option of the method, such as its learning rate, applies from now on.
         callbacks: Objects with hooks for the start, evaluations and the end.
         progress: Whether to show a progress bar, or a function of the fraction done.
         **objects: The ``task``, ``algorithm``, ``topology``, ``work``, ``fleet``, ``optimizer`` or
@@ -393,6 +395,8 @@ def _continue(
     if is_edited or changed:
         keep_old_files(folder)
         _write_settings(experiment, folder)
+    if changed:
+        write_data_record(folder, experiment.task)
     with open_progress(progress, folder.name) as done:
         built = loop(experiment, folder, done, ranks=ranks)
         return _finish(built, folder, hooks, state, notes, changed)

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from offbeat.runtime.experiment.settings import EVALUATIONS, Evaluate, Stop
 from offbeat.workers.tasks import TorchTask
+from offbeat.workers.tasks.contract import VALIDATION
 
 SHARE = 0.1  # the cost of evaluation, as a share of the cost of training
 PASSES = 3  # a training sample costs about so many forward passes
@@ -73,6 +74,8 @@ def plan_evaluation(
     counts = {
         name: size if samples == "all" else min(size, samples) for name, size in sizes.items()
     }
+    if VALIDATION in sizes:  # it is always evaluated whole
+        counts[VALIDATION] = sizes[VALIDATION]
     cost = sum(passes[name] * count for name, count in counts.items())
     if gradients is None or budget is None:
         interval = cost / (SHARE * gradient_cost)

@@ -484,6 +484,7 @@ class Experiment:
         part of it.
         """
         ignored = ("stop.", "engine", "execution.", "files.", rules.KEY, *SAVING_KEYS)
+        ignored += ("task.num_workers",)
         table = files.rewrite_paths(self.table(), files.hash_option)
         if self.topology is not None and self.stores_topology:
             table["topology"] = saved.digest(self.topology)

@@ -118,8 +118,8 @@ class Evaluations:
             return []
         notes = []
         for split, size in self._task.count_samples().items():
-            if size > self._samples:
-                name = {"train": "Training", "holdout": "Held-out"}.get(split, split.title())
+            if size > self._samples and split != VALIDATION:
+                name = {"train": "Training", "holdout": "Held-out", "test": "Test"}[split]
                 whole = split != "train" or is_small(self._task)
                 notes.append(
                     f"{name} metrics are measured on a fixed random subset of about "

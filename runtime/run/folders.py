@@ -16,6 +16,7 @@ from offbeat.runtime.formats.originals import keep_originals
 from offbeat.runtime.formats.settings import upgrade_settings
 from offbeat.runtime.formats.versions import RUN_FORMAT, read_format
 from offbeat.runtime.run import checkpoint
+from offbeat.runtime.run.data_check import check_same_data
 from offbeat.runtime.run.records import verify_prefix
 
 LAST_KEY = [*vars(Record())][-1]  # the last key of a stored experiment.toml, which shows truncation
@@ -87,6 +88,8 @@ def check_matches_checkpoint(
             f"{folder}: the experiment differs from that of the run: {differences}; restore it, "
             "use another folder, or accept the change: offbeat resume --changed"
         )
+    if not changed and not "task.".startswith(apart):
+        check_same_data(folder, experiment.task)
     if "x" in state and len(state["x"]) != experiment.task.dim:
         raise ConfigError(
             f"{folder}: the run has a model of {len(state['x']):,} numbers, and the task one of "

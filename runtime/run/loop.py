@@ -4,7 +4,7 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import Any
 
 import numpy as np
@@ -264,13 +264,14 @@ class Loop(ABC, Stateful):
         )
         return "interrupted", dict(self.records.metrics[-1])
 
-    def _use_cores(self) -> AbstractContextManager[None]:
-        experiment = self.experiment
-        if not isinstance(experiment.task, TorchTask):
-            return nullcontext()
-        return use_cores(
-            experiment.task.torch_model, experiment.task.execution, experiment.fleet.workers
-        )
+    def _use_cores(self) -> ExitStack:
+        stack = ExitStack()
+        if isinstance(task := self.experiment.task, TorchTask):
+            workers = self.experiment.fleet.workers
+            stack.enter_context(use_cores(task.torch_model, task.execution, workers))
+            if task.task_data.loader.num_workers:
+                stack.callback(task.stop_loading)
+        return stack
 
     def _name_reason(self, reason: str) -> str:
         """Return "epochs" if the steps or gradients that ended the run stood for them."""

@@ -20,6 +20,7 @@ from offbeat.core.errors import BadHeader, StorageError
 from offbeat.core.model_state import Digests, encode_constants
 from offbeat.core.shapes import Shapes
 from offbeat.runtime.run import checkpoint
+from offbeat.runtime.run.data_check import write_data_record
 from offbeat.workers.tasks import Task, TorchTask
 from offbeat.workers.tasks.isolation import guarded
 
@@ -31,7 +32,7 @@ TASK_SUMMARY = "task.json"  # facts about the model and the data, for reports
 
 
 def write_task_files(folder: Path, task: Task) -> None:
-    """Write the summary of a task, and the model files of a ``TorchTask``.
+    """Write the summary of a task, and the model and data records of a ``TorchTask``.
 
     Raises:
         StorageError: A file cannot be written.
@@ -40,6 +41,7 @@ def write_task_files(folder: Path, task: Task) -> None:
         changing = task.buffer_layout.names if task.buffer_layout else []
         write_model_files(folder, task.module, task.shapes, changing)
     _write_task_summary(folder, task)
+    write_data_record(folder, task)
 
 
 def _write_task_summary(folder: Path, task: Task) -> None:

@@ -22,8 +22,9 @@ from offbeat.runtime.run import checkpoint, model_files
 from offbeat.runtime.run.loop_model import LoopModel
 
 if TYPE_CHECKING:
-    from torch import nn
+    from torch import Tensor, nn
 
+TORCH_SAVE_PROTOCOL = 2
 LOSS_PREFIX = "<loss>."  # of the pieces of the vector that belong to the loss, not to the model
 
 
@@ -44,7 +45,19 @@ class StateArray(np.ndarray):
         return array[()] if array.ndim == 0 else array.view(StateArray)  # as for a plain array
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return np.asarray(self).__reduce_ex__(protocol)  # a pickle must load without offbeat
+        """Pickle as a plain array, or for ``torch.save`` as a tensor; both load without offbeat.
+
+        ``torch.load`` refuses arrays. ``torch.save`` is recognised by its old pickle protocol.
+        """
+        if protocol == TORCH_SAVE_PROTOCOL and self.dtype.kind in "biufc":
+            return _copy_to_tensor(self).__reduce_ex__(protocol)
+        return np.asarray(self).__reduce_ex__(protocol)
+
+
+def _copy_to_tensor(array: NDArray) -> Tensor:
+    import torch
+
+    return torch.from_numpy(np.array(array, order="C"))
 
 
 def _to_tensors(value: Any) -> Any:
@@ -59,7 +72,9 @@ def _to_tensors(value: Any) -> Any:
     return value
 
 
-def weights(folder: str | Path, model: nn.Module | None = None) -> dict[str, NDArray]:
+def weights(
+    folder: str | Path, model: nn.Module | None = None, *, tensors: bool = False
+) -> dict[str, Any]:
     """Return the model in a run folder's newest checkpoint, as a complete ``state_dict``.
 
         model.load_state_dict(offbeat.weights(folder), strict=True)
@@ -75,17 +90,23 @@ def weights(folder: str | Path, model: nn.Module | None = None) -> dict[str, NDA
             ``state_dict``, with the prefixes that ``torch.compile`` or ``DistributedDataParallel``
             add. A warning names the entries that the folder lacks. The model is not changed.
             It is required for a ``TorchTask`` run of offbeat 0.1, which stored no names.
+        tensors: Return torch tensors, which ``safetensors.torch.save_file`` and
+            ``load_state_dict(assign=True)`` need. Tied weights become separate copies.
 
     Returns:
-        NumPy arrays that ``load_state_dict`` accepts as they are. Tensors of a type that NumPy
-        lacks, such as bfloat16, are widened to float32 without loss. ``torch.from_numpy`` gives
-        real tensors, which ``load_state_dict(assign=True)`` needs.
+        NumPy arrays that ``load_state_dict`` and ``safetensors.numpy.save_file`` accept as they
+        are, and that ``torch.save`` stores as tensors. Tensors of a type that NumPy lacks, such as
+        bfloat16, are widened to float32 without loss.
 
     Raises:
         ConfigError: The model has other parameters than the run's.
         StorageError: The folder holds no run of a torch model.
     """
-    folder = Path(folder)
+    state = _read_state(Path(folder), model)
+    return {key: _copy_to_tensor(value) for key, value in state.items()} if tensors else state
+
+
+def _read_state(folder: Path, model: nn.Module | None) -> dict[str, NDArray]:
     if model is not None and model_files.lacks_layout(folder):
         state = checkpoint.read(folder / "checkpoint")[0]
         if state["revision"] <= LAST_UNRECORDED_REVISION:
@@ -167,6 +188,6 @@ def _name_for(module: nn.Module, pieces: Arrays, state: Arrays) -> Arrays:
             f"the run did not save {model_state.list_names(missing)}. Load its weights with "
             "strict=False into a model that has the right values for these; "
             "torch.optim.swa_utils.update_bn recomputes BatchNorm statistics.",
-            stacklevel=4,
+            stacklevel=5,
         )
     return renamed

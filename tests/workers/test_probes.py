@@ -98,7 +98,9 @@ def test_torch_modules_can_be_certified():
     inputs = torch.tensor([[1.0, 0.0], [0.2, 5.0], [-1.0, 0.0], [3.0, 1.0]])
     data = torch.utils.data.TensorDataset(inputs, torch.tensor([0, 0, 0, 0]))
     task = TorchTask(module, torch.nn.functional.cross_entropy, data, workers=1)
-    radii = certify(1.0, draws=1000).radii(task, task.initial(0), None)[np.argsort(task._order)]
+    radii = certify(1.0, draws=1000).radii(task, task.initial(0), None)[
+        np.argsort(task.data_division.order)
+    ]
     assert radii[2] == 0
     assert 0.8 < radii[0] < 1
     assert radii[1] < 0.2

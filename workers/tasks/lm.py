@@ -13,15 +13,18 @@ from numpy.typing import NDArray
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive, PositiveInt, Reads, Seed
 from offbeat.core.tables import read_bytes
+from offbeat.core.tensors import to_device
 from offbeat.workers.data import hub, plays
 from offbeat.workers.tasks.contract import HELD_OUT, TASKS
 from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.shards import Sampling
+from offbeat.workers.tasks.torch.samples import Samples
 from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__ = ["LanguageModel", "Shape", "lm", "read_characters", "read_text"]
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor
 
     from offbeat.workers.tasks.torch.evaluation import DataSplit
@@ -112,6 +115,43 @@ def read_characters(source: str) -> tuple[NDArray[np.int16], str]:
     return ids[codes], "".join(map(chr, np.flatnonzero(occurs)))
 
 
+class TextWindows(Samples):
+    """The consecutive windows of a text; each token's target is the next one.
+
+    Args:
+        text: The token ids ``[T]``.
+        length: Number of tokens per window.
+    """
+
+    def __init__(self, text: "Tensor", length: int) -> None:
+        import torch
+
+        super().__init__(range((len(text) - 1) // length), None, None)
+        self.direct = True
+        self.text = text
+        self._length = length
+        self._span = torch.arange(length + 1)
+
+    def to(self, device: "torch.device") -> None:
+        """Move the text to ``device``."""
+        super().to(device)
+        self.text = self.text.to(device)
+        self._span = self._span.to(device)
+
+    def batch(self, rows: NDArray) -> tuple["Tensor", "Tensor"]:
+        """Return the inputs and targets of the windows ``rows``, which may have any shape."""
+        first = to_device(rows, self.device) * self._length
+        tokens = self.text[first[..., None] + self._span].long()
+        return tokens[..., :-1], tokens[..., 1:]
+
+    def list_targets(self, max_values: float = math.inf) -> None:
+        """The targets are not stored separately from the inputs."""
+
+    def labels(self) -> NDArray:
+        """Return the tenth of the text that each window is in."""
+        return np.arange(len(self)) * 10 // len(self)
+
+
 class LanguageModel(TorchTask):
     """Next-token prediction: f_i is the mean cross-entropy, in nats, over worker i's windows.
 
@@ -148,7 +188,6 @@ class LanguageModel(TorchTask):
         from offbeat.workers.tasks.transformer import Transformer, next_token_loss
 
         train_length = len(text) - round(holdout * len(text))
-        self._train = torch.from_numpy(text[:train_length])
         held_out = torch.from_numpy(text[train_length:])
         self.length = length
         windows = (train_length - 1) // length
@@ -158,28 +197,19 @@ class LanguageModel(TorchTask):
                 f"windows of {length} tokens with holdout={holdout}. Use more text."
             )
         self.splits = {"loss": HELD_OUT, "perplexity": HELD_OUT}
-        self._span = torch.arange(length + 1)
         starts = torch.arange(0, len(held_out) - length, length)
         selected = torch.linspace(0, len(starts) - 1, min(evaluated, len(starts))).long()
-        self._held = held_out[starts[selected][:, None] + self._span].long()
+        self._held = held_out[starts[selected][:, None] + torch.arange(length + 1)].long()
         module = Transformer(vocabulary, length, *shape, seed=seed)
-        super().__init__(module, next_token_loss, range(windows), seed=seed, **options)
+        train = TextWindows(torch.from_numpy(text[:train_length]), length)
+        super().__init__(module, next_token_loss, train, seed=seed, **options)
         self.share_initial_parameters()
 
     def to(self, device: str) -> "LanguageModel":
         """Move the model and the text to ``device``, and return this task."""
         super().to(device)
-        text = self._train, self._held, self._span
-        self._train, self._held, self._span = (part.to(self.device) for part in text)
+        self._held = self._held.to(self.device)
         return self
-
-    def _classes(self, given: object) -> NDArray:
-        return np.arange(len(self._data)) * 10 // len(self._data)
-
-    def _samples(self, rows: NDArray) -> tuple["Tensor", "Tensor"]:
-        first = self.load(rows) * self.length
-        tokens = self._train[first[..., None] + self._span].long()
-        return tokens[..., :-1], tokens[..., 1:]
 
     @property
     def routed_splits(self) -> Mapping[str, "DataSplit"]:

@@ -115,7 +115,7 @@ class TorchRouter(Router):
         total = sum(map(len, by_path.values()))
         means: dict[str, float] = defaultdict(float)
         for path, rows in by_path.items():
-            found = self._task.measure_rows(models[path], load_batch, rows)
+            found = self._task.measure_rows(models[path], load_batch, rows, custom=False)
             for key in found.keys() & {"loss", "accuracy"}:  # others need not be means of samples
                 means[key] += found[key] * len(rows) / total
         return dict(sorted(means.items(), reverse=True))

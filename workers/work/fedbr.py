@@ -93,7 +93,7 @@ class TwoPartTask(TorchTask):
         """The pseudo inputs, to which the workers contribute in turn."""
         import torch
 
-        shards = self._division[0]
+        shards = self.data_division.shards
         means = []
         with generators(self.device) as seed:
             for number in range(self._pseudo_count):
@@ -101,11 +101,11 @@ class TwoPartTask(TorchTask):
                 draws = rng(self.seed, "pseudo", number)
                 seed(number)
                 rows = draws.choice(shard, min(PSEUDO_SAMPLES, len(shard)), replace=False)
-                means.append(self._samples(rows)[0].mean(0))
+                means.append(self.task_data.train.batch(rows)[0].mean(0))
         return torch.stack(means)
 
     def _copy(self, *outdated: str) -> Self:
-        return super()._copy(*outdated, *(["pseudo"] if "_division" in outdated else []))
+        return super()._copy(*outdated, *(["pseudo"] if "data_division" in outdated else []))
 
     def _split(self, flat: "Tensor") -> list["Tensor"]:
         return self.torch_model.split(flat)
@@ -202,7 +202,7 @@ class TwoPartTask(TorchTask):
         with generators(self.device) as seed:
             for model, initial, rows, number in jobs:
                 seed(number)
-                inputs = self._samples(rows)[0]
+                inputs = self.task_data.train.batch(rows)[0]
                 ascent = torch.zeros_like(model)
                 if mu:
                     ascent = in_projection * self._differentiate(

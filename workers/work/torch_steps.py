@@ -308,6 +308,7 @@ class TorchSteps(LocalSteps):
         samples: list[Any] = [None] * len(x)
         if self._on_module:
             buffers = task.find_job_buffers(worker, draw)
+            task.start_loading(*map(np.concatenate, zip(*jobs, strict=True)))
             samples = [(task.rows(*job), task.numbers(*job)) for job in jobs]
 
         channels_last = bool(self._on_module and self._any_format and task.execution.channels_last)

@@ -5,6 +5,8 @@ import warnings
 
 import numpy as np
 import pytest
+import safetensors.numpy
+import safetensors.torch
 import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
@@ -132,6 +134,22 @@ def test_values_still_behave_as_numpy_arrays(tmp_path):
     assert type(pickle.loads(pickle.dumps(bias))) is np.ndarray
     for convert in (torch.from_numpy, torch.as_tensor, torch.tensor, lambda v: torch.cat([v])):
         assert torch.equal(convert(bias), net[0].bias)
+
+
+def test_the_state_is_saved_and_loaded_by_torch_and_safetensors(tmp_path):
+    for index, make in enumerate((stack, tied)):
+        (folder := tmp_path / str(index)).mkdir()
+        save_run(folder, net := make())
+        state = offbeat.weights(folder)
+        torch.save({"model": state}, tmp_path / "model.pt")
+        safetensors.numpy.save_file(state, tmp_path / "arrays")
+        safetensors.torch.save_file(offbeat.weights(folder, tensors=True), tmp_path / "tensors")
+        for loaded in (
+            torch.load(tmp_path / "model.pt")["model"],
+            safetensors.torch.load_file(tmp_path / "arrays"),
+            safetensors.torch.load_file(tmp_path / "tensors"),
+        ):
+            torch.testing.assert_close(loaded, dict(net.state_dict()), rtol=0, atol=0)
 
 
 def test_an_older_folder_returns_what_it_has_and_names_the_rest(tmp_path):

@@ -50,7 +50,7 @@ def test_a_torch_task_is_partitioned_by_given_users():
     module, loss = torch.nn.Linear(6, 2), torch.nn.functional.cross_entropy
     users = ["b", "a", "b", "c", "c", "b"]
     task = TorchTask(module, loss, data, workers=3, partition="column", labels=users)
-    assert np.split(task._order, np.cumsum(task.sizes)[:-1])[1].tolist() == [0, 2, 5]
+    assert np.split(task.data_division.order, np.cumsum(task.sizes)[:-1])[1].tolist() == [0, 2, 5]
 
 
 def leaf(**users):

@@ -29,7 +29,10 @@ def test_loss_and_gradient_match_plain_pytorch():
     losses, gradients = task.gradient(*row(x, 1, 5))
     module = Transformer(BYTES, 16, *SHAPES["0.1M"])
     torch.nn.utils.vector_to_parameters(torch.from_numpy(x.copy()), module.parameters())
-    starts = task._order[task._draws.rows(np.array([1]), np.array([5]))[0]] * 16
+    starts = (
+        task.data_division.order[task.data_division.draws.rows(np.array([1]), np.array([5]))[0]]
+        * 16
+    )
     assert len(set(starts.tolist())) > 1
     windows = torch.from_numpy(np.stack([text[s : s + 17] for s in starts]).astype(np.int64))
     logits = module(windows[:, :-1])
@@ -74,7 +77,7 @@ def test_validation_is_the_end_of_the_text_and_perplexity_its_exponential(tmp_pa
     (tmp_path / "a.txt").write_bytes(b"a" * 900 + b"b" * 100)
     task = lm(str(tmp_path / "a.txt"), **SMALL)
     assert set(task._held.reshape(-1).tolist()) == {ord("b")}
-    assert set(task._train.tolist()) == {ord("a")}
+    assert set(task.task_data.train.text.tolist()) == {ord("a")}
     facts = task.evaluate(task.initial(0))
     assert facts["perplexity"] == pytest.approx(math.exp(facts["loss"]))
     assert facts["loss"] == pytest.approx(math.log(BYTES), rel=0.2)
@@ -95,7 +98,10 @@ def test_characters_are_numbered_in_their_order_over_the_whole_text(tmp_path):
     assert numbers[:4].tolist() == [2, 1, 4, 0]
     assert "".join(characters[i] for i in numbers) == path.read_text("utf-8")
     task = lm(str(path), tokens="characters", **SMALL)
-    assert (len(task._train), task._held[-1, -1].item()) == (990, 3)  # split by position
+    assert (len(task.task_data.train.text), task._held[-1, -1].item()) == (
+        990,
+        3,
+    )  # split by position
     assert lm(str(path), **SMALL).dim - task.dim == (BYTES - 5) * SHAPES["0.1M"].width
 
 

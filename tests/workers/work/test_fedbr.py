@@ -42,7 +42,7 @@ def test_features_lower_a_term_and_the_projection_raises_the_contrast(mu, lam):
     start = task.initial(0)
     job = (np.array([1]), np.array([3]))
     y = start + 0.1 * g.standard_normal(task.dim)
-    inputs = task._samples(task.rows(*job)[0])[0]
+    inputs = task.task_data.train.batch(task.rows(*job)[0])[0]
 
     def value(x):
         pieces = (task._split(torch.tensor(at)) for at in (x, start))
@@ -66,7 +66,7 @@ def test_a_pseudo_input_is_the_mean_of_ten_training_samples_of_one_worker():
     task = task.for_run(3, 1)
     for number, pseudo in enumerate(task.pseudo.numpy()):
         assert sorted(pseudo)[-11:] == pytest.approx([0] + 10 * [0.1])
-        assert set(np.flatnonzero(pseudo)) <= set(task._division[0][number % 3])
+        assert set(np.flatnonzero(pseudo)) <= set(task.data_division.shards[number % 3])
 
 
 def test_a_task_without_two_parts_is_refused():
@@ -84,7 +84,7 @@ def test_a_step_is_that_of_plain_pytorch():
     _, update = fedbr(lr, steps=1, mu=mu).update(task, x[None], *job, np.array([1]), {})
     net = task.copy_trained(x, None)
     assert net["projection"][0].out_features == 10
-    a, y = task._samples(task.rows(*job)[0])
+    a, y = task.task_data.train.batch(task.rows(*job)[0])
     first = net["features"](task.pseudo).detach()
 
     def contrast():

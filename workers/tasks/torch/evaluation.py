@@ -1,21 +1,33 @@
 """Evaluation of a torch model on training, held-out and test data."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import hashlib
+import math
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TypeVar, cast
+from functools import partial
+from typing import NamedTuple, TypeVar, cast
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.workers.tasks.torch import metrics as torch_metrics
+from offbeat.workers.tasks.torch.custom_metrics import (
+    MISTAKES,
+    PERPLEXITY,
+    CustomMetrics,
+    describe_error,
+)
 from offbeat.workers.tasks.torch.jobs import Seeded, map_jobs
-from offbeat.workers.tasks.torch.metrics import Chunk, MetricFunction
+from offbeat.workers.tasks.torch.metrics import Chunk
 from offbeat.workers.tasks.torch.model import Objective, TorchModel
 from offbeat.workers.tasks.torch.samples import Batch
+from offbeat.workers.tasks.torch.scores import Hits
 
 __all__: list[str] = []
 
@@ -26,7 +38,7 @@ METRIC_BYTES = 2**29  # the same limit for a custom metric, which has no fallbac
 PIECES = 16  # number of pieces into which forward passes are divided for threads
 GRADIENT_PIECES = 4  # the same for a gradient; each piece needs its own model-sized vector
 STATISTICS_SAMPLES = 2048  # number of samples on which BatchNorm statistics are recomputed
-PERPLEXITY = "perplexity"
+GROWTH = 4  # of a subset on which a custom metric is not defined
 
 
 @dataclass
@@ -38,13 +50,20 @@ class DataSplit:
         shards: The rows of each worker, or all rows as one shard.
         weights: The weight of each shard's loss; they sum to 1.
         seed: Seeds the evaluation subsets.
+        name: Its name in error messages.
+        expect: Is passed the chunks of rows that will be loaded next.
+        hash_rows: Returns a digest of each row's contents.
     """
 
     load_batch: Callable[[NDArray], Batch]
     shards: Sequence[NDArray]
     weights: Sequence[float]
     seed: int
+    name: str = "evaluated"
+    expect: Callable[[list[NDArray]], None] = lambda chunks: None
+    hash_rows: Callable[[NDArray], list[bytes]] = lambda rows: [row.tobytes() for row in rows]
     _subsets: dict[int, list[NDArray]] = field(default_factory=dict)
+    _shuffles: dict[bytes, NDArray] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return sum(len(shard) for shard in self.shards)
@@ -62,6 +81,25 @@ class DataSplit:
                 self._subsets[samples].append(shard[np.sort(chosen)])
         return self._subsets[samples]
 
+    def shuffle(self, rows: NDArray) -> NDArray:
+        """Return positions that mix ``rows`` in one way, whatever order they are stored in."""
+        name = hashlib.blake2b(rows.tobytes()).digest()
+        if name not in self._shuffles:
+            seen: Counter[bytes] = Counter()
+            keys = []
+            for digest in self.hash_rows(rows):
+                seen[digest] += 1  # so that equal samples do not end up in one chunk
+                keys.append(hashlib.blake2b(b"%b%d" % (digest, seen[digest])).digest())
+            self._shuffles[name] = np.array(sorted(range(len(rows)), key=keys.__getitem__))
+        return self._shuffles[name]
+
+
+class Measurement(NamedTuple):
+    """The metrics of one pass over some samples, and the exceptions of those that failed."""
+
+    values: dict[str, float]
+    errors: dict[str, Exception]
+
 
 @dataclass
 class Evaluator:
@@ -71,9 +109,9 @@ class Evaluator:
         model: The task's model.
         chunk: Samples per forward pass.
         gradient_chunk: Samples per forward pass that is followed by a backward pass.
-        per_sample: Metrics that return one value per sample; "accuracy" is one of them.
-        whole_set: Metrics that return one number.
-        perplexity: Whether to report exp(loss).
+        hits: Computes which samples are classified correctly; None if that is unknown.
+        metrics: The custom metrics.
+        shuffles: Whether a sample's outputs depend on its chunk, so that chunks must be random.
         joins_loss: Whether the loss may be computed on the joined outputs of several chunks.
         sample_bytes: The size of one sample's outputs and targets.
         channels_last: Whether convolutions use that memory format.
@@ -82,9 +120,9 @@ class Evaluator:
     model: TorchModel
     chunk: int
     gradient_chunk: int
-    per_sample: Mapping[str, MetricFunction]
-    whole_set: Mapping[str, MetricFunction]
-    perplexity: bool
+    hits: Hits | None
+    metrics: CustomMetrics
+    shuffles: bool
     joins_loss: bool
     sample_bytes: int
     channels_last: bool
@@ -100,14 +138,62 @@ class Evaluator:
         ):
             yield
 
-    def measure(
-        self, split: DataSplit, samples: int | None, x: Tensor, buffers: NDArray | None
-    ) -> dict[str, float]:
-        """Return the loss and the metrics on ``samples`` of a split, by forward passes only."""
+    def _select_shards(self, split: DataSplit, samples: int | None) -> Sequence[NDArray]:
         shards = split.subset(samples)
+        return [shard[split.shuffle(shard)] for shard in shards] if self.shuffles else shards
+
+    def measure(
+        self,
+        split: DataSplit,
+        samples: int | None,
+        x: Tensor,
+        buffers: NDArray | None,
+        custom: bool = True,
+    ) -> dict[str, float]:
+        """Return the loss and the metrics on ``samples`` of a split, by forward passes only.
+
+        A custom metric that is not defined on that subset, for example because a class is missing,
+        is measured on a larger one. Without ``custom``, those metrics are left out.
+
+        Raises:
+            ConfigError: A custom metric fails.
+        """
+        names = list(self.metrics.functions) if custom else []
+        values, errors = self._measure_subset(split, samples, x, buffers, names)
+        if not math.isfinite(values["loss"]):  # the run reports that, not what it did to a metric
+            return values
+        while samples is not None and samples < len(split):
+            samples = min(GROWTH * samples, len(split))
+            undefined = [name for name in names if math.isnan(values.get(name, math.nan))]
+            is_mistake = any(isinstance(error, MISTAKES) for error in errors.values())
+            if not undefined or is_mistake or samples * self.sample_bytes > METRIC_BYTES:
+                break
+            larger, errors = self._measure_subset(split, samples, x, buffers, undefined)
+            values |= {name: larger[name] for name in undefined if name in larger}
+        for name, error in errors.items():
+            raise ConfigError(
+                f'TorchTask: the metric "{name}" fails on the {split.name} set '
+                f"({describe_error(error)}). {' '.join(getattr(error, '__notes__', ()))}".strip()
+            ) from error
+        return values
+
+    def _measure_subset(
+        self,
+        split: DataSplit,
+        samples: int | None,
+        x: Tensor,
+        buffers: NDArray | None,
+        names: Sequence[str],
+    ) -> Measurement:
+        shards = self._select_shards(split, samples)
+        per_sample = {} if self.hits is None else {"accuracy": self.hits}
+        for name in self.metrics.per_sample:
+            if name in names:
+                per_sample[name] = partial(self.metrics.compute, name)
+        whole_set = [name for name in self.metrics.whole_set if name in names]
         nbytes = self.sample_bytes * sum(len(shard) for shard in shards)
         joins = self.joins_loss and nbytes <= JOINED_BYTES
-        keep = joins or (bool(self.whole_set) and nbytes <= METRIC_BYTES)
+        keep = joins or (bool(whole_set) and nbytes <= METRIC_BYTES)
         per_shard = [split_rows(shard, self.chunk) for shard in shards]
 
         def measure_piece(model: TorchModel, seeded: Seeded, piece: list[NDArray]) -> list[Chunk]:
@@ -116,15 +202,15 @@ class Evaluator:
                 for rows in piece:
                     with seeded(int(rows[0])):
                         batch = split.load_batch(rows)
-                    chunks.append(
-                        torch_metrics.measure_chunk(model, batch, len(rows), self.per_sample, keep)
-                    )
+                    chunks.append(torch_metrics.measure_chunk(model, batch, rows, per_sample, keep))
             return chunks
 
-        pieces = divide([rows for shard in per_shard for rows in shard], PIECES)
+        all_rows = [rows for shard in per_shard for rows in shard]
+        split.expect(all_rows)
+        pieces = divide(all_rows, PIECES)
         chunks = [chunk for done in map_jobs(self.model, measure_piece, pieces) for chunk in done]
 
-        def summarise(model: TorchModel, seeded: Seeded, _: None) -> dict[str, float]:
+        def summarise(model: TorchModel, seeded: Seeded, _: None) -> Measurement:
             loss = 0.0
             first = 0
             with seeded(0), self.loaded(model, x, buffers), torch.no_grad():
@@ -135,12 +221,39 @@ class Evaluator:
                         loss += weight * torch_metrics.compute_joined_loss(model, shard_chunks)
                     else:
                         loss += weight * torch_metrics.average_losses(shard_chunks)
-                metrics = torch_metrics.summarise_metrics(chunks, self.whole_set, keep)
-            if self.perplexity:
-                metrics[PERPLEXITY] = torch_metrics.compute_perplexity(loss)
-            return {"loss": loss, **metrics}
+                values, errors = self._measure_whole_set(split, chunks, whole_set, keep)
+            if self.metrics.perplexity:
+                values[PERPLEXITY] = torch_metrics.compute_perplexity(loss)
+            return Measurement(
+                {"loss": loss, **torch_metrics.average_sums(chunks), **values}, errors
+            )
 
         return map_jobs(self.model, summarise, [None])[0]
+
+    def _measure_whole_set(
+        self, split: DataSplit, chunks: Sequence[Chunk], names: Sequence[str], has_outputs: bool
+    ) -> Measurement:
+        """Compute metrics on the chunks' joined outputs. One value per class gives their mean."""
+        found = Measurement(dict.fromkeys(names, math.nan), {})
+        if not names:
+            return found
+        outputs, targets = torch_metrics.join_for_metrics(self.model, chunks, split.load_batch)
+        for name in names:
+            try:
+                values = self.metrics.compute(name, outputs, targets)
+                if values is None:
+                    raise ValueError("it returned None")
+                found.values[name] = float(values.mean())
+            except Exception as error:  # the user's code may raise anything
+                found.errors[name] = error
+                if not has_outputs or isinstance(error, (*MISTAKES, KeyError)):
+                    why = "could not all be joined" if has_outputs else "do not fit in memory"
+                    error.add_note(
+                        f"It needs the outputs for all samples at once, and these {why}. Evaluate "
+                        "fewer samples, or make it return one value per sample or token. For the "
+                        'perplexity, use metrics=["perplexity"].'
+                    )
+        return found
 
     def compute_gradient(
         self, split: DataSplit, samples: int | None, x: Tensor, buffers: NDArray | None
@@ -156,8 +269,14 @@ class Evaluator:
                     total += weight * self.differentiate(model, seeded, split, shard)[1]
             return total
 
-        shards = list(zip(split.weights, split.subset(samples), strict=True))
+        selected = self._select_shards(split, samples)
+        self.expect_gradients(split, selected)
+        shards = list(zip(split.weights, selected, strict=True))
         return cast(Tensor, sum(map_jobs(self.model, add_shards, divide(shards, GRADIENT_PIECES))))
+
+    def expect_gradients(self, split: DataSplit, shards: Sequence[NDArray]) -> None:
+        """Announce the chunks that ``differentiate`` will load for these shards."""
+        split.expect([rows for shard in shards for rows in split_rows(shard, self.gradient_chunk)])
 
     def differentiate(
         self,
@@ -173,7 +292,8 @@ class Evaluator:
         for rows in split_rows(shard, self.gradient_chunk):
             with seeded(int(rows[0])):
                 inputs, targets = split.load_batch(rows)
-            _, loss, weight = torch_metrics.compute_chunk_loss(model, inputs, targets, len(rows))
+            _, loss, denominator = model.compute_weighted_loss(inputs, targets)
+            weight = len(rows) if denominator is None else denominator
             if weight:
                 if objective is not None:
                     loss = objective.compute(model, inputs, targets)
@@ -190,11 +310,13 @@ class Evaluator:
         """Return ``buffers`` with BatchNorm statistics measured at ``x`` on training samples."""
         count = min(samples or STATISTICS_SAMPLES, STATISTICS_SAMPLES)
         rows = rng(split.seed, "statistics").permutation(np.concatenate(split.subset(count)))
+        chunks = split_rows(rows, self.chunk)
+        split.expect(chunks)
 
         def recompute(model: TorchModel, seeded: Seeded, _: None) -> NDArray | None:
             with self.loaded(model, x, buffers, batch_statistics=True), torch.no_grad():
                 with averaging_statistics(model):
-                    for chunk in split_rows(rows, self.chunk):
+                    for chunk in chunks:
                         with seeded(int(chunk[0])):
                             batch = split.load_batch(chunk)
                         model.forward(*batch)

@@ -21,6 +21,7 @@ __all__: list[str] = []
 Item = TypeVar("Item")
 Value = TypeVar("Value")
 Path = Literal["serial", "threads", "vmap", "legacy"]
+VMAP_FROM = 16  # number of workers from which a run considers vmap
 
 
 @settings

@@ -23,7 +23,8 @@ from torch.nn.utils.weight_norm import WeightNorm
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.tensors import has_float64, move_tensor, use_device
 from offbeat.workers.tasks.torch.buffers import BufferLayout
-from offbeat.workers.tasks.torch.samples import Batch
+from offbeat.workers.tasks.torch.denominators import Denominators
+from offbeat.workers.tasks.torch.samples import Batch, WholeBatch
 
 __all__: list[str] = []
 
@@ -158,6 +159,7 @@ class TorchModel:
             for root in self.roots().values()
             for _ in root.named_parameters(remove_duplicate=False)
         )
+        self._sync_layers = [one for one in submodules.values() if type(one) is nn.SyncBatchNorm]
         self._tied = everywhere > len(self.named_parameters())
 
     def track_buffers(self, names: Sequence[str]) -> None:
@@ -285,7 +287,7 @@ class TorchModel:
                 parameter.data = piece
             if self.layout is not None:
                 self._load_buffers(stateful, self.layout.initial if buffers is None else buffers)
-            with torch.enable_grad(), use_device(self.device):
+            with torch.enable_grad(), use_device(self.device), _unsynchronized(self._sync_layers):
                 yield
         finally:
             for parameter, (data, grad) in zip(parameters, own_parameters, strict=True):
@@ -393,19 +395,68 @@ class TorchModel:
             return self.plain_loss(inputs, targets)
         return self.objective.compute(self, inputs, targets)
 
+    def compute_weighted_loss(
+        self, inputs: object, targets: object, objective: Objective | None = None
+    ) -> tuple[Any, Tensor, float | None]:
+        """Return a batch's outputs, its loss, and what that divides by, or None if not known.
+
+        With an ``objective``, the loss is that, and there are no outputs.
+        """
+        denominators = Denominators()
+        outputs = None
+        if objective is None:
+            may_hold_loss = self.loss is None or isinstance(inputs, WholeBatch)
+            with denominators if may_hold_loss else nullcontext():
+                outputs = self.forward(inputs, targets)
+        with denominators:
+            if objective is None:
+                loss = self.compute_loss(outputs, targets)
+            else:
+                loss = objective.compute(self, inputs, targets)
+        return outputs, loss.reshape(()), denominators.find(loss)
+
+    def _accumulate(
+        self, batches: Sequence[Batch], differentiate: Callable[[Tensor], object]
+    ) -> list[Tensor]:
+        """Differentiate each batch's share of the loss that they would have as one batch.
+
+        The total of the denominators is known only at the end. So each share is relative to the
+        first batch, and ``.grad``, which must start empty, is corrected afterwards.
+        """
+        if len(batches) == 1:
+            loss = self.training_loss(*batches[0]).reshape(())
+            differentiate(loss)
+            return [loss.detach().clone()]  # it may be a view of a parameter
+        shares = []
+        unit = 0.0  # the first denominator
+        total = 0.0  # of all, in that unit
+        for inputs, targets in batches:
+            _, loss, denominator = self.compute_weighted_loss(inputs, targets, self.objective)
+            if denominator == 0:  # nothing in this batch counts, and its gradient may be 0 / 0
+                continue
+            unit = unit or denominator or 0.0
+            weight = 1.0 if denominator is None else denominator / unit
+            share = loss * weight / len(batches)
+            differentiate(share)
+            shares.append(share.detach())
+            total += weight
+        if not shares:  # they act as one batch without labels does
+            differentiate(loss)
+            return [loss.detach()]
+        correction = len(batches) / total
+        if correction != 1:
+            for parameter in self.parameters():
+                if parameter.grad is not None:
+                    parameter.grad.mul_(correction)
+        return [share * correction for share in shares]
+
     def backward(self, batches: Sequence[Batch]) -> Tensor:
-        """Add the mean gradient of the batches to ``.grad``, and return their mean loss.
+        """Put the gradient of the batches, taken as one, into ``.grad``, and return their loss.
 
         A batch whose labels are all ignored has the loss 0 / 0 and a zero gradient. PyTorch trains
         on, so that loss counts as zero. A model that has diverged has no finite gradient.
         """
-        losses = []
-        for inputs, targets in batches:
-            loss = self.training_loss(inputs, targets).reshape(())
-            if len(batches) > 1:
-                loss = loss / len(batches)
-            loss.backward()
-            losses.append(loss.detach().clone())  # it may be a view of a parameter
+        losses = self._accumulate(batches, Tensor.backward)
         # On a device, asking whether a loss is NaN would make the host wait in every step.
         if losses[0].device.type != "cpu" or any(math.isnan(loss) for loss in losses):
             is_finite = self._has_finite_gradient()
@@ -421,18 +472,18 @@ class TorchModel:
         return torch.stack(torch._foreach_norm(values, 1)).isfinite().all()
 
     def multiply_hessian(self, batches: Sequence[Batch], v: Tensor) -> Tensor:
-        """Return the Hessian of the batches' mean loss times ``v [d]``."""
-        for inputs, targets in batches:
-            loss = self.training_loss(inputs, targets) / len(batches)
+        """Return the Hessian of the batches' loss times ``v [d]``."""
+
+        def differentiate_twice(loss: Tensor) -> None:
             gradients = torch.autograd.grad(
                 loss, self.parameters(), create_graph=True, allow_unused=True
             )
             pairs = zip(gradients, self.split(v), strict=True)
             directional = sum((gradient * u).sum() for gradient, u in pairs if gradient is not None)
-            if (
-                isinstance(directional, Tensor) and directional.requires_grad
-            ):  # else the loss is linear
+            if isinstance(directional, Tensor) and directional.requires_grad:  # else it is linear
                 directional.backward()
+
+        self._accumulate(batches, differentiate_twice)
         return self.read_gradient()
 
     def functional_loss(self, x: Tensor, inputs: object, targets: object) -> Tensor:
@@ -474,6 +525,21 @@ class TorchModel:
                 root.train(training)  # a module may do more in train() than set the flag
             for part, training in modes:
                 part.training = training
+
+
+@contextmanager
+def _unsynchronized(layers: Sequence[nn.Module]) -> Iterator[None]:
+    """Within the block, these ``SyncBatchNorm`` layers do not use the process group.
+
+    Under torchrun there is one, but its ranks do not compute their jobs in step.
+    """
+    for layer in layers:
+        vars(layer)["forward"] = partial(nn.modules.batchnorm._BatchNorm.forward, layer)
+    try:
+        yield
+    finally:
+        for layer in layers:
+            vars(layer).pop("forward", None)
 
 
 def _shares_memory(one: Tensor, other: Tensor) -> bool:

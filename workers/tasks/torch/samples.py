@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -24,6 +25,7 @@ __all__ = ["Samples", "classes", "drawn", "generators", "leaves", "mapped", "sta
 
 Batch = tuple[Any, Any]  # inputs and targets, each a tensor or any nest of tensors
 Part = int | str | None  # which part of a sample is its target
+GeneratorStates = tuple[Any, ...]
 LABEL_KEYS = ("labels", "label")  # the target of a dict sample that the model gets whole
 CHECKED_LABELS = 64  # samples with which a data set's list of targets is compared
 
@@ -48,20 +50,28 @@ class Samples:
         target: The key or position of the target. None means that samples are pairs.
         collate: Turns a list of samples into a batch. None uses torch's ``default_collate``.
         own_loss: Whether the module computes its own loss, and so also receives the target.
+        parameters: The names of the module's parameters in ``forward``. A single input with
+            another name is passed by position.
 
     Raises:
         ConfigError: The data set is empty or not map-style.
     """
 
     def __init__(
-        self, dataset: Any, target: Part, collate: Callable[..., Any] | None, own_loss: bool = False
+        self,
+        dataset: Any,
+        target: Part,
+        collate: Callable[..., Any] | None,
+        own_loss: bool = False,
+        parameters: Sequence[str] = (),
     ) -> None:
-        _check_dataset(dataset)
+        check_dataset(dataset)
+        self._parameters = parameters
         self._dataset = dataset
         self._target = target
         self._own_loss = own_loss
         self._collate = collate
-        tensors = None if collate else _find_tensors(dataset)
+        tensors = None if collate else find_tensors(dataset)
         self.direct = tensors is not None and target is None and len(tensors[0]) == 2
         self._tensors: tuple[Tensor, ...] = ()
         self._chosen: Tensor | None = None  # a Subset's row indices; None for all rows
@@ -92,17 +102,31 @@ class Samples:
                 for tensor in self._tensors
             )
             return inputs, targets
+        return self.place(self.collate(rows))
+
+    def collate(self, rows: NDArray) -> Any:
+        """Load and collate ``rows [B]``. This is the part of ``batch`` that needs no device."""
         from torch.utils.data import default_collate
 
         samples = self._fetch_samples(rows)
         if self._collate is not None:
-            batch = self._collate(samples)
-        elif isinstance(samples[0], Mapping) and (self._target is None or self._own_loss):
-            batch = default_collate([_convert_lists(sample) for sample in samples])
-        else:
-            batch = default_collate(samples)
-        inputs, targets = self._split_target(mapped(self._move_to_device, batch))
-        return inputs, targets
+            return self._collate(samples)
+        if isinstance(samples[0], Mapping) and (self._target is None or self._own_loss):
+            samples = [_convert_lists(sample) for sample in samples]
+        return default_collate(samples)
+
+    def place(self, collated: Any) -> Batch:
+        """Return the inputs and targets of a collated batch, on the device."""
+        return self._split_target(mapped(self._move_to_device, collated))
+
+    def collates_randomly(self, rows: NDArray) -> bool:
+        """Return whether the collate function draws from the global generators."""
+        if self._collate is None:
+            return False
+        samples = self._fetch_samples(rows)
+        before = drawn()
+        self._collate(samples)
+        return drawn() != before
 
     def arguments(self, inputs: Any, targets: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the positional and keyword arguments with which the module is called."""
@@ -122,49 +146,89 @@ class Samples:
         """Return the module's positional and keyword arguments for ``inputs``, without targets."""
         if self._target is None:
             return (inputs,), {}
-        return ((), inputs) if isinstance(inputs, dict) else (tuple(inputs), {})
+        if not isinstance(inputs, dict):
+            return tuple(inputs), {}
+        names = self._parameters
+        if (
+            len(inputs) == 1
+            and names
+            and names[0] != self._target
+            and inputs.keys().isdisjoint(names)
+        ):
+            return tuple(inputs.values()), {}
+        return (), inputs
 
-    def labels(self) -> NDArray | None:
-        """Return each sample's class ``[N]``, or None unless targets are integers or one-hot."""
-        rows = np.arange(len(self))
-        try:
-            if self.direct:  # the inputs may be larger than memory
-                targets = self._tensors[1]
-                targets = targets if self._chosen is None else targets[self._chosen]
-                return classes(targets.cpu().numpy())
-            listed = self._listed_targets()
-            if listed is not None:
-                return classes(listed)
-            return classes(np.array([self._read_target(int(row)) for row in rows]))
-        except (TypeError, ValueError, RuntimeError):
-            return None
+    @property
+    def is_list(self) -> bool:
+        """Whether the samples are in a plain list, and need no collate function to load them."""
+        return type(self._unwrap_subsets()[0]) in (list, tuple) and self._collate is None
 
-    def _listed_targets(self) -> NDArray | None:
-        """Return the data set's ``targets`` or ``labels``, if some samples confirm them.
+    def list_indices(self) -> NDArray | None:
+        """Return a ``Subset``'s rows of the underlying data set; None for other data sets."""
+        return self._unwrap_subsets()[1]
 
-        torchvision's data sets have such a list, which saves loading every sample.
-        """
+    def _unwrap_subsets(self) -> tuple[Any, NDArray | None]:
         from torch.utils.data import Subset
 
         dataset = self._dataset
-        indices = np.arange(len(self))
+        indices = None
         while type(dataset) is Subset:
-            indices = np.asarray(dataset.indices)[indices]
+            inner = np.asarray(dataset.indices)
+            indices = inner if indices is None else inner[indices]
             dataset = dataset.dataset
-        listed: Any = getattr(dataset, "targets", getattr(dataset, "labels", None))
-        if len(self) <= CHECKED_LABELS or not hasattr(listed, "__len__"):
+        return dataset, indices
+
+    def list_targets(self, max_values: float = math.inf) -> NDArray | None:
+        """Return all targets if that needs no loading, as for tensors and torchvision's data sets.
+
+        A data set's attribute ``targets`` or ``labels`` is not checked against its samples.
+        """
+        if self.direct:  # the inputs may be larger than memory
+            targets = self._tensors[1]
+            if len(self) * math.prod(targets.shape[1:]) > max_values:
+                return None
+            listed: Any = (targets if self._chosen is None else targets[self._chosen]).cpu()
+            indices = None
+        else:
+            dataset, indices = self._unwrap_subsets()
+            listed = getattr(dataset, "targets", getattr(dataset, "labels", None))
+            if not hasattr(listed, "__len__") or len(listed) != len(dataset):
+                return None
+            is_transformed = getattr(dataset, "target_transform", None) is not None
+            if is_transformed or len(listed) > max_values:
+                return None
+        try:
+            return np.asarray(listed) if indices is None else np.asarray(listed)[indices]
+        except (
+            TypeError,
+            ValueError,
+            RuntimeError,
+        ):  # they differ in shape, or NumPy lacks the type
             return None
-        if len(listed) != len(dataset) or getattr(dataset, "target_transform", None) is not None:
-            return None
-        targets: NDArray = np.asarray(listed)[indices]
-        checked = np.random.default_rng(0).choice(len(self), CHECKED_LABELS, replace=False)
-        agree = all(
-            np.array_equal(self._read_target(row), targets[row]) for row in checked.tolist()
-        )
-        return targets if agree else None
+
+    def labels(self) -> NDArray | None:
+        """Return each sample's class ``[N]``, or None unless targets are integers or one-hot."""
+        if self.direct:
+            targets = self.list_targets()
+            return None if targets is None else classes(targets)
+        rows = np.arange(len(self))
+        checked = np.random.default_rng(0).choice(rows, min(len(rows), CHECKED_LABELS), False)
+        if self._collate is not None:
+            collated = _read_classes(self._read_collated_target, checked)
+            plain = _read_classes(self._read_target, checked)
+            if collated is not None and (plain is None or not _group_alike(plain, collated)):
+                return _read_classes(self._read_collated_target, rows)
+        listed = self.list_targets() if len(rows) > CHECKED_LABELS else None
+        if listed is not None and _confirms(self._read_target, listed, checked):
+            return classes(listed)
+        return _read_classes(self._read_target, rows)
 
     def _read_target(self, row: int) -> NDArray:
         return np.asarray(self._split_target(self._fetch_samples(np.array([row]))[0])[1])
+
+    def _read_collated_target(self, row: int) -> NDArray:
+        """Collate one sample by itself, since a collate function may sort or mix its batch."""
+        return np.asarray(self._split_target(self.collate(np.array([row])))[1]).squeeze()
 
     def _fetch_samples(self, rows: NDArray) -> list[Any]:
         chosen = rows.tolist()
@@ -215,6 +279,29 @@ class Samples:
         return move_tensor(tensor, self.device, copy=self._collate is not None)
 
 
+def _read_classes(read_target: Callable[[int], NDArray], rows: NDArray) -> NDArray | None:
+    try:
+        return classes(np.array([read_target(row) for row in rows.tolist()]))
+    except (TypeError, ValueError, RuntimeError, IndexError):  # the targets are no classes
+        return None
+
+
+def _confirms(read_target: Callable[[int], NDArray], listed: NDArray, rows: NDArray) -> bool:
+    """Return whether the samples in ``rows`` have the ``listed`` targets."""
+    try:
+        return all(np.array_equal(read_target(row), listed[row]) for row in rows.tolist())
+    except (TypeError, ValueError, RuntimeError):  # the targets are no arrays
+        return False
+
+
+def _group_alike(plain: NDArray, collated: NDArray) -> bool:
+    """Return whether the samples' own labels stand for the classes that collate makes of them."""
+    count = len(set(collated.tolist()))
+    pairs = set(zip(plain.tolist(), collated.tolist(), strict=True))
+    # With one class, the collate function may number the targets within a batch.
+    return count == 1 or len(pairs) == count == len(set(plain.tolist()))
+
+
 def _convert_lists(sample: Mapping[str, Any]) -> dict[str, Any]:
     """Turn lists of numbers, as tokenizers return them, into tensors."""
     import torch
@@ -227,7 +314,8 @@ def _convert_lists(sample: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _check_dataset(dataset: Any) -> None:
+def check_dataset(dataset: Any, name: str = "the dataset") -> None:
+    """Raise ConfigError unless ``dataset`` is map-style and has samples."""
     from torch.utils.data import DataLoader, IterableDataset
 
     if isinstance(dataset, DataLoader):
@@ -242,10 +330,10 @@ def _check_dataset(dataset: Any) -> None:
             "index. Pass a map-style data set, for example list(dataset)."
         )
     if not len(dataset):
-        raise ConfigError("TorchTask: the dataset is empty")
+        raise ConfigError(f"TorchTask: {name} is empty")
 
 
-def _find_tensors(dataset: object) -> tuple[tuple[Tensor, ...], Tensor | None] | None:
+def find_tensors(dataset: object) -> tuple[tuple[Tensor, ...], Tensor | None] | None:
     """Return a plain TensorDataset's tensors and a Subset's rows; None for other data sets."""
     import torch
     from torch.utils.data import Subset, TensorDataset
@@ -254,7 +342,7 @@ def _find_tensors(dataset: object) -> tuple[tuple[Tensor, ...], Tensor | None] |
         return dataset.tensors, None
     if type(dataset) is not Subset:
         return None
-    inner = _find_tensors(dataset.dataset)
+    inner = find_tensors(dataset.dataset)
     if inner is None:
         return None
     tensors, inner_rows = inner
@@ -364,10 +452,20 @@ def generators(device: torch.device) -> Iterator[Callable[[int], None]]:
         random.setstate(python_state)
 
 
-def drawn() -> tuple[object, ...]:
+def drawn() -> GeneratorStates:
     """Return a comparable snapshot of the states of the global CPU generators."""
     import torch
 
     torch_state = torch.default_generator.get_state().numpy().tobytes()
     numpy_state: Any = np.random.get_state()  # (name, array of words, position, ...)
     return torch_state, numpy_state[1].tobytes(), numpy_state[2:], random.getstate()
+
+
+def restore_generators(states: GeneratorStates) -> None:
+    """Within ``generators``, put the global CPU generators into a state that ``drawn`` returned."""
+    import torch
+
+    torch_state, words, position, python_state = states
+    torch.default_generator.set_state(torch.frombuffer(bytearray(torch_state), dtype=torch.uint8))
+    np.random.set_state(("MT19937", np.frombuffer(words, np.uint32), *position))
+    random.setstate(python_state)

@@ -36,7 +36,7 @@ def known(loss: Any, outputs: object, targets: object) -> Hits | None:
         return None
     nn = torch.nn
     functional = torch.nn.functional
-    largest = partial(_compare_argmax, _get_ignore_index(loss))
+    largest = partial(_compare_argmax, get_ignore_index(loss))
     rules: dict[Any, Hits] = dict.fromkeys(
         [
             functional.cross_entropy,
@@ -100,7 +100,8 @@ def _with_reshape(loss: Hits) -> Hits:
     return lambda z, targets: loss(z.reshape(targets.shape), targets.to(z.dtype))
 
 
-def _get_ignore_index(loss: object) -> int:
+def get_ignore_index(loss: object) -> int:
+    """Return the label that a loss leaves out; torch's default if it names none."""
     if isinstance(loss, partial):
         return int(loss.keywords.get("ignore_index", -100))
     return int(getattr(loss, "ignore_index", -100))

@@ -42,7 +42,7 @@ def summarize_task(task: TorchTask) -> dict[str, str]:
 
 def _summarize_data(task: TorchTask) -> str:
     """Return the number of samples, and a digest of some that are spread over the data set."""
-    data = task._data
+    data = task.task_data.train
     count = len(data)
 
     def load(rows: Iterable[int]) -> list["Tensor"]:

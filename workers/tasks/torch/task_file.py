@@ -11,12 +11,13 @@ from typing import Annotated, Any, Literal
 
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.imports import check_code
-from offbeat.core.registry import Fraction, PositiveInt, Reads, Seed
+from offbeat.core.registry import Fraction, NonNegativeInt, PositiveInt, Reads, Seed
 from offbeat.core.user_code import get_folder
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.shards import BatchSize, Mean, Sampling
 from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.tasks.torch import validation
+from offbeat.workers.tasks.torch.clients import holds_clients
 from offbeat.workers.tasks.torch.samples import generators
 from offbeat.workers.tasks.torch.task import TorchTask
 
@@ -35,6 +36,7 @@ RETURNED_OPTIONS = {
     "accuracy",
     "target",
     "collate",
+    "eval_collate",
     "buffers",
     "stateful_buffers",
     "compile",
@@ -78,6 +80,7 @@ def torch_file(
     accumulate: PositiveInt | None = None,
     sampling: Sampling = "replacement",
     holdout: Fraction = 0.0,
+    num_workers: NonNegativeInt | None = None,
     autocast: Literal["bfloat16"] | None = None,
     recompute_buffers: bool | None = None,
     seed: Seed = 0,
@@ -92,15 +95,17 @@ def torch_file(
         make: The name of a function in the file. It is called without arguments, with torch,
             NumPy and Python's random seeded by ``seed``. It returns (module, loss, dataset),
             optionally followed by a dict with any of the ``TorchTask`` arguments test,
-            validation, metrics, better, augment, labels, accuracy, target, collate, buffers,
-            stateful_buffers and compile.
-        workers: Number of workers.
+            validation, metrics, better, augment, labels, accuracy, target, collate, eval_collate,
+            buffers, stateful_buffers and compile.
+        workers: Number of workers. If ``make`` returns one data set per client, their number.
         partition: How the samples are divided among workers, such as "iid" or "dirichlet(0.1)".
         mean: Weight all "workers" equally in the objective, or all "samples".
         batch: Number of samples per forward pass, or "full".
-        accumulate: Number of batches whose mean is one gradient.
+        accumulate: Number of batches per gradient.
         sampling: Sample with "replacement", or in reshuffled "passes".
         holdout: Fraction of the data that is held out to measure accuracy.
+        num_workers: Number of processes that load batches in the background, for each process of
+            the run. It does not change the results, and may differ when a run is resumed.
         autocast: "bfloat16" runs the forward pass and the loss under ``torch.autocast``.
         recompute_buffers: Recompute BatchNorm statistics for the evaluated and the saved model.
         seed: Seeds ``make``, the partition, the batches and the model's random draws.
@@ -151,16 +156,18 @@ def torch_file(
             f'device is "cpu", so it is moved to the CPU. To compute on {others[0]}, use '
             f'{OWN_FILE}("{file}", device="{others[0]}").'
         )
+    has_clients = holds_clients(parts[2], options.get("target"), options.get("collate"))
     return TorchTask(
         *parts[:3],
         **options,
-        workers=workers,
+        workers=None if has_clients else workers,
         partition=partition,
         mean=mean,
         batch=batch,
         accumulate=accumulate,
         sampling=sampling,
         holdout=holdout,
+        num_workers=num_workers,
         autocast=autocast,
         recompute_buffers=recompute_buffers,
         seed=seed,

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
 from offbeat.core.tensors import to_device
+from offbeat.workers.tasks.torch.custom_metrics import CustomMetrics, describe_error
 from offbeat.workers.tasks.torch.samples import Batch, WholeBatch, drawn, generators, leaves, mapped
 from offbeat.workers.tasks.torch.scores import Hits, known, known_of_logits, said
 
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
     from torch.autograd.graph import Node
 
     from offbeat.workers.tasks.torch.model import TorchModel
-    from offbeat.workers.tasks.torch.task import TorchTask
 
 __all__ = ["Calls", "trainable", "tried"]
 
@@ -106,17 +106,17 @@ class Findings(NamedTuple):
 
     Args:
         hits: Computes which samples are classified correctly; None if that is unknown.
-        per_sample: The names of the custom metrics that return one value per sample.
         sample_bytes: The size of one sample's outputs and targets.
         whole_batch: Whether the module is passed dict batches whole.
         foreign: Whether gradients also reach tensors that are not trained.
+        mixes_samples: Whether, in evaluation, a sample's outputs depend on the rest of its batch.
     """
 
-    hits: Hits | None
-    per_sample: frozenset[str]
-    sample_bytes: int
-    whole_batch: bool
-    foreign: bool
+    hits: Hits | None = None
+    sample_bytes: int = 0
+    whole_batch: bool = False
+    foreign: bool = False
+    mixes_samples: bool = False
 
 
 def choose_trial_rows(samples: int, batch: int | str) -> tuple[NDArray, tuple[NDArray, NDArray]]:
@@ -182,14 +182,14 @@ def check_parameters(named: Mapping[str, Tensor]) -> None:
         )
 
 
-def tried(task: TorchTask, accuracy: Hits | None) -> tuple[Hits | None, bool]:
+def tried(task: Any, accuracy: Hits | None) -> tuple[Hits | None, bool]:
     """Check a ``TorchTask``; return its rule for accuracy, and whether it can be vmapped.
 
     Raises:
         ConfigError: A check fails, or the model keeps state outside its buffers.
     """
     trial = task.trial
-    findings = check_batch(trial, accuracy, {})
+    findings = check_batch(trial, accuracy)
     check_repeatability(trial)
     return findings.hits, task.shortcuts.vmap
 
@@ -242,8 +242,8 @@ def find_stateful_buffers(trial: Trial) -> list[str]:
     return [name for name in names if name.rpartition(".")[0] in owners]
 
 
-def check_batch(trial: Trial, accuracy: Hits | None, metrics: Mapping[str, Hits]) -> Findings:
-    """Check one batch, its outputs, its loss and the metrics."""
+def check_batch(trial: Trial, accuracy: Hits | None) -> Findings:
+    """Check one batch, its outputs and its loss."""
     import torch
 
     model = trial.model
@@ -266,13 +266,8 @@ def check_batch(trial: Trial, accuracy: Hits | None, metrics: Mapping[str, Hits]
                 hits = known(model.loss, outputs.float() if model.autocast else outputs, targets)
             else:
                 hits = known_of_logits(outputs, targets) if model.loss is None else None
-            per_sample = frozenset(
-                name
-                for name, metric in metrics.items()
-                if _returns_each_sample(name, metric, outputs, targets)
-            )
     nbytes = sum(leaf.nbytes for leaf in leaves([outputs, targets]) if not leaf.is_sparse)
-    return Findings(hits, per_sample, nbytes // count, isinstance(inputs, WholeBatch), foreign)
+    return Findings(hits, nbytes // count, isinstance(inputs, WholeBatch), foreign)
 
 
 def check_evaluation_set(trial: Trial, name: str) -> None:
@@ -285,6 +280,40 @@ def check_evaluation_set(trial: Trial, name: str) -> None:
         inputs, targets = attempt(subject, trial.load_batch, trial.rows)
         outputs = attempt(f"the model fails on the {name} set", model.forward, inputs, targets)
         attempt(f"the loss fails on the {name} set", model.compute_loss, outputs, targets)
+
+
+def inspect_metrics(trial: Trial, metrics: CustomMetrics) -> None:
+    """Try the custom metrics on one batch, as evaluation computes it."""
+    import torch
+
+    model = trial.model
+    with trial.seeding(), model.loaded(trial.x.clone()), model.evaluation_mode(), torch.no_grad():
+        inputs, targets = _load_trial_batch(trial)
+        metrics.inspect(model.forward(inputs, targets), targets, len(trial.rows))
+
+
+def mixes_samples(trial: Trial) -> bool:
+    """Return whether, in eval mode, a sample's outputs depend on the others in its batch."""
+    import torch
+
+    model = trial.model
+    for part in model.submodules().values():
+        if isinstance(part, torch.nn.modules.batchnorm._BatchNorm) and part.running_mean is None:
+            return True
+    other_rows = np.resize(trial.job_rows[1], len(trial.rows))
+    other_rows[0] = trial.rows[0]
+    outputs = []
+    with trial.seeding() as seed, model.loaded(trial.x.clone()), model.evaluation_mode():
+        for rows in (trial.rows, other_rows):
+            seed(0)
+            with torch.no_grad():
+                outputs.append(leaves(model.forward(*trial.load_batch(rows))))
+    tolerance = CLOSE if model.autocast is None else 0.05  # other padding rounds differently
+    return any(
+        bool((one[0] - other[0]).norm() > tolerance * one[0].norm())
+        for one, other in zip(*outputs, strict=False)
+        if one.is_floating_point() and one.shape == other.shape and one.shape[:1] == rows.shape
+    )
 
 
 def check_augmentation(trial: Trial, augment: Callable[[Batch], Batch]) -> None:
@@ -319,6 +348,11 @@ def _compute_loss(model: TorchModel, inputs: Any, targets: Any) -> tuple[Any, Te
             f"samples are dicts of {', '.join(map(str, inputs))}, which are all passed to the "
             "module; if it does not take the labels, specify the target's key, for example "
             f"target={str([*inputs][-1])!r}; "
+        )
+    elif isinstance(inputs, dict):
+        hint = (
+            f"the inputs are a dict of {', '.join(map(str, inputs))}; if the module takes others, "
+            "pass a function as collate= that selects or renames them; "
         )
     sizes = ", ".join(_describe_tensor(leaf) for leaf in leaves(inputs))
     subject = f"{hint}the module cannot compute a batch of inputs {sizes}"
@@ -381,14 +415,6 @@ def _warn_of_foreign_tensors(model: TorchModel, loss: Tensor) -> bool:
     return bool(foreign)
 
 
-def _returns_each_sample(name: str, metric: Hits, outputs: object, targets: object) -> bool:
-    import torch
-
-    subject = f'the metric "{name}" must return a number, or a tensor of one value per sample'
-    value = attempt(subject, lambda: torch.as_tensor(metric(outputs, targets)))
-    return bool(value.ndim > 0 and value.numel() != 1)
-
-
 def _check_mean_reduction(loss: Hits, outputs: Tensor, targets: Tensor, value: float) -> None:
     """Reject a loss that sums over the batch, or that broadcasts outputs against all targets."""
     import torch
@@ -399,6 +425,8 @@ def _check_mean_reduction(loss: Hits, outputs: Tensor, targets: Tensor, value: f
         except Exception:  # the loss does not accept such a batch, so the test is inconclusive
             return math.nan
 
+    if not outputs.ndim or not targets.ndim:  # the model has already reduced the batch
+        return
     doubled = try_loss(torch.cat([outputs, outputs]), torch.cat([targets, targets]))
     if value and math.isclose(doubled, 2 * value, rel_tol=1e-5):
         raise ConfigError(
@@ -514,8 +542,7 @@ def attempt(subject: str, call: Callable[..., Result], *args: object) -> Result:
     except ConfigError:
         raise
     except Exception as error:
-        reason = str(error).strip().split("\n")[0]
-        raise ConfigError(f"TorchTask: {subject} ({type(error).__name__}: {reason})") from error
+        raise ConfigError(f"TorchTask: {subject} ({describe_error(error)})") from error
 
 
 def _describe_tensor(tensor: Tensor) -> str:

@@ -22,6 +22,7 @@ from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq.worker import Worker
 from offbeat.workers.tasks import TorchTask, lm, logistic, mixtures, mlp, quadratic
 from offbeat.workers.tasks.torch import device
+from offbeat.workers.tasks.torch.gradients import Gradients
 from offbeat.workers.work.compressed import SENT
 from offbeat.workers.work.contract import WORK, hears, width
 from offbeat.workers.work.optimizers.microadam import microadam  # noqa: F401 - which registers it
@@ -256,7 +257,9 @@ def test_tied_parameters_are_counted_once():
     task = TorchTask(module, loss, data, workers=1, batch="full")
     assert task.dim == 16
     x = task.initial(0)
-    value = loss(module(data.tensors[0][task._order]), data.tensors[1][task._order])
+    value = loss(
+        module(data.tensors[0][task.data_division.order]), data.tensors[1][task.data_division.order]
+    )
     value.backward()
     found = task.gradient(x[None], np.array([0]), np.array([0]))[1]
     np.testing.assert_allclose(found[0], module.one.weight.grad.ravel(), rtol=1e-5, atol=1e-7)
@@ -355,9 +358,9 @@ def test_vmapped_language_model_gradients_equal_serial_ones(name):
     task = make_lm_task(name)
     x, worker, draw = make_jobs(task, 20)
     found = []
-    for task._vmaps in (False, True):
+    for task._gradients.vmaps in (False, True):
         found.append(task.gradient(x, worker, draw))
-        assert task._vmaps == bool(len(found) - 1)  # vmap did not fall back
+        assert task._gradients.vmaps == bool(len(found) - 1)  # vmap did not fall back
     for one, other in zip(*found, strict=True):
         np.testing.assert_allclose(one, other, rtol=1e-4, atol=1e-6)
 
@@ -367,9 +370,11 @@ def test_large_models_are_batched_only_on_a_device(monkeypatch, name, most):
     monkeypatch.setattr(in_process, "LARGE_MODEL_BYTES", 100)
     task = make_tabular_task(name, 20)
     sizes = []
-    computed = task._compute_gradients
+    computed = Gradients.compute
     monkeypatch.setattr(
-        task, "_compute_gradients", lambda x, *job: sizes.append(len(x)) or computed(x, *job)
+        Gradients,
+        "compute",
+        lambda *given: sizes.append(len(given[1])) or computed(*given),
     )
     offbeat.run(task, "minibatch", 20, stop={"steps": 2})
     assert max(sizes) == most

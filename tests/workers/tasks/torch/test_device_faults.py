@@ -16,7 +16,8 @@ import offbeat
 from offbeat.core import tensors
 from offbeat.workers.tasks import TorchTask, lm
 from offbeat.workers.tasks.torch import device as devices
-from offbeat.workers.tasks.torch import shortcuts, task_gradients
+from offbeat.workers.tasks.torch import gradients as task_gradients
+from offbeat.workers.tasks.torch import shortcuts
 from offbeat.workers.tasks.torch.execution import Execution
 from offbeat.workers.tasks.torch.task_file import torch_file
 
@@ -201,9 +202,9 @@ def test_vmap_is_chosen_on_a_device_only_below_a_fixed_size(name, workers, batch
     options = {"workers": workers, "batch": batch, "device": name}
     task = TorchTask(make_model(width), cross_entropy, data, **options)
     assert task.with_execution(Execution(), 1, batched=True).execution.path == path
-    assert task._vmaps == (path == "vmap")  # outside a run
+    assert task._gradients.vmaps == (path == "vmap")  # outside a run
     recorded = task.with_execution(Execution(path="vmap"), 1, batched=True)
-    assert recorded._vmaps
+    assert recorded._gradients.vmaps
 
 
 @pytest.mark.parametrize(

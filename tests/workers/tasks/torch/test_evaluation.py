@@ -101,7 +101,9 @@ def test_a_metric_over_all_outputs_is_refused_if_they_exceed_memory(monkeypatch)
     monkeypatch.setattr(torch_evaluation, "METRIC_BYTES", 0)
     monkeypatch.setattr(torch_evaluation, "JOINED_BYTES", 0)
     task = offbeat.TorchTask(*build("plain"), metrics={"recall": recall})
-    with pytest.raises(ConfigError, match=r'"recall" returns one number.* do not fit in memory'):
+    with pytest.raises(
+        ConfigError, match=r'"recall" fails on the training set.* do not fit in memory'
+    ):
         offbeat.run(task, "pure", 2, stop={"steps": 2})
 
 

@@ -115,7 +115,7 @@ def test_one_hot_targets_are_partitioned_like_class_indices(partition, targets, 
     plain = made(partition=partition)
     data = table(targets=targets)
     hot = made(loss=mse, data=data if direct else [*data], partition=partition)
-    np.testing.assert_array_equal(hot._order, plain._order)
+    np.testing.assert_array_equal(hot.data_division.order, plain.data_division.order)
     np.testing.assert_array_equal(hot.sizes, plain.sizes)
 
 
@@ -128,7 +128,7 @@ def test_partitioning_by_class_needs_labels_for_other_targets():
         made(data=table(targets=soft), **options)
     labels = table().tensors[1].numpy()
     task = made(data=table(targets=soft), labels=labels, **options)
-    np.testing.assert_array_equal(task._order, np.argsort(labels, kind="stable"))
+    np.testing.assert_array_equal(task.data_division.order, np.argsort(labels, kind="stable"))
     with pytest.raises(offbeat.ConfigError, match=r"labels .*shape \[59\].* 60"):
         made(data=table(targets=soft), labels=labels[:59], **options)
     made(data=table(targets=soft), **options | {"partition": "contiguous"})  # needs no labels
@@ -136,16 +136,16 @@ def test_partitioning_by_class_needs_labels_for_other_targets():
 
 def test_accuracy_is_measured_on_what_is_held_out():
     task = made(holdout=0.3, partition="sorted")
-    assert (len(task._order), len(task._holdout_rows)) == (42, 18)
-    assert not set(task._order) & set(task._holdout_rows)
+    assert (len(task.data_division.order), len(task.data_division.holdout_rows)) == (42, 18)
+    assert not set(task.data_division.order) & set(task.data_division.holdout_rows)
     x = task.initial(0)
     (a, y) = table().tensors
     z = a @ torch.from_numpy(x[:18]).view(3, 6).T + torch.from_numpy(x[18:])
     facts = task.evaluate(x)
     assert facts["accuracy"] == pytest.approx(
-        float((z.argmax(1) == y)[task._holdout_rows].float().mean())
+        float((z.argmax(1) == y)[task.data_division.holdout_rows].float().mean())
     )
-    shares = np.split(task._order, np.cumsum(task.sizes)[:-1])
+    shares = np.split(task.data_division.order, np.cumsum(task.sizes)[:-1])
     losses = [F.cross_entropy(z[share], y[share]).item() for share in shares]
     assert facts["loss"] == pytest.approx(np.mean(losses))
     with pytest.raises(offbeat.ConfigError, match=r"holdout=0\.3 is used to measure accuracy"):
@@ -353,7 +353,7 @@ def test_subsets_and_overridden_lengths_are_respected():
     some = [5, 3, 40, *range(10, 37)]
     inner = Subset(Subset(TensorDataset(a, y), range(59, -1, -1)), some)
     task = made(data=inner, partition="sorted")
-    assert task._data.direct
+    assert task.task_data.train.direct
     assert_same_gradients(
         task, made(data=[inner[i] for i in range(len(inner))], partition="sorted")
     )
@@ -479,7 +479,7 @@ def test_a_task_file_depends_only_on_its_seed(tmp_path):
     tasks = [TASKS.table({**table, "seed": seed, "partition": "sorted"}) for seed in (4, 4, 5)]
     facts = [task.evaluate(np.ones(3, np.float32)) for task in tasks]
     assert facts[0] == facts[1] != facts[2]
-    assert (np.diff(tasks[0]._order) > 0).all()  # by its labels
+    assert (np.diff(tasks[0].data_division.order) > 0).all()  # by its labels
     (tmp_path / "mine.py").write_text(TASK_FILE.replace('"labels"', '"label"'))
     with pytest.raises(offbeat.ConfigError, match='the unknown "label"; did you mean "labels"'):
         TASKS.table(table)
@@ -513,7 +513,7 @@ def test_compile_is_refused_where_it_cannot_work(monkeypatch):
             made(module, workers=workers, compile=True)
     task = made(workers=16, compile=True)
     monkeypatch.setattr(
-        "offbeat.workers.tasks.torch.task_gradients._compile_vmap_gradients", lambda: 1 / 0
+        "offbeat.workers.tasks.torch.gradients._compile_vmap_gradients", lambda: 1 / 0
     )
     with pytest.raises(offbeat.ConfigError, match="leave compile out; it failed: division"):
         task.gradient(*make_jobs(task, 16))
