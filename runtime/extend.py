@@ -62,6 +62,7 @@ from offbeat.workers.fleet.availability import AVAILABILITY, Availability
 from offbeat.workers.fleet.links import LINKS, Links, Route
 from offbeat.workers.fleet.speeds import SPEEDS, Clock, Law
 from offbeat.workers.probes import PROBES, Probe
+from offbeat.workers.tasks.batch_window import select_window
 from offbeat.workers.tasks.contract import TASKS, Task
 from offbeat.workers.work.contract import WORK, Work
 from offbeat.workers.work.optimizers.contract import INNERS, Inner, InnerOptimizer
@@ -134,4 +135,5 @@ __all__ = [
     "Update",
     "Work",
     "rng",
+    "select_window",
 ]

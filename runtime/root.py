@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     )
     from offbeat.runtime.api.api import replay, resume, run
     from offbeat.runtime.api.result import Result
+    from offbeat.runtime.distributed.balanced_sampler import BalancedBatchSampler
     from offbeat.runtime.distributed.optimizer import DistributedOptimizer
     from offbeat.runtime.experiment.experiment import Experiment
     from offbeat.runtime.experiment.settings import Evaluate, Stop
@@ -50,6 +51,7 @@ _EXPORTS = {
         "Refused",
         "StorageError",
     ),
+    "offbeat.runtime.distributed.balanced_sampler": ("BalancedBatchSampler",),
     "offbeat.runtime.distributed.optimizer": ("DistributedOptimizer",),
     "offbeat.runtime.experiment.experiment": ("Experiment",),
     "offbeat.runtime.join.run": ("join",),
@@ -63,6 +65,7 @@ _EXPORTS = {
 }
 
 __all__ = [
+    "BalancedBatchSampler",
     "Callback",
     "ComputeError",
     "ConfigError",

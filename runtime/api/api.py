@@ -66,13 +66,15 @@ from offbeat.runtime.run.folders import (
 )
 from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.model_files import CONSTANTS, write_task_files
-from offbeat.runtime.run.records import Records, Trace, read_timers, read_trace
+from offbeat.runtime.run.records import Records, Trace, read_timers, read_trace, read_trace_events
 from offbeat.runtime.run.signals import defer_interrupts
 from offbeat.runtime.run.spent_schedule import describe_spent_schedule
 from offbeat.runtime.run.trackers import EVENTS, TRACKED_RUNS, TRACKERS
 from offbeat.topologies import Topology, saved
 from offbeat.topologies.convert import TopologyLike, with_legacy_numbering
+from offbeat.workers.fleet.balance import describe_starvation, summarize_shares
 from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.fleet.traces import BATCH_EVENT
 from offbeat.workers.schedules import LRSchedule
 from offbeat.workers.tasks import Task
 from offbeat.workers.tasks.passes import samples_in_passes
@@ -115,6 +117,7 @@ def run(
     scheduler: LRSchedule | Callable[..., Any] | str | Mapping[str, Any] | None = None,
     weight_decay: float = 0.0,
     buffers: str | None = None,
+    balance: str | None = None,
     stop: Stop | Mapping[str, Any] | None = None,
     evaluate: Evaluate | Mapping[str, Any] | None = None,
     record: Record | Mapping[str, Any] | None = None,
@@ -155,6 +158,9 @@ def run(
         weight_decay: This multiple of the parameters is added to every gradient.
         buffers: Whether workers keep BatchNorm statistics and other buffers "local" (the default
             in gossip) or "average" them (the default with a server).
+        balance: "batch" gives slower workers smaller batches, so that all finish together. With
+            "deadline" a worker sends the micro-batches that it has finished in time.
+            "batch + deadline" does both. Every worker keeps its weight in the objective.
         stop: When to end, such as ``{"epochs": 5}``; see ``Stop``. By default after 5000 steps.
         evaluate: How often to evaluate; see ``Evaluate``. By default about a hundred times, or for
             a torch task so often that it costs a tenth of the training.
@@ -204,6 +210,7 @@ def run(
         "scheduler": scheduler,
         "weight_decay": to_plain(weight_decay),
         "buffers": buffers,
+        "balance": balance,
         "execution": execution,
         "stop": stop or {"steps": DEFAULT_STEPS},
         "evaluate": evaluate,
@@ -500,6 +507,10 @@ def _replay(folder: Path, objects: Objects) -> Result:
     rows = read_trace(path)[: state["records"]["flushed"]]
     timers = read_timers(path) if experiment.real or experiment.fleet.links else None
     engine = loop(experiment, None, None, Trace(rows, state["records"]["events"], timers))
+    if engine.balancer is not None:
+        engine.balancer.replay(
+            row for row in read_trace_events(path) if row.get("event") == BATCH_EVENT
+        )
     if "schedule_ends" in state:
         engine.length.ends = [RunEnd(*end) for end in state["schedule_ends"]]
     engine.stop = Stop(gradients=max(1, state["gradients"]))
@@ -656,6 +667,11 @@ def _run_loop(
             records.close()
             engine.close()
     facts = engine.facts()
+    if (samples := engine.count_samples()) is not None:
+        facts |= summarize_shares(samples, records.done)
+        for note in describe_starvation(samples):
+            log.warning("%s", note)
+            notes.append(note)
     result = Result(
         experiment=experiment,
         reason=reason,

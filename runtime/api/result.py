@@ -48,7 +48,8 @@ class Result:
         final: The same for the end of the run.
         histogram: The number of updates with each staleness, from 0 upwards.
         facts: Counts of the whole run: concurrency (the most jobs in flight at once, tau_C), and
-            lost, reassigned and cancelled jobs.
+            lost, reassigned and cancelled jobs. With ``balance`` also the lists worker_samples,
+            sample_shares and update_shares.
         outstanding: For each job still in flight at the end, the step of the model that it read.
         events: The workers' outages.
         notes: Messages about the run, such as a damaged checkpoint that was skipped.
@@ -61,7 +62,7 @@ class Result:
     metrics: list[dict[str, float]]
     final: dict[str, float]
     histogram: NDArray
-    facts: dict[str, int]
+    facts: dict[str, Any]
     outstanding: list[int]
     events: list[dict[str, Any]]
     notes: list[str]

@@ -106,6 +106,7 @@ SCHEDULER = (
     '"MultiStepLR(milestones=[300, 400])".'
 )
 BUFFERS = "Whether BatchNorm statistics and other buffers stay with each worker: local or average."
+BALANCE = "What slow workers leave out: batch, deadline, or 'batch + deadline'."
 PACE = "Time scale under a real clock: real seconds per second of the fleet."
 OUT = "A new folder for the records and the picture (default: runs/NAME-NNN)."
 EngineOption = Annotated[
@@ -136,6 +137,7 @@ def run(
     scheduler: Annotated[str | None, option(SCHEDULER)] = None,
     weight_decay: Annotated[float | None, option("L2 weight decay, for any method.")] = None,
     buffers: Annotated[str | None, option(BUFFERS)] = None,
+    balance: Annotated[str | None, option(BALANCE)] = None,
     steps: Annotated[int | None, option("Stop after this many server steps or rounds.")] = None,
     epochs: Annotated[float | None, option("Stop after this many passes over the data.")] = None,
     seconds: Annotated[float | None, option("Stop after this many (virtual) seconds.")] = None,
@@ -170,6 +172,7 @@ def run(
         "scheduler": scheduler,
         "weight_decay": weight_decay,
         "buffers": buffers,
+        "balance": balance,
     }
     given = {key: value for key, value in named.items() if value is not None}
     if file is None:

@@ -7,10 +7,12 @@ from numpy.typing import NDArray
 
 from offbeat.workers.run_progress import PROGRESS
 from offbeat.workers.tasks.contract import Task
+from offbeat.workers.work.balanced import PLAN_NAMES
 from offbeat.workers.work.contract import Kept, Work
 
 ServerInputs = dict[str, NDArray]
 """Named arrays that the server sends with a job, in addition to the model."""
+HEADER_INPUTS = (PROGRESS, *PLAN_NAMES)  # a few numbers, which are no more traffic than a header
 
 
 def select_model_part(
@@ -97,8 +99,9 @@ class Job:
 
     @property
     def note_bytes(self) -> int:
-        """The size of the server inputs in bytes. The run's progress counts as a header."""
-        return sum(value.nbytes for name, value in (self.note or {}).items() if name != PROGRESS)
+        """The size of the server inputs in bytes. Those of ``HEADER_INPUTS`` do not count."""
+        inputs = (self.note or {}).items()
+        return sum(value.nbytes for name, value in inputs if name not in HEADER_INPUTS)
 
     def set_input(self, shard: int, draw: int, steps: int, kept: Kept | None = None) -> "Job":
         """Set what the job computes.

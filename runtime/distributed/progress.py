@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import torch.distributed as dist
@@ -44,11 +44,13 @@ class Position(NamedTuple):
         exchanges: The steps in which it has communicated, including those without a batch.
         meetings: How often it has begun to wait for all others.
         kind: What its latest exchange is.
+        speed: Its ``balance.Estimate``, if it has a ``BalancedBatchSampler``.
     """
 
     exchanges: int = 0
     meetings: int = 0
     kind: str = ROUND
+    speed: Sequence[float] = ()
 
 
 class Progress:
@@ -78,6 +80,14 @@ class Progress:
         """Announce an exchange, before it begins."""
         self._position = self._position._replace(exchanges=self._position.exchanges + 1, kind=kind)
         self._publish()
+
+    def set_speed(self, speed: Sequence[float]) -> None:
+        """Publish this rank's speed with its next exchange."""
+        self._position = self._position._replace(speed=speed)
+
+    def read_speeds(self) -> list[Sequence[float]]:
+        """Return what each node has published, without waiting for any."""
+        return [position.speed for position in self._read_positions().values()]
 
     def wait_for_all(self, exchange_idly: Callable[[str], None]) -> int:
         """Wait until all ranks have called this, and take part in their exchanges until then.

@@ -8,7 +8,8 @@ each as one batch, and both ends of a link predict an item's size from the previ
     finish    wait; then exchange the items that did not fit, in a second batch
 
 A dense vector is sent from the node's own memory. Compressed bytes vary in length, and get a little
-room to grow. Only the first message on a link, and one that outgrows that room, is not overlapped.
+spare capacity. Only the first message on a link, and one that outgrows its capacity, is not
+overlapped.
 """
 
 import atexit
@@ -31,7 +32,7 @@ from offbeat.core.tensors import is_tensor, to_device, to_numpy, use_device
 
 log = logging.getLogger("offbeat")
 
-SLACK = 1 / 64  # of the room for compressed bytes, beyond the previous message
+SLACK = 1 / 64  # of the capacity for compressed bytes, beyond the previous message
 MIN_SLACK_BYTES = 32
 
 
@@ -41,14 +42,14 @@ class Size(NamedTuple):
     is_compressed: bool = False
     length: int = 0
 
-    def fits(self, room: "Size") -> bool:
-        """Return whether such an item can travel in a tensor of the size ``room``."""
+    def fits(self, capacity: "Size") -> bool:
+        """Return whether such an item can travel in a tensor of the size ``capacity``."""
         if self.is_compressed:
-            return room.is_compressed and self.length <= room.length
-        return self.length == 0 or self == room
+            return capacity.is_compressed and self.length <= capacity.length
+        return self.length == 0 or self == capacity
 
     def predict_next(self) -> "Size":
-        """Return the room for the item that follows one of this size."""
+        """Return the capacity for the item that follows one of this size."""
         if not self.is_compressed:
             return self
         return Size(True, int(self.length * (1 + SLACK)) + MIN_SLACK_BYTES)
@@ -117,6 +118,7 @@ class Transport:
 
     Attributes:
         waited_s: The time for which the host has waited for other ranks.
+        counts_stream_waits: Whether that includes a GPU's waiting, for which the host must stop.
         waiting: Since when it has been waiting and for which ranks, or None if it is not.
     """
 
@@ -126,9 +128,10 @@ class Transport:
         self.ranks = dist.get_process_group_ranks(group)
         self.device = choose_wire_device(group, device)
         self._dtype = dtype
-        self._sent_rooms: dict[Hashable, Size] = {}  # by key, neighbour and place
-        self._received_rooms: dict[Hashable, Size] = {}
+        self._sent_capacities: dict[Hashable, Size] = {}  # by key, neighbour and place
+        self._received_capacities: dict[Hashable, Size] = {}
         self.waited_s = 0.0
+        self.counts_stream_waits = False
         self.waiting: tuple[float, list[int]] | None = None
         self.barrier()  # all ranks must take part in a group's first call
         for owner in [owner for owner in _unfinished if owner() is None]:
@@ -156,18 +159,20 @@ class Transport:
             sizes = [measure_item(item) for item in items]
             self._add(exchange, dist.isend, to_device(np.array(sizes, np.int64), self.device), j)
             for place, (item, size) in enumerate(zip(items, sizes, strict=True)):
-                room = self._sent_rooms.get((key, j, place), Size())
-                self._sent_rooms[key, j, place] = size.predict_next()
-                if not size.fits(room):
+                capacity = self._sent_capacities.get((key, j, place), Size())
+                self._sent_capacities[key, j, place] = size.predict_next()
+                if not size.fits(capacity):
                     exchange.oversized.append((j, item))
                     item = None
-                if (id(item), room) not in packed:
-                    packed[id(item), room] = self._pack(item, room)
-                self._add(exchange, dist.isend, packed[id(item), room], j)
+                if (id(item), capacity) not in packed:
+                    packed[id(item), capacity] = self._pack(item, capacity)
+                self._add(exchange, dist.isend, packed[id(item), capacity], j)
         for j in senders:
             header = torch.empty((width, 2), dtype=torch.int64, device=self.device)
-            rooms = [self._received_rooms.get((key, j, place), Size()) for place in range(width)]
-            exchange.incoming[j] = header, [self._allocate(room) for room in rooms]
+            capacities = [
+                self._received_capacities.get((key, j, place), Size()) for place in range(width)
+            ]
+            exchange.incoming[j] = header, [self._allocate(capacity) for capacity in capacities]
             for tensor in (header, *exchange.incoming[j][1]):
                 self._add(exchange, dist.irecv, tensor, j)
         self._start(exchange)
@@ -187,10 +192,10 @@ class Transport:
                 sizes = [Size(bool(flag), length) for flag, length in header.tolist()]
             received[j] = []
             for place, (size, tensor) in enumerate(zip(sizes, tensors, strict=True)):
-                if not size.fits(self._received_rooms.get((exchange.key, j, place), Size())):
+                if not size.fits(self._received_capacities.get((exchange.key, j, place), Size())):
                     tensor = self._allocate(size)
                     self._add(rest, dist.irecv, tensor, j)
-                self._received_rooms[exchange.key, j, place] = size.predict_next()
+                self._received_capacities[exchange.key, j, place] = size.predict_next()
                 received[j].append((size, tensor))
         self._start(rest)
         self._wait(rest)
@@ -230,11 +235,13 @@ class Transport:
         """Count the block as a wait for some nodes or for all, and explain a backend's error."""
         others = [j for j in range(len(self.ranks)) if j != self.index] if nodes is None else nodes
         ranks = sorted({self.ranks[j] for j in others})
+        self._wait_for_stream()  # its own work
         began_s = time.monotonic()
         self.waiting = began_s, ranks
         try:
             with use_device(self.device):
                 yield
+            self._wait_for_stream()
         except RuntimeError as error:  # gloo's errors have no class of their own
             raise ComputeError(
                 f"rank {self.ranks[self.index]} failed to communicate with ranks {ranks}. If one "
@@ -246,18 +253,22 @@ class Transport:
             self.waiting = None
             self.waited_s += time.monotonic() - began_s
 
+    def _wait_for_stream(self) -> None:
+        if self.counts_stream_waits and self.device.type == "cuda":
+            torch.cuda.current_stream(self.device).synchronize()
+
     def _allocate(self, size: Size) -> Tensor:
         dtype = torch.uint8 if size.is_compressed else self._dtype
         return torch.empty(size.length, dtype=dtype, device=self.device)
 
-    def _pack(self, item: Any, room: Size) -> Tensor:
-        """Return the tensor of the size ``room`` that carries ``item``."""
+    def _pack(self, item: Any, capacity: Size) -> Tensor:
+        """Return the tensor of the size ``capacity`` that carries ``item``."""
         if item is None:
-            return self._allocate(room).zero_()
+            return self._allocate(capacity).zero_()
         if isinstance(item, bytes):
-            item = np.frombuffer(bytearray(item.ljust(room.length, b"\0")), np.uint8)
+            item = np.frombuffer(bytearray(item.ljust(capacity.length, b"\0")), np.uint8)
         tensor: Tensor = item.to(self.device) if is_tensor(item) else to_device(item, self.device)
-        return (tensor if room.is_compressed else tensor.to(self._dtype)).contiguous()
+        return (tensor if capacity.is_compressed else tensor.to(self._dtype)).contiguous()
 
     def _add(self, exchange: Exchange, operation: Any, tensor: Tensor, j: int) -> None:
         if tensor.numel():

@@ -26,8 +26,9 @@ from offbeat.workers.fleet.fleet import LINK_SETTINGS, Fleet
 from offbeat.workers.fleet.links import SERVER
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.work.attacking import Attacking
+from offbeat.workers.work.balanced import BalancedWork
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import WORK, Work, as_work
+from offbeat.workers.work.contract import WORK, Work, as_work, iter_layers
 from offbeat.workers.work.personal import apart
 
 if TYPE_CHECKING:
@@ -71,6 +72,7 @@ def find_experiment_errors(experiment: Experiment) -> Messages:
             yield f"stop.{metric}: the run never evaluates; set evaluate.steps or another interval"
     yield from find_seed_errors(experiment.seed)
     yield from find_training_errors(experiment)
+    yield from find_balance_errors(experiment)
     if not isinstance(experiment.algorithm, Gossip):
         yield from find_method_errors(experiment, experiment.algorithm)
     if experiment.fleet.attackers:
@@ -448,6 +450,36 @@ def find_real_clock_errors(experiment: Experiment) -> Messages:
         yield 'replicas = "global" is for virtual time; use "links"'
 
 
+def find_balance_errors(experiment: Experiment) -> Messages:
+    """Yield an error if ``balance`` cannot shorten the batches of the experiment."""
+    if experiment.balance is None:
+        return
+    if experiment.own_loops:
+        yield (
+            "balance: training loops load their own batches. Remove balance; dylu=true gives slow "
+            "loops fewer steps, and offbeat.BalancedBatchSampler works under torchrun."
+        )
+    elif not experiment.resizable_batch:
+        yield (
+            "balance: the task has no minibatches that could be made smaller. Give it a batch "
+            "size, or in a custom task set resizable_batch and call select_window."
+        )
+
+
+def find_deadline_errors(experiment: Experiment) -> Messages:
+    """Yield an error if a deadline cannot split the configured work into micro-batches."""
+    rules = experiment.balance_rules
+    if rules is None or rules.deadline is None:
+        return
+    balanced = next(one for one in iter_layers(experiment.work) if isinstance(one, BalancedWork))
+    if not balanced.work.is_plain_gradient:
+        yield (
+            "balance: a deadline ends the accumulation of one gradient, but these workers take "
+            'local steps. Use balance="batch", or a method that takes gradients, such as '
+            "allreduce or minibatch."
+        )
+
+
 def find_peer_errors(experiment: Experiment) -> Messages:
     """Yield an error for settings that need a driver, which independent peers do not have."""
     if not isinstance(experiment.algorithm, Gossip):
@@ -461,6 +493,13 @@ def find_peer_errors(experiment: Experiment) -> Messages:
         )
     if experiment.stop.epochs is not None and experiment.asynchronous:
         yield "stop.epochs: asynchronous peers cannot count each other's gradients. Use stop.steps."
+    schedule_unit = experiment.scheduler and experiment.scheduler.unit
+    counts_epochs = experiment.stop.epochs or experiment.evaluate.epochs
+    if experiment.balance is not None and (counts_epochs or schedule_unit == "epochs"):
+        yield (
+            "balance: peers cannot count each other's samples, so they know no epochs. Stop, "
+            "evaluate and schedule by steps, or start them with offbeat run."
+        )
     ends_with_run = experiment.scheduler is not None and experiment.scheduler.open_ended
     ends_by_time = ends_with_run and experiment.estimate_schedule_end() is None
     if ends_by_time and all_reduces(experiment.algorithm):

@@ -36,6 +36,7 @@ from offbeat.runtime.experiment.sites import join_sites
 from offbeat.runtime.experiment.splits import get_splits
 from offbeat.topologies import TOPOLOGIES, Topology, saved
 from offbeat.topologies.saved import SAVED, SavedTopology
+from offbeat.workers.fleet.balance import Balance
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.schedules import LRSchedule, ScheduledRates
 from offbeat.workers.tasks import Task, TorchTask
@@ -115,6 +116,7 @@ class Experiment:
         scheduler: The learning-rate schedule.
         weight_decay: The coefficient of L2 weight decay.
         buffers: Whether BatchNorm statistics and other buffers stay "local" or are "average"d.
+        balance: What slow workers leave out: "batch", "deadline" or "batch + deadline".
         execution: How a torch task's jobs are spread over the cores.
         input_rules: The version of the rules by which nodes are numbered and files are read.
 
@@ -140,6 +142,7 @@ class Experiment:
     scheduler: LRSchedule | None = None
     weight_decay: float = 0.0
     buffers: str | None = None
+    balance: str | None = None
     execution: Execution | None = None
     input_rules: int = rules.CURRENT
     notes: list[str] = field(default_factory=list, init=False)
@@ -167,6 +170,8 @@ class Experiment:
         check_limit("work", self.work.steps, MAX_LOCAL_STEPS, "local steps")
         if self.optimizer is None and any(checks.find_work_errors(self)):
             self._set("algorithm", load_wrapper("old work")(self.algorithm, self.work))
+        if self.balance is not None:
+            self._set("balance", str(Balance.parse(self.balance)))
         checks.raise_first(checks.find_experiment_errors(self))
         self.algorithm.check(self.fleet.workers)
         get_splits(self)  # an invalid declaration is reported before the run
@@ -336,18 +341,31 @@ class Experiment:
             weight_decay=self.weight_decay,
             averaged_by_server=self.averages_buffers and not gossip,
             synchronous_gossip=gossip and not self.asynchronous,
+            balanced=None if self.balance is None else "gossip" if gossip else "server",
         )
+        of_gradients = WorkSettings(balanced=applied.balanced)
         if self.optimizer is not None and self.algorithm.optimizer_use == "mean":
             self._set("mean_optimizer", make_mean_optimizer(self.work, self.task, applied))
-            work: Any = configure_work(gradient(), self.task, WorkSettings())
+            work: Any = configure_work(gradient(), self.task, of_gradients)
         elif self.mean_clip is not None:
-            work = configure_work(gradient(), self.task, WorkSettings())
+            work = configure_work(gradient(), self.task, of_gradients)
         else:
             self._note_scaled_clip()
             work = configure_work(self.work, self.task, applied)
         if work is not self.work:
             work.unconfigured = self.given_work  # for ``dataclasses.replace``, which starts over
             self._set("work", work)
+        checks.raise_first(checks.find_deadline_errors(self))
+
+    @property
+    def balance_rules(self) -> Balance | None:
+        """The rules that ``balance`` names."""
+        return None if self.balance is None else Balance.parse(self.balance)
+
+    @property
+    def resizable_batch(self) -> int:
+        """The samples of a whole gradient, in a run with ``balance``."""
+        return int(guarded(self.task).resizable_batch or 0)
 
     @property
     def given_work(self) -> Work:
@@ -406,7 +424,8 @@ class Experiment:
     @property
     def _round_gradients(self) -> int | None:
         rounds = isinstance(self.algorithm, Gossip) and not self.asynchronous
-        return self.fleet.workers * self.work.steps if rounds else None
+        is_constant = rounds and self.balance is None
+        return self.fleet.workers * self.work.steps if is_constant else None
 
     @property
     def real(self) -> bool:
@@ -454,6 +473,7 @@ class Experiment:
             "work": component_to_table(self.given_work),
             "weight_decay": self.weight_decay or None,
             "buffers": self.buffers,
+            "balance": self.balance,
             "optimizer": self.optimizer and self.optimizer.table(),
             "scheduler": self.scheduler and self.scheduler.table(),
             "execution": self.execution and settings_to_table(self.execution),

@@ -7,7 +7,7 @@ from dataclasses import fields, replace
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import ALGORITHMS
@@ -40,7 +40,7 @@ from offbeat.workers.work.configured import WorkSettings, configure_work
 from offbeat.workers.work.contract import WORK, OwnLoop, Work
 
 EMULATED = {"speeds", "stragglers"}  # the fleet's settings that emulate compute times
-PLAIN_KEYS = "replicas", "seed", "clock", "pace", input_rules.KEY
+PLAIN_KEYS = "replicas", "seed", "clock", "pace", "balance", input_rules.KEY
 SEVERAL = "algorithm", "topology", "mode"  # keys for which a file may have a list
 KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files", "splits", "format"]
 KEYS += [defaults.KEY]
@@ -254,12 +254,14 @@ def build_for_worker(table: Mapping[str, Any], code: Sequence[Path] = ()) -> tup
         given = make_training_settings(table)
         if isinstance(task, TorchTask):
             task = task.with_execution(given.get("execution", Execution(path="legacy")), cores=1)
+        kind: Literal["gossip", "server"] = "gossip" if "topology" in table else "server"
         applied = WorkSettings(
             optimizer=given.get("optimizer"),
             scheduler=given.get("scheduler"),
             weight_decay=given.get("weight_decay", 0.0),
             averaged_by_server=given.get("buffers") == "average" and "topology" not in table,
             synchronous_gossip=table.get("mode") == "synchronous",
+            balanced=kind if "balance" in table else None,
         )
         return task, configure_work(make_part(WORK, table["work"], seed=seed), task, applied)
 

@@ -39,6 +39,7 @@ METRICS = {
     "time_s": Metric("seconds", "seconds", "{:,.0f}", None),
     "step": Metric("steps", "steps", "{:,.0f}", None),
     "gradients": Metric("gradients", "gradients", "{:,.0f}", None),
+    "samples": Metric("samples", "samples", "{:,.0f}", None),
     "epoch": Metric("epochs", "epochs", "{:,.2f}", None),
     "loss": Metric("loss", "loss"),
     "grad_norm": Metric("gradient norm", "grad norm", "{:.3g}"),

@@ -33,6 +33,7 @@ class RunLength:
         stop = experiment.stop
         self._shards = experiment.task.workers
         self._job_steps = experiment.work.steps
+        self._is_balanced = experiment.balance is not None
         self._step_gradients = training.estimate_step_gradients(
             experiment.algorithm, experiment.fleet.workers, experiment.work.steps
         )
@@ -79,11 +80,15 @@ class RunLength:
         by_time = gradients * end.seconds / time_s if time_s and gradients else math.inf
         return min(end.gradients, by_steps, by_time)
 
-    def plan_round(self, k: int, time_s: float) -> RunProgress:
-        """Return the progress at the start of round ``k`` of synchronous gossip."""
-        position = k * self._job_steps
+    def plan_round(self, k: int, time_s: float, gradients: int = 0) -> RunProgress:
+        """Return the progress at the start of round ``k`` of synchronous gossip.
+
+        Only with ``balance`` do the ``gradients`` so far not follow from the round.
+        """
+        steps = k * self._job_steps
+        position = gradients / self._shards if self._is_balanced and k else steps
         total = self.estimate_gradients(k, position * self._shards, time_s, is_next=True)
-        return RunProgress(position, 1.0, total / self._shards)
+        return RunProgress(position, position / steps if steps else 1.0, total / self._shards)
 
     def plan_node_job(self, own_jobs: int, gradients: int, time_s: float) -> RunProgress:
         """Return the progress at the next job of an asynchronous node, after ``own_jobs``."""

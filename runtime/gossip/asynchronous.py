@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError, make_divergence_error
-from offbeat.core.tensors import is_finite, to_numpy
+from offbeat.core.tensors import is_finite, is_tensor, to_numpy
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.runner import LARGE_MODEL_BYTES, MAX_BATCH_BYTES, PARALLEL_BATCH_FACTOR
 from offbeat.runtime.experiment.engines import LoopHooks
@@ -37,6 +37,7 @@ from offbeat.workers.fleet.traffic import Traffic
 from offbeat.workers.run_progress import JobStart, RunProgress, use_progress
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.tasks.torch.execution import computes_in_threads
+from offbeat.workers.work.balanced import DONE, write_plans
 from offbeat.workers.work.contract import Kept
 
 MAX_REPORTED_LINKS = 10_000  # the summary lists each link's ages up to this many
@@ -126,6 +127,8 @@ class AsynchronousLoop(VirtualGossipLoop):
 
     @property
     def gradients(self) -> int:
+        if self.balancer is not None:
+            return super().gradients
         return self.gradients_done * self.work.steps
 
     @property
@@ -245,6 +248,9 @@ class AsynchronousLoop(VirtualGossipLoop):
         }
         if (progress := self.nodes[i].job_progress) is not None:
             self.jobs[i]["progress"] = list(progress)
+        if self.balancer is not None:
+            plan = self.balancer.start_job(i, job.number, self.now_s)
+            write_plans(self.kept, slice(i, i + 1), [plan])
         end_s = self.timing.clock.finish(i, job.number, self.now_s, self.work.steps)
         if self._absences:
             absences = self._absences[i]
@@ -281,7 +287,7 @@ class AsynchronousLoop(VirtualGossipLoop):
             self._compute_missing(job)
         for name, row in job["kept"].items():
             rows = self.kept[name]  # after a restore, the job's rows are arrays
-            rows[i] = row if self.device is None else load_vector(row, get_device(rows))
+            rows[i] = load_vector(row, get_device(rows)) if is_tensor(rows) else to_numpy(row)
         now_s = self.now_s
         self.records.rows.append(
             (now_s, i, job["number"], job["read"], self.gradients_done, job["start_s"], now_s)
@@ -289,6 +295,9 @@ class AsynchronousLoop(VirtualGossipLoop):
         if len(self.records.rows) >= MAX_BUFFERED_ROWS:
             self.records.flush()
         self.gradients_done += 1
+        if self.balancer is not None:
+            seconds, samples = now_s - job["start_s"], int(self.kept[DONE][i])
+            self.balancer.finish_job(i, job["number"], seconds, samples, self.work.steps)
         node = self.nodes[i]
         self._tell_progress(node, node.round + 1)
         self._apply_effects(i, node.accept(job["gradients"]))

@@ -146,8 +146,16 @@ class GossipDriver(GossipLoop):
 
     @property
     def gradients(self) -> int:
-        jobs = self.records.arrivals if self._evaluating is None else self._evaluating.jobs
-        return jobs * self.work.steps
+        if self._evaluating is None or self.experiment.balance is not None:
+            return super().gradients
+        return self._evaluating.jobs * self.work.steps
+
+    def _count_all_samples(self) -> int:
+        samples = super()._count_all_samples()
+        reported = self.records.arrivals + len(self._rows)
+        if self._evaluating is None or not reported:
+            return samples
+        return samples * min(self._evaluating.jobs, reported) // reported  # the nodes are ahead
 
     @property
     def x(self) -> NDArray:
@@ -215,6 +223,8 @@ class GossipDriver(GossipLoop):
 
     @property
     def _reported_gradients(self) -> int:
+        if self.experiment.balance is not None:
+            return self.gradients
         return (self.records.arrivals + len(self._rows)) * self.work.steps
 
     def _evaluate_if_due(self) -> None:

@@ -9,12 +9,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.runtime.compute.backend import ComputeBackend
+from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.compute.remote_gradients import RemoteWork
 from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.network import Network
+from offbeat.runtime.gossip.node.node import SAMPLES
 from offbeat.runtime.run.loop import Loop
 from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks.torch.buffers import BUFFERS
@@ -73,7 +75,15 @@ class GossipLoop(Loop):
     @property
     def gradients(self) -> int:
         """Gradients of all nodes, counting each local step."""
+        if self.experiment.balance is not None:
+            return self._count_all_samples() // self.experiment.resizable_batch
         return self.records.arrivals * self.work.steps
+
+    def count_samples(self) -> NDArray | None:
+        if self.balancer is not None or self.experiment.balance is None:
+            return super().count_samples()
+        counts = self.counts()  # of nodes that plan their own batches
+        return np.array([counts.get(SAMPLES.format(i), 0) for i in range(self.n)])
 
     def facts(self) -> dict[str, Any]:
         return {key: self.counts()[key] for key in COUNTS}
@@ -165,6 +175,10 @@ class VirtualGossipLoop(GossipLoop):
         self.device = self.network.device if backend is None else None
         self.fleet = experiment.fleet
         self.timing = self.fleet.timing(experiment.seed, 0)
+        if experiment.balance is not None:
+            self.balancer = JobBalancer(experiment, self.timing.clock)
+            self.balancer.record = records.note
+            self.timing.use_clock(self.balancer.clock)
 
     @abstractmethod
     def _worker_state(self) -> Kept:

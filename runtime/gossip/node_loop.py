@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.gossip import Points
 from offbeat.core.errors import OffbeatError, PeerError
 from offbeat.core.tensors import to_numpy
+from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.messages import (
     Begin,
@@ -36,6 +37,13 @@ from offbeat.runtime.gossip.node.effects import Compute, Effect, Send
 from offbeat.runtime.gossip.node.make import make_node
 from offbeat.runtime.gossip.node.network import Uplink
 from offbeat.runtime.gossip.node.node import GossipNode
+from offbeat.runtime.gossip.speed_messages import (
+    EARLY_JOBS,
+    INTERVAL_S,
+    SPEEDS,
+    decode_speeds,
+    encode_speeds,
+)
 
 RETRANSMIT_S = 5.0  # wall time without progress after which a node repeats its messages
 MAX_EVENTS_PER_TURN = 256  # handled before the next gradient is computed
@@ -92,6 +100,11 @@ class NodeLoop:
         # Emulated speeds and links
         fleet = experiment.fleet
         self._clock = fleet.timing(experiment.seed, 0).clock
+        self._balancer: JobBalancer | None = None
+        if experiment.balance is not None:
+            self._balancer = JobBalancer(experiment, self._clock)
+            self._clock = self._balancer.clock
+        self._speeds_sent_s = dict.fromkeys(nodes, -math.inf)  # wall time
         self._speeds_are_measured = fleet.law().measured
         self._time_scale = experiment.pace
         self._zero_s = 0.0  # the monotonic clock at the start of the run
@@ -396,6 +409,9 @@ class NodeLoop:
         for mail in envelopes:
             node = self.nodes[mail.to]
             try:
+                if mail.kind == SPEEDS and self._balancer is not None and mail.items:
+                    self._balancer.speeds.adopt_estimates(decode_speeds(mail.items[0], node.n))
+                    continue
                 effects = node.receive(
                     mail.frm, mail.kind, mail.number, mail.items, mail.incarnation
                 )
@@ -482,6 +498,8 @@ class NodeLoop:
 
     def _compute(self, i: int, job: Compute, requested_s: float) -> None:
         self._job_start_s[i] = self.now_s() if self._speeds_are_measured else requested_s
+        if self._balancer is not None:
+            self.nodes[i].set_batch(*self._balancer.start_job(i, job.number, self._job_start_s[i]))
         if self._compute_elsewhere is None:
             with self._lock:  # a new query is not handled until the job's result has been
                 is_read = bool(self._state_questions) or self._frozen
@@ -508,8 +526,24 @@ class NodeLoop:
         node = self.nodes[i]
         now_s = self.now_s()
         self._last_progress_s[i] = time.monotonic()
-        self._record_input(i, "done", number)
         step = node.round
+        is_current = node.job is not None and node.job.number == number
         effects = node.computed(number, losses, gradient)
+        if self._balancer is not None and is_current:
+            self._learn_speed(self._balancer, i, number, now_s - start_s)
+        self._record_input(i, "done", number)
         self._report.rows.append((now_s, i, number, step, step, start_s, now_s))
         self._apply_effects(i, effects)
+
+    def _learn_speed(self, balancer: JobBalancer, i: int, number: int, seconds: float) -> None:
+        """Record a finished job's batch, and now and then tell the neighbours the known speeds."""
+        node = self.nodes[i]
+        computed = balancer.finish_job(i, number, seconds, node.last_batch_size, self._steps)
+        self._record_input(i, "set_batch", computed.size, computed.micro)
+        is_early = balancer.speeds.jobs[i] <= EARLY_JOBS
+        if not is_early and time.monotonic() - self._speeds_sent_s[i] < INTERVAL_S:
+            return
+        self._speeds_sent_s[i] = time.monotonic()
+        table = encode_speeds(balancer.speeds, i, node.task.dim, node.network.dtype)
+        for j in sorted(node.neighbours - self.nodes.keys()) if table is not None else ():
+            self._outgoing.append(Envelope(j, i, node.incarnation, 0, SPEEDS, 0, (table,)))

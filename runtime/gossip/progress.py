@@ -11,6 +11,7 @@ from offbeat.runtime.experiment.run_length import RunLength
 from offbeat.runtime.gossip.messages import Follow
 
 MIN_GROWTH = 1.01  # of the gradients between two commands to asynchronous nodes
+MIN_PAUSED_GROWTH = 1.1  # the same for synchronous nodes with ``balance``, which must pause
 TIME_SHARE = 0.02  # of the run between two commands to synchronous nodes
 
 
@@ -27,28 +28,29 @@ class ProgressCommands:
     def __init__(self, experiment: Experiment) -> None:
         self._length = RunLength(experiment)
         self._asynchronous = experiment.asynchronous
+        self._counts_gradients = self._asynchronous or experiment.balance is not None
         self._seconds = experiment.stop.seconds or math.inf
         self._next_gradients = 0.0
         self._next_s = 0.0
         self.is_needed = experiment.schedule_follows_run and (
-            self._asynchronous or self._length.depends_on_time
+            self._counts_gradients or self._length.depends_on_time
         )
 
     def is_due(self, gradients: int, time_s: float) -> bool:
         """Return whether the nodes should be told again."""
-        has_grown = self._asynchronous and gradients > self._next_gradients
+        has_grown = self._counts_gradients and gradients > self._next_gradients
         return self.is_needed and (has_grown or time_s >= self._next_s)
 
     def build(self, rounds: Mapping[int, int], gradients: int, time_s: float) -> dict[int, Follow]:
         """Return the command for each node, given the ``rounds`` that it has completed."""
-        self._next_gradients = MIN_GROWTH * gradients
+        self._next_gradients = (MIN_GROWTH if self._asynchronous else MIN_PAUSED_GROWTH) * gradients
         self._next_s = time_s + TIME_SHARE * self._seconds
         commands = {}
         for node, done in rounds.items():
             if self._asynchronous:
                 progress = self._length.plan_node_job(done, gradients, time_s)
             else:
-                progress = self._length.plan_round(done, time_s)
+                progress = self._length.plan_round(done, time_s, gradients)
             commands[node] = Follow(node, done, *progress)
         return commands
 

@@ -151,6 +151,8 @@ class ReplayLoop(GossipLoop):
 
     @property
     def gradients(self) -> int:
+        if self.experiment.balance is not None:
+            return super().gradients
         return self._done * self.work.steps
 
     def models(self) -> NDArray:

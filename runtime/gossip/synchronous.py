@@ -45,6 +45,7 @@ from offbeat.topologies import Topology
 from offbeat.workers.fleet.speeds import Constant
 from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
+from offbeat.workers.work.balanced import DONE, write_plans
 from offbeat.workers.work.batching import choose_compressor_batching, update_jobs
 from offbeat.workers.work.contract import Kept, copy_rows
 
@@ -167,8 +168,9 @@ class SynchronousLoop(VirtualGossipLoop):
         return {key: getattr(self, key) for key in COUNTS}
 
     def _start(self) -> None:
+        zero_s = np.zeros(self.n)
+        self._plan_batches(0, zero_s)
         if self._initialize_method():
-            zero_s = np.zeros(self.n)
             self._advance_clocks(0, Waits(zero_s, zero_s, zero_s), None)
             self.clock.start_s = self.end_s  # the first round has no ``ask`` before it
 
@@ -212,6 +214,7 @@ class SynchronousLoop(VirtualGossipLoop):
                 before = self.node.snapshot()
         if self._separate is not None:
             self._separate.present = present
+        self._plan_batches(k + 1, waits.start_s)
         received = self._receive_buffers(graph)
         if not self.method.overlap:
             self._mix_buffers(graph, received)
@@ -253,7 +256,7 @@ class SynchronousLoop(VirtualGossipLoop):
 
     def _set_learning_rate(self) -> None:
         if self._follows_run:
-            self._round_progress = self.length.plan_round(self.round, self.time_s)
+            self._round_progress = self.length.plan_round(self.round, self.time_s, self.gradients)
         self.network.set_learning_rate(self.round, self._round_progress)
 
     def _compute_round(self) -> None:
@@ -450,7 +453,19 @@ class SynchronousLoop(VirtualGossipLoop):
             active = np.flatnonzero(present)
             self.records.round(self.round, number, active, start_s[active], done_s[active])
             done_s = np.where(present, done_s, waits.ready_s)
+        if self.balancer is not None:
+            samples = self._kept[DONE].astype(int).tolist()
+            for i in range(self.n) if present is None else np.flatnonzero(present).tolist():
+                seconds = done_s.item(i) - start_s.item(i)
+                self.balancer.finish_job(i, number, seconds, samples[i], self.work.steps)
         self.clock.advance(number, waits, done_s)
+
+    def _plan_batches(self, number: int, start_s: NDArray) -> None:
+        """Choose the batches of job ``number`` of all nodes, in a run with ``balance``."""
+        if self.balancer is not None:
+            starts = enumerate(start_s.tolist())
+            plans = [self.balancer.start_job(i, number, at_s) for i, at_s in starts]
+            write_plans(self._kept, slice(None), plans)
 
     def _find_unavailable(self, k: int) -> tuple[NDArray, NDArray] | None:
         """Find the nodes that are unavailable when round ``k`` begins.

@@ -12,6 +12,7 @@ import numpy as np
 from offbeat.core.errors import ConfigError, Diverged, suggest_name
 from offbeat.core.logs import log
 from offbeat.core.state import Stateful
+from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.run_length import RunLength
@@ -73,6 +74,7 @@ class Loop(ABC, Stateful):
         self.stop = experiment.ends
         self.evaluate = experiment.intervals
         self.length = RunLength(experiment)
+        self.balancer: JobBalancer | None = None  # if this process plans the batches of the jobs
         self._probes = experiment.evaluate.probes()
         self.evaluations = Evaluations(experiment, recorded=save is not None)
         self._final = False  # whether the evaluation at hand is the run's last
@@ -132,6 +134,13 @@ class Loop(ABC, Stateful):
         """The mean of the workers' buffers; None if the task has none."""
         return None
 
+    def count_samples(self) -> np.ndarray | None:
+        """Return each worker's samples ``[n]`` in a run with ``balance``; else None.
+
+        In such a run ``gradients`` counts them too, in whole batches.
+        """
+        return None if self.balancer is None else self.balancer.speeds.samples
+
     def named_buffers(self) -> dict[str, np.ndarray] | None:
         """Return the buffers of the saved model by name; None if it has none that change."""
         layout = self.task.buffer_layout
@@ -173,6 +182,8 @@ class Loop(ABC, Stateful):
         if self.loop_model is not None:
             shared |= self.loop_model.state()
         shared["revision"] = self.revision
+        if self.balancer is not None:
+            shared["balancer"] = self.balancer.state()
         if self.length.ends:
             shared["schedule_ends"] = [list(end) for end in self.length.ends]
         return {**shared, "records": self.records.state(), "loop": super().state()}
@@ -184,6 +195,10 @@ class Loop(ABC, Stateful):
             self.experiment.notes.append(MOVED_END)
             log.warning("%s", MOVED_END)
         self.records.restore(state["records"])
+        if self.balancer is not None:
+            if "balancer" not in state:
+                raise ConfigError("balance cannot be added on resume. Start a new run with it.")
+            self.balancer.restore(state["balancer"])
         super().restore(state["loop"])
         if self.loop_model is not None:
             self.loop_model.restore(state)
@@ -392,9 +407,16 @@ class Loop(ABC, Stateful):
         """Return the counters that each row of metrics starts with."""
         self.records.flush()
         row = {"time_s": self.time_s, "step": self.step, "gradients": self.gradients}
+        if self.experiment.balance is not None:
+            row["samples"] = self._count_all_samples()
         if self._epoch_gradients is not None:
             row["epoch"] = self.gradients / self._epoch_gradients
         return row
+
+    def _count_all_samples(self) -> int:
+        samples = self.count_samples()
+        assert samples is not None
+        return int(samples.sum())
 
     def _scope(self, x: np.ndarray, buffers: np.ndarray | None) -> EvaluationScope:
         """Return what the evaluation at hand measures of the model ``x [d]``."""

@@ -128,6 +128,11 @@ class LiveScheduler(JobScheduler):
             )
             log_event(moments.LOST_EVENT, message, WARNING, **fields)
 
+    def _measure_job_s(self, job: Job) -> float:
+        if self._speeds_are_measured:  # as the worker timed it, without transfers
+            return job.spent_s / self._time_scale
+        return super()._measure_job_s(job)
+
     def send_forecasts(self, forecast_model: Callable[[int], Forecast | None]) -> None:
         """Send each computing worker the forecast of its next model, as soon as there is one."""
         for job in self.running_jobs():
@@ -148,6 +153,8 @@ class LiveScheduler(JobScheduler):
         self._forecast_s[job.worker] = self.now_s
 
     def _start_job(self, job: Job, start_s: float) -> None:
+        if self.balancer is not None:
+            self._plan_batch(job, start_s)
         forecast_s = self._forecast_s.pop(job.worker, None)
         if forecast_s is not None and self.backend.count_download_bytes(job) is None:
             job.assigned_s = forecast_s  # its emulated download began then

@@ -68,6 +68,9 @@ class ServerLoop(Loop):
         super().__init__(experiment, records, **hooks)
         self.algorithm = cast(Algorithm, copy.deepcopy(experiment.algorithm))
         self.workers = workers
+        self.balancer = workers.balancer
+        if self.balancer is not None:
+            self.balancer.record = records.note
         workers.own_data = self.algorithm.own_data
         workers.regional = self.algorithm.regional
         if isinstance(workers, LiveScheduler):
@@ -138,6 +141,8 @@ class ServerLoop(Loop):
     @property
     def gradients(self) -> int:
         """Gradients in the results that have arrived, counting each local step."""
+        if self.balancer is not None:
+            return self.balancer.speeds.batches
         return self.records.arrivals + self.workers.extra
 
     def _find_lr_factor(self) -> float:

@@ -13,10 +13,12 @@ from collections.abc import Callable, Mapping
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ComputeError
 from offbeat.core.state import Stateful, check_keys, dump_state, load_state, move_arrays
+from offbeat.core.tensors import dtype_of
 from offbeat.runtime.compute.backend import (
     ComputeBackend,
     ComputeEvent,
@@ -24,6 +26,7 @@ from offbeat.runtime.compute.backend import (
     ProcessLost,
 )
 from offbeat.runtime.compute.in_process import InProcessBackend
+from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.compute.jobs import (
     Job,
     JobOptions,
@@ -38,6 +41,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.server.outages import Outages, StrandedJob
 from offbeat.runtime.server.worker_state import WorkerStateStore
 from offbeat.workers.tasks.isolation import guarded
+from offbeat.workers.work.balanced import DONE, PLAN_NAMES
 from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.device_state import move_worker_state
 
@@ -72,6 +76,7 @@ class JobScheduler(ABC, Stateful):
         regional: The number of regional servers. The loop copies it from the algorithm.
         job_end_s: Returns when a job ends, given worker, job number and start. None if the fleet
             has network delays.
+        balancer: Plans the batches of a run with ``balance``.
         mark_job: Adds the run's progress to a new job, if the schedule follows it.
         arrived_s: The time of the last arrival, unless jobs are plain gradients.
     """
@@ -97,6 +102,10 @@ class JobScheduler(ABC, Stateful):
         )
         download_bytes = int(select_model_part(work, task, x).nbytes)
         timing = fleet.timing(experiment.seed, download_bytes, upload_size_differs)
+        self.balancer: JobBalancer | None = None
+        if experiment.balance is not None:
+            self.balancer = JobBalancer(experiment, timing.clock)
+            timing.use_clock(self.balancer.clock)
         self.clock = timing.clock
         self.job_end_s = timing.finish
         self._plan_times = timing.plan
@@ -385,6 +394,21 @@ class JobScheduler(ABC, Stateful):
         self.extra += job.steps - 1
         self.arrived_s = job.time_s
         self.store.commit(job)
+        if self.balancer is not None:
+            samples = int(self.store.rows[DONE][job.worker])
+            seconds = self._measure_job_s(job)
+            self.balancer.finish_job(job.worker, job.number, seconds, samples, job.steps)
+
+    def _measure_job_s(self, job: Job) -> float:
+        """Return for how long an arrived job computed."""
+        return job.end_s - job.start_s
+
+    def _plan_batch(self, job: Job, start_s: float) -> None:
+        """Give a job that starts now the batch that ``balance`` chooses."""
+        assert self.balancer is not None
+        plan = self.balancer.start_job(job.worker, job.number, start_s)
+        values = (np.array(value, dtype_of(job.x)) for value in plan)
+        job.note = (job.note or {}) | dict(zip(PLAN_NAMES, values, strict=True))
 
     def _retry(self, job: Job, traceback: str) -> None:
         """Submit a job that raised again; raise ComputeError after ``MAX_FAILURES`` attempts."""

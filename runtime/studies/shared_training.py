@@ -102,7 +102,7 @@ def find_obstacle(job: CellJob) -> str | None:
     table = job.table
     if job.folder is not None:
         return "each cell keeps a run folder"
-    if other_keys := table.keys() & {"engine", "clock", "between"}:
+    if other_keys := table.keys() & {"engine", "clock", "between", "balance"}:
         return f"the experiment sets {min(other_keys)}"
     if table["record"].get("track"):
         return "an experiment tracker is enabled"

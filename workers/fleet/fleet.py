@@ -68,6 +68,8 @@ class Fleet:
             worker,
             a range (``"1..10"``), a distribution (``"lognormal(1.0)"``) or a ``Law``.
         stragglers: ``"2x10"`` makes the last two workers ten times slower.
+        fixed_cost: The share of a gradient's time that a smaller batch takes too, as on a GPU.
+            Every micro-batch takes it. It matters only to ``balance``; by default it is 0.
         latency_s: Seconds that a message takes, in each direction.
         bandwidth: Bytes per second of each worker's link. By default unlimited.
         jitter_s: Mean of an additional, exponentially distributed delay in each direction.
@@ -91,6 +93,7 @@ class Fleet:
     workers: PositiveInt = 10
     speeds: Annotated[Any, BeforeValidator(to_plain)] = 1.0
     stragglers: str = ""
+    fixed_cost: Annotated[float, Field(ge=0, le=1)] | None = None
     latency_s: Delay = 0.0
     bandwidth: Rate | None = None
     jitter_s: Delay = 0.0
@@ -265,7 +268,7 @@ class Fleet:
     def __str__(self) -> str:
         law = self.law()
         words = [str(self.workers), str(law.spec) if law is self.speeds else str(self.speeds)]
-        for key in ("stragglers", *LINK_SETTINGS, "availability"):
+        for key in ("stragglers", "fixed_cost", *LINK_SETTINGS, "availability"):
             if value := getattr(self, key):
                 words.append(f"{key}={value}")
         if self.links is not None:
@@ -323,6 +326,12 @@ class Timing:
         linked = self.message_s > 0 or self.jitter_s > 0
         # Without delays a job arrives when it ends, so callers can skip ``plan`` and use this.
         self.finish = None if linked else self.clock.finish
+
+    def use_clock(self, clock: Clock) -> None:
+        """Take the compute times from ``clock`` from now on."""
+        self.clock = clock
+        if self.finish is not None:
+            self.finish = clock.finish
 
     def plan(
         self, worker: int, number: int, assigned_s: float, free_s: float, steps: int = 1

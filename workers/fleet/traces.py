@@ -61,6 +61,7 @@ SWF_UNFINISHED = (0, 4, 5)  # the statuses of jobs that failed or were cancelled
 RATE = "offbeat_worker_jobs_per_second"
 SWF_FIELDS = 18  # fields per job in the Standard Workload Format
 JOB = "offbeat job"  # the category of jobs in an exported timeline
+BATCH_EVENT = "batch_size"  # in a run's trace: from this job on, a worker computes other samples
 UNEVEN = "uneven"  # marks a run's trace in which jobs differ in their number of local steps
 CLOCK = re.compile(r"(?:(\d+)-)?(\d+):([0-5]\d):([0-5]\d(?:\.\d+)?)", re.ASCII)
 UNKNOWN_STEPS = (
@@ -339,6 +340,11 @@ def _parse_swf(path: Path, text: str) -> Table:
 
 
 def _read_run_jobs(path: Path, text: str) -> Iterator[TracedJob]:
+    if f'"{BATCH_EVENT}"' in text:
+        raise ConfigError(
+            f"{path}: its run used balance, so its times are not those of whole batches. Take the "
+            "times from a run without balance."
+        )
     if f'"{UNEVEN}"' in text:
         raise ConfigError(f"{path}: {UNKNOWN_STEPS}")
     steps = local_steps(path.parent)

@@ -64,7 +64,8 @@ class Task(ABC):
     """``[n]``: the factor by which each f_i and its gradient are multiplied; None if all are 1."""
     gradients_per_epoch: float | None = None
     """Number of minibatches in one pass over all workers' data; None without a data set."""
-    """How many gradients see as many samples as all workers have; None without a data set."""
+    resizable_batch: int | None = None
+    """The samples of a gradient, if ``balance`` may use fewer; see ``select_window``."""
 
     @abstractmethod
     def initial(self, seed: int) -> NDArray:

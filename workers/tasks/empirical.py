@@ -86,6 +86,7 @@ class EmpiricalRisk(Task):
         self._factors = None if c is None else c.astype(self._weights.dtype)
         self.worker_weights = self._factors
         self.gradients_per_epoch = shards.draws.per_epoch
+        self.resizable_batch = None if shards.draws.batch == "full" else shards.draws.batch
         self._is_custom_model = not is_builtin(model)  # a custom model may modify its inputs
         self._uniform_weights: dict[int, NDArray] = {}  # batch size -> [B], all 1/B
         accuracy = TRAIN if shards.test is None else HELD_OUT

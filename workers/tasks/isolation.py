@@ -43,6 +43,7 @@ OPTIONAL = (
     "buffer_layout",
     "worker_weights",
     "gradients_per_epoch",
+    "resizable_batch",
     "splits",
 )
 # Attributes in which built-in components hold other components.

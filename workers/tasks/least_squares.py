@@ -4,11 +4,11 @@ from functools import cached_property
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy.special import ndtri
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import Streams, rng
 from offbeat.core.registry import AtLeastOne, Finite, Fraction, NonNegative, PositiveInt, Seed
+from offbeat.workers.tasks.batch_window import NOMINAL_BATCH, add_noise
 from offbeat.workers.tasks.contract import TASKS, Task
 
 __all__ = ["LeastSquares", "least_squares"]
@@ -28,6 +28,8 @@ class LeastSquares(Task):
     Raises:
         ConfigError: The minimum is not unique.
     """
+
+    resizable_batch = NOMINAL_BATCH
 
     def __init__(self, a: NDArray, b: NDArray, noise: float = 0.0, seed: int = 0) -> None:
         self.a = a
@@ -68,8 +70,7 @@ class LeastSquares(Task):
     def gradient(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray]:
         """Return the exact losses ``[k]`` and the noisy gradients ``[k, d]``."""
         losses, gradient = self.full(x, worker)
-        if self.noise:
-            gradient += self.noise * ndtri(self._streams.uniform(worker, draw, self.dim))
+        add_noise(gradient, self.noise, self._streams, worker, draw)
         return losses, gradient
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:

@@ -52,6 +52,7 @@ class Paths(Task):
             )
         self.worker_weights = self.task.worker_weights
         self.gradients_per_epoch = self.task.gradients_per_epoch
+        self.resizable_batch = self.task.resizable_batch
         layers = [[*names] for names in grouped(task).values()]
         if len(layers) < len(grid):
             raise ConfigError(f"paths: {len(grid)} levels, but the model has {len(layers)} layers")

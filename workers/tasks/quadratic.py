@@ -2,10 +2,10 @@
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy.special import ndtri
 
 from offbeat.core.randomness import Streams, rng
 from offbeat.core.registry import AtLeastOne, NonNegative, PositiveInt, Seed
+from offbeat.workers.tasks.batch_window import NOMINAL_BATCH, add_noise
 from offbeat.workers.tasks.contract import TASKS, Task
 
 __all__ = ["Quadratic", "quadratic"]
@@ -23,6 +23,8 @@ class Quadratic(Task):
         seed: Seeds the noise.
         axes: Orthonormal eigenvectors q_j as columns ``[d, d]``, so that H = sum_j h_j q_j q_j'.
     """
+
+    resizable_batch = NOMINAL_BATCH
 
     def __init__(
         self,
@@ -69,8 +71,7 @@ class Quadratic(Task):
     def gradient(self, x: NDArray, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray]:
         """Return the exact losses ``[k]`` and the noisy gradients ``[k, d]``."""
         losses, gradient = self.full(x, worker)
-        if self.noise:
-            gradient += self.noise * ndtri(self._streams.uniform(worker, draw, self.dim))
+        add_noise(gradient, self.noise, self._streams, worker, draw)
         return losses, gradient
 
     def full(self, x: NDArray, worker: NDArray) -> tuple[NDArray, NDArray]:

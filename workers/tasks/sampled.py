@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.sampled import Draw, constants
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Holds, PositiveInt, Seed
+from offbeat.workers.tasks.batch_window import select_window
 from offbeat.workers.tasks.contract import TASKS
 from offbeat.workers.tasks.empirical import EmpiricalRisk, Model
 from offbeat.workers.tasks.noisy import NoisySamples
@@ -56,7 +57,7 @@ class WeighedSamples(NoisySamples):
 
     def samples(self, worker: NDArray, draw: NDArray) -> tuple[NDArray, NDArray | None]:
         """Return inputs and labels. Each input has its importance weight as an extra feature."""
-        rows = self.rows(worker, draw)
+        rows = select_window(self.rows(worker, draw))
         a = np.concatenate([self.shards.features[rows], self.weights[rows][..., None]], axis=2)
         return a, self.shards.labels[rows]
 

@@ -14,6 +14,7 @@ from offbeat.core.registry import PositiveInt
 from offbeat.workers.data import plays
 from offbeat.workers.data.datasets import read
 from offbeat.workers.data.partition import PARTITIONS, Parts, held_out
+from offbeat.workers.tasks.batch_window import select_window
 
 __all__ = ["Draws", "Shards", "SparseRows", "factors", "nbytes", "scaled", "stretch"]
 
@@ -71,6 +72,9 @@ class Draws:
 
     def rows(self, worker: NDArray, draw: NDArray) -> NDArray[np.int64]:
         """Return the sample indices ``[k, B]`` for each job's shard and minibatch index."""
+        return select_window(self._find_rows(worker, draw))
+
+    def _find_rows(self, worker: NDArray, draw: NDArray) -> NDArray[np.int64]:
         k = len(worker)
         workers, draws, rows = self._expected
         job = worker.tobytes(), draw.tobytes()

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,12 +20,14 @@ from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.passes import samples_in_passes
 from offbeat.workers.tasks.torch.buffers import BUFFERS, BufferLayout, JobBuffers, use_job_buffers
 from offbeat.workers.tasks.views import WithWeightDecay
+from offbeat.workers.work.balanced import BalancedWork
 from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.contract import Work, WorkerState, as_work, iter_layers, updated
 from offbeat.workers.work.corrected import Corrected
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 from offbeat.workers.work.steps import LocalSteps, local_steps
 from offbeat.workers.work.subnetworks import NeuronSteps
+from offbeat.workers.work.wrapper import WorkWrapper
 
 if TYPE_CHECKING:
     from offbeat.workers.work.mean_optimizer import MeanOptimizer
@@ -46,6 +48,7 @@ class WorkSettings:
         weight_decay: The factor of x that is added to each gradient.
         averaged_by_server: Whether each job starts from buffers that the server sends.
         synchronous_gossip: Whether job 0 is reserved for a method's first gradient.
+        balanced: Where the plans of ``balance`` come from, "server" or "gossip"; None without it.
     """
 
     optimizer: OptimizerFactory | None = None
@@ -53,6 +56,7 @@ class WorkSettings:
     weight_decay: float = 0.0
     averaged_by_server: bool = False
     synchronous_gossip: bool = False
+    balanced: Literal["server", "gossip"] | None = None
 
 
 def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
@@ -85,12 +89,24 @@ def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
         else:
             scheduled = ScheduledWork(rule, settings.scheduler.bind(per_epoch, rule.lr), first_draw)
         work = _replace_innermost(work, scheduled)
+    if settings.balanced is not None:
+        work = _add_balance(work, task, has_server=settings.balanced == "server")
     if not weight_decay and task.buffer_layout is None:
         return work
     extras = JobExtras(task.buffer_layout, settings.averaged_by_server, weight_decay)
     if isinstance(work, Compressed):
         return CompressedWithExtras(work, extras)
     return WorkWithExtras(work, extras)
+
+
+def _add_balance(work: Work, task: Task, has_server: bool) -> Work:
+    """Return ``work`` on the batches that ``balance`` chooses. Compression stays outermost."""
+    if isinstance(work, Compressed):
+        compressed = copy(work)
+        compressed.work = _add_balance(as_work(work.work), task, has_server)
+        return compressed
+    assert task.resizable_batch is not None
+    return BalancedWork(work, task.resizable_batch, has_server)
 
 
 def make_mean_optimizer(work: Work, task: Task, settings: WorkSettings) -> "MeanOptimizer":
@@ -184,38 +200,6 @@ def _check_takes_optimizer(work: Work) -> LocalSteps:
             'optimizer cannot be combined with last_lr. Use scheduler="cosine(final=...)" instead.'
         )
     return rule
-
-
-class WorkWrapper(Work):
-    """Base class of wrappers that forward everything they do not override to ``work``."""
-
-    def __init__(self, work: Work) -> None:
-        self.work = work
-        self.spec = work.spec
-        self.steps = work.steps
-        self.half = work.half
-
-    def __getattr__(self, name: str) -> Any:
-        if "work" not in vars(self):  # while it is unpickled
-            raise AttributeError(name)
-        return getattr(self.work, name)
-
-    @property
-    def reads_whole_model(self) -> bool:
-        return self.work.reads_whole_model
-
-    def reads(self, task: Task, x: NDArray, shard: int, note: WorkerState) -> NDArray:
-        """Return the part of the model that a job needs."""
-        return self.work.reads(task, x, shard, note)
-
-    def init_state(self, n: int, x: NDArray) -> WorkerState:
-        return self.work.init_state(n, x)
-
-    def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
-        return self.work.server_input_shapes(d)
-
-    def update_size(self, d: int) -> int:
-        return self.work.update_size(d)
 
 
 class ScheduledWork(WorkWrapper):

@@ -6,6 +6,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.tensors import is_tensor
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.work.adaptive import DeltaSteps
+from offbeat.workers.work.balanced import BalancedWork
 from offbeat.workers.work.compressed import SENT, Compressed
 from offbeat.workers.work.configured import (
     CompressedWithExtras,
@@ -32,6 +33,7 @@ TENSOR_RULES = (
     Extragradient,
     DeltaSteps,
     EntropySteps,
+    BalancedWork,
     ScheduledWork,
     WorkWithExtras,
 )

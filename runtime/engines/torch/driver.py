@@ -128,8 +128,10 @@ class RankDriver(GossipLoop):
     def _run_chunk(self, rounds: int) -> None:
         began_s = time.monotonic() - self._zero_s
         self._snapshot = None
-        if self.length.depends_on_time:
-            self._call_all("follow", self._round, *self.length.plan_round(self._round, began_s))
+        counts_samples = self.experiment.balance and self.experiment.schedule_follows_run
+        if self.length.depends_on_time or counts_samples:
+            progress = self.length.plan_round(self._round, began_s, self.gradients)
+            self._call_all("follow", self._round, *progress)
         self._round += rounds
         self._record(self._call_all("run_until", self._round, began_s))
         self._round_s = (self._now_s - began_s) / rounds
@@ -145,6 +147,9 @@ class RankDriver(GossipLoop):
         self._counts = sum((Counter(report.counts) for report in reports), Counter())
         self.records.rows += sorted(row for report in reports for row in report.rows)
         self.records.flush()
+        speeds = {i: report.speeds[i] for i, report in enumerate(reports) if i in report.speeds}
+        if speeds:
+            self._call_all("adopt_speeds", speeds)
         if self._ranks is not None and self._ranks.is_interrupted:
             self._interrupt()
 

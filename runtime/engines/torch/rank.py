@@ -14,21 +14,28 @@ from offbeat.core.deadline import limit_jobs
 from offbeat.core.errors import ComputeError
 from offbeat.core.system import retain_freed_memory
 from offbeat.core.tensors import to_numpy, use_device
+from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.distributed.node import DistributedNode
 from offbeat.runtime.distributed.transport import Transport
 from offbeat.runtime.engines.torch.group import RankLost
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.network import Network
+from offbeat.workers.fleet.balance import Estimate
+from offbeat.workers.fleet.speeds import Instant
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.torch.device import get_task_device
 from offbeat.workers.tasks.torch.execution import use_cores
 
 
 class RankReport(NamedTuple):
-    """The trace rows of a rank's latest jobs, and its counters since the start of the run."""
+    """The trace rows of a rank's latest jobs, and its counters since the start of the run.
+
+    With ``balance`` it also has the speeds that the rank knows.
+    """
 
     rows: list[tuple[float, ...]]
     counts: dict[str, int]
+    speeds: dict[int, Estimate]
 
 
 def choose_backend(device: str) -> str:
@@ -64,6 +71,7 @@ class RankNode:
         with self._computing():
             self._node = DistributedNode(network, _RankTransport(group, self._device, dtype))
         self._node.limit = 0
+        self._balancer = None if experiment.balance is None else JobBalancer(experiment, Instant())
         if self._device.type == "cpu":
             retain_freed_memory()  # every round frees and allocates whole models
 
@@ -80,6 +88,11 @@ class RankNode:
     def follow(self, k: int, position: float, rate: float, total: float) -> None:
         """Tell the node the run's progress at the start of round ``k``, for its schedule."""
         self._node.follow(k, position, rate, total)
+
+    def adopt_speeds(self, speeds: Mapping[int, Estimate]) -> None:
+        """Take the other ranks' speeds, for ``balance``."""
+        assert self._balancer is not None
+        self._balancer.speeds.adopt_estimates(speeds)
 
     def run_until(self, rounds: int, now_s: float) -> RankReport:
         """Train until this many rounds are complete. ``now_s`` is the run's time."""
@@ -98,15 +111,23 @@ class RankNode:
 
     def _compute_jobs(self, zero_s: float) -> RankReport:
         node = self._node
+        balancer = self._balancer
+        steps = node.network.experiment.work.steps
         rows: list[tuple[float, ...]] = []
         while (job := node.job) is not None:
             start_s = time.monotonic() - zero_s
+            if balancer is not None:
+                node.set_batch(*balancer.start_job(node.i, job.number, start_s))
             losses, gradient = node.compute_job(job, in_place=True)
             end_s = time.monotonic() - zero_s
             rows.append((end_s, node.i, job.number, node.round, node.round, start_s, end_s))
             node.computed(job.number, losses, gradient)
             del gradient  # before the next one is allocated
-        return RankReport(rows, dict(node.counts))
+            if balancer is not None:
+                seconds = end_s - start_s
+                balancer.finish_job(node.i, job.number, seconds, node.last_batch_size, steps)
+        speeds = {} if balancer is None else balancer.speeds.list_estimates()
+        return RankReport(rows, dict(node.counts), speeds)
 
     @contextmanager
     def _computing(self) -> Iterator[None]:

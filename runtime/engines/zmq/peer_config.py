@@ -30,6 +30,7 @@ COMMON = (
     "scheduler",
     "weight_decay",
     "buffers",
+    "balance",
 )
 MAX_FROZEN_LINES = 256  # frozen parameters that peers compare by name; the rest share a checksum
 

@@ -54,9 +54,11 @@ from offbeat.runtime.gossip.node.method_node import MethodNode
 from offbeat.runtime.gossip.node.network import LocalView, Network
 from offbeat.runtime.gossip.node.slices import call_in_slices
 from offbeat.runtime.gossip.node.vectors import is_sliced
+from offbeat.workers.fleet.balance import BatchPlan
 from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
+from offbeat.workers.work.balanced import DONE, repeat_plan, write_plans
 from offbeat.workers.work.contract import Kept, copy_rows, updated
 from offbeat.workers.work.device_state import move_worker_state
 
@@ -64,6 +66,7 @@ if TYPE_CHECKING:
     import torch
 
 MAX_OPENINGS = 2**32  # of one link by one incarnation of a node
+SAMPLES = "samples.{}"  # a node's counter of them, in a run with ``balance``
 KEPT_VIEWS = 64  # rounds whose graphs a node caches
 HELLO = "open"  # the kind of a handshake message
 
@@ -99,8 +102,8 @@ class Edge:
 class GossipNode(ABC, Stateful):
     """What synchronous and asynchronous nodes share: links, jobs and checkpoints.
 
-    The methods ``down``, ``up``, ``meet``, ``forget``, ``extend``, ``follow`` and ``again`` are
-    called by name from recorded traces, so their names are part of the trace format.
+    The methods ``down``, ``up``, ``meet``, ``forget``, ``extend``, ``follow``, ``set_batch`` and
+    ``again`` are called by name from recorded traces, so their names are part of the trace format.
 
     Args:
         network: The run's graph and method.
@@ -224,6 +227,9 @@ class GossipNode(ABC, Stateful):
         if self._state_after is not None:
             self.worker_state = self._state_after
             self._state_after = None
+            if DONE in self.worker_state:
+                steps = self.network.experiment.work.steps
+                self.counts[SAMPLES.format(self.i)] += steps * self.last_batch_size
         return self._on_gradient(gradients if len(gradients) > 1 else gradients[0])
 
     def repeat(self) -> list[Effect]:
@@ -272,6 +278,16 @@ class GossipNode(ABC, Stateful):
         k, progress = self.followed
         return progress.advance((self.round - k) * self.network.experiment.work.steps)
 
+    def set_batch(self, size: int, micro: int, deadline_s: float = 0.0) -> list[Effect]:
+        """Take the ``BatchPlan`` of the current job, and of later ones."""
+        write_plans(self.worker_state, slice(None), [BatchPlan(size, micro, deadline_s)])
+        return []
+
+    @property
+    def last_batch_size(self) -> int:
+        """The samples per minibatch of the last finished job, in a run with ``balance``."""
+        return int(self.worker_state[DONE][0])
+
     def again(self) -> Sequence[Effect]:
         """Return earlier messages that may not have arrived, for retransmission."""
         hellos = [
@@ -300,7 +316,7 @@ class GossipNode(ABC, Stateful):
         starts = [] if self.job_progress is None else [(draw, self.job_progress)]
         with use_progress(lambda shard: starts):
             updates = [
-                updated(work, self.task, x, rows, draws, steps, state)
+                updated(work, self.task, x, rows, draws, steps, repeat_plan(state, states[0]))
                 for x, state in zip(points, states, strict=True)
             ]
         self._state_after = states[0]

@@ -10,6 +10,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import Streams
 from offbeat.workers.data.partition import divided, held, held_out
+from offbeat.workers.tasks.batch_window import get_window_start
 from offbeat.workers.tasks.contract import TRAIN
 from offbeat.workers.tasks.shards import BatchSize, Draws, Mean, Sampling, factors
 from offbeat.workers.tasks.torch.features import read_features
@@ -77,7 +78,9 @@ class Division:
 
     def draw_seeds(self, worker: NDArray, draw: NDArray) -> list[int]:
         """Return each job's seed ``[k]`` for the global generators."""
-        seeds: list[int] = (self._streams.bits(worker, draw, 1)[:, 0] >> 1).tolist()
+        seeds: list[int] = (
+            self._streams.bits(worker, draw, 1 + get_window_start())[:, -1] >> 1
+        ).tolist()
         return seeds
 
     def count_classes(self) -> NDArray[np.int64]:

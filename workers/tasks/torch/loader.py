@@ -34,7 +34,7 @@ class Request(NamedTuple):
         source: The name of the data set.
         rows: The rows of all batches.
         seed: The seed of the global generators.
-        parts: The number of batches, which are of equal size.
+        parts: The number of batches, whose sizes differ by one at most.
         worker: The worker that trains on them; None in evaluation.
     """
 
@@ -51,7 +51,7 @@ class Request(NamedTuple):
 
     def split_rows(self) -> list[NDArray]:
         """Return the rows of each batch."""
-        return [self.rows] if self.parts == 1 else np.split(self.rows, self.parts)
+        return [self.rows] if self.parts == 1 else np.array_split(self.rows, self.parts)
 
 
 class BatchLoader:

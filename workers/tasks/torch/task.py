@@ -201,6 +201,7 @@ class TorchTask(Task):
             collate=collate,
             eval_collate=eval_collate,
             augment=augment,
+            batch=None if batch == "full" else batch,
             accumulate=accumulate or 1,
             num_workers=num_workers or 0,
         )
@@ -535,6 +536,12 @@ class TorchTask(Task):
     def gradients_per_epoch(self) -> float:  # type: ignore[override]
         """The number of minibatches in one pass over all workers' data."""
         return self.data_division.draws.per_epoch
+
+    @property
+    def resizable_batch(self) -> int | None:  # type: ignore[override]
+        """The samples of one gradient; None if it covers a whole shard."""
+        samples = self.data_division.draws.batch
+        return None if samples == "full" else samples
 
     def held(self) -> NDArray[np.int64]:
         """Return ``[n, C]``: how many samples of each class each worker has."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +30,7 @@ class TaskData:
         datasets: The "train" set, and the "validation" and "test" sets if there are any.
         module: The model that receives the batches.
         own_loss: Whether it computes its own loss.
+        batch: The samples of one forward pass; None for a whole shard.
         target, collate, eval_collate, augment, accumulate, num_workers: See ``TorchTask``.
 
     Attributes:
@@ -47,11 +49,13 @@ class TaskData:
         collate: Collate | None,
         eval_collate: Collate | None,
         augment: Callable[[Any, torch.Generator], Any] | None,
+        batch: int | None,
         accumulate: int,
         num_workers: int,
     ) -> None:
         self.augment = augment
         self.accumulate = accumulate
+        self._batch = batch
         self.clients: Clients | None = None
         self.evaluated: dict[str, Samples] = {}
         parameters = _list_parameters(module)
@@ -95,7 +99,10 @@ class TaskData:
 
     def request_job(self, rows: NDArray, number: int, worker: int | None = None) -> Request:
         """Return the loader's request for the batches of one gradient."""
-        return Request(JOBS, rows, number, self.accumulate, worker)
+        parts = self.accumulate
+        if self._batch is not None and len(rows) < parts * self._batch:  # ``balance`` shortened it
+            parts = max(1, min(math.ceil(len(rows) / self._batch), len(rows) // 2))
+        return Request(JOBS, rows, number, parts, worker)
 
     def load_job(self, rows: NDArray, number: int) -> list[Batch]:
         """Return the batches of one gradient. The global generators have the seed ``number``."""

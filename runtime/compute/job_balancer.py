@@ -1,0 +1,78 @@
+"""Applies a run's ``balance`` to its jobs, and records the decisions for a replay."""
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from offbeat.core.state import Stateful
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.workers.fleet.balance import BalancedClock, Balancer, BatchPlan
+from offbeat.workers.fleet.speeds import Clock
+from offbeat.workers.fleet.traces import BATCH_EVENT
+
+Event = Mapping[str, Any]
+
+
+class JobBalancer(Stateful):
+    """Plans each worker's current job, and learns from it when it ends.
+
+    Args:
+        experiment: The settings of a run with ``balance``.
+        clock: The emulated times of whole batches.
+
+    Attributes:
+        speeds: The workers' measured speeds and their samples.
+        clock: The emulated times of the planned jobs.
+        record: Writes an event to the trace. It gets one whenever a worker's batch has changed.
+    """
+
+    # These attribute names are checkpoint keys.
+    _STATE = ("speeds", "clock", "micro", "recorded")
+
+    def __init__(self, experiment: Experiment, clock: Clock) -> None:
+        rules = experiment.balance_rules
+        batch = experiment.resizable_batch
+        assert rules is not None
+        fleet = experiment.fleet
+        self.speeds = Balancer(rules, fleet.workers, batch)
+        self.clock = BalancedClock(clock, fleet.workers, batch, fleet.fixed_cost or 0.0)
+        self.record: Callable[[dict[str, Any]], None] = lambda event: None
+        self.micro: dict[int, int] = {}  # by worker, the micro-batch of its current job
+        self.recorded: dict[int, list[int]] = {}  # by worker, the last recorded samples and micro
+        self._is_measured = experiment.real and fleet.law().measured
+        self._time_scale = experiment.pace
+        self._replayed: dict[int, list[tuple[int, int, int]]] | None = None
+
+    def replay(self, events: Iterable[Event]) -> None:
+        """Take the decisions from a trace's events, instead of making them."""
+        self._replayed = {}
+        for event in events:
+            change = event["job"], event["samples"], event["micro"]
+            self._replayed.setdefault(event["worker"], []).append(change)
+
+    def start_job(self, worker: int, number: int, start_s: float) -> BatchPlan:
+        """Return the plan of the job that a worker starts. Only a measured job gets a deadline."""
+        if self._replayed is not None:
+            changes = self._replayed.get(worker, [])
+            index = bisect_right(changes, number, key=lambda change: change[0])
+            batch = self.speeds.batch
+            plan = BatchPlan(*changes[index - 1][1:]) if index else BatchPlan(batch, batch)
+        elif self._is_measured:
+            plan = self.speeds.plan(worker)
+            plan = plan._replace(deadline_s=plan.deadline_s * self._time_scale)
+        else:
+            plan = self.clock.begin(worker, number, start_s, self.speeds.plan(worker))
+        self.micro[worker] = plan.micro
+        return plan
+
+    def finish_job(
+        self, worker: int, number: int, seconds: float, samples: int, steps: int
+    ) -> BatchPlan:
+        """Record that a job took ``seconds`` of the run's time, and return what it computed."""
+        self.speeds.observe(worker, seconds, samples, steps)
+        computed = BatchPlan(samples, self.micro[worker])
+        if self.recorded.get(worker) != [*computed[:2]]:
+            self.recorded[worker] = [*computed[:2]]
+            fields = {"worker": worker, "job": number, "samples": samples, "micro": computed.micro}
+            self.record({"event": BATCH_EVENT, **fields})
+        return computed
