@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from offbeat.runtime.experiment.settings import Evaluate, Stop
     from offbeat.runtime.join.run import join
     from offbeat.runtime.report.studied import StudyResult, study
-    from offbeat.runtime.run.callbacks import Callback
+    from offbeat.runtime.run.callbacks import Callback, StopTraining
     from offbeat.runtime.run.weights import weights
     from offbeat.workers.fleet.fleet import Fleet, Outage
     from offbeat.workers.schedules import LRSchedule
@@ -56,7 +56,7 @@ _EXPORTS = {
     "offbeat.runtime.experiment.experiment": ("Experiment",),
     "offbeat.runtime.join.run": ("join",),
     "offbeat.runtime.report.studied": ("StudyResult", "study"),
-    "offbeat.runtime.run.callbacks": ("Callback",),
+    "offbeat.runtime.run.callbacks": ("Callback", "StopTraining"),
     "offbeat.runtime.run.weights": ("weights",),
     "offbeat.runtime.experiment.settings": ("Evaluate", "Stop"),
     "offbeat.workers.fleet.fleet": ("Fleet", "Outage"),
@@ -82,6 +82,7 @@ __all__ = [
     "Refused",
     "Result",
     "Stop",
+    "StopTraining",
     "StorageError",
     "StudyResult",
     "TorchTask",

@@ -13,6 +13,21 @@ from offbeat.core.errors import ConfigError
 __all__ = ["Cohorts"]
 
 
+def check_cohort(cohort: int | None, n: int) -> None:
+    """Raise ConfigError if the cohort is larger than the number of workers."""
+    if cohort is not None and cohort > n:
+        raise ConfigError(
+            f"A cohort of {cohort} exceeds the {n} workers. Set cohort to at most {n}."
+        )
+
+
+def draw_cohort(server: Server, cohort: int | None, index: int) -> list[int]:
+    """Return the workers of round ``index`` in ascending order, sampled without replacement."""
+    if cohort is None or cohort == server.n:
+        return list(range(server.n))
+    return sorted(server.rng("cohort", index).choice(server.n, cohort, replace=False).tolist())
+
+
 class Cohorts(Algorithm):
     """A round-based method. Subclasses assign jobs in ``open`` and use the results in ``close``.
 
@@ -44,17 +59,11 @@ class Cohorts(Algorithm):
 
     def check(self, n: int) -> None:
         """Raise ConfigError if the cohort is larger than the number of workers."""
-        if self.cohort is not None and self.cohort > n:
-            raise ConfigError(
-                f"A cohort of {self.cohort} exceeds the {n} workers. Set cohort to at most {n}."
-            )
+        check_cohort(self.cohort, n)
 
     def members(self, server: Server) -> list[int]:
         """Return the round's workers in ascending order, sampled uniformly without replacement."""
-        if self.cohort is None or self.cohort == server.n:
-            return list(range(server.n))
-        drawn = server.rng("cohort", self.round).choice(server.n, self.cohort, replace=False)
-        return sorted(drawn.tolist())
+        return draw_cohort(server, self.cohort, self.round)
 
     def give(self, server: Server, worker: int, **job: Any) -> None:
         """Assign a job of this round. The keyword arguments are those of ``Server.assign``."""

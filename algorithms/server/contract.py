@@ -79,6 +79,11 @@ class Server(Protocol):
         ...
 
     @property
+    def shard_weights(self) -> NDArray | None:
+        """The factors ``[shards]`` that updates have with ``mean="samples"``; None if all are 1."""
+        ...
+
+    @property
     def tensors(self) -> list[slice]:
         """The slice of ``x`` for each parameter tensor; one slice if the task has no layout."""
         ...

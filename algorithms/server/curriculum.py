@@ -1,13 +1,20 @@
-"""Curriculum learning: early rounds use only the easiest, or hardest, samples and workers.
+"""Curriculum learning: training starts with the easiest, or hardest, samples and workers.
 
 Vahidian, Kadaveru, Baek, Wang, Kungurtsev, Chen, Shah, Lin, When Do Curricula Work in Federated
-Learning?, ICCV 2023 (arXiv:2212.12712). The pace is the share of samples and of workers in use. In
-round t it is min(1, b + (1 - b) t / (a T)); this form, b and a are UNVERIFIED. The worker side is
-``offbeat.workers.work.adaptive.CurriculumSteps``.
+Learning?, ICCV 2023 (arXiv:2212.12712). A pace is a share that grows as
+min(1, b + (1 - b) t / (a T)). The worker side is ``offbeat.workers.work.adaptive.CurriculumSteps``.
 
-Departure: the paper ranks single samples; here a job's batches are ranked, because a task reports
-only the mean loss of a batch.  With ``batch=1`` the two are the same, so use that to study
-curricula: random batches of 32 differ little in difficulty.
+* Samples, with ``pacing="steps"``, as in the authors' code: in every round a worker takes all its
+  T = ``steps`` steps, in shuffled passes over a pool of samples. The pool starts at the share b,
+  and is widened to the pace at step t after each pass.
+* Samples, with ``pacing="rounds"``: the pool stays the same within a round, and a worker makes one
+  pass over it, so early rounds have fewer steps. The pace is that of the workers.
+* Workers: t is the round, and a T is ``ramp``.
+
+Departures: a round ends after exactly T steps, where the authors' code finishes its last pass. The
+paper ranks single samples; here a job's batches are ranked, because a task reports only the mean
+loss of a batch. With ``batch=1`` the two are the same, so use that to study curricula:
+random batches of 32 differ little in difficulty.
 """
 
 from math import ceil
@@ -25,6 +32,36 @@ __all__ = ["Curriculum", "first"]
 Order = Literal["easy", "hard", "random"]
 
 
+def rank(losses: NDArray, order: Order, rng: np.random.Generator) -> NDArray:
+    """Return the indices of all items in the order of a curriculum; see ``first``."""
+    keys = {"easy": losses, "hard": -losses, "random": rng.random(len(losses))}[order]
+    return np.argsort(keys, kind="stable")
+
+
+def _select_share(ranked: NDArray, share: float) -> NDArray:
+    count = max(1, ceil(share * len(ranked) - 1e-4))  # the share may have been sent as float32
+    return np.sort(ranked[:count])
+
+
+def widen(losses: NDArray, b: float, a: float, order: Order, rng: np.random.Generator) -> NDArray:
+    """Return the item of each of m steps, in passes over a pool that grows from the share ``b``.
+
+    Args:
+        losses: The loss of each of the m items, which are in a random order.
+        b: The first pool's share.
+        a: The share of the steps after which the pool has all items.
+        order: Which items come first; see ``first``.
+        rng: Generator for the random order, and for shuffling each pass.
+    """
+    ranked = rank(losses, order, rng)
+    steps = len(losses)
+    items: list[int] = []
+    while len(items) < steps:
+        pool = _select_share(ranked, b + (1 - b) * len(items) / (a * steps))
+        items += (pool if len(pool) == steps else rng.permutation(pool)).tolist()
+    return np.array(items[:steps])
+
+
 def first(losses: NDArray, share: float, order: Order, rng: np.random.Generator) -> NDArray:
     """Return the sorted indices of the items that come first in a curriculum.
 
@@ -34,9 +71,7 @@ def first(losses: NDArray, share: float, order: Order, rng: np.random.Generator)
         order: "easy" selects low losses, "hard" selects high losses, and "random" ignores them.
         rng: Generator for the random order.
     """
-    keys = {"easy": losses, "hard": -losses, "random": rng.random(len(losses))}[order]
-    count = max(1, ceil(share * len(losses) - 1e-4))  # the share may have been sent as float32
-    return np.sort(np.argsort(keys, kind="stable")[:count])
+    return _select_share(rank(losses, order, rng), share)
 
 
 class Curriculum(Cohorts):
@@ -47,7 +82,10 @@ class Curriculum(Cohorts):
         steps: Number of samples, or batches if the task has them, that a worker ranks per round.
         order: Start with "easy" (low loss), "hard" (high loss) or "random" samples and workers.
         b: The initial pace. With 1, this is federated averaging.
-        ramp: Number of rounds until the pace reaches 1, a T in the paper.
+        ramp: Number of rounds until all workers take part.
+        pacing: Whether the pool of samples grows over the "steps" of each round, or over the
+            "rounds" together with the workers.
+        a: With pacing over steps, the share of a round after which the pool has all samples.
     """
 
     alone = False
@@ -60,12 +98,16 @@ class Curriculum(Cohorts):
         order: Order = "easy",
         b: Share = 0.2,
         ramp: Positive = 80.0,
+        pacing: Literal["steps", "rounds"] = "steps",
+        a: Positive = 0.8,
     ) -> None:
         super().__init__()
         self.compatible_work = (f'curriculum-steps(lr={lr}, steps={steps}, order="{order}")',)
         self.order = order
         self.b = b
         self.ramp = ramp
+        self.pacing = pacing
+        self.a = a
         self.scores: NDArray | None = None  # [n], each worker's last reported mean loss
 
     def open(self, server: Server) -> None:
@@ -75,8 +117,9 @@ class Curriculum(Cohorts):
         self.pace = min(1.0, self.b + (1 - self.b) * self.round / self.ramp)
         rng = server.rng("curriculum", self.round)
         share = self.pace if self.round else 1.0  # every worker reports a loss in the first round
+        note = {"pace": self.b, "growth": self.a} if self.pacing == "steps" else {"pace": self.pace}
         for worker in first(self.scores, share, self.order, rng).tolist():
-            self.give(server, worker, note={"pace": self.pace})
+            self.give(server, worker, note=note)
 
     def close(self, server: Server, got: dict[int, NDArray]) -> None:
         """Finish the round with its updates, which ``got`` holds by worker."""

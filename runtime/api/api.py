@@ -161,7 +161,8 @@ def run(
         balance: "batch" gives slower workers smaller batches, so that all finish together. With
             "deadline" a worker sends the micro-batches that it has finished in time.
             "batch + deadline" does both. Every worker keeps its weight in the objective.
-        stop: When to end, such as ``{"epochs": 5}``; see ``Stop``. By default after 5000 steps.
+        stop: When to end, such as ``{"epochs": 5}``; see ``Stop``, which also has targets
+            and ``patience``. By default after 5000 steps.
         evaluate: How often to evaluate; see ``Evaluate``. By default about a hundred times, or for
             a torch task so often that it costs a tenth of the training.
         record: What to record and how often to save, such as ``{"track": ["tensorboard"]}``.
@@ -636,6 +637,8 @@ def _run_loop(
     try:
         for note in experiment.notes:
             log.warning("%s", note)
+        hooks.on_stop = engine.stop_for_callback
+        engine.callbacks_read_evaluations = hooks.reads_evaluations
         hooks("on_start", experiment, folder)
         engine.on_evaluation = partial(hooks, "on_evaluation")
         engine.shown = partial(hooks, "on_progress")
@@ -680,6 +683,7 @@ def _run_loop(
         _loop_model=engine.loop_model,
         metrics=records.metrics,
         final=final,
+        best=engine.monitor.best,
         histogram=records.histogram,
         facts=facts,
         outstanding=engine.outstanding(),
@@ -693,6 +697,7 @@ def _run_loop(
     if folder is not None and not _is_summarized(folder, engine, reason):
         summary = {"reason": reason, **final, **facts, "histogram": records.histogram.tolist()}
         summary |= {DIVERGING: True} if warning else {}
+        summary |= {"best_step": result.best.metrics["step"]} if result.best else {}
         _write(folder / "summary.json", json.dumps(summary, indent=1) + "\n")
     return result
 

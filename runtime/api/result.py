@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,6 +23,7 @@ from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.splits import get_splits
+from offbeat.runtime.run.best import NO_BEST, BestModel
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace, read_trace_chunks
 from offbeat.runtime.run.weights import load_loop_model
@@ -42,7 +43,8 @@ class Result:
     Args:
         experiment: The settings of the run.
         reason: Why it ended: "steps", "seconds", "gradients", "epochs", "target loss" (or another
-            metric), "wall time", "interrupted", or "idle" (no job was left that could finish).
+            metric), "patience", "callback", "wall time", "interrupted", or "idle" (no job was left
+            that could finish).
         x: The final parameters as one flat vector ``[d]``. In gossip, the mean over the nodes.
         metrics: One dict per evaluation, with time_s, step, gradients, loss, busy and others.
         final: The same for the end of the run.
@@ -54,6 +56,8 @@ class Result:
         events: The workers' outages.
         notes: Messages about the run, such as a damaged checkpoint that was skipped.
         folder: The run folder, or None if nothing was saved.
+        best: The best evaluation by ``evaluate.monitor``, with its ``metrics`` and parameters
+            ``x``; None if the run follows no metric.
     """
 
     experiment: Experiment
@@ -67,6 +71,7 @@ class Result:
     events: list[dict[str, Any]]
     notes: list[str]
     folder: Path | None
+    best: BestModel | None = None
     _trace: NDArray | None
     _buffers: NDArray | None = None  # the mean of the workers' buffers
     _loop_model: LoopModel | None = None  # if the workers were users' training loops
@@ -153,7 +158,11 @@ class Result:
         return frame
 
     def model(
-        self, module: "nn.Module | None" = None, *, recompute_buffers: bool | None = None
+        self,
+        module: "nn.Module | None" = None,
+        *,
+        recompute_buffers: bool | None = None,
+        best: bool = False,
     ) -> "nn.Module":
         """Return the trained torch module: the final parameters and the workers' mean buffers.
 
@@ -163,12 +172,14 @@ class Result:
             module: A module to fill and return; by default a copy of the task's.
             recompute_buffers: Measure BatchNorm statistics again, for these parameters, on 2,048
                 training samples. By default, the task's setting.
+            best: Return the model of the best evaluation instead of the last one.
 
         Returns:
             ``module``, or the copy, with the trained values.
 
         Raises:
-            ConfigError: The task has no module, or ``module`` has different parameters.
+            ConfigError: The task has no module, ``module`` has different parameters, or the run
+                kept no best model.
 
         >>> import torch, offbeat
         >>> from offbeat.workers.tasks import TorchTask
@@ -184,6 +195,8 @@ class Result:
         ...
         offbeat.ConfigError: ...weight...
         """
+        if best:
+            return self._at_best().model(module, recompute_buffers=recompute_buffers)
         task = self.experiment.task
         if not isinstance(task, TorchTask):
             if recompute_buffers:
@@ -216,14 +229,25 @@ class Result:
         source = SimpleNamespace(module=trained, shapes=shapes, spec=task.spec)
         return load_into_module(source, self.x[:size], module)
 
-    def loss_module(self) -> "nn.Module":
-        """Return a copy of a ``TorchTask``'s loss module with its trained parameters.
+    def _at_best(self) -> "Result":
+        """Return the result with the best model in place of the last."""
+        if self.best is None:
+            raise ConfigError(NO_BEST)
+        loops = self._loop_model
+        if loops is not None:
+            loops = loops.with_buffers(self.best._named_buffers or {})
+        return replace(self, x=self.best.x.copy(), _buffers=self.best._buffers, _loop_model=loops)
+
+    def loss_module(self, *, best: bool = False) -> "nn.Module":
+        """Return a copy of a ``TorchTask``'s loss module with its last or ``best`` parameters.
 
         Raises:
             ConfigError: The task's loss is not a module.
         """
         from offbeat.workers.tasks.torch.model import LOSS_PREFIX
 
+        if best:
+            return self._at_best().loss_module()
         task = self.experiment.task
         if not isinstance(task, TorchTask):
             raise ConfigError("loss_module() needs a run of a TorchTask; this task has no module.")

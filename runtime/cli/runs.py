@@ -223,6 +223,11 @@ def _print_results(results: dict[str, api.Result], folder: Path) -> None:
     for label, result in results.items():
         if result.reason == "idle":
             print_plain(f"{label}: ended early, because no unfinished job will ever return")
+        if result.reason == "patience":
+            print_plain(f"{label}: ended early, because stop.patience ran out")
+        if (best := result.best) is not None:
+            value = format_value(best.monitor, best.metrics[best.monitor])
+            print_plain(f"{label}: best {best.monitor} {value}, at step {best.metrics['step']:,}")
         counts = [f"{result.facts[k]} {k}" for k in JOB_COUNTS if result.facts.get(k)]
         if counts:
             print_plain(f"{label}: jobs {', '.join(counts)}")

@@ -15,11 +15,12 @@ import numpy as np
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm, Cohorts
 from offbeat.core.errors import ConfigError
+from offbeat.core.limits import MAX_LOCAL_STEPS, check_limit
 from offbeat.core.registry import SEED_LIMIT
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.engines import Ray, Zmq, uses_process_group
 from offbeat.runtime.experiment.evaluation import evaluates_subsets
-from offbeat.runtime.experiment.settings import BOUNDS
+from offbeat.runtime.experiment.settings import BOUNDS, EARLY_STOPPING
 from offbeat.topologies.all_reduce import AllReduceSchedule
 from offbeat.topologies.weights import TOLERANCE
 from offbeat.workers.fleet.fleet import LINK_SETTINGS, Fleet
@@ -28,6 +29,7 @@ from offbeat.workers.tasks import TorchTask
 from offbeat.workers.work.attacking import Attacking
 from offbeat.workers.work.balanced import BalancedWork
 from offbeat.workers.work.compressed import Compressed
+from offbeat.workers.work.configured import find_local_epochs
 from offbeat.workers.work.contract import WORK, Work, as_work, iter_layers
 from offbeat.workers.work.personal import apart
 
@@ -65,11 +67,13 @@ def find_experiment_errors(experiment: Experiment) -> Messages:
         yield from find_remote_worker_errors(experiment)
     for metric in experiment.stop.targets:
         try:
-            metrics.get_direction(metric, metrics.get_custom_directions(experiment.task), BOUNDS)
+            directions = metrics.get_custom_directions(experiment.task)
+            metrics.get_direction(metric, directions, BOUNDS + EARLY_STOPPING)
         except ConfigError as error:
             yield f"stop.{metric}: {error}"
         if experiment.evaluate.never:
             yield f"stop.{metric}: the run never evaluates; set evaluate.steps or another interval"
+    yield from find_monitor_errors(experiment)
     yield from find_seed_errors(experiment.seed)
     yield from find_training_errors(experiment)
     yield from find_balance_errors(experiment)
@@ -89,6 +93,17 @@ def find_experiment_errors(experiment: Experiment) -> Messages:
         experiment.topology is None or experiment.fleet.workers > MAX_RECORDED_NODES
     ):
         yield f"record.nodes is for gossip on at most {MAX_RECORDED_NODES} nodes; remove it"
+
+
+def find_monitor_errors(experiment: Experiment) -> Messages:
+    """Yield the errors in early stopping and in the metric of the best model."""
+    if (metric := experiment.evaluate.monitor) is not None:
+        try:
+            metrics.get_direction(metric, metrics.get_custom_directions(experiment.task))
+        except ConfigError as error:
+            yield f"evaluate.monitor: {error}"
+    if experiment.stop.patience is not None and experiment.evaluate.never:
+        yield "stop.patience: the run never evaluates; set evaluate.steps or another interval"
 
 
 def find_remote_worker_errors(experiment: Experiment) -> Messages:
@@ -240,6 +255,26 @@ def find_work_errors(experiment: Experiment) -> Messages:
         yield f'{name}: its workers must do {wanted}, not "{spec}"; set that as work, or omit work'
     elif spec is not None and is_method_specific(experiment) and not needs:
         yield f'work "{spec.name}" is the workers\' half of another method than {name}'
+
+
+def find_local_epoch_errors(experiment: Experiment) -> Messages:
+    """Yield an error if the configured work's passes over the data do not suit the run."""
+    local = find_local_epochs(experiment.work)
+    if local is None:
+        return
+    if experiment.balance is not None:
+        yield (
+            "balance: it shortens batches, so local-steps(epochs=...) would not pass over all the "
+            "data. Remove balance, or set steps instead of epochs."
+        )
+    longest = local.epochs * int(local.batches.max())
+    check_limit("work", longest, MAX_LOCAL_STEPS, "local steps")
+    if isinstance(experiment.algorithm, Gossip) and local.batches.min() < local.batches.max():
+        yield (
+            f"work: gossip nodes take equally many local steps, but an epoch has from "
+            f"{local.batches.min()} to {local.batches.max()} on these shards. Set steps instead of "
+            "epochs, or use a method with a server, such as fedavg."
+        )
 
 
 def is_method_specific(experiment: Experiment) -> bool:
@@ -507,8 +542,14 @@ def find_peer_errors(experiment: Experiment) -> Messages:
             "scheduler: peers that all-reduce need the same learning rate, but each has its own "
             "clock. Set the cosine's total, or start them with offbeat run."
         )
+    if experiment.evaluate.monitor is not None:
+        yield (
+            "evaluate.monitor: no peer sees the others' models, so none can keep the best one. "
+            "Remove it, or start them with offbeat run."
+        )
     if unseen := [
         *experiment.stop.targets,
+        *(["patience"] if experiment.stop.patience is not None else []),
         *(["gradients"] if experiment.stop.gradients is not None else []),
     ]:
         yield (

@@ -50,6 +50,9 @@ def plan_evaluation(
 ) -> Evaluate:
     """Return ``given`` with an interval and a subset size that cost about a tenth of training.
 
+    A run that may end at an evaluation gets at least ten. With a target the first ones come
+    sooner, as often as they cost no more than the training between them.
+
     Args:
         task: The task.
         given: Settings without an interval.
@@ -65,8 +68,9 @@ def plan_evaluation(
     passes = dict.fromkeys(sizes, 1 + nodes)
     passes["train"] += gossip + task.recompute_buffers + PASSES * bool(given.grad_norm)
     budget = None if gradients is None else SHARE * gradient_cost * gradients
+    is_monitored = given.monitor is not None or VALIDATION in sizes
     samples = given.samples or default_samples(task) or "all"
-    if given.samples is None and samples != "all" and not (stop.targets and is_small(task)):
+    if given.samples is None and samples != "all" and not (stop.reads_metrics and is_small(task)):
         affordable = min(int(samples), MAX_SAMPLES) / 2
         if budget is not None:
             affordable = budget / ((WANTED_EVALUATIONS + ENDS) * sum(passes.values()) + PASSES)
@@ -81,7 +85,13 @@ def plan_evaluation(
         interval = cost / (SHARE * gradient_cost)
     else:
         between = (budget - PASSES * counts["train"]) // cost - ENDS
-        interval = gradients / min(max(between, 1), EVALUATIONS)
+        fewest = WANTED_EVALUATIONS if stop.reads_metrics or is_monitored else 1
+        interval = gradients / min(max(between, fewest), EVALUATIONS)
+    unit = step_gradients if in_steps else 1
+    every = math.ceil(interval / unit)
+    # At least a step, since the model does not change within one.
+    soonest = math.ceil(max(cost / gradient_cost, step_gradients) / unit)
+    initial = soonest if stop.targets and soonest < every else None
     if in_steps:
-        return replace(given, samples=samples, steps=math.ceil(interval / step_gradients))
-    return replace(given, samples=samples, gradients=math.ceil(interval))
+        return replace(given, samples=samples, steps=every, initial=initial)
+    return replace(given, samples=samples, gradients=every, initial=initial)

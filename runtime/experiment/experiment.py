@@ -179,9 +179,10 @@ class Experiment:
         if guarded(self.task).buffer_layout is not None and self.buffers is None:
             default = "local" if isinstance(self.algorithm, Gossip) else "average"
             self._set("buffers", getattr(self.task, "buffers", None) or default)
+        self._configure_work()
+        checks.raise_first(checks.find_local_epoch_errors(self))
         if self.scheduler is not None and self.scheduler.open_ended:
             self._check_schedule_end()
-        self._configure_work()
         # Each of these raises now if the task has no epochs to count.
         _ = self.ends, self.intervals
         self._note_unused_momentum()
@@ -289,11 +290,11 @@ class Experiment:
         step_gradients = training.estimate_step_gradients(
             self.algorithm, self.fleet.workers, self.work.steps
         )
-        gradients = training.estimate_gradients(self.stop, self.task, step_gradients)
+        gradients = training.estimate_gradients(self.stop, self.task, self.work, step_gradients)
         if gradients is None:
             return None
         if self.scheduler.unit == "epochs":
-            return gradients / training.count_epoch_gradients(self.task, "scheduler")
+            return gradients / training.count_epoch_gradients(self.task, self.work, "scheduler")
         return gradients / (step_gradients if self.schedules_method else self.task.workers)
 
     def _note_unused_momentum(self) -> None:
@@ -412,13 +413,15 @@ class Experiment:
     @property
     def ends(self) -> Stop:
         """``stop``, with its epochs as rounds or gradients."""
-        stop: Stop = training.convert_epochs(self.stop, self.task, self._round_gradients)
+        stop: Stop = training.convert_epochs(self.stop, self.task, self.work, self._round_gradients)
         return stop
 
     @property
     def intervals(self) -> Evaluate:
         """``evaluate``, with its epochs as rounds or gradients."""
-        every: Evaluate = training.convert_epochs(self.evaluate, self.task, self._round_gradients)
+        every: Evaluate = training.convert_epochs(
+            self.evaluate, self.task, self.work, self._round_gradients
+        )
         return every
 
     @property

@@ -215,7 +215,9 @@ def _with_planned_evaluation(experiment: Experiment, given: Evaluate) -> Experim
         experiment.task,
         given,
         experiment.stop,
-        gradients=training.estimate_gradients(experiment.stop, experiment.task, step_gradients),
+        gradients=training.estimate_gradients(
+            experiment.stop, experiment.task, experiment.work, step_gradients
+        ),
         step_gradients=step_gradients,
         in_steps=gossip or experiment.stop.steps is not None,
         nodes=experiment.fleet.workers if experiment.record.nodes else 0,

@@ -41,7 +41,9 @@ class RunLength:
         if experiment.scheduler is not None and experiment.scheduler.open_ended:
             gradients = stop.gradients or math.inf
             if stop.epochs is not None:
-                per_epoch = training.count_epoch_gradients(experiment.task, "stop.epochs")
+                per_epoch = training.count_epoch_gradients(
+                    experiment.task, experiment.work, "stop.epochs"
+                )
                 gradients = min(gradients, stop.epochs * per_epoch)
             self.ends = [RunEnd(-1, stop.steps or math.inf, stop.seconds or math.inf, gradients)]
 

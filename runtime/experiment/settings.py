@@ -8,12 +8,14 @@ from pydantic_core import ArgsKwargs
 
 from offbeat.core.deprecation import OldAttribute, load_wrapper
 from offbeat.core.errors import ConfigError, suggest_name
-from offbeat.core.registry import Finite, Positive, PositiveInt, settings
+from offbeat.core.registry import Finite, NonNegative, Positive, PositiveInt, settings
 from offbeat.runtime.experiment.metrics import METRICS, filter_targets
 from offbeat.workers.probes import PROBES, Probe
 
 BOUNDS = ("steps", "seconds", "gradients", "epochs", "wall_s")
+EARLY_STOPPING = ("patience", "min_delta")
 DEFAULT_STEPS = 5000
+DOUBLING = 20  # intervals that a run is long when a growing interval doubles
 EVALUATIONS = 100  # per run, by default
 
 
@@ -32,9 +34,12 @@ class Stop:
         epochs: Passes over the training data, by all workers together.
         wall_s: Wall-clock seconds of this process.
         targets: The level of each target metric. Unknown keyword arguments are added here.
+        patience: End after this many evaluations in a row at which ``evaluate.monitor`` did not
+            improve. The best model is kept.
+        min_delta: The least change that counts as an improvement for ``patience``.
 
     Raises:
-        ConfigError: There is no rule other than targets, which may never be reached.
+        ConfigError: There is no rule other than targets and patience, which may never be reached.
     """
 
     steps: PositiveInt | None = None
@@ -43,6 +48,8 @@ class Stop:
     epochs: Positive | None = None
     wall_s: Positive | None = None
     targets: dict[str, Finite] = Field(default_factory=dict)
+    patience: PositiveInt | None = None
+    min_delta: NonNegative | None = None
 
     loss = OldAttribute()
     metric = OldAttribute()
@@ -53,7 +60,10 @@ class Stop:
         rules = dict(given.kwargs or {})
         if "metric" in rules or rules.get("loss", 0.0) is None:
             rules = load_wrapper("stop metric")(rules)
-        targets = {key: rules.pop(key) for key in list(rules) if key not in (*BOUNDS, "targets")}
+        if "monitor" in rules:
+            raise ConfigError('"monitor" is a key of evaluate: evaluate={"monitor": "test_loss"}')
+        known = (*BOUNDS, *EARLY_STOPPING, "targets")
+        targets = {key: rules.pop(key) for key in list(rules) if key not in known}
         for key, level in targets.items():
             if isinstance(level, bool) or not isinstance(level, int | float):
                 raise ConfigError(f'"{key}" should be a number, not {level!r}')
@@ -63,6 +73,8 @@ class Stop:
 
     def __post_init__(self) -> None:
         """Require a rule that is certain to be met."""
+        if self.min_delta is not None and self.patience is None:
+            raise ConfigError("min_delta has no effect without patience. Set both.")
         if all(getattr(self, bound) is None for bound in BOUNDS):
             known = ", ".join(BOUNDS)
             for metric in self.targets:
@@ -74,7 +86,14 @@ class Stop:
                 raise ConfigError(
                     f"a target {metric} may never be reached; add one of {known}{hint}"
                 )
+            if self.patience is not None:
+                raise ConfigError(f"patience may never run out; add one of {known}")
             raise ConfigError(f"set one of {known}")
+
+    @property
+    def reads_metrics(self) -> bool:
+        """Whether an evaluation can end the run."""
+        return bool(self.targets) or self.patience is not None
 
 
 @settings
@@ -96,6 +115,11 @@ class Evaluate:
             without a test set.
         probe: Further measurements, such as ``["certify(0.25)"]``; ``offbeat list probes`` shows
             all.
+        monitor: The metric by which the best model is kept, and which ``stop.patience`` watches.
+            By default "validation_loss" if there is one; with patience, otherwise "test_loss" or
+            "loss".
+        initial: A shorter first interval, in ``steps`` if those are set and else in ``gradients``.
+            It doubles whenever the run is twenty intervals long, up to the regular one.
     """
 
     steps: PositiveInt | None = None
@@ -105,10 +129,22 @@ class Evaluate:
     samples: PositiveInt | Literal["all"] | None = None
     grad_norm: bool | None = None
     probe: list[str] | None = None
+    monitor: str | None = None
+    initial: PositiveInt | None = None
 
     def __post_init__(self) -> None:
         """Parse the probes, so that mistakes are reported now."""
         self.probes()
+        if self.initial is not None and self.steps is self.gradients is None:
+            raise ConfigError("initial is a first interval in steps or gradients. Set one of them.")
+
+    def find_next_step(self, step: int) -> float:
+        """Return the first step after ``step`` that is evaluated; inf if steps do not count."""
+        return _find_next_mark(step, self.steps, self.initial)
+
+    def find_next_gradients(self, gradients: int) -> float:
+        """Return the same for the number of gradients."""
+        return _find_next_mark(gradients, self.gradients, None if self.steps else self.initial)
 
     def probes(self) -> list[Probe]:
         """Build the probes that ``probe`` lists."""
@@ -129,3 +165,13 @@ class Evaluate:
         if not every and stop.seconds is not None:
             return Evaluate(seconds=stop.seconds / EVALUATIONS)
         return Evaluate(**(every or {"steps": EVALUATIONS}))
+
+
+def _find_next_mark(count: int, every: int | None, initial: int | None) -> float:
+    if every is None:
+        return math.inf
+    interval = initial or every
+    while interval < every and count >= DOUBLING * interval:
+        interval *= 2
+    interval = min(interval, every)
+    return (count // interval + 1) * interval

@@ -9,12 +9,15 @@ from typing import Any, TypeVar
 from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm, Cohorts
+from offbeat.algorithms.server.fedavg import SampledRounds
 from offbeat.algorithms.server.method import BarrierMean, Buffer
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.experiment.checks import get_method_name
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import guarded
+from offbeat.workers.work.configured import find_local_epochs
+from offbeat.workers.work.contract import Work
 
 Rule = TypeVar("Rule", Stop, Evaluate)
 
@@ -61,13 +64,19 @@ def adapt_to_optimizer(method: Any) -> tuple[Any, str]:
     return adapted, f"{name}: lr={lr} is ignored, because the optimiser sets the learning rate."
 
 
-def count_epoch_gradients(task: Task, setting: str) -> float:
+def find_epoch_gradients(task: Task, work: Work) -> float | None:
+    """Return the number of gradients in an epoch; None if the task has no data set."""
+    epochs = find_local_epochs(work)  # in which a short minibatch is a gradient too
+    return guarded(task).gradients_per_epoch if epochs is None else float(epochs.batches.sum())
+
+
+def count_epoch_gradients(task: Task, work: Work, setting: str) -> float:
     """Return the number of gradients in an epoch.
 
     Raises:
         ConfigError: The task has no data set.
     """
-    gradients = guarded(task).gradients_per_epoch
+    gradients = find_epoch_gradients(task, work)
     if gradients is None:
         name = task.spec.name if getattr(task, "spec", None) and task.spec else type(task).__name__
         raise ConfigError(
@@ -77,19 +86,20 @@ def count_epoch_gradients(task: Task, setting: str) -> float:
     return gradients
 
 
-def convert_epochs(rule: Rule, task: Task, round_gradients: int | None) -> Rule:
+def convert_epochs(rule: Rule, task: Task, work: Work, round_gradients: int | None) -> Rule:
     """Return a ``Stop`` or an ``Evaluate`` that counts gradients or rounds instead of epochs.
 
     Args:
         rule: The stop rules or the evaluation intervals.
         task: The task, which knows the size of an epoch.
+        work: The configured work.
         round_gradients: The gradients in a round of synchronous gossip, which counts whole rounds
             so that every engine stops at the same one; None for other runs.
     """
     if rule.epochs is None:
         return rule
     setting = f"{type(rule).__name__.lower()}.epochs"
-    count = rule.epochs * count_epoch_gradients(task, setting) / (round_gradients or 1)
+    count = rule.epochs * count_epoch_gradients(task, work, setting) / (round_gradients or 1)
     count = max(1, math.ceil(count - 1e-9) if isinstance(rule, Stop) else round(count))
     key = "steps" if round_gradients else "gradients"
     converted: dict[str, Any] = {key: min(count, getattr(rule, key) or count)}
@@ -98,7 +108,8 @@ def convert_epochs(rule: Rule, task: Task, round_gradients: int | None) -> Rule:
 
 def get_cohort(method: Algorithm | Gossip) -> int | None:
     """Return how many workers a method samples for each round; None if it samples none."""
-    return method.cohort if isinstance(method, Cohorts) else None
+    plan = getattr(method, "schedule", method)
+    return plan.cohort if isinstance(plan, Cohorts | SampledRounds) else None
 
 
 def estimate_step_gradients(method: Algorithm | Gossip, workers: int, local_steps: int) -> int:
@@ -116,9 +127,9 @@ def estimate_step_gradients(method: Algorithm | Gossip, workers: int, local_step
     return local_steps
 
 
-def estimate_gradients(stop: Stop, task: Task, step_gradients: int) -> float | None:
+def estimate_gradients(stop: Stop, task: Task, work: Work, step_gradients: int) -> float | None:
     """Return about how many gradients a run computes; None if it ends by time alone."""
     ends = [stop.gradients, stop.steps and stop.steps * step_gradients]
     if stop.epochs is not None:
-        ends.append(stop.epochs * count_epoch_gradients(task, "stop.epochs"))  # type: ignore[arg-type]
+        ends.append(stop.epochs * count_epoch_gradients(task, work, "stop.epochs"))  # type: ignore[arg-type]
     return min((end for end in ends if end), default=None)

@@ -33,6 +33,7 @@ ADDED: dict[int, dict[str, tuple[str, ...]]] = {
         "Muon": ("fallback",),
         "StreamingFragments": ("queued",),
     },
+    5: {"Curriculum": ("pacing", "a")},
 }
 
 

@@ -133,6 +133,20 @@ def _clips_mean_gradient(settings: Settings) -> bool:
     return _is_method("allreduce")(settings) and only_clips and not settings.get("optimizer")
 
 
+def _plans_for_target(settings: Settings) -> bool:
+    """A run folder has its interval, so this concerns only the cells of a study."""
+    bounds = {"steps", "seconds", "gradients", "epochs"}
+    has_target = bool(set(settings.get("stop", ())) - bounds - {"wall_s"})
+    is_torch = _get_option(settings, "task", "name") in ("cnn", "resnet", "torch")
+    is_file = ".py" in str(_get_option(settings, "task", "name"))
+    return has_target and (is_torch or is_file) and not bounds & set(settings.get("evaluate", ()))
+
+
+def _paces_within_rounds(settings: Settings) -> bool:
+    is_over_rounds = _get_option(settings, "algorithm", "pacing") == "rounds"
+    return _is_method("curriculum")(settings) and not is_over_rounds
+
+
 def _uses_device(settings: Settings) -> bool:
     parts = [settings.get("task"), settings.get("engine")]
     return re.search(r"\b(cuda|mps|xpu|cpu:0)\b", str(parts)) is not None
@@ -217,6 +231,8 @@ CORRECTIONS = (
         "allreduce without an optimizer now clips the mean gradient and keeps its learning rate",
         _clips_mean_gradient,
     ),
+    Correction(5, "a torch task with a target is now evaluated more often", _plans_for_target),
+    Correction(5, "curriculum now widens its samples within every round", _paces_within_rounds),
 )
 
 

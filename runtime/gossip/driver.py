@@ -234,7 +234,7 @@ class GossipDriver(GossipLoop):
                 k = int(self._next_step)
                 models = self._snapshots.pop(k, {})
                 if not models:  # all running nodes joined after that round
-                    self._next_step += self.evaluate.steps or math.inf
+                    self._next_step = self.evaluate.find_next_step(k)
                     continue
                 time_s = max(at_s for at_s, *_ in models.values())
                 jobs = sum(self._jobs.pop(done) for done in list(self._jobs) if done < k)

@@ -93,7 +93,7 @@ class NodeLoop:
             i: make_node(experiment, i, incarnation=incarnation, joining=joining) for i in nodes
         }
         self._steps = experiment.work.steps
-        self._snapshot_every = None if experiment.asynchronous else experiment.intervals.steps
+        self._intervals = experiment.intervals
         self._tracing = experiment.record.trace
         self._reports_losses = compute_elsewhere is not None and hasattr(experiment.task, "report")
 
@@ -456,7 +456,7 @@ class NodeLoop:
                 self._post(i, effect, is_repeat)
             elif isinstance(effect, Compute):
                 self._jobs.append((i, effect, self.now_s()))
-            elif self._snapshot_every is not None and effect.round % self._snapshot_every == 0:
+            elif effect.round == self._intervals.find_next_step(effect.round - 1):
                 snapshot = (effect.round, i, self.now_s(), to_numpy(effect.model), effect.buffers)
                 self._report.models.append(snapshot)
 

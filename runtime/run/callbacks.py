@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from offbeat.core.errors import ConfigError
+from offbeat.workers.tasks.isolation import is_builtin
 
 if TYPE_CHECKING:
     from offbeat.runtime.api.result import Result
     from offbeat.runtime.experiment.experiment import Experiment
 
 
+class StopTraining(Exception):
+    """Raise it in a callback to end the run as a stop rule would. The reason is "callback"."""
+
+
 class Callback:
     """Hooks called during a run. Implement any of the ``on_*`` methods; subclassing is optional.
 
-    An exception in a hook ends the run, which can then be resumed from its folder.
+    Raise ``offbeat.StopTraining`` in a hook to end the run and get its result. Any other exception
+    ends it too, and is raised once the run's folder has a checkpoint of that moment.
 
     >>> import offbeat
     >>> class Worst:
@@ -65,6 +71,7 @@ known: on_start, on_evaluation, on_progress, on_end
 
     def __init__(self, callbacks: Iterable[object] = ()) -> None:
         self._callbacks = list(callbacks)
+        self.on_stop: Callable[[], None] = lambda: None  # called if one raises StopTraining
         known = ", ".join(HOOKS)
         for one in self._callbacks:
             methods = [name for name in dir(one) if name.startswith("on_")]
@@ -80,4 +87,12 @@ known: on_start, on_evaluation, on_progress, on_end
         """Call the method named ``hook`` on each callback that has it."""
         for callback in self._callbacks:
             if (method := getattr(callback, hook, None)) is not None:
-                method(*arguments)
+                try:
+                    method(*arguments)
+                except StopTraining:
+                    self.on_stop()
+
+    @property
+    def reads_evaluations(self) -> bool:
+        """Whether a user's callback is called with evaluations, and so may end the run at one."""
+        return any(hasattr(one, "on_evaluation") and not is_builtin(one) for one in self._callbacks)

@@ -69,7 +69,7 @@ class Evaluations:
         self._samples: int | None = None
         if self.uses_subsets and given.samples != "all":
             self._samples = given.samples or default_samples(task)
-        wanted = given.grad_norm or GRAD_NORM in experiment.stop.targets
+        wanted = given.grad_norm or GRAD_NORM in (*experiment.stop.targets, given.monitor)
         if given.grad_norm is None and recorded and self.uses_subsets:
             # A file cannot defer it, and programs from before test sets read it from every line.
             wanted = wanted or not task.count_samples().keys() & {VALIDATION, TEST}
@@ -84,6 +84,12 @@ class Evaluations:
             return EvaluationScope(self._samples, self._samples, self._grad_norm, buffers)
         train_samples = None if is_small(self._task) else self._samples
         return EvaluationScope(train_samples, None, True, self.report_buffers(x, buffers))
+
+    def is_always_whole(self, metric: str) -> bool:
+        """Return whether the final value of ``metric`` is of the same samples as earlier ones."""
+        if self._samples is None or metric.startswith(f"{VALIDATION}_"):
+            return True
+        return bool(self._samples >= max(self._task.count_samples().values()))
 
     @property
     def recomputes_buffers(self) -> bool:

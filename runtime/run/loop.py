@@ -13,11 +13,12 @@ from offbeat.core.errors import ConfigError, Diverged, suggest_name
 from offbeat.core.logs import log
 from offbeat.core.state import Stateful
 from offbeat.runtime.compute.job_balancer import JobBalancer
-from offbeat.runtime.experiment import metrics
+from offbeat.runtime.experiment import metrics, training
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.run_length import RunLength
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.run import signals
+from offbeat.runtime.run.best import BestModel, Monitor
 from offbeat.runtime.run.checkpoint import SaveSchedule
 from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
@@ -29,6 +30,7 @@ from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.execution import use_cores
 from offbeat.workers.tasks.torch.scope import EvaluationScope
 from offbeat.workers.work.batching import choose_batching
+from offbeat.workers.work.configured import find_local_epochs
 
 PROGRESS_EVERY_S = 0.1
 MAX_INSTANT_JOBS = 1_000_000  # arrivals without virtual time advancing
@@ -77,13 +79,17 @@ class Loop(ABC, Stateful):
         self.balancer: JobBalancer | None = None  # if this process plans the batches of the jobs
         self._probes = experiment.evaluate.probes()
         self.evaluations = Evaluations(experiment, recorded=save is not None)
+        self.monitor = Monitor(experiment)
+        self._measured: tuple[np.ndarray, np.ndarray | None] | None = None  # model and buffers
         self._final = False  # whether the evaluation at hand is the run's last
         counts_epochs = (
             isinstance(experiment.task, TorchTask)
             or experiment.stop.epochs
             or experiment.evaluate.epochs
+            or find_local_epochs(experiment.work)
         )
-        self._epoch_gradients = self.task.gradients_per_epoch if counts_epochs else None
+        per_epoch = training.find_epoch_gradients(experiment.task, experiment.work)
+        self._epoch_gradients = per_epoch if counts_epochs else None
         self._save = save
         self._progress = progress
         self._saves = SaveSchedule(
@@ -102,6 +108,9 @@ class Loop(ABC, Stateful):
         self.on_evaluation: Callable[[dict[str, float]], None] = lambda row: (
             None
         )  # after each evaluation
+        self.callbacks_read_evaluations = False
+        self._is_stopped_by_callback = False
+        self._callback_error: BaseException | None = None  # raised after the last checkpoint
         self.shown: Callable[[dict[str, Any]], None] = lambda status: None  # called regularly
         self.on_diverged: Callable[[str], None] = lambda why: None  # called before ``close``
         self.loop_model: LoopModel | None = None  # set if the workers are users' training loops
@@ -143,10 +152,17 @@ class Loop(ABC, Stateful):
 
     def named_buffers(self) -> dict[str, np.ndarray] | None:
         """Return the buffers of the saved model by name; None if it has none that change."""
+        if self.task.buffer_layout is None:
+            return None
+        return self._name_buffers(self.x, self.buffers)
+
+    def _name_buffers(
+        self, x: np.ndarray, buffers: np.ndarray | None
+    ) -> dict[str, np.ndarray] | None:
         layout = self.task.buffer_layout
         if layout is None:
             return None
-        buffers = self.evaluations.report_buffers(self.x, self.buffers)
+        buffers = self.evaluations.report_buffers(x, buffers)
         return layout.unpack(layout.initial if buffers is None else buffers)
 
     @abstractmethod
@@ -181,6 +197,7 @@ class Loop(ABC, Stateful):
             shared["buffers"] = buffers
         if self.loop_model is not None:
             shared |= self.loop_model.state()
+        shared |= self.monitor.state(self._name_buffers)
         shared["revision"] = self.revision
         if self.balancer is not None:
             shared["balancer"] = self.balancer.state()
@@ -192,8 +209,9 @@ class Loop(ABC, Stateful):
         self._started = True
         self.revision = state["revision"]
         if self.length.restore(state.get("schedule_ends", ()), state["gradients"]):
-            self.experiment.notes.append(MOVED_END)
+            self.notes.append(MOVED_END)
             log.warning("%s", MOVED_END)
+        self.monitor.restore(state)
         self.records.restore(state["records"])
         if self.balancer is not None:
             if "balancer" not in state:
@@ -247,6 +265,9 @@ class Loop(ABC, Stateful):
 
     def _end(self, reason: str) -> tuple[str, dict[str, float]]:
         """Make the final evaluation and the last checkpoint. After SIGTERM, only save."""
+        if self._callback_error is not None:
+            self._save_and_wait()
+            raise self._callback_error
         is_saved = self._interrupted
         if is_saved:
             self._save_and_wait()
@@ -257,6 +278,8 @@ class Loop(ABC, Stateful):
             self._final = True
             with suppress(Abandoned):
                 final = self._measure()
+                self._final = False
+                self._offer_final_model(final)
             self._final = False
         if not is_saved:
             self._save_and_wait()
@@ -268,6 +291,42 @@ class Loop(ABC, Stateful):
             f"evaluation at step {last['step']:,}."
         )
         return "interrupted", {**last, **self._make_row()}
+
+    def _offer_final_model(self, final: dict[str, float]) -> None:
+        """Let the last model compete for the best one, if no regular evaluation has seen it."""
+        metric = self.monitor.metric
+        if metric is not None and self.monitor.has_missed(self.step, self.gradients):
+            row = final if self.evaluations.is_always_whole(metric) else self._measure()
+            self._show_monitor(self.monitor.observe_final, row)
+
+    def _show_monitor(
+        self, observe: Callable[..., BestModel | None], row: dict[str, float]
+    ) -> None:
+        """Pass the monitor an evaluation that has just been made, with its model."""
+        assert self._measured is not None
+        best = observe(row, *self._measured)
+        self._measured = None
+        if best is not None and self.loop_model is not None:
+            best._named_buffers = self.loop_model.average() or None
+
+    def stop_for_callback(self) -> None:
+        """End the run after the current event, because a callback has asked for that."""
+        self._is_stopped_by_callback = True
+
+    def _call_back(self, hook: Callable[[Any], None], argument: object) -> None:
+        """Call the user's code. If it fails, end the run in order, and raise its error then."""
+        if self._callback_error is not None:
+            return
+        try:
+            hook(argument)
+        except (Exception, SystemExit) as error:
+            self._callback_error = error
+            self.stop_for_callback()
+
+    @property
+    def may_end_at_evaluation(self) -> bool:
+        """Whether the run has to look at its stop rules after each evaluation."""
+        return self.stop.reads_metrics or self.callbacks_read_evaluations
 
     def _end_without_saving(self) -> tuple[str, dict[str, float]]:
         """End a run that SIGTERM stopped in the middle of an event."""
@@ -363,7 +422,7 @@ class Loop(ABC, Stateful):
             self.records.spill()
         if self._progress is not None:
             self._progress(self._fraction())
-        self.shown(self.status())
+        self._call_back(self.shown, self.status())
         self._alarm_s = min(self._next_save_s, self._wall_end_s, now_s + PROGRESS_EVERY_S)
         return None
 
@@ -378,7 +437,9 @@ class Loop(ABC, Stateful):
             return "seconds"
         if stop.gradients is not None and self.gradients >= stop.gradients:
             return "gradients"
-        return None
+        if stop.patience is not None and self.monitor.stale >= stop.patience:
+            return "patience"
+        return "callback" if self._is_stopped_by_callback else None
 
     def _find_reached_target(self) -> str | None:
         """Return the target that the last evaluation has reached, if any."""
@@ -420,26 +481,24 @@ class Loop(ABC, Stateful):
 
     def _scope(self, x: np.ndarray, buffers: np.ndarray | None) -> EvaluationScope:
         """Return what the evaluation at hand measures of the model ``x [d]``."""
+        self._measured = x, buffers
         with abandon_after(signals.EVALUATION_LIMIT_S):
             return self.evaluations.scope(x, buffers, self._final)
 
     def _evaluate(self) -> None:
         """Evaluate, record, and set the next time to do so."""
-        every = self.evaluate.steps
         every_s = self.evaluate.seconds
         self.records.add(row := self._measure())
-        self.on_evaluation(row.copy())
-        if every is not None:
-            self._next_step = (self.step // every + 1) * every
+        self._show_monitor(self.monitor.observe, row)
+        self._call_back(self.on_evaluation, row.copy())
+        self._next_step = self.evaluate.find_next_step(self.step)
         if every_s is not None:
             now_s = self.time_s
             count = now_s // every_s
             marks = ((count + ahead) * every_s for ahead in (0, 1, 2))  # rounding may need one more
             soonest_s = math.nextafter(now_s, math.inf)  # marks may be closer than seconds can be
             self._next_s = next((mark_s for mark_s in marks if mark_s > now_s), soonest_s)
-        if self.evaluate.gradients is not None:
-            passed = self.gradients // self.evaluate.gradients
-            self._next_gradients = (passed + 1) * self.evaluate.gradients
+        self._next_gradients = self.evaluate.find_next_gradients(self.gradients)
 
     def _evaluate_task(self, x: np.ndarray) -> dict[str, float]:
         """Return the task's metrics at ``x [d]``; raises Diverged if the loss is not finite."""
@@ -488,7 +547,8 @@ class Loop(ABC, Stateful):
             return
         state = self.state()  # in live gossip this waits for jobs, which is not a cost of saving
         capture_began_s = time.monotonic()
-        snapshot = save.capture(state, began_s, self._list_constants())
+        constants = [*self._list_constants(), *self.monitor.list_constants()]
+        snapshot = save.capture(state, began_s, constants)
         if snapshot.is_large:
             self._saves.limit_stalls(time.monotonic() - capture_began_s)
             self._saves.pending = save.commit_in_background(snapshot)

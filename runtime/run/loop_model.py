@@ -1,6 +1,7 @@
 """What a run of users' training loops knows of their model, apart from the flat vector."""
 
 from collections.abc import Mapping, Sequence
+from copy import copy
 from pathlib import Path
 from typing import Any
 
@@ -66,6 +67,12 @@ class LoopModel:
     def average(self) -> Arrays:
         """Return the buffers of the saved model."""
         return average_buffers([buffers for _, buffers in sorted(self._buffers.items())])
+
+    def with_buffers(self, buffers: Arrays) -> "LoopModel":
+        """Return the same model with these as its only buffers."""
+        model = copy(self)
+        model._buffers = {0: buffers}
+        return model
 
     def state(self) -> dict[str, Any]:
         """Return the entries that a checkpoint gains."""

@@ -28,7 +28,9 @@ def describe_spent_schedule(experiment: Experiment, step: int, gradients: int) -
     if step and gradients:
         step_gradients = max(1, round(gradients / step))
     found = _find_rates(experiment, step_gradients)
-    end = training.estimate_gradients(experiment.stop, experiment.task, step_gradients)
+    end = training.estimate_gradients(
+        experiment.stop, experiment.task, experiment.work, step_gradients
+    )
     if found is None or (end is not None and end <= gradients):
         return []
     read_rate, unit = found

@@ -19,6 +19,7 @@ from offbeat.core.shapes import Shapes
 from offbeat.runtime.compute.flat import match_parameters, unflatten
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION
 from offbeat.runtime.run import checkpoint, model_files
+from offbeat.runtime.run.best import NO_BEST
 from offbeat.runtime.run.loop_model import LoopModel
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ def _to_tensors(value: Any) -> Any:
 
 
 def weights(
-    folder: str | Path, model: nn.Module | None = None, *, tensors: bool = False
+    folder: str | Path, model: nn.Module | None = None, *, tensors: bool = False, best: bool = False
 ) -> dict[str, Any]:
     """Return the model in a run folder's newest checkpoint, as a complete ``state_dict``.
 
@@ -92,6 +93,7 @@ def weights(
             It is required for a ``TorchTask`` run of offbeat 0.1, which stored no names.
         tensors: Return torch tensors, which ``safetensors.torch.save_file`` and
             ``load_state_dict(assign=True)`` need. Tied weights become separate copies.
+        best: Return the model of the best evaluation so far, by the run's ``evaluate.monitor``.
 
     Returns:
         NumPy arrays that ``load_state_dict`` and ``safetensors.numpy.save_file`` accept as they
@@ -99,21 +101,25 @@ def weights(
         bfloat16, are widened to float32 without loss.
 
     Raises:
-        ConfigError: The model has other parameters than the run's.
+        ConfigError: The model has other parameters than the run's, or the run kept no best one.
         StorageError: The folder holds no run of a torch model.
     """
-    state = _read_state(Path(folder), model)
+    state = _read_state(Path(folder), model, best)
     return {key: _copy_to_tensor(value) for key, value in state.items()} if tensors else state
 
 
-def _read_state(folder: Path, model: nn.Module | None) -> dict[str, NDArray]:
-    if model is not None and model_files.lacks_layout(folder):
+def _read_state(folder: Path, model: nn.Module | None, best: bool) -> dict[str, NDArray]:
+    if model is not None and not best and model_files.lacks_layout(folder):
         state = checkpoint.read(folder / "checkpoint")[0]
         if state["revision"] <= LAST_UNRECORDED_REVISION:
             return _split_by_model(folder, state["x"], model)
     layout = model_files.read_layout(folder)
     constants = model_files.read_constants(folder)
     state = checkpoint.read(folder / "checkpoint")[0]
+    if best:
+        if "best" not in state:
+            raise ConfigError(NO_BEST)
+        state = state["best"]
     return assemble_state(layout, state["x"], state.get("buffers") or {}, constants, model)
 
 

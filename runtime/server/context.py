@@ -132,6 +132,11 @@ class ServerState:
         if steps is not None and steps < 1:
             raise ConfigError(f"the method assigned {steps} local steps; a job needs at least one")
         work = self._scheduler.work
+        if steps is not None and self._scheduler.local_epochs is not None:
+            raise ConfigError(
+                "work: the method chooses each job's number of steps, so it cannot run "
+                "local-steps(epochs=...). Set steps instead."
+            )
         if (steps or 1) > 1 and work.steps == 1 and innermost(work).is_plain_gradient:
             raise ConfigError(
                 f"the method assigned {steps} local steps to workers that compute one gradient per "
@@ -197,6 +202,11 @@ class ServerState:
     def sizes(self) -> NDArray:
         """The number of samples in each shard."""
         return np.asarray(self._scheduler.task.sizes)
+
+    @property
+    def shard_weights(self) -> NDArray | None:
+        """The factor by which each shard's updates are already multiplied; None if all are 1."""
+        return self._scheduler.task.worker_weights
 
     @property
     def tensors(self) -> list[slice]:

@@ -316,7 +316,7 @@ class ServerLoop(Loop):
         self, blocks: ArrivalBlocks, mark_step: float, mark_s: float, mark_gradients: float
     ) -> bool | None:
         """Run one block of arrivals; return whether any occurred, or None if too few are due."""
-        if not self.stop.targets:  # no evaluation can end the run, so a block may span several
+        if not self.may_end_at_evaluation:  # so a block may span several
             mark_step = self.stop.steps or math.inf
             mark_s = self.stop.seconds or math.inf
             mark_gradients = self.stop.gradients or math.inf
@@ -369,7 +369,8 @@ class ServerLoop(Loop):
 
     def _reassign(self, worker: int, job: Job) -> None:
         """Assign a job like ``job`` on the newest model; the scheduler picks a substitute."""
-        steps = None if self.workers.work.is_plain_gradient else job.steps
+        has_own_length = self.workers.work.is_plain_gradient or self.workers.local_epochs
+        steps = None if has_own_length else job.steps
         shard = None if job.shard == job.worker else job.shard  # None: the substitute's own data
         inputs = {name: value for name, value in (job.note or {}).items() if name != PROGRESS}
         self.server.assign(worker, steps=steps, shard=shard, note=inputs or None)

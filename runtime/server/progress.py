@@ -7,6 +7,7 @@ from offbeat.runtime.experiment import training
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.run_length import RunLength
 from offbeat.workers.run_progress import PROGRESS, RunProgress, plan_job
+from offbeat.workers.work.configured import find_local_epochs
 
 
 class ServerProgress:
@@ -24,7 +25,9 @@ class ServerProgress:
         self._shards = experiment.task.workers
         self._workers = experiment.fleet.workers
         self._cohort = training.get_cohort(experiment.algorithm) or self._workers
-        self._mean_steps = experiment.work.steps
+        epochs = find_local_epochs(experiment.work)
+        # If jobs differ in length by their shard, the steps of an average one.
+        self._mean_steps = None if epochs is None else epochs.epochs * float(epochs.batches.mean())
         self._samples_shards = bool(getattr(experiment.algorithm, "any_shard", False))
 
     def mark_job(self, job: Job, step: int, gradients: int, time_s: float) -> None:
@@ -32,12 +35,10 @@ class ServerProgress:
         position = gradients / self._shards
         total = self._length.estimate_gradients(step, gradients, time_s) / self._shards
         own_steps = job.number * job.steps if self._samples_shards else job.draw
-        if self._cohort < self._workers:  # the job lasts a round, however rarely it has one
-            rate = self._cohort / self._shards * self._mean_steps / job.steps
-        elif own_steps and position:
+        if own_steps and position and self._cohort == self._workers:
             rate = position / own_steps
-        else:
-            rate = self._workers / self._shards
+        else:  # the job is taken to last a round, however rarely its worker is sampled
+            rate = self._cohort / self._shards * (self._mean_steps or job.steps) / job.steps
         progress = plan_job(position, rate, total, job.steps)
         job.note = (job.note or {}) | {PROGRESS: np.array(progress, np.float64)}
 

@@ -43,6 +43,7 @@ from offbeat.runtime.server.worker_state import WorkerStateStore
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.work.balanced import DONE, PLAN_NAMES
 from offbeat.workers.work.compressed import Compressed
+from offbeat.workers.work.configured import find_local_epochs
 from offbeat.workers.work.device_state import move_worker_state
 
 if TYPE_CHECKING:
@@ -89,6 +90,7 @@ class JobScheduler(ABC, Stateful):
         self.n = fleet.workers
         self.task = guarded(task)
         self.work = work
+        self.local_epochs = find_local_epochs(work)
         self.own_data = False
         self.regional = 0
         self.regions = [] if fleet.links is None else fleet.links.regions
@@ -238,6 +240,8 @@ class JobScheduler(ABC, Stateful):
         if options.since_s is not None:
             job.assigned_s = options.since_s
         job.steps = options.steps or self.work.steps
+        if self.local_epochs is not None:
+            job.steps = self.local_epochs.count_steps(job.shard)
         job.draw = self._drawn[job.shard]
         self._drawn[job.shard] += job.steps
         self.most_steps = max(self.most_steps, job.steps)

@@ -5,7 +5,7 @@ import pytest
 
 import offbeat
 from offbeat.algorithms.server import curriculum
-from offbeat.algorithms.server.curriculum import first
+from offbeat.algorithms.server.curriculum import first, widen
 from offbeat.workers.tasks import logistic
 from offbeat.workers.work.adaptive import curriculum_steps
 
@@ -61,3 +61,21 @@ def test_workers_join_by_their_mean_losses():
     for there, scores in seen[1:7]:
         away = set(range(6)) - set(there)
         assert max(scores[i] for i in there) <= min((scores[i] for i in away), default=9)
+
+
+def test_the_pool_widens_after_each_pass_within_a_round():
+    losses = np.random.default_rng(0).permutation(50).astype(float)
+    seen = losses[widen(losses, 0.2, 0.8, "easy", np.random.default_rng(1))]
+    # The pool has 10 + t items at step t, and passes start at the steps 0, 10 and 30.
+    assert sorted(seen[:10]) == list(range(10))
+    assert sorted(seen[10:30]) == list(range(20))
+    assert len(set(seen[30:])) == 20
+    assert 20 <= seen[30:].max() < 40
+
+
+@pytest.mark.parametrize(("pacing", "shares"), [("steps", [1, 1]), ("rounds", [0.2, 0.6])])
+def test_only_pacing_over_rounds_shortens_the_early_ones(pacing, shares):
+    task = logistic("iris", workers=1, batch="full", dtype="float64")
+    method = curriculum(0.1, steps=10, ramp=2.0, pacing=pacing)
+    plain = offbeat.run(task, "pure(lr=0.1)", 1, stop={"steps": round(10 * sum(shares))})
+    np.testing.assert_allclose(offbeat.run(task, method, 1, stop={"steps": 2}).x, plain.x)

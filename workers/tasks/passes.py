@@ -9,10 +9,9 @@ __all__: list[str] = []
 
 def find_draws(task: Any) -> Draws | None:
     """Return what selects the task's minibatches; None if it has no data set that we divide."""
-    for owner in (task, getattr(task, "data_division", None), getattr(task, "shards", None)):
-        for name in ("draws", "_draws"):
-            if isinstance(draws := getattr(owner, name, None), Draws):
-                return draws
+    for owner in (getattr(task, "data_division", None), getattr(task, "shards", None)):
+        if isinstance(draws := getattr(owner, "draws", None), Draws):
+            return draws
     return None
 
 

@@ -1,6 +1,8 @@
 """A data set partitioned among workers, and the sampling of each job's minibatch."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, Literal
 
 import numpy as np
@@ -30,6 +32,22 @@ FEW = 16  # requests of up to this many jobs are served from precomputed blocks
 BLOCK = 128  # minibatches per precomputed block
 NOTHING = 0, np.empty((0, 0), np.int64)  # an empty block
 AHEAD = 256  # precomputing pays up to this many workers; more means fewer jobs for each
+_EPOCH_BATCHES: ContextVar[NDArray | None] = ContextVar("epoch batches", default=None)
+
+
+@contextmanager
+def draw_in_epochs(batches: NDArray | None) -> Iterator[None]:
+    """Within the block, minibatches are those of a shuffling ``DataLoader``, whatever the sampling.
+
+    Args:
+        batches: The minibatches in one pass over each shard, ``[n]``. The last may be short, so
+            ``Draws.rows`` may return a list. None changes nothing.
+    """
+    token = _EPOCH_BATCHES.set(batches)
+    try:
+        yield
+    finally:
+        _EPOCH_BATCHES.reset(token)
 
 
 class Draws:
@@ -52,7 +70,7 @@ class Draws:
         self._streams = Streams(seed, "sample", len(parts))
         self._bounds = self.sizes.astype(np.uint64)[:, None]
         self._first = self.starts[:, None]
-        self._orders: dict[tuple[int, int], NDArray] = {}  # (worker, pass) -> permutation
+        self._orders: dict[int, dict[int, NDArray]] = {}  # worker -> pass -> permutation
         self._ahead: dict[int, tuple[int, NDArray]] = {}  # worker -> first draw, [BLOCK, B] rows
         self._expected = (np.empty(0, int),) * 3  # announced workers and draws; precomputed rows
 
@@ -72,6 +90,8 @@ class Draws:
 
     def rows(self, worker: NDArray, draw: NDArray) -> NDArray[np.int64]:
         """Return the sample indices ``[k, B]`` for each job's shard and minibatch index."""
+        if (batches := _EPOCH_BATCHES.get()) is not None:
+            return self._take_from_epochs(worker, draw, batches)
         return select_window(self._find_rows(worker, draw))
 
     def _find_rows(self, worker: NDArray, draw: NDArray) -> NDArray[np.int64]:
@@ -112,15 +132,31 @@ class Draws:
         passes, positions = np.divmod(np.arange(draw * batch, (draw + 1) * batch), size)
         samples = np.empty(batch, np.int64)
         for number in np.unique(passes).tolist():
-            key = (int(worker), number)
-            if key not in self._orders:
-                order = rng(self.seed, "pass", *key).permutation(size)
-                self._orders[key] = order + self.starts[worker]
-                for old in [k for k in self._orders if k[0] == key[0] and k[1] < number - 1]:
-                    del self._orders[old]
             in_pass = passes == number
-            samples[in_pass] = self._orders[key][positions[in_pass]]
+            samples[in_pass] = self._shuffle(int(worker), number)[positions[in_pass]]
         return samples
+
+    def _take_from_epochs(self, worker: NDArray, draw: NDArray, batches: NDArray) -> Any:
+        """Return minibatches that end with their pass; a list, if they differ in size."""
+        batch = int(self.batch)
+        numbers, places = np.divmod(draw, batches[worker])
+        rows = [
+            self._shuffle(shard, number)[place * batch : (place + 1) * batch]
+            for shard, number, place in zip(
+                worker.tolist(), numbers.tolist(), places.tolist(), strict=True
+            )
+        ]
+        return np.stack(rows) if len({len(row) for row in rows}) == 1 else rows
+
+    def _shuffle(self, worker: int, number: int) -> NDArray[np.int64]:
+        """Return the worker's samples in the order of its pass ``number``."""
+        orders = self._orders.setdefault(worker, {})
+        if number not in orders:
+            order = rng(self.seed, "pass", worker, number).permutation(int(self.sizes[worker]))
+            orders[number] = order + self.starts[worker]
+            for old in [old for old in orders if old < number - 1]:
+                del orders[old]
+        return orders[number]
 
 
 class SparseRows:

@@ -3,7 +3,7 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.algorithms.server.curriculum import Order, first
+from offbeat.algorithms.server.curriculum import Order, first, widen
 from offbeat.algorithms.server.savic import Statistic
 from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline
@@ -187,8 +187,9 @@ def scaled_steps(
 class CurriculumSteps(Corrected):
     """Local SGD on the share "pace" of a job's minibatches that ranks first by its loss at x.
 
-    The selected minibatches keep their original order. The update ``[d + 1]`` is x - y, followed
-    by the mean loss of all minibatches.
+    If "growth" is positive, that pool widens to all minibatches over this share of the job, which
+    takes all its steps. Otherwise the job is one pass over the pool. The update ``[d + 1]`` is
+    x - y, followed by the mean loss of all minibatches.
     """
 
     def __init__(self, lr: float, steps: int, order: Order, seed: int) -> None:
@@ -198,7 +199,7 @@ class CurriculumSteps(Corrected):
         self.seed = seed
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
-        return {"pace": ()}
+        return {"pace": (), "growth": ()}
 
     def update_size(self, d: int) -> int:
         return d + 1
@@ -222,11 +223,14 @@ class CurriculumSteps(Corrected):
             for row, count in zip(np.transpose(step_losses), steps, strict=True)
         ]
         paces = to_numpy(kept["pace"]).tolist()
-        jobs = zip(job_losses, paces, worker.tolist(), draw.tolist(), strict=True)
-        selected = [
-            first(row, pace, self.order, rng(self.seed, "curriculum", shard, index))
-            for row, pace, shard, index in jobs
-        ]
+        growths = to_numpy(kept.get("growth", np.zeros(len(x)))).tolist()
+        selected = []
+        for job, (row, pace, growth) in enumerate(zip(job_losses, paces, growths, strict=True)):
+            generator = rng(self.seed, "curriculum", int(worker[job]), int(draw[job]))
+            if growth > 0:
+                selected.append(widen(row, pace, growth, self.order, generator))
+            else:
+                selected.append(first(row, pace, self.order, generator))
         counts = np.array([len(offsets) for offsets in selected])
         draws = np.array([np.resize(offsets, counts.max()) for offsets in selected]) + draw[:, None]
         losses, y = walked(

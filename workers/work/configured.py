@@ -20,10 +20,12 @@ from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.passes import samples_in_passes
 from offbeat.workers.tasks.torch.buffers import BUFFERS, BufferLayout, JobBuffers, use_job_buffers
 from offbeat.workers.tasks.views import WithWeightDecay
+from offbeat.workers.work.attacking import Attacking
 from offbeat.workers.work.balanced import BalancedWork
 from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.contract import Work, WorkerState, as_work, iter_layers, updated
 from offbeat.workers.work.corrected import Corrected
+from offbeat.workers.work.epochs import LocalEpochs
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
 from offbeat.workers.work.steps import LocalSteps, local_steps
 from offbeat.workers.work.subnetworks import NeuronSteps
@@ -81,12 +83,14 @@ def configure_work(work: Work, task: Task, settings: WorkSettings) -> Work:
         work = _replace_innermost(work, steps)
         weight_decay = 0.0
     elif settings.scheduler is not None and has_learning_rate(work):
-        per_epoch = task.gradients_per_epoch and task.gradients_per_epoch / task.workers
         if isinstance(rule, LocalSteps):
             scheduled: Any = copy(rule)
-            scheduled.lr_schedule = settings.scheduler.bind(per_epoch, rule.inner.lr)
+            scheduled.lr_schedule = settings.scheduler.bind(
+                rule.count_epoch_steps(task), rule.inner.lr
+            )
             scheduled.first_draw = first_draw
         else:
+            per_epoch = task.gradients_per_epoch and task.gradients_per_epoch / task.workers
             scheduled = ScheduledWork(rule, settings.scheduler.bind(per_epoch, rule.lr), first_draw)
         work = _replace_innermost(work, scheduled)
     if settings.balanced is not None:
@@ -141,7 +145,22 @@ def _bind_to_task(work: Work, task: Task) -> Work:
         if inner is not nested[0]:
             work = copy(work)
             work.work = inner
-    return work.for_task(task) if isinstance(work, Compressed | NeuronSteps) else work
+            if find_local_epochs(inner) is not None:
+                _check_wraps_epochs(work)
+                work.steps = inner.steps
+    return work.for_task(task) if isinstance(work, Compressed | NeuronSteps | LocalSteps) else work
+
+
+def _check_wraps_epochs(wrapper: Work) -> None:
+    if not isinstance(wrapper, Compressed | Attacking):
+        name = wrapper.spec.name if wrapper.spec else type(wrapper.unconfigured or wrapper).__name__
+        raise ConfigError(f'work: "{name}" counts its own steps. Use local-steps(steps=...) in it.')
+
+
+def find_local_epochs(work: Work) -> LocalEpochs | None:
+    """Return the jobs' lengths if a configured work makes passes over each shard."""
+    rule = innermost(work)
+    return rule.local_epochs if isinstance(rule, LocalSteps) else None
 
 
 def innermost(work: Work) -> Work:

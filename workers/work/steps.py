@@ -1,6 +1,7 @@
 """Local steps: a job that runs an inner optimiser for several steps and sends the change."""
 
 import math
+from contextlib import AbstractContextManager
 from copy import copy
 from typing import Self
 
@@ -11,17 +12,21 @@ from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegative, NonNegativeInt, Positive, PositiveInt
-from offbeat.core.tensors import get_namespace, is_tensor, to_device, to_numpy
+from offbeat.core.tensors import concatenate, get_namespace, is_tensor, to_device, to_numpy
 from offbeat.workers.run_progress import RunProgress, find_progress
 from offbeat.workers.schedules import JobRates, ScheduledRates
 from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.shards import draw_in_epochs
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work.contract import WORK, Work, WorkerState
+from offbeat.workers.work.epochs import LocalEpochs, plan_epochs
 from offbeat.workers.work.optimizers import custom as custom_inner
 from offbeat.workers.work.optimizers.builtin import column
 from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
 
 __all__ = ["LocalSteps", "local_steps"]
+
+DEFAULT_STEPS = 50
 
 
 class LocalSteps(Work):
@@ -48,6 +53,12 @@ class LocalSteps(Work):
     """The run's ``scheduler``, by whose factor the learning rate is multiplied."""
     first_draw = 0
     """The draw of a worker's first local step, from which that schedule counts."""
+    epochs: int | None = None
+    """Passes over its shard that a job makes instead of ``steps`` steps."""
+    drop_last = False
+    """Whether a pass leaves out its last minibatch if that is short."""
+    local_epochs: LocalEpochs | None = None
+    """What ``epochs`` means for the run's task; see ``for_task``."""
 
     def __init__(
         self,
@@ -66,6 +77,40 @@ class LocalSteps(Work):
         self.warmup = warmup
         self.total = total
         self.last_lr = last_lr
+
+    def for_task(self, task: Task) -> Self:
+        """Return the rule with its ``epochs`` counted in steps. ``steps`` is then their mean."""
+        if self.epochs is None:
+            return self
+        rule = copy(self)
+        rule.local_epochs = plan_epochs(task, self.epochs, self.drop_last)
+        rule.steps = rule.local_epochs.mean_steps
+        return rule
+
+    def count_epoch_steps(self, task: Task) -> float | None:
+        """Return the mean steps per shard in one epoch; None if the task has no epochs."""
+        if self.local_epochs is not None:  # a short minibatch is a step too
+            return float(self.local_epochs.batches.mean())
+        return task.gradients_per_epoch and task.gradients_per_epoch / task.workers
+
+    def _draw_minibatches(self) -> AbstractContextManager[None]:
+        """Return the context in which a task selects this rule's minibatches."""
+        return draw_in_epochs(None if self.local_epochs is None else self.local_epochs.batches)
+
+    def _compute_gradients(
+        self, task: Task, y: Array, worker: NDArray, draw: NDArray
+    ) -> tuple[Array, Array]:
+        """Return ``task.gradient``. One call takes only minibatches of equal size."""
+        if self.local_epochs is None:
+            return task.gradient(y, worker, draw)
+        groups = self.local_epochs.group_by_size(worker, draw)
+        with self._draw_minibatches():
+            if len(groups) == 1:
+                return task.gradient(y, worker, draw)
+            results = [task.gradient(y[jobs], worker[jobs], draw[jobs]) for jobs in groups]
+        losses, gradients = zip(*results, strict=True)
+        order = np.argsort(np.concatenate(groups))
+        return concatenate(losses)[order], concatenate(gradients)[order]
 
     def init_state(self, n: int, x: NDArray) -> WorkerState:
         """Return the optimiser's moments ``[n, d]`` and step counts ``[n]``; none if ``fresh``."""
@@ -156,7 +201,7 @@ class LocalSteps(Work):
             while counts[active - 1] <= step:
                 active -= 1
             positions = draw[:active] + step
-            losses, g = task.gradient(y[:active], worker[:active], positions)
+            losses, g = self._compute_gradients(task, y[:active], worker[:active], positions)
             step_losses.append(losses)
             rates = [rules[job].rate(at, step) for job, at in enumerate(positions.tolist())]
             rows = {name: row[:active] for name, row in state.items()}
@@ -196,7 +241,9 @@ class LocalSteps(Work):
 def local_steps(
     inner: str | InnerOptimizer = "sgd",
     *,
-    steps: PositiveInt = 50,
+    steps: PositiveInt = DEFAULT_STEPS,
+    epochs: PositiveInt | None = None,
+    drop_last: bool | None = None,
     clip: Positive | None = None,
     warmup: NonNegativeInt = 0,
     total: PositiveInt | None = None,
@@ -208,6 +255,10 @@ def local_steps(
     Args:
         inner: The inner optimiser, or its spec string such as "adamw(lr=1e-3)".
         steps: Number of local steps per job.
+        epochs: Instead of ``steps``, the number of passes over the worker's own data, each in a new
+            random order. A worker with more data takes more steps and more time.
+        drop_last: With ``epochs``, leave out the short last minibatch of a pass, unless it is the
+            only one. BatchNorm may fail on a single sample.
         clip: Clip each gradient to this norm. None disables clipping.
         warmup: Number of steps of linear learning-rate warm-up.
         total: The step at which a cosine decay reaches ``last_lr``. None disables the decay.
@@ -215,7 +266,7 @@ def local_steps(
         fresh: Reset the optimiser's state for each job.
 
     Raises:
-        ConfigError: The optimiser is unknown, or the schedule's options contradict each other.
+        ConfigError: The optimiser is unknown, or the options contradict each other.
 
     >>> str(WORK.parse("local-steps(adamw(lr=1e-3), steps=20)").inner.spec)
     'adamw(lr=0.001, beta1=0.9, beta2=0.999, eps=1e-08, weight_decay=0.0)'
@@ -229,4 +280,12 @@ def local_steps(
         raise ConfigError(
             f"local-steps: last_lr={last_lr} is above the learning rate {optimizer.lr}."
         )
-    return LocalSteps(optimizer, steps, clip, warmup, total, last_lr, fresh)
+    if epochs is not None and steps != DEFAULT_STEPS:
+        raise ConfigError("local-steps: steps and epochs both set a job's length. Remove one.")
+    if drop_last and epochs is None:
+        raise ConfigError("local-steps: drop_last applies to epochs. Set those, or remove it.")
+    rule = LocalSteps(optimizer, steps, clip, warmup, total, last_lr, fresh)
+    if epochs is not None:
+        rule.epochs = epochs
+        rule.drop_last = bool(drop_last)
+    return rule

@@ -99,8 +99,9 @@ class TorchSteps(LocalSteps):
         self.fresh = like.fresh
         self.spec = like.spec
         self.first_draw = first_draw
+        self.local_epochs = like.local_epochs
         if scheduler is not None:
-            per_epoch = task.gradients_per_epoch and task.gradients_per_epoch / task.workers
+            per_epoch = like.count_epoch_steps(task)
             self.lr_schedule = scheduler.bind(per_epoch, 1.0, partial(self._build, self._model))
         if None in self._initial_rates:
             self._leave_rates_to_optimizer(type(template).__name__)
@@ -308,8 +309,9 @@ class TorchSteps(LocalSteps):
         samples: list[Any] = [None] * len(x)
         if self._on_module:
             buffers = task.find_job_buffers(worker, draw)
-            task.start_loading(*map(np.concatenate, zip(*jobs, strict=True)))
-            samples = [(task.rows(*job), task.numbers(*job)) for job in jobs]
+            with self._draw_minibatches():
+                task.start_loading(*map(np.concatenate, zip(*jobs, strict=True)))
+                samples = [(task.rows(*job), task.numbers(*job)) for job in jobs]
 
         channels_last = bool(self._on_module and self._any_format and task.execution.channels_last)
         schedules = [rule.lr_schedule for rule in self._list_job_rules(worker, draw)]
@@ -493,7 +495,9 @@ class TorchSteps(LocalSteps):
             return model.backward(task.load_batches(rows[step], numbers[step], seeded))
         shard, draw = (part[step : step + 1] for part in job)
         y = model.read_parameters()[None]
-        losses, gradients = task.gradient(y if task.apart else y.numpy(), shard, draw)
+        losses, gradients = self._compute_gradients(
+            task, y if task.apart else y.numpy(), shard, draw
+        )
         weight = 1.0 if task.worker_weights is None else float(task.worker_weights[shard[0]])
         gradient = torch.as_tensor(gradients[0], dtype=y.dtype) / weight
         for parameter, piece in zip(model.parameters(), model.split(gradient), strict=True):

@@ -73,7 +73,7 @@ def test_an_option_that_shapes_the_state_is_refused(tmp_path):
 
 
 class StopBeforeTheFirstStep:
-    def on_progress(self, status):
+    def on_evaluation(self, row):
         raise KeyError
 
 

@@ -74,7 +74,10 @@ class Division:
         """Return the data set's rows ``[k, B]`` that each job trains on."""
         if self.draws.batch == "full":
             return [self.shards[shard] for shard in worker.tolist()]
-        return self.order[self.draws.rows(worker, draw)]
+        positions = self.draws.rows(worker, draw)
+        if isinstance(positions, list):  # some are the short ends of local epochs
+            return [self.order[job] for job in positions]
+        return self.order[positions]
 
     def draw_seeds(self, worker: NDArray, draw: NDArray) -> list[int]:
         """Return each job's seed ``[k]`` for the global generators."""
