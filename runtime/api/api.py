@@ -76,7 +76,7 @@ from offbeat.workers.fleet.balance import describe_starvation, summarize_shares
 from offbeat.workers.fleet.fleet import Fleet
 from offbeat.workers.fleet.traces import BATCH_EVENT
 from offbeat.workers.schedules import LRSchedule
-from offbeat.workers.tasks import Task
+from offbeat.workers.tasks import Task, TorchTask
 from offbeat.workers.tasks.passes import samples_in_passes
 from offbeat.workers.tasks.torch.execution import Execution
 from offbeat.workers.work.contract import Work
@@ -380,7 +380,7 @@ def _continue(
         upgrade_checkpoint(folder, state, experiment)
         experiment.notes.extend(apply_method_options(state, stored_options, experiment))
         corrections = find_corrections(
-            _add_sampling(experiment.table(), experiment.task), state["revision"]
+            _add_task_options(experiment.table(), experiment.task), state["revision"]
         )
         experiment.notes.extend(describe_resume(corrections))
         if has_new_stop and experiment.stop.steps and experiment.stop.steps < state["step"]:
@@ -452,11 +452,15 @@ def replay(folder: str | Path, **objects: Unpack[Objects]) -> Result:
     return result
 
 
-def _add_sampling(table: dict[str, Any], task: Task | None) -> dict[str, Any]:
-    """Return the settings with the sampling of a task made in Python, which they do not name."""
-    if task is None or not samples_in_passes(task):
-        return table
-    return table | {"task": table["task"] | {"sampling": "passes"}}
+def _add_task_options(table: dict[str, Any], task: Task | None) -> dict[str, Any]:
+    """Return the settings with the options of a task made in Python, which they do not name."""
+    options: dict[str, object] = {}
+    if task is not None and samples_in_passes(task):
+        options["sampling"] = "passes"
+    if isinstance(task, TorchTask):
+        options["accumulate"] = task.task_data.accumulate
+        options["depends_on_chunks"] = task.depends_on_chunks
+    return table | {"task": table["task"] | options}
 
 
 def explain_replay(folder: Path, task: Task | None = None) -> str | None:
@@ -466,7 +470,7 @@ def explain_replay(folder: Path, task: Task | None = None) -> str | None:
     if not (path.exists() and checkpoint.has_checkpoint(first / "checkpoint")):
         return None
     check_complete(path)
-    corrections = find_corrections(_add_sampling(read_toml(path), task), read_revision(folder))
+    corrections = find_corrections(_add_task_options(read_toml(path), task), read_revision(folder))
     return describe_replay(corrections) if corrections else None
 
 

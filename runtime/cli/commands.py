@@ -209,7 +209,7 @@ def resume(
     ] = None,
     engine: EngineOption = None,
     changed: Annotated[
-        bool, typer.Option("--changed", help="Resume although settings or files have changed.")
+        bool, typer.Option("--changed", help="Resume although settings, files or data changed.")
     ] = False,
     metrics: Metrics = "",
 ) -> None:

@@ -147,6 +147,11 @@ def _paces_within_rounds(settings: Settings) -> bool:
     return _is_method("curriculum")(settings) and not is_over_rounds
 
 
+def _accumulates(settings: Settings) -> bool:
+    is_builtin = _get_option(settings, "task", "name") in ("cnn", "resnet")  # whose means are plain
+    return not is_builtin and (_get_option(settings, "task", "accumulate") or 1) > 1
+
+
 def _uses_device(settings: Settings) -> bool:
     parts = [settings.get("task"), settings.get("engine")]
     return re.search(r"\b(cuda|mps|xpu|cpu:0)\b", str(parts)) is not None
@@ -233,6 +238,17 @@ CORRECTIONS = (
     ),
     Correction(5, "a torch task with a target is now evaluated more often", _plans_for_target),
     Correction(5, "curriculum now widens its samples within every round", _paces_within_rounds),
+    Correction(
+        5,
+        "accumulated batches now count by their labelled tokens or class weights, if the loss does",
+        _accumulates,
+    ),
+    Correction(
+        5,
+        "metrics per class are now computed on the whole set, and a model that normalises by batch "
+        "is evaluated on shuffled samples",
+        lambda settings: bool(_get_option(settings, "task", "depends_on_chunks")),
+    ),
 )
 
 

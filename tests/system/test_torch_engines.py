@@ -155,3 +155,25 @@ def test_a_schedule_follows_a_live_run_that_is_extended_and_replayed(
     assert offbeat.replay(folder).x == extended.x
     if method == "allreduce":
         assert extended.final["consensus"] < 1e-12
+
+
+def make_augmented_task(**options):
+    class Augmented(torch.utils.data.TensorDataset):
+        def __getitem__(self, row):
+            inputs, target = super().__getitem__(row)
+            return inputs + 0.1 * torch.randn(6), target
+
+    model, loss, data = torch_models.build("dropout")
+    return offbeat.TorchTask(model, loss, Augmented(*data.tensors), batch=4, **options)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("case", ["gossip, local", "server, averaged"])
+@pytest.mark.parametrize("engine", ENGINES, indirect=True)
+def test_loader_processes_change_no_result_on_real_engines(engine, case, tmp_path, capfd):
+    settings = CASES[case] | {"fleet": 3, "stop": {"steps": 6}}
+    task = make_augmented_task(num_workers=2)
+    offbeat.run(task, **settings | {"stop": {"steps": 3}}, engine=engine, folder=tmp_path)
+    resumed = offbeat.resume(tmp_path, task=task, overrides=["stop.steps=6"])
+    assert_same_model(resumed, offbeat.run(make_augmented_task(), **settings), 1e-12)
+    assert "has no effect" not in capfd.readouterr().err

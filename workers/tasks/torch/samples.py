@@ -299,7 +299,10 @@ def _group_alike(plain: NDArray, collated: NDArray) -> bool:
     count = len(set(collated.tolist()))
     pairs = set(zip(plain.tolist(), collated.tolist(), strict=True))
     # With one class, the collate function may number the targets within a batch.
-    return count == 1 or len(pairs) == count == len(set(plain.tolist()))
+    if count == 1:
+        return True
+    is_identifier = count < len(pairs) == len(plain)  # which differs from sample to sample
+    return len(pairs) == len(set(plain.tolist())) and not is_identifier
 
 
 def _convert_lists(sample: Mapping[str, Any]) -> dict[str, Any]:

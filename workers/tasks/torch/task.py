@@ -764,6 +764,11 @@ class TorchTask(Task):
         return self._findings.hits is not None
 
     @property
+    def depends_on_chunks(self) -> bool:
+        """Whether some metric would change if it were averaged over chunks of stored samples."""
+        return self._findings.mixes_samples or bool(self._metrics.whole_set)
+
+    @property
     def reports_perplexity(self) -> bool:
         """Whether exp(loss) is among its metrics."""
         return PERPLEXITY in self.splits
