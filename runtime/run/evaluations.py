@@ -5,6 +5,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from offbeat.algorithms.server.fedavg import SampledRounds
 from offbeat.runtime.experiment.evaluation import default_samples, evaluates_subsets, is_small
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.tasks.contract import TEST, VALIDATION
@@ -13,6 +14,7 @@ from offbeat.workers.tasks.torch.scope import EvaluationScope
 
 GRAD_NORM = "grad_norm"
 MAX_DEFERRED_BYTES = 2**28  # of the models that are kept in case their gradient norm is read
+MIN_SHARDS = 32  # whose training data are evaluated in a run that samples its workers
 
 
 class DeferredRow(dict[str, Any]):
@@ -51,6 +53,26 @@ class DeferredRow(dict[str, Any]):
         return dict, (dict(self),)
 
 
+def _count_evaluated_shards(experiment: Experiment) -> int | None:
+    """Return on how many workers' data a run of sampled clients is evaluated; None for all.
+
+    Each shard takes a forward pass of its own, which for a thousand would outweigh the training.
+    """
+    plan = getattr(experiment.algorithm, "schedule", None)
+    if not isinstance(plan, SampledRounds):
+        return None
+    task: Any = experiment.task
+    watched = [*experiment.stop.targets]
+    if experiment.evaluate.monitor is not None:
+        watched.append(experiment.evaluate.monitor)
+    elif experiment.stop.patience and not task.count_samples().keys() & {VALIDATION, TEST}:
+        watched.append("loss")
+    if not all(metric.startswith((f"{VALIDATION}_", f"{TEST}_")) for metric in watched):
+        return None  # a decision rests on the training metrics
+    shards = max(MIN_SHARDS, plan.cohort)
+    return shards if 2 * shards <= task.workers else None
+
+
 class Evaluations:
     """The evaluations of one run. Only those of a torch task depend on the scope it gives.
 
@@ -69,6 +91,7 @@ class Evaluations:
         self._samples: int | None = None
         if self.uses_subsets and given.samples != "all":
             self._samples = given.samples or default_samples(task)
+        self._shards = None if self._samples is None else _count_evaluated_shards(experiment)
         wanted = given.grad_norm or GRAD_NORM in (*experiment.stop.targets, given.monitor)
         if given.grad_norm is None and recorded and self.uses_subsets:
             # A file cannot defer it, and programs from before test sets read it from every line.
@@ -81,7 +104,9 @@ class Evaluations:
             return EvaluationScope(buffers=buffers)
         if not final:
             buffers = self.report_buffers(x, buffers, self._samples)
-            return EvaluationScope(self._samples, self._samples, self._grad_norm, buffers)
+            return EvaluationScope(
+                self._samples, self._samples, self._grad_norm, buffers, self._shards
+            )
         train_samples = None if is_small(self._task) else self._samples
         return EvaluationScope(train_samples, None, True, self.report_buffers(x, buffers))
 
@@ -123,6 +148,11 @@ class Evaluations:
         if self._samples is None:
             return []
         notes = []
+        if self._shards is not None:
+            notes.append(
+                f"Training metrics are measured on a fixed random choice of {self._shards:,} of "
+                f"{self._task.workers:,} workers; the final ones on all."
+            )
         for split, size in self._task.count_samples().items():
             if size > self._samples and split != VALIDATION:
                 name = {"train": "Training", "holdout": "Held-out", "test": "Test"}[split]

@@ -37,8 +37,8 @@ def describe_spent_schedule(experiment: Experiment, step: int, gradients: int) -
     now = gradients / unit
     last = min((end or 2 * gradients) / unit, now + max(now, MIN_LOOKAHEAD))
     before, after = (
-        np.array([read_rate(int(position)) for position in np.linspace(*span, POINTS, False)])
-        for span in ((0, now), (now, last))
+        np.array([read_rate(int(position)) for position in np.linspace(low, high, POINTS, False)])
+        for low, high in ((0.0, now), (now, last))
     )
     spent = after <= SPENT * max(before.max(), after.max())
     if spent.sum() < MIN_SPENT_POINTS and not spent[0]:

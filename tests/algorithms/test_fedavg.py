@@ -135,6 +135,32 @@ def test_a_cosine_spans_the_rounds_however_rarely_a_client_is_sampled():
     assert model.weight.item() - result.x[0] == pytest.approx(rates.sum())
 
 
+def test_the_forward_passes_of_a_round_do_not_grow_with_the_number_of_clients():
+    class Counted(nn.Linear):
+        calls = 0
+
+        def forward(self, x):
+            Counted.calls += 1
+            return super().forward(x)
+
+    class Watch:
+        def __init__(self):
+            self.calls = []
+
+        def on_evaluation(self, row):
+            self.calls.append(Counted.calls)
+
+    data = TensorDataset(X.repeat(10, 1)[:800], Y.repeat(10)[:800])
+    task = offbeat.TorchTask(Counted(4, 3).double(), F.cross_entropy, data, batch=4)
+    watch = Watch()
+    options = {"stop": {"steps": 3}, "evaluate": {"steps": 1}, "execution": {"path": "serial"}}
+    work = "local-steps(epochs=1)"
+    result = offbeat.run(task, "fedavg(cohort=5)", 200, work=work, callbacks=[watch], **options)
+    assert np.diff(watch.calls)[-1] == 5 + 32  # the cohort's steps, and the evaluated clients
+    loss = F.cross_entropy(result.model()(data.tensors[0]), data.tensors[1])
+    assert result.final["loss"] == pytest.approx(loss.item())
+
+
 @pytest.mark.parametrize(
     ("task", "method", "work", "message"),
     [

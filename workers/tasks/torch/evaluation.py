@@ -5,7 +5,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple, TypeVar, cast
 
@@ -64,9 +64,26 @@ class DataSplit:
     hash_rows: Callable[[NDArray], list[bytes]] = lambda rows: [row.tobytes() for row in rows]
     _subsets: dict[int, list[NDArray]] = field(default_factory=dict)
     _shuffles: dict[bytes, NDArray] = field(default_factory=dict)
+    _selections: dict[int, "DataSplit"] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return sum(len(shard) for shard in self.shards)
+
+    def select_shards(self, count: int | None) -> "DataSplit":
+        """Return the split with a fixed random choice of ``count`` shards, or with all."""
+        if count is None or count >= len(self.shards):
+            return self
+        if count not in self._selections:
+            chosen = rng(self.seed, "evaluated shards").choice(len(self.shards), count, False)
+            weights = np.array(self.weights)[chosen]
+            self._selections[count] = replace(
+                self,
+                shards=[self.shards[index] for index in chosen],
+                weights=(weights / weights.sum()).tolist(),
+                _subsets={},
+                _selections={},
+            )
+        return self._selections[count]
 
     def subset(self, samples: int | None) -> Sequence[NDArray]:
         """Return a fixed random subset of about ``samples`` rows, proportional to the shards."""

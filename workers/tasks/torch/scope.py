@@ -22,12 +22,15 @@ class EvaluationScope(NamedTuple):
         test_samples: The same for test and held-out data; 0 leaves them out.
         grad_norm: Whether to compute the gradient norm, which needs a backward pass.
         buffers: The model's buffers; None for the initial ones.
+        train_shards: The number of workers whose training data count, a fixed random choice; None
+            for all.
     """
 
     train_samples: int | None = None
     test_samples: int | None = None
     grad_norm: bool = True
     buffers: NDArray | None = None
+    train_shards: int | None = None
 
 
 SCOPE: ContextVar[EvaluationScope | None] = ContextVar("evaluation scope", default=None)

@@ -55,9 +55,10 @@ def measure_splits(
 ) -> dict[str, float]:
     """Return the metrics of the model ``x [d]`` on the splits that ``scope`` asks for."""
     buffers = scope.buffers
-    metrics = evaluator.measure(splits[TRAIN], scope.train_samples, x, buffers)
+    train = splits[TRAIN].select_shards(scope.train_shards)
+    metrics = evaluator.measure(train, scope.train_samples, x, buffers)
     if scope.grad_norm:
-        gradient = evaluator.compute_gradient(splits[TRAIN], scope.train_samples, x, buffers)
+        gradient = evaluator.compute_gradient(train, scope.train_samples, x, buffers)
         metrics = {"loss": metrics["loss"], "grad_norm": float(gradient.norm())} | metrics
     if scope.test_samples == 0:
         return metrics
