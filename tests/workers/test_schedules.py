@@ -229,6 +229,24 @@ def test_an_optimiser_may_choose_its_own_rate_and_need_zero_grad():
         train(optimizer=OwnRate, scheduler="cosine")
 
 
+class Wrapping(torch.optim.Optimizer):
+    """Like the DPOptimizer of Opacus, it does not call the constructor of its base class."""
+
+    def __init__(self, parameters):
+        self.inner = torch.optim.SGD(parameters, lr=0.1)
+        self.param_groups, self.state = self.inner.param_groups, self.inner.state
+
+    def zero_grad(self, set_to_none=True):
+        self.inner.zero_grad(set_to_none)
+
+    def step(self):
+        self.inner.step()
+
+
+def test_an_optimiser_may_wrap_another():
+    np.testing.assert_allclose(train(optimizer=Wrapping).x, train_plainly(Wrapping), atol=1e-12)
+
+
 @pytest.mark.parametrize("clip", [0.05, 1000.0])
 def test_allreduce_without_an_optimiser_clips_the_mean_gradient(clip):
     result = train(

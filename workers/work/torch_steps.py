@@ -199,7 +199,10 @@ class TorchSteps(LocalSteps):
                     for _ in range(TRIAL_STEPS):
                         step()
                 except (RuntimeError, ValueError, TypeError) as error:
-                    raise ConfigError(f"optimizer cannot step this model: {error}") from error
+                    raise ConfigError(
+                        f"optimizer cannot step this model: {error}\nIf it needs a real backward "
+                        'pass, as that of Opacus does, use work="local-steps(fresh=true)".'
+                    ) from error
                 layout = StateLayout(optimizer, parameters)
                 shared = SharedOptimizer(optimizer, parameters, layout)
                 tensors, scalars = shared.export_state()
@@ -550,11 +553,11 @@ def _collect_parameters(model: TorchModel, y: Tensor) -> None:
 
 def _only_reads_gradients(optimizer: Optimizer) -> bool:
     """Return whether a step is known to leave ``.grad`` unchanged. Nesterov SGD may not."""
+    if type(optimizer) not in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW):
+        return False  # first, since one that wraps another may have no hooks at all
     if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
         return False
-    if any(group.get("nesterov") for group in optimizer.param_groups):
-        return False
-    return type(optimizer) in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
+    return not any(group.get("nesterov") for group in optimizer.param_groups)
 
 
 def _needs_closure(optimizer: Optimizer) -> bool:
