@@ -60,7 +60,7 @@ hard: $(VENV)/.installed  ## the fast suite in random order, with SIGINT ignored
 	trap '' INT; yes > /dev/null & first=$$!; yes > /dev/null & trap "kill $$first $$!" EXIT; \
 	$(FAST) -p randomly
 
-storm: $(VENV)/.installed  ## an hour of kills, pauses and network partitions; options: STORM="--minutes 10"
+storm: $(VENV)/.installed  ## an hour of kills, pauses and network partitions; options: STORM="--minutes 10 --engine ray"
 	$(BIN)/python benchmarks/storm.py $(STORM)
 
 lint: $(VENV)/.installed

@@ -29,7 +29,8 @@ import offbeat
 from offbeat.algorithms.server import pure
 from offbeat.core.registry import Spec
 from offbeat.core.system import retain_freed_memory
-from offbeat.runtime.engines.ray.server import INLINE_BYTES, ActorSlot, RayBackend, ServerActor
+from offbeat.runtime.engines.ray.actors import ActorSupervisor
+from offbeat.runtime.engines.ray.server import INLINE_BYTES, RayBackend, ServerActor
 from offbeat.runtime.engines.ray.start import load, start
 from offbeat.runtime.experiment import engines
 from offbeat.runtime.experiment.experiment import Experiment
@@ -92,24 +93,29 @@ def bare(ray: Any, actors: list[Any], d: int, updates: int) -> float:
     return spent_s
 
 
-class Kept(RayBackend):
-    """A backend that reuses existing actors and leaves them running."""
+class Lending(ActorSupervisor):
+    """A supervisor that reuses existing actors and leaves them running."""
 
     held: ClassVar[list[Any]] = []
 
-    def _start_actor(self, slot: ActorSlot) -> None:
+    def _create_actor(self, index: int, *arguments: Any, **options: Any) -> tuple[Any, Any]:
         if not self.held:
-            super()._start_actor(slot)
-            return
-        slot.actor = self.held.pop()
-        slot.ready = slot.actor.__ray_call__.remote(ServerActor.__init__, *self._parts)
+            return super()._create_actor(index, *arguments)
+        actor = self.held.pop()
+        return actor, actor.__ray_call__.remote(ServerActor.__init__, *arguments)
 
     def close(self) -> None:
-        for slot in self._slots:
-            if slot.actor is not None and slot.ready is None:
+        for slot in self.slots:
+            if slot.is_running:
                 self.held.append(slot.actor)
                 slot.actor = None
         super().close()
+
+
+class Kept(RayBackend):
+    """A backend with that supervisor."""
+
+    supervisor_class = Lending
 
 
 class Engine(engines.Ray):
@@ -179,9 +185,9 @@ def main() -> None:
                 f"{n:>4} {d:>10,} {rates['engine']:8.1f} {rates['bare']:8.1f} {ratio:6.2f}",
                 flush=True,
             )
-        for actor in actors + Kept.held:
+        for actor in actors + Lending.held:
             ray.kill(actor)
-        Kept.held.clear()
+        Lending.held.clear()
     for n in counts:
         figures[f"start n={n}"] = starting(n)
     session.stop()

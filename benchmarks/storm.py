@@ -15,6 +15,9 @@ With ``--torch``, workers and peers train a small network from a task file inste
 Workers then make local steps of AdamW. Each process imports torch, so there are only 4 workers and
 4 peers, and a restart takes longer.
 
+With ``--engine zmq`` or ``--engine ray``, it runs the storm of ``storm_stalls.py`` instead: also
+all-reduce runs, SIGTERM, and jobs and method steps that hang, fail or outlast every timeout.
+
 Faults are logged in ``faults.jsonl`` and applied updates in the run's traces. The final check
 requires that no update counts twice, that none is missing except those a killed server reported as
 lost, and that a replay ends with the same bits. Islands and restarted peers cannot be replayed. For
@@ -42,6 +45,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import psutil
+import storm_stalls
 import tomli_w
 from common import arguments, finish, where
 from numpy.typing import NDArray
@@ -107,6 +111,11 @@ def unsound(trace: NDArray, state: Mapping[str, Any]) -> list[str]:
     return [f"job {number} of worker {worker} counts twice" for worker, number in more] + [
         f"job {number} of worker {worker} is gone without a word" for worker, number in less
     ]
+
+
+def check_server(folder: Path) -> list[str]:
+    """Return ``unsound`` for a server's run folder."""
+    return unsound(read_trace(folder / "trace.jsonl"), api.read_checkpoint(folder))
 
 
 class Cluster(ABC):
@@ -595,6 +604,7 @@ def main() -> None:
         minutes={"type": float, "default": 60.0},
         rates={"type": float, "nargs": "+", "default": [30.0, 60.0, 120.0], "help": "an hour"},
         torch={"action": "store_true", "help": "train a torch model from a task file"},
+        engine={"choices": ["zmq", "ray"], "help": "stalls and SIGTERM on this engine"},
         seed={"type": int, "default": 0},
         out={"type": Path, "help": "a new folder for all runs"},
     )
@@ -604,6 +614,8 @@ def main() -> None:
     minutes, rates = (0.5, [600.0]) if given.quick else (given.minutes, given.rates)
     out = given.out or Path(tempfile.mkdtemp(prefix="offbeat-storm-"))
     print(f"{where()}\n{minutes:g} minutes, seed {given.seed}, in {out}")
+    if given.engine:
+        finish(*storm_stalls.run_storm(given.engine, minutes, given.seed, out, check_server))
     if namespaces.WHY:
         print(f"no partitions: {namespaces.WHY}")
     figures: dict[str, Any] = {}

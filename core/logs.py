@@ -34,6 +34,9 @@ EVENTS = {  # name -> "meaning; fields"
     "key_refused": "a client had no key, or an unauthorised one; count; at a peer: neighbour",
     "key_revoked": "a member's key is no longer authorised; member",
     "raised": "a worker's task raised an exception; member, job, why",
+    "stalled": "a job takes far longer than usual, or a process is silent; seconds",
+    "replaced": "a process is replaced, because its job hangs or fails, or it is silent; why",
+    "rolled_back": "all nodes continue from a checkpoint, because one has failed; step",
     "same_batches": "two training loops sent identical updates; member, worker, other",
     "moments_lost": "a worker's optimiser state was lost and is reset; worker, job",
     "begins": "a peer's node starts; how (start, restore, join), neighbours",
@@ -52,6 +55,7 @@ REMINDER_INTERVAL_S = 30.0  # and then at this interval
 # Events that other processes can trigger at any rate, and the least time between two of a kind.
 RATE_LIMITED_EVENTS = {"refused", "rejected", "cut", "key_refused", "raised"}
 RATE_LIMIT_S = 1.0
+MAX_FAULT_NOTES = 20  # in a run's result
 log = logging.getLogger("offbeat.net")
 _identity: dict[str, str | int | None] = {"run": None, "node": None, "incarnation": None}
 
@@ -74,6 +78,20 @@ def log_event(event: str, text: str, level: int = logging.INFO, **fields: Any) -
     """Log ``event``, one of ``EVENTS``, with the message ``text`` and its JSON ``fields``."""
     assert event in EVENTS, event
     log.log(level, "%s", text, extra={"event": event, "fields": fields})
+
+
+def add_fault_note(notes: list[str], text: str) -> None:
+    """Add a fault to a run's notes, which list only the first few."""
+    if len(notes) < MAX_FAULT_NOTES:
+        notes.append(text)
+    elif len(notes) == MAX_FAULT_NOTES:
+        notes.append("There were more faults. The log and the trace have all of them.")
+
+
+def report_fault(notes: list[str], event: str, text: str, **fields: Any) -> None:
+    """Log a fault that the run survives as a warning, and add it to the run's notes."""
+    log_event(event, text, logging.WARNING, **fields)
+    add_fault_note(notes, text)
 
 
 class RateLimitedLogger:

@@ -702,6 +702,7 @@ def _run_loop(
         summary = {"reason": reason, **final, **facts, "histogram": records.histogram.tolist()}
         summary |= {DIVERGING: True} if warning else {}
         summary |= {"best_step": result.best.metrics["step"]} if result.best else {}
+        summary |= {"notes": engine.notes} if engine.notes else {}
         _write(folder / "summary.json", json.dumps(summary, indent=1) + "\n")
     return result
 

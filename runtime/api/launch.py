@@ -103,6 +103,8 @@ def _launch(
     if isinstance(backend, ComputeBackend):  # a custom backend need not derive from it
         built.loop_model = backend.loop_model
         built.on_diverged = backend.diverged
+        if backend.notes is not None:
+            built.notes = backend.notes
     return built
 
 
@@ -159,13 +161,13 @@ def _start_gossip_backend(experiment: Experiment, folder: Path | None) -> Gossip
     return experiment.engine.gossip_backend(experiment, folder)
 
 
-def _open_ranks(experiment: Experiment, launched: RankGroup | None) -> RankGroup:
+def _open_ranks(experiment: Experiment, launched: RankGroup | None, notes: list[str]) -> RankGroup:
     """Return the ranks that torchrun has ``launched``, or start them on Ray."""
     if isinstance(experiment.engine, Ray):
         system.require_posix('engine = "ray"')
         from offbeat.runtime.engines.ray.ranks import RayRanks  # Ray and torch are slow to import
 
-        return RayRanks(experiment, experiment.engine)
+        return RayRanks(experiment, experiment.engine, notes)
     check_launched()
     assert launched is not None
     return launched

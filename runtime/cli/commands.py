@@ -31,7 +31,7 @@ from offbeat.runtime.cli.demo import demo
 from offbeat.runtime.cli.keys import keyring
 from offbeat.runtime.cli.launch import launch
 from offbeat.runtime.cli.new import new
-from offbeat.runtime.cli.options import Metrics
+from offbeat.runtime.cli.options import FailOnDivergence, Metrics
 from offbeat.runtime.cli.ranks import follow_runs, is_following, run_under_torchrun
 from offbeat.runtime.cli.runs import (
     RUNS,
@@ -149,6 +149,7 @@ def run(
     out: Annotated[Path | None, option(OUT)] = None,
     overwrite: Annotated[bool, option("Replace an existing run in --out.", "--overwrite")] = False,
     metrics: Metrics = "",
+    fail_on_divergence: FailOnDivergence = False,
 ) -> None:
     """Run an experiment from a file or from options, and plot its results."""
     release_torch_threads()
@@ -188,16 +189,17 @@ def run(
         stem = file.stem
     if overwrite and out is None:
         raise ConfigError("--overwrite needs --out, the folder to replace")
+    report = partial(run_and_report, metrics=metrics, fail_on_divergence=fail_on_divergence)
     if isinstance(experiments[0].engine, Torch):
-        run_under_torchrun(experiments, stem, out, overwrite, metrics)
+        run_under_torchrun(experiments, stem, out, overwrite, report)
         return
     folder = out or choose_run_folder(stem)
     with replace_run(folder) if overwrite else nullcontext():
         if len(experiments) == 1:
             label = str(experiments[0].algorithm.spec.called)  # type: ignore[union-attr]
-            run_and_report({label: folder}, folder, experiments[0], metrics)
+            report({label: folder}, folder, experiments[0])
         else:
-            run_and_report(prepare_comparison(experiments, folder), folder, metrics=metrics)
+            report(prepare_comparison(experiments, folder), folder)
 
 
 @app.command()
@@ -212,12 +214,13 @@ def resume(
         bool, typer.Option("--changed", help="Resume although settings, files or data changed.")
     ] = False,
     metrics: Metrics = "",
+    fail_on_divergence: FailOnDivergence = False,
 ) -> None:
     """Continue a stopped run from its last checkpoint."""
     parts = list_compared_runs(folder)
     _restore_threads(parts or [folder])
+    options: dict[str, Any] = {"overrides": overrides, "engine": engine, "changed": changed}
     if is_following((parts or [folder])[0], engine):
-        options: dict[str, Any] = {"overrides": overrides, "engine": engine, "changed": changed}
         follow_runs([partial(api.resume, one, **options) for one in parts or [folder]])
         return
     labels = {part.name: part for part in parts} or {folder.name: folder}
@@ -226,7 +229,7 @@ def resume(
         log_events("text") if served else nullcontext()
     ):  # a server logs while it waits for workers
         run_and_report(
-            labels, folder, metrics=metrics, overrides=overrides, engine=engine, changed=changed
+            labels, folder, metrics=metrics, fail_on_divergence=fail_on_divergence, **options
         )
 
 

@@ -1,5 +1,8 @@
 """The commands that start the processes of a ZeroMQ run: serve, join, relay and peer."""
 
+import logging
+import os
+import sys
 from collections.abc import Sequence
 from logging import getLogger
 from pathlib import Path
@@ -8,12 +11,22 @@ from typing import Annotated, Any
 import typer
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.core.errors import ConfigError
+from offbeat.core.errors import ConfigError, Diverged
 from offbeat.core.logs import log_events
 from offbeat.core.toml_files import load_toml
-from offbeat.runtime.cli.options import Address, FailedSaves, Folder, Keys, LogFormat, Metrics
+from offbeat.runtime.cli.options import (
+    Address,
+    FailedSaves,
+    FailOnDivergence,
+    Folder,
+    JobTimeout,
+    Keys,
+    LogFormat,
+    Metrics,
+)
 from offbeat.runtime.cli.runs import INTERRUPTED, choose_run_folder, run_and_report
 from offbeat.runtime.engines.zmq.hosts import PORT, read_hosts
+from offbeat.runtime.engines.zmq.replacement import allow_replacement
 from offbeat.runtime.engines.zmq.transport import keys
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.engines import ENGINES, Liveness
@@ -74,6 +87,12 @@ def _read_device(name: str) -> str | None:
     return None if name == "cpu" else name
 
 
+def _allow_replacement(command: str) -> None:
+    """Let this process replace itself, unless it belongs to a program that calls the command."""
+    if sys.argv[1:2] == [command]:
+        allow_replacement(is_supervised=False)
+
+
 def serve(
     file: Annotated[Path, typer.Argument(help="An experiment file (TOML).")],
     bind: Annotated[
@@ -105,6 +124,8 @@ def serve(
     device: Annotated[
         str | None, typer.Option(help="Where the server evaluates a torch task: cuda:0, ...")
     ] = None,
+    job_timeout_s: JobTimeout = None,
+    fail_on_divergence: FailOnDivergence = False,
 ) -> None:
     """Start or resume a parameter server that workers join."""
     options = {
@@ -114,6 +135,7 @@ def serve(
         "suspect_after_s": suspect_after_s,
         "most_idle_s": max_idle_s,
         "server_device": device,
+        "job_timeout_s": job_timeout_s,
     }
     given = {key: value for key, value in options.items() if value is not None}
     from offbeat.runtime.api.api import load_experiment
@@ -125,11 +147,12 @@ def serve(
         place = out or choose_run_folder(file.stem)
         assert experiment.algorithm.spec is not None
         parts = {experiment.algorithm.spec.called: place}
+        role = metrics, keys.SERVER, fail_on_divergence
         if (place / "experiment.toml").exists():
             check_matches_file(place, load_experiment(place), experiment)
-            run_and_report(parts, place, None, metrics, keys.SERVER, engine=table, overrides=saves)
+            run_and_report(parts, place, None, *role, engine=table, overrides=saves)
         else:
-            run_and_report(parts, place, experiment, metrics, keys.SERVER)
+            run_and_report(parts, place, experiment, *role)
 
 
 def join(
@@ -150,6 +173,7 @@ def join(
     from offbeat.runtime.engines.zmq.worker import Worker
 
     target = _read_device(device)
+    _allow_replacement("join")
     with log_events(form):
         Worker(address, name, folder, target, max_wait_s, metrics, code=task or ()).run()
 
@@ -195,11 +219,18 @@ def peer(
     metrics: Metrics = "",
     form: LogFormat = "text",
     task: TaskFiles = None,
+    job_timeout_s: JobTimeout = None,
+    max_wait_s: Annotated[
+        float | None,
+        typer.Option(help="Seconds that an all-reduce waits for a missing peer (default: 1800)."),
+    ] = None,
+    fail_on_divergence: FailOnDivergence = False,
 ) -> None:
     """Run one node of a gossip run. After a restart it rejoins the run."""
     from offbeat.runtime.engines.zmq.peer import PeerProcess
     from offbeat.runtime.engines.zmq.peer_config import PeerAddress, make_standalone
 
+    _allow_replacement("peer")
     with log_events(form):
         listed = read_hosts(hosts)
         listed = listed._replace(through=through.rstrip("/") or listed.through)
@@ -221,10 +252,10 @@ def peer(
                 f'{file}: the engine\'s device="{unused}" is for peers that offbeat run starts. '
                 "Pass --device, or set device in the host file."
             )
-        experiment = make_standalone(experiment)
+        experiment = make_standalone(experiment, job_timeout_s)
         devices.adopt_task(experiment.task, target)
         with devices.make_current(target):
-            reason = PeerProcess(
+            process = PeerProcess(
                 experiment,
                 ordered,
                 ordered.index(addresses[node]),
@@ -233,8 +264,15 @@ def peer(
                 keys_folder=folder,
                 suspect_after_s=suspect_after_s,
                 metrics=metrics,
-            ).run()
+                max_wait_s=max_wait_s,
+            )
+            reason = process.run()
+        if fail_on_divergence and process.divergence and reason != "interrupted":
+            raise Diverged(f"{node}: {process.divergence}")
     typer.echo(f"{node}: the run is over ({reason})")
+    if reason == "interrupted" and process.is_busy:  # a normal exit would wait for that thread
+        logging.shutdown()
+        os._exit(INTERRUPTED)
     if reason == "interrupted":
         raise typer.Exit(INTERRUPTED)
 

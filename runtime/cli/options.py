@@ -20,6 +20,12 @@ LogFormat = Annotated[
 FailedSaves = Annotated[
     int | None, typer.Option(help="How many checkpoints in a row may fail before the run ends.")
 ]
+JobTimeout = Annotated[
+    float | None, typer.Option(help="Replace a process whose job takes longer than these seconds.")
+]
+FailOnDivergence = Annotated[
+    bool, typer.Option("--fail-on-divergence", help="Exit with 7 if the loss has risen far.")
+]
 Metrics = Annotated[str, typer.Option(help="Serve Prometheus metrics at this port, or host:port.")]
 Address = Annotated[str, typer.Argument(help="The server: tcp://host:5555, or its mailbox.")]
 Folder = Annotated[

@@ -18,7 +18,6 @@ from offbeat.runtime.cli.runs import (
     locate_replaced_run,
     prepare_comparison,
     replace_run,
-    run_and_report,
 )
 from offbeat.runtime.engines.torch import launcher
 from offbeat.runtime.experiment.components import make_part
@@ -28,7 +27,11 @@ from offbeat.runtime.experiment.loading import read_toml
 
 
 def run_under_torchrun(
-    experiments: Sequence[Experiment], stem: str, out: Path | None, overwrite: bool, metrics: str
+    experiments: Sequence[Experiment],
+    stem: str,
+    out: Path | None,
+    overwrite: bool,
+    run_and_report: Callable[..., None],
 ) -> None:
     """Do this rank's part of ``offbeat run``. After a restart, continue in the same folder."""
     launcher.check_launched()
@@ -46,11 +49,11 @@ def run_under_torchrun(
     with replace_run_once(folder) if overwrite else nullcontext():
         if len(experiments) == 1:
             label = str(experiments[0].algorithm.spec.called)  # type: ignore[union-attr]
-            run_and_report({label: folder}, folder, experiments[0], metrics)
+            run_and_report({label: folder}, folder, experiments[0])
             return
         claimed = api.claim_folder(folder)
         parts = {part.name: part for part in list_compared_runs(folder)} if claimed else {}
-        run_and_report(parts or prepare_comparison(experiments, folder), folder, metrics=metrics)
+        run_and_report(parts or prepare_comparison(experiments, folder), folder)
 
 
 @contextmanager

@@ -140,6 +140,7 @@ def run_and_report(
     experiment: Experiment | None = None,
     metrics: str = "",
     role: str = "run",
+    fail_on_divergence: bool = False,
     **options: Any,
 ) -> None:
     """Start or resume runs, then print their table and draw their picture.
@@ -152,6 +153,7 @@ def run_and_report(
         experiment: The settings of a single new run; None resumes the folders.
         metrics: The port or address at which to serve Prometheus metrics; "" for none.
         role: The label of this process in those metrics.
+        fail_on_divergence: Also raise Diverged for a run whose loss is finite, but has risen far.
         **options: Further arguments of ``offbeat.resume``.
     """
     with finish_after_interrupt(), ExitStack() as served:
@@ -163,6 +165,9 @@ def run_and_report(
         results, diverged = _run_all(parts, folder, experiment, callbacks=callbacks, **options)
     if results:
         _print_results(results, folder)
+    if fail_on_divergence:
+        rising = [label for label, result in results.items() if result.diverging]
+        diverged += [f"{label}: {DIVERGING}, since its loss has risen far" for label in rising]
     if diverged:
         raise Diverged("\n".join(diverged))
 

@@ -19,6 +19,8 @@ from offbeat.workers.work.contract import Kept
 if TYPE_CHECKING:
     from offbeat.runtime.run.loop_model import LoopModel
 
+MAX_FAILURES = 3  # of one job, before the run ends with an error
+
 
 class ProcessLost(NamedTuple):
     """A worker's process has died or disconnected, and its jobs and state are lost."""
@@ -59,11 +61,13 @@ class ComputeBackend(ABC):
         loop_model: The model's buffers and frozen parameters, if the workers are users' training
             loops. The backend keeps it up to date.
         sends_forecasts: Whether the run should call ``send_forecast``.
+        notes: Faults that the backend has survived, for the run's result. The list is shared.
     """
 
     kept: Kept | None = None
     loop_model: "LoopModel | None" = None
     sends_forecasts = False
+    notes: list[str] | None = None
 
     @abstractmethod
     def submit(self, job: Job) -> None:

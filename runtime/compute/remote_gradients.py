@@ -1,5 +1,6 @@
 """Lets a gossip run under the virtual clock compute its gradients on a remote backend."""
 
+from collections import Counter
 from itertools import count
 
 import numpy as np
@@ -7,8 +8,9 @@ from numpy.typing import NDArray
 
 from offbeat.core.deadline import check_deadline
 from offbeat.core.errors import ComputeError
+from offbeat.core.logs import log
 from offbeat.core.registry import Spec
-from offbeat.runtime.compute.backend import ComputeBackend, JobFailed, ProcessReady
+from offbeat.runtime.compute.backend import MAX_FAILURES, ComputeBackend, JobFailed, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.workers.run_progress import PROGRESS, find_progress
 from offbeat.workers.tasks.contract import Task
@@ -45,11 +47,16 @@ class RemoteWork(Work):
             if (progress := find_progress(node, job.draw)) is not None:
                 job.note = {PROGRESS: np.array(progress, np.float64)}
             self.backend.submit(job)
+        failures: Counter[int] = Counter()  # by job
         while missing := [job for job in jobs if job.payload is None]:
             check_deadline()
             for event in self.backend.collect(POLL_S):
                 if isinstance(event, JobFailed):
-                    raise ComputeError(f"a node's gradient failed with\n{event.why}")
+                    failures[event.job.serial] += 1
+                    if failures[event.job.serial] >= MAX_FAILURES:
+                        raise ComputeError(f"a node's gradient failed with\n{event.why}")
+                    log.warning("a node's gradient failed and will be retried:\n%s", event.why)
+                    self.backend.submit(event.job)
                 # The new process does not have the worker's jobs.
                 if isinstance(event, ProcessReady):
                     for job in missing:

@@ -131,8 +131,6 @@ def find_process_group_errors(experiment: Experiment) -> Messages:
         where = """engine = "ray(transport='torch')\""""
         if engine.workers_per_actor != 1:
             yield f"{where}: each actor is one rank with one node. Remove workers_per_actor."
-        if engine.restarts not in (0, Ray.restarts):
-            yield f"{where}: a failed actor ends the run, which can be resumed. Remove restarts."
     others = 'engine = "ray" or "zmq"'
     if not isinstance(experiment.algorithm, Gossip):
         yield (

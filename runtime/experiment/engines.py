@@ -156,7 +156,9 @@ class Ray(Engine):
             divides the cluster's GPUs among the actors.
         transport: "torch" sends the messages of a synchronous gossip or all-reduce method with
             torch.distributed instead of through Ray: by NCCL if each actor has its own GPU, else by
-            gloo. Nothing is emulated, and a failed actor ends the run.
+            gloo. Nothing is emulated, and after a failure all actors return to a checkpoint.
+        job_timeout_s: Replace a process whose job, or whose step of a gossip method, takes longer
+            than this. None only reports jobs that take far longer than usual.
     """
 
     clocks = "real", "virtual"
@@ -171,6 +173,7 @@ class Ray(Engine):
     restarts: NonNegativeInt = 10
     device: str = Unset("cpu")
     transport: Literal["torch"] | None = None
+    job_timeout_s: Positive | None = None
 
     def backend(self, experiment: "Experiment", folder: Path | None = None) -> "ComputeBackend":
         return _import_backend("ray.server", "RayBackend")(experiment, self, folder)
@@ -197,6 +200,8 @@ class Zmq(Engine):
         device: Where a torch task computes in the processes that the run starts; by default where
             the task is. "cuda" gives process i the GPU i modulo the number of visible GPUs.
         server_device: Where a server evaluates a torch task; by default where the task is.
+        job_timeout_s: Replace a process whose job, or whose step of a gossip method, takes longer
+            than this. None only reports jobs that take far longer than usual.
     """
 
     clocks = "real", "virtual"
@@ -210,6 +215,7 @@ class Zmq(Engine):
     metrics: str | None = None
     device: str | None = None
     server_device: str | None = None
+    job_timeout_s: Positive | None = None
 
     def __post_init__(self) -> None:
         Liveness(self.suspect_after_s)  # validates the range

@@ -22,10 +22,17 @@ class GossipBackend(ABC):
         nodes: The node indices of each process.
         loop_model: The model's buffers and frozen parameters, if the nodes are users' training
             loops. The backend keeps it up to date.
+        restarts_processes: Whether ``replace`` also kills a process that is still there, and
+            ``stop_all`` works. Otherwise a process that hangs or fails ends the run.
+        job_timeout_s: After how long a job counts as hung; None for never.
+        silence_limit_s: The same for a process that sends no report, without that timeout.
     """
 
     nodes: Sequence[list[int]]
     loop_model: LoopModel | None = None
+    restarts_processes = False
+    job_timeout_s: float | None = None
+    silence_limit_s = 600.0
 
     @abstractmethod
     def start(self, states: States | None, incarnations: Sequence[int]) -> None:
@@ -72,6 +79,14 @@ class GossipBackend(ABC):
         Raises:
             ComputeError: It has been replaced too often.
         """
+
+    def stop_all(self, process: int, why: str) -> None:
+        """Kill all processes because one has failed. ``start`` is called again afterwards.
+
+        Raises:
+            ComputeError: That process has been replaced too often.
+        """
+        raise NotImplementedError
 
     @abstractmethod
     def close(self) -> None:

@@ -3,6 +3,10 @@
 The nodes exchange messages directly, so the driver is on no message's path. It collects the
 trace and the models to evaluate, pauses all nodes for a checkpoint, and has failed processes
 replaced. It reaches the processes through a ``GossipBackend``.
+
+A pause waits for running jobs. After SIGTERM there is no time for that, so the nodes are halted
+wherever they are. Each sends nothing after reporting its state, and holds what it has sent until
+that has arrived, so those states fit together as well.
 """
 
 import math
@@ -10,7 +14,7 @@ import time
 from array import array
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from enum import Enum, auto
 from logging import WARNING
 from operator import itemgetter
@@ -21,8 +25,15 @@ from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ComputeError, ConfigError
-from offbeat.core.logs import Reminder, log_event
+from offbeat.core.logs import Reminder, log, log_event, report_fault
+from offbeat.core.state import dump_state, load_state
 from offbeat.runtime.compute.backend import ProcessLost
+from offbeat.runtime.compute.watchdog import (
+    MAX_REPLACEMENTS,
+    Watchdog,
+    describe_failure,
+    describe_members,
+)
 from offbeat.runtime.experiment.checks import get_method_name
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
@@ -30,12 +41,16 @@ from offbeat.runtime.gossip.backend import GossipBackend, States
 from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
 from offbeat.runtime.gossip.messages import Begin, NodeReport, Notify, Query, Transmitted
 from offbeat.runtime.gossip.node.make import make_node
+from offbeat.runtime.gossip.node.node import CLOSED
 from offbeat.runtime.gossip.progress import ProgressCommands
+from offbeat.runtime.gossip.recovery import MAX_ROLLBACKS, NodeLost, RecoveringLoop
+from offbeat.runtime.run import signals
 from offbeat.runtime.run.records import MAX_BUFFERED_ROWS, Records
+from offbeat.runtime.run.signals import Abandoned, abandon_after
 from offbeat.workers.fleet.traffic import Traffic
 
 POLL_S = 0.1  # a wait is interrupted this often, to handle signals and checkpoints
-MAX_SILENCE_S = 600.0  # of a process that the driver is waiting for
+PAUSE_LIMIT_S = 3.0  # after SIGTERM; then the nodes are halted instead
 REMIND_S = 60.0  # between log messages about a long wait
 
 Snapshot = tuple[float, NDArray, NDArray | None]
@@ -71,10 +86,12 @@ class Slot:
         self.replaced = 0  # how many times
         self.limits = 0  # round limits sent to the current process
         self.report = NodeReport()  # the last one
-        self.reported_s = -math.inf
+        self.reports = 0  # how many have come
         self.complete_s = 0.0  # run time up to which all its arrivals have been reported
         self.polled_s = 0.0  # run time of its last report, or of ``Begin``, while it is starting
         self.answers: dict[int, Any] = {}
+        self.has_progressed = True  # whether it has finished a job since its last failure
+        self.failures = 0  # in a row, without that
 
     @property
     def is_running(self) -> bool:
@@ -82,7 +99,7 @@ class Slot:
         return self.status is ProcessStatus.RUNNING
 
 
-class GossipDriver(GossipLoop):
+class GossipDriver(RecoveringLoop):
     """Runs a gossip experiment whose nodes live in other processes, under the real clock.
 
     Args:
@@ -102,11 +119,28 @@ class GossipDriver(GossipLoop):
         records: Records,
         **hooks: Unpack[LoopHooks],
     ) -> None:
-        super().__init__(experiment, records, **hooks)
-        self._backend = backend
-        self._slots = [Slot(process, nodes) for process, nodes in enumerate(backend.nodes)]
         self._tolerates_failures = make_node(experiment, 0).tolerates_failures
-        self.restarts = 0
+        needs_all = not self._tolerates_failures
+        super().__init__(experiment, records, backend.restarts_processes, needs_all, **hooks)
+        self._backend = backend
+        self._evaluating: CompletedRound | None = None
+        self._last_models: NDArray | None = None  # ``[n, d]``, from the last query
+        self._last_buffers: NDArray | None = None
+        self._questions = 0
+        self._forget_processes()
+
+    def _forget_processes(self) -> None:
+        """Set everything that follows from the processes to what it is before they start."""
+        backend = self._backend
+        self._slots = [Slot(process, nodes) for process, nodes in enumerate(backend.nodes)]
+        self._watchdog = Watchdog(
+            self._describe_process, self.notes, backend.job_timeout_s, backend.silence_limit_s
+        )
+        self._is_launched = False
+        self._saved_states: States | None = None  # to start from
+        self._closed_links: list[tuple[int, int]] = []  # in those states
+        self._is_stopped = False  # whether the last models and these states are still current
+        self._stopped_states: States | None = None
         self._limit = 0.0  # nodes may begin rounds below it
         self._rounds: dict[int, int] = {}  # completed, by running node
         self._counts: dict[tuple[int, int], dict[str, int]] = {}  # by process and incarnation
@@ -115,14 +149,10 @@ class GossipDriver(GossipLoop):
         self._arrival_times = array("d")  # of all gradients, to compute their staleness
         self._snapshots: dict[int, dict[int, Snapshot]] = {}  # by round and node
         self._jobs: Counter[int] = Counter()  # by round; -1 stands for all evaluated rounds
-        self._evaluating: CompletedRound | None = None
-        self._last_models: NDArray | None = None  # ``[n, d]``, from the last query
-        self._last_buffers: NDArray | None = None
-        self._questions = 0
-        self._progress_commands = ProgressCommands(experiment)
+        self._progress_commands = ProgressCommands(self.experiment)
         self._zero_s = 0.0  # the monotonic clock at the start of the run
-        self._paused_at_s: float | None = None
-        links = experiment.fleet.links
+        self._paused_at_s: float | None = 0.0
+        links = self.experiment.fleet.links
         self._traffic = Traffic([] if links is None else links.capacity)
         self._sent: list[tuple[int, int, int, int, float]] = []  # not yet in ``_traffic``
 
@@ -177,30 +207,60 @@ class GossipDriver(GossipLoop):
         self._backend.close()
 
     def _start(self) -> None:
-        self._launch(None, 0.0)
+        def launch() -> None:
+            self._launch()
+            self._fetch_stopped(self._save is not None or self._saves_in_memory)
 
-    def _launch(self, states: States | None, now_s: float) -> None:
+        self._call_with_recovery(launch)
+
+    def _launch(self) -> None:
         """Start all processes and wait until their nodes are ready and paused."""
-        self._backend.start(states, [slot.replaced for slot in self._slots])
-        self._zero_s = time.monotonic() - now_s * self.experiment.pace
+        began_s = time.monotonic()
+        with abandon_after(PAUSE_LIMIT_S):
+            self._backend.start(self._saved_states, [slot.replaced for slot in self._slots])
+        self._wall_end_s += time.monotonic() - began_s
+        self._saved_states = None
+        self._is_launched = True
+        self._zero_s = time.monotonic() - self.time_s * self.experiment.pace
+        self._paused_at_s = None
         for slot in self._slots:
             self._on_process_ready(slot)
         self._pause()
 
     def _loop(self) -> str:
+        with abandon_after(math.inf):  # the waits have their own limits, and lose no report
+            return self._call_with_recovery(self._train)
+
+    def _train(self) -> str:
+        """Train until a stop rule is met, and fetch what the end of the run needs."""
+        self._is_stopped = False
+        self._stopped_states = None
+        try:
+            if not self._is_launched:
+                self._launch()
+            reason = self._run_until_stop()
+            self._pause()
+            if not signals.is_terminating():
+                self._evaluate_if_due()
+        except Abandoned:
+            self._halt()
+            return "interrupted"
+        self._fetch_stopped(self._save is not None)
+        return reason
+
+    def _run_until_stop(self) -> str:
         self._send_progress()
         self._paused_at_s = None
         self._unpause()
         while True:
             self._poll(POLL_S)
             self._send_progress()
-            self._evaluate_if_due()
+            if not signals.is_terminating():
+                self._evaluate_if_due()
             reason = self._find_stop_reason()
             if reason is None and time.monotonic() >= self._alarm_s:
                 reason = self._check_wall_clock()
             if reason is not None:
-                self._pause()
-                self._evaluate_if_due()
                 return reason
 
     def _send_progress(self) -> None:
@@ -227,12 +287,35 @@ class GossipDriver(GossipLoop):
             return self.gradients
         return (self.records.arrivals + len(self._rows)) * self.work.steps
 
+    def _fetch_stopped(self, with_states: bool) -> None:
+        """Fetch the paused nodes' models, after which a process that fails does no harm."""
+        if with_states:
+            self._stopped_states = self._fetch_states()
+        else:
+            self._remember_models(self._query("model", signals.JOB_LIMIT_S))
+        self._is_stopped = True
+
+    def _halt(self) -> None:
+        """Stop the nodes in the middle of their work; raise Abandoned if one does not answer."""
+        self._evaluating = None
+        if not all(slot.is_running for slot in self._slots):
+            raise Abandoned
+        answers = self._ask("halt", signals.JOB_LIMIT_S)
+        models = {i: model for models, _ in answers for i, model in models.items()}
+        if len(models) < self.n:
+            raise Abandoned
+        self._record_arrivals(math.inf)
+        self._paused_at_s = self._clock_s()
+        self._remember_models(models)
+        self._stopped_states = {i: state for _, states in answers for i, state in states.items()}
+        self._is_stopped = True
+
     def _evaluate_if_due(self) -> None:
         """Make the evaluations that are due, on completed rounds or on the current models."""
         if not self.experiment.asynchronous:
             while self._rounds and self._next_step <= self.step:
                 k = int(self._next_step)
-                models = self._snapshots.pop(k, {})
+                models = self._snapshots.get(k, {})
                 if not models:  # all running nodes joined after that round
                     self._next_step = self.evaluate.find_next_step(k)
                     continue
@@ -242,6 +325,7 @@ class GossipDriver(GossipLoop):
                 self._evaluating = CompletedRound(k, time_s, jobs, *_stack_snapshots(models))
                 self._evaluate()
                 self._evaluating = None
+                del self._snapshots[k]
         elif self.step >= self._next_step:
             self._evaluate()
         if self.time_s >= self._next_s or self.gradients >= self._next_gradients:
@@ -250,7 +334,9 @@ class GossipDriver(GossipLoop):
     def models(self) -> NDArray:
         if self._evaluating is not None:
             return self._evaluating.models
-        return self._remember_models(self._query("model"))
+        if self._is_stopped and self._last_models is not None:
+            return self._last_models
+        return self._remember_models(self._query("model", PAUSE_LIMIT_S))
 
     def node_buffers(self) -> NDArray | None:
         return self._last_buffers if self._evaluating is None else self._evaluating.buffers
@@ -268,14 +354,19 @@ class GossipDriver(GossipLoop):
         """Process all available reports, waiting at most ``timeout_s`` for the first."""
         next_transmission_s = (self._traffic.next_s - self._clock_s()) * self.experiment.pace
         timeout_s = min(timeout_s, max(0.0, next_transmission_s))
+        incarnations = [slot.replaced for slot in self._slots]
         for process, event in self._backend.poll(timeout_s):
             slot = self._slots[process]
+            if slot.replaced != incarnations[process]:  # an earlier event had it replaced
+                continue
             if isinstance(event, NodeReport):
                 self._on_report(slot, event)
             elif isinstance(event, ProcessLost):
                 self._on_process_lost(slot, event.why)
             else:
                 self._on_process_ready(slot)
+        if self._watchdog.is_due():
+            self._replace_stuck_processes()
         self._simulate_links()
         present = [slot for slot in self._slots if slot.status is not ProcessStatus.ABSENT]
         self._record_arrivals(min((slot.complete_s for slot in present), default=0.0))
@@ -300,8 +391,10 @@ class GossipDriver(GossipLoop):
                 self._backend.send(slot.process, Transmitted(sender, receiver, serial, now_s))
 
     def _on_report(self, slot: Slot, report: NodeReport) -> None:
-        report.check()
-        if not report.began:
+        slot.reports += 1
+        if not (report.has_process_failed and self._backend.restarts_processes):
+            report.check()
+        if not report.began and report.error is None:
             slot.complete_s = slot.polled_s  # this report was made after the previous one arrived
             slot.polled_s = self._clock_s()
             return
@@ -309,7 +402,7 @@ class GossipDriver(GossipLoop):
             self._on_nodes_started(slot)
         slot.report = report
         slot.complete_s = report.now_s
-        slot.reported_s = time.monotonic()
+        slot.has_progressed |= bool(report.rows)
         slot.answers |= report.answers
         for loss in report.losses:
             self.experiment.task.report(loss)
@@ -324,6 +417,14 @@ class GossipDriver(GossipLoop):
                 self._snapshots.setdefault(k, {})[i] = at_s, x, buffers
         if report.inputs and self.experiment.record.trace:
             self.records.note({"inputs": report.inputs})
+        for i, j, k in report.closed:
+            if not any(other.lost and j in other.nodes for other in self._slots):
+                text = f"node {i} closed its link to node {j} in round {k}, having lost contact"
+                report_fault(self.notes, "down", text, neighbour=j)
+        if report.error is not None:
+            traceback = report.error[1]
+            log.warning("%s failed:\n%s", self._describe_process(slot.process), traceback)
+            self._on_process_lost(slot, describe_failure(traceback), MAX_REPLACEMENTS)
 
     def _on_process_ready(self, slot: Slot) -> None:
         """Start the nodes of a process that has become reachable."""
@@ -340,50 +441,102 @@ class GossipDriver(GossipLoop):
             commands = [self._progress_commands.build_first(i, *now) for i in slot.nodes]
             self._backend.send(slot.process, *commands)
         self._set_limit(self._limit, slot)
+        for j in {j for i, j in self._closed_links if i in slot.nodes and not slot.lost}:
+            self._backend.send(slot.process, Notify("up", j))
         if slot.lost:
             slot.lost = False
             self.restarts += 1
             for i in slot.nodes:
                 self.records.event({"event": "back", "worker": i}, self._clock_s())
 
-    def _on_process_lost(self, slot: Slot, why: str) -> None:
-        """Have a lost process replaced; raise ComputeError if the run cannot continue."""
+    # -- Failures --------------------------------------------------------------------------------
+
+    def _describe_process(self, process: int) -> str:
+        """Name a process. The watchdog times its method's steps separately, as ``~process``."""
+        return describe_members("node", self._slots[max(process, ~process)].nodes)
+
+    def _replace_stuck_processes(self) -> None:
+        present = [slot for slot in self._slots if slot.status is not ProcessStatus.ABSENT]
+        busy: dict[int, Hashable] = {}
+        for slot in present:
+            if slot.report.job is not None:
+                busy[slot.process] = slot.report.job
+            elif slot.report.event is not None:
+                busy[~slot.process] = slot.report.event
+        overdue = self._watchdog.check(busy, {slot.process: slot.reports for slot in present})
+        for process, why in {max(key, ~key): why for key, why in overdue.items()}.items():
+            if not self._backend.restarts_processes:
+                raise ComputeError(
+                    f"{self._describe_process(process)} failed: {why}. Resume the run from its "
+                    "last checkpoint."
+                )
+            self._on_process_lost(self._slots[process], why, MAX_REPLACEMENTS)
+
+    def _on_process_lost(self, slot: Slot, why: str, max_failures: int = MAX_ROLLBACKS) -> None:
+        """Have a lost process replaced, at most ``max_failures`` times in a row without progress.
+
+        Raises:
+            NodeLost: The other nodes cannot continue without it.
+            ComputeError: It has failed too often.
+        """
         now_s = self._clock_s()
         first = slot.nodes[0]
-        if slot.is_running:
-            for i in slot.nodes:
+        self._check_others_can_continue(slot, why, max_failures)
+        slot.failures = 1 if slot.has_progressed else slot.failures + 1
+        slot.has_progressed = False
+        if slot.failures > max_failures or signals.is_terminating():
+            raise ComputeError(
+                f"node {first} failed in {slot.failures} processes in a row. In the last, {why}"
+            )
+        report_fault(self.notes, "replaced", f"node {first} is replaced: {why}", why=why)
+        for i in slot.nodes:
+            self._rounds.pop(i, None)
+            if slot.is_running:
                 self.records.event({"event": "gone", "worker": i, "why": why}, now_s)
-                self._rounds.pop(i, None)
         slot.status = ProcessStatus.ABSENT
         slot.lost = True
         self._sent = [message for message in self._sent if message[0] not in slot.nodes]
         for i in slot.nodes:
             for key, *_ in list(self._traffic.lines.get(i, ())):
                 self._traffic.drop(now_s, i, key)
+        slot.replaced += 1
+        slot.report = NodeReport()
+        self._backend.replace(slot.process, slot.replaced, why)
+
+    def _check_others_can_continue(self, slot: Slot, why: str, max_rollbacks: int) -> None:
+        """Raise NodeLost if the nodes of a lost process cannot rejoin the others."""
+        first = slot.nodes[0]
+        with_model = self._rounds.keys()  # a node that is still rejoining has none
+        others = (other for other in self._slots if other is not slot)
         if not self._tolerates_failures:
             method = self.experiment.algorithm
             reason = " on this graph"
             if isinstance(method, Gossip) and method.allreduce_scheme:
                 reason = ", because an all-reduce needs every node"
-            raise ComputeError(
-                f"node {first} failed ({why}), and {get_method_name(method)} cannot continue "
-                f"without it{reason}. Resume the run from its last checkpoint."
-            )
-        with_model = self._rounds.keys()  # a node that is still rejoining has none
-        if all(
-            other.lost or (other.is_running and with_model.isdisjoint(other.nodes))
-            for other in self._slots
-        ):
-            raise ComputeError(
-                f"all nodes that had the run's model have failed, most recently node {first} "
-                f"({why}). Resume the run from its last checkpoint."
-            )
-        slot.replaced += 1
-        slot.report = NodeReport()
-        self._backend.replace(slot.process, slot.replaced, why)
+            problem = f"node {first} failed ({why}), and {get_method_name(method)} cannot continue "
+            problem += f"without it{reason}"
+        elif all(o.lost or (o.is_running and with_model.isdisjoint(o.nodes)) for o in others):
+            problem = "all nodes that had the run's model have failed, most recently node "
+            problem += f"{first} ({why})"
+        else:
+            return
+        message = f"{problem}. Resume the run from its last checkpoint."
+        raise NodeLost(message, first, why, max_rollbacks)
 
-    def _query(self, subject: Literal["model", "state"]) -> dict[int, Any]:
+    def _stop_processes(self, lost: NodeLost) -> None:
+        self._evaluating = None
+        (slot,) = (slot for slot in self._slots if lost.node in slot.nodes)
+        self._backend.stop_all(slot.process, lost.why)
+        self._forget_processes()
+
+    # -- Queries and pauses ----------------------------------------------------------------------
+
+    def _query(self, subject: Literal["model", "state"], limit_s: float) -> dict[int, Any]:
         """Return each node's snapshot or state. The nodes of a lost process are left out."""
+        return {i: x for answer in self._ask(subject, limit_s) for i, x in answer.items()}
+
+    def _ask(self, subject: Literal["model", "state", "halt"], limit_s: float) -> list[Any]:
+        """Return the answers of the processes that survive a ``Query``."""
         self._questions += 1
         question = self._questions
         asked = [(slot, slot.replaced) for slot in self._slots if slot.is_running]
@@ -392,8 +545,9 @@ class GossipDriver(GossipLoop):
         self._wait_until(
             lambda: all(question in s.answers or s.replaced != times for s, times in asked),
             "answer",
+            limit_s,
         )
-        return {i: x for slot, _ in asked for i, x in slot.answers.pop(question, {}).items()}
+        return [slot.answers.pop(question) for slot, _ in asked if question in slot.answers]
 
     def _record_arrivals(self, until_s: float) -> None:
         """Record, in time order, the arrivals up to ``until_s``; no earlier one can follow."""
@@ -410,18 +564,13 @@ class GossipDriver(GossipLoop):
         if len(self.records.rows) >= MAX_BUFFERED_ROWS:
             self.records.flush()
 
-    def _wait_until(self, done: Callable[[], bool], purpose: str) -> None:
-        """Wait until ``done()``, however long jobs take, while all processes keep reporting."""
-        began_s = time.monotonic()
+    def _wait_until(self, done: Callable[[], bool], purpose: str, limit_s: float) -> None:
+        """Wait until ``done()``, however long jobs take, or until SIGTERM is ``limit_s`` old."""
         reminder = Reminder(REMIND_S, REMIND_S)
         while not done():
             now_s = time.monotonic()
-            for slot in self._slots:
-                if now_s - max(began_s, slot.reported_s) > MAX_SILENCE_S:
-                    raise ComputeError(
-                        f"node {slot.nodes[0]} did not {purpose}: its process has been silent for "
-                        f"{MAX_SILENCE_S:.0f} s. Resume the run from its last checkpoint."
-                    )
+            if signals.measure_termination_s() > limit_s:
+                raise Abandoned
             if reminder.due(now_s):
                 text = f"waiting for the nodes to finish their current jobs and {purpose}"
                 log_event("waiting", text, WARNING, here=[])
@@ -456,7 +605,7 @@ class GossipDriver(GossipLoop):
         previous_incarnations: list[int] = []
         while True:
             self._set_limit(limit)
-            self._wait_until(has_settled, "pause")
+            self._wait_until(has_settled, "pause", PAUSE_LIMIT_S)
             if all_paused():
                 self._record_arrivals(math.inf)
                 incarnations = [slot.replaced for slot in slots]
@@ -479,30 +628,35 @@ class GossipDriver(GossipLoop):
     # -- Checkpoints ---------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
-        """Return the run's state. The nodes are paused for it, and then continue."""
+        """Return the run's state. Running nodes are paused for it, and then continue."""
         was_running = self._paused_at_s is None
         if was_running:
             self._pause()
-        while True:
-            models = self._query("model")
-            states = self._query("state")
-            if len(models) == len(states) == self.n:
-                break
-            self._pause()  # a process died, so wait for its replacement
-        self._remember_models(models)
+        states = self._stopped_states or self._fetch_states()
         state = super().state() | {
             "time_s": self.time_s,
             "nodes": [states[i] for i in range(self.n)],
             "totals": dict(self.counts()),
             "replaced": [slot.replaced for slot in self._slots],
         }
+        if self._snapshots:
+            state["unevaluated"] = dump_state(self._snapshots)
         if was_running:
             self._paused_at_s = None
             self._unpause()
         return state
 
-    def restore(self, state: Mapping[str, Any]) -> None:
-        super().restore(state)
+    def _fetch_states(self) -> States:
+        """Return the states of all paused nodes, and remember their models."""
+        while True:
+            models = self._query("model", signals.JOB_LIMIT_S)
+            states = self._query("state", signals.JOB_LIMIT_S)
+            if len(models) == len(states) == self.n:
+                self._remember_models(models)
+                return states
+            self._pause()  # a process died, so wait for its replacement
+
+    def _load(self, state: Mapping[str, Any]) -> None:
         self._jobs = Counter(self._jobs)
         self._arrival_times.extend([-math.inf] * self.records.arrivals)
         incarnations = state["replaced"]
@@ -517,8 +671,17 @@ class GossipDriver(GossipLoop):
             slot.replaced = incarnation
         in_nodes = sum((Counter(node["node"]["counts"]) for node in state["nodes"]), Counter())
         self._counts_before_resume = Counter(state["totals"]) - in_nodes
-        self._launch(dict(enumerate(state["nodes"])), state["time_s"])
-        self.models()
+        self._saved_states = dict(enumerate(state["nodes"]))
+        self._closed_links = [
+            (i, j)
+            for i, node in self._saved_states.items()
+            for j, link in node["node"]["links"]
+            if link["state"] == CLOSED.value
+        ]
+        self._snapshots = load_state(None, state.get("unevaluated")) or {}
+        self._rounds = dict.fromkeys(range(self.n), state["step"])
+        self._paused_at_s = state["time_s"]
+        self._last_models = state["x"][None]
 
 
 def _stack_snapshots(snapshots: dict[int, Snapshot]) -> tuple[NDArray, NDArray | None]:

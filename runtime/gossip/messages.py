@@ -41,10 +41,13 @@ class Follow:
 
 @dataclass(frozen=True)
 class Query:
-    """Report each node's model or state in ``NodeReport.answers[question]``."""
+    """Report each node's model or state in ``NodeReport.answers[question]``.
+
+    "halt" stops the nodes for good, even in the middle of a job, and reports both as a pair.
+    """
 
     question: int
-    subject: Literal["model", "state"]
+    subject: Literal["model", "state", "halt"]
 
 
 @dataclass(frozen=True)
@@ -110,6 +113,7 @@ class NodeReport:
         sent: (sender, receiver, serial, bytes, time) of messages put on simulated shared links.
             Each is held until the driver sends ``Transmitted``.
         answers: The replies to each ``Query``, by question and node.
+        closed: (node, neighbour, round) of the links that were closed.
         rounds: Each node's completed rounds, in total.
         counts: Each node's counters, in total.
         now_s: The process's clock.
@@ -117,6 +121,8 @@ class NodeReport:
         rests: Whether all its nodes have stopped at the last of those limits.
         reached: The most rounds that any of its nodes has begun.
         began: Whether its nodes have started. If not, only ``error`` is meaningful.
+        job: Identifies the job that is being computed, if any.
+        event: Identifies the event that is being handled, such as a step of the method, if any.
         error: The class name of an offbeat exception (or "" for another), and the message.
     """
 
@@ -128,6 +134,7 @@ class NodeReport:
         self.inputs: dict[int, list[Input]] = {}
         self.sent: list[tuple[int, int, int, int, float]] = []
         self.answers: dict[int, Any] = {}
+        self.closed: list[tuple[int, int, int]] = []
         self.rounds: dict[int, int] = {}
         self.counts: dict[int, dict[str, int]] = {}
         self.now_s = 0.0
@@ -135,7 +142,14 @@ class NodeReport:
         self.rests = False
         self.reached = 0
         self.began = False
+        self.job: tuple[int, float] | None = None
+        self.event: int | None = None
         self.error: tuple[str, str] | None = None
+
+    @property
+    def has_process_failed(self) -> bool:
+        """Whether ``error`` is one that a new process may not have, such as a CUDA error."""
+        return self.error is not None and self.error[0] in ("", errors.ComputeError.__name__)
 
     def check(self) -> None:
         """Raise the error that occurred in the reporting process, if any."""

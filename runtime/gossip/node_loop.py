@@ -4,6 +4,8 @@ Inputs are queued, and one thread handles messages, computes gradients and colle
 It emulates speeds and links by holding back results that are ready too early, and does other
 work meanwhile. While it sleeps, a thread that delivers messages may do its work; ``_turn_lock``
 ensures that only one thread does at a time.
+
+The callers of ``report`` also send heartbeats, so it never waits for an event or a job.
 """
 
 import heapq
@@ -17,11 +19,12 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.algorithms.gossip import Points
 from offbeat.core.errors import OffbeatError, PeerError
-from offbeat.core.tensors import to_numpy
+from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.runtime.compute.job_balancer import JobBalancer
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.messages import (
@@ -44,6 +47,7 @@ from offbeat.runtime.gossip.speed_messages import (
     decode_speeds,
     encode_speeds,
 )
+from offbeat.workers.work.contract import Kept
 
 RETRANSMIT_S = 5.0  # wall time without progress after which a node repeats its messages
 MAX_EVENTS_PER_TURN = 256  # handled before the next gradient is computed
@@ -51,6 +55,12 @@ MAX_SLEEP_S = 1.0
 # Limits on the work that a delivering thread does, since later deliveries wait behind it.
 MAX_BORROWED_TURNS = 4
 MAX_BORROWED_S = 0.005
+LOCK_WAIT_S = 0.005  # for an event to end, before ``report`` repeats the last totals
+HALT_POLL_S = 0.02
+# A job updates its worker's state in place. A halt can abandon it only if that state was copied
+# before, which is done if the job is likely to be long, or the copy is cheap.
+LONG_JOB_S = 2.0
+SMALL_STATE_BYTES = 2**16
 
 Event = Callable[[], None]
 
@@ -71,6 +81,7 @@ class NodeLoop:
             message ends the run.
         compute_elsewhere: Called with a node and its job, if gradients are not computed on this
             thread. Pass the outcome to ``computed`` or ``failed``.
+        on_report: Called on any thread when a report should be collected soon.
     """
 
     def __init__(
@@ -84,7 +95,9 @@ class NodeLoop:
         states: Mapping[int, dict[str, Any]] | None = None,
         on_invalid: Callable[[int, PeerError], None] | None = None,
         compute_elsewhere: Callable[[int, Compute], None] | None = None,
+        on_report: Callable[[], None] | None = None,
     ) -> None:
+        self._on_report = on_report
         self._send = send
         self._states = states
         self._on_invalid = on_invalid
@@ -121,19 +134,28 @@ class NodeLoop:
         self._local_mail: deque[Envelope] = deque()  # between nodes of this process
         self._jobs: deque[tuple[int, Compute, float]] = deque()  # node, job, time of request
         self._job_start_s: dict[int, float] = {}  # of nodes whose job is being computed
+        self._last_job_s = 0.0  # wall time
+        # For jobs that run in place, the worker's state before them; None if it was not copied.
+        self._state_before: dict[int, Kept | None] = {}
         self._last_progress_s = dict.fromkeys(nodes, math.inf)  # wall time
 
         # The next report, guarded by ``_lock``
         self._lock = threading.Condition()
         self._report = NodeReport()
-        self._report_is_urgent = False
-        self._state_questions: list[int] = []
-        self._freezing_question: int | None = None
+        self._halting_question: int | None = None
         self._frozen = False
         self._limits = 0  # round limits received
         self._begun = False
         self._paused = False
         self._ended = False
+
+        # Shared with ``report`` without that lock
+        self._report_is_urgent = threading.Event()
+        self._report_is_wanted = False
+        self._sealed: deque[NodeReport] = deque()  # complete, and not collected yet
+        self._totals = NodeReport()  # of the last one that was collected
+        self._events = itertools.count()
+        self._event: int | None = None  # the number of the one that is being handled
 
         self._turn_lock = threading.Lock()
         self._wake = threading.Event()
@@ -187,17 +209,20 @@ class NodeLoop:
         self._put(partial(self._notify_nodes, event, args))
 
     def query(self, question: int, subject: str) -> None:
-        """Put every node's "state" or "model" in the next report, as ``answers[question]``."""
-        self._put(partial(self._answer, question, subject))
+        """Answer a ``Query`` about ``subject`` in a later report, as ``answers[question]``."""
+        if subject != "halt":
+            self._put(partial(self._answer, question, subject))
+            return
+        self._halting_question = question
+        threading.Thread(target=self._report_errors, args=(self._halt,), daemon=True).start()
 
     def freeze(self, question: int) -> None:
-        """Query the "state", and handle no event from its report on until ``thaw`` is called.
+        """Query the "state", and handle no event from then on until ``thaw`` is called.
 
         Meanwhile another thread can read the state's arrays without copying them. A job that has
         been requested is still computed.
         """
-        self._freezing_question = question
-        self.query(question, "state")
+        self._put(partial(self._answer, question, "state", freezes=True))
 
     def thaw(self) -> None:
         """Let frozen nodes continue."""
@@ -225,29 +250,28 @@ class NodeLoop:
         self._put(partial(self._raise, error))
 
     def report(self, wait_s: float) -> NodeReport:
-        """Return what happened since the last report, after ``wait_s`` or something urgent."""
-        with self._lock:
-            self._lock.wait_for(lambda: self._report_is_urgent, timeout=wait_s)
-            report = self._report
-            self._report = NodeReport()
-            self._report_is_urgent = False
-            report.began = self._begun
-            report.rests = self._paused
-            report.limits = self._limits
-            report.now_s = self.now_s()
-            report.reached = max(node.reached for node in self.nodes.values())
-            for i, node in self.nodes.items():
-                report.counts[i] = dict(node.counts)
-                if not node.joining:
-                    report.rounds[i] = node.round
-            while self._state_questions:
-                question = self._state_questions.pop()
-                self._frozen |= question == self._freezing_question
-                report.answers[question] = {
-                    i: {"node": node.state(), "uplink": self._uplinks[i].state()}
-                    for i, node in self.nodes.items()
-                }
-            return report
+        """Return what happened since the last report, after ``wait_s`` or something urgent.
+
+        During a long event it has nothing new, and the next one is made when that event ends.
+        """
+        self._report_is_urgent.wait(wait_s)
+        self._report_is_urgent.clear()
+        if not self._sealed and self._lock.acquire(timeout=LOCK_WAIT_S):
+            try:
+                self._seal_report()
+            finally:
+                self._lock.release()
+        if self._sealed:
+            report = self._sealed.popleft()
+            self._totals = _copy_totals(report)
+        else:
+            self._report_is_wanted = True
+            report = _copy_totals(self._totals)
+        if self._sealed:
+            self._request_report()
+        report.job = min(self._job_start_s.copy().items(), default=None)
+        report.event = self._event
+        return report
 
     def end(self, timeout_s: float | None = None) -> None:
         """Stop the thread, waiting at most ``timeout_s`` for its current job."""
@@ -257,6 +281,11 @@ class NodeLoop:
         self._put(self._end)
         if self._thread.is_alive():
             self._thread.join(timeout_s)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether its thread has begun and has not ended. After ``end``, a job can prolong that."""
+        return self._thread.is_alive()
 
     def now_s(self) -> float:
         """Return the run's time."""
@@ -307,9 +336,44 @@ class NodeLoop:
                 self._request_report()
 
     def _request_report(self) -> None:
-        """Make a waiting ``report`` return now. The caller holds ``_lock``."""
-        self._report_is_urgent = True
-        self._lock.notify_all()
+        """Make a waiting ``report`` return now."""
+        self._report_is_urgent.set()
+        if self._on_report is not None:
+            self._on_report()
+
+    def _seal_report(self) -> None:
+        """Complete the report at this moment between two events. The caller holds ``_lock``."""
+        report = self._report
+        self._report = NodeReport()
+        self._report_is_wanted = False
+        report.began = self._begun
+        report.rests = self._paused
+        report.limits = self._limits
+        report.now_s = self.now_s()
+        report.reached = max(node.reached for node in self.nodes.values())
+        for i, node in self.nodes.items():
+            report.counts[i] = dict(node.counts)
+            if not node.joining:
+                report.rounds[i] = node.round
+        self._sealed.append(report)
+
+    def _halt(self) -> None:
+        """Halt the nodes as soon as their state is complete, even if a job is running."""
+        while self._halting_question is not None and not self._ended:
+            with self._lock:
+                self._try_halt()
+            time.sleep(HALT_POLL_S)
+
+    def _try_halt(self) -> None:
+        question = self._halting_question
+        is_complete = self._begun and all(s is not None for s in self._state_before.values())
+        if question is None or not is_complete or self._frozen:
+            return
+        self._halting_question = None
+        self._frozen = True
+        self._report.answers[question] = self.read_models(), self._read_states()
+        self._seal_report()
+        self._request_report()
 
     def _take_turn(self) -> None:
         """Handle due timers and queued events, send messages, and compute one gradient."""
@@ -362,7 +426,7 @@ class NodeLoop:
         """Have stalled nodes repeat messages that may have been lost."""
         now_s = time.monotonic()
         with self._lock:
-            for i, node in self.nodes.items():
+            for i, node in () if self._frozen else self.nodes.items():
                 if now_s - self._last_progress_s[i] > RETRANSMIT_S and i not in self._job_start_s:
                     self._last_progress_s[i] = now_s
                     if effects := node.again():
@@ -378,8 +442,16 @@ class NodeLoop:
         with self._lock:  # so that a report describes a moment between two events
             while self._frozen:
                 self._lock.wait()
-            if not self._ended:
-                event()
+            if self._ended:
+                return
+            self._event = next(self._events)
+            event()
+            self._event = None
+            if self._halting_question is not None:
+                self._try_halt()
+            if self._report_is_wanted:
+                self._seal_report()
+                self._request_report()
 
     def _raise(self, error: Exception) -> None:
         raise error
@@ -430,19 +502,31 @@ class NodeLoop:
             if event == "extend" or args[0] in node.neighbours:
                 self._record_input(i, event, *args)
                 self._last_progress_s[i] = time.monotonic()
+                closed = node.counts["closed"]
                 self._apply_effects(i, getattr(node, event)(*args))
+                if node.counts["closed"] > closed:
+                    self._report.closed.append((i, int(args[0]), node.round))
 
     def _follow(self, command: Follow) -> None:
         arguments = command.round, command.position, command.rate, command.total
         self._record_input(command.node, "follow", *arguments)
         self.nodes[command.node].follow(*arguments)
 
-    def _answer(self, question: int, subject: str) -> None:
-        if subject == "model":
-            self._report.answers[question] = self.read_models()
-        else:  # taken when the report is made, so that it matches the report's trace rows
-            self._state_questions.append(question)
+    def _answer(self, question: int, subject: str, freezes: bool = False) -> None:
+        answer = self.read_models() if subject == "model" else self._read_states()
+        self._report.answers[question] = answer
+        self._frozen = freezes
+        self._seal_report()  # now, so that a state matches the report's trace rows
         self._request_report()
+
+    def _read_states(self) -> dict[int, dict[str, Any]]:
+        states = {}
+        for i, node in self.nodes.items():
+            state = node.state()
+            if before := self._state_before.get(i):
+                state["worker_state"] = before
+            states[i] = {"node": state, "uplink": self._uplinks[i].state()}
+        return states
 
     def _record_input(self, i: int, event: str, *args: object) -> None:
         if self._tracing:
@@ -500,13 +584,27 @@ class NodeLoop:
         self._job_start_s[i] = self.now_s() if self._speeds_are_measured else requested_s
         if self._balancer is not None:
             self.nodes[i].set_batch(*self._balancer.start_job(i, job.number, self._job_start_s[i]))
-        if self._compute_elsewhere is None:
-            with self._lock:  # a new query is not handled until the job's result has been
-                is_read = bool(self._state_questions) or self._frozen
-            in_place = self._speeds_are_measured and not is_read
-            self._on_result(i, job.number, *self.nodes[i].compute_job(job, in_place))
-        else:
+        if self._compute_elsewhere is not None:
             self._compute_elsewhere(i, job)
+            return
+        node = self.nodes[i]
+        with self._lock:  # a new query is not handled until the job's result has been
+            is_read = self._frozen or self._halting_question is not None
+            in_place = self._speeds_are_measured and not is_read
+            if in_place:
+                self._state_before[i] = self._copy_if_useful(node.worker_state)
+        began_s = time.monotonic()
+        result = node.compute_job(job, in_place)
+        self._last_job_s = time.monotonic() - began_s
+        self._on_result(i, job.number, *result)
+
+    def _copy_if_useful(self, state: Kept) -> Kept | None:
+        """Return a copy of a worker's state on the host, or None if that is not worth its time."""
+        is_small = sum(row.nbytes for row in state.values()) <= SMALL_STATE_BYTES
+        is_on_host = not any(map(is_tensor, state.values()))
+        if self._last_job_s < LONG_JOB_S and not (is_small and is_on_host):
+            return None
+        return {name: np.array(to_numpy(row)) for name, row in state.items()}
 
     def _on_result(self, i: int, number: int, losses: list[float], gradient: Points) -> None:
         """Give a node its gradient now, or once the job's emulated time has passed."""
@@ -529,6 +627,7 @@ class NodeLoop:
         step = node.round
         is_current = node.job is not None and node.job.number == number
         effects = node.computed(number, losses, gradient)
+        self._state_before.pop(i, None)
         if self._balancer is not None and is_current:
             self._learn_speed(self._balancer, i, number, now_s - start_s)
         self._record_input(i, "done", number)
@@ -547,3 +646,11 @@ class NodeLoop:
         table = encode_speeds(balancer.speeds, i, node.task.dim, node.network.dtype)
         for j in sorted(node.neighbours - self.nodes.keys()) if table is not None else ():
             self._outgoing.append(Envelope(j, i, node.incarnation, 0, SPEEDS, 0, (table,)))
+
+
+def _copy_totals(report: NodeReport) -> NodeReport:
+    """Return a report with the totals of ``report``, in which nothing has happened."""
+    copy = NodeReport()
+    for name in ("began", "limits", "now_s", "reached", "counts", "rounds"):
+        setattr(copy, name, getattr(report, name))
+    return copy

@@ -19,6 +19,8 @@ from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.source import POLL_S
 from offbeat.runtime.engines.zmq.protocol.messages import Welcome, kinds, make_loop_kinds, manifest
+from offbeat.runtime.engines.zmq.protocol.worker import MustRestart
+from offbeat.runtime.engines.zmq.replacement import replace_process
 from offbeat.runtime.engines.zmq.transport import sockets
 from offbeat.runtime.engines.zmq.worker import FAREWELL_S, Worker
 
@@ -199,6 +201,8 @@ class BackgroundClient(Worker):
                 self._read_monitor(now_s)
                 self._reconnect_if_dropped(now_s)
             due_s = self._poll()
+            if isinstance(protocol.error, MustRestart):
+                replace_process(protocol.error.why)
             if protocol.error is not None:
                 raise protocol.error
             if protocol.welcome is not None:

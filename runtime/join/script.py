@@ -2,9 +2,9 @@
 
     python -m offbeat.runtime.join.script SCRIPT ARGUMENT...
 
-The script runs as it would under ``python``, with two differences. SIGTERM leaves the run in an
-orderly way, so that a gossip node saves. And offbeat's errors end it with their exit codes, which
-tell a supervisor whether a restart could help.
+The script runs as it would under ``python``, with three differences. SIGTERM leaves the run in an
+orderly way, so that a gossip node saves. A job that exceeds ``job_timeout_s`` ends the process. And
+offbeat's errors end it with their exit codes, which tell a supervisor whether a restart could help.
 """
 
 import os
@@ -14,6 +14,7 @@ import sys
 from types import FrameType
 
 from offbeat.core.errors import OffbeatError
+from offbeat.runtime.engines.zmq.replacement import allow_replacement
 
 INTERRUPTED = 130
 
@@ -29,6 +30,7 @@ def main() -> None:
     script = os.path.abspath(sys.argv[0])
     sys.path.insert(0, os.path.dirname(os.path.realpath(script)))
     signal.signal(signal.SIGTERM, _exit_once)
+    allow_replacement(is_supervised=True)
     try:
         runpy.run_path(script, run_name="__main__")
     except OffbeatError as error:

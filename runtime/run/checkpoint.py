@@ -28,6 +28,7 @@ from offbeat.runtime.run.checkpoint_file import CheckpointFile, label_array, sta
 
 FORMAT_NAME = "offbeat checkpoint "
 FORMAT = f"{FORMAT_NAME}{CHECKPOINT_FORMAT}"
+READ_ERRORS = ValueError, KeyError, TypeError, OSError, SafetensorError, RecursionError
 KEPT_CHECKPOINTS = 2  # checkpoints
 FIRST_INTERVAL_DIVISOR = 30  # the first interval between saves is the final one divided by this,
 MAX_SAVING_SHARE = 0.01  # unless saving would then take more than this share of the time
@@ -167,10 +168,18 @@ def read(folder: Path) -> tuple[dict[str, Any], list[str]]:
     for path in _newest_first(folder):
         try:
             return _read_one(path), skipped
-        except (ValueError, KeyError, TypeError, OSError, SafetensorError, RecursionError) as error:
+        except READ_ERRORS as error:
             skipped.append(f"skipped {path}: {error}")
     reasons = "; ".join(skipped) or "there is none"
     raise StorageError(f"{folder}: no readable checkpoint ({reasons})")
+
+
+def read_file(path: Path) -> dict[str, Any]:
+    """Return the state in one checkpoint, as ``read`` does; raise StorageError if it is damaged."""
+    try:
+        return _read_one(path)
+    except READ_ERRORS as error:
+        raise StorageError(f"{path}: cannot be read ({error})") from None
 
 
 def _read_one(path: Path) -> dict[str, Any]:

@@ -387,8 +387,12 @@ class Records:
         Raises:
             StorageError: A file does not match the checkpoint. Nothing has been truncated then.
         """
+        self.flush()  # a run that rolls back has later arrivals
+        self._taus.clear()
         for key in self._COUNTED:
             setattr(self, key, state[key])
+        if self._chunks:
+            self._chunks = [self.trace()[: self.flushed]]
         lengths = state["lengths"]
         digests = state.get("digests", {})
         for name, file in self._files.items():

@@ -14,6 +14,7 @@ from offbeat.core.logs import log_event
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.checkpoint_file import CheckpointFile
 from offbeat.runtime.run.folders import keep_old_files
+from offbeat.runtime.run.signals import delay_exit
 
 LARGE_BYTES = 2**22  # a smaller checkpoint is written in milliseconds
 
@@ -45,6 +46,11 @@ class CheckpointSaver:
         self._path = folder / "checkpoint"
         self._identity = identity
         self._peer = peer
+        self.has_saved = False  # whether the folder's newest checkpoint is one of this object's
+
+    def read(self) -> dict[str, Any]:
+        """Return the state in the newest readable checkpoint."""
+        return checkpoint.read(self._path)[0]
 
     def __call__(self, state: dict[str, Any]) -> None:
         began_s = time.monotonic()
@@ -81,6 +87,7 @@ class CheckpointSaver:
         """
         with self._explaining_failure():
             checkpoint.commit(snapshot.file)
+        self.has_saved = True
         _, step, stall_s = snapshot
         if waiting_since_s is not None:
             stall_s = time.monotonic() - waiting_since_s
@@ -99,7 +106,8 @@ class CheckpointSaver:
     @contextmanager
     def _explaining_failure(self) -> Iterator[None]:
         try:
-            yield
+            with delay_exit():
+                yield
         except OSError as error:
             situation = "nothing is saved yet"
             if checkpoint.has_checkpoint(self._path):

@@ -5,17 +5,23 @@ that signal, and leave time to exit within 25 s.
 """
 
 import math
+import os
 import signal
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from logging import WARNING
 
 from offbeat.core import system
+from offbeat.core.logs import log_event
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 EVALUATION_LIMIT_S = 2.0  # then an evaluation is abandoned, and the run is saved
 JOB_LIMIT_S = 15.0  # then the current event is abandoned, and the last checkpoint stays
+EXIT_LIMIT_S = 22.0  # then the process exits, even if its main thread is stuck in a C call
+INTERRUPTED = 130  # its exit code
 REPEAT_S = 0.25  # between two checks of these limits
 
 
@@ -32,6 +38,7 @@ class _Termination:
     def __init__(self) -> None:
         self.since_s = math.inf  # on the monotonic clock
         self.limit_s = math.inf  # of the innermost ``abandon_after``
+        self.writers: list[None] = []  # one entry per checkpoint that is being written
 
 
 _termination = _Termination()
@@ -66,6 +73,60 @@ def abandon_after(limit_s: float) -> Iterator[None]:
         yield
     finally:
         _termination.limit_s = outer_s
+
+
+@contextmanager
+def delay_exit() -> Iterator[None]:
+    """Keep ``exit_after_sigterm`` from ending the process within the block, on any thread."""
+    _termination.writers.append(None)
+    try:
+        yield
+    finally:
+        _termination.writers.pop()
+
+
+@contextmanager
+def exit_after_sigterm() -> Iterator[None]:
+    """End the process if the block still runs EXIT_LIMIT_S after a SIGTERM that has a handler.
+
+    Python runs no handler while the main thread is in a C call, such as a hung CUDA kernel or a
+    collective. It does write the signal's number to a descriptor, which another thread reads.
+    """
+    if not is_main_thread():
+        yield
+        return
+    ended = threading.Event()
+    reader, writer = socket.socketpair()
+    writer.setblocking(False)
+    previous = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+    if previous != -1:  # an event loop or an outer block needs it
+        signal.set_wakeup_fd(previous)
+    thread = threading.Thread(target=_exit_if_stuck, args=(reader, ended), daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        if previous == -1:
+            signal.set_wakeup_fd(-1)
+        ended.set()
+        writer.shutdown(socket.SHUT_WR)
+        thread.join()
+        reader.close()
+        writer.close()
+
+
+def _exit_if_stuck(reader: socket.socket, ended: threading.Event) -> None:
+    while numbers := reader.recv(64):
+        if signal.SIGTERM not in numbers:
+            continue
+        wait_s = EXIT_LIMIT_S
+        while not ended.wait(wait_s):
+            if not _termination.writers:
+                text = f"still busy {EXIT_LIMIT_S:g} s after SIGTERM; the last checkpoint stays"
+                log_event("ended", text, WARNING, reason="interrupted")
+                os._exit(INTERRUPTED)
+            wait_s = EVALUATION_LIMIT_S
+        return
 
 
 def _terminate(number: int, frame: object) -> None:
@@ -128,7 +189,8 @@ def defer_interrupts(interrupt: Callable[[], None] | None = None) -> Iterator[No
     try:
         for number in STOP_SIGNALS:
             signal.signal(number, handler)
-        yield
+        with nullcontext() if interrupt is None else exit_after_sigterm():
+            yield
     finally:
         ended.set()
         if repeater.ident is not None:

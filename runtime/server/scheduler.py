@@ -20,6 +20,7 @@ from offbeat.core.errors import ComputeError
 from offbeat.core.state import Stateful, check_keys, dump_state, load_state, move_arrays
 from offbeat.core.tensors import dtype_of
 from offbeat.runtime.compute.backend import (
+    MAX_FAILURES,
     ComputeBackend,
     ComputeEvent,
     JobFailed,
@@ -51,7 +52,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("offbeat")
 
-MAX_FAILURES = 3  # of one job, before the run ends with an error
 REQUIRED_JOB_FIELDS = [name for name in Job.__slots__ if name not in ("buffers", "constants")]
 
 ServerEvent = Job | Left | Joined | Timer | TraceNote

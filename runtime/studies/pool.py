@@ -8,18 +8,18 @@ import signal
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Sequence
-from multiprocessing.connection import Connection, wait
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import suppress
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from threadpoolctl import threadpool_limits
 
 from offbeat.core import system
 from offbeat.core.errors import ConfigError, suggest_name
-
-if TYPE_CHECKING:
-    from multiprocessing.context import ForkServerContext, SpawnContext
+from offbeat.runtime.compute.supervisor import ProcessSupervisor
 
 # Jobs and results are arbitrary picklable objects.
 Outcome = tuple[Any, str | None]  # a result and None, or None and an error message
@@ -50,17 +50,16 @@ class CellRunner(Protocol):
         ...
 
 
-class Process:
+class PoolWorker:
     """One worker process, and the indices of its unfinished jobs, oldest first."""
 
-    def __init__(self, context: "ForkServerContext | SpawnContext", function: Function) -> None:
-        self.pipe, child_pipe = context.Pipe()
-        self.process = context.Process(target=_serve, args=(child_pipe, function), daemon=True)
+    def __init__(self, supervisor: ProcessSupervisor, name: str, function: Function) -> None:
+        self.pipe, child_pipe = Pipe()
         # Hide the main module, so that the child does not import the user's script again.
         main = sys.modules["__main__"]
         sys.modules["__main__"] = ModuleType("__main__")
         try:
-            self.process.start()
+            supervisor.start(name, _serve, child_pipe, function)
         finally:
             sys.modules["__main__"] = main
         child_pipe.close()
@@ -72,14 +71,17 @@ class Process:
         if not self.pending:
             self.started_s = time.monotonic()
         self.pending.append(index)
-        self.pipe.send_bytes(pickled)
+        with suppress(ConnectionError):  # it has died, which the supervisor reports
+            self.pipe.send_bytes(pickled)
 
-    def kill(self) -> int | None:
-        """Kill the process and return its exit code."""
-        self.process.kill()
-        self.process.join()
-        self.pipe.close()
-        return self.process.exitcode
+    def receive_outcomes(self) -> Iterator[tuple[int, Outcome]]:
+        """Yield the index and the outcome of each job that has ended."""
+        with suppress(EOFError, OSError):  # it has died, which the supervisor reports
+            while self.pipe.poll():
+                index, outcome = self.pipe.recv()
+                self.pending.remove(index)
+                self.started_s = time.monotonic()
+                yield index, outcome
 
 
 def run_in_processes(
@@ -87,46 +89,38 @@ def run_in_processes(
 ) -> Generator[tuple[int, Outcome], None, None]:
     """Run jobs in local processes. One that dies or times out fails its job, and is replaced."""
     context = system.get_pool_context([name for name in PRELOADED if name in sys.modules])
+    supervisor = ProcessSupervisor(context, daemon=True)
     todo = deque(range(len(work)))
-    workers = [Process(context, function) for _ in range(min(jobs, len(work)))]
+    workers: dict[str, PoolWorker] = {}
     try:
-        while todo or any(worker.pending for worker in workers):
-            for worker in workers:
+        for name in map(str, range(min(jobs, len(work)))):
+            workers[name] = PoolWorker(supervisor, name, function)
+        while todo or any(worker.pending for worker in workers.values()):
+            for worker in workers.values():
                 while todo and len(worker.pending) < 2:  # one job ahead, so that it is never idle
                     pickled = pickle.dumps((todo[0], work[todo[0]]))
                     if worker.pending and len(pickled) > system.get_pipe_capacity():
                         break  # sending it to a busy process would block
                     worker.submit(todo.popleft(), pickled)
-            ready = wait([worker.pipe for worker in workers], POLL_S)
-            for slot, worker in enumerate(workers):
-                if worker.pipe not in ready:
-                    continue
-                try:
-                    index, outcome = worker.pipe.recv()
-                except (EOFError, OSError):
-                    code = worker.kill()
-                    if worker.pending:
-                        yield worker.pending.popleft(), (None, _describe_death(code))
-                    todo.extendleft(reversed(worker.pending))
-                    workers[slot] = Process(context, function)
-                    continue
-                worker.pending.remove(index)
-                worker.started_s = time.monotonic()
-                yield index, outcome
-            for slot, worker in enumerate(workers):
-                if worker.pending and time.monotonic() - worker.started_s > limit_s:
-                    worker.kill()
-                    yield worker.pending.popleft(), (None, f"took longer than {limit_s:g} s")
-                    todo.extendleft(reversed(worker.pending))
-                    workers[slot] = Process(context, function)
+            exits = supervisor.wait(POLL_S, [worker.pipe for worker in workers.values()])
+            failures = {ended.name: ended.describe() for ended in exits}
+            for name, worker in workers.items():
+                yield from worker.receive_outcomes()
+                is_late = worker.pending and time.monotonic() - worker.started_s > limit_s
+                if is_late and name not in failures:
+                    supervisor.kill(name)
+                    failures[name] = f"took longer than {limit_s:g} s"
+            for name, why in failures.items():
+                worker = workers[name]
+                worker.pipe.close()
+                if worker.pending:
+                    yield worker.pending.popleft(), (None, why)
+                todo.extendleft(reversed(worker.pending))
+                workers[name] = PoolWorker(supervisor, name, function)
     finally:
-        for worker in workers:
-            worker.kill()
-
-
-def _describe_death(code: int | None) -> str:
-    how = f"signal {signal.Signals(-code).name}" if code and code < 0 else f"exit code {code}"
-    return f"its process died ({how})"
+        supervisor.stop()
+        for worker in workers.values():
+            worker.pipe.close()
 
 
 def _serve(pipe: Connection, function: Function) -> None:

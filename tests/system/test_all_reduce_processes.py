@@ -1,6 +1,8 @@
 """All-reduce and per-neighbour messages between real processes over ZeroMQ, and their failures."""
 
+import json
 import os
+import shutil
 import signal
 
 import numpy as np
@@ -11,9 +13,8 @@ from peering import Ring, table
 from torch_models import build
 
 import offbeat
-from offbeat.core.errors import ComputeError
-from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.callbacks import Callback
+from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace
 
 TASK = "quadratic(20, noise=0.1)"
 
@@ -56,12 +57,18 @@ class KillANode(Callback):
 
 
 @pytest.mark.wide
-def test_a_dead_node_ends_the_run_which_then_resumes(tmp_path):
-    options = {"steps": 300, "engine": "zmq(suspect_after_s=2)", "folder": tmp_path}
-    with pytest.raises(ComputeError, match=r"all-reduce needs every node\. Resume the run"):
-        train("allreduce", callbacks=[KillANode()], **options)
-    resumed = offbeat.resume(tmp_path, progress=False)
-    np.testing.assert_allclose(resumed.x, train("allreduce", steps=300).x, rtol=0, atol=1e-12)
+@pytest.mark.parametrize("has_folder", [True, False])
+def test_after_a_dead_node_all_return_to_a_checkpoint(has_folder, tmp_path):
+    options = {"steps": 300, "engine": "zmq(suspect_after_s=2)"}
+    folder = tmp_path if has_folder else None
+    healed = train("allreduce", callbacks=[KillANode()], folder=folder, **options)
+    whole = train("allreduce", steps=300)
+    assert healed.facts["restarts"] == 1
+    assert any("All nodes continue from the checkpoint" in note for note in healed.notes)
+    np.testing.assert_allclose(healed.x, whole.x, rtol=0, atol=1e-12)
+    np.testing.assert_allclose(healed.column("loss"), whole.column("loss"), rtol=0, atol=1e-12)
+    assert len(healed.trace) == len(whole.trace)
+    assert healed.facts["bytes"] == whole.facts["bytes"]
 
 
 @pytest.mark.wide
@@ -81,13 +88,62 @@ def test_separate_peers_are_stopped_and_continue(name, tmp_path):
     np.testing.assert_allclose(np.mean(models, axis=0), expected, rtol=0, atol=1e-12)
 
 
+def read_models(ring):
+    return [ring.state(i)["x"] for i in range(4)]
+
+
+def list_jobs(ring, i):
+    return read_trace(ring.folder / f"n{i}" / "trace.jsonl")[:, TRACE_COLUMNS.index("job")].tolist()
+
+
+NEED_ALL = {**BASELINES, "exact-diffusion": ("exact-diffusion(0.03)", "ring")}
+
+
 @pytest.mark.wide
-def test_a_separate_peer_that_was_killed_explains_why_it_cannot_continue(tmp_path):
-    settings = table(10**6, "allreduce", "complete", record={"save_every_s": 0.1})
-    saved = tmp_path / "n2" / "checkpoint"
-    with Ring(settings, tmp_path, suspect_after_s=3) as ring:
+@pytest.mark.parametrize(
+    ("name", "fault"),
+    [
+        ("allreduce", "killed"),
+        ("allreduce", "evicted"),
+        ("allreduce", "all killed"),
+        ("allreduce", "lost its folder"),
+        ("gossip-pga", "killed"),
+        ("exact-diffusion", "killed"),
+    ],
+)
+def test_separate_peers_continue_when_one_is_started_again(name, fault, tmp_path):
+    method, graph = NEED_ALL[name]
+    settings = table(500, method, graph or "complete", 0.005, record={"save_every_s": 0.5})
+    with Ring(settings, tmp_path, suspect_after_s=2) as ring:
         ring.start()
-        ring.await_(lambda: ring.round(2) > 20 and checkpoint.has_checkpoint(saved))
+        ring.await_(lambda: ring.round(2) > 150)
+        victims = range(4) if fault == "all killed" else [2]
+        for i in victims:
+            ring.signal(i, signal.SIGTERM if fault == "evicted" else signal.SIGKILL)
+            ring.processes[i].join()
+        assert ring.state(2)["step"] < 500
+        if fault == "lost its folder":
+            shutil.rmtree(tmp_path / "n2")
+        assert ring.start(*victims).join() == [0] * 4
+        models = read_models(ring)
+        assert list_jobs(ring, 0) == list(range(1, 501))
+    expected = train(method, graph, steps=500, seed=3).x
+    np.testing.assert_allclose(np.mean(models, axis=0), expected, rtol=0, atol=1e-12)
+    notes = " ".join(json.loads((tmp_path / "n0" / "summary.json").read_text()).get("notes", []))
+    assert "returns from round" not in notes or fault != "evicted"
+    assert "to round 0," not in notes
+    assert len(list(tmp_path.glob("n0/checkpoint/rounds/*"))) <= 2
+
+
+@pytest.mark.wide
+def test_a_lost_folder_is_refused_if_each_node_has_its_own_state(tmp_path):
+    settings = table(10**6, *BASELINES["gossip-pga"], record={"save_every_s": 0.2})
+    with Ring(settings, tmp_path, suspect_after_s=2, max_wait_s=4) as ring:
+        ring.start()
+        ring.await_(lambda: ring.round(2) > 150)
         ring.signal(2, signal.SIGKILL)
-        ring.start(2).processes[2].join(30)
-        assert "ended without saving" in ring.error(2)
+        shutil.rmtree(tmp_path / "n2")
+        assert ring.start(2).join() == [5, 5, 2, 5]
+        assert "restore this peer's folder" in ring.error(2)
+        assert "has waited 4 s for n2" in ring.error(1)
+        assert ring.state(0)["step"] > 100

@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 import offbeat
 from offbeat.runtime.engines.ray import gpus
-from offbeat.runtime.engines.ray.server import place_actors
+from offbeat.runtime.engines.ray.actors import place_actors
 from offbeat.runtime.engines.ray.start import start as start_ray
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.workers.tasks import quadratic

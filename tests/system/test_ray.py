@@ -16,7 +16,8 @@ from servers import METHODS, WORKS, N, make
 
 import offbeat
 from offbeat.core.errors import ComputeError
-from offbeat.runtime.engines.ray.server import RayBackend, ServerActor, describe_death
+from offbeat.runtime.engines.ray.actors import ActorSupervisor, describe_death
+from offbeat.runtime.engines.ray.server import RayBackend, ServerActor
 from offbeat.runtime.engines.ray.start import start
 from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.server.scheduler import JobScheduler
@@ -37,22 +38,25 @@ def ray():
     session.stop()
 
 
-class Borrowing(RayBackend):
-    """A backend that reuses existing actors and leaves them running."""
+class Lending(ActorSupervisor):
+    """A supervisor that reuses existing actors and leaves them running."""
 
-    def _start_actor(self, slot):
+    def _create_actor(self, index, *arguments):
         if not ACTORS:
-            super()._start_actor(slot)
-            return
-        slot.actor = ACTORS.pop()
-        slot.ready = slot.actor.__ray_call__.remote(ServerActor.__init__, *self._parts)
+            return super()._create_actor(index, *arguments)
+        actor = ACTORS.pop()
+        return actor, actor.__ray_call__.remote(ServerActor.__init__, *arguments)
 
     def close(self):
-        for slot in self._slots:
-            if slot.actor is not None and slot.ready is None:
+        for slot in self.slots:
+            if slot.is_running:
                 ACTORS.append(slot.actor)
                 slot.actor = None
         super().close()
+
+
+class Borrowing(RayBackend):
+    supervisor_class = Lending
 
 
 class Borrowed:
@@ -259,11 +263,14 @@ def test_others_take_over_when_an_actor_was_replaced_too_often(tmp_path):
 
 @pytest.mark.wide
 def test_others_take_over_when_an_actor_dies_during_startup():
+    class Killing(ActorSupervisor):
+        def start(self, index, *arguments):
+            super().start(index, *arguments)
+            if index == 0:
+                self.ray.kill(self.slots[0].actor)
+
     class Stillborn(RayBackend):
-        def _start_actor(self, slot):
-            super()._start_actor(slot)
-            if slot is self._slots[0]:
-                self._kill(slot)
+        supervisor_class = Killing
 
     engine = Borrowed()
     made = ENGINES["ray"](N // 2, restarts=0)
@@ -318,7 +325,7 @@ def test_ray_kill_counts_as_a_death(tmp_path):
             events = super().collect(timeout_s)
             answered[0] += len(events)
             if not kills and answered[0] > 40:
-                self._ray.kill(self._slots[1].actor)
+                self._ray.kill(self._actors.slots[1].actor)
                 kills.append(answered[0])
             return events
 

@@ -45,7 +45,7 @@ def whereabouts(engine):
     parts = SimpleNamespace(task=task, work=gradient(), fleet=fleet, own_loops=False)
     backend = RayBackend(parts, ENGINES.parse(engine))
     try:
-        return ray.get([slot.actor.__ray_call__.remote(where) for slot in backend._slots])
+        return ray.get([slot.actor.__ray_call__.remote(where) for slot in backend._actors.slots])
     finally:
         backend.close()
 

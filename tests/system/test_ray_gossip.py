@@ -15,6 +15,7 @@ from canonical import METHODS, N, canonical
 import offbeat
 from offbeat.algorithms.gossip import ad_psgd, dsgt
 from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.runtime.engines.ray.actors import ActorSupervisor
 from offbeat.runtime.engines.ray.gossip import GossipActor, RayGossip
 from offbeat.runtime.engines.ray.start import start
 from offbeat.runtime.experiment.engines import ENGINES
@@ -37,25 +38,28 @@ def one_ray():
     session.stop()
 
 
-class Borrowing(RayGossip):
-    """A backend that reuses existing actors and leaves them running."""
+class Lending(ActorSupervisor):
+    """A supervisor that reuses existing actors and leaves them running."""
 
-    def _start_actor(self, process, **options):
+    def _create_actor(self, index, stored, *arguments, **options):
         if not ACTORS:
-            super()._start_actor(process, **options)
-            return
-        slot = self._slots[process]
-        slot.actor = ACTORS.pop()
-        parts = self._ray.get(self._parts), self.nodes[process], self._device
-        slot.actor.__ray_call__.remote(lambda actor: actor._node_loop.end())
-        slot.ready = slot.actor.__ray_call__.remote(GossipActor.__init__, *parts, **options)
+            return super()._create_actor(index, stored, *arguments, **options)
+        actor = ACTORS.pop()
+        actor.__ray_call__.remote(lambda actor: actor._node_loop.end())
+        return actor, actor.__ray_call__.remote(
+            GossipActor.__init__, ray.get(stored), *arguments, **options
+        )
 
     def close(self):
-        for slot in self._slots:
-            if slot.actor is not None and slot.ready is None:
+        for slot in self.slots:
+            if slot.is_running:
                 ACTORS.append(slot.actor)
                 slot.actor = None
         super().close()
+
+
+class Borrowing(RayGossip):
+    supervisor_class = Lending
 
 
 class Borrowed:
@@ -178,8 +182,8 @@ class Killing(GossipDriver):
             os.kill(pid, signal.SIGKILL)
             self.killed.append(pid)
 
-    def _on_process_lost(self, slot, why):
-        super()._on_process_lost(slot, why)
+    def _on_process_lost(self, slot, *reason):
+        super()._on_process_lost(slot, *reason)
         self._set_limit(max(self._rounds.values()) + 30)  # the others continue, but not to the end
 
     def _on_nodes_started(self, slot):
@@ -227,7 +231,7 @@ def test_an_actor_that_is_killed_joins_again(mode, tmp_path):
 @pytest.mark.wide
 def test_actors_that_restart_together_get_more_time(monkeypatch):
     """They compete for the machine's cores."""
-    monkeypatch.setattr("offbeat.runtime.engines.ray.gossip.START_S", 0.0)
+    monkeypatch.setattr("offbeat.runtime.engines.ray.actors.START_S", 0.0)
     engine = Deadly([(20, 1), (20, 2)])
     result = run(dsgt(lr=0.05), engine, "random-regular", f"{N} 0.01", 80, canonical())
     assert len(set(engine.loop.killed)) == result.facts["restarts"] == 2
@@ -239,11 +243,11 @@ class DyingAsked(GossipDriver):
 
     killed = 0
 
-    def _query(self, subject):
+    def _query(self, subject, limit_s):
         if subject == "state" and self.step >= 10 and not self.killed:
             type(self).killed += 1
             ray.kill(self._backend._slots[1].actor)
-        return super()._query(subject)
+        return super()._query(subject, limit_s)
 
 
 @pytest.mark.wide
@@ -263,10 +267,22 @@ def test_an_actor_dies_while_a_checkpoint_is_taken(mode, tmp_path, monkeypatch):
 
 
 @pytest.mark.wide
+def test_nodes_that_cannot_rejoin_return_to_a_checkpoint(tmp_path):
+    """One method needs every node, and in the other run one actor has all nodes."""
+    for name, nodes_per_actor in (("cedas", N // 2), ("dsgd", N)):
+        options = {"fleet": f"{N} 0.01", "steps": 60}
+        result = run(
+            METHODS[name], Deadly([(20, 0)], nodes_per_actor), folder=tmp_path / name, **options
+        )
+        assert result.facts["restarts"] == 1
+        whole = run(METHODS[name], "virtual", **options)
+        np.testing.assert_allclose(result.x, whole.x, rtol=0, atol=1e-12)
+        replayed(result, tmp_path / name)
+
+
+@pytest.mark.wide
 def test_unrecoverable_failures_are_reported():
-    with pytest.raises(ComputeError, match="cannot continue without it on this graph"):
-        run(METHODS["cedas"], Deadly([(2, 0)], N // 2), fleet=f"{N} 0.01", steps=200)
-    with pytest.raises(ComputeError, match="all nodes that had the run's model have failed"):
+    with pytest.raises(ComputeError, match="has no checkpoint to return to"):
         run(METHODS["dsgd"], Deadly([(2, 0)], N), fleet=f"{N} 0.01", steps=200)
     with pytest.raises(ComputeError, match="was replaced 0 times already"):
         run(METHODS["dsgd"], Deadly([(2, 0)], 4, restarts=0), fleet=f"{N} 0.01", steps=200)

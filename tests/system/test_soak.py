@@ -3,10 +3,13 @@
 import random
 
 import numpy as np
+import psutil
 import pytest
 from servers import METHODS, WORKS, N, make
+from stalling import StallingRun
 
 import offbeat
+from offbeat.runtime.api.api import read_checkpoint
 from offbeat.workers.tasks import quadratic
 
 pytestmark = pytest.mark.soak
@@ -65,3 +68,50 @@ def test_random_runs_resume_and_replay_bit_identically(seed, tmp_path):
     np.testing.assert_array_equal(whole.x, replayed.x)
     if whole.experiment.work.spec.name == "gradient":  # a job of several steps may overshoot
         assert whole.final["gradients"] <= ends[-1]
+
+
+ENGINES = "zmq", "ray", "separate"
+
+
+@pytest.mark.parametrize(
+    ("kind", "engine", "fault"),
+    [
+        *((kind, engine, "long") for kind in ("server", "gossip", "diloco") for engine in ENGINES),
+        *((kind, engine, "frozen") for kind in ("server", "all-reduce") for engine in ENGINES),
+        ("asynchronous", "zmq", "long"),
+        ("server", "separate", "stuck"),
+        ("all-reduce", "separate", "stuck"),
+        ("all-reduce", "ray(transport='torch')", "long"),
+        ("all-reduce", "torch", "long"),
+        ("all-reduce", "torch", "stuck"),
+    ],
+)
+def test_sigterm_leaves_a_run_that_continues(kind, engine, fault, tmp_path):
+    """As under Slurm, every process gets the signal, except Ray's own."""
+    with StallingRun(tmp_path, kind, engine, record={"save_every_s": 1e6}) as run:
+        victim = psutil.Process(run.start().find_process(1))
+        if fault == "frozen":
+            victim.suspend()
+        else:
+            (tmp_path / fault).touch()
+            run.wait_for((tmp_path / f"stuck-{victim.pid}").exists)
+        started = run.list_processes()
+        for process in run.processes if engine.startswith("ray") else started:
+            process.terminate()
+        # A frozen process that was started separately is left to the scheduler's SIGKILL.
+        awaited = [p for p in started if p.pid != victim.pid or fault != "frozen"]
+        run.wait_for(lambda: all(p.poll() is not None for p in run.processes if p in awaited))
+        assert "Traceback" not in run.log or engine == "torch"
+        if engine != "torch":  # torchrun has its own code, and a traceback for the signal
+            assert run.processes[0].returncode == 130 or run.processes[0].pid == victim.pid
+        if engine in ENGINES and (fault != "frozen" or kind == "server"):
+            assert all(read_checkpoint(folder)["step"] >= 1 for folder in run.folders)
+        run.__exit__()
+        run.release()
+        assert set(run.start().join()) == {0}, run.log
+        if kind == "asynchronous":
+            np.testing.assert_array_equal(
+                offbeat.replay(tmp_path / "run").x, read_checkpoint(tmp_path / "run")["x"]
+            )
+        elif (kind, engine) != ("gossip", "separate"):  # those close their links when they leave
+            run.check_equals_simulation()

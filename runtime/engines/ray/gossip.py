@@ -3,32 +3,29 @@
 import copy
 import math
 import pickle
-import sys
-import time
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from threadpoolctl import threadpool_limits
-
-from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.core.errors import ConfigError
 from offbeat.core.model_state import Arrays
 from offbeat.core.system import retain_memory_of_threads
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
-from offbeat.runtime.engines.ray.gpus import choose_actor_device, reserve_gpus
-from offbeat.runtime.engines.ray.loops import ActorLoops, adopt_initial_model, finish_loops
-from offbeat.runtime.engines.ray.server import (
-    INLINE_BYTES,
-    START_EACH_S,
-    START_S,
+from offbeat.runtime.compute.watchdog import SILENCE_LIMIT_S
+from offbeat.runtime.engines.ray.actors import (
+    HEARTBEAT,
+    WATCH,
+    ActorSupervisor,
+    SupervisedActor,
     describe_death,
-    place_actors,
 )
-from offbeat.runtime.engines.ray.start import copy_if_mutable, last_line, load, start
+from offbeat.runtime.engines.ray.gpus import choose_actor_device
+from offbeat.runtime.engines.ray.loops import ActorLoops, adopt_initial_model, finish_loops
+from offbeat.runtime.engines.ray.server import INLINE_BYTES
+from offbeat.runtime.engines.ray.start import copy_if_mutable, load
 from offbeat.runtime.gossip.backend import GossipBackend, States
-from offbeat.runtime.gossip.messages import Command, Envelope, NodeReport, Notify
+from offbeat.runtime.gossip.messages import Command, Envelope, NodeReport, Notify, Query
 from offbeat.runtime.gossip.node.effects import Compute
 from offbeat.runtime.gossip.node.items import count_item_bytes
 from offbeat.runtime.gossip.node.make import make_loop_job
@@ -42,6 +39,7 @@ if TYPE_CHECKING:
 
 REPORT_INTERVAL_S = 0.1, 1.0  # bounds on the interval between an actor's routine reports
 REPORTS_PER_S = 20  # target reports per second from all actors; each costs as much as a message
+Event = NodeReport | ProcessLost | ProcessReady
 
 
 def store_experiment(ray: Any, experiment: "Experiment", device: str) -> Any:
@@ -61,7 +59,7 @@ def store_experiment(ray: Any, experiment: "Experiment", device: str) -> Any:
         ) from None
 
 
-class GossipActor:
+class GossipActor(SupervisedActor):
     """A Ray actor that hosts gossip nodes.
 
     Args:
@@ -75,9 +73,7 @@ class GossipActor:
         self, experiment: "Experiment", nodes: Sequence[int], device: str, **options: Any
     ) -> None:
         retain_memory_of_threads()
-        threadpool_limits(1)  # there may be more actors than cores
-        if "torch" in sys.modules:
-            sys.modules["torch"].set_num_threads(1)
+        super().__init__()
         devices.adopt_task(experiment.task, device)
         self._ray = load()
         self._posts: dict[int, Any] = {}  # node -> its actor's deliver method
@@ -98,7 +94,7 @@ class GossipActor:
             self._posts |= dict.fromkeys(nodes, post)
 
     def execute(self, commands: Sequence[Command]) -> None:
-        """Execute the driver's commands. The reply also shows that the actor has started."""
+        """Execute the driver's commands."""
         for command in commands:
             self._node_loop.execute(command)
 
@@ -156,16 +152,6 @@ class GossipActor:
             post.remote(pickle.dumps(sent, 5), *large)
 
 
-class GossipSlot:
-    """The current actor for a group of nodes."""
-
-    def __init__(self) -> None:
-        self.actor: Any = None
-        self.ready: Any = None  # the pending startup call, or None once the actor has started
-        self.report: Any = None  # the pending report call
-        self.limit_s = math.inf  # the startup deadline, excluding START_EACH_S
-
-
 class RayGossip(GossipBackend):
     """Runs gossip nodes on Ray actors.
 
@@ -179,6 +165,10 @@ class RayGossip(GossipBackend):
             cannot be pickled.
     """
 
+    supervisor_class = ActorSupervisor
+    restarts_processes = True
+    silence_limit_s = SILENCE_LIMIT_S
+
     def __init__(
         self, experiment: "Experiment", options: "Ray", folder: Path | None = None
     ) -> None:
@@ -187,131 +177,115 @@ class RayGossip(GossipBackend):
         n = experiment.task.workers
         count = math.ceil(n / options.workers_per_actor)
         self.nodes = [list(range(first, n, count)) for first in range(count)]
-        self._slots = [GossipSlot() for _ in self.nodes]
+        self.job_timeout_s = options.job_timeout_s
+        self._reports: dict[int, Any] = {}  # the pending call of each process
+        self._is_halted = False
         min_s, max_s = REPORT_INTERVAL_S
         self._report_interval_s = min(max_s, max(min_s, count / REPORTS_PER_S))
         self._loops = experiment.own_loops
-        self._session = start(options.address)
+        self._actors = self.supervisor_class(GossipActor, count, options)
+        self._slots = self._actors.slots
         try:
-            self._options = options = reserve_gpus(self._ray, count, options)
-            self._placements = place_actors(self._ray, count, options)
+            options = self._actors.options
             self.loop_model = adopt_initial_model(self._ray, experiment, options, folder)
-            self._actor_class = self._ray.remote(concurrency_groups={"watch": 1})(GossipActor)
             self._parts = store_experiment(self._ray, experiment, self._device)
         except BaseException:
             self.close()
             raise
 
     def start(self, states: States | None, incarnations: Sequence[int]) -> None:
-        for process, nodes in enumerate(self.nodes):
-            initial = None if states is None else {i: states[i] for i in nodes}
+        def start_actor(process: int) -> None:
+            initial = None if states is None else {i: states[i] for i in self.nodes[process]}
             self._start_actor(process, incarnation=incarnations[process], states=initial)
-        until_s = time.monotonic() + START_S + START_EACH_S * len(self._slots)
-        for slot in self._slots:
-            try:
-                self._ray.get(slot.ready, timeout=max(0.0, until_s - time.monotonic()))
-            except self._ray.exceptions.GetTimeoutError:
-                raise ComputeError("the Ray actors did not start; is the cluster full?") from None
-            except self._ray.exceptions.RayError as error:
-                raise ComputeError(f"Ray actors cannot start: {last_line(error)}") from None
-        for slot in self._slots:
-            slot.ready = None
-            self._introduce(slot)
+
+        def start_again(process: int, why: str) -> None:
+            self._count_replacement(process, why)
+            start_actor(process)
+
+        for process in range(len(self.nodes)):
+            start_actor(process)
+        self._actors.await_all(start_again)
+        for process in range(len(self.nodes)):
+            self._introduce(process)
 
     def send(self, process: int, *commands: Command) -> None:
-        self._slots[process].actor.execute.remote(commands)
+        if not self._slots[process].is_running:  # ``poll`` has just reported its loss
+            return
+        execute = self._slots[process].actor.execute
+        if any(isinstance(one, Query) and one.subject == "halt" for one in commands):
+            self._is_halted = True
+            execute = execute.options(concurrency_group=HEARTBEAT)  # a delivery may be computing
+        execute.remote(commands)
 
-    def poll(self, timeout_s: float) -> list[tuple[int, NodeReport | ProcessLost | ProcessReady]]:
-        self._session.check()
-        waits = {}
+    def poll(self, timeout_s: float) -> list[tuple[int, Event]]:
         for process, slot in enumerate(self._slots):
-            if slot.ready is None and slot.report is None:
-                watched = slot.actor.report.options(concurrency_group="watch")
-                slot.report = watched.remote(self._report_interval_s)
-            waits[slot.report if slot.ready is None else slot.ready] = process
-        ready, _ = self._ray.wait(list(waits), num_returns=1, timeout=timeout_s)
-        if ready:
-            ready, _ = self._ray.wait(list(waits), num_returns=len(waits), timeout=0)
-        events = [(waits[answer], self._make_event(waits[answer], answer)) for answer in ready]
-        starting = [process for process, slot in enumerate(self._slots) if slot.ready is not None]
-        for process in starting:
-            if time.monotonic() > self._slots[process].limit_s + START_EACH_S * len(starting):
-                events.append((process, ProcessLost(process, "it did not start again")))
-        return events
+            if slot.is_running and process not in self._reports:
+                report = slot.actor.report.options(concurrency_group=WATCH)
+                self._reports[process] = report.remote(self._report_interval_s)
+        processes = {call: process for process, call in self._reports.items()}
+        ended, changes = self._actors.wait(list(processes), timeout_s)
+        events = {processes[call]: self._read_report(processes[call]) for call in ended}
+        for process, why in changes:
+            events[process] = self._on_ready(process) if why is None else ProcessLost(process, why)
+        return list(events.items())
 
-    def _make_event(self, process: int, answer: Any) -> NodeReport | ProcessLost | ProcessReady:
-        """Convert an actor's completed call into an event."""
-        slot = self._slots[process]
+    def _read_report(self, process: int) -> Event:
         try:
-            report: NodeReport = self._ray.get(answer)
+            report: NodeReport = self._ray.get(self._reports.pop(process))
         except self._ray.exceptions.RayError as error:
-            if getattr(error, "actor_init_failed", False):
-                raise ComputeError(f"Ray actors cannot start: {last_line(error)}") from None
             return ProcessLost(process, describe_death(error))
-        if answer is not slot.ready:
-            slot.report = None
-            if self.loop_model is not None:
-                for i, buffers in report.loop_buffers.items():
-                    self.loop_model.update(i, buffers)
-            return report
-        slot.ready = None
-        self._introduce(slot)
-        others = self._others(slot)
+        if self.loop_model is not None:
+            for i, buffers in report.loop_buffers.items():
+                self.loop_model.update(i, buffers)
+        return report
+
+    def _on_ready(self, process: int) -> ProcessReady:
+        """Connect a replacement with the other actors."""
+        self._introduce(process)
+        handle = [(self._slots[process].actor, self.nodes[process])]
+        others = self._list_others(process)
         for other in others:
-            self._slots[other].actor.set_actors.remote([(slot.actor, self.nodes[process])])
+            self._slots[other].actor.set_actors.remote(handle)
             self._notify(other, "up", self.nodes[process])
         self._notify(process, "up", [i for other in [process, *others] for i in self.nodes[other]])
         return ProcessReady(process)
 
     def replace(self, process: int, incarnation: int, why: str) -> None:
-        slot = self._slots[process]
-        nodes = self.nodes[process]
-        with suppress(self._ray.exceptions.RayError):
-            self._ray.kill(slot.actor)
-        if incarnation > self._options.restarts:
-            raise ComputeError(
-                f"the actor of node {nodes[0]} was replaced {incarnation - 1} times already ({why})"
-            )
-        for other in self._others(slot):
-            self._notify(other, "down", nodes)
+        self._actors.kill(process)
+        self._count_replacement(process, why)
+        for other in self._list_others(process):
+            self._notify(other, "down", self.nodes[process])
         self._start_actor(process, incarnation=incarnation, joining=True)
 
+    def stop_all(self, process: int, why: str) -> None:
+        for each in range(len(self.nodes)):
+            self._actors.kill(each)
+        self._count_replacement(process, why)
+
+    def _count_replacement(self, process: int, why: str) -> None:
+        self._actors.count_replacement(process, f"node {self.nodes[process][0]}", why)
+
     def _start_actor(self, process: int, **options: Any) -> None:
-        """Start the actor with index ``process``."""
-        slot = self._slots[process]
-        parts = (self._parts, self.nodes[process], self._device)
-        slot.actor = self._actor_class.options(**self._placements[process]).remote(
-            *parts, **options
-        )
-        slot.ready = slot.actor.execute.remote([])
-        slot.report = None
-        slot.limit_s = time.monotonic() + START_S
+        self._reports.pop(process, None)
+        self._actors.start(process, self._parts, self.nodes[process], self._device, **options)
 
-    def _introduce(self, slot: GossipSlot) -> None:
+    def _introduce(self, process: int) -> None:
         """Send a newly started actor the handles of all actors."""
-        actors = [other.actor for other in self._slots]
-        slot.actor.set_actors.remote(list(zip(actors, self.nodes, strict=True)))
+        pairs = zip(self._slots, self.nodes, strict=True)
+        handles = [(slot.actor, nodes) for slot, nodes in pairs if slot.actor is not None]
+        self._slots[process].actor.set_actors.remote(handles)
 
-    def _others(self, slot: GossipSlot) -> list[int]:
+    def _list_others(self, process: int) -> list[int]:
         """Return the indices of the other running actors."""
-        return [
-            process
-            for process, other in enumerate(self._slots)
-            if other is not slot and other.ready is None
-        ]
+        return [at for at, slot in enumerate(self._slots) if at != process and slot.is_running]
 
     def _notify(self, process: int, event: str, nodes: Sequence[int]) -> None:
         """Notify an actor's nodes that ``nodes`` are "up" or "down"."""
         self.send(process, *(Notify(event, i) for i in nodes))
 
     def close(self) -> None:
-        actors = [slot.actor for slot in self._slots if slot.actor is not None]
-        if self._loops:
-            running = [s.actor for s in self._slots if s.actor is not None and s.ready is None]
-            finish_loops(self._ray, running, "watch")
-        for actor in actors:
-            with suppress(self._ray.exceptions.RayError):
-                self._ray.kill(actor)
-        self._slots = []
+        if self._loops and not self._is_halted:
+            finish_loops(self._actors)
+        self._reports.clear()
         self._parts = None
-        self._session.stop()
+        self._actors.close()

@@ -26,6 +26,7 @@ from offbeat.runtime.compute.flat import FlatParameters, adopt_loop_model
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.compute.source import CURRENT_ACTOR_SOURCE, ActorSource, resolve_loop
+from offbeat.runtime.engines.ray.actors import WATCH, ActorSupervisor
 from offbeat.runtime.engines.ray.start import last_line
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.workers.tasks.contract import Task
@@ -156,11 +157,12 @@ def probe_model(work: OwnLoop) -> tuple[str, NDArray, bytes]:
     raise ConfigError(f'own-loop: the loop ended without offbeat.join("{ADDRESS}", ...)')
 
 
-def finish_loops(ray: Any, actors: Sequence[Any], group: str) -> None:
-    """Give the training loops of ``actors`` a short time to finish."""
-    calls = [actor.end.options(concurrency_group=group).remote() for actor in actors]
+def finish_loops(actors: ActorSupervisor) -> None:
+    """Give the training loops of the running actors a short time to finish."""
+    running = [slot.actor for slot in actors.slots if slot.is_running]
+    calls = [actor.end.options(concurrency_group=WATCH).remote() for actor in running]
     if calls:
-        ray.wait(calls, num_returns=len(calls), timeout=END_S)
+        actors.ray.wait(calls, num_returns=len(calls), timeout=END_S)
 
 
 def adopt_initial_model(

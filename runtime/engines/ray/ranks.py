@@ -1,37 +1,48 @@
 """Ray actors as the ranks of a process group: Ray places them, and torch.distributed connects."""
 
+import math
 import os
 import socket
 import time
 import traceback
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Hashable, Iterable, Sequence
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any
 
 import psutil
-import torch
 import torch.distributed as dist
-from threadpoolctl import threadpool_limits
 
 from offbeat.core.errors import ComputeError, OffbeatError
+from offbeat.core.logs import log
+from offbeat.runtime.compute.watchdog import (
+    CHECK_INTERVAL_S,
+    MAX_REPLACEMENTS,
+    Watchdog,
+    describe_failure,
+)
+from offbeat.runtime.engines.ray.actors import (
+    START_EACH_S,
+    START_S,
+    ActorSupervisor,
+    SupervisedActor,
+    describe_death,
+)
 from offbeat.runtime.engines.ray.gossip import store_experiment
-from offbeat.runtime.engines.ray.gpus import choose_actor_device, reserve_gpus
-from offbeat.runtime.engines.ray.server import START_EACH_S, START_S, describe_death, place_actors
-from offbeat.runtime.engines.ray.start import last_line, load, start
+from offbeat.runtime.engines.ray.gpus import choose_actor_device
+from offbeat.runtime.engines.ray.start import last_line, load
 from offbeat.runtime.engines.torch.group import Failure, RankGroup, RankLost
 from offbeat.runtime.engines.torch.rank import RankNode, choose_backend
+from offbeat.runtime.gossip.recovery import MAX_ROLLBACKS, NodeLost
 from offbeat.workers.tasks.torch import device as devices
 
 if TYPE_CHECKING:
     from offbeat.runtime.experiment.engines import Ray
     from offbeat.runtime.experiment.experiment import Experiment
 
-POLL_S = 0.5
 CAUSE_WAIT_S = 10.0  # for Ray to report the death of an actor that its neighbours have lost
 
 
-class RankActor:
+class RankActor(SupervisedActor):
     """A Ray actor that is one rank.
 
     Args:
@@ -41,14 +52,17 @@ class RankActor:
     """
 
     def __init__(self, experiment: "Experiment", rank: int, device: str) -> None:
-        threadpool_limits(1)  # there may be more actors than cores
-        torch.set_num_threads(1)
+        super().__init__()
         devices.adopt_task(experiment.task, device)
         self._experiment = experiment
         self._rank = rank
         self._host = load().util.get_node_ip_address()
         self._store: dist.Store | None = None
         self._node: RankNode | None = None
+
+    def heartbeat(self) -> Hashable:
+        """Return the number of the job that is being computed, if any."""
+        return None if self._node is None else self._node.computing
 
     def listen(self) -> tuple[str, int] | None:
         """On rank 0, start the store and return its address."""
@@ -94,6 +108,7 @@ class RayRanks(RankGroup):
     Args:
         experiment: The experiment to run.
         options: The Ray engine's options.
+        notes: Receives the faults that are reported.
 
     Raises:
         ConfigError: Ray is unavailable, the actors do not fit on the cluster, or the experiment
@@ -101,74 +116,97 @@ class RayRanks(RankGroup):
         ComputeError: The actors do not start.
     """
 
-    def __init__(self, experiment: "Experiment", options: "Ray") -> None:
+    def __init__(self, experiment: "Experiment", options: "Ray", notes: list[str]) -> None:
         self._ray = ray = load()
-        self._actors: list[Any] = []
-        n = experiment.fleet.workers
-        device = choose_actor_device(ray, experiment.task, options)
-        self._session = start(options.address)
+        self._device = choose_actor_device(ray, experiment.task, options)
+        self._watchdog = Watchdog("node {}".format, notes, options.job_timeout_s)
+        self._actors = ActorSupervisor(RankActor, experiment.fleet.workers, options)
         try:
-            options = reserve_gpus(ray, n, options)
-            stored = store_experiment(ray, experiment, device)
-            actor_class = ray.remote(RankActor)
-            for rank, placement in enumerate(place_actors(ray, n, options)):
-                self._actors.append(actor_class.options(**placement).remote(stored, rank, device))
-            # NCCL refuses two ranks on one GPU.
-            self._connect(choose_backend(device) if options.num_gpus >= 1 else "gloo")
+            self._stored = store_experiment(ray, experiment, self._device)
         except BaseException:
             self.close()
             raise
 
-    def _connect(self, backend: str) -> None:
-        timeout_s = START_S + START_EACH_S * len(self._actors)
-        try:
-            calls = [actor.listen.remote() for actor in self._actors]
-            address = self._ray.get(calls, timeout=timeout_s)[0]
-            calls = [actor.connect.remote(*address, backend) for actor in self._actors]
-            self._ray.get(calls, timeout=timeout_s)
-        except self._ray.exceptions.GetTimeoutError:
-            raise ComputeError(
-                "the Ray actors did not start or connect; is the cluster full, or does a firewall "
-                "separate its machines?"
-            ) from None
-        except self._ray.exceptions.RayError as error:
-            raise ComputeError(f"Ray actors cannot start: {last_line(error)}") from None
+    def connect(self) -> None:
+        actors = self._actors
+
+        def start_again(rank: int, why: str) -> None:
+            actors.count_replacement(rank, f"node {rank}", why)
+            actors.start(rank, self._stored, rank, self._device)
+
+        for rank in range(len(actors.slots)):
+            actors.start(rank, self._stored, rank, self._device)
+        actors.await_all(start_again)
+        # NCCL refuses two ranks on one GPU.
+        backend = choose_backend(self._device) if actors.options.num_gpus >= 1 else "gloo"
+        end_s = time.monotonic() + START_S + START_EACH_S * len(actors.slots)
+        address = self._await([slot.actor.listen.remote() for slot in actors.slots], end_s)[0]
+        self._await([slot.actor.connect.remote(*address, backend) for slot in actors.slots], end_s)
 
     def call(self, method: str, arguments: Sequence[tuple[Any, ...]]) -> list[Any]:
-        pending = {
-            actor.call.remote(method, *own): rank
-            for rank, (actor, own) in enumerate(zip(self._actors, arguments, strict=True))
-        }
-        results: list[Any] = [None] * len(pending)
-        lost: Failure | None = None
-        end_s = float("inf")
+        pairs = zip(self._actors.slots, arguments, strict=True)
+        return self._await([slot.actor.call.remote(method, *own) for slot, own in pairs])
+
+    def _await(self, calls: list[Any], end_s: float = math.inf) -> list[Any]:
+        """Return the results of one call per rank; raise NodeLost if a rank fails or hangs."""
+        pending = {call: rank for rank, call in enumerate(calls)}
+        results: list[Any] = [None] * len(calls)
+        lost: NodeLost | None = None
         while pending and time.monotonic() < end_s:
-            self._session.check()
-            for reply in self._ray.wait(list(pending), timeout=POLL_S)[0]:
+            replies, changes = self._actors.wait(list(pending), CHECK_INTERVAL_S)
+            for rank, why in changes:
+                raise _make_error(rank, str(why))
+            for reply in replies:
                 rank = pending.pop(reply)
                 results[rank] = result = self._read_reply(reply, rank)
-                if not isinstance(result, Failure):
-                    continue
-                if result.class_name != RankLost.__name__:
-                    raise result.make_error()
-                lost = result  # only a consequence, if another rank reports the cause
-                end_s = min(end_s, time.monotonic() + CAUSE_WAIT_S)
+                if isinstance(result, Failure):  # only a consequence, if another reports the cause
+                    lost = _make_error(rank, f"it lost contact with another: {result.message}")
+                    end_s = min(end_s, time.monotonic() + CAUSE_WAIT_S)
+            self._check_stuck_ranks(pending.values())
         if lost is not None:
-            raise ComputeError(f"the ranks lost contact with each other ({lost.message})")
+            raise lost
+        if pending:
+            raise ComputeError(
+                "the Ray actors did not connect; does a firewall separate the cluster's machines?"
+            )
         return results
 
+    def _check_stuck_ranks(self, awaited: Iterable[int]) -> None:
+        if not self._watchdog.is_due():
+            return
+        jobs = {rank: self._actors.slots[rank].activity for rank in awaited}
+        busy = {rank: job for rank, job in jobs.items() if job is not None}
+        for rank, why in self._watchdog.check(busy, self._actors.list_unanswered()).items():
+            raise _make_error(rank, why, MAX_REPLACEMENTS)
+
     def _read_reply(self, reply: Any, rank: int) -> Any:
+        """Return a call's result, which is a ``Failure`` if the rank has lost another one."""
         try:
-            return self._ray.get(reply)
+            result = self._ray.get(reply)
+        except self._ray.exceptions.RayTaskError as error:
+            raise ComputeError(f"Ray actors cannot start: {last_line(error)}") from None
         except self._ray.exceptions.RayError as error:
-            raise ComputeError(
-                f"node {rank} failed ({describe_death(error)}), and a process group cannot "
-                "continue without it. Resume the run from its last checkpoint."
-            ) from None
+            raise _make_error(rank, describe_death(error)) from None
+        if not isinstance(result, Failure) or result.class_name == RankLost.__name__:
+            return result
+        if result.class_name != ComputeError.__name__:
+            raise result.make_error()
+        log.warning("%s", result.message)
+        raise _make_error(rank, describe_failure(result.message), MAX_REPLACEMENTS)
+
+    def restart(self, rank: int, why: str) -> None:
+        for each in range(len(self._actors.slots)):
+            self._actors.kill(each)
+            self._watchdog.forget(each)
+        self._actors.count_replacement(rank, f"node {rank}", why)
 
     def close(self) -> None:
-        for actor in self._actors:
-            with suppress(self._ray.exceptions.RayError):
-                self._ray.kill(actor)
-        self._actors = []
-        self._session.stop()
+        self._actors.close()
+
+
+def _make_error(rank: int, why: str, max_rollbacks: int = MAX_ROLLBACKS) -> NodeLost:
+    message = (
+        f"node {rank} failed ({why}), and a process group cannot continue without it. Resume the "
+        "run from its last checkpoint."
+    )
+    return NodeLost(message, rank, why, max_rollbacks)

@@ -8,7 +8,7 @@ Where a chunk ends depends on time, but has no effect on the models.
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Unpack
 
@@ -17,11 +17,12 @@ from numpy.typing import NDArray
 
 from offbeat.core.tensors import to_numpy
 from offbeat.runtime.engines.torch.group import RANK_STATES, RankGroup
-from offbeat.runtime.experiment.engines import LoopHooks
+from offbeat.runtime.experiment.engines import LoopHooks, Ray
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.gossip.loop import GossipLoop, stack_buffers
+from offbeat.runtime.gossip.loop import stack_buffers
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.synchronous import SynchronousNode
+from offbeat.runtime.gossip.recovery import NodeLost, RecoveringLoop
 from offbeat.runtime.run.lock import RunLock
 from offbeat.runtime.run.records import Records
 
@@ -32,12 +33,13 @@ MAX_CHUNK_S = 10.0  # torchrun and Slurm kill a process 30 s after SIGTERM
 MAX_CHUNK_GROWTH = 4  # over the longest chunk so far
 
 
-class RankDriver(GossipLoop):
+class RankDriver(RecoveringLoop):
     """Runs a synchronous gossip experiment with one node per rank, under the real clock.
 
     Args:
         experiment: The run's settings.
-        open_ranks: Returns the ranks. It is not called if a finished run is only loaded.
+        open_ranks: Returns the ranks, given the run's notes. It is not called if a finished run is
+            only loaded.
         folder: The run folder, which is locked until the driver is closed.
         records: Receives the trace and the metrics.
         **hooks: Callbacks for checkpoints and progress.
@@ -46,15 +48,17 @@ class RankDriver(GossipLoop):
     def __init__(
         self,
         experiment: Experiment,
-        open_ranks: Callable[[], RankGroup],
+        open_ranks: Callable[[list[str]], RankGroup],
         folder: Path | None,
         records: Records,
         **hooks: Unpack[LoopHooks],
     ) -> None:
-        super().__init__(experiment, records, **hooks)
+        recovers = isinstance(experiment.engine, Ray)  # torchrun restarts its own ranks
+        super().__init__(experiment, records, recovers, needs_all=True, **hooks)
         self._open_ranks = open_ranks
         self._ranks: RankGroup | None = None
-        self._saved_states: list[dict[str, Any]] = []  # until the ranks have them
+        self._is_launched = False  # whether the ranks have their nodes
+        self._states: list[dict[str, Any]] = []  # of the current round, if they are at hand
         self._round = 0
         self._now_s = 0.0  # at the end of the last chunk
         self._zero_s = 0.0  # the monotonic clock at the start of the run
@@ -62,6 +66,7 @@ class RankDriver(GossipLoop):
         self._longest_chunk = 0
         self._counts: Counter[str] = Counter()
         self._snapshot: tuple[NDArray, NDArray | None] | None = None  # all models and buffers
+        self._is_snapshot_current = False
         self._lock = RunLock(folder)
 
     @property
@@ -81,7 +86,12 @@ class RankDriver(GossipLoop):
     def node_buffers(self) -> NDArray | None:
         return self._take_snapshot()[1]
 
+    def facts(self) -> dict[str, Any]:
+        return super().facts() | ({"restarts": self.restarts} if self.restarts else {})
+
     def close(self) -> None:
+        self._is_snapshot_current = self._snapshot is not None  # no newer one can be fetched
+        self._is_launched = False
         try:
             if self._ranks is not None:
                 self._ranks.close()
@@ -92,23 +102,44 @@ class RankDriver(GossipLoop):
         return bool(np.isfinite(self.models()).all())
 
     def _start(self) -> None:
-        self._launch([None] * self.n)
+        def launch() -> None:
+            self._launch()
+            self._fetch_stopped(self._save is not None or self._saves_in_memory)
 
-    def _launch(self, states: Sequence[dict[str, Any] | None]) -> None:
-        self._ranks = self._open_ranks()
+        self._call_with_recovery(launch)
+
+    def _launch(self) -> None:
+        if self._ranks is None:
+            self._ranks = self._open_ranks(self.notes)
+        states = [self._states[i] if self._states else None for i in range(self.n)]
+        self._ranks.connect()
         self._zero_s = time.monotonic() - self._now_s
         self._record(self._ranks.call("start", [(state, self._now_s) for state in states]))
+        self._is_launched = True
 
     def _loop(self) -> str:
-        while True:
-            if reason := self._find_stop_reason():
-                return reason
-            if self._ranks is None:
-                self._launch(self._saved_states)
-                self._saved_states = []
+        return self._call_with_recovery(self._train)
+
+    def _train(self) -> str:
+        while not (reason := self._find_stop_reason()):
+            if not self._is_launched:
+                self._launch()
             self._run_chunk(self._count_chunk_rounds())
             if reason := self._run_periodic_tasks():
-                return reason
+                break
+        self._fetch_stopped(self._save is not None)
+        return reason
+
+    def _fetch_stopped(self, with_states: bool) -> None:
+        """Fetch what the start or the end of the run needs, after which no failure does harm."""
+        self._take_snapshot()
+        if with_states and not self._states:
+            self._states = self._call_all("read_state")
+
+    def _stop_processes(self, lost: NodeLost) -> None:
+        assert self._ranks is not None
+        self._is_launched = self._is_snapshot_current = False
+        self._ranks.restart(lost.node, lost.why)
 
     def _count_chunk_rounds(self) -> int:
         """Return the length of the next chunk, which ends where something else is due."""
@@ -127,13 +158,15 @@ class RankDriver(GossipLoop):
 
     def _run_chunk(self, rounds: int) -> None:
         began_s = time.monotonic() - self._zero_s
-        self._snapshot = None
         counts_samples = self.experiment.balance and self.experiment.schedule_follows_run
         if self.length.depends_on_time or counts_samples:
             progress = self.length.plan_round(self._round, began_s, self.gradients)
             self._call_all("follow", self._round, *progress)
+        self._states = []
+        reports = self._call_all("run_until", self._round + rounds, began_s)
+        self._is_snapshot_current = False
         self._round += rounds
-        self._record(self._call_all("run_until", self._round, began_s))
+        self._record(reports)
         self._round_s = (self._now_s - began_s) / rounds
         self._longest_chunk = max(self._longest_chunk, rounds)
 
@@ -155,29 +188,29 @@ class RankDriver(GossipLoop):
 
     def _take_snapshot(self) -> tuple[NDArray, NDArray | None]:
         """Return the current models ``[n, d]`` and buffers. They are fetched once per chunk."""
-        if self._snapshot is None:
-            if self._ranks is None:
+        if self._snapshot is None or not self._is_snapshot_current:
+            if not self._is_launched:
                 pairs = [self._read_saved_model(i) for i in range(self.n)]
             else:
                 pairs = self._call_all("read_model")
             models, buffers = zip(*pairs, strict=True)
             self._snapshot = np.stack(models), stack_buffers(list(buffers))
+            self._is_snapshot_current = True
         return self._snapshot
 
     def _read_saved_model(self, i: int) -> tuple[NDArray, NDArray | None]:
         node = SynchronousNode(Network(self.experiment), i)
         node.tolerates_failures = False  # as on a rank; it decides what the channels store
         node.limit = 0
-        node.restore(self._saved_states[i])
+        node.restore(self._states[i])
         return to_numpy(node.model), node.buffers
 
     def state(self) -> dict[str, Any]:
-        states = self._saved_states if self._ranks is None else self._call_all("read_state")
+        states = self._states or self._call_all("read_state")
         return super().state() | {"time_s": self._now_s, RANK_STATES: states}
 
-    def restore(self, state: Mapping[str, Any]) -> None:
-        super().restore(state)
+    def _load(self, state: Mapping[str, Any]) -> None:
         self._round = state["step"]
         self._now_s = state["time_s"]
-        self._saved_states = state[RANK_STATES]
-        self._counts = sum((Counter(node["counts"]) for node in self._saved_states), Counter())
+        self._states = state[RANK_STATES]
+        self._counts = sum((Counter(node["counts"]) for node in self._states), Counter())

@@ -18,13 +18,24 @@ class RankGroup(ABC):
         """Whether a rank has received Ctrl-C or SIGTERM."""
         return False
 
+    def connect(self) -> None:  # noqa: B027
+        """Start the processes, if the group has its own."""
+
     @abstractmethod
     def call(self, method: str, arguments: Sequence[tuple[Any, ...]]) -> list[Any]:
         """Call a method of every rank's node with that rank's arguments, and return the results.
 
         Raises:
-            OffbeatError: A rank has failed. The group cannot be used again.
+            OffbeatError: A rank has failed. The group cannot be used again before ``restart``.
         """
+
+    def restart(self, rank: int, why: str) -> None:
+        """Replace all processes because ``rank`` has failed, if the group has started them.
+
+        Raises:
+            ComputeError: That rank has been replaced too often.
+        """
+        raise NotImplementedError
 
     def close(self) -> None:  # noqa: B027
         """Stop the processes that the group has started. It may be called more than once."""

@@ -24,7 +24,13 @@ from offbeat.runtime.engines.torch import launcher
 from offbeat.runtime.engines.torch.group import Failure, RankGroup, RankLost
 from offbeat.runtime.engines.torch.rank import RankNode, choose_backend
 from offbeat.runtime.experiment.experiment import Experiment
-from offbeat.runtime.run.signals import defer_interrupts
+from offbeat.runtime.run.signals import (
+    JOB_LIMIT_S,
+    Abandoned,
+    abandon_after,
+    defer_interrupts,
+    is_terminating,
+)
 from offbeat.workers.tasks.torch import device as devices
 
 END = "end"  # in place of a method's name
@@ -96,6 +102,8 @@ class TorchrunJob(RankGroup):
 
     def finish(self, outcome: object) -> None:
         """End the run, and make ``follow`` return ``outcome`` on the other ranks."""
+        if self._is_disconnected:  # a call was abandoned after SIGTERM
+            return
         for rank in range(1, self._size):
             self._send((END, outcome), rank)
         for rank in range(1, self._size):
@@ -104,14 +112,28 @@ class TorchrunJob(RankGroup):
     # -- The other ranks -------------------------------------------------------------------------
 
     def follow(self) -> Any:
-        """Carry out rank 0's calls, and return what it passes to ``finish``."""
+        """Carry out rank 0's calls, and return what it passes to ``finish``.
+
+        Raises:
+            KeyboardInterrupt: After SIGTERM, the ranks did not reach a checkpoint in time.
+        """
         with defer_interrupts(self._interrupt):  # the last checkpoint needs this rank
-            while True:
-                method, arguments = self._receive(0)
-                if method == END:
-                    self._send(None, 0)
-                    return arguments
-                self._send((self._call_node(method, arguments), self._is_interrupted), 0)
+            try:
+                return self._answer_calls()
+            except (Abandoned, RankLost):
+                if not is_terminating():
+                    raise
+                raise KeyboardInterrupt from None
+
+    def _answer_calls(self) -> Any:
+        while True:
+            method, arguments = self._receive(0)
+            if method == END:
+                self._send(None, 0)
+                return arguments
+            with abandon_after(JOB_LIMIT_S):
+                result = self._call_node(method, arguments)
+            self._send((result, self._is_interrupted), 0)
 
     def _interrupt(self) -> None:
         self._is_interrupted = True

@@ -72,6 +72,7 @@ class RankNode:
             self._node = DistributedNode(network, _RankTransport(group, self._device, dtype))
         self._node.limit = 0
         self._balancer = None if experiment.balance is None else JobBalancer(experiment, Instant())
+        self.computing: int | None = None  # the number of the current job; any thread may read it
         if self._device.type == "cpu":
             retain_freed_memory()  # every round frees and allocates whole models
 
@@ -118,7 +119,9 @@ class RankNode:
             start_s = time.monotonic() - zero_s
             if balancer is not None:
                 node.set_batch(*balancer.start_job(node.i, job.number, start_s))
+            self.computing = job.number
             losses, gradient = node.compute_job(job, in_place=True)
+            self.computing = None
             end_s = time.monotonic() - zero_s
             rows.append((end_s, node.i, job.number, node.round, node.round, start_s, end_s))
             node.computed(job.number, losses, gradient)

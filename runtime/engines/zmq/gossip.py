@@ -1,16 +1,17 @@
 """The ZeroMQ gossip backend: peers on this machine, controlled by ``offbeat run``.
 
 They are the same processes that ``offbeat peer`` starts, and exchange messages directly. The
-driver polls each for a report and sets how far it may go. A peer that dies is restarted and
-rejoins its neighbours.
+driver polls each for a report and sets how far it may go. When a peer exits, the driver
+decides whether it is replaced or all are.
 """
 
 import json
 import math
 import shutil
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +20,7 @@ import zmq
 
 from offbeat.core import defaults, system
 from offbeat.core.errors import ComputeError, ConfigError, StorageError
-from offbeat.core.state import deserialize_tree, load_state
+from offbeat.core.state import load_state
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
 from offbeat.runtime.engines.zmq.local_objects import (
     PEER_PARTS,
@@ -29,14 +30,17 @@ from offbeat.runtime.engines.zmq.local_objects import (
     has_python_objects,
     load_objects,
 )
+from offbeat.runtime.engines.zmq.peer_checkpoints import EXACT
 from offbeat.runtime.engines.zmq.protocol.messages import REPORT_KINDS, ReportChunk, ReportRequest
 from offbeat.runtime.engines.zmq.protocol.wire import Buffer, Reader, pack, split_message
+from offbeat.runtime.engines.zmq.reports import decode_report
 from offbeat.runtime.engines.zmq.transport import sockets
-from offbeat.runtime.engines.zmq.transport.launcher import ProcessLauncher
+from offbeat.runtime.engines.zmq.transport.launcher import FINAL_CODES, ProcessLauncher
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.gossip.backend import GossipBackend, States
 from offbeat.runtime.gossip.messages import Command, NodeReport, encode_command
 from offbeat.runtime.run import checkpoint
+from offbeat.runtime.run.lock import RunLock
 from offbeat.workers.tasks.torch import device as devices
 
 if TYPE_CHECKING:
@@ -44,12 +48,14 @@ if TYPE_CHECKING:
     from offbeat.runtime.experiment.experiment import Experiment
 
 START_S = 120.0  # for all peers to start
-POLL_S = 0.1  # between checks of which have started
+POLL_S = 0.1  # between checks of which have started or exited
+MAX_FAILED_STARTS = 3  # per peer, before the run begins
 REPORT_INTERVAL_S = 0.05  # between two requests to a peer
 SHARED_LINK_INTERVAL_S = (
     0.001  # the same, per peer, if messages wait for the driver to simulate shared links
 )
 RETRY_S = 2.0  # an unanswered request is repeated after this long
+DID_NOT_START = f"it did not report within {START_S:.0f} s"
 MAX_REPORT_BYTES = 2**34  # bytes
 PLAN = "plan.json"
 WATCHER = "watcher"
@@ -93,18 +99,19 @@ def plan_peer(folder: Path, objects: bytes = b"") -> tuple[list[str], Callable[[
 
 
 class PeerSlot:
-    """The driver's connection to one peer."""
+    """The driver's connection to one process of a peer."""
 
-    def __init__(self, name: str, socket: zmq.Socket) -> None:
+    def __init__(self, name: str, socket: zmq.Socket, first_incarnation: int) -> None:
         self.name = name
         self.socket = socket
+        self.first_incarnation = first_incarnation  # which the process starts with
+        self.started_s = time.monotonic()
         self.commands: list[Command] = []  # to send with the next request
         self.asked: list[Buffer] | None = None  # the unanswered request
         self.question = 0
         self.asked_s = -math.inf
         self.data = bytearray()  # the part of the report received so far
         self.incarnation = 0  # 0 until it first reports
-        self.began = False
 
 
 class ZmqGossip(GossipBackend):
@@ -117,6 +124,8 @@ class ZmqGossip(GossipBackend):
     Raises:
         ConfigError: The experiment cannot be pickled, or the options ask for other machines.
     """
+
+    restarts_processes = True
 
     def __init__(self, experiment: "Experiment", options: "Zmq") -> None:
         from offbeat.runtime.engines.zmq.peer_config import PeerAddress
@@ -138,7 +147,10 @@ class ZmqGossip(GossipBackend):
             )
         device_names = choose_devices(experiment.task, options.device)
         self._liveness = Liveness(options.suspect_after_s)
+        self.job_timeout_s = options.job_timeout_s
+        self.silence_limit_s = 2 * self._liveness.down_after_s
         self._launcher: ProcessLauncher | None = None
+        self._slots: dict[int, PeerSlot] = {}
         links = experiment.fleet.links
         self._report_interval_s = (
             min(REPORT_INTERVAL_S, SHARED_LINK_INTERVAL_S * n)
@@ -166,14 +178,12 @@ class ZmqGossip(GossipBackend):
                 (self._folder / name).write_bytes(data)
             table = {defaults.KEY: defaults.CURRENT, **table}  # it spells out its options
             (self._folder / "experiment.toml").write_text(tomli_w.dumps(table), encoding="utf-8")
-            self._slots = [PeerSlot(peer.name, self._connect(peer.endpoint)) for peer in peers]
         except BaseException:
             self.close()
             raise
         self._reader = Reader("", REPORT_KINDS)
         self._poller = zmq.Poller()
-        for slot in self._slots:
-            self._poller.register(slot.socket, zmq.POLLIN)
+        self._peers = peers
         self._check_s = 0.0
 
     def _connect(self, endpoint: str) -> zmq.Socket:
@@ -184,20 +194,73 @@ class ZmqGossip(GossipBackend):
         sockets.connect(socket, endpoint)
         return socket
 
+    # -- Processes -------------------------------------------------------------------------------
+
     def start(self, states: States | None, incarnations: Sequence[int]) -> None:
-        for i, state in (states or {}).items():
-            folder = self._folder / self._slots[i].name
-            folder.mkdir()
+        firsts = [count + 1 for count in incarnations]
+        for state in (states or {}).values():  # 0.2.0 counted processes that the driver never saw
+            for j, heard in load_state(None, state["node"]["fields"]["heard"]).items():
+                firsts[j] = max(firsts[j], heard)
+        for i, first in enumerate(firsts):
+            self._start_peer(i, first, None if states is None else states[i])
+        if self._launcher is None:
+            self._launcher = ProcessLauncher("peer", str(self._folder), objects=self._objects)
+            self._objects = b""  # the supervisor keeps them for restarts
+        failures: Counter[int] = Counter()
+        while not all(slot.incarnation for slot in self._slots.values()):
+            for i, event in self.poll(POLL_S):
+                if not isinstance(event, ProcessLost):
+                    continue
+                failures[i] += 1
+                if event.why == DID_NOT_START or failures[i] >= MAX_FAILED_STARTS:
+                    raise ComputeError(f"{self._peers[i].name} cannot start: {event.why}")
+                self._start_peer(i, firsts[i], None if states is None else states[i])
+
+    def _start_peer(self, i: int, incarnation: int, state: dict[str, Any] | None) -> None:
+        """Give peer ``i`` a new folder and connection. A new launcher starts it by itself."""
+        name, endpoint = self._peers[i]
+        folder = self._folder / name
+        if folder.exists():
+            shutil.rmtree(folder)
+        folder.mkdir()
+        with closing(RunLock(folder, "peer")) as lock:
+            lock.take(incarnation - 1)
+        if state is not None:
             unused = {"step": 0, "time_s": 0.0, "records": {"flushed": 0}}  # the format needs them
             checkpoint.write(folder / "checkpoint", 0, {"node": state, **unused})
-            (folder / "exact").touch()
-        self._launcher = ProcessLauncher("peer", str(self._folder), objects=self._objects)
-        self._objects = b""  # the supervisor keeps them for restarts
-        end_s = time.monotonic() + START_S
-        while absent := [slot.name for slot in self._slots if not slot.incarnation]:
-            if time.monotonic() > end_s:
-                raise ComputeError(f"{', '.join(absent[:4])} did not start within {START_S:.0f} s")
-            self.poll(POLL_S)
+            (folder / EXACT).touch()
+        if i in self._slots:  # its queued commands were for the old process
+            self._poller.unregister(self._slots[i].socket)
+            self._slots[i].socket.close()
+        self._slots[i] = PeerSlot(name, self._connect(endpoint), incarnation)
+        self._poller.register(self._slots[i].socket, zmq.POLLIN)
+        if self._launcher is not None:
+            self._launcher.start(name)
+
+    def replace(self, process: int, incarnation: int, why: str) -> None:
+        assert self._launcher is not None
+        slot = self._slots[process]
+        self._launcher.kill(slot.name)
+        self._start_peer(process, max(slot.incarnation, slot.first_incarnation) + 1, None)
+
+    def stop_all(self, process: int, why: str) -> None:
+        assert self._launcher is not None
+        for slot in self._slots.values():
+            self._launcher.kill(slot.name)
+
+    def _find_lost(self, now_s: float) -> list[tuple[int, Event]]:
+        """Return the peers that have exited or do not start."""
+        assert self._launcher is not None
+        exits = {ended.name: ended for ended in self._launcher.collect_exits()}
+        lost: list[tuple[int, Event]] = []
+        for i, slot in self._slots.items():
+            if ended := exits.get(slot.name):
+                if ended.code in FINAL_CODES:
+                    raise self._launcher.make_error(ended.code)
+                lost.append((i, ProcessLost(i, ended.describe())))
+            elif not slot.incarnation and now_s - slot.started_s > START_S:
+                lost.append((i, ProcessLost(i, DID_NOT_START)))
+        return lost
 
     # -- Requests and reports --------------------------------------------------------------------
 
@@ -208,7 +271,7 @@ class ZmqGossip(GossipBackend):
         end_s = time.monotonic() + timeout_s
         while True:
             now_s = time.monotonic()
-            for slot in self._slots:
+            for slot in self._slots.values():
                 self._request_report(slot, now_s)
             ready = self._poller.poll(
                 max(1, round(1000 * min(self._report_interval_s, end_s - now_s)))
@@ -216,14 +279,13 @@ class ZmqGossip(GossipBackend):
             answered = {socket for socket, _ in ready}
             events = [
                 (process, event)
-                for process, slot in enumerate(self._slots)
+                for process, slot in self._slots.items()
                 if slot.socket in answered
                 for event in self._read(process, slot)
             ]
             if now_s >= self._check_s:
-                self._check_s = now_s + self._liveness.heartbeat_s
-                if self._launcher is not None:
-                    self._launcher.check()
+                self._check_s = now_s + POLL_S
+                events += self._find_lost(now_s)
             if events or now_s >= end_s:
                 return events
 
@@ -262,21 +324,19 @@ class ZmqGossip(GossipBackend):
                     raise ComputeError(f"{slot.name} reports more than {MAX_REPORT_BYTES} bytes")
                 if piece.last and slot.asked is not None:
                     slot.asked = None
-                    fields = load_state(None, deserialize_tree(bytes(slot.data)))
+                    fields = decode_report(slot.data)
+                    slot.data = bytearray()
                     yield from self._on_report(process, slot, fields)
 
     def _on_report(self, process: int, slot: PeerSlot, fields: dict[str, Any]) -> Iterator[Event]:
         incarnation = fields.pop("incarnation")
-        if incarnation != slot.incarnation:  # a new process has taken over this node
-            if slot.began:
-                yield ProcessLost(process, "its process died")
+        if incarnation != slot.incarnation:  # its first report
             slot.incarnation = incarnation
             slot.commands = []
             yield ProcessReady(process)
         report = NodeReport()
         vars(report).update(fields)
         report.rows = [tuple(row) for row in fields["rows"].tolist()]
-        slot.began = report.began
         yield report
 
     def close(self) -> None:

@@ -1,43 +1,34 @@
 """Runs workers or peers on this machine: one process imports what they need and forks them.
 
-    python -m offbeat.runtime.engines.zmq.local MODULES TORCH worker ENDPOINT COUNT KEYS [DEVICE...]
-    python -m offbeat.runtime.engines.zmq.local MODULES TORCH peer FOLDER
+    python -m offbeat.runtime.engines.zmq.local PIPE MODULES TORCH ROLE
 
-MODULES is a comma-separated list of slow imports to do before forking, and TORCH is the caller's
-torch settings as JSON. Standard input carries the pickled objects of ``local_objects``, after their
-length. This process and all its children exit when it closes, so none is left behind whatever
-happens to the caller. Where forking is unsafe, as on macOS, each child is a new interpreter that
-prepares its work itself.
+ROLE is "worker ENDPOINT COUNT KEYS [DEVICE...]" or "peer FOLDER". MODULES is a comma-separated list
+of slow imports to do before forking, and TORCH is the caller's torch settings as JSON. PIPE is the
+descriptor of a connection to a ``ProcessLauncher``. It carries the pickled objects of
+``local_objects``, then commands, and back each child's exit. This process and all its children exit
+when it closes, so none is left behind whatever happens to the caller. Where forking is unsafe, as
+on macOS, each child is a new interpreter that prepares its work itself.
 """
 
 import json
 import logging
 import os
-import select
 import signal
 import sys
-import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from logging import getLogger
-from multiprocessing.process import BaseProcess
+from multiprocessing.connection import Connection
 from pathlib import Path
 
 from offbeat.core import logs, system
 from offbeat.core.errors import OffbeatError
 from offbeat.core.torch_settings import apply_torch_settings, call_with_torch_settings
-from offbeat.runtime.engines.zmq.transport.launcher import END_S, LENGTH_BYTES
+from offbeat.runtime.compute.supervisor import ProcessSupervisor
+from offbeat.runtime.engines.zmq.replacement import allow_replacement
+from offbeat.runtime.engines.zmq.transport.launcher import END_S, KILL, START
 
-log = getLogger("offbeat.net")
-MAX_RESTARTS = 10  # per child
-PAUSE_S = 0.2  # before a restart
-
-
-def _start_child(run: Callable[[str], object], name: str) -> BaseProcess:
-    """Start a child that calls ``run(name)``."""
-    child = system.get_child_context().Process(target=_run_child, args=(run, name, os.getpid()))
-    child.start()
-    return child
+POLL_S = 0.1
 
 
 def _run_child(run: Callable[[str], object], name: str, parent: int) -> None:
@@ -46,6 +37,8 @@ def _run_child(run: Callable[[str], object], name: str, parent: int) -> None:
     try:
         system.leave_process_group()  # Ctrl-C goes to the server only, which then ends the run
         system.exit_with_parent(parent)
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # the supervisor's request to stop
+        allow_replacement(is_supervised=True)
         logs.set_log_identity(node=name)
         run(name)
         code = 0
@@ -105,13 +98,13 @@ def _prepare_and_run(role: str, objects: bytes, arguments: list[str], name: str)
 
 
 def main() -> None:
-    """Start the children and restart those that die, until standard input closes."""
-    modules, torch_settings, role, *arguments = sys.argv[1:]
+    """Start the children, and carry out the caller's commands until it says stop or is gone."""
+    descriptor, modules, torch_settings, role, *arguments = sys.argv[1:]
     system.exit_with_parent(os.getppid())
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    length = int.from_bytes(sys.stdin.buffer.read(LENGTH_BYTES), "big")
-    objects = sys.stdin.buffer.read(length)  # unpickled after the fork, which CUDA requires
+    caller = Connection(int(descriptor))
+    objects = caller.recv_bytes()  # unpickled after the fork, which CUDA requires
     for name in filter(None, modules.split(",")):
         __import__(name)
     settings = json.loads(torch_settings)
@@ -122,39 +115,26 @@ def main() -> None:
         run = partial(
             call_with_torch_settings, settings, _prepare_and_run, role, objects, arguments
         )
-    children = {name: _start_child(run, name) for name in names}
-    restart_at_s: dict[str, float] = {}  # when to restart each dead child
-    restarts = dict.fromkeys(names, 0)
-    code = 0
-    while children or restart_at_s:
-        if select.select([0], [], [], PAUSE_S / 2)[0] and not os.read(0, 1):
-            break
-        for name, child in list(children.items()):
-            if child.exitcode is None:
-                continue
-            code = child.exitcode
-            children.pop(name).close()
-            if code > 1:  # it reported an error that a restart would repeat
-                restarts[name] = MAX_RESTARTS
-            if code != 0 and restarts[name] < MAX_RESTARTS:
-                restart_at_s[name] = time.monotonic() + PAUSE_S
-        for name in [name for name, when_s in restart_at_s.items() if time.monotonic() >= when_s]:
-            del restart_at_s[name]
-            restarts[name] += 1
-            children[name] = _start_child(run, name)
-    sys.exit(code if _stop_children(list(children.values())) else 0)
+    supervisor = ProcessSupervisor(system.get_child_context())
+    for name in names:
+        supervisor.start(name, _run_child, run, name, os.getpid())
+    with suppress(EOFError, ConnectionError):  # the caller is gone
+        _serve(caller, supervisor, run)
+    supervisor.stop(END_S)
 
 
-def _stop_children(children: list[BaseProcess]) -> bool:
-    """Ask the children to exit and kill those that do not; return whether none had to be killed."""
-    for child in children:
-        child.terminate()
-    end_s = time.monotonic() + END_S
-    while (left := [child for child in children if child.is_alive()]) and time.monotonic() < end_s:
-        time.sleep(0.01)
-    for child in left:
-        child.kill()
-    return not left
+def _serve(caller: Connection, supervisor: ProcessSupervisor, run: Callable[[str], object]) -> None:
+    while True:
+        for ended in supervisor.wait(POLL_S, [caller]):
+            caller.send(tuple(ended))
+        while caller.poll():
+            command, name = caller.recv()
+            if command == START:
+                supervisor.start(name, _run_child, run, name, os.getpid())
+            elif command != KILL:
+                return
+            elif name in supervisor:
+                caller.send(tuple(supervisor.kill(name)))
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 A worker normally rebuilds the task from the settings that the server sends, and runs only the files
 that its operator names. Workers and peers that the run starts on this machine can trust their
-parent, so it pickles the objects and writes them to their supervisor's standard input. Nothing is
+parent, so it pickles the objects and sends them to their supervisor through a pipe. Nothing is
 unpickled from the network.
 """
 

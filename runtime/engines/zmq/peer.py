@@ -3,7 +3,7 @@
 It listens on one ROUTER socket and sends to each neighbour over DEALER sockets, so every sender
 has authenticated with its key. Heartbeats have their own DEALER, so that they do not wait behind
 a model on a slow link. The main thread moves messages; the node and its gradients run on
-another.
+another, and the main thread hands whatever else may be slow to ``call_with_heartbeats``.
 
 All peers share the experiment and the list of nodes, and no process is special. A peer exits
 when it has finished its rounds and no neighbour needs it. In an asynchronous run it stops after
@@ -12,16 +12,19 @@ that many of its own gradients, and keeps answering its neighbours until they ha
 
 import hashlib
 import json
+import math
 import random
 import signal
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from functools import partial
 from logging import INFO, WARNING
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import zmq
@@ -31,7 +34,9 @@ from threadpoolctl import threadpool_limits
 
 from offbeat.core import system
 from offbeat.core.errors import ComputeError, ConfigError, PeerError, Refused, StorageError
-from offbeat.core.logs import Reminder, log_event, set_log_identity
+from offbeat.core.logs import Reminder, add_fault_note, log_event, report_fault, set_log_identity
+from offbeat.runtime.engines.zmq.coordinated import CoordinatedPolicy, RestartNeeded
+from offbeat.runtime.engines.zmq.peer_checkpoints import EXACT
 from offbeat.runtime.engines.zmq.peer_config import PeerAddress, describe_settings
 from offbeat.runtime.engines.zmq.peer_sockets import PeerSockets
 from offbeat.runtime.engines.zmq.policies import FAREWELL_S, LEAVE_S, DrivenPolicy, StandalonePolicy
@@ -55,13 +60,12 @@ from offbeat.runtime.gossip.node.node import GossipNode
 from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.run import checkpoint, folders
 from offbeat.runtime.run.lock import RunLock
+from offbeat.runtime.run.signals import exit_after_sigterm
 from offbeat.workers.tasks.external import ELSEWHERE
 from offbeat.workers.tasks.torch import device as devices
 
-# This file marks a checkpoint that fits the other peers': all took theirs at the same moment, or
-# after their last message.
-EXACT = "exact"
-MISSING_AFTER_S = 10.0  # a shorter silence may only be a long optimiser step, and gets no warning
+END_S = 1.0  # that closing waits for a job, after a signal
+T = TypeVar("T")
 STAGE_NAMES = ("gathering", "gathering", "running", "done", "left")
 
 
@@ -80,6 +84,12 @@ class PeerProcess:
         policy: Whether it keeps its own records or is controlled by a driver.
         metrics: The address to serve Prometheus metrics at; "" for none.
         elsewhere: Called with the node and its job, if a training loop computes the gradients.
+        max_wait_s: How long to wait for a missing peer, if the method needs every node; None for
+            half an hour.
+
+    Attributes:
+        notes: The faults that it has survived.
+        divergence: After the run, a warning if its loss has risen far.
 
     Raises:
         ConfigError: The experiment cannot run on separate peers, or the address is invalid.
@@ -102,6 +112,7 @@ class PeerProcess:
         policy: type[DrivenPolicy] = StandalonePolicy,
         metrics: str = "",
         elsewhere: Callable[[int, Compute], None] | None = None,
+        max_wait_s: float | None = None,
     ) -> None:
         policy.check(experiment)
         if len(peers) != experiment.fleet.workers:
@@ -122,20 +133,35 @@ class PeerProcess:
         self._peers = peers
         self.liveness = Liveness(suspect_after_s)
         self._elsewhere = elsewhere
-        bind = bind or self.address.endpoint
-        self._route = make_incoming_route(bind, keys_folder, self.address.name)
-        self.node_loop: NodeLoop | None = None
+        self._bind = bind or self.address.endpoint
+        self._keys_folder = keys_folder
+        self._policy_class = policy
+        self._metrics = metrics
+        self.max_wait_s = max_wait_s
         self.leaving = False
+        self._leave_at_s = math.inf
+        self.began_s = math.inf  # when its node first started
+        self.notes: list[str] = []
+        self.divergence: str | None = None
+        if experiment.mean_optimizer is not None:  # its first step imports much, holding the GIL
+            experiment.mean_optimizer.warm_up(experiment.task.initial(experiment.seed))
+        self._open()
+
+    def _open(self) -> None:
+        """Take the folder and open the sockets, as a new incarnation."""
+        experiment = self.experiment
+        folder = self.folder
+        peers = self._peers
+        self._route = make_incoming_route(self._bind, self._keys_folder, self.address.name)
+        self.node_loop: NodeLoop | None = None
         self._joined_too_late = False  # whether the run was over before it joined
-        self.began_s = self._next_check_s = time.monotonic()
+        self._next_check_s = time.monotonic()
+        self._is_poll_due = False
         self.parts: deque[tuple[bytes, list[Buffer]]] = deque()  # report chunks to send
         # From the node's thread: messages to send, or the sender and error of an invalid one.
         self.mail: deque[list[Envelope] | tuple[int, PeerError]] = deque()
         self._exporter: Exporter | None = None
-        if experiment.mean_optimizer is not None:  # it steps in the thread that sends heartbeats
-            experiment.mean_optimizer.warm_up(experiment.task.initial(experiment.seed))
         self._reminder = Reminder()
-        self._missing: dict[int, Reminder] = {}  # the neighbours that an all-reduce waits for
         self._failed_handshakes = 0
         self._closed = False
         try:
@@ -143,30 +169,37 @@ class PeerProcess:
         except OSError as error:
             raise StorageError(f"{folder}: cannot be written ({error.strerror})") from None
         self._claim = RunLock(folder, "peer")
-        node = make_node(experiment, me)
-        self._all_reduces = node.network.all_reduce is not None
+        node = make_node(experiment, self.me)
+        self.neighbours = sorted(node.neighbours)
+        self._needs_all = not node.tolerates_failures
+        policy = self._policy_class
+        if policy is StandalonePolicy and self._needs_all and not experiment.asynchronous:
+            policy = CoordinatedPolicy
         x = experiment.task.initial(experiment.seed)
         # An item of a message is a vector like the model, or the sender's buffers.
         kinds = messages.make_peer_kinds(np.empty(max(x.size, node.network.mixed_buffers), x.dtype))
+        most_bytes = count_inflight_bytes(kinds)
         self.sockets = PeerSockets(
-            peers, me, self.liveness, count_inflight_bytes(kinds), len(node.neighbours), keys_folder
+            peers, self.me, self.liveness, most_bytes, len(self.neighbours), self._keys_folder
         )
+        self._wake = system.Wakeup()
         try:
-            self._exact = (folder / EXACT).exists()
-            self._state, self._notes = self._load_checkpoint()
+            # Whether the checkpoint fits the other peers'.
+            self.is_exact = (folder / EXACT).exists()
+            self.state, self._resume_notes = self._load_checkpoint()
             self.policy = policy(self)  # opens the records, after old ones were set aside
             self.protocol = self._make_protocol(node, kinds)
             set_log_identity(
                 run=self.protocol.run, node=self.address.name, incarnation=self.protocol.incarnation
             )
             self.sockets.open(self.protocol, self._route.endpoint, policy.linger_ms)
+            suspect_after_s = self.liveness.suspect_after_s
             self.endpoint = self._route.open(self.sockets.endpoint, self._claim, suspect_after_s)
-            if metrics:
-                self._exporter = Exporter(metrics, "peer")
+            if self._metrics:
+                self._exporter = Exporter(self._metrics, "peer")
         except BaseException:
             self.close()
             raise
-        self._wake = system.Wakeup()
 
     def _make_protocol(self, node: GossipNode, kinds: dict[str, Kind]) -> PeerProtocol:
         suspect_after_s = self.liveness.suspect_after_s
@@ -179,12 +212,12 @@ class PeerProcess:
             text,
             self.me,
             [peer.name for peer in self._peers],
-            sorted(node.neighbours),
+            self.neighbours,
             kinds,
             self.liveness,
             incarnation=self._claim.incarnation,
             nonce=random.SystemRandom().randrange(1, PROCESS),
-            saved=self._state is not None,
+            saved=self.state is not None,
             joins=node.tolerates_failures,
             now_s=time.monotonic(),
             resend_s=sockets.PIECE_S,
@@ -194,24 +227,12 @@ class PeerProcess:
         if not checkpoint.has_checkpoint(self.folder / "checkpoint"):
             folders.rename_old_records(self.folder)
             return None, []
-        if self._all_reduces and not self._exact:
-            raise ConfigError(
-                f"{self.address.name} ended without saving, so the other peers are ahead of its "
-                "checkpoint, and an all-reduce cannot go on from there. Read the model from "
-                "another peer's folder with offbeat.weights, and start a new run. A run that is "
-                "started with offbeat run saves all nodes together, and resumes after any failure."
-            )
         state, notes = checkpoint.read(self.folder / "checkpoint")
         folders.check_matches_checkpoint(self.folder, state, self.experiment, apart="evaluate.")
         folders.keep_old_files(self.folder)
         upgrade_checkpoint(self.folder, state, self.experiment)
         notes += describe_resume(find_corrections(self.experiment.table(), state["revision"]))
         return state, notes
-
-    def mark_final_checkpoint(self) -> None:
-        """Record that the peer has sent nothing since its checkpoint, if resuming depends on it."""
-        if self._all_reduces:
-            self.write_text(EXACT, "")
 
     # -- The loop --------------------------------------------------------------------------------
 
@@ -233,26 +254,58 @@ class PeerProcess:
             for neighbour in (signal.SIGTERM, signal.SIGINT)
         }
         try:
-            with threadpool_limits(1):
-                return self.serve()
+            with threadpool_limits(1), exit_after_sigterm():
+                return self._serve_with_restarts()
         finally:
+            self.close()
             for number, handler in before.items():
                 signal.signal(number, handler)
+
+    def _serve_with_restarts(self) -> str:
+        while True:
+            try:
+                return self.serve()
+            except RestartNeeded as error:
+                report_fault(self.notes, "replaced", str(error), why="another node has restarted")
+            self._wait_for_threads()
+            if self.leaving:
+                return "interrupted"
             self.close()
+            self._open()
+
+    def _wait_for_threads(self) -> None:
+        """Wait for the abandoned job and evaluation, since the next node uses the same task."""
+        if (node_loop := self.node_loop) is None:
+            return
+        node_loop.end(0.0)
+        while self.is_busy and not self.leaving:
+            self.policy.watch(node_loop)
+            self.send_heartbeats()
+            self.policy.exchange(time.monotonic())
+            sockets.wait(self.sockets.router, self._wake, self.liveness.tick_s)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a job or an evaluation still runs on one of its threads."""
+        is_computing = self.node_loop is not None and self.node_loop.is_running
+        return is_computing or self.policy.is_evaluating
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """On SIGTERM or SIGINT, leave after the current event. A second Ctrl-C exits at once."""
         if self.leaving and number == signal.SIGINT:  # Slurm and a supervisor both send SIGTERM
             raise KeyboardInterrupt
-        self.leaving = True
+        if number == signal.SIGTERM and self.policy.sigterm_delay_s:
+            self._leave_at_s = min(self._leave_at_s, time.monotonic() + self.policy.sigterm_delay_s)
+        else:
+            self.leaving = True
 
     def serve(self) -> str:
         """Like ``run``, but on any thread and without signals. The caller must ``close``."""
         name = self.address.name
         log_event("listens", f"{name} listens at {self.endpoint}", endpoint=self.endpoint)
-        if self._state is not None:
-            step = self._state["step"]
-            skipped = self._notes
+        if self.state is not None:
+            step = self.state["step"]
+            skipped = self._resume_notes
             text = "; ".join([f"{name} has a checkpoint of round {step}", *skipped])
             log_event("resumed", text, WARNING if skipped else INFO, step=step, skipped=skipped)
         tick_s = 0.0
@@ -263,6 +316,17 @@ class PeerProcess:
                 self.protocol.tick(now_s)
                 tick_s = now_s + self.liveness.tick_s
                 self._do_periodic_work(now_s)
+            self._is_poll_due |= bool(self.protocol.notices)
+            self.policy.exchange(now_s)
+            if self.node_loop is not None and self._is_poll_due:
+                self._is_poll_due = False
+                self.policy.poll(self.node_loop, now_s)
+                self.policy.exchange(now_s)
+            if self.policy.failure is not None and not self.leaving:
+                self.send()
+                if self.node_loop is not None:
+                    self.policy.save_final_state(self.node_loop)
+                raise self.policy.failure
             if self.node_loop is None and not self.leaving:
                 self._try_start(now_s)
             self._forward_from_node(now_s)
@@ -283,6 +347,29 @@ class PeerProcess:
                 due_s = now_s + FEED_S if self.protocol.held else self.protocol.due_s()
                 left_s = min(tick_s, due_s) - time.monotonic()
                 sockets.wait(self.sockets.router, self._wake, left_s)
+
+    def request_poll(self) -> None:
+        """Have the node's report read now, and not at the next tick. Any thread may call it."""
+        self._is_poll_due = True
+        self._set_wake()
+
+    def _set_wake(self) -> None:
+        if not self._closed:  # an abandoned job may outlast the sockets
+            self._wake.set()
+
+    def send_heartbeats(self) -> None:
+        """Keep in contact with the neighbours, without passing anything to the node."""
+        self.sockets.drain()
+        self.protocol.tick(time.monotonic())
+        self.send()
+
+    def call_with_heartbeats(self, function: Callable[[], T]) -> T:
+        """Return the result of a slow function, which runs on another thread meanwhile."""
+        with ThreadPoolExecutor(1) as executor:
+            future = executor.submit(function)
+            while not wait([future], self.liveness.tick_s).done:
+                self.send_heartbeats()
+        return future.result()
 
     def send(self) -> None:
         """Send the protocol's outgoing messages."""
@@ -306,38 +393,29 @@ class PeerProcess:
 
     def _try_start(self, now_s: float) -> None:
         """Start the node if the driver and the neighbours are ready."""
-        run_time_s = self.policy.now_s(self._state)
-        how = None if run_time_s is None else self.protocol.decide(now_s)
-        if run_time_s is None or how is None:
+        is_allowed = self.policy.now_s(self.state) is not None
+        how = self.policy.decide(now_s) if is_allowed else None
+        if how is None:
             if self._reminder.due(now_s):
                 names = [neighbour.name for neighbour in self.protocol.here(now_s)]
                 text = f"{self.address.name} waits for its neighbours; connected: {names or 'none'}"
-                if self._state is None:
+                if self.state is None and not self._needs_all:
                     text += ". Without a checkpoint, it needs at least half of them to start."
                 log_event("waiting", text, WARNING, here=names)
             return
         if how == OVER:
             self._joined_too_late = True
             return
-        state = self._state if how == RESTORE else None
-        self.node_loop = node_loop = NodeLoop(
-            self.experiment,
-            [self.me],
-            self._queue_outgoing,
-            incarnation=self.protocol.incarnation,
-            joining=how == JOIN,
-            on_invalid=self._queue_invalid,
-            compute_elsewhere=self._elsewhere,
-            states=None if state is None else {self.me: state["node"]},
-        )
-        self.policy.begin(self._state)
         up = self.protocol.begin(how, now_s)
+        sessions = {j: self.protocol.neighbours[j].theirs for j in up}
+        self.node_loop = node_loop = self.call_with_heartbeats(partial(self._create_node, how))
         # Checkpoints from different moments do not agree on the links, so all are reopened.
-        reopens_links = how == RESTORE and not self._exact
-        node_loop.begin(run_time_s, 0 if reopens_links else self.policy.limit)
+        reopens_links = how == RESTORE and not self.is_exact
+        limit = 0 if reopens_links else self.policy.first_limit
+        node_loop.begin(self.policy.now_s(self.state) or 0.0, limit)
         if how != JOIN:
             for j in up:
-                node_loop.notify("meet", j, incarnation(self.protocol.neighbours[j].theirs))
+                node_loop.notify("meet", j, incarnation(sessions[j]))
         if reopens_links:
             for j in self.protocol.neighbours:
                 node_loop.notify("down", j)
@@ -349,23 +427,40 @@ class PeerProcess:
         elif how == RESTORE:
             for j in set(self.protocol.neighbours) - set(up):
                 node_loop.notify("down", j)
-        (self.folder / EXACT).unlink(missing_ok=True)
-        self._state = None  # frees its arrays once the node has replaced them
-        self.policy.on_started()
-        self.began_s = now_s
+        self.state = None  # frees its arrays once the node has replaced them
+        self.began_s = min(self.began_s, now_s)
         self._reminder = Reminder()
         text = f"{self.address.name} begins ({how}) with {len(up)} of its neighbours"
         log_event("begins", text, how=how, neighbours=[self._peers[j].name for j in up])
 
+    def _create_node(self, how: str) -> NodeLoop:
+        """Return the node's loop, and prepare the folder for it."""
+        state = self.state if how == RESTORE else None
+        node_loop = NodeLoop(
+            self.experiment,
+            [self.me],
+            self._queue_outgoing,
+            incarnation=self.protocol.incarnation,
+            joining=how == JOIN,
+            on_invalid=self._queue_invalid,
+            compute_elsewhere=self._elsewhere,
+            states=None if state is None else {self.me: state["node"]},
+            on_report=self.request_poll,
+        )
+        (self.folder / EXACT).unlink(missing_ok=True)
+        self.policy.begin(self.state)
+        self.policy.on_started()
+        return node_loop
+
     def _queue_outgoing(self, envelopes: list[Envelope]) -> None:
         """Called on the node's thread with messages to send."""
         self.mail.append(envelopes)
-        self._wake.set()
+        self._set_wake()
 
     def _queue_invalid(self, sender: int, error: PeerError) -> None:
         """Called on the node's thread when a neighbour's message is invalid."""
         self.mail.append((sender, error))
-        self._wake.set()
+        self._set_wake()
 
     def _forward_from_node(self, now_s: float) -> None:
         while self.mail:
@@ -388,10 +483,11 @@ class PeerProcess:
             log_event(event, f"{self.address.name}: {name} is {event}", neighbour=name)
             if event == "down":  # queued messages are useless now, and TCP may retry for long
                 self.sockets.reconnect(j, False)
-            if event == "down" and self._all_reduces:
-                self._missing[j] = Reminder(first_s=MISSING_AFTER_S)
-            else:
-                self._missing.pop(j, None)
+            if event == "down" and not self._needs_all:
+                has_left = self.protocol.neighbours[j].standing == messages.LEFT
+                why = "which has left" if has_left else "having lost contact"
+                text = f"{self.address.name} closed its link to {name}"
+                add_fault_note(self.notes, f"{text} in round {self.protocol.round}, {why}")
             self.node_loop.notify(event, j)
             self.policy.records.event({"event": event, "node": j}, self.node_loop.now_s())
         if self.protocol.mail:
@@ -416,11 +512,10 @@ class PeerProcess:
                     text = f"the key of {name} is no longer authorised"
                     log_event("key_revoked", text, WARNING, member=name)
         if self.node_loop is not None:
-            self.policy.poll(self.node_loop, now_s)
-            self._warn_of_missing_nodes(now_s)
+            self._is_poll_due = True
             self.protocol.blank = is_joining = self.node_loop.nodes[self.me].joining
             alone = self.protocol.standing == messages.RUNNING and self.protocol.alone(now_s)
-            goes_on_alone = alone and not self._all_reduces
+            goes_on_alone = alone and not self._needs_all
             if (goes_on_alone or is_joining) and self._reminder.due(now_s):
                 text = (
                     f"{self.address.name} hears none of its neighbours, and continues alone for now"
@@ -430,16 +525,6 @@ class PeerProcess:
                         f"{self.address.name} waits for the run's model, which no neighbour has "
                         "sent yet. If none is running, start one that has a checkpoint."
                     )
-                log_event("waiting", text, WARNING, here=[])
-
-    def _warn_of_missing_nodes(self, now_s: float) -> None:
-        for j, reminder in self._missing.items():
-            if reminder.due(now_s):
-                name = self._peers[j].name
-                text = (
-                    f"{self.address.name} waits for {name}, because an all-reduce needs every "
-                    f"node. If {name} has ended, stop all peers and start them again."
-                )
                 log_event("waiting", text, WARNING, here=[])
 
     def _check_connections(self, now_s: float) -> None:
@@ -521,6 +606,8 @@ class PeerProcess:
 
     def _find_stop_reason(self, now_s: float) -> str | None:
         """Return why the peer should end, or None."""
+        if now_s >= self._leave_at_s:
+            self.leaving = True
         if self.leaving:
             return "interrupted"
         if self._joined_too_late:
@@ -529,9 +616,9 @@ class PeerProcess:
 
     def _leave(self, reason: str) -> str:
         """Save the final state and notify the neighbours."""
-        now_s = time.monotonic()
         if self.node_loop is not None:
             self.policy.end(self.node_loop, reason)
+        now_s = time.monotonic()
         log_event("ended", f"{self.address.name} is done ({reason})", reason=reason)
         self.protocol.leave(messages.DONE if reason == "steps" else messages.LEFT, now_s)
         end_s = now_s + FAREWELL_S
@@ -554,13 +641,12 @@ class PeerProcess:
             return
         self._closed = True
         if self.node_loop is not None:
-            self.node_loop.end(LEAVE_S)
+            self.node_loop.end(END_S if self.leaving else LEAVE_S)
         if hasattr(self, "policy"):
             self.policy.close()
         if self._exporter is not None:
             self._exporter.close()
         self.sockets.close()
         self._route.close()
-        if hasattr(self, "_wake"):
-            self._wake.close()
+        self._wake.close()
         self._claim.close()

@@ -87,8 +87,13 @@ def _describe_frozen(digests: dict[str, str]) -> list[str]:
     return lines
 
 
-def make_standalone(experiment: Experiment) -> Experiment:
-    """Return ``experiment`` with the engine and the clock of a standalone peer."""
+def make_standalone(experiment: Experiment, job_timeout_s: float | None = None) -> Experiment:
+    """Return ``experiment`` with the engine and the clock of a standalone peer.
+
+    Of the engine's options only ``job_timeout_s`` is kept, unless that is given.
+    """
     from offbeat.runtime.experiment.engines import zmq
 
-    return replace(experiment, engine=zmq(), clock="real")
+    if job_timeout_s is None:
+        job_timeout_s = getattr(experiment.engine, "job_timeout_s", None)
+    return replace(experiment, engine=zmq(job_timeout_s=job_timeout_s), clock="real")

@@ -4,6 +4,7 @@ import json
 import math
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from logging import WARNING
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,13 +12,15 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import StorageError
-from offbeat.core.logs import LogEvent, log_event
-from offbeat.core.state import dump_state, serialize_tree
+from offbeat.core.errors import ComputeError, OffbeatError, StorageError
+from offbeat.core.logs import LogEvent, log, log_event
+from offbeat.runtime.compute.watchdog import Watchdog
 from offbeat.runtime.engines.zmq.peer_config import check_portable
 from offbeat.runtime.engines.zmq.protocol import messages
-from offbeat.runtime.engines.zmq.protocol.wire import PIECE_BYTES
+from offbeat.runtime.engines.zmq.replacement import replace_process
+from offbeat.runtime.engines.zmq.reports import encode_report
 from offbeat.runtime.experiment.checks import all_reduces, find_peer_errors, raise_first
+from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.formats.settings import stamp_settings
@@ -29,7 +32,7 @@ from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.model_files import write_task_files
 from offbeat.runtime.run.records import Records
-from offbeat.runtime.run.saver import CheckpointSaver
+from offbeat.runtime.run.saver import CheckpointSaver, Snapshot
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.scope import use_scope
 
@@ -38,6 +41,7 @@ if TYPE_CHECKING:
 
 LEAVE_S = 10.0  # to get the node's state once the process is asked to exit
 FAREWELL_S = 0.5  # to send the last messages
+DRIVER_WAIT_S = 18.0  # after SIGTERM, for the driver to fetch the state and stop the peer
 MAX_DRIVERS = 16  # drivers whose last report is cached
 
 # Identifiers of the two queries for the node's state.
@@ -49,6 +53,8 @@ class DrivenPolicy:
     """A peer whose driver starts it, limits its rounds and collects its reports."""
 
     linger_ms = 0  # how long closing waits for unsent messages
+    sigterm_delay_s = DRIVER_WAIT_S  # a scheduler signals the driver and its peers at once
+    failure: OffbeatError | None = None  # set if the peer must save and then raise it
     folder: Path | None = None  # of its records; None if the driver keeps them
     loop_model: LoopModel | None = None  # set if the node is a user's training loop
 
@@ -62,7 +68,7 @@ class DrivenPolicy:
             seed=self.experiment.seed,
         )
         self.limit: float = 0  # the node may begin rounds below it
-        self._replies: dict[bytes, tuple[int, bytes]] = {}  # address -> last question and report
+        self._replies: dict[bytes, tuple[int, list[NDArray]]] = {}  # last question and report
         self._zero_s: float | None = None  # the monotonic clock at the start of the run
 
     @staticmethod
@@ -75,6 +81,19 @@ class DrivenPolicy:
             return None
         return (time.monotonic() - self._zero_s) / self.experiment.pace
 
+    def decide(self, now_s: float) -> str | None:
+        """Return how the node should begin, as ``PeerProtocol.decide`` does."""
+        return self.peer.protocol.decide(now_s)
+
+    @property
+    def first_limit(self) -> float:
+        """The round limit that the node starts with."""
+        return self.limit
+
+    def exchange(self, now_s: float) -> None:
+        """Called after each batch of messages, to handle the protocol's notices."""
+        self.peer.protocol.notices.clear()
+
     def begin(self, state: dict[str, Any] | None) -> None:
         """Called before the node starts, with its checkpoint if it has one."""
 
@@ -83,6 +102,9 @@ class DrivenPolicy:
 
     def poll(self, node_loop: NodeLoop, now_s: float) -> None:
         """Called regularly while the node runs."""
+
+    def watch(self, node_loop: NodeLoop) -> None:
+        """Called regularly while a job outlasts its node, which has ended."""
 
     def _execute(self, incarnation: int, commands: list[list[Any]]) -> None:
         """Execute a driver's commands, unless they are meant for an earlier incarnation."""
@@ -102,15 +124,12 @@ class DrivenPolicy:
             self._execute(*json.loads(body.commands))
             if len(self._replies) >= MAX_DRIVERS:
                 self._replies.clear()
-            last = self._replies[address] = (
-                body.question,
-                serialize_tree(dump_state(self._report())),
-            )
-        data = np.frombuffer(last[1], np.uint8)
-        for offset in range(0, len(data), PIECE_BYTES):
-            part = data[offset : offset + PIECE_BYTES]
-            piece = messages.ReportChunk(body.question, offset, offset + len(part) == len(data))
+            last = self._replies[address] = body.question, encode_report(self._report())
+        offset = 0
+        for part in last[1]:
+            piece = messages.ReportChunk(body.question, offset, part is last[1][-1])
             peer.parts.append((address, peer.pack_reply("told", piece, {"part": part})))
+            offset += len(part)
 
     def _report(self) -> dict[str, Any]:
         """Return the node's report as a dictionary that can be serialised."""
@@ -124,12 +143,20 @@ class DrivenPolicy:
         """Return why the peer should end, or None."""
         return None
 
+    def save_final_state(self, node_loop: NodeLoop) -> None:
+        """Halt the node and write its last checkpoint, if the peer keeps any."""
+
     def end(self, node_loop: NodeLoop, reason: str) -> None:
         """Called when the peer ends, with a reason as in ``Result.reason``."""
 
     def facts(self) -> dict[str, Any]:
         """Return the node's fields for ``offbeat status``."""
         return {"loss": None, "bytes": 0, "jobs": 0, "spent_s": [0.0, 0]}
+
+    @property
+    def is_evaluating(self) -> bool:
+        """Whether an evaluation is running in the background."""
+        return False
 
     def close(self) -> None:
         """Close the records."""
@@ -140,6 +167,7 @@ class StandalonePolicy(DrivenPolicy):
     """A peer that keeps its own records and checkpoints, and decides when to end."""
 
     linger_ms = round(1000 * FAREWELL_S)
+    sigterm_delay_s = 0.0
 
     def __init__(self, peer: "PeerProcess") -> None:
         self.folder = peer.folder
@@ -164,6 +192,11 @@ class StandalonePolicy(DrivenPolicy):
         self._evaluating: Future[dict[str, Any]] | None = None
         self._newest: tuple[int, int, float, NDArray, NDArray | None] | None = None  # to evaluate
         self._last_metrics: dict[str, Any] = {}
+        self._scheduled_round = -1  # the last one whose model came for evaluation
+        self._initial_loss: Future[float | None] | None = None  # measured once the run is over
+        self._is_final = False  # whether the node is being halted for good
+        job_timeout_s = getattr(self.experiment.engine, "job_timeout_s", None)
+        self._watchdog = Watchdog(lambda _: peer.address.name, peer.notes, job_timeout_s)
 
     @staticmethod
     def check(experiment: Experiment) -> None:
@@ -177,6 +210,7 @@ class StandalonePolicy(DrivenPolicy):
         if state is not None:
             self._revision = state["revision"]
             self.records.restore(state["records"])
+            self._last_metrics = (self.records.metrics or [{}])[-1]
             if self.loop_model is not None:
                 self.loop_model.restore(state)
         else:
@@ -196,11 +230,34 @@ class StandalonePolicy(DrivenPolicy):
     def poll(self, node_loop: NodeLoop, now_s: float) -> None:
         self._record(node_loop.report(0.0))
         self._follow_clock(node_loop)
+        self._save_if_due(node_loop, now_s)
+
+    def watch(self, node_loop: NodeLoop) -> None:
+        self._check_process(node_loop.report(0.0))
+
+    def _save_if_due(self, node_loop: NodeLoop, now_s: float) -> None:
         is_saving = self._awaits_state or self._saving is not None
         if now_s - self._save_s >= self._saves.wait_s and not is_saving:
             self._save_s = now_s
-            self._awaits_state = True
-            node_loop.freeze(PERIODIC_SAVE)
+            self._request_save(node_loop)
+
+    def _request_save(self, node_loop: NodeLoop) -> None:
+        self._awaits_state = True
+        node_loop.freeze(PERIODIC_SAVE)
+
+    def _check_process(self, report: NodeReport) -> None:
+        """Replace this process if its job has hung or failed, or else raise the node's error."""
+        why = ""
+        if report.error is not None and report.has_process_failed and self._jobs_done:
+            why = f"its job failed:\n{report.error[1]}"
+        elif self._watchdog.is_due():
+            busy = {0: report.job} if report.job else {1: report.event} if report.event else {}
+            why = "".join(self._watchdog.check(busy, {}).values())
+        if why and not self.peer.leaving:
+            replace_process(why)
+        report.check()
+        if why and not self.peer.leaving:
+            raise ComputeError(f"{self.peer.address.name} ends, because {why}. Start it again.")
 
     def _follow_clock(self, node_loop: NodeLoop) -> None:
         """Let a schedule end with the run's seconds. The peer's own rounds stand for everyone's."""
@@ -216,7 +273,7 @@ class StandalonePolicy(DrivenPolicy):
 
     def _record(self, report: NodeReport) -> None:
         """Record a report, and start or finish the background evaluation and save."""
-        report.check()
+        self._check_process(report)
         self._last_report = report
         self.peer.protocol.round = report.rounds.get(self.peer.me, 0)
         self.records.rows += report.rows
@@ -239,8 +296,9 @@ class StandalonePolicy(DrivenPolicy):
             self._evaluating = None
         if report.models:
             self._newest = report.models[-1]  # skip older ones if evaluation cannot keep up
+            self._scheduled_round = self._newest[0]
             report.models = []  # the report is kept
-        if self._newest is not None and self._evaluating is None:
+        if self._newest is not None and self._evaluating is None and not self._is_final:
             (k, _, time_s, x, buffers) = self._newest
             self._newest = None
             self._evaluating = self._background.submit(self._evaluate_with, buffers, k, time_s, x)
@@ -250,8 +308,13 @@ class StandalonePolicy(DrivenPolicy):
         assert self.peer.node_loop is not None
         self._awaits_state = False
         began_s = time.monotonic()
+        if self._is_final:  # the final state is newer
+            self.peer.node_loop.thaw()
+            return
         try:
-            self._saving = self._writer.submit(self._write, self._build_state(answer), began_s)
+            state = self.peer.call_with_heartbeats(lambda: self._build_state(answer))
+            self._saving = self._writer.submit(self._write, state, began_s)
+            self._saving.add_done_callback(lambda _: self.peer.request_poll())
         except StorageError as error:
             self.peer.node_loop.thaw()
             self._saving = Future()
@@ -279,7 +342,7 @@ class StandalonePolicy(DrivenPolicy):
             "revision": self._revision,
         }
 
-    def _write(self, state: dict[str, Any], began_s: float) -> None:
+    def _write(self, state: dict[str, Any], began_s: float, is_final: bool = False) -> None:
         """Save the state of the frozen node, which continues as soon as its arrays are written."""
         node_loop = self.peer.node_loop
         assert node_loop is not None
@@ -291,16 +354,22 @@ class StandalonePolicy(DrivenPolicy):
             snapshot = self._saver.capture(state, began_s)
         finally:
             state.clear()  # frees the arrays that the node is about to replace
-            node_loop.thaw()
+            if not is_final:
+                node_loop.thaw()
         if snapshot.is_large:
             self._saves.limit_stalls(snapshot.stall_s)
         self._saver.commit(snapshot)
+        self._on_committed(snapshot, is_final)
+
+    def _on_committed(self, snapshot: Snapshot, is_final: bool) -> None:
+        """Called on the thread that has completed a checkpoint."""
 
     def _describe_model(self, x: NDArray, buffers: NDArray | None) -> dict[str, Any]:
         """Return the entries of a checkpoint from which the model can be exported."""
         entries: dict[str, Any] = {"x": x}
         if (layout := guarded(self.experiment.task).buffer_layout) is not None:
-            if self._evaluations.recomputes_buffers:  # on the one thread that evaluates
+            if self._evaluations.recomputes_buffers and not self.peer.leaving:
+                # On the one thread that evaluates.
                 buffers = self._background.submit(
                     self._evaluations.report_buffers, x, buffers
                 ).result()
@@ -316,39 +385,73 @@ class StandalonePolicy(DrivenPolicy):
         if stop.seconds is not None and node_loop.now_s() >= stop.seconds:
             return "seconds"
         done = self._last_report.rests and peer.protocol.round >= self.limit
-        if peer.protocol.standing == messages.RUNNING and done:
+        if peer.protocol.standing == messages.RUNNING and done and self._may_finish():
             peer.protocol.leave(messages.DONE, now_s)
-        busy = peer.mail or self._evaluating is not None  # wait for the final evaluation
+            self._evaluate_last_round(node_loop)
+        is_measuring = self._initial_loss is not None and not self._initial_loss.done()
+        busy = peer.mail or self._evaluating is not None or self._newest or is_measuring
         if peer.protocol.standing == messages.DONE and peer.protocol.finished(now_s) and not busy:
             return "steps"
         return None
 
-    def end(self, node_loop: NodeLoop, reason: str) -> None:
-        self._save_final_state(node_loop)
-        summary = {"reason": reason, "round": self.peer.protocol.round, **self._last_metrics}
-        summary |= {"counts": {**self._counts(), **self.peer.protocol.counts}}
-        self.peer.write_text("summary.json", json.dumps(summary, indent=1) + "\n")
+    def _may_finish(self) -> bool:
+        """Return whether a peer that has done its rounds may tell its neighbours so."""
+        return True
 
-    def _save_final_state(self, node_loop: NodeLoop) -> None:
-        """Write the last checkpoint."""
-        if self._saving is not None:
-            self._saving.exception()  # wait for it; the state is saved again whatever happened
+    def _evaluate_last_round(self, node_loop: NodeLoop) -> None:
+        """Start the evaluations that show whether the run has diverged."""
+        k = self.peer.protocol.round
+        if self._scheduled_round != k and self._last_metrics.get("step") != k:
+            time_s, x, buffers = self.peer.call_with_heartbeats(node_loop.read_models)[self.peer.me]
+            self._newest = k, self.peer.me, time_s, x, buffers
+        self._initial_loss = self._background.submit(self._measure_initial_loss)
+
+    def _measure_initial_loss(self) -> float | None:
+        if self.loop_model is not None:  # only the loop knows its losses
+            return None
+        task = guarded(self.experiment.task)
+        x = task.initial(self.experiment.seed)
+        layout = task.buffer_layout
+        with use_scope(self._evaluations.scope(x, None if layout is None else layout.initial)):
+            return task.evaluate(x).get("loss")
+
+    def end(self, node_loop: NodeLoop, reason: str) -> None:
+        peer = self.peer
+        self.save_final_state(node_loop)
+        summary = {"reason": reason, "round": peer.protocol.round, **self._last_metrics}
+        summary |= {"counts": {**self._counts(), **peer.protocol.counts}}
+        losses = [row.get("loss") for row in self.records.metrics]
+        if losses and not peer.leaving:
+            measuring = self._initial_loss or self._background.submit(self._measure_initial_loss)
+            losses.insert(0, peer.call_with_heartbeats(measuring.result))
+        peer.divergence = describe_divergence(losses)
+        if peer.divergence is not None:
+            summary[DIVERGING] = True
+            log.warning("%s: %s", peer.address.name, peer.divergence)
+        summary |= {"notes": peer.notes} if peer.notes else {}
+        peer.write_text("summary.json", json.dumps(summary, indent=1) + "\n")
+
+    def save_final_state(self, node_loop: NodeLoop) -> None:
+        peer = self.peer
+        self._is_final = True
+        if self._saving is not None:  # the state is saved again, whatever happens to that
+            peer.call_with_heartbeats(self._saving.exception)
         self._saving = None
-        node_loop.freeze(FINAL_SAVE)
+        node_loop.query(FINAL_SAVE, "halt")
         end_s = time.monotonic() + LEAVE_S
         while time.monotonic() < end_s:
-            report = node_loop.report(0.1)
-            report.answers.pop(PERIODIC_SAVE, None)  # the final one is newer
+            report = node_loop.report(0.05)
             self._record(report)
             if FINAL_SAVE in report.answers:
-                self._write(self._build_state(report.answers[FINAL_SAVE]), time.monotonic())
-                self.peer.mark_final_checkpoint()
+                _, states = report.answers.pop(FINAL_SAVE)
+                peer.call_with_heartbeats(partial(self._write_final, states))
                 return
-            self.peer.protocol.tick(time.monotonic())
-            self.peer.send()
+            peer.send_heartbeats()
         why = "its job takes too long, so the checkpoint is an older one"
-        text = f"{self.peer.address.name}: {why}"
-        log_event("save_failed", text, WARNING, failed=1, most=1, why=why)
+        log_event("save_failed", f"{peer.address.name}: {why}", WARNING, failed=1, most=1, why=why)
+
+    def _write_final(self, states: dict[int, dict[str, Any]]) -> None:
+        self._write(self._build_state(states), time.monotonic(), is_final=True)
 
     def _counts(self) -> dict[str, int]:
         return self._last_report.counts.get(self.peer.me, {})
@@ -362,7 +465,11 @@ class StandalonePolicy(DrivenPolicy):
             "spent_s": [self._spent_s, self._jobs_done],
         }
 
+    @property
+    def is_evaluating(self) -> bool:
+        return any(f is not None and not f.done() for f in (self._evaluating, self._initial_loss))
+
     def close(self) -> None:
         self._writer.shutdown()
-        self._background.shutdown()
+        self._background.shutdown(wait=not self.peer.leaving, cancel_futures=True)
         super().close()

@@ -21,19 +21,38 @@ from offbeat.algorithms.server.contract import Algorithm
 from offbeat.algorithms.server.forecast import Forecast
 from offbeat.core import shapes
 from offbeat.core.errors import ComputeError, ConfigError
-from offbeat.core.logs import REMINDER_INTERVAL_S, Reminder, log_event, set_log_identity
+from offbeat.core.logs import (
+    REMINDER_INTERVAL_S,
+    Reminder,
+    add_fault_note,
+    log_event,
+    set_log_identity,
+)
 from offbeat.core.tensors import is_finite
-from offbeat.runtime.compute.backend import ComputeBackend, ComputeEvent, ProcessLost, ProcessReady
+from offbeat.runtime.compute.backend import (
+    ComputeBackend,
+    ComputeEvent,
+    JobFailed,
+    ProcessLost,
+    ProcessReady,
+)
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.compute.watchdog import (
+    CHECK_INTERVAL_S,
+    MIN_REPORT_S,
+    Watchdog,
+    describe_failure,
+)
 from offbeat.runtime.engines.zmq.local_objects import (
     choose_devices,
     dump_objects,
     workers_need_objects,
 )
+from offbeat.runtime.engines.zmq.local_workers import LocalWorkers
 from offbeat.runtime.engines.zmq.peer_config import check_portable
 from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
 from offbeat.runtime.engines.zmq.protocol.messages import make_work_kinds
-from offbeat.runtime.engines.zmq.protocol.server import SERVER, ServerProtocol
+from offbeat.runtime.engines.zmq.protocol.server import MAX_LISTED_WORKERS, SERVER, ServerProtocol
 from offbeat.runtime.engines.zmq.routes.resolve import make_incoming_route
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.engines.zmq.transport.launcher import ProcessLauncher
@@ -108,7 +127,16 @@ class ZmqBackend(ComputeBackend):
         )
         x = experiment.task.initial(experiment.seed)
         kinds = make_work_kinds(experiment.task, x, experiment.work, experiment.moments_stay)
-        self._launcher: ProcessLauncher | None = None
+        self._local: LocalWorkers | None = None
+        self.notes = self._notes = list[str]()
+        self._watchdog = Watchdog(
+            self._describe_worker, self._notes, options.job_timeout_s, 2 * liveness.down_after_s
+        )
+        self._names: dict[int, str] = {}  # of each worker's current or last process
+        self._absent: dict[int, Reminder] = {}  # the workers that have lost their process
+        self._frozen: set[int] = set()  # those whose process is local, and has not exited
+        self._restarted: set[str] = set()  # local processes that are new, and have not joined
+        self._waits_for_all = not experiment.real or experiment.fleet.on_outage == "pause"
         self._done = False
         self._stop_reason = "the server is stopping"
         self._claim = RunLock(folder)
@@ -138,7 +166,7 @@ class ZmqBackend(ComputeBackend):
             # The authenticator's self-test causes one refused handshake, which is not reported.
             self._self_test_refusals = int(self._listener.authenticator is not None)
             now_s = time.monotonic()
-            self._next_tick_s = self._next_check_s = now_s
+            self._next_tick_s = self._next_check_s = self._next_watch_s = now_s
             self._alone_s = now_s  # since when there has been no member
             self._reminder = Reminder()
             self._max_idle_s = options.most_idle_s
@@ -166,9 +194,11 @@ class ZmqBackend(ComputeBackend):
             count = 0 if loops else slots
         if count:
             address = keys.make_local_address(self.endpoint)
-            self._launcher = ProcessLauncher(
+            launcher = ProcessLauncher(
                 "worker", address, str(count), options.keys, *self._devices, objects=self._objects
             )
+            needs_all = self._waits_for_all and count == slots
+            self._local = LocalWorkers(launcher, count, needs_all, self._notes)
             self._objects = b""  # the supervisor keeps them for restarts
             self._wait_for_workers(min(count, slots))
         if loops:
@@ -279,13 +309,16 @@ class ZmqBackend(ComputeBackend):
             allowed_delay_s = 0 if empty else MAX_TICK_DELAY * protocol.liveness.tick_s
             if now_s >= self._next_tick_s + allowed_delay_s:
                 self._tick(now_s)
+            if now_s >= self._next_watch_s:
+                self._watch_processes(now_s)
             if protocol.events:
                 self._send()
                 events = self._take_events()
-                if self.loop_model is not None:
-                    for event in events:
-                        if isinstance(event, Job):
-                            self.loop_model.update(event.worker, event.buffers)
+                for event in events:
+                    if type(event) is not Job:
+                        self._on_event(event)
+                    elif self.loop_model is not None:
+                        self.loop_model.update(event.worker, event.buffers)
                 return events
             if now_s >= end_s:
                 self._send()
@@ -331,8 +364,8 @@ class ZmqBackend(ComputeBackend):
             return
         if hasattr(self, "_protocol"):
             self._announce_end()
-        if self._launcher is not None:
-            self._launcher.close()
+        if self._local is not None:
+            self._local.close()
         self._listener.close(sockets.LINGER_MS)
         self._route.close()
         self._claim.close()
@@ -340,7 +373,7 @@ class ZmqBackend(ComputeBackend):
 
     def _announce_end(self) -> None:
         """Announce the end, and wait briefly for the acknowledgements."""
-        waits = self._done and self._launcher is None  # local workers are terminated anyway
+        waits = self._done and self._local is None  # local workers are terminated anyway
         protocol = self._protocol
         end_s = time.monotonic() + (FAREWELL_S if waits else GOODBYE_S)
         why = "the run is over" if self._done else self._stop_reason
@@ -351,6 +384,68 @@ class ZmqBackend(ComputeBackend):
             self._listener.drain(self._send)
             protocol.tick(time.monotonic())
         self._send()
+
+    # -- Failures --------------------------------------------------------------------------------
+
+    def _describe_worker(self, worker: int) -> str:
+        return f"worker {worker} ({self._names.get(worker)})"
+
+    def _on_event(self, event: ComputeEvent) -> None:
+        """Follow the workers' processes, and replace one in which a job has failed twice."""
+        if isinstance(event, JobFailed):
+            if self._watchdog.count_failure(event.job.worker, event.job.serial):
+                self._replace(event.job.worker, describe_failure(event.why))
+        elif isinstance(event, ProcessReady):
+            if (member := self._protocol.get_member(event.worker)) is not None:
+                self._names[event.worker] = member.node
+                self._restarted.discard(member.node)
+            self._absent.pop(event.worker, None)
+            self._frozen.discard(event.worker)
+        elif isinstance(event, ProcessLost) and event.worker in self._names:
+            name = self._describe_worker(event.worker)
+            if f"{name} is replaced: {event.why}" not in self._notes[-1:]:
+                add_fault_note(self._notes, f"{name} disconnected: {event.why}")
+            self._watchdog.forget(event.worker)
+            self._absent[event.worker] = Reminder(MIN_REPORT_S)
+            if self._names[event.worker] not in self._restarted and self._is_local(event.worker):
+                self._frozen.add(event.worker)
+
+    def _is_local(self, worker: int) -> bool:
+        return self._local is not None and self._names.get(worker) in self._local.names
+
+    def _watch_processes(self, now_s: float) -> None:
+        """Restart local processes that have exited, and report or replace those that are stuck."""
+        self._next_watch_s = now_s + CHECK_INTERVAL_S
+        for ended in [] if self._local is None else self._local.restart_exited():
+            self._on_restarted(ended.name, ended.describe())
+        members = self._protocol.members
+        busy = {m.slot: (m.incarnation, m.results) for m in members.values() if m.jobs}
+        silent = {worker: True for worker in self._frozen if self._names[worker] not in members}
+        for worker, why in self._watchdog.check(busy, silent).items():
+            self._replace(worker, why)
+        for worker, reminder in self._absent.items():
+            if self._waits_for_all and members and worker not in silent and reminder.due(now_s):
+                text = f"waiting for {self._describe_worker(worker)}, or another in its place"
+                log_event("waiting", text, WARNING, here=sorted(members)[:MAX_LISTED_WORKERS])
+
+    def _on_restarted(self, name: str, why: str) -> None:
+        """Forget the old process of a local worker, whose new one is starting."""
+        self._frozen -= {worker for worker, known in self._names.items() if known == name}
+        self._restarted.add(name)
+        self._protocol.remove(name, why)
+
+    def _replace(self, worker: int, why: str) -> None:
+        """Have a worker's process replaced: by the supervisor if it is local, or else by itself."""
+        member = self._protocol.get_member(worker)
+        if member is None and worker not in self._frozen:
+            return
+        self._watchdog.report_replacement(worker, why, member is None or member.results > 0)
+        if self._local is not None and self._is_local(worker):
+            self._local.replace(self._names[worker])
+            self._on_restarted(self._names[worker], why)
+        elif member is not None:
+            self._protocol.replace(member, why)
+            self._send()
 
     # -- Bytes -----------------------------------------------------------------------------------
 
@@ -381,8 +476,6 @@ class ZmqBackend(ComputeBackend):
             for node in self._listener.authenticator.revoked():
                 log_event("key_revoked", f"the key of {node} is no longer authorised", member=node)
                 protocol.revoke(node)
-        if self._launcher is not None:
-            self._launcher.check()
         self._check_idle(now_s)
 
     def _count_refused(self) -> None:
@@ -410,7 +503,7 @@ class ZmqBackend(ComputeBackend):
                 f"no worker has been connected for {self._max_idle_s:.0f} s. Start some with "
                 f"{command}, and resume the run."
             )
-        are_starting = self._launcher is not None and now_s - self._alone_s < REMINDER_INTERVAL_S
+        are_starting = self._local is not None and now_s - self._alone_s < REMINDER_INTERVAL_S
         if not are_starting and self._reminder.due(now_s):
             text = f"waiting for workers; start some with: {command}"
             log_event("waiting", text, WARNING, here=[])

@@ -33,11 +33,13 @@ from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.engines.zmq.protocol.channel import FEED_S
 from offbeat.runtime.engines.zmq.protocol.messages import Welcome, make_work_kinds
 from offbeat.runtime.engines.zmq.protocol.wire import Kind
-from offbeat.runtime.engines.zmq.protocol.worker import WorkerProtocol
+from offbeat.runtime.engines.zmq.protocol.worker import MustRestart, WorkerProtocol
+from offbeat.runtime.engines.zmq.replacement import replace_process
 from offbeat.runtime.engines.zmq.routes.resolve import make_outgoing_route
 from offbeat.runtime.engines.zmq.transport import keys, sockets
 from offbeat.runtime.engines.zmq.transport.metrics import Exporter
 from offbeat.runtime.experiment.engines import Liveness
+from offbeat.runtime.run.signals import Abandoned, exit_after_sigterm
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.torch import device as devices
 from offbeat.workers.work.contract import Work
@@ -45,10 +47,6 @@ from offbeat.workers.work.contract import Work
 LEAVE_S = 10.0  # to finish the current job after SIGTERM or SIGINT
 FAREWELL_S = 2.0  # for the server to acknowledge that the worker leaves
 MAX_HANDSHAKE_FAILURES = 5  # consecutive unexplained handshake failures before giving up
-
-
-class Abandoned(BaseException):
-    """Interrupts a job that takes too long after the process was asked to exit."""
 
 
 class Worker:
@@ -169,7 +167,7 @@ class Worker:
         before[alarm] = signal.signal(alarm, self._on_alarm)
         self._heartbeat_thread.start()
         try:
-            with devices.make_current(self._device):
+            with exit_after_sigterm(), devices.make_current(self._device):
                 self._work()
         finally:
             for number, handler in before.items():
@@ -207,6 +205,8 @@ class Worker:
                 else:
                     self._waiting_since_s = None
             self._send()
+            if isinstance(protocol.error, MustRestart) and not self._leaving:
+                replace_process(protocol.error.why)
             if protocol.error is not None:
                 raise protocol.error
             if protocol.state == "over":
@@ -436,7 +436,8 @@ class Worker:
                     except zmq.Again:
                         continue  # not connected
                 while socket.poll(0):
-                    socket.recv_multipart()
+                    if why := self.protocol.read_restart_request(socket.recv_multipart()):
+                        replace_process(why)  # the main thread may be stuck in its job
                     self._forgotten = True
 
 

@@ -175,7 +175,8 @@ class Slow(Long):
 
 @pytest.mark.wide
 def test_a_checkpoint_waits_for_a_slow_job(monkeypatch, tmp_path):
-    monkeypatch.setattr("offbeat.runtime.gossip.driver.MAX_SILENCE_S", 0.2)
+    monkeypatch.setattr(Threaded, "silence_limit_s", 0.2)
+    monkeypatch.setattr("offbeat.runtime.compute.watchdog.SILENCE_LIMIT_S", 0.0)
     engine = Threads(N, watch_s=0.02, driver=Resting)
     saved = {"folder": tmp_path / "run", "record": {"save_every_s": 0.1}, "stop": {"steps": 3}}
     run("dsgd(lr=0.03)", engine, f"{N} real", task=Slow(), pace=1.0, **saved)
@@ -192,8 +193,9 @@ class Mute(GossipDriver):
 
 
 def test_a_silent_process_times_out(monkeypatch):
-    monkeypatch.setattr("offbeat.runtime.gossip.driver.MAX_SILENCE_S", 0.2)
-    with pytest.raises(ComputeError, match="node 3 did not pause: its process has been silent"):
+    monkeypatch.setattr(Threaded, "silence_limit_s", 0.2)
+    monkeypatch.setattr("offbeat.runtime.compute.watchdog.SILENCE_LIMIT_S", 0.0)
+    with pytest.raises(ComputeError, match="node 3 failed: its process was silent"):
         run("dsgd(lr=0.03)", Threads(N, watch_s=0.02, driver=Mute))
 
 
@@ -293,11 +295,12 @@ def test_a_state_includes_all_jobs_reported_with_it():
     """Otherwise a resumed run would repeat the last job."""
     made = experiment(NOISY, METHODS["dsgd"], "ring", mode="asynchronous")
     loop = NodeLoop(made, range(N), lambda parcels: None)
+    loop.begin(0.0, limit=10**6)
     loop.query(0, "state")
-    loop.begin(0.0, limit=3)
-    while not loop._paused:
-        time.sleep(0.001)
-    report = loop.report(0.0)
+    rows = []
+    while not (report := loop.report(0.01)).answers:
+        rows += report.rows
     loop.end()
     rounds = {i: state["node"]["fields"]["round"] for i, state in report.answers[0].items()}
-    assert rounds == report.rounds == dict.fromkeys(range(N), 3)
+    assert rounds == report.rounds
+    assert sum(rounds.values()) == len(rows + report.rows)

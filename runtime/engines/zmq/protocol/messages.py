@@ -32,6 +32,8 @@ KEPT = "kept."  # worker state
 NOTE = "note."  # server inputs
 
 GATHERING, SAVED, RUNNING, DONE, LEFT = range(5)  # the stages of a peer
+EXACT_START = -1  # in place of a round: every peer starts from its newest checkpoint
+MAX_ROUNDS = 64  # that a vote lists
 MIN_ENTRIES = 4  # the size of a handshake's header, which may exceed a tiny model
 Text = Annotated[str, Meta(max_length=MAX_TEXT)]
 Seconds = Annotated[float, Meta(ge=0, lt=1e9)]
@@ -70,6 +72,8 @@ class Refusal(Struct, array_like=True, frozen=True, gc=False):
     """When to try again; negative for never."""
     replaced: bool = False
     """Another process has taken its place."""
+    restart: bool = False
+    """Only this process is refused, and the worker should join with a new one."""
 
 
 class RejoinRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -317,6 +321,43 @@ class GossipMessage(Struct, array_like=True, frozen=True, forbid_unknown_fields=
     items: Annotated[int, Meta(ge=0, le=MAX_ARRAYS)]
 
 
+class Holdings(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The checkpoints of one peer, or of several together."""
+
+    rounds: Annotated[list[Counter], Meta(max_length=MAX_ROUNDS)] | None
+    """The rounds that all have saved, apart from blank peers; None if all are blank."""
+    is_exact: bool
+    """Whether none has sent anything since its newest checkpoint."""
+    has_blank: bool
+    """Whether one has a new folder."""
+    reached: Counter
+    """The highest round of their newest checkpoints."""
+    passed: Annotated[int, Meta(ge=-1, lt=2**53)]
+    """The last round at which all have tried to save; -1 while one is undecided."""
+
+
+class Vote(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A peer's state in ``protocol.agreement``."""
+
+    number: Counter
+    """Counts the sender's votes."""
+    bound: Counter
+    """The receiver's process for which ``start`` holds; 0 while undecided."""
+    start: Annotated[int, Meta(ge=EXACT_START, lt=2**53)] | None
+    stops: Annotated[list[Counter], Meta(max_length=2)]
+    is_restarting: bool
+    is_blank: bool
+    side: Holdings | None
+    """What the peers on the sender's side of the tree hold; None while one is missing."""
+
+
+class CheckpointRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """Asks a neighbour for the ``ReportChunk`` at byte ``offset`` of a round's checkpoint."""
+
+    round: Counter
+    offset: Counter
+
+
 class Config(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
     """The sender's settings, sent to a peer whose run differs so that it can show how."""
 
@@ -346,12 +387,21 @@ REPORT_KINDS = {
 }
 
 
+# Between peers, outside the reliable channel.
+NOTICE_KINDS = {
+    "vote": Kind(Vote, stranger=True),
+    "fetch": Kind(CheckpointRequest, stranger=True),
+    "chunk": REPORT_KINDS["told"],
+}
+
+
 def make_peer_kinds(x: NDArray) -> dict[str, Kind]:
     """Return the message kinds between peers with models like ``x [d]``."""
     item = ArraySpec(x.dtype.str, (max(x.size, MIN_ENTRIES),), optional=True, loose=True)
     items = {str(index): item for index in range(MAX_ARRAYS)}
     return {
         **REPORT_KINDS,
+        **NOTICE_KINDS,
         "beat": Kind(PeerHeartbeat, stranger=True),
         "said": Kind(GossipMessage, items),
         "config": Kind(Config, stranger=True),

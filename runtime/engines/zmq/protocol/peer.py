@@ -29,6 +29,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from offbeat.core import errors
 from offbeat.core.errors import ConfigError, OldIncarnation, PeerError
@@ -107,6 +108,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         notes: Entries to log.
         events: ("up" or "down", neighbour) to pass to the node.
         mail: Received messages to pass to the node.
+        notices: (neighbour, message) of the kinds ``messages.NOTICE_KINDS``.
         requests: Received requests from non-peers.
         room: Returns how many messages the connection to a neighbour can take.
     """
@@ -155,6 +157,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         self.events: list[tuple[str, int]] = []
         self.replies: list[tuple[bytes, list[Buffer]]] = []
         self.mail: list[Envelope] = []
+        self.notices: list[tuple[int, Received]] = []
         self.requests: list[Request] = []
         self.cuts: list[tuple[bytes, str]] = []
         self.notes: list[LogEvent] = []
@@ -237,6 +240,7 @@ class PeerProtocol(PacedSender[Neighbour]):
             begins = neighbour.standing == previous_stage or (
                 neighbour.standing in (RUNNING, DONE) and neighbour.counts
             )
+            begins = begins or not self._may_join
             neighbour.up = how != JOIN and begins and self._is_reachable(neighbour, now_s)
             neighbour.since = neighbour.theirs if neighbour.up else 0
             neighbour.beat_s = -np.inf
@@ -273,6 +277,12 @@ class PeerProtocol(PacedSender[Neighbour]):
             self._mark_down(neighbour)
             return
         self._flush(neighbour, now_s)
+
+    def post_notice(
+        self, number: int, kind: str, body: wire.Body, arrays: Mapping[str, NDArray] | None = None
+    ) -> None:
+        """Send a neighbour a message that is not retransmitted, even before the node has begun."""
+        self._post(self.neighbours[number], split_message(kind, body, arrays)[0], 0)
 
     def leave(self, stage: int, now_s: float) -> None:
         """Tell all neighbours that this peer is now in the stage DONE or LEFT."""
@@ -364,6 +374,9 @@ class PeerProtocol(PacedSender[Neighbour]):
         neighbour.address = address
         if head.kind == "beat":
             self._on_heartbeat(neighbour, message.body, head, now_s)
+            return
+        if head.kind in messages.NOTICE_KINDS and not self._may_join:
+            self.notices.append((neighbour.number, message))
             return
         if head.kind not in ("said", "piece") or not head.sequence:
             raise errors.BadHeader(f"a peer may not send this {head.kind} message")
@@ -591,7 +604,8 @@ class PeerProtocol(PacedSender[Neighbour]):
             self.events.append(("down", neighbour.number))
             self.counts["down"] += 1
         neighbour.up = False
-        neighbour.since = 0
+        if self._may_join:  # otherwise its node keeps the link open, and waits
+            neighbour.since = 0
         neighbour.mine += 1
         self._reset_channel(neighbour)
 
@@ -629,7 +643,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         self, neighbour: Neighbour, encoded: wire.Frames, sequence: int, to: int | None = None
     ) -> None:
         frames = self._pack(neighbour, encoded, neighbour.theirs if to is None else to, sequence)
-        self.outbox.append((neighbour.number, encoded.kind == "beat", frames))
+        self.outbox.append((neighbour.number, encoded.kind in ("beat", "vote"), frames))
 
     def _pack(
         self, neighbour: Neighbour, encoded: wire.Frames, to: int, sequence: int = 0

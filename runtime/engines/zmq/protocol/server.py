@@ -111,6 +111,8 @@ class ServerProtocol(PacedSender[Member]):
         self._over: messages.Over | None = None
         self._waiting: deque[bytes] = deque(maxlen=MAX_WAITING)  # all addresses that said hello
         self._repeated_jobs: dict[Job, str] = {}  # repeated job -> node whose result was not finite
+        # Node -> the incarnation of its process that must be replaced, and the message for it.
+        self._outdated: dict[str, tuple[int, messages.Refusal]] = {}
         self._newest_step = 0  # the step of the newest job
 
         # The model, if the workers are training loops
@@ -202,6 +204,22 @@ class ServerProtocol(PacedSender[Member]):
         if (taken := self.jobs.cancel(job)) is not None:
             number, member = taken
             self._send(member, "cancel", messages.Cancel(number), now_s)
+
+    def replace(self, member: Member, why: str) -> None:
+        """Remove ``member``, and admit its worker again only with a new process."""
+        refusal = messages.Refusal(member.nonce, why, -1.0, restart=True)
+        self._outdated[member.node] = member.incarnation, refusal
+        self._send_unreliably(member.address, "refusal", refusal, 0)
+        self._remove(member, why)
+
+    def remove(self, node: str, why: str) -> None:
+        """Remove ``node`` at once if it is a member, because its process is known to have ended."""
+        if (member := self.members.get(node)) is not None:
+            self._remove(member, why)
+
+    def get_member(self, worker: int) -> Member | None:
+        """Return the member that computes for ``worker``, if there is one."""
+        return self._slots[worker]
 
     def over(self, why: str, done: bool, now_s: float) -> None:
         """Notify every process that has ever asked to join that the run or the server ends."""
@@ -348,6 +366,9 @@ class ServerProtocol(PacedSender[Member]):
         if self._over is not None:
             self._send_unreliably(address, "over", self._over, 0)
             return
+        if head.node in self._outdated and self._outdated[head.node][1].nonce == hello.nonce:
+            self._send_unreliably(address, "refusal", self._outdated[head.node][1], 0)
+            return
         if address not in self._waiting:
             self._waiting.append(address)
         try:
@@ -391,7 +412,11 @@ class ServerProtocol(PacedSender[Member]):
 
     def _request_rejoin(self, address: bytes, head: wire.Header) -> None:
         """Tell an unknown sender to rejoin, as after a restart, a partition or a long stall."""
-        if self.membership.replaced(head.node, head.incarnation) and head.to == self.incarnation:
+        incarnation, refusal = self._outdated.get(head.node, (None, None))
+        is_current = head.to == self.incarnation
+        if is_current and refusal is not None and incarnation == head.incarnation:
+            self._send_unreliably(address, "refusal", refusal, 0)
+        elif is_current and self.membership.replaced(head.node, head.incarnation):
             why = f"another process joined as {head.node}"
             self._send_unreliably(
                 address, "refusal", messages.Refusal(0, why, -1.0, True), head.incarnation

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.server.forecast import Forecast
 from offbeat.core.errors import (
     BadArray,
+    ComputeError,
     ConfigError,
     Diverged,
     Fenced,
@@ -48,6 +49,14 @@ from offbeat.runtime.engines.zmq.protocol.wire import (
 from offbeat.runtime.experiment.engines import Liveness
 
 MAX_HELLO_INTERVAL_S = 5.0
+
+
+class MustRestart(ComputeError):
+    """The server admits this worker again only with a new process."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(f"the server dismissed this process, because {why}. Start it again.")
+        self.why = why
 
 
 class WorkerProtocol:
@@ -208,12 +217,23 @@ class WorkerProtocol:
         self.last_said = refusal.why
         if refusal.replaced:
             self._end(Fenced(f"{refusal.why}, so this one exits"))
+        elif refusal.restart:
+            self._end(MustRestart(refusal.why))
         elif refusal.retry_s < 0:
             self._end(Refused(f"the server refuses this worker: {complete_refusal(refusal.why)}"))
         else:
             self.state = "calling"
             self.heartbeat = None
             self._next_hello_s = now_s + refusal.retry_s
+
+    def read_restart_request(self, frames: Sequence[Buffer]) -> str | None:
+        """Return the reason if a reply to a heartbeat asks for a new process; thread-safe."""
+        try:
+            body = Reader(self.run, messages.HANDSHAKE_KINDS).read(frames).body
+        except PeerError:  # the main connection deals with a server that cannot be understood
+            return None
+        is_request = isinstance(body, messages.Refusal) and body.restart
+        return body.why if is_request and body.nonce == self.nonce else None
 
     def _drop_jobs(self) -> None:
         """Drop all jobs, whose results would no longer count."""

@@ -3,21 +3,32 @@
 import json
 import subprocess
 import sys
+from collections import Counter
 from contextlib import suppress
+from multiprocessing import Pipe
 
-from offbeat.core import system
+from offbeat.core import errors, system
 from offbeat.core.errors import ComputeError
 from offbeat.core.torch_settings import capture_torch_settings
+from offbeat.runtime.compute.supervisor import KILL_WAIT_S, Exit
 
 PROGRAM = "offbeat.runtime.engines.zmq.local"  # the supervisor that forks them
-LENGTH_BYTES = 8  # of the length that precedes the pickled objects
 # Imported once before forking, if this process has imported them.
 SLOW_IMPORTS = ("torch", "sklearn")
-END_S = 5.0  # for the processes to exit by themselves
+END_S = 3.0  # for the processes to exit by themselves
+START, KILL, STOP = "start", "kill", "stop"  # the supervisor's commands
+# The exit codes of errors that a new process would repeat.
+FINAL_CODES = {
+    error.exit_code
+    for error in (errors.ConfigError, errors.Fenced, errors.Refused, errors.Diverged)
+}
 
 
 class ProcessLauncher:
-    """A handle on the supervisor process of local workers or peers.
+    """A handle on the ``ProcessSupervisor`` of local workers or peers, which has its own process.
+
+    The supervisor starts each child once. Whether one that exits is started again is up to the
+    caller.
 
     Args:
         *arguments: Either "worker", the server's address, the number of workers and the folder
@@ -28,31 +39,75 @@ class ProcessLauncher:
 
     def __init__(self, *arguments: str, objects: bytes = b"") -> None:
         heavy = [name for name in SLOW_IMPORTS if name in sys.modules and system.can_fork()]
-        program = [sys.executable, "-m", PROGRAM, ",".join(heavy)]
-        program.append(json.dumps(capture_torch_settings()))
         self._role = arguments[0]
-        self._process = subprocess.Popen([*program, *arguments], stdin=subprocess.PIPE)
-        assert self._process.stdin is not None
-        with suppress(BrokenPipeError):  # it has exited, which check() reports
-            self._process.stdin.write(len(objects).to_bytes(LENGTH_BYTES, "big"))
-            self._process.stdin.write(objects)
-            self._process.stdin.flush()
-
-    def check(self) -> None:
-        """Raise ComputeError if the supervisor has exited."""
-        if (code := self._process.poll()) is not None:
-            raise ComputeError(
-                f"the {self._role}s on this machine keep exiting (exit code {code}). Their errors "
-                "are shown above."
+        self._exits: list[Exit] = []
+        self._starts: Counter[str] = Counter()  # commands, by name
+        self._ends: Counter[str] = Counter()  # exits that were received
+        self._pipe, theirs = Pipe()
+        with theirs:
+            program = [sys.executable, "-m", PROGRAM, str(theirs.fileno()), ",".join(heavy)]
+            program.append(json.dumps(capture_torch_settings()))
+            self._process = subprocess.Popen(
+                [*program, *arguments], stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()]
             )
+        with suppress(ConnectionError):  # it has exited, which ``collect_exits`` reports
+            self._pipe.send_bytes(objects)
+
+    def collect_exits(self) -> list[Exit]:
+        """Return the children that have ended by themselves since the last call.
+
+        Raises:
+            ComputeError: The supervisor has exited.
+        """
+        while self._receive_exit(0.0):
+            pass
+        if (code := self._process.poll()) is not None:
+            raise self.make_error(code)
+        exits, self._exits = self._exits, []
+        return exits
+
+    def make_error(self, code: int) -> ComputeError:
+        """Return the error for a run that gives up on its processes."""
+        return ComputeError(
+            f"the {self._role}s on this machine keep exiting (exit code {code}). Their errors "
+            "are shown above."
+        )
+
+    def start(self, name: str) -> None:
+        """Start a child again that has ended."""
+        self._starts[name] += 1
+        self._send(START, name)
+
+    def kill(self, name: str) -> None:
+        """Kill a child unless it has ended, and wait for that. Its exit is not reported."""
+        self._send(KILL, name)
+        while self._ends[name] <= self._starts[name] and self._receive_exit(2 * KILL_WAIT_S):
+            pass
+        self._exits = [ended for ended in self._exits if ended.name != name]
+
+    def _send(self, command: str, name: str = "") -> None:
+        with suppress(ConnectionError):  # it has exited, which ``collect_exits`` reports
+            self._pipe.send((command, name))
+
+    def _receive_exit(self, timeout_s: float) -> bool:
+        try:
+            if not self._pipe.poll(timeout_s):
+                return False
+            ended = Exit(*self._pipe.recv())
+        except (EOFError, ConnectionError):  # it has exited, which ``collect_exits`` reports
+            return False
+        self._ends[ended.name] += 1
+        self._exits.append(ended)
+        return True
 
     def close(self) -> None:
         """Stop the supervisor and its children."""
-        assert self._process.stdin is not None
-        with suppress(BrokenPipeError):  # it exited before it had read the objects
-            self._process.stdin.close()
+        if self._pipe.closed:
+            return
+        self._send(STOP)
+        self._pipe.close()
         try:
-            self._process.wait(2 * END_S)
+            self._process.wait(END_S + 1.0)
         except subprocess.TimeoutExpired:
-            self._process.kill()  # its workers die with it
+            self._process.kill()  # its children die with it
             self._process.wait()

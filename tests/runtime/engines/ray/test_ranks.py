@@ -45,15 +45,19 @@ def test_an_all_reduce_equals_the_simulator_and_stays_on_loopback(session):
 
 
 @pytest.mark.wide
-def test_a_killed_actor_ends_the_run_which_resumes_bitwise(session, tmp_path):
+def test_after_a_killed_actor_the_run_continues_bitwise(session, tmp_path):
+    killed = []
+
     class Killer:
         def on_evaluation(self, row):
-            if row["step"] == 20:
-                list_actors()[0].kill()
+            if row["step"] == 20 and not killed:
+                killed.append(list_actors()[0])
+                killed[0].kill()
 
-    with pytest.raises(offbeat.ComputeError, match=r"node \d failed.*Resume the run"):
-        train(MOTEF, ENGINE, folder=tmp_path, callbacks=[Killer()], record={"save_every_s": 0.01})
-    resumed = offbeat.resume(tmp_path)
+    options = {"folder": tmp_path, "callbacks": [Killer()], "record": {"save_every_s": 0.01}}
+    resumed = train(MOTEF, ENGINE, **options)
+    assert resumed.facts["restarts"] == 1
+    assert resumed.column("step").tolist() == [0, 10, 20, 30, 40]
     np.testing.assert_array_equal(resumed.x, train(MOTEF, ENGINE).x)
     np.testing.assert_allclose(resumed.x, train(MOTEF, "virtual").x, atol=FLOAT32_ERROR)
 
@@ -64,10 +68,9 @@ def test_an_actors_error_is_raised_by_the_driver(session):
         offbeat.run("quadratic(5)", "dsgd(lr=1e6)", 2, "ring", engine=ENGINE, evaluate={})
 
 
-@pytest.mark.parametrize("option", ["workers_per_actor=2", "restarts=3"])
-def test_options_without_effect_are_refused(option):
-    with pytest.raises(offbeat.ConfigError, match=f"Remove {option.partition('=')[0]}"):
-        train("dsgd", f"ray({option}, transport='torch')")
+def test_several_nodes_per_actor_are_refused():
+    with pytest.raises(offbeat.ConfigError, match="Remove workers_per_actor"):
+        train("dsgd", "ray(workers_per_actor=2, transport='torch')")
 
 
 def test_other_runs_do_not_store_the_option():
