@@ -49,7 +49,8 @@ def test_hung_broken_and_frozen_processes_are_replaced(kind, engine, clock, tmp_
         assert "its job exceeded job_timeout_s = 5" in run.log
         assert "an illegal memory access" in run.log
         if engine != "separate":
-            assert "its process was silent" in " ".join(run.read_summary()["notes"])
+            notes = run.read_summary()["notes"]
+            assert sum("is replaced" in note or "continue from" in note for note in notes) == 3
             run.wait_for(lambda: not any(map(is_alive, victims)))
     if clock == "virtual" or kind not in ("gossip", "asynchronous"):
         run.check_equals_simulation()
