@@ -36,7 +36,7 @@ class Stalling(Task):
     workers, dim = 3, 20
 
     def initial(self, seed):
-        return np.ones(self.dim)
+        return np.zeros(self.dim)
 
     def gradient(self, x, worker, draw):
         if draw[0] >= 3:
@@ -140,7 +140,7 @@ class StallingRun:
         self.table = {
             "task": f"{folder / 'stalling_task.py'}:Stalling",
             "fleet": {"workers": WORKERS, "speeds": "real"},
-            "stop": {"steps": 300},
+            "stop": {"steps": 200},
             "evaluate": {"steps": 50},
             **KINDS[kind],
             **settings,

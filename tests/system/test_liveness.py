@@ -140,5 +140,5 @@ def test_separate_processes_report_divergence(kind, flags, code, tmp_path):
         run.release()
         codes = run.start().join()
     assert codes[: len(run.folders)] == [code] * len(run.folders), run.log
-    assert "diverging: the loss rose from 5 to" in run.log
+    assert "diverging: the loss rose from 45 to" in run.log
     assert all(json.loads((f / "summary.json").read_text())["diverging"] for f in run.folders)

@@ -4,6 +4,7 @@ import logging
 import os
 import re
 import shutil
+import signal
 import socket
 import sys
 import tempfile
@@ -24,7 +25,7 @@ from offbeat.core.install import describe_install_command
 from offbeat.core.torch_settings import call_with_torch_settings, capture_torch_settings
 from offbeat.core.user_pickle import dump_with_folders, has_helper_modules
 from offbeat.runtime.engines.ray.loopback import loopback_only
-from offbeat.runtime.run.signals import defer_interrupts
+from offbeat.runtime.run.signals import defer_interrupts, is_main_thread
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.torch.device import get_task_device, load_pickle
 
@@ -118,7 +119,8 @@ def start(address: str = "local") -> Session:
 
     try:
         _check_reachable(address)
-        ray.init(address, runtime_env={"py_modules": [offbeat]}, **_make_quiet_options())
+        with _keep_sigterm_handler():
+            ray.init(address, runtime_env={"py_modules": [offbeat]}, **_make_quiet_options())
     except Exception as error:  # Ray raises many different types
         raise ConfigError(
             f'engine = "ray": cannot join a cluster at "{address}" ({_first_line(error)}); '
@@ -197,7 +199,7 @@ def _start_local(ray: ModuleType, tries: int = 2) -> Session:
 
     try:
         confinement.enter_context(loopback_only())
-        with _keep_working_folder(ray):
+        with _keep_working_folder(ray), _keep_sigterm_handler():
             ray.init("local", include_dashboard=False, _temp_dir=folder, **_make_quiet_options())
     except BaseException as error:
         stop()
@@ -266,6 +268,17 @@ def _keep_working_folder(ray: ModuleType) -> Iterator[None]:
         yield
     finally:
         setattr(constants, name, before)
+
+
+@contextmanager
+def _keep_sigterm_handler() -> Iterator[None]:
+    """Restore a handler that Ray replaces with its own, which would exit without saving."""
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        yield
+    finally:
+        if callable(handler) and is_main_thread():
+            signal.signal(signal.SIGTERM, handler)
 
 
 def _make_quiet_options() -> dict[str, object]:
