@@ -46,8 +46,11 @@ def load_blocks_module():
 
 
 blocks = load_blocks_module()
+CLASSIFIER_PAGE = DOCS / "howto" / "fine-tune-a-classifier.md"  # it downloads a model
 RUNNABLE_PAGES = [
-    page for page in PAGES if page not in METHOD_PAGES and any(blocks.find_blocks(page))
+    page
+    for page in PAGES
+    if page not in (*METHOD_PAGES, CLASSIFIER_PAGE) and any(blocks.find_blocks(page))
 ]
 
 
@@ -231,6 +234,7 @@ def test_the_code_of_a_page_runs_in_an_empty_folder(page, tmp_path):
     assert blocks.run_page(page, tmp_path).strip()
 
 
+@pytest.mark.quick
 def test_a_failing_block_fails_its_page(tmp_path):
     page = tmp_path / "page.md"
     page.write_text("```sh\necho first\nfalse\necho second\n```\n")
@@ -267,3 +271,12 @@ def test_an_example_runs(script, output, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(ALGORITHMS, "_factories", dict(ALGORITHMS._factories))  # one registers
     runpy.run_path(str(ROOT / "examples" / script), run_name="__main__")
     assert output in capsys.readouterr().out
+
+
+@pytest.mark.soak
+def test_the_classifier_guide_stops_early_and_saves_the_model_that_it_reports(tmp_path):
+    pytest.importorskip("transformers")
+    output = blocks.run_page(CLASSIFIER_PAGE, tmp_path)
+    saved, reported = map(float, re.findall(r"^test F1 .*: (.*)$", output, re.MULTILINE))
+    assert "ended by patience" in output
+    assert saved == reported > 0.85

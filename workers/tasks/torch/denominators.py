@@ -84,7 +84,7 @@ class Denominators(TorchFunctionMode):
 
 
 def _is_scalar(value: object) -> bool:
-    return isinstance(value, Tensor) and value.numel() == 1
+    return isinstance(value, Tensor) and value.ndim == 0
 
 
 def _count_labels(target: Tensor, options: dict[str, Any]) -> float:

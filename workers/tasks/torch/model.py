@@ -57,6 +57,8 @@ class TorchModel:
     """
 
     objective: Objective | None = None
+    has_batch_denominator = True
+    """False if the loss first normalises each sample, so that batches count by their size."""
 
     def __init__(
         self,
@@ -413,7 +415,8 @@ class TorchModel:
                 loss = self.compute_loss(outputs, targets)
             else:
                 loss = objective.compute(self, inputs, targets)
-        return outputs, loss.reshape(()), denominators.find(loss)
+        denominator = denominators.find(loss) if self.has_batch_denominator else None
+        return outputs, loss.reshape(()), denominator
 
     def _accumulate(
         self, batches: Sequence[Batch], differentiate: Callable[[Tensor], object]

@@ -276,6 +276,7 @@ class TorchTask(Task):
                 trials.check_evaluation_set(other, name)
         if data.augment is not None:
             trials.check_augmentation(trial, partial(data.augment_batch, number=0))
+        model.has_batch_denominator = trials.has_batch_denominator(trial)
         if self._metrics.functions:
             trials.inspect_metrics(evaluated, self._metrics)
         self._findings = findings._replace(mixes_samples=trials.mixes_samples(evaluated))
@@ -286,7 +287,7 @@ class TorchTask(Task):
             advice.warn_of_sync_batchnorm(self.module)
         if not self.task_data.has_eval_collate:
             advice.warn_of_random_collate(self.trial, self.task_data.train)
-        if self.task_data.accumulate > 1:
+        if self.task_data.accumulate > 1 and self._torch_model.has_batch_denominator:
             advice.warn_of_several_denominators(self.trial)
 
     def _find_matrices(self) -> list[tuple[int, int, int]]:

@@ -292,6 +292,32 @@ def inspect_metrics(trial: Trial, metrics: CustomMetrics) -> None:
         metrics.inspect(model.forward(inputs, targets), targets, len(trial.rows))
 
 
+def has_batch_denominator(trial: Trial) -> bool:
+    """Return False if the denominator that the loss shows does not grow with the batch.
+
+    A loop that takes the mean over each sequence's tokens shows the same one for a sample and for
+    that sample twice.
+    """
+    import torch
+
+    from offbeat.workers.tasks.torch.joining import join_trees
+
+    model = trial.model
+    with trial.seeding(), model.loaded(trial.x.clone()), model.evaluation_mode(), torch.no_grad():
+        for row in trial.rows:
+            try:
+                batch = trial.load_batch(np.array([row]))
+                inputs, targets = join_trees([list(batch)] * 2, [1, 1], [1.0, 1.0])
+                inputs = WholeBatch(inputs) if isinstance(batch[0], WholeBatch) else inputs
+                once = model.compute_weighted_loss(*batch)[2]
+                twice = model.compute_weighted_loss(inputs, targets)[2]
+            except Exception:  # the model does not accept such a batch, so the test is inconclusive
+                return True
+            if once != 0:  # else this sample has no labels
+                return once is None or twice != once
+    return True
+
+
 def mixes_samples(trial: Trial) -> bool:
     """Return whether, in eval mode, a sample's outputs depend on the others in its batch."""
     import torch

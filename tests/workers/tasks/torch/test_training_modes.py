@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn import functional as F
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import TensorDataset, default_collate
-from torch_models import WEIGHTS, build, mlp, vectors
+from torch_models import WEIGHTS, build, mlp, tokens, vectors
 
 import offbeat
 
@@ -47,6 +47,46 @@ def test_accumulated_batches_have_the_derivatives_of_one_large_batch(name):
     assert losses[0] == pytest.approx(value.item(), rel=1e-12)
     np.testing.assert_allclose(gradients[0], gradient.detach(), atol=1e-12)
     np.testing.assert_allclose(task.hessian(x, np.ones_like(x), *JOB)[0], product, atol=1e-12)
+
+
+def token_losses(z, y):
+    return F.cross_entropy(z.transpose(1, 2), y, reduction="none")
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda z, y: (token_losses(z, y).sum(1) / (y >= 0).sum(1)).mean(),
+        lambda z, y: sum(map(F.cross_entropy, z, y)) / len(y),
+        lambda z, y: (
+            sum(a[b >= 0].mean() for a, b in zip(token_losses(z, y), y, strict=True)) / len(y)
+        ),
+    ],
+)
+def test_a_loss_that_counts_all_sequences_equally_still_does_when_accumulated(loss, caplog):
+    model = nn.Embedding(11, 11).double()
+    data = [(sample["input_ids"], sample["labels"]) for sample in tokens()]
+    tasks = [
+        offbeat.TorchTask(model, loss, data, **sizes)
+        for sizes in ({"batch": 1, "accumulate": 6}, {"batch": 6})
+    ]
+    found, expected = (task.gradient(task.initial(0)[None], *JOB)[1] for task in tasks)
+    np.testing.assert_allclose(found, expected, atol=1e-12)
+    assert not caplog.messages
+
+
+@pytest.mark.wide
+def test_a_compiled_model_with_its_own_loss_accumulates_by_tokens():
+    model, _, data = build("own loss")
+    compiled = torch.compile(model, backend="eager")
+    tasks = [
+        offbeat.TorchTask(compiled, None, data, batch=2, accumulate=3),
+        offbeat.TorchTask(model, None, data, batch=6),
+    ]
+    found, expected = (task.gradient(task.initial(0)[None], *JOB)[1] for task in tasks)
+    np.testing.assert_allclose(found, expected, atol=1e-12)
+    found, expected = (task.evaluate(task.initial(0)) for task in tasks)
+    assert found == pytest.approx(expected, rel=1e-12)
 
 
 def test_a_torch_optimizer_steps_on_the_gradient_of_one_large_batch():
