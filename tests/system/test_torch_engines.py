@@ -177,3 +177,24 @@ def test_loader_processes_change_no_result_on_real_engines(engine, case, tmp_pat
     resumed = offbeat.resume(tmp_path, task=task, overrides=["stop.steps=6"])
     assert_same_model(resumed, offbeat.run(make_augmented_task(), **settings), 1e-12)
     assert "has no effect" not in capfd.readouterr().err
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"algorithm": "fedavgm(cohort=2)", "work": "local-steps(epochs=1)", "optimizer": "SGD"},
+        {"algorithm": "allreduce", "work": "local-steps(steps=1, clip=0.1)"},
+        GOSSIP | {"work": "local-steps(steps=2)", "optimizer": "SGD(lr=0.1)"},
+    ],
+)
+@pytest.mark.parametrize("clock", ["real", "virtual"])
+def test_cohorts_epochs_clipping_and_the_best_model_match_the_virtual_run(options, clock):
+    task = "logistic(iris, sampling=passes, batch=8, mean=samples, dtype=float64)"
+    evaluate = {"steps": 4, "initial": 1, "monitor": "loss"}
+    options = options | {"scheduler": "cosine", "stop": {"steps": 30}, "evaluate": evaluate}
+    run = partial(offbeat.run, task, fleet="3 1..2", pace=0.002, **options)
+    live, virtual = run(engine="zmq", clock=clock), run()
+    assert live.column("step").tolist() == virtual.column("step").tolist()
+    assert abs(live.x - virtual.x).max() < 1e-12
+    assert abs(live.best.x - virtual.best.x).max() < 1e-12

@@ -35,6 +35,20 @@ def test_a_server_saves_the_average_of_its_workers_buffers(saved, tmp_path):
     assert not torch.equal(nets[0][0].running_mean, nets[1][0].running_mean)  # they stayed local
 
 
+@pytest.mark.wide
+def test_the_best_model_of_training_loops_has_their_buffers(tmp_path):
+    options = {
+        "folder": tmp_path,
+        "stop": {"steps": 6},
+        "evaluate": {"steps": 1, "monitor": "loss"},
+    }
+    with serving(TASK, "async-local-sgd(lr=0.1)", "1 real", **options) as (at, ended):
+        train(at, **PATIENT)
+    result = ended["result"]
+    assert_complete(result.model(make_model(seed=2), best=True).state_dict(), [0], result.best.x)
+    assert_complete(offbeat.weights(tmp_path, best=True), [0], result.best.x)
+
+
 def wait_in_second_job(net, inputs, output, barrier):
     if net[0].num_batches_tracked == STEPS + 1:
         barrier.wait()

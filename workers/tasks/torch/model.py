@@ -521,9 +521,15 @@ class TorchModel:
         if batch_statistics:
             for part in stateful:
                 part.training = True
+        # The per-sample hooks of Opacus's GradSampleModule fail in a backward pass in eval mode.
+        hooked = [part for part, _ in modes if vars(part).get("hooks_enabled") is True]
+        for part in hooked:
+            vars(part)["hooks_enabled"] = False
         try:
             yield
         finally:
+            for part in hooked:
+                vars(part)["hooks_enabled"] = True
             for root, training in roots:
                 root.train(training)  # a module may do more in train() than set the flag
             for part, training in modes:

@@ -125,6 +125,18 @@ def test_a_run_equals_the_simulator_and_resumes_bitwise(pool, tmp_path, name):
             assert summary[1:] == whole[1:]
 
 
+def train_for_seconds(rank):
+    options = {"scheduler": "cosine", "evaluate": {"seconds": 0.2, "monitor": "loss"}}
+    result = train("allreduce", stop={"seconds": 2}, **options)
+    return result.final["consensus"], result.best.metrics["loss"], result.column("loss").min()
+
+
+def test_ranks_follow_a_schedule_over_seconds_together_and_all_get_the_best_model(pool):
+    for consensus, best, lowest in pool.run(train_for_seconds):
+        assert consensus < 1e-12
+        assert best == lowest
+
+
 def train_into(rank, folder, options):
     result = train("motef", folder=folder, **options)
     return result.reason, result.x, result.rows
