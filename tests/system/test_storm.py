@@ -11,6 +11,7 @@ from offbeat.runtime.run.records import read_trace
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
 import storm
+import storm_stalls
 
 
 def test_a_duplicated_or_missing_update_is_detected(tmp_path):
@@ -29,3 +30,12 @@ def test_faults_have_the_requested_rate_and_are_reproducible():
     assert one == same != other
     assert 500 < len(one) < 700
     assert storm.storm(1, 0.0, 3600.0, 4, ("kill",)) == []
+
+
+def test_a_job_that_counts_twice_is_detected_unless_its_node_has_rejoined(tmp_path):
+    job, joined = "[0.1, 1, 7, 0, 0, 0.0, 0.1]", '{"inputs": {"1": [["start", 2, true, 0]]}}'
+    trace = tmp_path / "trace.jsonl"
+    trace.write_text("\n".join(["[]", job, joined, job]))
+    assert list(storm_stalls.find_repeated_jobs(trace)) == []
+    trace.write_text("\n".join(["[]", job, job]))
+    assert list(storm_stalls.find_repeated_jobs(trace)) == [f"job 7 of 1 counts twice in {trace}"]

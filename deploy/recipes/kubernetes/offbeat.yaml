@@ -110,7 +110,7 @@ spec:
   ports: [{name: offbeat, port: {{ plan.port }}}]
 {% set n = plan.participants | length %}
 {% if plan.peers %}
-# One peer at a time may be evicted: its neighbours continue, and update it when it returns.
+# One peer at a time may be evicted: its neighbours continue, or in an all-reduce wait for it.
 {% set command = plan.peer("/config/hosts.toml", "$(NODE)", "/keys/own", "/run-folder/$(NODE)") %}
 {{ nodes("peer", n, command, listening | join_words, "maxUnavailable: 1") }}
 {%- else %}
