@@ -89,6 +89,7 @@ class StormedRun(StallingRun):
                 coming = coming or self.random.sample(FAULTS, len(FAULTS))
                 self._inject(coming.pop())
             self._terminate()
+            self.release()
             if self.kind != "server":
                 self._finish()
         with JUDGING:
@@ -185,7 +186,6 @@ class StormedRun(StallingRun):
         steps = LAST_STEPS + max(api.read_checkpoint(folder)["step"] for folder in self.folders)
         self.table["stop"] = {"steps": steps}
         self.flags = *self.flags, "--set", f"stop.steps={steps}"
-        self.release()
         if set(codes := self.start().join()) != {0}:
             self.wrong.append(f"the last steps ended with {codes}")
 

@@ -430,7 +430,9 @@ class ZmqBackend(ComputeBackend):
 
     def _on_restarted(self, name: str, why: str) -> None:
         """Forget the old process of a local worker, whose new one is starting."""
-        self._frozen -= {worker for worker, known in self._names.items() if known == name}
+        for worker in [worker for worker in self._frozen if self._names[worker] == name]:
+            self._frozen.remove(worker)
+            self._absent[worker] = Reminder(MIN_REPORT_S)
         self._restarted.add(name)
         self._protocol.remove(name, why)
 
