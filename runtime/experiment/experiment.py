@@ -506,8 +506,15 @@ class Experiment:
         A run can resume only with the same identity. Stop rules, saving and the engine are not
         part of it.
         """
-        ignored = ("stop.", "engine", "execution.", "files.", rules.KEY, *SAVING_KEYS)
-        ignored += ("task.num_workers",)
+        ignored = (
+            "task.num_workers",
+            "stop.",
+            "engine",
+            "execution.",
+            "files.",
+            rules.KEY,
+            *SAVING_KEYS,
+        )
         table = files.rewrite_paths(self.table(), files.hash_option)
         if self.topology is not None and self.stores_topology:
             table["topology"] = saved.digest(self.topology)

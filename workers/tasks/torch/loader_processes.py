@@ -10,7 +10,7 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from queue import SimpleQueue
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import cloudpickle
 from numpy.typing import NDArray
@@ -19,6 +19,9 @@ from offbeat.core import system
 from offbeat.core.errors import ConfigError
 from offbeat.core.user_pickle import dump_with_folders
 from offbeat.workers.tasks.torch.samples import GeneratorStates, Samples, drawn, generators, mapped
+
+if TYPE_CHECKING:
+    import torch
 
 __all__: list[str] = []
 
@@ -152,8 +155,41 @@ def _load_batches(samples: Samples, parts: Sequence[NDArray], number: int) -> li
         seed(number)
         before = drawn()
         for rows in parts:
-            batch = mapped(torch.clone, samples.collate(rows))  # a view would be sent with its base
+            batch = mapped(_pack_tensor, samples.collate(rows))
             after = drawn()
             loaded.append(LoadedBatch(batch, None if after == before else (before, after)))
             before = after
     return loaded
+
+
+def _pack_tensor(tensor: "torch.Tensor") -> object:
+    """Return something that is unpickled as a copy of ``tensor``."""
+    import torch
+
+    copy = tensor.clone()  # a view would be sent with all of its base
+    is_dense = copy.layout == torch.strided and not (copy.is_quantized or copy.is_nested)
+    is_plain = type(copy) is torch.Tensor and not copy.requires_grad
+    return _PackedTensor(copy) if is_dense and is_plain and copy.numel() else copy
+
+
+class _PackedTensor:
+    """Pickles a tensor as an array of bytes, which is several times as fast as torch's way."""
+
+    def __init__(self, tensor: "torch.Tensor") -> None:
+        self._tensor = tensor
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        import torch
+
+        tensor = self._tensor
+        data = tensor.as_strided([tensor.numel()], [1]).view(torch.uint8).numpy()
+        return _unpack_tensor, (data, tensor.dtype, tuple(tensor.shape), tensor.stride())
+
+
+def _unpack_tensor(
+    data: NDArray, dtype: "torch.dtype", shape: Sequence[int], strides: Sequence[int]
+) -> "torch.Tensor":
+    import torch
+
+    # The copy has torch's alignment, on which the rounding of products can depend.
+    return torch.from_numpy(data).clone().view(dtype).as_strided(shape, strides)

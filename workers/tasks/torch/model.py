@@ -537,7 +537,7 @@ class TorchModel:
 
 
 @contextmanager
-def _unsynchronized(layers: Sequence[nn.Module]) -> Iterator[None]:
+def _unsynchronized(layers: Sequence[nn.SyncBatchNorm]) -> Iterator[None]:
     """Within the block, these ``SyncBatchNorm`` layers do not use the process group.
 
     Under torchrun there is one, but its ranks do not compute their jobs in step.

@@ -16,6 +16,8 @@ from torch_models import mlp, vectors
 
 import offbeat
 from offbeat.core import system
+from offbeat.workers.tasks.torch.loader import BatchLoader, Request
+from offbeat.workers.tasks.torch.samples import Samples, generators
 
 
 class Augmented(Dataset):
@@ -101,6 +103,29 @@ def test_augmentation_between_accumulated_batches_may_use_the_global_generators(
     options = {"accumulate": 3, "augment": lambda inputs, _: inputs + torch.randn(())}
     tasks = [make_task(num_workers=count, **options) for count in (0, 1)]
     assert_same_run(*(offbeat.run(task, "pure", 2, stop={"steps": 6}) for task in tasks))
+
+
+@pytest.mark.wide
+def test_a_batch_arrives_with_its_types_and_memory_formats():
+    def collate(samples):
+        images = torch.rand(len(samples), 3, 2, 2).to(memory_format=torch.channels_last)
+        tensors = [images, images.bfloat16()[:, 1], images > 0.5, images.sum(), images[:0]]
+        return [*tensors, images.to_sparse()], ["text"] * len(samples)
+
+    samples = Samples(range(8), None, collate)
+    samples.to(torch.device("cpu"))
+    request = Request("data", np.arange(4), seed=5)
+    batches = []
+    for count in (0, 1):
+        loader = BatchLoader({"data": samples}, count)
+        loader.expect([request])
+        with generators(torch.device("cpu")) as seed:
+            seed(request.seed)
+            batches += loader.load(request)
+        assert loader.prefetches("data") == bool(count)  # it has not failed
+        loader.close()
+    torch.testing.assert_close(batches[0][0], batches[1][0], rtol=0, atol=0, check_stride=True)
+    assert batches[1][1] == ["text"] * 4
 
 
 TASK_FILE = """
