@@ -249,6 +249,12 @@ def leave_process_group() -> None:
     os.setpgid(0, 0)
 
 
+def call_after_fork(function: Callable[[], None]) -> None:
+    """Have every process that is forked from this one call ``function`` first."""
+    if IS_POSIX:
+        os.register_at_fork(after_in_child=function)
+
+
 def signal_main_thread(number: int) -> None:
     """Send a signal to the main thread, which also wakes it from a sleep, except on Windows."""
     if IS_POSIX:

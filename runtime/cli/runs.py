@@ -207,8 +207,6 @@ JOB_COUNTS = ("lost", "reassigned", "cancelled")
 
 def _print_results(results: dict[str, api.Result], folder: Path) -> None:
     """Print the table of results and notes on them, and write the picture."""
-    from offbeat.runtime.api.plots import write_overview
-
     gossip = any(result.experiment.topology is not None for result in results.values())
     left_out = {"gradients"} | ({"grad_norm", "staleness_max"} if gossip else set())
     splits = merge_splits(get_splits(result.experiment) for result in results.values())
@@ -241,6 +239,8 @@ def _print_results(results: dict[str, api.Result], folder: Path) -> None:
     if any(result.reason == "interrupted" for result in results.values()):
         print_plain(f"interrupted; continue with: offbeat resume {folder}")
         raise typer.Exit(INTERRUPTED)
+    from offbeat.runtime.api.plots import write_overview
+
     try:
         drawn = write_overview(list(results.values()), folder / "picture.png", list(results))
         print_plain(f"picture: {drawn}")

@@ -134,7 +134,7 @@ class NodeLoop:
         self._local_mail: deque[Envelope] = deque()  # between nodes of this process
         self._jobs: deque[tuple[int, Compute, float]] = deque()  # node, job, time of request
         self._job_start_s: dict[int, float] = {}  # of nodes whose job is being computed
-        self._last_job_s = 0.0  # wall time
+        self._last_job_s: float | None = None  # wall time; 0 for the first, which may compile
         # For jobs that run in place, the worker's state before them; None if it was not copied.
         self._state_before: dict[int, Kept | None] = {}
         self._last_progress_s = dict.fromkeys(nodes, math.inf)  # wall time
@@ -595,14 +595,14 @@ class NodeLoop:
                 self._state_before[i] = self._copy_if_useful(node.worker_state)
         began_s = time.monotonic()
         result = node.compute_job(job, in_place)
-        self._last_job_s = time.monotonic() - began_s
+        self._last_job_s = 0.0 if self._last_job_s is None else time.monotonic() - began_s
         self._on_result(i, job.number, *result)
 
     def _copy_if_useful(self, state: Kept) -> Kept | None:
         """Return a copy of a worker's state on the host, or None if that is not worth its time."""
         is_small = sum(row.nbytes for row in state.values()) <= SMALL_STATE_BYTES
         is_on_host = not any(map(is_tensor, state.values()))
-        if self._last_job_s < LONG_JOB_S and not (is_small and is_on_host):
+        if (self._last_job_s or 0.0) < LONG_JOB_S and not (is_small and is_on_host):
             return None
         return {name: np.array(to_numpy(row)) for name, row in state.items()}
 

@@ -39,9 +39,19 @@ class _Termination:
         self.since_s = math.inf  # on the monotonic clock
         self.limit_s = math.inf  # of the innermost ``abandon_after``
         self.writers: list[None] = []  # one entry per checkpoint that is being written
+        self.has_wakeup_descriptor = False
 
 
 _termination = _Termination()
+
+
+def _release_wakeup_descriptor() -> None:
+    if _termination.has_wakeup_descriptor:
+        _termination.has_wakeup_descriptor = False
+        signal.set_wakeup_fd(-1)
+
+
+system.call_after_fork(_release_wakeup_descriptor)  # a child's SIGTERM is not its parent's
 
 
 def is_main_thread() -> bool:
@@ -99,7 +109,9 @@ def exit_after_sigterm() -> Iterator[None]:
     reader, writer = socket.socketpair()
     writer.setblocking(False)
     previous = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
-    if previous != -1:  # an event loop or an outer block needs it
+    if previous == -1:
+        _termination.has_wakeup_descriptor = True
+    else:  # an event loop or an outer block needs it
         signal.set_wakeup_fd(previous)
     thread = threading.Thread(target=_exit_if_stuck, args=(reader, ended), daemon=True)
     thread.start()
@@ -107,7 +119,7 @@ def exit_after_sigterm() -> Iterator[None]:
         yield
     finally:
         if previous == -1:
-            signal.set_wakeup_fd(-1)
+            _release_wakeup_descriptor()
         ended.set()
         writer.shutdown(socket.SHUT_WR)
         thread.join()

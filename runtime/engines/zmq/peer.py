@@ -277,8 +277,8 @@ class PeerProcess:
         """Wait for the abandoned job and evaluation, since the next node uses the same task."""
         if (node_loop := self.node_loop) is None:
             return
-        node_loop.end(0.0)
         while self.is_busy and not self.leaving:
+            node_loop.end(0.0)  # again, since a late halt would block its thread
             self.policy.watch(node_loop)
             self.send_heartbeats()
             self.policy.exchange(time.monotonic())

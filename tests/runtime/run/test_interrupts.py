@@ -1,6 +1,8 @@
 """A repeated SIGTERM cannot cut a save short, but a second Ctrl-C can."""
 
 import signal
+import subprocess
+import sys
 import time
 
 import numpy as np
@@ -95,3 +97,27 @@ def test_sigterm_leaves_a_run_that_continues(method, where, hangs, saves, tmp_pa
     resumed = offbeat.resume(tmp_path / "run", task=Stopped())
     assert resumed.metrics == whole.metrics
     np.testing.assert_array_equal(resumed.x, whole.x)
+
+
+FORKS = """
+import multiprocessing, signal, time
+from offbeat.runtime.run import signals
+
+signals.EXIT_LIMIT_S = 0.05
+with signals.defer_interrupts(lambda: None):
+    child = multiprocessing.get_context("fork").Process(
+        target=signal.raise_signal, args=[signal.SIGTERM]
+    )
+    child.start()
+    child.join()
+    time.sleep(0.5)
+    print("still there", flush=True)
+    signal.raise_signal(signal.SIGTERM)
+    time.sleep(600)
+"""
+
+
+@pytest.mark.wide
+def test_only_its_own_sigterm_ends_a_process_that_is_stuck():
+    done = subprocess.run([sys.executable, "-c", FORKS], capture_output=True, text=True, timeout=99)
+    assert (done.returncode, done.stdout) == (130, "still there\n"), done.stderr
