@@ -1,5 +1,6 @@
 """The overview picture of one or several runs: their curves, and their workers' timelines."""
 
+import re
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
@@ -176,6 +177,7 @@ def label_runs(experiments: Sequence["Experiment"]) -> list[str]:
     others.append(label_specs([_get_factory_spec(run.optimizer) for run in experiments]))
     others.append(label_specs([_get_factory_spec(run.scheduler) for run in experiments]))
     others.append(["asynchronous" if run.asynchronous else "synchronous" for run in experiments])
+    others.append(_label_balance(experiments))
     differing = [column for column in others if len(set(column)) > 1]
     labels: list[str] = []
     for words in zip(methods, *differing, strict=True):
@@ -184,6 +186,13 @@ def label_runs(experiments: Sequence["Experiment"]) -> list[str]:
             label += "'"
         labels.append(label)
     return labels
+
+
+def _label_balance(experiments: Sequence["Experiment"]) -> list[str]:
+    """Return each run's ``balance``, with its options only if they tell two runs apart."""
+    texts = [run.balance or "" for run in experiments]
+    names = [re.sub(r"\(.*?\)", "", text) for text in texts]
+    return names if len(set(names)) == len(set(texts)) else texts
 
 
 def _get_spec(part: object) -> Spec:

@@ -49,6 +49,21 @@ PARTS = (
         },
     ),
     Part(
+        "balance",
+        "All-reduce that does not wait for stragglers",
+        "Eight nodes with two classes each take about 1 s per gradient, and two of them 4 s.",
+        "Plain all-reduce waits for the slowest node in every round. With balance, slow nodes take "
+        "smaller batches and late ones send what they have. It makes over three times the steps.",
+        {
+            "seed": 1,
+            "task": DIGITS | {"partition": "classes(2)", "batch": 32},
+            "algorithm": "allreduce(lr=0.3)",
+            "balance": ["", "batch + deadline"],
+            "fleet": {"workers": 8, "speeds": "lognormal(0.5)", "stragglers": "2x4"},
+            "stop": {"seconds": 300},
+        },
+    ),
+    Part(
         "local-sgd",
         "Asynchronous Local-SGD with delayed Nesterov momentum, beside DiLoCo",
         "Four devices train a small PyTorch language model, at 0.58 to 3.33 s per AdamW step.",
@@ -106,7 +121,7 @@ def demo(
         bool, typer.Option("--ray/--no-ray", help="Also run on Ray actors, if Ray is installed.")
     ] = True,
 ) -> None:
-    """Show the three core methods, with tables and pictures, in about a minute."""
+    """Show the three core methods and balancing, with tables and pictures, in about a minute."""
     has_ray = find_spec("ray") is not None
     parts = [*PARTS, ON_RAY] if ray and has_ray else list(PARTS)
     for number, part in enumerate(parts, start=1):

@@ -40,8 +40,8 @@ from offbeat.workers.work.configured import WorkSettings, configure_work
 from offbeat.workers.work.contract import WORK, OwnLoop, Work
 
 EMULATED = {"speeds", "stragglers"}  # the fleet's settings that emulate compute times
-PLAIN_KEYS = "replicas", "seed", "clock", "pace", "balance", input_rules.KEY
-SEVERAL = "algorithm", "topology", "mode"  # keys for which a file may have a list
+PLAIN_KEYS = "replicas", "seed", "clock", "pace", input_rules.KEY
+SEVERAL = "algorithm", "topology", "mode", "balance"  # keys for which a file may have a list
 KEYS = [entry.name for entry in fields(Experiment) if entry.init] + ["files", "splits", "format"]
 KEYS += [defaults.KEY]
 
@@ -176,6 +176,7 @@ def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
             fleet=fleet,
             topology=topology,
             mode=mode,
+            balance=None if balance == "" else balance,
             work=work,
             stop=stop,
             evaluate=evaluate,
@@ -184,8 +185,11 @@ def _build_experiments(table: Mapping[str, Any]) -> list[Experiment]:
             **training_settings,
             **{key: table[key] for key in PLAIN_KEYS if key in table},
         )
-        for topology, (algorithm, work), mode in product(
-            topologies, zip(algorithms, works, strict=True), _get_list(table, "mode", None)
+        for topology, (algorithm, work), mode, balance in product(
+            topologies,
+            zip(algorithms, works, strict=True),
+            _get_list(table, "mode", None),
+            _get_list(table, "balance", None),
         )
     ]
     if open_interval and evaluates_subsets(task):

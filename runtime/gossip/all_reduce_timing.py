@@ -28,6 +28,7 @@ class StepRoutes(NamedTuple):
     latency_s: NDArray
     bandwidth: NDArray
     jitter_s: NDArray
+    is_shared: bool  # whether any of them crosses a shared link
 
 
 class AllReduceTiming:
@@ -88,7 +89,7 @@ class AllReduceTiming:
         self, time_s: NDArray, src: NDArray, routes: StepRoutes, nbytes: float
     ) -> NDArray:
         """Return when the last byte of each message has left its sender, ``[m]``."""
-        if self._shared is None:
+        if self._shared is None or not routes.is_shared:
             end_s: NDArray = time_s[src] + nbytes / routes.bandwidth
         else:
             end_s = self._shared.through(time_s, src, np.full(len(src), nbytes), routes.routes)[src]
@@ -104,4 +105,6 @@ class AllReduceTiming:
             pairs = zip(src.tolist(), dst.tolist(), strict=True)
             routes = [fleet.links.route(i, j) for i, j in pairs]
         table = [(route.latency_s, route.bandwidth, route.jitter_s) for route in routes]
-        return StepRoutes(routes, *np.array(table, float).T)
+        latency_s, bandwidth, jitter_s = np.array(table, float).T
+        is_shared = any(route.shared for route in routes)
+        return StepRoutes(routes, latency_s, bandwidth, jitter_s, is_shared)

@@ -339,7 +339,7 @@ class Study:
             is_part = key in PARTS or key in FACTORIES
             value = self._expand_part(key, axes[key]) if is_part else deepcopy(axes[key])
             set_key(table, key, value)
-        for key in (*FACTORIES, "topology", "work"):
+        for key in (*FACTORIES, "topology", "work", "mode", "balance"):
             if table.get(key) == "":  # TOML has no null, so a grid uses this for none
                 del table[key]
         table["seed"] = seed

@@ -84,5 +84,6 @@ def test_a_study_mixes_servers_graphs_and_all_reduce(tmp_path):
 
 
 @pytest.mark.parametrize("path", BENCHMARKS, ids=lambda path: path.stem)
-def test_the_standard_benchmark_has_twelve_methods_on_three_fleets(path):
-    assert len(Study.read(path, build=False).settings()) == 36
+def test_the_standard_benchmark_compares_methods_at_equal_times(path):
+    expected = {"small": 12 * 5 * 2, "full": 12 * 4 * 2, "resnet": 4}
+    assert len(Study.read(path, build=False).settings()) == expected[path.stem]
