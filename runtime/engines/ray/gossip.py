@@ -98,7 +98,7 @@ class GossipActor(SupervisedActor):
         for command in commands:
             self._node_loop.execute(command)
 
-    def deliver(self, pickled: bytes, *large: Any) -> None:
+    def deliver(self, pickled: bytes, large: Sequence[Any] = ()) -> None:
         """Deliver pickled envelopes, in which an integer item is an index into ``large``."""
         envelopes = [
             Envelope._make((*head, tuple(large[x] if type(x) is int else x for x in items), again))
@@ -132,8 +132,11 @@ class GossipActor(SupervisedActor):
             self._loops.end()
 
     def _send_envelopes(self, envelopes: list[Envelope]) -> None:
-        """Send envelopes with one call per actor, storing each large item in Ray only once."""
-        stored: dict[int, Any] = {}
+        """Send envelopes with one call per actor, and its large items as one object of Ray's.
+
+        Each object costs milliseconds, and an all-reduce sends many segments at once. Actors that
+        get the same items share the object.
+        """
         calls: dict[int, tuple[Any, list[Any], list[Any]]] = {}
         for envelope in envelopes:
             post = self._posts[envelope.to]
@@ -141,15 +144,19 @@ class GossipActor(SupervisedActor):
             items: list[Any] = []
             for item in envelope.items:
                 if item is not None and count_item_bytes(item) > INLINE_BYTES:
-                    if id(item) not in stored:
-                        stored[id(item)] = self._ray.put(item)
-                    large.append(stored[id(item)])
-                    item = len(large) - 1  # type: ignore[assignment]
+                    places = [place for place, other in enumerate(large) if other is item]
+                    if not places:
+                        large.append(item)
+                    item = places[0] if places else len(large) - 1  # type: ignore[assignment]
                 items.append(item)
             sent.append((*envelope[:-2], items, envelope.again))
+        stored: dict[tuple[int, ...], Any] = {}
         for post, sent, large in calls.values():
+            key = tuple(map(id, large))
+            if large and key not in stored:
+                stored[key] = self._ray.put(large)
             # Ray passes bytes through, and its own pickling is several times slower.
-            post.remote(pickle.dumps(sent, 5), *large)
+            post.remote(pickle.dumps(sent, 5), *([stored[key]] if large else []))
 
 
 class RayGossip(GossipBackend):
