@@ -356,7 +356,7 @@ def _ship(
     table = files.resolve_relative_paths(read_toml(file), file.parent)
     apply_overrides(table, {}, overrides)
     table = shipment.add_experiment(table)
-    is_changed = shipment.sources or overrides
+    is_changed = bool(shipment.sources or overrides)
     if defaults.KEY not in table and defaults.get_release() != defaults.CURRENT:
         table = {defaults.KEY: defaults.get_release(), **table}  # the machines lack the variable
         is_changed = True

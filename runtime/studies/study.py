@@ -476,7 +476,7 @@ def open_study(folder: Path) -> tuple[Study, Done]:
     return study, study.read_done(folder)
 
 
-def _choose_revision(table: Table) -> int:
+def _choose_revision(table: Mapping[str, Any]) -> int:
     """Return the revision whose defaults a new study takes."""
     named = get_section(table, "experiment").get(defaults.KEY, defaults.get_release())
     return defaults.REVISIONS[defaults.parse_release(named, defaults.KEY)]

@@ -121,7 +121,8 @@ def test_the_same_file_matches_an_old_folder_before_and_after_it_continues(
         folders.check_matches_checkpoint(folder, read_checkpoint(folder), given)  # as a peer does
         stop = given.stop.steps
         folders.check_matches_file(folder, load_experiment(folder), given)  # as a server does
-        offbeat.resume(folder, overrides=[f"stop.steps={stop + 1}"])
+        resumed = offbeat.resume(folder, overrides=[f"stop.steps={stop + 1}"])
+        assert resumed.final["step"] > stop
         table = tomllib.loads(file.read_text())
         table["stop"]["steps"] = stop + 1
         file.write_text(tomli_w.dumps(table))

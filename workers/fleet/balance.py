@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import pairwise
 from statistics import median_low
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -189,8 +189,9 @@ class Balancer(Stateful):
     def list_estimates(self) -> dict[int, Estimate]:
         """Return the known speeds by worker, fastest first."""
         known = [i for i in np.argsort(self.seconds).tolist() if self.seconds[i] > 0]
-        columns = self.seconds, self.errors, self.jobs
-        return {i: Estimate(*(column.item(i) for column in columns)) for i in known}
+        return {
+            i: Estimate(self.seconds.item(i), self.errors.item(i), self.jobs.item(i)) for i in known
+        }
 
     def adopt_estimates(self, estimates: Mapping[int, Estimate]) -> None:
         """Take those of another balancer's estimates that are newer, and not of own workers."""
@@ -252,7 +253,7 @@ class BalancedClock(Clock, Stateful):
 
     def finish(self, worker: int, number: int, start_s: float, steps: int = 1) -> float:
         """Return when ``worker`` ends its current job, which ``begin`` has been told of."""
-        work: int = steps * self.costs.item(worker)  # every clock takes fractions of a step
+        work: Any = steps * self.costs.item(worker)  # every clock takes fractions of a step
         return self._clock.finish(worker, number, start_s, work)
 
     def begin(self, worker: int, number: int, start_s: float, plan: BatchPlan) -> BatchPlan:
