@@ -641,8 +641,7 @@ def _run_loop(
     try:
         for note in experiment.notes:
             log.warning("%s", note)
-        hooks.on_stop = engine.stop_for_callback
-        engine.callbacks_read_evaluations = hooks.reads_evaluations
+        engine.callbacks = hooks
         hooks("on_start", experiment, folder)
         engine.on_evaluation = partial(hooks, "on_evaluation")
         engine.shown = partial(hooks, "on_progress")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -71,7 +71,11 @@ known: on_start, on_evaluation, on_progress, on_end
 
     def __init__(self, callbacks: Iterable[object] = ()) -> None:
         self._callbacks = list(callbacks)
-        self.on_stop: Callable[[], None] = lambda: None  # called if one raises StopTraining
+        self.wants_stop = False  # whether one has raised StopTraining
+        # Whether a user's callback is called with evaluations, and so may end the run at one.
+        self.reads_evaluations = any(
+            hasattr(one, "on_evaluation") and not is_builtin(one) for one in self._callbacks
+        )
         known = ", ".join(HOOKS)
         for one in self._callbacks:
             methods = [name for name in dir(one) if name.startswith("on_")]
@@ -90,9 +94,4 @@ known: on_start, on_evaluation, on_progress, on_end
                 try:
                     method(*arguments)
                 except StopTraining:
-                    self.on_stop()
-
-    @property
-    def reads_evaluations(self) -> bool:
-        """Whether a user's callback is called with evaluations, and so may end the run at one."""
-        return any(hasattr(one, "on_evaluation") and not is_builtin(one) for one in self._callbacks)
+                    self.wants_stop = True

@@ -19,6 +19,7 @@ from offbeat.runtime.experiment.run_length import RunLength
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.run import signals
 from offbeat.runtime.run.best import BestModel, Monitor
+from offbeat.runtime.run.callbacks import Callbacks
 from offbeat.runtime.run.checkpoint import SaveSchedule
 from offbeat.runtime.run.evaluations import Evaluations
 from offbeat.runtime.run.loop_model import LoopModel
@@ -108,8 +109,7 @@ class Loop(ABC, Stateful):
         self.on_evaluation: Callable[[dict[str, float]], None] = lambda row: (
             None
         )  # after each evaluation
-        self.callbacks_read_evaluations = False
-        self._is_stopped_by_callback = False
+        self.callbacks = Callbacks()  # which may end the run
         self._callback_error: BaseException | None = None  # raised after the last checkpoint
         self.shown: Callable[[dict[str, Any]], None] = lambda status: None  # called regularly
         self.on_diverged: Callable[[str], None] = lambda why: None  # called before ``close``
@@ -309,10 +309,6 @@ class Loop(ABC, Stateful):
         if best is not None and self.loop_model is not None:
             best._named_buffers = self.loop_model.average() or None
 
-    def stop_for_callback(self) -> None:
-        """End the run after the current event, because a callback has asked for that."""
-        self._is_stopped_by_callback = True
-
     def _call_back(self, hook: Callable[[Any], None], argument: object) -> None:
         """Call the user's code. If it fails, end the run in order, and raise its error then."""
         if self._callback_error is not None:
@@ -321,12 +317,11 @@ class Loop(ABC, Stateful):
             hook(argument)
         except (Exception, SystemExit) as error:
             self._callback_error = error
-            self.stop_for_callback()
 
     @property
     def may_end_at_evaluation(self) -> bool:
         """Whether the run has to look at its stop rules after each evaluation."""
-        return self.stop.reads_metrics or self.callbacks_read_evaluations
+        return self.stop.reads_metrics or self.callbacks.reads_evaluations
 
     def _end_without_saving(self) -> tuple[str, dict[str, float]]:
         """End a run that SIGTERM stopped in the middle of an event."""
@@ -439,7 +434,9 @@ class Loop(ABC, Stateful):
             return "gradients"
         if stop.patience is not None and self.monitor.stale >= stop.patience:
             return "patience"
-        return "callback" if self._is_stopped_by_callback else None
+        if self.callbacks.wants_stop or self._callback_error is not None:
+            return "callback"
+        return None
 
     def _find_reached_target(self) -> str | None:
         """Return the target that the last evaluation has reached, if any."""
