@@ -5,6 +5,7 @@ Between two commands a node extrapolates from its own rounds, so few are needed.
 
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.run_length import RunLength
@@ -32,6 +33,7 @@ class ProgressCommands:
         self._seconds = experiment.stop.seconds or math.inf
         self._next_gradients = 0.0
         self._next_s = 0.0
+        self._last: Follow | None = None
         self.is_needed = experiment.schedule_follows_run and (
             self._counts_gradients or self._length.depends_on_time
         )
@@ -51,11 +53,15 @@ class ProgressCommands:
                 progress = self._length.plan_node_job(done, gradients, time_s)
             else:
                 progress = self._length.plan_round(done, time_s, gradients)
-            commands[node] = Follow(node, done, *progress)
+            commands[node] = self._last = Follow(node, done, *progress)
         return commands
 
     def build_first(self, node: int, step: int, gradients: int, time_s: float) -> Follow:
         """Return the command for a node that starts, whose round may not be known yet."""
+        if not self._asynchronous:  # it must agree with the others on every round's rate
+            last = self._last or self.build({node: step}, gradients, time_s)[node]
+            self._next_s = time_s
+            return replace(last, node=node)
         command = self.build({node: step}, gradients, time_s)[node]
         self._next_s = time_s
         return Follow(node, step, command.position, 0.0, command.total)
