@@ -2,6 +2,7 @@
 
 from functools import partial
 
+import numpy as np
 import pytest
 import ray
 import torch
@@ -145,11 +146,13 @@ def test_a_schedule_follows_a_live_run_that_is_extended_and_replayed(
     (tmp_path / "slope.py").write_text(SLOPE)
     options = {"optimizer": "SGD(lr=1)", "scheduler": "cosine", "stop": {stop: 100}, "pace": 0.04}
     run = partial(offbeat.run, f"{tmp_path / 'slope.py'}:Slope", method, "3 1..3", topology)
-    virtual = run(**options)
     folder = tmp_path / "run"
     live = run(**options, engine=engine, folder=folder)
-    mean_rates = [one.x[0] / one.final["gradients"] for one in (live, virtual)]
-    assert mean_rates[0] == pytest.approx(mean_rates[1], rel=0.2)  # without a decay it is doubled
+    expected = run(**options).x[0]
+    if stop == "seconds":  # the machine's load decides when the rounds begin
+        began_s = live.trace[live.trace[:, 1] == 0, 5]
+        expected = -(1 + np.cos(np.pi * np.minimum(began_s / 100, 1))).sum() / 2
+    assert live.x[0] == pytest.approx(expected, rel=0.2)  # without a decay it is doubled
     extended = offbeat.resume(folder, overrides=[f"stop.{stop}=150"])
     assert extended.x[0] < live.x[0] - 0.1
     assert offbeat.replay(folder).x == extended.x
