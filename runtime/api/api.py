@@ -37,6 +37,7 @@ from offbeat.runtime.experiment.loading import (
     from_table,
     read_toml,
 )
+from offbeat.runtime.experiment.method_costs import describe_missing_costs
 from offbeat.runtime.experiment.run_length import RunEnd
 from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
 from offbeat.runtime.experiment.sizes import check_run_memory
@@ -673,6 +674,8 @@ def _run_loop(
             records.close()
             engine.close()
     facts = engine.facts()
+    job_s = records.busy_s.sum() / max(1, records.done.sum())
+    notes += describe_missing_costs(experiment, float(job_s))
     if (samples := engine.count_samples()) is not None:
         facts |= summarize_shares(samples, records.done)
         for note in describe_starvation(samples):

@@ -185,5 +185,7 @@ def fleet_table(fleet: Fleet) -> dict[str, Any]:
         table["speeds"] = str(fleet.speeds)  # TOML encoders reject subclasses of str
     if fleet.links is not None:
         table["links"] = component_to_table(fleet.links)
+    if fleet.costs is not None:
+        table["costs"] = fleet.costs.table()
     table["outages"] = [settings_to_table(outage) for outage in fleet.outages]
     return {key: value for key, value in table.items() if value not in ("", [])}

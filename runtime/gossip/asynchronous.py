@@ -99,6 +99,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         capacity = None if fleet.links is None else fleet.links.capacity
         self.traffic = Traffic(capacity) if capacity else None  # None: no link is shared
         self.look_s = math.inf  # when the next message on the shared links is due to finish
+        self._owed_s = np.zeros(self.n)  # for each node's messages since its last job began
         self._handlers: dict[str, Callable[..., None]] = {
             "mail": self._on_mail,
             "through": self._on_transmitted,
@@ -119,6 +120,10 @@ class AsynchronousLoop(VirtualGossipLoop):
     def restore(self, state: Mapping[str, Any]) -> None:
         super().restore(state)
         self._lend_buffers()
+        self._owed_s = np.array(state.get("owed_s", self._owed_s))
+
+    def state(self) -> dict[str, Any]:
+        return super().state() | ({} if self.costs is None else {"owed_s": self._owed_s.copy()})
 
     @property
     def step(self) -> int:
@@ -204,6 +209,9 @@ class AsynchronousLoop(VirtualGossipLoop):
     def _send(self, i: int, send: Send) -> None:
         """Schedule the arrival of a message from node ``i``."""
         mail = (i, send.kind, send.number, send.weight or 0.0, send.values, self.nodes[i].round)
+        if self.costs is not None:
+            self._owed_s[i] += self.costs.encode_s + self.costs.count_sending_s(1, send.nbytes)
+            self._owed_s[send.to] += self.costs.count_receiving_s(1, send.nbytes)
         if self._fixed_delay_s is not None:
             heappush(
                 self.heap, (self.now_s + self._fixed_delay_s, self.order, "mail", send.to, mail)
@@ -238,10 +246,14 @@ class AsynchronousLoop(VirtualGossipLoop):
 
     def _start_job(self, i: int, job: Compute) -> None:
         """Start a job of node ``i``, and schedule its end or the outage that interrupts it."""
+        start_s = self.now_s
+        if self.costs is not None:  # its one processor has had the step and the messages to do
+            start_s += self.costs.step_s + self._owed_s.item(i)
+            self._owed_s[i] = 0.0
         self.jobs[i] = {
             "points": job.points,
             "number": job.number,
-            "start_s": self.now_s,
+            "start_s": start_s,
             "read": self.gradients_done,
             "gradients": None,
             "kept": {},
@@ -249,9 +261,9 @@ class AsynchronousLoop(VirtualGossipLoop):
         if (progress := self.nodes[i].job_progress) is not None:
             self.jobs[i]["progress"] = list(progress)
         if self.balancer is not None:
-            plan = self.balancer.start_job(i, job.number, self.now_s)
+            plan = self.balancer.start_job(i, job.number, start_s)
             write_plans(self.kept, slice(i, i + 1), [plan])
-        end_s = self.timing.clock.finish(i, job.number, self.now_s, self.work.steps)
+        end_s = self.timing.clock.finish(i, job.number, start_s, self.work.steps)
         if self._absences:
             absences = self._absences[i]
             is_available = absences.back_s(self.now_s) == self.now_s
@@ -264,7 +276,7 @@ class AsynchronousLoop(VirtualGossipLoop):
     def _on_left(self, i: int, to_s: float) -> None:
         """Drop the job of node ``i``, which is unavailable until ``to_s``."""
         job = self.jobs.pop(i)
-        self.lost_s = self.lost_s + self.now_s - job["start_s"]
+        self.lost_s = max(self.lost_s, self.lost_s + self.now_s - job["start_s"])
         event = {"time_s": self.now_s, "worker": i, "event": "lost", "jobs": [job["number"]]}
         self.records.events.append(event)
         self._count_lost(1)
@@ -405,7 +417,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         return super()._measure_staleness() | edges
 
     def _in_progress_s(self) -> list[float]:
-        spans = ((i, job["start_s"], self.now_s) for i, job in self.jobs.items())
+        spans = ((i, min(job["start_s"], self.now_s), self.now_s) for i, job in self.jobs.items())
         return [sum(self.records.pauses.worked_s(*span) for span in spans)]
 
     def _is_finite(self) -> bool:

@@ -15,6 +15,7 @@ from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.method_costs import find_costs
 from offbeat.runtime.gossip.node.network import Network
 from offbeat.runtime.gossip.node.node import SAMPLES
 from offbeat.runtime.run.loop import Loop
@@ -175,6 +176,7 @@ class VirtualGossipLoop(GossipLoop):
         self.device = self.network.device if backend is None else None
         self.fleet = experiment.fleet
         self.timing = self.fleet.timing(experiment.seed, 0)
+        self.costs = find_costs(experiment)
         if experiment.balance is not None:
             self.balancer = JobBalancer(experiment, self.timing.clock)
             self.balancer.record = records.note

@@ -42,6 +42,7 @@ from offbeat.runtime.gossip.stacked import (
 )
 from offbeat.runtime.run.records import Records
 from offbeat.topologies import Topology
+from offbeat.workers.fleet.costs import Costs
 from offbeat.workers.fleet.speeds import Constant
 from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
@@ -203,7 +204,7 @@ class SynchronousLoop(VirtualGossipLoop):
         graph = self.network.round(k, present)
         self._send(graph)
         # Before computing, so its caches do not split a freed [n, d].
-        waits = self.clock.find_waits(graph, k)
+        waits = self._charge_messages(graph, self.clock.find_waits(graph, k))
         before = None
         kept = {}
         if present is not None:  # an unavailable node's clock follows its neighbours'
@@ -224,6 +225,9 @@ class SynchronousLoop(VirtualGossipLoop):
         self._advance_clocks(k + 1, waits, present)
         if self._all_reduce():
             self._count_all_reduce()
+        if self.costs is not None:
+            step_s = self.costs.step_s + self.costs.encode_s
+            self.clock.delay(self.end_s + (step_s if present is None else step_s * present))
         if present is not None:
             if before is not None:
                 self.node.revert(before, ~present)
@@ -297,8 +301,30 @@ class SynchronousLoop(VirtualGossipLoop):
         nbytes = (self.task.dim + self.network.mixed_buffers) * self.network.dtype.itemsize
         self.bytes += 2 * (self.n - 1) * nbytes
         self.messages += schedule.messages
-        end_s = self._all_reduce_timing.compute_end_times(self.end_s, nbytes, self.round)
+        costs = self.costs or Costs()
+        done_s = self.end_s
+        overlap_s = costs.backward_share * (done_s - self.clock.start_s) / self.work.steps
+        end_s = self._all_reduce_timing.compute_end_times(done_s - overlap_s, nbytes, self.round)
+        if self.costs is not None:
+            # A node's processor handles its share of the messages while the links carry them.
+            handling_s = costs.count_sending_s(schedule.messages, 2 * (self.n - 1) * nbytes)
+            last_s = (done_s - overlap_s).max() + 2 * handling_s / self.n
+            end_s = np.maximum(end_s, max(last_s, done_s.max()))
         self.clock.delay(end_s)
+
+    def _charge_messages(self, graph: RoundGraph, waits: Waits) -> Waits:
+        """Start no job before its node has sent and decoded the round's messages."""
+        if self.costs is None or not self.method.channels:
+            return waits
+        parts = len(self.network.parts)
+        sent = sum(self._last_node_bytes[1:], self._last_node_bytes[0])
+        each = (sent / np.maximum(graph.out, 1))[graph.src]
+        received = np.bincount(graph.dst, each, self.n)
+        senders = np.bincount(graph.dst, minlength=self.n)
+        busy_s = self.costs.count_sending_s(parts * graph.out, sent)
+        busy_s = busy_s + self.costs.count_receiving_s(parts * senders, received)
+        start_s = np.maximum(waits.start_s, self.end_s + busy_s)
+        return Waits(start_s, np.maximum(waits.ready_s, start_s), waits.uplink_s)
 
     # -- Fast path: blocks of rounds whose times are known in advance ----------------------------
 
@@ -307,6 +333,8 @@ class SynchronousLoop(VirtualGossipLoop):
         fleet = self.fleet
         if not self.network.fixed:
             return "the graph changes between rounds"
+        if self.costs is not None:
+            return "the fleet has costs"
         if self.method.pushes:
             return "the method uses push-sum"
         if self.network.all_reduce is not None:

@@ -282,7 +282,8 @@ def _find_latency(folder: Path, table: Settings) -> float:
     trace = read_trace(folder / "trace.jsonl")
     engine = make_part(ENGINES, table["engine"])
     real = table.get("clock", engine.clocks[0]) == "real"
-    if not real or "topology" in table or "links" in table["fleet"] or not len(trace):
+    is_described = "topology" in table or table["fleet"].keys() & {"links", "costs"}
+    if not real or is_described or not len(trace):
         return float(table["fleet"].get("latency_s", 0.0))
     up = get_column(trace, "time_s") - get_column(trace, "end_s")
     down = get_column(trace, "start_s") - find_assignment_times(trace)

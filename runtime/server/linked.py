@@ -222,7 +222,7 @@ class LinkedVirtualScheduler(LinkedScheduler, VirtualScheduler):
 
     def _begin_computing(self, job: Job) -> None:
         super()._begin_computing(job)
-        self._send(2 * job.worker + UPDATE, job.serial, job.end_s, job.number)
+        self._send(2 * job.worker + UPDATE, job.serial, job.end_s + self._sending_s, job.number)
 
     def _count_update_bytes(self, job: Job) -> int:
         if job.payload is None:

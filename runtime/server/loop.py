@@ -377,6 +377,11 @@ class ServerLoop(Loop):
 
     # -- Evaluation ------------------------------------------------------------------------------
 
+    def _evaluate(self) -> None:
+        super()._evaluate()
+        if self.workers.service is not None and self.step:  # a real run starts its clock later
+            self.workers.service.charge_evaluation(self.time_s)
+
     def _measure(self) -> dict[str, float]:
         scheduler = self.workers
         records = self.records

@@ -39,7 +39,9 @@ from offbeat.runtime.compute.jobs import (
 )
 from offbeat.runtime.compute.worker_state import merge_worker_state
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.method_costs import find_costs, is_compressed
 from offbeat.runtime.server.outages import Outages, StrandedJob
+from offbeat.runtime.server.service import ServerService
 from offbeat.runtime.server.worker_state import WorkerStateStore
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.work.balanced import DONE, PLAN_NAMES
@@ -78,6 +80,7 @@ class JobScheduler(ABC, Stateful):
         job_end_s: Returns when a job ends, given worker, job number and start. None if the fleet
             has network delays.
         balancer: Plans the batches of a run with ``balance``.
+        service: The server's own time, if the fleet has costs.
         mark_job: Adds the run's progress to a new job, if the schedule follows it.
         arrived_s: The time of the last arrival, unless jobs are plain gradients.
     """
@@ -108,6 +111,13 @@ class JobScheduler(ABC, Stateful):
         if experiment.balance is not None:
             self.balancer = JobBalancer(experiment, timing.clock)
             timing.use_clock(self.balancer.clock)
+        self.service: ServerService | None = None
+        self._sending_s = 0.0  # that a worker needs for a result
+        if (costs := find_costs(experiment)) is not None:
+            self.service = ServerService(costs, download_bytes)
+            dense_bytes = 0 if is_compressed(experiment) else self._model_bytes
+            self._sending_s = costs.encode_s + costs.count_sending_s(1, dense_bytes)
+            timing.add_delays(costs.count_sending_s(1, download_bytes), self._sending_s)
         self.clock = timing.clock
         self.job_end_s = timing.finish
         self._plan_times = timing.plan
@@ -530,6 +540,8 @@ class JobScheduler(ABC, Stateful):
         state["counters"] = self._collect_counters()
         state["told"] = dump_state([store.pending_inputs, store.inputs_in_flight])
         state["timers"] = sorted(self._timers)
+        if self.service is not None:
+            state["service"] = self.service.state()
         if self.mark_job is not None:
             state["arrived_s"] = self.arrived_s
         state["jobs"] = [
@@ -557,6 +569,8 @@ class JobScheduler(ABC, Stateful):
             store.buffer_mean.reporters = dict.fromkeys(state["buffer_reporters"])
 
         self.arrived_s = state.get("arrived_s", self.now_s)
+        if self.service is not None and "service" in state:
+            self.service.restore(state["service"])
         self.outages.restore(state)
         self.outages.spares = counters["_spare"]
         self._timers = [(time_s, order, token) for time_s, order, token in state["timers"]]

@@ -78,9 +78,12 @@ class VirtualScheduler(JobScheduler):
                 self._wait_for_result(job)
             if self._upload_byte_s:
                 self._add_upload_time(job)
+            if self.service is not None and job.time_s <= time_s:
+                nbytes = self.store.count_upload_bytes(job)
+                job.time_s = self.service.take_result(job.serial, time_s, nbytes)
             if job.time_s <= time_s:
                 break
-            heapreplace(heap, (job.time_s, order, job))  # its upload is still in progress
+            heapreplace(heap, (job.time_s, order, job))  # it is still being sent, or applied
         self._top_is_used = True
         self.now_s = time_s
         worker = job.worker
@@ -233,6 +236,7 @@ class ReplayScheduler(VirtualScheduler):
         self._plan_times = look_up_times
         self.job_end_s = None
         self._upload_byte_s = 0.0
+        self.service = None
         self._has_links = experiment.fleet.links is not None
 
         outages = [event for event in trace.events if event["event"] in ("left", "joined")]

@@ -223,7 +223,18 @@ def _scale_bandwidths(table: Table, factor: float) -> Table:
     slower = {key: divide(table[key]) for key in RATES & table.keys()}
     if "links" in table:
         slower["links"] = _scale_bandwidths(table["links"], factor)
+    if "costs" in table:
+        slower["costs"] = _scale_byte_costs(table["costs"], factor)
     return {**table, **slower}
+
+
+def _scale_byte_costs(costs: Table, factor: float) -> Table:
+    """Return a table of ``Costs`` in which each byte takes ``factor`` times as long."""
+    scaled = {**costs, "byte_s": costs["byte_s"] * factor} if "byte_s" in costs else dict(costs)
+    if "methods" in costs:
+        methods = costs["methods"].items()
+        scaled["methods"] = {name: _scale_byte_costs(one, factor) for name, one in methods}
+    return scaled
 
 
 def choose_setting(predictions: Sequence[Planned], within: float) -> Planned:

@@ -24,6 +24,7 @@ from offbeat.core.registry import (
     to_plain,
 )
 from offbeat.workers.fleet.availability import AVAILABILITY, Absences, Availability, Paused
+from offbeat.workers.fleet.costs import GivenCosts
 from offbeat.workers.fleet.links import Delay, Links, Rate, network
 from offbeat.workers.fleet.speeds import BLOCK, Clock, Constant, Law, parse
 from offbeat.workers.fleet.traces import recorded_workers
@@ -76,6 +77,8 @@ class Fleet:
         loss: Probability that a gossip message is lost.
         links: A network model in place of the last four settings: a spec string such as
             ``"direct(latency_s=[0.1, 0.5])"``, a table, or a ``Links``.
+        costs: The time of a method's own step, compression and messages: a table or ``Costs``.
+            By default the virtual clock charges nothing for them.
         outages: Periods in which given workers are unavailable.
         availability: Models of random outages, such as ``"failures(86400, 600) + diurnal(0.5)"``.
         on_outage: What happens to the jobs of a worker that becomes unavailable. "pause": they
@@ -99,6 +102,7 @@ class Fleet:
     jitter_s: Delay = 0.0
     loss: Fraction = 0.0
     links: Annotated[Links | None, BeforeValidator(network)] = None
+    costs: GivenCosts = None
     outages: list[Outage] = Field(default_factory=list)
     availability: str = ""
     on_outage: Literal["pause", "lose", "reassign"] = "pause"
@@ -326,6 +330,12 @@ class Timing:
         linked = self.message_s > 0 or self.jitter_s > 0
         # Without delays a job arrives when it ends, so callers can skip ``plan`` and use this.
         self.finish = None if linked else self.clock.finish
+
+    def add_delays(self, down_s: float, up_s: float) -> None:
+        """Lengthen the way of every model to its worker, and of every result back."""
+        self.message_s += down_s
+        self.up_s += up_s
+        self.finish = None
 
     def use_clock(self, clock: Clock) -> None:
         """Take the compute times from ``clock`` from now on."""

@@ -55,6 +55,8 @@ def find_obstacle(
         return "the gradients of a torch model dominate the time"
     if type(scheduler) is not VirtualScheduler:
         return "the run has a real clock, simulated links or a recorded trace"
+    if scheduler.service is not None:
+        return "the fleet has costs"
     if type(scheduler.backend) is not InProcessBackend:
         return "jobs are computed in other processes"
     if not scheduler.work.is_plain_gradient:

@@ -1,0 +1,77 @@
+"""What a worker and a server spend besides gradients and transfers, under the virtual clock."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Annotated, Any
+
+from pydantic import BeforeValidator, Field
+
+from offbeat.core.errors import ConfigError
+from offbeat.core.registry import NonNegative, settings
+
+__all__ = ["Costs"]
+
+
+@settings
+class Costs:
+    """Seconds that a fleet's processors spend on a method. They are not emulated on real engines.
+
+    >>> costs = Costs(step_s=0.01, methods={"motef": {"step_s": 0.04}})
+    >>> costs.for_method("motef").step_s, costs.for_method("dsgd").step_s
+    (0.04, 0.01)
+
+    Args:
+        step_s: A gossip node's own step, or a server's update for one result.
+        encode_s: Compressing what a node or a worker sends after one job.
+        decode_s: Decoding one compressed message.
+        message_s: Sending or receiving one message, at each end.
+        byte_s: The same for each of its bytes, such as serialisation and the kernel's copies.
+        evaluation_s: One evaluation, during which a server handles no result.
+        backward_share: The last share of a gradient's time, during which its all-reduce may
+            already run, as in DistributedDataParallel.
+        methods: For a method's name, the values that differ from the above.
+    """
+
+    step_s: NonNegative = 0.0
+    encode_s: NonNegative = 0.0
+    decode_s: NonNegative = 0.0
+    message_s: NonNegative = 0.0
+    byte_s: NonNegative = 0.0
+    evaluation_s: NonNegative = 0.0
+    backward_share: Annotated[float, Field(ge=0, le=1)] = 0.0
+    methods: dict[str, dict[str, float]] = Field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        """Check the values of each method."""
+        for name in self.methods:
+            try:
+                self.for_method(name)
+            except ConfigError as error:
+                raise ConfigError(f"costs.methods.{name}: {error}") from None
+
+    def for_method(self, name: str) -> "Costs":
+        """Return the costs of the method with that registered name."""
+        return Costs(**self.table() | {"methods": {}} | self.methods.get(name, {}))
+
+    def without_compression(self) -> "Costs":
+        """Return the costs of a method that sends its vectors as they are."""
+        return replace(self, encode_s=0.0, decode_s=0.0)
+
+    def count_sending_s(self, messages: Any, nbytes: Any) -> Any:
+        """Return the seconds to send so many messages of ``nbytes`` in all; also for arrays."""
+        return messages * self.message_s + nbytes * self.byte_s
+
+    def count_receiving_s(self, messages: Any, nbytes: Any) -> Any:
+        """Return the seconds to receive and decode them."""
+        return messages * self.decode_s + self.count_sending_s(messages, nbytes)
+
+    def table(self) -> dict[str, Any]:
+        """Return the values that are set, as a TOML table."""
+        return {key: value for key, value in vars(self).items() if value}
+
+
+def _convert_table(given: object) -> object:
+    return Costs(**given) if isinstance(given, Mapping) else given
+
+
+GivenCosts = Annotated[Costs | None, BeforeValidator(_convert_table)]
