@@ -25,10 +25,10 @@ INTERRUPTED = 130  # its exit code
 REPEAT_S = 0.25  # between two checks of these limits
 
 
-class Abandoned(BaseException):
+class Abandoned(KeyboardInterrupt):
     """Work outlasted its limit after SIGTERM.
 
-    Like ``KeyboardInterrupt``, it passes through the handlers of errors in users' code.
+    Its base class passes through the handlers of errors in users' code and in libraries.
     """
 
 
@@ -83,6 +83,13 @@ def abandon_after(limit_s: float) -> Iterator[None]:
         yield
     finally:
         _termination.limit_s = outer_s
+
+
+def check_limit() -> None:
+    """Raise Abandoned on the main thread if the limit of ``abandon_after`` has passed."""
+    if measure_termination_s() > _termination.limit_s and is_main_thread():
+        _termination.limit_s = math.inf  # so that cleaning up is not abandoned too
+        raise Abandoned
 
 
 @contextmanager
@@ -192,9 +199,8 @@ def defer_interrupts(interrupt: Callable[[], None] | None = None) -> Iterator[No
                 before[signal.SIGTERM] = signal.SIG_IGN
             assert interrupt is not None
             interrupt()
-        elif measure_termination_s() > _termination.limit_s:
-            _termination.limit_s = math.inf  # so that cleaning up is not abandoned too
-            raise Abandoned
+        else:
+            check_limit()
 
     handler = signal.SIG_IGN if interrupt is None else on_signal
     before = {number: signal.getsignal(number) for number in STOP_SIGNALS}

@@ -12,6 +12,7 @@ from threadpoolctl import threadpool_limits
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.runtime.engines.ray.gpus import count_fitting_actors, reserve_gpus
 from offbeat.runtime.engines.ray.start import last_line, load, start
+from offbeat.runtime.run import signals
 
 if TYPE_CHECKING:
     from offbeat.runtime.experiment.engines import Ray
@@ -145,7 +146,9 @@ class ActorSupervisor:
             timeout_s = 0.0
         if not awaited:
             return [], []
-        ended, _ = self.ray.wait(awaited, num_returns=1, timeout=timeout_s)
+        signals.check_limit()
+        with signals.abandon_after(math.inf):  # Ray would turn the exception into another
+            ended, _ = self.ray.wait(awaited, num_returns=1, timeout=timeout_s)
         if ended and len(awaited) > 1:
             ended, _ = self.ray.wait(awaited, num_returns=len(awaited), timeout=0)
         if not own:
