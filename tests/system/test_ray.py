@@ -333,6 +333,8 @@ def test_ray_kill_counts_as_a_death(tmp_path):
     engine.backend = lambda experiment, folder: Killed(experiment, engine.made)
     result = run("pure", engine, steps=400, clock="virtual")
     assert len(kills) == 1
+    (note,) = result.notes
+    assert note == "worker 1 (with 3 more in its process) is replaced: its Ray actor was killed"
     assert result.facts["restarts"] == N // 2
     same(result, run("pure", "virtual", steps=400))
 

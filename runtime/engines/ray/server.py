@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ComputeError, ConfigError
+from offbeat.core.logs import report_fault
 from offbeat.runtime.compute.backend import (
     ComputeBackend,
     ComputeEvent,
@@ -171,8 +172,8 @@ class RayBackend(ComputeBackend):
         self._job_s: float | None = None  # moving average of the compute time per job
         self._queues = [JobQueue(first, list(range(first, n, count))) for first in range(count)]
         self._queue_of = {worker: queue for queue in self._queues for worker in queue.workers}
-        self.notes = []
-        self._watchdog = Watchdog(self._describe_actor, self.notes, options.job_timeout_s)
+        self.notes = self._notes = list[str]()
+        self._watchdog = Watchdog(self._describe_actor, self._notes, options.job_timeout_s)
         device = choose_actor_device(self._ray, experiment.task, options)
         self._loops = experiment.own_loops
         self._actors = self.supervisor_class(ServerActor, count, options)
@@ -325,13 +326,18 @@ class RayBackend(ComputeBackend):
 
     def _replace(self, queue: JobQueue, why: str) -> None:
         self._watchdog.report_replacement(queue.index, why, queue.has_results)
-        self._on_death(queue.index, why)
+        self._restart(queue.index, why)
 
     def _on_ready(self, queue: JobQueue) -> None:
         queue.is_open = True
         self._events += [ProcessReady(worker) for worker in queue.workers]
 
     def _on_death(self, index: int, why: str) -> None:
+        text = f"{self._describe_actor(index)} is replaced: {why}"
+        report_fault(self._notes, "replaced", text, why=why)
+        self._restart(index, why)
+
+    def _restart(self, index: int, why: str) -> None:
         """Replace a lost actor, or move its workers to the others."""
         actors = self._actors
         queue = self._queues[index]
