@@ -47,6 +47,8 @@ def read_original_rules(folder: Path) -> dict[str, Any]:
     if not path.is_file():
         return {}
     stored = load_toml(path)
+    if "record" not in stored:  # the user's own file, which no run has written
+        return {}
     rules = upgrade_settings(path, stored).get(input_rules.KEY)
     if rules is None:  # only runs of 0.1 have them, and no default has changed since 0.2
         return {}
