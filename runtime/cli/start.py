@@ -9,7 +9,8 @@ from offbeat.runtime.cli import ABOUT
 
 GROUPS = {  # heading -> command -> the first line of its help, which a test keeps in step
     "First steps": {
-        "demo": "Show the three core methods, with tables and pictures, in about a minute.",
+        "demo": "Show the three core methods and balancing, with tables and pictures, "
+        "in about a minute.",
         "new": "Write a starter experiment, or a custom method with its tests.",
     },
     "Single runs": {

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import offbeat
-from offbeat.core.torch_settings import apply_torch_settings, capture_torch_settings
+from offbeat.core.torch_settings import SETTINGS, apply_torch_settings, capture_torch_settings
 
 MODEL = """
 import os
@@ -118,13 +118,15 @@ def test_settings_of_precision_survive_in_either_form(restored_settings):
 
 
 def test_default_settings_do_not_make_a_process_import_torch():
+    defaults = {name: setting.default for name, setting in SETTINGS.items()}
     program = f"""
         import sys
         from offbeat.core.torch_settings import apply_torch_settings
-        apply_torch_settings({capture_torch_settings()!r})
+        apply_torch_settings({defaults!r})
         sys.exit("torch" in sys.modules)
     """
-    subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=60)
+    command = [sys.executable, "-c", textwrap.dedent(program)]
+    assert subprocess.run(command, check=False, timeout=60).returncode == 0
 
 
 @pytest.mark.each(4)

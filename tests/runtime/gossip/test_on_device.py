@@ -76,7 +76,7 @@ def to_host(task):
 TABLE = [(case, fault) for case in CASES for fault in FAULTS if supports(CASES[case][0], fault)]
 
 
-@pytest.mark.each(23)
+@pytest.mark.each(47)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize(("case", "fault"), TABLE)
 def test_the_simulator_equals_numpy_and_resumes_and_replays_bitwise(case, fault, name, tmp_path):
@@ -117,7 +117,7 @@ def restart_from_checkpoints(live):
         live._do(i, live.nodes[i].restore(deserialize_tree(serialize_tree(old.state()))))
 
 
-@pytest.mark.each(17)
+@pytest.mark.each(37)
 @pytest.mark.parametrize("name", DEVICES)
 @pytest.mark.parametrize(("case", "fault"), [row for row in TABLE if row[1] != "an outage"])
 def test_live_nodes_equal_numpy_also_across_checkpoints(case, fault, name):

@@ -84,6 +84,7 @@ def test_a_study_mixes_servers_graphs_and_all_reduce(tmp_path):
 
 
 @pytest.mark.parametrize("path", BENCHMARKS, ids=lambda path: path.stem)
-def test_the_standard_benchmark_compares_methods_at_equal_times(path):
+def test_the_standard_benchmark_compares_methods_at_equal_times(path, monkeypatch):
+    monkeypatch.chdir(path.parent)
     expected = {"small": 12 * 5 * 2, "full": 12 * 4 * 2, "resnet": 4}
     assert len(Study.read(path, build=False).settings()) == expected[path.stem]
