@@ -50,6 +50,7 @@ def store_experiment(ray: Any, experiment: "Experiment", device: str) -> Any:
     """
     try:
         portable = copy.copy(experiment)
+        object.__setattr__(portable, "clock", "real" if experiment.real else "virtual")
         object.__setattr__(portable, "engine", None)  # the nodes do not need it
         parts = experiment.task, experiment.work, experiment.algorithm
         return ray.put(copy_if_mutable(portable, *parts, device=device))
