@@ -11,7 +11,6 @@ The slow link is the loopback device of a new network namespace, which the kerne
 1 Gbit/s for both directions together. That needs Linux with `unshare`, `ip` and `tc`.
 """
 
-import json
 import os
 import socket
 import statistics
@@ -31,6 +30,7 @@ import tomli_w
 import torch
 import torch.distributed as dist
 from common import arguments, finish, where
+from shaped_links import run_in_namespace, shape_shared_link
 from torch.nn.parallel import DistributedDataParallel
 
 import offbeat
@@ -41,7 +41,6 @@ PROCESSES = 2
 BATCH = 32
 WARM_UP_STEPS = 5
 LEARNING_RATE = 1e-4
-SLOW_LINK = "ip link set lo up && tc qdisc add dev lo root tbf rate 1gbit burst 1mb latency 50ms"
 METHODS = {
     "allreduce": "allreduce",
     "dsgd": "dsgd",
@@ -199,9 +198,7 @@ def measure_step_ms(row: str, model: str, steps: int) -> float:
 def measure_on_slow_link(row: str, model: str, steps: int) -> float:
     """Measure a row in a process that has its own network."""
     script = [sys.executable, __file__, "--steps", str(steps), "--single", row, model]
-    command = ["unshare", "--map-root-user", "--net", "sh", "-c", f'{SLOW_LINK} && exec "$@"', "sh"]
-    done = subprocess.run([*command, *script], stdout=subprocess.PIPE, check=True)
-    return float(json.loads(done.stdout.splitlines()[-1]))
+    return float(run_in_namespace(script, shape_shared_link(1e9)))
 
 
 def main() -> None:
