@@ -52,6 +52,12 @@ ALGORITHMS = Registry(
 )
 
 
+def get_method_name(method: object) -> str:
+    """Return a method's registered name, or else the name of its class."""
+    spec = getattr(method, "spec", None)
+    return spec.name if spec else type(method).__name__
+
+
 def find_default_work(method: object, takes_outer_optimizer: bool = False) -> str:
     """Return the spec string of the work that ``method`` gets when the run names none.
 

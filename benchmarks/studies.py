@@ -21,7 +21,7 @@ from scipy.stats import hypergeom
 from offbeat.runtime.report import report
 from offbeat.runtime.studies import fits, lines, table
 from offbeat.runtime.studies.runner import run_study
-from offbeat.runtime.studies.study import Study
+from offbeat.runtime.studies.study import Study, build_rows
 
 FILES = Path(__file__).parents[1] / "examples" / "studies"
 PICTURES = {
@@ -475,7 +475,7 @@ def main() -> None:
         folder = Path(options.out) / place
         began_s = time.perf_counter()
         cells = run_study(made, folder, jobs=options.jobs)
-        rows = table.build_rows(made, cells)
+        rows = build_rows(made, cells)
         table.write(rows, folder / "results.csv")
         wall_s = time.perf_counter() - began_s
         failed = sum(row["error"] is not None for row in rows)

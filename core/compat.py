@@ -20,6 +20,11 @@ NAMES = {
     "deploy.manifests:listening": "runtime.compat.deploy:listening",
     "deploy.plan:Plan": "deploy.plan:Deployment",
     "runtime.crew:Answer": "runtime.compat.engines:Answer",
+    "runtime.experiment.engines:Engine": "runtime.engines.contract:Engine",
+    "runtime.experiment.experiment:Record": "runtime.experiment.settings:Record",
+    "runtime.experiment.experiment:from_table": "runtime.experiment.loading:from_table",
+    "runtime.experiment.experiment:read": "runtime.experiment.loading:read",
+    "runtime.experiment.experiment:read_toml": "runtime.experiment.loading:read_toml",
     "runtime.report.studied:Studied": "runtime.report.studied:StudyResult",
     "topologies.graphs:file": "topologies.files:file",
     "topologies.graphs:table": "runtime.compat.topologies:table",
@@ -55,6 +60,9 @@ AMBIGUOUS_POSITIONS = {"algorithms.gossip.contract:Channel": (4, "conserved", "s
 
 # Behaviour that the main code hands over to a wrapper, by ``load_wrapper(key)``.
 WRAPPERS = {
+    "BuiltinEngine.backend": "runtime.compat.engines:bind_backend",
+    "BuiltinEngine.gossip": "runtime.compat.engines:bind_gossip",
+    "BuiltinEngine.gossip_backend": "runtime.compat.engines:bind_gossip_backend",
     "crew engine": "runtime.compat.engines:start_crew",
     "muloco compressor": "runtime.compat.algorithms:build_muloco_with_compressor",
     "old work": "runtime.compat.algorithms:adapt_to_old_work",
@@ -126,7 +134,10 @@ MOVED_MODULES = {
     "runtime.protocol.slot": "runtime.engines.zmq.protocol.slot",
     "runtime.protocol.wire": "runtime.engines.zmq.protocol.wire",
     "runtime.protocol.worker": "runtime.engines.zmq.protocol.worker",
+    "runtime.run.callbacks": "runtime.api.callbacks",
     "runtime.run.claim": "runtime.run.lock",
+    "runtime.run.loop_model": "runtime.compute.loop_model",
+    "runtime.run.trackers": "runtime.api.trackers",
     "runtime.server.blocks": "runtime.server.vectorized.blocks",
     "runtime.server.ledger": "runtime.server.scheduler",
     "runtime.server.timeline": "runtime.server.vectorized.timeline",
@@ -450,7 +461,7 @@ PRIVATE_NAMES = {
         "runtime.engines.zmq.transport.sockets:describe_unknown_host"
     ),
     "runtime.engines.zmq.worker:built": "runtime.engines.zmq.worker:build_from_welcome",
-    "runtime.experiment.engines:Backend": "runtime.experiment.engines:Engine",
+    "runtime.experiment.engines:Backend": "runtime.engines.contract:Engine",
     "runtime.experiment.experiment:SAVING": "runtime.experiment.experiment:SAVING_KEYS",
     "runtime.experiment.experiment:with_more": "runtime.experiment.loading:apply_resume_overrides",
     "runtime.gossip.asynchronous:Event": "runtime.gossip.asynchronous:PairEvent",

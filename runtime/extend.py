@@ -44,7 +44,8 @@ from offbeat.core.registry import (
 from offbeat.runtime.compute.backend import ComputeBackend, JobFailed, ProcessLost, ProcessReady
 from offbeat.runtime.compute.jobs import Job
 from offbeat.runtime.compute.runner import Runner
-from offbeat.runtime.experiment.engines import ENGINES, Engine, LoopHooks
+from offbeat.runtime.engines.contract import Engine
+from offbeat.runtime.experiment.engines import ENGINES, LoopHooks
 from offbeat.runtime.gossip.backend import GossipBackend
 from offbeat.runtime.gossip.driver import GossipDriver
 from offbeat.runtime.gossip.messages import (

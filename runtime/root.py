@@ -24,6 +24,7 @@ if TYPE_CHECKING:
         StorageError,
     )
     from offbeat.runtime.api.api import replay, resume, run
+    from offbeat.runtime.api.callbacks import Callback, StopTraining
     from offbeat.runtime.api.result import Result
     from offbeat.runtime.distributed.balanced_sampler import BalancedBatchSampler
     from offbeat.runtime.distributed.optimizer import DistributedOptimizer
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from offbeat.runtime.experiment.settings import Evaluate, Stop
     from offbeat.runtime.join.run import join
     from offbeat.runtime.report.studied import StudyResult, study
-    from offbeat.runtime.run.callbacks import Callback, StopTraining
     from offbeat.runtime.run.weights import weights
     from offbeat.workers.fleet.fleet import Fleet, Outage
     from offbeat.workers.schedules import LRSchedule
@@ -56,7 +56,7 @@ _EXPORTS = {
     "offbeat.runtime.experiment.experiment": ("Experiment",),
     "offbeat.runtime.join.run": ("join",),
     "offbeat.runtime.report.studied": ("StudyResult", "study"),
-    "offbeat.runtime.run.callbacks": ("Callback", "StopTraining"),
+    "offbeat.runtime.api.callbacks": ("Callback", "StopTraining"),
     "offbeat.runtime.run.weights": ("weights",),
     "offbeat.runtime.experiment.settings": ("Evaluate", "Stop"),
     "offbeat.workers.fleet.fleet": ("Fleet", "Outage"),

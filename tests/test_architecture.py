@@ -9,8 +9,10 @@ import sys
 import tomllib
 import zipfile
 from functools import cache
-from graphlib import TopologicalSorter
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("core", "topologies", "algorithms", "workers", "runtime", "integrations", "deploy")
@@ -39,6 +41,8 @@ LAYERS = (
     "runtime/cli/",
     "integrations/",
     "deploy/",
+    "runtime/cli/commands.py",
+    "runtime/cli/start.py",
     "runtime/compat/",
 )
 # Files that become the top-level modules of the package, and re-export from every layer.
@@ -48,6 +52,8 @@ ENTRY_POINTS = {
     "runtime/extend.py": "offbeat/extend.py",
     "runtime/testing.py": "offbeat/testing.py",
 }
+# These import offbeat's modules by name: old names, and exports that TYPE_CHECKING lists as well.
+IMPORTERS_BY_NAME = {"core/deprecation.py", "core/lazy.py", "runtime/root.py"}
 CLOCKS_AND_ENGINES = {"ray", "zmq", "time", "random", "asyncio", "threading"}
 WALL_CLOCK = re.compile(
     r"\btime\.time(_ns)?\(|\b(?:now|utcnow|today)\(|from time import .*\btime\b"
@@ -88,18 +94,15 @@ def parse_sources():
 
 
 def walk_statements(node):
-    """Yield the statements below ``node`` that can run: not those under ``if TYPE_CHECKING``."""
+    """Yield every statement below ``node``, also in functions and under ``if TYPE_CHECKING``."""
     for block in ("body", "handlers", "orelse", "finalbody", "cases"):
-        is_if_body = block == "body" and isinstance(node, ast.If)
-        if is_if_body and ast.unparse(node.test) == "TYPE_CHECKING":
-            continue
         for statement in getattr(node, block, ()):
             yield statement
             yield from walk_statements(statement)
 
 
 def list_imports(tree):
-    """Yield ``a`` for ``import a`` and ``a.b`` for ``from a import b``, also inside functions."""
+    """Yield ``a`` for ``import a`` and ``a.b`` for ``from a import b``, wherever it stands."""
     for node in walk_statements(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
@@ -133,10 +136,48 @@ def test_a_layer_imports_only_layers_below_it():
     assert upward == []
 
 
+def sort_by_imports(trees):
+    """Return the files, each after those that it imports. A CycleError names a cycle's files."""
+    graph = {path: set(list_imported_files(tree)) - {path} for path, tree in trees.items()}
+    return list(TopologicalSorter(graph).static_order())
+
+
 def test_imports_have_no_cycles():
-    graph = {path: set(list_imported_files(t)) - {path} for path, t in parse_sources().items()}
-    in_order = list(TopologicalSorter(graph).static_order())  # a CycleError names the files
-    assert len(in_order) == len(SOURCES)
+    assert len(sort_by_imports(parse_sources())) == len(SOURCES)
+
+
+@pytest.mark.parametrize(
+    "place",
+    [
+        "{}",
+        "if TYPE_CHECKING:\n    {}",
+        "def load():\n    {}",
+        "class A:\n  def load(self):\n    try: pass\n    except OSError: {}",
+    ],
+)
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "from offbeat.runtime.api.result import Result",
+        "from offbeat.runtime.api import result",
+        "import offbeat.runtime.api.result",
+    ],
+)
+def test_a_cycle_is_found_wherever_its_import_stands(place, statement):
+    result, plots = "runtime/api/result.py", "runtime/api/plots.py"
+    trees = {result: parse_sources()[result], plots: ast.parse(place.format(statement))}
+    with pytest.raises(CycleError) as caught:
+        sort_by_imports(trees)
+    assert set(caught.value.args[1]) == {result, plots}
+
+
+def test_no_import_of_our_own_modules_hides_in_a_string():
+    calls = r"(import_module|__import__|resolve_name)\(\s*"
+    by_name = re.compile(calls + r'(f?"offbeat|f"{package}|PACKAGE)')
+    assert {path for path, text in SOURCES.items() if by_name.search(text)} == IMPORTERS_BY_NAME
+    lazy = [path for path, text in SOURCES.items() if "= export_lazily(" in text]
+    assert lazy
+    assert [path for path in lazy if not path.endswith("/__init__.py")] == []
 
 
 def test_the_source_imports_no_module_by_an_old_path():
@@ -210,11 +251,13 @@ def test_every_public_method_is_documented_where_it_is_declared():
     assert [f"{path}: {m.name}" for path, m in methods if m.name not in documented] == []
 
 
-def test_importing_offbeat_loads_neither_torch_nor_matplotlib():
+def test_importing_offbeat_loads_no_heavy_library():
     """torch takes a second and 160 MB, so only the code that needs it imports it."""
-    code = "import sys, offbeat; print('torch' in sys.modules, 'matplotlib' in sys.modules)"
+    code = "import sys; from offbeat import run; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.split() == ["False", "False"]
+    loaded = set(done.stdout.split())
+    assert "offbeat.runtime.api.launch" in loaded
+    assert loaded & {"torch", "ray", "zmq", "matplotlib"} == set()
 
 
 def test_a_wheel_built_from_the_sdist_holds_the_packages_and_runs(tmp_path):

@@ -19,19 +19,15 @@ round's graph is connected and symmetric. Otherwise ``low`` is taken from the me
 
 from abc import abstractmethod
 from math import sqrt
-from typing import TYPE_CHECKING
 
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node
+from offbeat.algorithms.gossip.contract import ELEMENTWISE, Channel, Gossip, Node, TaskView
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Positive
 from offbeat.topologies import Topology
 from offbeat.topologies.spectral import laplacian_range
-
-if TYPE_CHECKING:
-    from offbeat.workers.tasks import Task
 
 __all__ = ["Accelerated", "Adom", "AdomPlus"]
 
@@ -58,7 +54,7 @@ class Accelerated(Gossip):
         self.low = low
         self.high = high
 
-    def setup(self, topology: Topology, task: "Task") -> None:
+    def setup(self, topology: Topology, task: TaskView) -> None:
         """Compute the step sizes from the task's curvature and the graph's spectrum."""
         smooth = self.smooth or getattr(task, "smoothness", None)
         mu = self.mu or getattr(task, "convexity", None)

@@ -34,7 +34,7 @@ Custom methods get NumPy arrays. Built-in ones get tensors if the task computes 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,6 +42,7 @@ from scipy import sparse
 
 from offbeat.algorithms.base import COMPATIBLE_WORK, OptimizerUse, completed
 from offbeat.algorithms.compression.contract import Compressor, error_of, is_identity, made
+from offbeat.core.array_types import Array
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.deprecation import warns_of_ambiguous_position
 from offbeat.core.errors import ConfigError
@@ -49,10 +50,6 @@ from offbeat.core.registry import Spec
 from offbeat.core.renamed_members import Rename, renamed_members
 from offbeat.topologies import Topology
 from offbeat.topologies.all_reduce import Scheme
-
-if TYPE_CHECKING:
-    from offbeat.workers.tasks import Task
-    from offbeat.workers.work.mean_optimizer import MeanOptimizer
 
 __all__ = ["Channel", "Gossip", "NeighbourChannel", "Node", "own_gossip"]
 
@@ -154,6 +151,26 @@ class Node(Protocol):
         ...
 
 
+class TaskView(Protocol):
+    """What every task offers to ``Gossip.setup``, which receives the run's ``Task`` itself."""
+
+    workers: int
+    dim: int
+
+    def initial(self, seed: int) -> NDArray:
+        """Return the initial model ``[d]``."""
+
+
+class MeanStepper(Protocol):
+    """A run's optimiser, as a method that steps on the nodes' mean gradient uses it."""
+
+    def init_state(self, x: Array) -> dict[str, Any]:
+        """Return the state of a new optimiser."""
+
+    def step_in_place(self, x: Array, gradient: Array, state: dict[str, Any], index: int) -> Array:
+        """Return the model after step number ``index``, and update ``state``."""
+
+
 @renamed_members(
     Rename("meet", "setup", ("topology", "task")),
     Rename("suits", "validate_compressor", ("d",)),
@@ -197,7 +214,7 @@ class Gossip(ABC):
     """Whether an asynchronous node exchanges with "all" neighbours after a gradient, or "one"."""
     allreduce_scheme: Scheme | None = None
     """How ``node.all_reduce`` communicates: "ring", "tree" or "halving"; None if it is not used."""
-    mean_optimizer: "MeanOptimizer | None" = None
+    mean_optimizer: MeanStepper | None = None
     """The run's ``optimizer``, which the runtime sets if ``optimizer_use`` is "mean"."""
     needs_work_lr = False
     """Whether the runtime must keep ``work_lr`` up to date."""
@@ -243,7 +260,7 @@ class Gossip(ABC):
             return topology
         return Topology(topology.n, lambda k: sparse.eye_array(topology.n, format="csr"))
 
-    def setup(self, topology: Topology, task: "Task") -> None:  # noqa: B027 - optional hook
+    def setup(self, topology: Topology, task: TaskView) -> None:  # noqa: B027 - optional hook
         """Called before a run starts, to compute constants that depend on the graph or the task."""
 
     def validate_compressor(self, d: int) -> None:

@@ -16,19 +16,14 @@ Vogels, He, Koloskova, Lin, Karimireddy, Stich, Jaggi, RelaySum for Decentralize
 Heterogeneous Data, NeurIPS 2021 (arXiv:2110.04175). We follow the authors' code (epfml/relaysgd).
 """
 
-from typing import TYPE_CHECKING
-
 from numpy.typing import NDArray
 
 from offbeat.algorithms.base import ALGORITHMS
-from offbeat.algorithms.gossip.contract import Gossip, NeighbourChannel, Node
+from offbeat.algorithms.gossip.contract import Gossip, NeighbourChannel, Node, TaskView
 from offbeat.core.registry import Positive
 from offbeat.core.tensors import get_namespace
 from offbeat.topologies import Topology
 from offbeat.topologies.trees import find_spanning_trees, measure_height
-
-if TYPE_CHECKING:
-    from offbeat.workers.tasks import Task
 
 __all__ = ["RelaySGD"]
 
@@ -53,7 +48,7 @@ class RelaySGD(Gossip):
         """Return the topology's own trees, or else a spanning tree of it."""
         return find_spanning_trees(topology)
 
-    def setup(self, topology: Topology, task: "Task") -> None:
+    def setup(self, topology: Topology, task: TaskView) -> None:
         self._topology = topology
         self._tree_count = min(len(topology.trees), task.dim)
         self._max_distance = 2 * max(map(measure_height, topology.trees))

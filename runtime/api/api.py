@@ -20,17 +20,25 @@ from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError, Diverged, StorageError, suggest_name
 from offbeat.core.logs import log, log_event
 from offbeat.core.registry import to_plain
+from offbeat.runtime.api.callbacks import Callback, Callbacks
 from offbeat.runtime.api.launch import Progress, loop
 from offbeat.runtime.api.plots import label_runs
 from offbeat.runtime.api.ranks import claim_folder, is_follower, run_on_ranks
 from offbeat.runtime.api.result import Result
 from offbeat.runtime.api.shown import open_progress
+from offbeat.runtime.api.trackers import EVENTS, TRACKED_RUNS, TRACKERS
 from offbeat.runtime.engines.torch.group import RANK_STATES, RankGroup
 from offbeat.runtime.engines.torch.launcher import is_launched
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
-from offbeat.runtime.experiment.engines import ENGINES, Engine, Torch, Zmq, uses_process_group
-from offbeat.runtime.experiment.experiment import GRAPH, Experiment, Record
+from offbeat.runtime.experiment.engines import (
+    ENGINES,
+    EngineSettings,
+    Torch,
+    Zmq,
+    uses_process_group,
+)
+from offbeat.runtime.experiment.experiment import GRAPH, Experiment
 from offbeat.runtime.experiment.loading import (
     SEVERAL,
     apply_resume_overrides,
@@ -39,7 +47,7 @@ from offbeat.runtime.experiment.loading import (
 )
 from offbeat.runtime.experiment.method_costs import describe_missing_costs
 from offbeat.runtime.experiment.run_length import RunEnd
-from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
+from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Record, Stop
 from offbeat.runtime.experiment.sizes import check_run_memory
 from offbeat.runtime.experiment.splits import get_splits
 from offbeat.runtime.formats.checkpoints import upgrade_checkpoint
@@ -55,7 +63,6 @@ from offbeat.runtime.gossip.replayed import (
     read_peer_inputs,
 )
 from offbeat.runtime.run import checkpoint
-from offbeat.runtime.run.callbacks import Callback, Callbacks
 from offbeat.runtime.run.changed_options import apply_method_options, read_method_options
 from offbeat.runtime.run.data_check import DATA_RECORD, write_data_record
 from offbeat.runtime.run.folders import (
@@ -70,7 +77,6 @@ from offbeat.runtime.run.model_files import CONSTANTS, write_task_files
 from offbeat.runtime.run.records import Records, Trace, read_timers, read_trace, read_trace_events
 from offbeat.runtime.run.signals import defer_interrupts
 from offbeat.runtime.run.spent_schedule import describe_spent_schedule
-from offbeat.runtime.run.trackers import EVENTS, TRACKED_RUNS, TRACKERS
 from offbeat.topologies import Topology, saved
 from offbeat.topologies.convert import TopologyLike, with_legacy_numbering
 from offbeat.workers.fleet.balance import describe_starvation, summarize_shares
@@ -123,7 +129,7 @@ def run(
     evaluate: Evaluate | Mapping[str, Any] | None = None,
     record: Record | Mapping[str, Any] | None = None,
     seed: int = 0,
-    engine: Engine | str | Mapping[str, Any] = "virtual",
+    engine: EngineSettings | str | Mapping[str, Any] = "virtual",
     clock: str | None = None,
     pace: float = 1.0,
     execution: Execution | Mapping[str, Any] | None = None,
@@ -311,7 +317,7 @@ class Objects(TypedDict, total=False):
 def resume(
     folder: str | Path,
     *,
-    engine: Engine | str | Mapping[str, Any] | None = None,
+    engine: EngineSettings | str | Mapping[str, Any] | None = None,
     overrides: Sequence[str] | None = None,
     changed: bool = False,
     callbacks: Sequence[Callback] = (),
@@ -642,7 +648,8 @@ def _run_loop(
     try:
         for note in experiment.notes:
             log.warning("%s", note)
-        engine.callbacks = hooks
+        engine.callback_wants_stop = lambda: hooks.wants_stop
+        engine.callback_reads_evaluations = hooks.reads_evaluations
         hooks("on_start", experiment, folder)
         engine.on_evaluation = partial(hooks, "on_evaluation")
         engine.shown = partial(hooks, "on_progress")

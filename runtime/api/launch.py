@@ -3,23 +3,23 @@
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
+from inspect import getattr_static
 from pathlib import Path
-from typing import Unpack
+from typing import Any, Unpack
 
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core import system
-from offbeat.core.deprecation import load_wrapper
+from offbeat.core.deprecation import OldAttribute, load_wrapper
 from offbeat.core.errors import ConfigError
 from offbeat.runtime.compute.backend import ComputeBackend
+from offbeat.runtime.engines.contract import create_builtin_gossip_backend, start_builtin_backend
 from offbeat.runtime.engines.torch.driver import RankDriver
 from offbeat.runtime.engines.torch.group import RankGroup
 from offbeat.runtime.engines.torch.launcher import check_launched
 from offbeat.runtime.experiment.engines import (
-    Engine,
     LoopHooks,
     Ray,
     Virtual,
-    Zmq,
     uses_process_group,
 )
 from offbeat.runtime.experiment.experiment import Experiment
@@ -87,7 +87,8 @@ def _launch(
         open_ranks = partial(_open_ranks, experiment, ranks)
         return RankDriver(experiment, open_ranks, folder, records, **hooks)
     if isinstance(experiment.algorithm, Gossip):
-        custom_loop = engine.gossip(experiment, records, **hooks)
+        build_loop = _find_custom_method(engine, "gossip")
+        custom_loop = build_loop(experiment, records, **hooks) if build_loop else None
         if custom_loop is not None:
             return custom_loop
         gossip_backend = _start_gossip_backend(experiment, folder) if experiment.real else None
@@ -142,12 +143,13 @@ def _build_replay(experiment: Experiment, records: Records, trace: Trace) -> Loo
 def _start_backend(experiment: Experiment, folder: Path | None) -> ComputeBackend | None:
     """Return the engine's compute backend, or None to compute in this process."""
     engine = experiment.engine
-    # In the first release the method was called ``crew``. It overrides a built-in ``backend``.
+    # In the first release the method was called ``crew``. It overrides a built-in backend.
     has_crew = hasattr(engine, "crew")
-    method = getattr(type(engine), "backend", Engine.backend)
     backend: ComputeBackend | None = None
-    if hasattr(engine, "backend") and not (has_crew and method in (Ray.backend, Zmq.backend)):
-        backend = engine.backend(experiment, folder)
+    if start := _find_custom_method(engine, "backend"):
+        backend = start(experiment, folder)
+    elif not has_crew:
+        backend = start_builtin_backend(engine, experiment, folder)
     if backend is None and has_crew:
         backend = load_wrapper("crew engine")(experiment, folder)
     return backend
@@ -156,9 +158,15 @@ def _start_backend(experiment: Experiment, folder: Path | None) -> ComputeBacken
 def _start_gossip_backend(experiment: Experiment, folder: Path | None) -> GossipBackend | None:
     """Return the backend that hosts the live nodes, or None if the engine has none."""
     make_node(experiment, 0)  # rejects settings that need the virtual clock, before any start
-    if not hasattr(experiment.engine, "gossip_backend"):  # it need not derive from ``Engine``
-        return None
-    return experiment.engine.gossip_backend(experiment, folder)
+    if create := _find_custom_method(experiment.engine, "gossip_backend"):
+        return create(experiment, folder)
+    return create_builtin_gossip_backend(experiment.engine, experiment, folder)
+
+
+def _find_custom_method(engine: object, name: str) -> Callable[..., Any] | None:
+    """Return a method of ``Engine`` if a custom engine has it. It need not derive from that."""
+    is_builtin = isinstance(getattr_static(engine, name, None), OldAttribute)
+    return None if is_builtin else getattr(engine, name, None)
 
 
 def _open_ranks(experiment: Experiment, launched: RankGroup | None, notes: list[str]) -> RankGroup:

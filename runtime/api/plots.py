@@ -2,11 +2,12 @@
 
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
+from numpy.typing import NDArray
 
 from offbeat.core.registry import Spec, label_specs
 from offbeat.runtime.api.figure_style import (
@@ -26,15 +27,13 @@ from offbeat.runtime.api.trace_summary import (
     Timeline,
     summarize_timeline,
 )
+from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.metrics import LOWER, describe
 from offbeat.runtime.experiment.splits import get_splits, merge_splits
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure, FigureBase
-
-    from offbeat.runtime.api.result import Result
-    from offbeat.runtime.experiment.experiment import Experiment
 
 # The x axes of the panels: metric, label and unit.
 SERVER_AXES = (("time_s", "virtual seconds", 1), ("step", "server steps", 1))
@@ -55,14 +54,32 @@ TIMELINE_BARS = (
 LOG_AXIS_RATIO = 5.0  # the x axis is logarithmic if run lengths differ by more than this
 
 
+class PlottedRun(Protocol):
+    """What figures and tables read of a ``Result``."""
+
+    @property
+    def experiment(self) -> Experiment:
+        """The settings of the run."""
+
+    @property
+    def final(self) -> Mapping[str, float]:
+        """The metrics at its end."""
+
+    def column(self, name: str) -> NDArray:
+        """Return the metric ``name`` at every evaluation."""
+
+    def read_trace_chunks(self) -> Iterator[NDArray]:
+        """Yield the trace in consecutive pieces."""
+
+
 def write_overview(
-    results: Sequence["Result"], path: str | Path, labels: Sequence[str] | None = None
+    results: Sequence[PlottedRun], path: str | Path, labels: Sequence[str] | None = None
 ) -> Path:
     """Write the overview picture of ``results``, and return its path."""
     return save_figure(draw_overview(results, labels), Path(path))
 
 
-def draw_overview(results: Sequence["Result"], labels: Sequence[str] | None = None) -> "Figure":
+def draw_overview(results: Sequence[PlottedRun], labels: Sequence[str] | None = None) -> "Figure":
     """Return a figure with the runs' loss and test curves, above a timeline of each run."""
     names = list(labels or label_runs([result.experiment for result in results]))
     traced = [
@@ -90,7 +107,7 @@ def draw_overview(results: Sequence["Result"], labels: Sequence[str] | None = No
 
 def _draw_curves(
     figure: "FigureBase",
-    results: Sequence["Result"],
+    results: Sequence[PlottedRun],
     names: Sequence[str],
     metrics: Sequence[str],
     is_gossip: bool,
@@ -121,7 +138,9 @@ def _draw_curves(
     add_legend(figure, panels[0, -1])
 
 
-def _draw_timelines(figure: "FigureBase", runs: Sequence[tuple[str, "Result"]], rows: int) -> None:
+def _draw_timelines(
+    figure: "FigureBase", runs: Sequence[tuple[str, PlottedRun]], rows: int
+) -> None:
     """Draw the start of each named run's timeline, all over the same seconds."""
     timelines = []
     for _, result in runs:
@@ -165,7 +184,7 @@ def add_timeline_legend(axes: "Axes") -> None:
     axes.legend(frameon=False, fontsize=8, ncols=3, loc="lower right", bbox_to_anchor=(1, 1))
 
 
-def label_runs(experiments: Sequence["Experiment"]) -> list[str]:
+def label_runs(experiments: Sequence[Experiment]) -> list[str]:
     """Return a distinct label for each run: its method, and the other parts that differ.
 
     Runs that would still share a label get trailing apostrophes.
@@ -188,7 +207,7 @@ def label_runs(experiments: Sequence["Experiment"]) -> list[str]:
     return labels
 
 
-def _label_balance(experiments: Sequence["Experiment"]) -> list[str]:
+def _label_balance(experiments: Sequence[Experiment]) -> list[str]:
     """Return each run's ``balance``, with its options only if they tell two runs apart."""
     texts = [run.balance or "" for run in experiments]
     names = [re.sub(r"\(.*?\)", "", text) for text in texts]
@@ -206,7 +225,7 @@ def _get_factory_spec(factory: object) -> Spec:
     return Spec(options.pop("name", ""), options)
 
 
-def _style_runs(results: Sequence["Result"]) -> list[LineStyle]:
+def _style_runs(results: Sequence[PlottedRun]) -> list[LineStyle]:
     """Return styles with one colour per method, and one dash per topology and mode."""
     colours: dict[str, int] = {}
     dashes: dict[str, int] = {}
@@ -224,6 +243,6 @@ def _style_runs(results: Sequence["Result"]) -> list[LineStyle]:
     return choose_line_styles(pairs)
 
 
-def _adapt_to_clock(label: str, result: "Result") -> str:
+def _adapt_to_clock(label: str, result: PlottedRun) -> str:
     """Return an axis label without "virtual" if the run had a real clock."""
     return label.removeprefix("virtual ") if result.experiment.real else label

@@ -19,12 +19,12 @@ from offbeat.runtime.api.result_groups import check_labels, compare_results
 from offbeat.runtime.api.seed_groups import write_curves
 from offbeat.runtime.api.seed_tables import write_table
 from offbeat.runtime.compute.flat import load_into_module
+from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.splits import get_splits
 from offbeat.runtime.run.best import NO_BEST, BestModel
-from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace, read_trace_chunks
 from offbeat.runtime.run.weights import load_loop_model
 from offbeat.workers.tasks import TorchTask
@@ -257,7 +257,7 @@ class Result:
         """Return the final metrics and the overview picture, for a notebook."""
         from offbeat.runtime.api.shown import render_result
 
-        return render_result(self)
+        return render_result(self, self.name, self._describe_status())
 
     def plot(
         self,
@@ -337,6 +337,9 @@ class Result:
                 )
         return [self, *others]
 
+    def _describe_status(self) -> str:
+        return f"{self.reason}, {DIVERGING}" if self.diverging else self.reason
+
     def __str__(self) -> str:
         numbers = {k: v for k, v in self.final.items() if not isinstance(v, list)}
         splits = get_splits(self.experiment)
@@ -346,8 +349,7 @@ class Result:
             split = f"{splits[base]} " if base in splits and not test_prefix else ""
             texts.append(f"{split}{key} {value:.4g}")
         shown = ", ".join(texts)
-        status = f"{self.reason}, {DIVERGING}" if self.diverging else self.reason
-        return f"{self.name}: {shown} ({status})"
+        return f"{self.name}: {shown} ({self._describe_status()})"
 
     def __repr__(self) -> str:
         return f"<Result {self}>"

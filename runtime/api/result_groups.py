@@ -2,18 +2,14 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import PYTHON_OBJECT_PREFIX
-from offbeat.runtime.api.plots import label_runs
+from offbeat.runtime.api.plots import PlottedRun, label_runs
 from offbeat.runtime.api.seed_groups import Comparison, SeedGroup, add_epochs, name_steps
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.splits import get_splits, merge_splits
 from offbeat.workers.tasks.isolation import guarded
-
-if TYPE_CHECKING:
-    from offbeat.runtime.api.result import Result
 
 
 def describe_without_seed(table: Mapping[str, object]) -> str | None:
@@ -31,7 +27,7 @@ def describe_without_seed(table: Mapping[str, object]) -> str | None:
     return None if PYTHON_OBJECT_PREFIX in text else text
 
 
-def check_labels(results: Sequence["Result"], labels: Sequence[str] | None) -> None:
+def check_labels(results: Sequence[PlottedRun], labels: Sequence[str] | None) -> None:
     """Raise ConfigError unless ``labels`` is None or has one string per result."""
     if labels is None:
         return
@@ -43,7 +39,7 @@ def check_labels(results: Sequence["Result"], labels: Sequence[str] | None) -> N
 
 
 def compare_results(
-    results: Sequence["Result"], labels: Sequence[str] | None, metric: str | None = None
+    results: Sequence[PlottedRun], labels: Sequence[str] | None, metric: str | None = None
 ) -> Comparison:
     """Group results by their ``labels``, or without labels by their settings.
 
@@ -72,7 +68,7 @@ def compare_results(
     )
 
 
-def _label_settings(results: Sequence["Result"]) -> list[str]:
+def _label_settings(results: Sequence[PlottedRun]) -> list[str]:
     """Return a label per result, which is shared by results that differ only in their seed."""
     keys = [
         describe_without_seed(result.experiment.table()) or str(index)

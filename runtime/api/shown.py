@@ -9,7 +9,7 @@ from html import escape
 from importlib import import_module
 from io import BytesIO
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rich.console import Console, JustifyMethod
 from rich.progress import BarColumn, TextColumn, TimeRemainingColumn
@@ -21,13 +21,9 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.names import replace_unprintable
 from offbeat.runtime.api.figure_style import keep_text_literal
 from offbeat.runtime.api.launch import Progress
-from offbeat.runtime.api.plots import draw_overview
-from offbeat.runtime.experiment.divergence import DIVERGING
+from offbeat.runtime.api.plots import PlottedRun, draw_overview
 from offbeat.runtime.experiment.metrics import format_value, list_columns
 from offbeat.runtime.experiment.splits import get_splits
-
-if TYPE_CHECKING:
-    from offbeat.runtime.api.result import Result
 
 BAR_DELAY_S = 1.0  # a shorter run shows no progress bar
 COLUMN_GAP = 2  # characters between the columns of a table
@@ -185,14 +181,13 @@ def render_html_table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> st
     return f"<table>{render_row('th', heads)}{body}</table>"
 
 
-def render_result(result: "Result") -> str:
-    """Return a result as HTML: its final metrics as a table, and its overview picture."""
+def render_result(result: PlottedRun, name: str, status: str) -> str:
+    """Return a run as HTML: its name and status, its final metrics, and its overview picture."""
     titles = list_columns(result.final, splits=get_splits(result.experiment))
     table = render_html_table(
         [*titles.values()], [[format_value(key, result.final[key]) for key in titles]]
     )
-    status = f"{result.reason}, {DIVERGING}" if result.diverging else result.reason
-    text = f"<b>{escape(result.name)}</b> ({escape(status)}){table}"
+    text = f"<b>{escape(name)}</b> ({escape(status)}){table}"
     try:
         figure = draw_overview([result])
     except ConfigError:  # matplotlib is not installed

@@ -6,7 +6,6 @@ import sys
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
-from pkgutil import resolve_name
 from typing import Annotated, Any
 
 import numpy as np
@@ -25,6 +24,7 @@ from offbeat.core import system
 from offbeat.core.deprecation import show_deprecations
 from offbeat.core.errors import ConfigError, OffbeatError, StorageError, suggest_name
 from offbeat.core.logs import log_events
+from offbeat.deploy.cli import deploy, doctor
 from offbeat.runtime.api import api
 from offbeat.runtime.cli import ABOUT, network
 from offbeat.runtime.cli.demo import demo
@@ -369,11 +369,11 @@ mount(app)
 app.add_typer(keyring, name="keys")
 for command in (network.serve, network.join, launch, network.relay, network.peer, status):
     app.command()(command)
-app.command()(resolve_name("offbeat.deploy.cli:doctor"))  # by name: deploy builds on runtime
+app.command()(doctor)
 app.command()(scale)
 app.command()(demo)
 app.command()(new)
-app.add_typer(resolve_name("offbeat.deploy.cli:deploy"), name="deploy")
+app.add_typer(deploy, name="deploy")
 
 
 def main() -> None:

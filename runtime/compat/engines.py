@@ -1,7 +1,8 @@
-"""Engines as the first release had them."""
+"""Engines as earlier releases had them."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import copy
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -16,9 +17,12 @@ from offbeat.runtime.compute.backend import (
     ProcessReady,
 )
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.engines.contract import create_builtin_gossip_backend, start_builtin_backend
 from offbeat.runtime.engines.zmq.transport.keys import SERVER
 from offbeat.runtime.engines.zmq.transport.metrics import Exporter
+from offbeat.runtime.experiment.engines import BuiltinEngine
 from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.gossip.backend import GossipBackend
 from offbeat.workers.work.contract import Kept
 
 
@@ -88,6 +92,21 @@ def start_crew(experiment: Experiment, folder: Path | None) -> ComputeBackend | 
     )
     crew = engine.crew(experiment, folder)
     return None if crew is None else CrewBackend(crew)
+
+
+def bind_backend(engine: BuiltinEngine) -> Callable[..., ComputeBackend | None]:
+    """Return the method ``backend`` of a built-in engine."""
+    return partial(start_builtin_backend, engine)
+
+
+def bind_gossip_backend(engine: BuiltinEngine) -> Callable[..., GossipBackend | None]:
+    """Return the method ``gossip_backend`` of a built-in engine."""
+    return partial(create_builtin_gossip_backend, engine)
+
+
+def bind_gossip(engine: BuiltinEngine) -> Callable[..., None]:
+    """Return the method ``gossip`` of a built-in engine, none of which has a loop of its own."""
+    return lambda experiment, records, **hooks: None
 
 
 class MetricsCallback:

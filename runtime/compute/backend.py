@@ -10,14 +10,12 @@ result at most once. The job scheduler in ``runtime.server`` decides when a resu
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from offbeat.algorithms.server.forecast import Forecast
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.workers.work.contract import Kept
-
-if TYPE_CHECKING:
-    from offbeat.runtime.run.loop_model import LoopModel
 
 MAX_FAILURES = 3  # of one job, before the run ends with an error
 
@@ -65,7 +63,7 @@ class ComputeBackend(ABC):
     """
 
     kept: Kept | None = None
-    loop_model: "LoopModel | None" = None
+    loop_model: LoopModel | None = None
     sends_forecasts = False
     notes: list[str] | None = None
 

@@ -2,11 +2,13 @@
 
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from offbeat.algorithms.gossip import Gossip, Points
+from offbeat.algorithms.server import Server, Update
 from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.core.instances import (
@@ -18,11 +20,6 @@ from offbeat.core.instances import (
 )
 from offbeat.core.tensors import is_tensor
 from offbeat.workers.tasks.isolation import copied
-
-if TYPE_CHECKING:
-    from offbeat.algorithms.gossip import Gossip, Points
-    from offbeat.algorithms.server import Update
-    from offbeat.runtime.server.context import ServerState
 
 # The calls of a gossip method that are for one node.
 NODE_HOOKS = {"init", "begin", "ask", "tell", "apply_global_mean", "compose_message"}
@@ -37,7 +34,7 @@ class IsolatedServer:
     All other attributes are forwarded to ``server``.
     """
 
-    def __init__(self, server: "ServerState") -> None:
+    def __init__(self, server: Server) -> None:
         vars(self).update(_server=server)
 
     def __getattr__(self, name: str) -> Any:
@@ -64,7 +61,7 @@ class IsolatedServer:
     def assign(
         self,
         worker: int,
-        like: "Update | None" = None,
+        like: Update | None = None,
         *,
         at: ArrayLike | None = None,
         **options: Any,
@@ -125,7 +122,7 @@ class IsolatedGossip:
 
     def __init__(
         self,
-        template: "Gossip",
+        template: Gossip,
         shared: Sequence[object] = (),
         *,
         scheduled: bool = False,
@@ -145,11 +142,11 @@ class IsolatedGossip:
             return partial(self._call, name)
         return getattr(self.template, name)
 
-    def _call(self, name: str, node: object, *arguments: object) -> "Points | None":
+    def _call(self, name: str, node: object, *arguments: object) -> Points | None:
         result: Points | None = getattr(self.get_instance(node), name)(self._view(node), *arguments)
         return result
 
-    def get_instance(self, node: object) -> "Gossip":
+    def get_instance(self, node: object) -> Gossip:
         """Return the instance of the method that belongs to ``node``."""
         instance: Gossip | None = vars(node).get(INSTANCE)
         if instance is None:
@@ -196,7 +193,7 @@ class IsolatedGossip:
         return IsolatedNode(node, self.template.channels)
 
 
-def list_shared(method: "Gossip", task: object, topology: object) -> list[object]:
+def list_shared(method: Gossip, task: object, topology: object) -> list[object]:
     """Return the large, constant objects that the instances of ``method`` need no copies of."""
     data = getattr(task, "__dict__", {}).values()
     return [task, *data, topology, method.compressor, method.channels, method.mean_optimizer]

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
+from offbeat.algorithms.base import get_method_name
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ComputeError, ConfigError, make_divergence_error
 from offbeat.core.state import Tree
@@ -21,7 +22,6 @@ from offbeat.runtime.distributed.node import DistributedNode
 from offbeat.runtime.distributed.parameters import LoopParameters, get_local
 from offbeat.runtime.distributed.settings import Setup
 from offbeat.runtime.distributed.transport import Transport
-from offbeat.runtime.experiment.checks import get_method_name
 from offbeat.runtime.gossip.node.network import Network
 
 # These methods step from ``node.x``, which is also their gradient's point, unless their order is

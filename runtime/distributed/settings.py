@@ -8,11 +8,11 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
+from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import ALGORITHMS, Gossip
 from offbeat.core.errors import ConfigError
 from offbeat.core.state import hash_state
 from offbeat.runtime.distributed.parameters import LoopParameters, LoopTask
-from offbeat.runtime.experiment.checks import get_method_name
 from offbeat.runtime.experiment.components import make_part
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.loading import from_table

@@ -4,14 +4,12 @@ Each ``find_*_errors`` function yields error messages, the most important first,
 assume that the earlier ones passed. ``raise_first`` raises the first message.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 
+from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm, Cohorts
 from offbeat.core.errors import ConfigError
@@ -20,6 +18,7 @@ from offbeat.core.registry import SEED_LIMIT
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.engines import Ray, Zmq, uses_process_group
 from offbeat.runtime.experiment.evaluation import evaluates_subsets
+from offbeat.runtime.experiment.fields import ExperimentFields
 from offbeat.runtime.experiment.settings import BOUNDS, EARLY_STOPPING
 from offbeat.topologies.all_reduce import AllReduceSchedule
 from offbeat.topologies.weights import TOLERANCE
@@ -32,9 +31,6 @@ from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.configured import find_local_epochs
 from offbeat.workers.work.contract import WORK, Work, as_work, iter_layers
 from offbeat.workers.work.personal import apart
-
-if TYPE_CHECKING:
-    from offbeat.runtime.experiment.experiment import Experiment
 
 MAX_RECORDED_NODES = 200  # whose models record.nodes evaluates one by one
 MODES = ("synchronous", "asynchronous")
@@ -49,7 +45,7 @@ def raise_first(messages: Iterable[str]) -> None:
         raise ConfigError(message)
 
 
-def find_experiment_errors(experiment: Experiment) -> Messages:
+def find_experiment_errors(experiment: ExperimentFields) -> Messages:
     """Yield every conflict between the settings of an experiment."""
     parts = experiment.task.workers
     workers = experiment.fleet.workers
@@ -95,7 +91,7 @@ def find_experiment_errors(experiment: Experiment) -> Messages:
         yield f"record.nodes is for gossip on at most {MAX_RECORDED_NODES} nodes; remove it"
 
 
-def find_monitor_errors(experiment: Experiment) -> Messages:
+def find_monitor_errors(experiment: ExperimentFields) -> Messages:
     """Yield the errors in early stopping and in the metric of the best model."""
     if (metric := experiment.evaluate.monitor) is not None:
         try:
@@ -106,7 +102,7 @@ def find_monitor_errors(experiment: Experiment) -> Messages:
         yield "stop.patience: the run never evaluates; set evaluate.steps or another interval"
 
 
-def find_remote_worker_errors(experiment: Experiment) -> Messages:
+def find_remote_worker_errors(experiment: ExperimentFields) -> Messages:
     """Yield an error for each setting that a worker started with ``offbeat join`` would refuse."""
     if isinstance(experiment.algorithm, Gossip) or experiment.own_loops:
         return
@@ -121,7 +117,7 @@ def find_remote_worker_errors(experiment: Experiment) -> Messages:
             )
 
 
-def find_process_group_errors(experiment: Experiment) -> Messages:
+def find_process_group_errors(experiment: ExperimentFields) -> Messages:
     """Yield an error for each setting that nodes on torch.distributed do not support."""
     engine = experiment.engine
     fleet = experiment.fleet
@@ -166,7 +162,7 @@ def find_seed_errors(seed: object) -> Messages:
         yield f"seed must be from 0 to {SEED_LIMIT - 1}, not {seed}"
 
 
-def find_training_errors(experiment: Experiment) -> Messages:
+def find_training_errors(experiment: ExperimentFields) -> Messages:
     """Yield the errors in the optimiser, schedule, weight decay, buffers and evaluation."""
     decay = experiment.weight_decay
     name = get_method_name(experiment.algorithm)
@@ -195,7 +191,7 @@ def find_training_errors(experiment: Experiment) -> Messages:
         yield "evaluate.samples applies to TorchTask, cnn and resnet only. Remove it."
 
 
-def find_method_errors(experiment: Experiment, method: Algorithm) -> Messages:
+def find_method_errors(experiment: ExperimentFields, method: Algorithm) -> Messages:
     """Yield the conflicts of a parameter-server method with the work and the fleet."""
     name = get_method_name(experiment.algorithm)
     yield from find_work_errors(experiment)
@@ -221,7 +217,7 @@ def find_method_errors(experiment: Experiment, method: Algorithm) -> Messages:
         )
 
 
-def find_attack_errors(experiment: Experiment) -> Messages:
+def find_attack_errors(experiment: ExperimentFields) -> Messages:
     """Yield an error if the fleet's attack cannot be applied to the method's updates."""
     attackers = experiment.fleet.liars()
     assert attackers is not None
@@ -237,7 +233,7 @@ def find_attack_errors(experiment: Experiment) -> Messages:
         yield f"{attack_name}: updates of {name} are not models; use sign-flip, alie or ipm"
 
 
-def find_work_errors(experiment: Experiment) -> Messages:
+def find_work_errors(experiment: ExperimentFields) -> Messages:
     """Yield an error if the workers' local update rule does not suit the method."""
     work: Work | None = experiment.work
     parts = experiment.task.workers
@@ -255,7 +251,7 @@ def find_work_errors(experiment: Experiment) -> Messages:
         yield f'work "{spec.name}" is the workers\' half of another method than {name}'
 
 
-def find_local_epoch_errors(experiment: Experiment) -> Messages:
+def find_local_epoch_errors(experiment: ExperimentFields) -> Messages:
     """Yield an error if the configured work's passes over the data do not suit the run."""
     local = find_local_epochs(experiment.work)
     if local is None:
@@ -275,7 +271,7 @@ def find_local_epoch_errors(experiment: Experiment) -> Messages:
         )
 
 
-def is_method_specific(experiment: Experiment) -> bool:
+def is_method_specific(experiment: ExperimentFields) -> bool:
     """Return whether the work belongs to one method: it has server inputs or special updates."""
     d = experiment.task.dim
     return (
@@ -296,7 +292,7 @@ def is_compatible(needs: Sequence[str], work: Work, seed: int) -> bool:
     return inner is None or bool(own & names) or str(work.spec) in whole
 
 
-def find_clock_errors(experiment: Experiment) -> Messages:
+def find_clock_errors(experiment: ExperimentFields) -> Messages:
     """Yield the conflicts between the clock, the engine, the time scale and the speeds."""
     clocks = experiment.engine.clocks
     measured = experiment.fleet.law().measured
@@ -318,13 +314,7 @@ def find_clock_errors(experiment: Experiment) -> Messages:
         yield 'fleet.stragglers: nothing is emulated with speeds = "real"; remove one of the two'
 
 
-def get_method_name(method: object) -> str:
-    """Return a method's registered name, or else the name of its class."""
-    spec = getattr(method, "spec", None)
-    return spec.name if spec else type(method).__name__
-
-
-def find_gossip_errors(experiment: Experiment, method: Gossip) -> Messages:
+def find_gossip_errors(experiment: ExperimentFields, method: Gossip) -> Messages:
     """Yield the conflicts of a gossip method with the work, the mode and the network."""
     name = get_method_name(method)
     if experiment.topology is None:
@@ -371,7 +361,7 @@ def find_gossip_errors(experiment: Experiment, method: Gossip) -> Messages:
     method.validate_compressor(experiment.task.dim)
 
 
-def find_contract_errors(experiment: Experiment, method: Gossip) -> Messages:
+def find_contract_errors(experiment: ExperimentFields, method: Gossip) -> Messages:
     """Yield what rules out a method's all-reduce, or its separate messages to each neighbour."""
     name = get_method_name(method)
     fleet = experiment.fleet
@@ -408,7 +398,7 @@ def misses_rounds(fleet: Fleet) -> bool:
     return fleet.on_outage != "pause" and fleet.unsteady
 
 
-def find_network_errors(experiment: Experiment, method: Gossip) -> Messages:
+def find_network_errors(experiment: ExperimentFields, method: Gossip) -> Messages:
     """Yield what ``method`` does not support of the graph, message loss and outages."""
     topology = experiment.topology
     assert topology is not None
@@ -475,7 +465,7 @@ def find_network_errors(experiment: Experiment, method: Gossip) -> Messages:
         )
 
 
-def find_real_clock_errors(experiment: Experiment) -> Messages:
+def find_real_clock_errors(experiment: ExperimentFields) -> Messages:
     """Yield an error for gossip settings that need the virtual clock."""
     if misses_rounds(experiment.fleet):
         yield 'on_outage = "lose" is for virtual time: real nodes can only pause; use "pause"'
@@ -483,7 +473,7 @@ def find_real_clock_errors(experiment: Experiment) -> Messages:
         yield 'replicas = "global" is for virtual time; use "links"'
 
 
-def find_balance_errors(experiment: Experiment) -> Messages:
+def find_balance_errors(experiment: ExperimentFields) -> Messages:
     """Yield an error if ``balance`` cannot shorten the batches of the experiment."""
     if experiment.balance is None:
         return
@@ -499,7 +489,7 @@ def find_balance_errors(experiment: Experiment) -> Messages:
         )
 
 
-def find_deadline_errors(experiment: Experiment) -> Messages:
+def find_deadline_errors(experiment: ExperimentFields) -> Messages:
     """Yield an error if a deadline cannot split the configured work into micro-batches."""
     rules = experiment.balance_rules
     if rules is None or rules.deadline is None:
@@ -513,7 +503,7 @@ def find_deadline_errors(experiment: Experiment) -> Messages:
         )
 
 
-def find_peer_errors(experiment: Experiment) -> Messages:
+def find_peer_errors(experiment: ExperimentFields) -> Messages:
     """Yield an error for settings that need a driver, which independent peers do not have."""
     if not isinstance(experiment.algorithm, Gossip):
         yield "a method with a server has no peers; see offbeat serve"

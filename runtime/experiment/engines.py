@@ -1,14 +1,12 @@
-"""Engines: where a run's jobs are computed. Built in: this process, Ray, ZeroMQ and torchrun."""
+"""The settings of engines, which compute a run's jobs: this process, Ray, ZeroMQ or torchrun."""
 
 import os
 import sys
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
-from importlib import import_module
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack
+from typing import Any, Literal, TypedDict
 
-from offbeat.core import system
+from offbeat.core.deprecation import OldAttribute, old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import (
     NonNegative,
@@ -19,13 +17,6 @@ from offbeat.core.registry import (
     Spec,
     Unset,
 )
-
-if TYPE_CHECKING:
-    from offbeat.runtime.compute.backend import ComputeBackend
-    from offbeat.runtime.experiment.experiment import Experiment
-    from offbeat.runtime.gossip.backend import GossipBackend
-    from offbeat.runtime.run.loop import Loop
-    from offbeat.runtime.run.records import Records
 
 ENGINES = Registry("engine")
 
@@ -67,11 +58,8 @@ class LoopHooks(TypedDict, total=False):
     progress: Callable[[float], None] | None
 
 
-class Engine:
-    """Decides where a run's jobs are computed. Subclass it and register it in ``ENGINES``.
-
-    Override ``backend`` to compute jobs in other processes. To run the nodes of a gossip method in
-    other processes under the real clock, also override ``gossip_backend``.
+class EngineSettings:
+    """What an experiment knows of its engine. ``runtime.engines.contract`` starts engines.
 
     Attributes:
         spec: The engine's name and options, if it was built from a spec string.
@@ -81,65 +69,22 @@ class Engine:
     spec: Spec | None = None
     clocks: tuple[str, ...] = ("virtual",)
 
-    def backend(
-        self, experiment: "Experiment", folder: Path | None = None
-    ) -> "ComputeBackend | None":
-        """Start the backend that computes a run's jobs.
 
-        Args:
-            experiment: The run's settings.
-            folder: The run directory, if there is one.
+class BuiltinEngine(EngineSettings):
+    """The options of a built-in engine."""
 
-        Returns:
-            The backend, or None to compute in this process.
-        """
-        return None
-
-    def gossip_backend(
-        self, experiment: "Experiment", folder: Path | None = None
-    ) -> "GossipBackend | None":
-        """Create the backend that hosts the nodes of a gossip run under the real clock.
-
-        Args:
-            experiment: The run's settings.
-            folder: The run directory, if there is one.
-
-        Returns:
-            The backend, or None to simulate the nodes here, with gradients from ``backend``.
-        """
-        return None
-
-    def gossip(
-        self, experiment: "Experiment", records: "Records", **hooks: Unpack[LoopHooks]
-    ) -> "Loop | None":
-        """Create the whole loop of a gossip run, such as a subclass of ``GossipDriver``.
-
-        Args:
-            experiment: The run's settings.
-            records: Receives the trace and the metrics.
-            **hooks: Callbacks to pass on to the loop.
-
-        Returns:
-            The loop, or None to use the standard one with ``gossip_backend`` or ``backend``.
-        """
-        return None
+    # For programs that extend a built-in engine through the methods of ``Engine``.
+    backend = OldAttribute()
+    gossip_backend = OldAttribute()
+    gossip = OldAttribute()
 
 
-def _import_backend(module: str, name: str) -> Callable[..., Any]:
-    """Import a built-in backend on first use, since Ray and ZeroMQ are slow to import."""
-    system.require_posix(f'engine = "{module.partition(".")[0]}"')
-    backend_class: Callable[..., Any] = getattr(
-        import_module(f"offbeat.runtime.engines.{module}"), name
-    )
-    return backend_class
-
-
-class Virtual(Engine):
+class Virtual(BuiltinEngine):
     """Everything in this process, under the virtual clock."""
 
 
 @dataclass
-class Ray(Engine):
+class Ray(BuiltinEngine):
     """Ray actors, on this machine or a cluster, under the real or the virtual clock.
 
     Args:
@@ -175,17 +120,9 @@ class Ray(Engine):
     transport: Literal["torch"] | None = None
     job_timeout_s: Positive | None = None
 
-    def backend(self, experiment: "Experiment", folder: Path | None = None) -> "ComputeBackend":
-        return _import_backend("ray.server", "RayBackend")(experiment, self, folder)
-
-    def gossip_backend(
-        self, experiment: "Experiment", folder: Path | None = None
-    ) -> "GossipBackend":
-        return _import_backend("ray.gossip", "RayGossip")(experiment, self, folder)
-
 
 @dataclass
-class Zmq(Engine):
+class Zmq(BuiltinEngine):
     """Processes that share only a network, on this machine and others, connected by ZeroMQ.
 
     Args:
@@ -224,17 +161,9 @@ class Zmq(Engine):
         """Return whether the run itself starts a process for each of ``workers`` workers."""
         return self.processes is None or self.processes >= workers
 
-    def backend(self, experiment: "Experiment", folder: Path | None = None) -> "ComputeBackend":
-        return _import_backend("zmq.server", "ZmqBackend")(experiment, self, folder)
-
-    def gossip_backend(
-        self, experiment: "Experiment", folder: Path | None = None
-    ) -> "GossipBackend":
-        return _import_backend("zmq.gossip", "ZmqGossip")(experiment, self)
-
 
 @dataclass(kw_only=True)
-class Torch(Engine):
+class Torch(BuiltinEngine):
     """The ranks that torchrun has started, one gossip or all-reduce node each, on NCCL or gloo.
 
     Args:
@@ -264,3 +193,5 @@ virtual = ENGINES.register("virtual")(Virtual)
 ray = ENGINES.register("ray")(Ray)
 zmq = ENGINES.register("zmq")(Zmq)
 torch = ENGINES.register("torch")(Torch)
+
+__getattr__ = old_names(__name__)

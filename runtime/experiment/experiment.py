@@ -3,22 +3,20 @@
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any
 
 import tomli_w
 
+from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
-from offbeat.algorithms.gossip.allreduce import AllReduceSGD, MeanClip
-from offbeat.algorithms.server import Algorithm
 from offbeat.core import input_rules as rules
-from offbeat.core.deprecation import load_wrapper
+from offbeat.core.deprecation import load_wrapper, old_names
 from offbeat.core.errors import ConfigError
-from offbeat.core.lazy import export_lazily
 from offbeat.core.limits import MAX_DIMENSION, MAX_LOCAL_STEPS, check_limit
 from offbeat.core.names import match_names
-from offbeat.core.registry import PYTHON_OBJECT_PREFIX, Positive, PositiveInt, settings
+from offbeat.core.registry import PYTHON_OBJECT_PREFIX
 from offbeat.core.state import hash_state
 from offbeat.runtime.experiment import checks, files, metrics, training
 from offbeat.runtime.experiment.checks import MODES
@@ -30,30 +28,23 @@ from offbeat.runtime.experiment.components import (
     make_part,
     settings_to_table,
 )
-from offbeat.runtime.experiment.engines import Engine, Virtual, virtual
-from offbeat.runtime.experiment.settings import Evaluate, Stop
+from offbeat.runtime.experiment.engines import Virtual
+from offbeat.runtime.experiment.fields import ExperimentFields
 from offbeat.runtime.experiment.sites import join_sites
 from offbeat.runtime.experiment.splits import get_splits
-from offbeat.topologies import TOPOLOGIES, Topology, saved
+from offbeat.topologies import TOPOLOGIES, saved
 from offbeat.topologies.saved import SAVED, SavedTopology
 from offbeat.workers.fleet.balance import Balance
-from offbeat.workers.fleet.fleet import Fleet
-from offbeat.workers.schedules import LRSchedule, ScheduledRates
-from offbeat.workers.tasks import Task, TorchTask
+from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.execution import Execution, count_cores
 from offbeat.workers.work.configured import (
     WorkSettings,
     configure_work,
     find_gradient_clip,
-    has_learning_rate,
     make_mean_optimizer,
 )
-from offbeat.workers.work.contract import OwnLoop, Work, as_work, gradient
-from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
-
-if TYPE_CHECKING:
-    from offbeat.workers.work.mean_optimizer import MeanOptimizer
+from offbeat.workers.work.contract import as_work, gradient
 
 GRAPH = "graph.json"  # in a run folder, for a topology that was built in Python
 MAX_COPIED_NODES = 2000  # reports neither draw larger graphs nor compute their gaps
@@ -61,35 +52,8 @@ MAX_COPIED_NODES = 2000  # reports neither draw larger graphs nor compute their 
 SAVING_KEYS = "record.track", "record.moments", "record.save_every_s", "record.max_failed_saves"
 
 
-@settings
-class Record:
-    """What a run records besides its metrics, and how often it saves.
-
-    Args:
-        trace: Record every result's arrival. Replay and the timeline need this.
-        track: Experiment trackers to log to: "tensorboard", "wandb", "mlflow", "trackio".
-        nodes: In gossip on at most 200 nodes, also evaluate each node's own model, which is
-            slower. It
-            adds the mean and the worst over the nodes, as ``test_accuracy_node_worst``.
-        moments: Under a real clock, send each worker's optimiser state with its results, so that it
-            survives the worker's process. Under the virtual clock it always survives.
-        save_every_s: Wall-clock seconds between checkpoints. The first comes after a thirtieth
-            of that, and the interval doubles until it reaches this value. A large model is saved
-            less often if saving would otherwise hold up training for over 2.5% of the time.
-        max_failed_saves: How many checkpoints in a row may fail, as on a full disk, before the
-            run ends.
-    """
-
-    trace: bool = True
-    track: list[Literal["tensorboard", "wandb", "mlflow", "trackio"]] = field(default_factory=list)
-    nodes: bool = False
-    moments: bool = False
-    save_every_s: Positive = 30.0
-    max_failed_saves: PositiveInt = 10
-
-
 @dataclass(frozen=True, kw_only=True)
-class Experiment:
+class Experiment(ExperimentFields):
     """The complete, immutable description of a run.
 
     ``offbeat.run`` and experiment files build one from spec strings; ``Result.experiment``
@@ -123,34 +87,6 @@ class Experiment:
     Raises:
         ConfigError: The settings do not fit together.
     """
-
-    task: Task
-    algorithm: Algorithm | Gossip
-    fleet: Fleet
-    topology: Topology | None = None
-    mode: str | None = None
-    replicas: str = "links"
-    stop: Stop
-    evaluate: Evaluate
-    record: Record = field(default_factory=Record)
-    work: Work = field(default_factory=gradient)
-    seed: int = 0
-    engine: Engine = field(default_factory=virtual)
-    clock: str | None = None
-    pace: float = 1.0
-    optimizer: OptimizerFactory | None = None
-    scheduler: LRSchedule | None = None
-    weight_decay: float = 0.0
-    buffers: str | None = None
-    balance: str | None = None
-    execution: Execution | None = None
-    input_rules: int = rules.CURRENT
-    notes: list[str] = field(default_factory=list, init=False)
-    """Warnings about settings that have no effect."""
-    worker_names: tuple[str, ...] | None = field(default=None, init=False)
-    """The site of each worker, if the data, the topology or the trace name the sites."""
-    mean_optimizer: "MeanOptimizer | None" = field(default=None, init=False)
-    """The optimiser, if the method applies it to the mean gradient instead of the workers."""
 
     def __post_init__(self) -> None:
         """Check that the settings fit together, and fill in those that follow from others.
@@ -211,7 +147,7 @@ class Experiment:
         if self.topology is None:
             self._set("topology", "complete")
         elif spec is None or spec.name != "complete":
-            name = checks.get_method_name(self.algorithm)
+            name = get_method_name(self.algorithm)
             self.notes.append(f"{name} averages by all-reduce, so the topology has no effect.")
 
     def seat_hosts(self, hosts: Mapping[str, T]) -> list[T]:
@@ -284,19 +220,6 @@ class Experiment:
                 "total, or stop.seconds."
             )
 
-    def estimate_schedule_end(self) -> float | None:
-        """Return the run's length in the unit of its schedule; None if it ends by time alone."""
-        assert self.scheduler is not None
-        step_gradients = training.estimate_step_gradients(
-            self.algorithm, self.fleet.workers, self.work.steps
-        )
-        gradients = training.estimate_gradients(self.stop, self.task, self.work, step_gradients)
-        if gradients is None:
-            return None
-        if self.scheduler.unit == "epochs":
-            return gradients / training.count_epoch_gradients(self.task, self.work, "scheduler")
-        return gradients / (step_gradients if self.schedules_method else self.task.workers)
-
     def _note_unused_momentum(self) -> None:
         """Warn of a torch scheduler that cycles the momentum of a run without an optimiser."""
         rates = self.bind_method_schedule()
@@ -307,19 +230,6 @@ class Experiment:
                 "scheduler: it also cycles the momentum, which needs optimizer=, so here it sets "
                 "only the learning rate. Pass an optimizer, or cycle_momentum=False."
             )
-
-    @property
-    def mean_clip(self) -> MeanClip | None:
-        """The clipping of the all-reduced gradient, in a run without an optimiser."""
-        method = self.algorithm
-        steps_on_mean = isinstance(method, AllReduceSGD) and method.optimizer_use == "mean"
-        if self.optimizer is not None or not steps_on_mean:
-            return None
-        work: Any = self.given_work
-        norm = find_gradient_clip(work)
-        if norm is None or work.warmup or work.total is not None:
-            return None
-        return MeanClip(norm, self.weight_decay)
 
     def _note_scaled_clip(self) -> None:
         """Warn if work that only asks for clipping also scales a method's gradients."""
@@ -357,99 +267,6 @@ class Experiment:
             work.unconfigured = self.given_work  # for ``dataclasses.replace``, which starts over
             self._set("work", work)
         checks.raise_first(checks.find_deadline_errors(self))
-
-    @property
-    def balance_rules(self) -> Balance | None:
-        """The rules that ``balance`` names."""
-        return None if self.balance is None else Balance.parse(self.balance)
-
-    @property
-    def resizable_batch(self) -> int:
-        """The samples of a whole gradient, in a run with ``balance``."""
-        return int(guarded(self.task).resizable_batch or 0)
-
-    @property
-    def given_work(self) -> Work:
-        """The work as it was given, without optimiser, schedule, weight decay and buffers."""
-        original = as_work(self.work).unconfigured
-        return self.work if original is None else original
-
-    @property
-    def is_legacy(self) -> bool:
-        """Whether it is of a run folder that predates the record of how torch computes."""
-        return self.execution is not None and self.execution.path == "legacy"
-
-    @property
-    def averages_buffers(self) -> bool:
-        """Whether the task has buffers, and workers average them in training."""
-        return self.buffers == "average" and guarded(self.task).buffer_layout is not None
-
-    @property
-    def schedules_method(self) -> bool:
-        """Whether the scheduler scales the method's steps, since workers make no local ones."""
-        if self.scheduler is None or self.optimizer is not None:
-            return False
-        return self.mean_clip is not None or not has_learning_rate(self.given_work)
-
-    @property
-    def schedule_follows_run(self) -> bool:
-        """Whether the schedule is in epochs or ends with the run, and so needs its progress."""
-        return self.scheduler is not None and self.scheduler.follows_run
-
-    def bind_method_schedule(self) -> ScheduledRates | None:
-        """Return the schedule of the method's steps; None if there is none.
-
-        It is a function of a node's round in gossip. With a server it is one of the server's
-        step, or for a schedule in epochs of the number of gradients.
-        """
-        if self.scheduler is None or not self.schedules_method:
-            return None
-        per_epoch = guarded(self.task).gradients_per_epoch
-        if per_epoch is not None and isinstance(self.algorithm, Gossip):
-            per_epoch /= self.fleet.workers * self.work.steps
-        options = self.algorithm.spec.options if self.algorithm.spec else vars(self.algorithm)
-        return self.scheduler.bind(per_epoch, options.get("lr") or 1.0)
-
-    @property
-    def ends(self) -> Stop:
-        """``stop``, with its epochs as rounds or gradients."""
-        stop: Stop = training.convert_epochs(self.stop, self.task, self.work, self._round_gradients)
-        return stop
-
-    @property
-    def intervals(self) -> Evaluate:
-        """``evaluate``, with its epochs as rounds or gradients."""
-        every: Evaluate = training.convert_epochs(
-            self.evaluate, self.task, self.work, self._round_gradients
-        )
-        return every
-
-    @property
-    def _round_gradients(self) -> int | None:
-        rounds = isinstance(self.algorithm, Gossip) and not self.asynchronous
-        is_constant = rounds and self.balance is None
-        return self.fleet.workers * self.work.steps if is_constant else None
-
-    @property
-    def real(self) -> bool:
-        """Whether the run uses the real clock rather than the virtual one."""
-        return (self.clock or self.engine.clocks[0]) == "real"
-
-    @property
-    def moments_stay(self) -> bool:
-        """Whether optimiser state stays in the workers' processes, instead of travelling."""
-        return self.real and not self.record.moments
-
-    @property
-    def own_loops(self) -> bool:
-        """Whether the workers are users' training loops that call ``offbeat.join``."""
-        return isinstance(self.work, OwnLoop)
-
-    @property
-    def asynchronous(self) -> bool:
-        """Whether it is a gossip run without synchronous rounds."""
-        natural = isinstance(self.algorithm, Gossip) and not self.algorithm.synchronous
-        return natural if self.mode is None else self.mode == "asynchronous"
 
     def table(self) -> dict[str, Any]:
         """Return the settings as a TOML table; objects built in Python appear by class name."""
@@ -542,5 +359,4 @@ class Experiment:
         return tomli_w.dumps(self.table())
 
 
-if not TYPE_CHECKING:  # scripts import ``read`` and ``from_table`` from here, where they used to be
-    __getattr__ = export_lazily("offbeat.runtime.experiment", "loading")
+__getattr__ = old_names(__name__)

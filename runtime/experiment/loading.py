@@ -27,9 +27,9 @@ from offbeat.runtime.experiment.components import (
 )
 from offbeat.runtime.experiment.engines import ENGINES, Torch, uses_process_group
 from offbeat.runtime.experiment.evaluation import evaluates_subsets, plan_evaluation
-from offbeat.runtime.experiment.experiment import SAVING_KEYS, Experiment, Record
+from offbeat.runtime.experiment.experiment import SAVING_KEYS, Experiment
 from offbeat.runtime.experiment.overrides import apply_overrides
-from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Stop
+from offbeat.runtime.experiment.settings import DEFAULT_STEPS, Evaluate, Record, Stop
 from offbeat.topologies import TOPOLOGIES
 from offbeat.topologies.convert import as_topology
 from offbeat.topologies.saved import SAVED

@@ -2,8 +2,8 @@
 
 import numpy as np
 
+from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
-from offbeat.runtime.experiment.checks import get_method_name
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.fleet.costs import Costs
 from offbeat.workers.work.compressed import Compressed

@@ -1,6 +1,7 @@
-"""When a run stops, and when it evaluates."""
+"""When a run stops, when it evaluates, and what it records."""
 
 import math
+from dataclasses import field
 from typing import Any, Literal
 
 from pydantic import Field, model_validator
@@ -175,3 +176,29 @@ def _find_next_mark(count: int, every: int | None, initial: int | None) -> float
         interval *= 2
     interval = min(interval, every)
     return (count // interval + 1) * interval
+
+
+@settings
+class Record:
+    """What a run records besides its metrics, and how often it saves.
+
+    Args:
+        trace: Record every result's arrival. Replay and the timeline need this.
+        track: Experiment trackers to log to: "tensorboard", "wandb", "mlflow", "trackio".
+        nodes: In gossip on at most 200 nodes, also evaluate each node's own model, which is
+            slower. It adds the mean and the worst over the nodes, as ``test_accuracy_node_worst``.
+        moments: Under a real clock, send each worker's optimiser state with its results, so that it
+            survives the worker's process. Under the virtual clock it always survives.
+        save_every_s: Wall-clock seconds between checkpoints. The first comes after a thirtieth
+            of that, and the interval doubles until it reaches this value. A large model is saved
+            less often if saving would otherwise hold up training for over 2.5% of the time.
+        max_failed_saves: How many checkpoints in a row may fail, as on a full disk, before the
+            run ends.
+    """
+
+    trace: bool = True
+    track: list[Literal["tensorboard", "wandb", "mlflow", "trackio"]] = field(default_factory=list)
+    nodes: bool = False
+    moments: bool = False
+    save_every_s: Positive = 30.0
+    max_failed_saves: PositiveInt = 10

@@ -1,15 +1,13 @@
 """Which data each metric is measured on, for the labels of tables and plots."""
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.experiment.fields import ExperimentFields
 from offbeat.workers.probes.certified import Certify
 from offbeat.workers.tasks.contract import HELD_OUT, TEST, TRAIN
 from offbeat.workers.tasks.isolation import guarded
-
-if TYPE_CHECKING:
-    from offbeat.runtime.experiment.experiment import Experiment
 
 SPLITS = (TRAIN, HELD_OUT, TEST)
 Splits = Mapping[str, str]  # metric -> split
@@ -17,7 +15,7 @@ Splits = Mapping[str, str]  # metric -> split
 DERIVED = {"loss_worst": "loss", "barrier": "loss", "dropout": "loss", "certified": "accuracy"}
 
 
-def get_splits(experiment: "Experiment") -> dict[str, str]:
+def get_splits(experiment: ExperimentFields) -> dict[str, str]:
     """Return the split of each metric of an ``Experiment``, as far as its task declares them.
 
     Raises:

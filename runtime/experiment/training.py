@@ -6,13 +6,12 @@ from dataclasses import replace
 from inspect import signature
 from typing import Any, TypeVar
 
-from offbeat.algorithms.base import ALGORITHMS, OptimizerUse
+from offbeat.algorithms.base import ALGORITHMS, OptimizerUse, get_method_name
 from offbeat.algorithms.gossip import Gossip
 from offbeat.algorithms.server import Algorithm, Cohorts
 from offbeat.algorithms.server.fedavg import SampledRounds
 from offbeat.algorithms.server.method import BarrierMean, Buffer
 from offbeat.core.errors import ConfigError
-from offbeat.runtime.experiment.checks import get_method_name
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import guarded

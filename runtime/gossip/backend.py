@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from offbeat.runtime.compute.backend import ProcessLost, ProcessReady
+from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.runtime.gossip.messages import Command, NodeReport
-from offbeat.runtime.run.loop_model import LoopModel
 
 States = Mapping[int, dict[str, Any]]
 """The checkpointed state of each node, by index."""

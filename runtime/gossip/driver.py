@@ -23,6 +23,7 @@ from typing import Any, Literal, NamedTuple, Unpack
 import numpy as np
 from numpy.typing import NDArray
 
+from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
 from offbeat.core.errors import ComputeError, ConfigError
 from offbeat.core.logs import Reminder, log, log_event, report_fault
@@ -34,7 +35,6 @@ from offbeat.runtime.compute.watchdog import (
     describe_failure,
     describe_members,
 )
-from offbeat.runtime.experiment.checks import get_method_name
 from offbeat.runtime.experiment.engines import LoopHooks
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.backend import GossipBackend, States

@@ -17,7 +17,7 @@ from offbeat.runtime.engines.zmq.peer_config import PeerAddress
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.gossip.node.effects import Compute
 from offbeat.runtime.gossip.node.make import make_loop_job
-from offbeat.runtime.run.loop_model import LoopModel
+from offbeat.runtime.run.stored_loop_model import make_loop_model
 from offbeat.workers.tasks.external import External
 
 
@@ -60,7 +60,7 @@ class LoopSource(JobSource):
             experiment, peers, me, folder, elsewhere=self._offer_job, **options
         )
         self._thread = threading.Thread(target=self._run_thread, name="peer", daemon=True)
-        self._model = self._peer.policy.loop_model = LoopModel(folder)
+        self._model = self._peer.policy.loop_model = make_loop_model(folder)
         try:
             self._model.start(flat.shapes, flat.encode_constants())
         except BaseException:

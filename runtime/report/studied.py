@@ -21,7 +21,7 @@ from offbeat.runtime.report.collection import RunCollection
 from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.graphs import store_graphs
 from offbeat.runtime.studies.runner import Progress, run_study
-from offbeat.runtime.studies.study import Study
+from offbeat.runtime.studies.study import Study, build_rows
 from offbeat.runtime.studies.study_table import LABEL
 from offbeat.runtime.studies.table import Row
 from offbeat.runtime.studies.tuning import describe_tuning, warn_of_edges
@@ -275,7 +275,7 @@ def study(
             folders=folders,
             progress=report_progress,
         )
-    rows = tables.build_rows(sweep, cells)
+    rows = build_rows(sweep, cells)
     for suffix in ("csv", "parquet"):
         tables.write(rows, folder / f"results.{suffix}")
     lines = [line for _, line in cells]

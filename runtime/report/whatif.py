@@ -32,9 +32,8 @@ from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.folders import check_matches_checkpoint, check_trace
 from offbeat.runtime.run.records import get_column, read_trace
 from offbeat.runtime.studies import cell, judge
-from offbeat.runtime.studies.judge import Target
 from offbeat.runtime.studies.lines import Table as Settings
-from offbeat.runtime.studies.table import Row, median
+from offbeat.runtime.studies.table import Row, Target, median
 from offbeat.topologies import Topology
 from offbeat.workers.fleet.availability import Absences
 from offbeat.workers.fleet.fleet import Fleet

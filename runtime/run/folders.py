@@ -9,7 +9,8 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.tables import read_text
 from offbeat.core.toml_files import load_toml
 from offbeat.runtime.experiment import files
-from offbeat.runtime.experiment.experiment import Experiment, Record
+from offbeat.runtime.experiment.experiment import Experiment
+from offbeat.runtime.experiment.settings import Record
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION, REVISION
 from offbeat.runtime.formats.identity import drop_derived_total, upgrade_identity
 from offbeat.runtime.formats.originals import keep_originals

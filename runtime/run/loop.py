@@ -13,16 +13,15 @@ from offbeat.core.errors import ConfigError, Diverged, suggest_name
 from offbeat.core.logs import log
 from offbeat.core.state import Stateful
 from offbeat.runtime.compute.job_balancer import JobBalancer
+from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.runtime.experiment import metrics, training
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.run_length import RunLength
 from offbeat.runtime.formats.corrections import REVISION
 from offbeat.runtime.run import signals
 from offbeat.runtime.run.best import BestModel, Monitor
-from offbeat.runtime.run.callbacks import Callbacks
 from offbeat.runtime.run.checkpoint import SaveSchedule
 from offbeat.runtime.run.evaluations import Evaluations
-from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.records import Records
 from offbeat.runtime.run.saver import CheckpointSaver
 from offbeat.runtime.run.signals import Abandoned, abandon_after, defer_interrupts
@@ -109,7 +108,8 @@ class Loop(ABC, Stateful):
         self.on_evaluation: Callable[[dict[str, float]], None] = lambda row: (
             None
         )  # after each evaluation
-        self.callbacks = Callbacks()  # which may end the run
+        self.callback_wants_stop: Callable[[], bool] = lambda: False
+        self.callback_reads_evaluations = False  # if so, it may end the run at one
         self._callback_error: BaseException | None = None  # raised after the last checkpoint
         self.shown: Callable[[dict[str, Any]], None] = lambda status: None  # called regularly
         self.on_diverged: Callable[[str], None] = lambda why: None  # called before ``close``
@@ -321,7 +321,7 @@ class Loop(ABC, Stateful):
     @property
     def may_end_at_evaluation(self) -> bool:
         """Whether the run has to look at its stop rules after each evaluation."""
-        return self.stop.reads_metrics or self.callbacks.reads_evaluations
+        return self.stop.reads_metrics or self.callback_reads_evaluations
 
     def _end_without_saving(self) -> tuple[str, dict[str, float]]:
         """End a run that SIGTERM stopped in the middle of an event."""
@@ -434,7 +434,7 @@ class Loop(ABC, Stateful):
             return "gradients"
         if stop.patience is not None and self.monitor.stale >= stop.patience:
             return "patience"
-        if self.callbacks.wants_stop or self._callback_error is not None:
+        if self.callback_wants_stop() or self._callback_error is not None:
             return "callback"
         return None
 

@@ -17,10 +17,10 @@ from offbeat.core.model_state import Arrays
 from offbeat.core.modules import unwrap_names
 from offbeat.core.shapes import Shapes
 from offbeat.runtime.compute.flat import match_parameters, unflatten
+from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.runtime.formats.corrections import LAST_UNRECORDED_REVISION
 from offbeat.runtime.run import checkpoint, model_files
 from offbeat.runtime.run.best import NO_BEST
-from offbeat.runtime.run.loop_model import LoopModel
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

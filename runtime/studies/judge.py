@@ -5,22 +5,13 @@ from collections.abc import Mapping, Sequence
 
 from offbeat.core.deprecation import load_wrapper
 from offbeat.core.errors import ConfigError, OffbeatError, suggest_name
-from offbeat.core.registry import Finite, settings
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.studies import cell
 from offbeat.runtime.studies.lines import Line, Table
-from offbeat.runtime.studies.table import TO_TARGET, Row, build_row
+from offbeat.runtime.studies.table import TO_TARGET, Row, Target, build_row
 
 Score = tuple[float, float]  # lower is better; the second value breaks ties
-
-
-@settings
-class Target:
-    """A level of a metric. A study measures how long each run takes to reach or beat it."""
-
-    metric: str
-    level: Finite
 
 
 def parse_target(table: object) -> Target:

@@ -46,6 +46,7 @@ from offbeat.runtime.studies.study_table import (
     read_grid,
     read_seeds,
 )
+from offbeat.runtime.studies.table import Row, build_row, format_axis_value
 
 Setting = dict[str, Any]  # one value for each varied key
 
@@ -480,3 +481,15 @@ def _choose_revision(table: Mapping[str, Any]) -> int:
     """Return the revision whose defaults a new study takes."""
     named = get_section(table, "experiment").get(defaults.KEY, defaults.get_release())
     return defaults.REVISIONS[defaults.parse_release(named, defaults.KEY)]
+
+
+def build_rows(study: Study, cells: Sequence[tuple[Cell, Line]]) -> list[Row]:
+    """Return a row for each cell: its varied settings, its seed, and its results."""
+    rows = []
+    for one, line in cells:
+        row: Row = {key: format_axis_value(key, value) for key, value in one.axes.items()}
+        row["seed"] = one.seed
+        if study.tune:
+            row["tuned_at_edge"] = study.edge(one.axes)
+        rows.append(row | build_row(line, study.target))
+    return rows

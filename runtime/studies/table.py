@@ -3,22 +3,18 @@
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from offbeat.core.errors import ConfigError, StorageError, suggest_name
 from offbeat.core.imports import import_optional
-from offbeat.core.registry import Spec
+from offbeat.core.registry import Finite, Spec, settings
 from offbeat.runtime.api.seed_tables import disarm_formula
 from offbeat.runtime.experiment import metrics
 from offbeat.runtime.experiment.divergence import DIVERGING, describe_divergence
 from offbeat.runtime.experiment.splits import merge_splits, read_splits
 from offbeat.runtime.studies.lines import Line
-
-if TYPE_CHECKING:
-    from offbeat.runtime.studies.judge import Target
-    from offbeat.runtime.studies.study import Cell, Study
 
 Row = dict[str, Any]  # column -> a number, a text or None
 
@@ -34,7 +30,15 @@ REACHED = {
 TO_TARGET = {f"{name}_to_target": metric for name, metric in REACHED.items()}
 
 
-def build_row(line: Line, target: "Target | None") -> Row:
+@settings
+class Target:
+    """A level of a metric. A study measures how long each run takes to reach or beat it."""
+
+    metric: str
+    level: Finite
+
+
+def build_row(line: Line, target: Target | None) -> Row:
     """Return the results of a cell as a row.
 
     ``floor`` is the mean of the target's metric, or of the loss, over the last fifth of the
@@ -68,18 +72,6 @@ def build_row(line: Line, target: "Target | None") -> Row:
     row["floor"] = floor if math.isfinite(floor) else None
     row[DIVERGING] = describe_divergence([*curve.get("loss", ()), final.get("loss")]) is not None
     return row | {"reason": line["reason"], "wall_s": line["wall_s"]}
-
-
-def build_rows(study: "Study", cells: Sequence[tuple["Cell", Line]]) -> list[Row]:
-    """Return a row for each cell: its varied settings, its seed, and its results."""
-    rows = []
-    for cell, line in cells:
-        row: Row = {key: format_axis_value(key, value) for key, value in cell.axes.items()}
-        row["seed"] = cell.seed
-        if study.tune:
-            row["tuned_at_edge"] = study.edge(cell.axes)
-        rows.append(row | build_row(line, study.target))
-    return rows
 
 
 def final_columns(lines: Iterable[Line]) -> list[str]:

@@ -285,3 +285,22 @@ def test_a_state_layout_still_reads_loads_and_saves_an_optimizer():
     assert second.tolist() == first.tolist()
     assert save(target, [second], views).tolist() == read(source, [first])[1].tolist()
     assert tensors.tolist() == read(source, [first])[0].tolist()
+
+
+def test_a_custom_engine_can_extend_a_built_in_one(monkeypatch):
+    from offbeat.extend import ENGINES, Engine
+    from offbeat.runtime.engines.zmq import server
+
+    started = []
+    monkeypatch.setattr(server, "ZmqBackend", lambda *arguments: started.append(arguments))
+    assert isinstance(ENGINES.parse("zmq"), Engine)
+
+    class Wrapped(type(ENGINES.parse("zmq"))):
+        def backend(self, experiment, folder=None):
+            started.append("wrapped")
+            return super().backend(experiment, folder)
+
+    result = offbeat.run(
+        "quadratic(5)", "pure", engine=Wrapped(), clock="virtual", stop={"steps": 5}
+    )
+    assert started == ["wrapped", (result.experiment, result.experiment.engine, None)]

@@ -13,7 +13,7 @@ from peering import Ring, table
 from torch_models import build
 
 import offbeat
-from offbeat.runtime.run.callbacks import Callback
+from offbeat.runtime.api.callbacks import Callback
 from offbeat.runtime.run.records import TRACE_COLUMNS, read_trace
 
 TASK = "quadratic(20, noise=0.1)"

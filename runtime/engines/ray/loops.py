@@ -24,11 +24,12 @@ from offbeat.core.model_state import decode_metadata
 from offbeat.core.tensors import is_finite
 from offbeat.runtime.compute.flat import FlatParameters, adopt_loop_model
 from offbeat.runtime.compute.jobs import Job
+from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.runtime.compute.runner import Runner
 from offbeat.runtime.compute.source import CURRENT_ACTOR_SOURCE, ActorSource, resolve_loop
 from offbeat.runtime.engines.ray.actors import WATCH, ActorSupervisor
 from offbeat.runtime.engines.ray.start import last_line
-from offbeat.runtime.run.loop_model import LoopModel
+from offbeat.runtime.run.stored_loop_model import make_loop_model
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.external import External
 from offbeat.workers.work.contract import OwnLoop
@@ -208,7 +209,7 @@ def adopt_initial_model(
     except ray.exceptions.RayError as error:
         raise ComputeError(f"own-loop: the loop's process died: {last_line(error)}") from None
     layout = shapes.decode_shapes(text)
-    loop_model = LoopModel(folder)
+    loop_model = make_loop_model(folder)
     adopt_loop_model(experiment, layout, x, decode_metadata(constants).digests)
     loop_model.start(layout, constants)
     return loop_model

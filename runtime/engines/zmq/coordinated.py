@@ -7,7 +7,7 @@ failure. A peer that has lost its folder copies a neighbour's checkpoint, if all
 import math
 import time
 from logging import WARNING
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from msgspec.structs import replace
@@ -20,6 +20,7 @@ from offbeat.core.state import dump_state
 from offbeat.runtime.compute.watchdog import MIN_REPORT_S
 from offbeat.runtime.engines.zmq.peer_checkpoints import EXACT, RoundCheckpoints
 from offbeat.runtime.engines.zmq.policies import StandalonePolicy
+from offbeat.runtime.engines.zmq.policy_host import PolicyHost
 from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.protocol.agreement import Agreement, choose_start
 from offbeat.runtime.engines.zmq.protocol.messages import EXACT_START, Holdings, Vote
@@ -32,9 +33,6 @@ from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.run import checkpoint, folders
 from offbeat.runtime.run.saver import Snapshot
 from offbeat.workers.tasks.torch.buffers import BUFFERS
-
-if TYPE_CHECKING:
-    from offbeat.runtime.engines.zmq.peer import PeerProcess
 
 MAX_WAIT_S = 1800.0  # for a missing peer; the default timeout of torch.distributed
 # Between two stops lie this many rounds, or else seconds. The wait at a stop counts as part of the
@@ -51,7 +49,7 @@ class RestartNeeded(ComputeError):
 class CoordinatedPolicy(StandalonePolicy):
     """A standalone peer that saves, fails and restarts together with all others."""
 
-    def __init__(self, peer: "PeerProcess") -> None:
+    def __init__(self, peer: PolicyHost) -> None:
         super().__init__(peer)
         self._checkpoints = RoundCheckpoints(peer.folder)
         network = Network(self.experiment)

@@ -290,6 +290,10 @@ class PeerProcess:
         is_computing = self.node_loop is not None and self.node_loop.is_running
         return is_computing or self.policy.is_evaluating
 
+    @property
+    def has_unsent_messages(self) -> bool:
+        return bool(self.mail)
+
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """On SIGTERM or SIGINT, leave after the current event. A second Ctrl-C exits at once."""
         if self.leaving and number == signal.SIGINT:  # Slurm and a supervisor both send SIGTERM

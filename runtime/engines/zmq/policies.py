@@ -7,15 +7,17 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from logging import WARNING
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.errors import ComputeError, OffbeatError, StorageError
 from offbeat.core.logs import LogEvent, log, log_event
+from offbeat.runtime.compute.loop_model import LoopModel
 from offbeat.runtime.compute.watchdog import Watchdog
 from offbeat.runtime.engines.zmq.peer_config import check_portable
+from offbeat.runtime.engines.zmq.policy_host import PolicyHost
 from offbeat.runtime.engines.zmq.protocol import messages
 from offbeat.runtime.engines.zmq.replacement import replace_process
 from offbeat.runtime.engines.zmq.reports import encode_report
@@ -29,15 +31,11 @@ from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.gossip.progress import ProgressCommands
 from offbeat.runtime.run import checkpoint
 from offbeat.runtime.run.evaluations import Evaluations
-from offbeat.runtime.run.loop_model import LoopModel
 from offbeat.runtime.run.model_files import write_task_files
 from offbeat.runtime.run.records import Records
 from offbeat.runtime.run.saver import CheckpointSaver, Snapshot
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.scope import use_scope
-
-if TYPE_CHECKING:
-    from offbeat.runtime.engines.zmq.peer import PeerProcess
 
 LEAVE_S = 10.0  # to get the node's state once the process is asked to exit
 FAREWELL_S = 0.5  # to send the last messages
@@ -58,7 +56,7 @@ class DrivenPolicy:
     folder: Path | None = None  # of its records; None if the driver keeps them
     loop_model: LoopModel | None = None  # set if the node is a user's training loop
 
-    def __init__(self, peer: "PeerProcess") -> None:
+    def __init__(self, peer: PolicyHost) -> None:
         self.peer = peer
         self.experiment = peer.experiment
         self.records = Records(
@@ -169,7 +167,7 @@ class StandalonePolicy(DrivenPolicy):
     linger_ms = round(1000 * FAREWELL_S)
     sigterm_delay_s = 0.0
 
-    def __init__(self, peer: "PeerProcess") -> None:
+    def __init__(self, peer: PolicyHost) -> None:
         self.folder = peer.folder
         super().__init__(peer)
         self._saver = CheckpointSaver(peer.folder, self.experiment.identity(), peer.address.name)
@@ -389,7 +387,8 @@ class StandalonePolicy(DrivenPolicy):
             peer.protocol.leave(messages.DONE, now_s)
             self._evaluate_last_round(node_loop)
         is_measuring = self._initial_loss is not None and not self._initial_loss.done()
-        busy = peer.mail or self._evaluating is not None or self._newest or is_measuring
+        is_evaluating = self._evaluating is not None or self._newest or is_measuring
+        busy = peer.has_unsent_messages or is_evaluating
         if peer.protocol.standing == messages.DONE and peer.protocol.finished(now_s) and not busy:
             return "steps"
         return None

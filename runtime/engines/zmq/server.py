@@ -62,7 +62,7 @@ from offbeat.runtime.experiment.code_files import describe_worker_code
 from offbeat.runtime.experiment.engines import Liveness
 from offbeat.runtime.run import model_files
 from offbeat.runtime.run.lock import RunLock
-from offbeat.runtime.run.loop_model import LoopModel
+from offbeat.runtime.run.stored_loop_model import make_loop_model
 from offbeat.workers.tasks.external import ELSEWHERE, External
 from offbeat.workers.tasks.torch import device as devices
 
@@ -228,7 +228,7 @@ class ZmqBackend(ComputeBackend):
         """Wait until the training loops' model is known: its shapes, constants and start."""
         protocol = self._protocol
         task = experiment.task
-        self.loop_model = LoopModel(folder)
+        self.loop_model = make_loop_model(folder)
         protocol.dim = len(task.initial(experiment.seed))
         if isinstance(task, External) and task.shapes:
             protocol.shapes = shapes.encode_shapes(task.shapes)

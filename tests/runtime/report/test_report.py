@@ -31,10 +31,9 @@ from offbeat.runtime.experiment.loading import from_table
 from offbeat.runtime.report import figures, recorded, report, watch
 from offbeat.runtime.run.records import TRACE_COLUMNS
 from offbeat.runtime.studies import fits, lines
-from offbeat.runtime.studies import table as tables
 from offbeat.runtime.studies.lines import decode_line, encode_line
 from offbeat.runtime.studies.runner import run_study
-from offbeat.runtime.studies.study import Study
+from offbeat.runtime.studies.study import Study, build_rows
 from offbeat.workers.fleet.speeds import Law, Recorded
 
 CHROMIUM = next(
@@ -221,9 +220,7 @@ def test_the_summary_table_has_medians_of_the_study_rows(folders):
     """Medians over the seeds, in the page's units."""
     made = Study(GOSSIP)
     done = lines.read_cells(folders / "study")
-    frame = pandas.DataFrame(
-        tables.build_rows(made, [(c, done[c.key]) for c in made.plan(done)[1]])
-    )
+    frame = pandas.DataFrame(build_rows(made, [(c, done[c.key]) for c in made.plan(done)[1]]))
     middle = frame.groupby(["algorithm", "topology"]).median(numeric_only=True)
     shown = report.collect_data([folders / "study"])["table"]
     names = [name for name, _ in shown["columns"]]

@@ -14,8 +14,8 @@ from torch.nn.utils import parametrizations, prune
 
 import offbeat
 from offbeat.core import shapes
+from offbeat.runtime.compute.loop_model import average_buffers
 from offbeat.runtime.run import checkpoint
-from offbeat.runtime.run.loop_model import average_buffers
 from offbeat.runtime.run.model_files import CONSTANTS, write_model_files
 
 

@@ -12,7 +12,8 @@ import offbeat
 from offbeat.algorithms.server import pure
 from offbeat.runtime.compute.backend import ComputeBackend
 from offbeat.runtime.compute.runner import Runner
-from offbeat.runtime.experiment.engines import ENGINES, Engine
+from offbeat.runtime.engines.contract import Engine
+from offbeat.runtime.experiment.engines import ENGINES
 from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.settings import Evaluate, Stop
 from offbeat.runtime.run.records import get_column

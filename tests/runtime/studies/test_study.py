@@ -20,7 +20,7 @@ from offbeat.runtime.report import report
 from offbeat.runtime.studies import cell, judge, lines, pool, runner, stored, table
 from offbeat.runtime.studies.lines import decode_line, encode_line
 from offbeat.runtime.studies.runner import run_study
-from offbeat.runtime.studies.study import Study
+from offbeat.runtime.studies.study import Study, build_rows
 
 SMALL = {
     "seeds": 2,
@@ -223,7 +223,7 @@ def test_a_folder_is_locked_while_a_study_runs(tmp_path):
 def test_a_failed_cell_is_a_row_and_is_run_again_only_when_asked(tmp_path):
     sweep = small(grid={"algorithm": ["pure(lr=0.1)", "pure(lr=1e200)"]})
     cells = run_study(sweep, tmp_path)
-    rows = table.build_rows(sweep, cells)
+    rows = build_rows(sweep, cells)
     assert [row["error"] is None for row in rows] == [True, True, False, False]
     assert "Diverged" in rows[2]["error"]
     before = (tmp_path / lines.CELLS).read_bytes()
@@ -326,7 +326,7 @@ def test_a_rising_target_is_interpolated_linearly(tmp_path):
         }
     )
     ((one, line),) = run_study(sweep, tmp_path, jobs=1)
-    (found,) = table.build_rows(sweep, [(one, line)])
+    (found,) = build_rows(sweep, [(one, line)])
     values = line["curve"]["accuracy"]
     steps = line["curve"]["step"]
     at = next(at for at, value in enumerate(values) if value >= 0.9)
@@ -427,7 +427,7 @@ def test_a_probe_metric_can_be_the_target(tmp_path):
     base = {"task": "logistic(iris)", "algorithm": "pure(lr=0.1)", "evaluate": probe}
     base |= {"fleet": {"workers": 4}, "stop": {"steps": 200}}
     sweep = Study({"seeds": 1, "experiment": base, "grid": {}, "target": {"certified": 0.6}})
-    (row,) = table.build_rows(sweep, run_study(sweep, tmp_path, jobs=1))
+    (row,) = build_rows(sweep, run_study(sweep, tmp_path, jobs=1))
     assert 0 < row["steps_to_target"] < 200
     assert 0.6 < row["floor"] <= 1
 
@@ -437,7 +437,7 @@ def test_each_setting_takes_its_best_candidate(tmp_path):
     values = [0.5, 0.1, 0.02, 1e200]
     sweep = small(seeds=[0, 1], tune={"grid": {"algorithm.lr": values}, "by": "floor"})
     cells = run_study(sweep, tmp_path)
-    rows = table.build_rows(sweep, cells)
+    rows = build_rows(sweep, cells)
     done = lines.read_cells(tmp_path)
     for axes in sweep.settings():
         floors = {}
@@ -501,7 +501,7 @@ def test_the_table_round_trips_through_csv_and_parquet(tmp_path):
             "target": {"loss": 0.05},
         }
     )
-    rows = table.build_rows(sweep, run_study(sweep, tmp_path))
+    rows = build_rows(sweep, run_study(sweep, tmp_path))
     for read, ending in ((pandas.read_csv, "csv"), (pandas.read_parquet, "parquet")):
         frame = read(table.write(rows, tmp_path / f"t.{ending}"))
         assert len(frame) == 8

@@ -1,7 +1,5 @@
 """Callbacks that log a run's metrics to TensorBoard, Weights & Biases, MLflow or Trackio."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os
@@ -12,16 +10,14 @@ from contextvars import Context
 from functools import partial
 from numbers import Real
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from offbeat.core.imports import import_optional
+from offbeat.runtime.api.callbacks import Callback
+from offbeat.runtime.api.result import Result
+from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.experiment.files import flatten
-from offbeat.runtime.run.callbacks import Callback
 from offbeat.runtime.run.checkpoint import write_atomically
-
-if TYPE_CHECKING:
-    from offbeat.runtime.api.result import Result
-    from offbeat.runtime.experiment.experiment import Experiment
 
 log = logging.getLogger("offbeat")
 PROJECT = "offbeat"  # unless the tracker's own environment variables name another

@@ -1,62 +1,41 @@
-"""What a run of users' training loops knows of their model, apart from the flat vector."""
+"""What a run of users' training loops knows of their model, besides the flat vector."""
 
 from collections.abc import Mapping, Sequence
 from copy import copy
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from offbeat.core.errors import ConfigError
-from offbeat.core.model_state import Arrays, compare_frozen, decode_metadata
+from offbeat.core.model_state import Arrays
 from offbeat.core.shapes import Shapes
-from offbeat.runtime.run import model_files
 
 
 class LoopModel:
     """The constant tensors of the loops' model, and each worker's latest buffers.
 
-    Args:
-        folder: The run folder, or None to keep the constants in memory.
-
     Attributes:
         layout: Names and shapes of the pieces of the flat vector.
     """
 
-    def __init__(self, folder: Path | None) -> None:
-        self._folder = folder
+    def __init__(self) -> None:
         self._constants: bytes | None = None
         self._buffers: dict[int, Arrays] = {}
         self.layout: Shapes = []
 
     def start(self, layout: Shapes, constants: bytes | None) -> None:
-        """Record the model that the run begins with, or check it against the run that is resumed.
+        """Record the model that the run begins with.
 
         Args:
             layout: Names and shapes of the pieces of the flat vector.
             constants: A loop's constants file, or None if no loop has sent one.
-
-        Raises:
-            ConfigError: The loop's frozen parameters are not those of the run in the folder.
-            StorageError: The folder cannot be written or read.
         """
         self.layout = layout
-        if self._folder is None:
-            self._constants = constants
-            return
-        frozen, changing = model_files.read_frozen(self._folder)
-        if constants is not None and frozen is not None:
-            if why := compare_frozen(decode_metadata(constants).digests, frozen, changing):
-                raise ConfigError(f"the loop cannot resume the run in {self._folder}: {why}")
-            constants = None
-        model_files.write_encoded(self._folder, layout, constants)
+        self._constants = constants
 
     def read_constants(self) -> bytes | None:
         """Return the constants file, or None if the run has none."""
-        if self._folder is None:
-            return self._constants
-        return model_files.read_constants(self._folder)
+        return self._constants
 
     def update(self, worker: int, buffers: Arrays | None) -> None:
         """Record the buffers that came with a worker's result, if any did."""

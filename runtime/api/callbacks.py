@@ -1,17 +1,13 @@
 """Callbacks: hooks that are called at a run's start, at each evaluation and at its end."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from offbeat.core.errors import ConfigError
+from offbeat.runtime.api.result import Result
+from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.workers.tasks.isolation import is_builtin
-
-if TYPE_CHECKING:
-    from offbeat.runtime.api.result import Result
-    from offbeat.runtime.experiment.experiment import Experiment
 
 
 class StopTraining(Exception):

@@ -1,0 +1,180 @@
+"""The fields of an ``Experiment``, and what follows from them. The checks read only these."""
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.gossip.allreduce import AllReduceSGD, MeanClip
+from offbeat.algorithms.server import Algorithm
+from offbeat.core import input_rules as rules
+from offbeat.runtime.experiment import training
+from offbeat.runtime.experiment.engines import EngineSettings, virtual
+from offbeat.runtime.experiment.settings import Evaluate, Record, Stop
+from offbeat.topologies import Topology
+from offbeat.workers.fleet.balance import Balance
+from offbeat.workers.fleet.fleet import Fleet
+from offbeat.workers.schedules import LRSchedule, ScheduledRates
+from offbeat.workers.tasks import Task
+from offbeat.workers.tasks.isolation import guarded
+from offbeat.workers.tasks.torch.execution import Execution
+from offbeat.workers.work.configured import (
+    find_gradient_clip,
+    has_learning_rate,
+)
+from offbeat.workers.work.contract import OwnLoop, Work, as_work, gradient
+from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
+
+if TYPE_CHECKING:
+    from offbeat.workers.work.mean_optimizer import MeanOptimizer
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExperimentFields:
+    """The settings of a run. ``Experiment`` describes them, and checks and completes them."""
+
+    task: Task
+    algorithm: Algorithm | Gossip
+    fleet: Fleet
+    topology: Topology | None = None
+    mode: str | None = None
+    replicas: str = "links"
+    stop: Stop
+    evaluate: Evaluate
+    record: Record = field(default_factory=Record)
+    work: Work = field(default_factory=gradient)
+    seed: int = 0
+    engine: EngineSettings = field(default_factory=virtual)
+    clock: str | None = None
+    pace: float = 1.0
+    optimizer: OptimizerFactory | None = None
+    scheduler: LRSchedule | None = None
+    weight_decay: float = 0.0
+    buffers: str | None = None
+    balance: str | None = None
+    execution: Execution | None = None
+    input_rules: int = rules.CURRENT
+    notes: list[str] = field(default_factory=list, init=False)
+    """Warnings about settings that have no effect."""
+    worker_names: tuple[str, ...] | None = field(default=None, init=False)
+    """The site of each worker, if the data, the topology or the trace name the sites."""
+    mean_optimizer: "MeanOptimizer | None" = field(default=None, init=False)
+    """The optimiser, if the method applies it to the mean gradient instead of the workers."""
+
+    @property
+    def mean_clip(self) -> MeanClip | None:
+        """The clipping of the all-reduced gradient, in a run without an optimiser."""
+        method = self.algorithm
+        steps_on_mean = isinstance(method, AllReduceSGD) and method.optimizer_use == "mean"
+        if self.optimizer is not None or not steps_on_mean:
+            return None
+        work: Any = self.given_work
+        norm = find_gradient_clip(work)
+        if norm is None or work.warmup or work.total is not None:
+            return None
+        return MeanClip(norm, self.weight_decay)
+
+    @property
+    def balance_rules(self) -> Balance | None:
+        """The rules that ``balance`` names."""
+        return None if self.balance is None else Balance.parse(self.balance)
+
+    @property
+    def resizable_batch(self) -> int:
+        """The samples of a whole gradient, in a run with ``balance``."""
+        return int(guarded(self.task).resizable_batch or 0)
+
+    @property
+    def given_work(self) -> Work:
+        """The work as it was given, without optimiser, schedule, weight decay and buffers."""
+        original = as_work(self.work).unconfigured
+        return self.work if original is None else original
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether it is of a run folder that predates the record of how torch computes."""
+        return self.execution is not None and self.execution.path == "legacy"
+
+    @property
+    def averages_buffers(self) -> bool:
+        """Whether the task has buffers, and workers average them in training."""
+        return self.buffers == "average" and guarded(self.task).buffer_layout is not None
+
+    @property
+    def schedules_method(self) -> bool:
+        """Whether the scheduler scales the method's steps, since workers make no local ones."""
+        if self.scheduler is None or self.optimizer is not None:
+            return False
+        return self.mean_clip is not None or not has_learning_rate(self.given_work)
+
+    @property
+    def schedule_follows_run(self) -> bool:
+        """Whether the schedule is in epochs or ends with the run, and so needs its progress."""
+        return self.scheduler is not None and self.scheduler.follows_run
+
+    def bind_method_schedule(self) -> ScheduledRates | None:
+        """Return the schedule of the method's steps; None if there is none.
+
+        It is a function of a node's round in gossip. With a server it is one of the server's
+        step, or for a schedule in epochs of the number of gradients.
+        """
+        if self.scheduler is None or not self.schedules_method:
+            return None
+        per_epoch = guarded(self.task).gradients_per_epoch
+        if per_epoch is not None and isinstance(self.algorithm, Gossip):
+            per_epoch /= self.fleet.workers * self.work.steps
+        options = self.algorithm.spec.options if self.algorithm.spec else vars(self.algorithm)
+        return self.scheduler.bind(per_epoch, options.get("lr") or 1.0)
+
+    @property
+    def ends(self) -> Stop:
+        """``stop``, with its epochs as rounds or gradients."""
+        stop: Stop = training.convert_epochs(self.stop, self.task, self.work, self._round_gradients)
+        return stop
+
+    @property
+    def intervals(self) -> Evaluate:
+        """``evaluate``, with its epochs as rounds or gradients."""
+        every: Evaluate = training.convert_epochs(
+            self.evaluate, self.task, self.work, self._round_gradients
+        )
+        return every
+
+    @property
+    def _round_gradients(self) -> int | None:
+        rounds = isinstance(self.algorithm, Gossip) and not self.asynchronous
+        is_constant = rounds and self.balance is None
+        return self.fleet.workers * self.work.steps if is_constant else None
+
+    @property
+    def real(self) -> bool:
+        """Whether the run uses the real clock rather than the virtual one."""
+        return (self.clock or self.engine.clocks[0]) == "real"
+
+    @property
+    def moments_stay(self) -> bool:
+        """Whether optimiser state stays in the workers' processes, instead of travelling."""
+        return self.real and not self.record.moments
+
+    @property
+    def own_loops(self) -> bool:
+        """Whether the workers are users' training loops that call ``offbeat.join``."""
+        return isinstance(self.work, OwnLoop)
+
+    @property
+    def asynchronous(self) -> bool:
+        """Whether it is a gossip run without synchronous rounds."""
+        natural = isinstance(self.algorithm, Gossip) and not self.algorithm.synchronous
+        return natural if self.mode is None else self.mode == "asynchronous"
+
+    def estimate_schedule_end(self) -> float | None:
+        """Return the run's length in the unit of its schedule; None if it ends by time alone."""
+        assert self.scheduler is not None
+        step_gradients = training.estimate_step_gradients(
+            self.algorithm, self.fleet.workers, self.work.steps
+        )
+        gradients = training.estimate_gradients(self.stop, self.task, self.work, step_gradients)
+        if gradients is None:
+            return None
+        if self.scheduler.unit == "epochs":
+            return gradients / training.count_epoch_gradients(self.task, self.work, "scheduler")
+        return gradients / (step_gradients if self.schedules_method else self.task.workers)
