@@ -5,13 +5,13 @@ from typing import Literal, TypeVar, cast
 
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Registry
-from offbeat.core.renamed_members import Rename
+from offbeat.core.renamed_members import RenamedAttribute
 
 __all__ = ["completed"]
 
 Base = TypeVar("Base")
 
-COMPATIBLE_WORK = Rename("needs", "compatible_work", None)  # "needs" is also its checkpoint key
+COMPATIBLE_WORK = RenamedAttribute("needs", "compatible_work")
 
 OptimizerUse = Literal["step", "outer", "mean"] | None
 """How a method treats the update of a run's ``optimizer``.

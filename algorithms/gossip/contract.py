@@ -47,7 +47,7 @@ from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.deprecation import warns_of_ambiguous_position
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Spec
-from offbeat.core.renamed_members import Rename, renamed_members
+from offbeat.core.renamed_members import RenamedMethod, renamed_members
 from offbeat.topologies import Topology
 from offbeat.topologies.all_reduce import Scheme
 
@@ -171,12 +171,12 @@ class MeanStepper(Protocol):
         """Return the model after step number ``index``, and update ``state``."""
 
 
-@renamed_members(
-    Rename("meet", "setup", ("topology", "task")),
-    Rename("suits", "validate_compressor", ("d",)),
-    Rename("speaks", "should_communicate", ("k", "rng")),
-    COMPATIBLE_WORK,
-)
+SETUP = RenamedMethod("meet", "setup", ("topology", "task"))
+VALIDATE_COMPRESSOR = RenamedMethod("suits", "validate_compressor", ("d",))
+SHOULD_COMMUNICATE = RenamedMethod("speaks", "should_communicate", ("k", "rng"))
+
+
+@renamed_members(SETUP, VALIDATE_COMPRESSOR, SHOULD_COMMUNICATE, COMPATIBLE_WORK)
 class Gossip(ABC):
     """Base class of gossip methods. Subclasses implement ``init``, ``ask`` and ``tell``.
 
@@ -341,7 +341,7 @@ class Gossip(ABC):
     @property
     def pauses(self) -> bool:
         """Whether some rounds may have no communication."""
-        return type(self).should_communicate is not Gossip.should_communicate
+        return SHOULD_COMMUNICATE.find(type(self)) is not Gossip.should_communicate
 
     def models(self, node: Node) -> NDArray:
         """Return the current model estimate to evaluate, with the shape of ``node.x``."""

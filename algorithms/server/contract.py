@@ -18,7 +18,7 @@ from offbeat.algorithms.server.forecast import Forecast
 from offbeat.algorithms.server.neurons import NeuronLayout
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Spec
-from offbeat.core.renamed_members import Rename, renamed_members
+from offbeat.core.renamed_members import RenamedMethod, renamed_members
 
 __all__ = ["Algorithm", "Server", "Update", "of_local_steps"]
 
@@ -53,8 +53,8 @@ class Update(Protocol):
 
 
 SERVER_RENAMES = (
-    Rename("answers", "apply_attacks", ("got",)),
-    Rename("carry", "transfer_model", ("region", "back", "token")),
+    RenamedMethod("answers", "apply_attacks", ("got",)),
+    RenamedMethod("carry", "transfer_model", ("region", "back", "token")),
 )
 
 

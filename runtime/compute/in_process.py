@@ -20,7 +20,7 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.execution import POOL, computes_in_threads
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import Kept, Work
+from offbeat.workers.work.contract import Kept, Work, make_worker_state
 
 JOBS_PER_THREAD = 2  # in one batch of a torch task that computes in threads
 
@@ -43,7 +43,7 @@ class InProcessBackend(ComputeBackend):
     def __init__(self, task: Task, work: Work, n: int, x: NDArray) -> None:
         self.task = guarded(task)
         self.work = work
-        self.kept = work.init_state(n, x)
+        self.kept = make_worker_state(work, n, x)
         factor = PARALLEL_BATCH_FACTOR if self.task.apart or computes_in_threads(task) else 1
         self._large_model_bytes = factor * LARGE_MODEL_BYTES
         self._max_batch_bytes = factor * MAX_BATCH_BYTES

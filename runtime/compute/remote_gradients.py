@@ -1,6 +1,7 @@
 """Lets a gossip run under the virtual clock compute its gradients on a remote backend."""
 
 from collections import Counter
+from functools import partial
 from itertools import count
 
 import numpy as np
@@ -14,7 +15,7 @@ from offbeat.runtime.compute.backend import MAX_FAILURES, ComputeBackend, JobFai
 from offbeat.runtime.compute.jobs import Job
 from offbeat.workers.run_progress import PROGRESS, find_progress
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work.contract import Kept, Work
+from offbeat.workers.work.contract import Kept, Work, make_worker_state
 
 POLL_S = 1.0  # between checks of the deadline
 
@@ -30,7 +31,7 @@ class RemoteWork(Work):
     def __init__(self, work: Work, backend: ComputeBackend) -> None:
         self.steps = work.steps
         self.backend = backend
-        self._init_state = work.init_state
+        self._init_state = partial(make_worker_state, work)
         self._serials = count()
 
     def init_state(self, n: int, x: NDArray) -> Kept:

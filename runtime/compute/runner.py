@@ -26,7 +26,14 @@ from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.work.batching import may_batch
 from offbeat.workers.work.compressed import SENT, Compressed
-from offbeat.workers.work.contract import SCALARS, Kept, Work, updated
+from offbeat.workers.work.contract import (
+    SCALARS,
+    Kept,
+    Work,
+    get_server_input_shapes,
+    make_worker_state,
+    updated,
+)
 
 LARGE_MODEL_BYTES = 2**20  # models of this size are computed one at a time
 MAX_BATCH_BYTES = 2**22  # of the models in one batched call
@@ -105,7 +112,7 @@ class Runner:
         """Return the state that ``job`` starts from: the server's, the stored one or a new one."""
         if job.kept is None and job.worker in self._states:
             return self._states[job.worker]
-        state = self.work.init_state(1, job.x) if job.kept is None else job.kept
+        state = make_worker_state(self.work, 1, job.x) if job.kept is None else job.kept
         if STAMP in state:
             state = self._add_moments(job, state)
         if not self._on_device:
@@ -128,7 +135,7 @@ class Runner:
                 break
         else:
             lost = stamp != 0
-            stored = self.work.init_state(1, job.x) | {STAMP: np.zeros(1, np.int64)}
+            stored = make_worker_state(self.work, 1, job.x) | {STAMP: np.zeros(1, np.int64)}
         found = {name: stored[name] for name in (STAMP, *self._moment_names)}
         return state | found | {LOST: np.array([lost], np.int64)}
 
@@ -143,7 +150,7 @@ def stack_server_inputs(
 ) -> Kept:
     """Return the jobs' server inputs as rows ``[k, ...]``, with zeros for missing ones."""
     stacked: Kept = {}
-    for name, shape in work.server_input_shapes(d).items():
+    for name, shape in get_server_input_shapes(work, d).items():
         zeros = np.zeros(shape, dtype_of(jobs[0].x))
         rows = np.array([(job.note or {}).get(name, zeros) for job in jobs])
         stacked[name] = to_device(rows) if shape else rows  # scalars stay on the host

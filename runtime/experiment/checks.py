@@ -11,6 +11,7 @@ import numpy as np
 
 from offbeat.algorithms.base import get_method_name
 from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.gossip.contract import VALIDATE_COMPRESSOR
 from offbeat.algorithms.server import Algorithm, Cohorts
 from offbeat.core.errors import ConfigError
 from offbeat.core.limits import MAX_LOCAL_STEPS, check_limit
@@ -29,7 +30,14 @@ from offbeat.workers.work.attacking import Attacking
 from offbeat.workers.work.balanced import BalancedWork
 from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.configured import find_local_epochs
-from offbeat.workers.work.contract import WORK, Work, as_work, iter_layers
+from offbeat.workers.work.contract import (
+    WORK,
+    Work,
+    as_work,
+    get_server_input_shapes,
+    get_update_size,
+    iter_layers,
+)
 from offbeat.workers.work.personal import apart
 
 MAX_RECORDED_NODES = 200  # whose models record.nodes evaluates one by one
@@ -228,7 +236,10 @@ def find_attack_errors(experiment: ExperimentFields) -> Messages:
             "fleet.attackers needs a method with whole rounds, such as byz-marina, scaffold or "
             f'qsr; for {name} use work = "attacking({experiment.fleet.attackers}, sign-flip)"'
         )
-    if attack.models and experiment.work.update_size(experiment.task.dim) != experiment.task.dim:
+    if (
+        attack.models
+        and get_update_size(experiment.work, experiment.task.dim) != experiment.task.dim
+    ):
         attack_name = get_method_name(attack)
         yield f"{attack_name}: updates of {name} are not models; use sign-flip, alie or ipm"
 
@@ -276,8 +287,8 @@ def is_method_specific(experiment: ExperimentFields) -> bool:
     d = experiment.task.dim
     return (
         experiment.work.half
-        or bool(experiment.work.server_input_shapes(d))
-        or experiment.work.update_size(d) != d
+        or bool(get_server_input_shapes(experiment.work, d))
+        or get_update_size(experiment.work, d) != d
     )
 
 
@@ -358,7 +369,7 @@ def find_gossip_errors(experiment: ExperimentFields, method: Gossip) -> Messages
     ):
         yield 'replicas = "global" needs identical links; with fleet.links, use "links"'
     yield from find_network_errors(experiment, method)
-    method.validate_compressor(experiment.task.dim)
+    VALIDATE_COMPRESSOR.find(method)(experiment.task.dim)
 
 
 def find_contract_errors(experiment: ExperimentFields, method: Gossip) -> Messages:

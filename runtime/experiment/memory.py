@@ -15,7 +15,7 @@ from offbeat.topologies import Topology
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.external import External
 from offbeat.workers.work.configured import innermost
-from offbeat.workers.work.contract import WorkerState
+from offbeat.workers.work.contract import WorkerState, make_worker_state
 from offbeat.workers.work.steps import LocalSteps
 
 Role = Literal["server", "worker", "peer"]
@@ -126,7 +126,7 @@ def estimate_experiment_memory(experiment: Experiment, role: Role) -> int:
     else:
         x = task.initial(experiment.seed)
         dtype = x.dtype
-        state = experiment.work.init_state(1, x)
+        state = make_worker_state(experiment.work, 1, x)
         states = _count_bytes(state) / x.nbytes
         inner = innermost(experiment.work)
         if experiment.moments_stay and isinstance(inner, LocalSteps):

@@ -23,7 +23,7 @@ from offbeat.runtime.run.records import Records
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.tasks.torch.scope import EvaluationScope, use_scope
 from offbeat.workers.work.batching import update_jobs
-from offbeat.workers.work.contract import Kept, copy_rows
+from offbeat.workers.work.contract import Kept, copy_rows, make_worker_state
 from offbeat.workers.work.device_state import move_worker_state
 
 COUNTS = ("bytes", "messages", "messages_lost")  # summed over all nodes
@@ -188,7 +188,7 @@ class VirtualGossipLoop(GossipLoop):
 
     def _make_worker_state(self) -> Kept:
         """Return the initial state of all nodes' workers."""
-        return self._move_worker_state(self.work.init_state(self.n, self.network.start))
+        return self._move_worker_state(make_worker_state(self.work, self.n, self.network.start))
 
     def _move_worker_state(self, state: Kept) -> Kept:
         return state if self.device is None else move_worker_state(self.work, state, self.device)

@@ -45,6 +45,7 @@ from offbeat.topologies import Topology
 from offbeat.workers.fleet.costs import Costs
 from offbeat.workers.fleet.speeds import Constant
 from offbeat.workers.run_progress import RunProgress, use_progress
+from offbeat.workers.tasks.contract import PREFETCH
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.balanced import DONE, write_plans
 from offbeat.workers.work.batching import choose_compressor_batching, update_jobs
@@ -385,7 +386,7 @@ class SynchronousLoop(VirtualGossipLoop):
         first = self.round
         messages: list[Message] = []
         draws = self.network.find_first_draw(first + 1) + self.work.steps * np.arange(rounds)
-        self.task.prefetch(np.tile(self._all, rounds), draws.repeat(self.n))
+        PREFETCH.find(self.task)(np.tile(self._all, rounds), draws.repeat(self.n))
         is_compressed = not self.method.exact
         self._send(graph)
         spans = self._plan_times(graph, rounds)

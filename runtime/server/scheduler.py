@@ -47,6 +47,7 @@ from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.work.balanced import DONE, PLAN_NAMES
 from offbeat.workers.work.compressed import Compressed
 from offbeat.workers.work.configured import find_local_epochs
+from offbeat.workers.work.contract import get_update_size
 from offbeat.workers.work.device_state import move_worker_state
 
 if TYPE_CHECKING:
@@ -102,7 +103,7 @@ class JobScheduler(ABC, Stateful):
 
         upload_size_differs = (
             isinstance(work, Compressed)
-            or work.update_size(x.size) != x.size
+            or get_update_size(work, x.size) != x.size
             or experiment.averages_buffers
         )
         download_bytes = int(select_model_part(work, task, x).nbytes)

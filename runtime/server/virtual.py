@@ -22,7 +22,7 @@ from offbeat.runtime.experiment.experiment import Experiment
 from offbeat.runtime.run.records import Trace, job_times
 from offbeat.runtime.server.outages import Transition
 from offbeat.runtime.server.scheduler import JobScheduler, ServerEvent
-from offbeat.workers.work.contract import copy_rows, count_held_bytes
+from offbeat.workers.work.contract import copy_rows, count_held_bytes, make_worker_state
 
 POLL_S = 0.1  # a wait for a result is interrupted this often, to handle signals
 
@@ -264,7 +264,7 @@ class ReplayScheduler(VirtualScheduler):
     def _submit_with_state(self, job: Job) -> None:
         """Reset the optimiser's moments first if the recorded run lost them at this job."""
         if (job.worker, job.number) in self._jobs_without_moments:
-            initial = self.work.init_state(1, job.x)
+            initial = make_worker_state(self.work, 1, job.x)
             for name in moments.list_moment_names(self.work):
                 self.store.rows[name][job.worker] = initial[name][0]
         super()._submit_with_state(job)

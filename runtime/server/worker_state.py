@@ -18,7 +18,12 @@ from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.torch.buffers import BUFFERS
 from offbeat.workers.work.compressed import SENT, Compressed
 from offbeat.workers.work.configured import AVERAGE
-from offbeat.workers.work.contract import Kept
+from offbeat.workers.work.contract import (
+    Kept,
+    get_server_input_shapes,
+    get_update_size,
+    make_worker_state,
+)
 from offbeat.workers.work.personal import OWN, apart
 
 
@@ -48,11 +53,11 @@ class WorkerStateStore:
         self._task = task
         self._work = experiment.work
         self._is_remote = shared_rows is None
-        self.rows = self._work.init_state(n, x) if shared_rows is None else shared_rows
+        self.rows = make_worker_state(self._work, n, x) if shared_rows is None else shared_rows
         # Workers whose process may hold other state than ``rows``.
         self._out_of_sync = set(range(n)) if self._is_remote else set()
 
-        self.input_shapes = self._work.server_input_shapes(x.size)
+        self.input_shapes = get_server_input_shapes(self._work, x.size)
         self.pending_inputs: dict[int, ServerInputs] = {}
         self.inputs_in_flight: dict[int, ServerInputs] = {}
 
@@ -112,7 +117,7 @@ class WorkerStateStore:
         """Decompress a remote result and apply the server's half of the error feedback."""
         if isinstance(job.payload, bytes):
             job.nbytes = len(job.payload)
-            job.payload = decode([job.payload], self._work.update_size(self._task.dim)).dense()
+            job.payload = decode([job.payload], get_update_size(self._work, self._task.dim)).dense()
         if SENT in self.rows:
             assert isinstance(self._work, Compressed)
             h = self.rows[SENT][job.worker]

@@ -12,10 +12,12 @@ from offbeat.algorithms.gossip.adom import Adom
 from offbeat.algorithms.gossip.contract import Gossip
 from offbeat.algorithms.gossip.dsgd import DSGD
 from offbeat.algorithms.server import Algorithm, Server
+from offbeat.core.renamed_members import RenamedMethod
 from offbeat.workers.tasks import quadratic
-from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.contract import PROX, Task
 from offbeat.workers.tasks.isolation import guarded
-from offbeat.workers.work.contract import Work, as_work
+from offbeat.workers.work.compressed import compressed
+from offbeat.workers.work.contract import Gradient, Work, as_work
 
 METHODS = [
     (Gossip, "meet", "setup", "topology, task"),
@@ -42,10 +44,10 @@ def derive(base, source):
     return cls
 
 
-def call_from_offbeat(target, name, parameters):
-    """Call a method from a frame that belongs to the package, as the runtime does."""
-    arguments = ", ".join("0" for _ in parameters.split(","))
-    return eval(f"target.{name}({arguments})", {"__name__": "offbeat.runtime", "target": target})
+def call_hook(target, old, new, parameters):
+    """Call a hook as the runtime does."""
+    names = tuple(parameters.split(", "))
+    return RenamedMethod(old, new, names).find(target)(*[0] * len(names))
 
 
 @every_method
@@ -56,7 +58,7 @@ def test_overrides_of_either_name_chain_through_super(base, old, new, parameters
         cls = derive(cls, f"def {name}(self, {parameters}): {body}")
     instance = object.__new__(cls)
     for name in (old, new):
-        assert call_from_offbeat(instance, name, parameters) == ["first", old, new, old]
+        assert getattr(instance, name)(*parameters.split(",")) == ["first", old, new, old]
 
 
 @every_method
@@ -64,7 +66,7 @@ def test_an_old_override_in_a_mixin_is_called(base, old, new, parameters):
     mixin = derive(object, f"def {old}(self, {parameters}): return 'mixin'")
     cls = type(base)("Mixed", (mixin, base), {})
     cls.__abstractmethods__ = frozenset()
-    assert call_from_offbeat(object.__new__(cls), new, parameters) == "mixin"
+    assert call_hook(object.__new__(cls), old, new, parameters) == "mixin"
 
 
 @every_method
@@ -74,7 +76,7 @@ def test_an_unrelated_method_with_the_new_name_stays_the_users(base, old, new, p
         cls = derive(parent, f"def {new}(self, other=1): return 'unrelated'")
     instance = object.__new__(cls)
     assert getattr(instance, new)() == "unrelated"
-    assert call_from_offbeat(instance, new, parameters) == "hook"
+    assert call_hook(instance, old, new, parameters) == "hook"
 
 
 @every_method
@@ -83,7 +85,7 @@ def test_an_unrelated_attribute_with_the_new_name_stays_the_users(base, old, new
     setattr(instance, new, 3)
     assert getattr(copy.deepcopy(instance), new) == 3
     assert vars(instance) == {new: 3}
-    assert call_from_offbeat(instance, new, parameters) == "hook"
+    assert call_hook(instance, old, new, parameters) == "hook"
 
 
 def test_a_method_that_is_not_taken_for_the_hook_is_reported(caplog):
@@ -135,8 +137,7 @@ def test_a_guarded_task_passes_on_an_unrelated_member():
     task = guarded(Old())
     assert task.prox(0, 0) == "unrelated"
     y = np.ones((1, 3))
-    scope = {"__name__": "offbeat.runtime", "task": task, "y": y}
-    np.testing.assert_array_equal(eval("task.prox(y, y, 1.0, [0])", scope), y)
+    np.testing.assert_array_equal(PROX.find(task)(y, y, 1.0, [0]), y)
 
 
 @pytest.mark.parametrize("names", [("keep", "width"), ("init_state", "update_size")])
@@ -154,4 +155,43 @@ def test_duck_typed_work_may_use_either_name(names):
     options = {"fleet": {"workers": 2}, "stop": {"steps": 6}, "progress": False}
     result = offbeat.run(quadratic(3, workers=2), "pure", work=duck, **options)
     expected = offbeat.run(quadratic(3, workers=2), "pure", **options)
+    np.testing.assert_array_equal(result.x, expected.x)
+
+
+@every_method
+def test_a_hook_that_is_replaced_later_is_called(base, old, new, parameters):
+    for name in (old, new):
+        instance = object.__new__(derive(base, "pass"))
+        setattr(instance, name, eval(f"lambda {parameters}: 'replaced'"))
+        assert call_hook(instance, old, new, parameters) == "replaced"
+
+
+class OldSteps(Work):
+    """An update rule of an early release, whose own members have today's names of its hooks."""
+
+    update_size = 0.5
+    server_input_shapes = "none"
+
+    def init_state(self, n):
+        return {"calls": np.zeros(n)}
+
+    def keep(self, n, x):
+        return self.init_state(n)
+
+    def update(self, task, x, worker, draw, steps, kept):
+        kept["calls"] += 1
+        losses, gradients = task.gradient(x, worker, draw)
+        return losses, 2 * self.update_size * gradients
+
+
+@pytest.mark.parametrize(
+    ("method", "wrap"),
+    [("pure", copy.copy), ("dsgd", copy.copy), ("pure", lambda work: compressed("identity", work))],
+)
+def test_a_run_leaves_unrelated_members_of_a_work_alone(method, wrap):
+    options = {"fleet": {"workers": 4}, "stop": {"steps": 8}, "progress": False}
+    if method == "dsgd":
+        options["topology"] = "ring"
+    result = offbeat.run("quadratic(3)", method, work=wrap(OldSteps()), **options)
+    expected = offbeat.run("quadratic(3)", method, work=wrap(Gradient()), **options)
     np.testing.assert_array_equal(result.x, expected.x)

@@ -11,6 +11,7 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.registry import File, Positive, PositiveInt
 from offbeat.workers.probes.contract import PROBES, Probe
 from offbeat.workers.tasks.contract import Task
+from offbeat.workers.work.contract import make_worker_state
 from offbeat.workers.work.corrected import slope
 from offbeat.workers.work.optimizers.contract import INNERS, InnerOptimizer
 from offbeat.workers.work.steps import LocalSteps
@@ -87,7 +88,7 @@ class Sharpness(Probe):
         """Return the optimiser's step from x, after its moments have seen some gradients there."""
         work = LocalSteps(optimizer, 1)
         workers = np.arange(task.workers)
-        state = work.init_state(1, x)
+        state = make_worker_state(work, 1, x)
         y = x[None]
         for draw in range(self.steps):
             g = slope(task, rows, workers, np.full(task.workers, draw))[1].mean(axis=0)

@@ -13,7 +13,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Registry, Spec
-from offbeat.core.renamed_members import Rename, renamed_members
+from offbeat.core.renamed_members import RenamedMethod, renamed_members
 from offbeat.workers.tasks.torch.buffers import BufferLayout
 
 __all__ = ["Task", "lacking"]
@@ -28,9 +28,11 @@ TEST = "test"
 # A metric on one of these data sets is named after it, as "test_loss" is.
 SPLIT_PREFIXES = (f"{VALIDATION}_", f"{TEST}_")
 
-PROX = Rename("nearest", "prox", ("z", "y", "rho", "worker"))
-CORRECT_PREDICTIONS = Rename("right", "correct_predictions", ("x", "worker", "noise", "draw"))
-PREFETCH = Rename("expect", "prefetch", ("worker", "draw"))
+PROX = RenamedMethod("nearest", "prox", ("z", "y", "rho", "worker"))
+CORRECT_PREDICTIONS = RenamedMethod(
+    "right", "correct_predictions", ("x", "worker", "noise", "draw")
+)
+PREFETCH = RenamedMethod("expect", "prefetch", ("worker", "draw"))
 
 
 @renamed_members(PROX, CORRECT_PREDICTIONS, PREFETCH)

@@ -67,7 +67,7 @@ class WithWeightDecay(TaskView):
                 "local problems exactly. Use the task's l2 option instead."
             )
         both = rho + self._weight_decay  # the two quadratic terms merge into one
-        return self._viewed.prox(z, y * (rho / both), both, worker)
+        return PROX.find(self._viewed)(z, y * (rho / both), both, worker)
 
 
 class Unweighted(TaskView):

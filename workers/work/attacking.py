@@ -12,7 +12,16 @@ from offbeat.core.registry import NonNegativeInt, Seed
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import WORK, OwnLoop, Work, WorkerState, as_work, updated
+from offbeat.workers.work.contract import (
+    WORK,
+    OwnLoop,
+    Work,
+    WorkerState,
+    get_server_input_shapes,
+    get_update_size,
+    make_worker_state,
+    updated,
+)
 
 __all__ = ["Attacking", "attacking"]
 
@@ -28,13 +37,13 @@ class Attacking(Work):
         self.steps = work.steps
 
     def init_state(self, n: int, x: NDArray) -> WorkerState:
-        return as_work(self.work).init_state(n, x)
+        return make_worker_state(self.work, n, x)
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
-        return as_work(self.work).server_input_shapes(d)
+        return get_server_input_shapes(self.work, d)
 
     def update_size(self, d: int) -> int:
-        return as_work(self.work).update_size(d)
+        return get_update_size(self.work, d)
 
     def update(
         self,

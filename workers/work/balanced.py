@@ -13,7 +13,13 @@ from offbeat.core.tensors import concatenate, to_numpy
 from offbeat.workers.fleet.balance import BatchPlan, would_be_late
 from offbeat.workers.tasks.batch_window import use_window
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work.contract import Work, WorkerState, updated
+from offbeat.workers.work.contract import (
+    Work,
+    WorkerState,
+    get_server_input_shapes,
+    make_worker_state,
+    updated,
+)
 from offbeat.workers.work.wrapper import WorkWrapper
 
 __all__: list[str] = []
@@ -56,11 +62,11 @@ class BalancedWork(WorkWrapper):
 
     def init_state(self, n: int, x: NDArray) -> WorkerState:
         names = (DONE,) if self._has_server else (DONE, *PLAN_NAMES)
-        return dict(self.work.init_state(n, x)) | {name: np.zeros(n) for name in names}
+        return dict(make_worker_state(self.work, n, x)) | {name: np.zeros(n) for name in names}
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
         plan = dict.fromkeys(PLAN_NAMES if self._has_server else (), ())
-        return {**self.work.server_input_shapes(d), **plan}
+        return {**get_server_input_shapes(self.work, d), **plan}
 
     def update(
         self,

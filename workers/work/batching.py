@@ -29,7 +29,14 @@ from offbeat.core.trial import (
 from offbeat.workers.tasks import TorchTask
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.isolation import Guarded, is_builtin
-from offbeat.workers.work.contract import Work, WorkerState, as_work, copy_rows, updated
+from offbeat.workers.work.contract import (
+    Work,
+    WorkerState,
+    copy_rows,
+    get_server_input_shapes,
+    make_worker_state,
+    updated,
+)
 from offbeat.workers.work.optimizers.contract import InnerOptimizer
 from offbeat.workers.work.optimizers.custom import forget_verdicts
 
@@ -133,7 +140,7 @@ def compare_work(work: Work, task: Task, seed: int) -> bool | None:
     def compute(distance: float, batches: Rows) -> list[NDArray]:
         trial = copy_instance(work, [task])
         x = _spread_models(task, seed, k, distance)
-        kept = as_work(trial).init_state(k, x[0])
+        kept = make_worker_state(trial, k, x[0])
         outputs = []
         for job in range(2):
             outputs += _run_jobs(trial, task, batches, x, job, kept)
@@ -239,7 +246,7 @@ def _run_jobs(
     k = len(x)
     inputs = {
         name: np.zeros((k, *shape), x.dtype)
-        for name, shape in as_work(work).server_input_shapes(x.shape[1]).items()
+        for name, shape in get_server_input_shapes(work, x.shape[1]).items()
     }
     steps = np.full(k, min(2, work.steps))
     results = _update_batches(
@@ -277,7 +284,7 @@ def _find_leaking_state(work: Work, task: Task, seed: int) -> str:
 
     def run_job(trial: Work, row: slice) -> list[NDArray]:
         x = _spread_models(task, seed, 2, DISTANCES[0])
-        return _run_jobs(trial, task, [row], x, 0, as_work(trial).init_state(2, x[0]))
+        return _run_jobs(trial, task, [row], x, 0, make_worker_state(trial, 2, x[0]))
 
     return _find_leak(work, [task], run_job)
 

@@ -36,8 +36,10 @@ from offbeat.workers.work.contract import (
     OwnLoop,
     Work,
     WorkerState,
-    as_work,
+    get_server_input_shapes,
+    get_update_size,
     list_missing_members,
+    make_worker_state,
     updated,
 )
 
@@ -69,7 +71,7 @@ class Compressed(Work):
 
     def for_task(self, task: Task) -> "Compressed":
         """Return this work with a compressor that knows the shapes of the task's tensors."""
-        num_models, remainder = divmod(self.update_size(task.dim), task.dim)
+        num_models, remainder = divmod(get_update_size(self, task.dim), task.dim)
         if remainder:
             return self
         compressor = self.compressor.for_shapes(find_tensor_shapes(task) * num_models)
@@ -85,8 +87,8 @@ class Compressed(Work):
         Raises:
             ConfigError: The feedback would not converge with this compressor.
         """
-        kept = as_work(self.work).init_state(n, x)
-        d = self.update_size(x.size)
+        kept = make_worker_state(self.work, n, x)
+        d = get_update_size(self, x.size)
         x = np.zeros(d, x.dtype)
         self.feedback.check(self.compressor, d)
         if isinstance(self.compressor, LayerwisePowerSGD) and self.compressor.warm_size:
@@ -109,10 +111,10 @@ class Compressed(Work):
         return self.feedback.facts(messages)
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
-        return as_work(self.work).server_input_shapes(d)
+        return get_server_input_shapes(self.work, d)
 
     def update_size(self, d: int) -> int:
-        return as_work(self.work).update_size(d)
+        return get_update_size(self.work, d)
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -157,7 +159,7 @@ class Compressed(Work):
             The updates are a tensor if ``x`` is one and the compressor computes on the device.
         """
         feedback = self.feedback
-        d = self.update_size(x.shape[1])
+        d = get_update_size(self, x.shape[1])
         feedback_names = [name for name in (*feedback.names, *feedback.counts) if name in kept]
         reserved = (SENT, WARM, *feedback_names)
         work_state = {name: rows for name, rows in kept.items() if name not in reserved}

@@ -23,7 +23,16 @@ from offbeat.workers.tasks.views import WithWeightDecay
 from offbeat.workers.work.attacking import Attacking
 from offbeat.workers.work.balanced import BalancedWork
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import Work, WorkerState, as_work, iter_layers, updated
+from offbeat.workers.work.contract import (
+    Work,
+    WorkerState,
+    as_work,
+    get_server_input_shapes,
+    get_update_size,
+    iter_layers,
+    make_worker_state,
+    updated,
+)
 from offbeat.workers.work.corrected import Corrected
 from offbeat.workers.work.epochs import LocalEpochs
 from offbeat.workers.work.optimizers.torch_optim import OptimizerFactory
@@ -302,10 +311,10 @@ class WorkWithExtras(WorkWrapper):
         self._extras = extras
 
     def init_state(self, n: int, x: NDArray) -> WorkerState:
-        return dict(self.work.init_state(n, x)) | self._extras.initial_state(n)
+        return dict(make_worker_state(self.work, n, x)) | self._extras.initial_state(n)
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
-        return self.work.server_input_shapes(d) | self._extras.server_inputs()
+        return get_server_input_shapes(self.work, d) | self._extras.server_inputs()
 
     def update(
         self,
@@ -346,13 +355,13 @@ class CompressedWithExtras(Compressed):
         return self._compressed.reads(task, x, shard, note)
 
     def init_state(self, n: int, x: NDArray) -> WorkerState:
-        return self._compressed.init_state(n, x) | self._extras.initial_state(n)
+        return make_worker_state(self._compressed, n, x) | self._extras.initial_state(n)
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
-        return self._compressed.server_input_shapes(d) | self._extras.server_inputs()
+        return get_server_input_shapes(self._compressed, d) | self._extras.server_inputs()
 
     def update_size(self, d: int) -> int:
-        return self._compressed.update_size(d)
+        return get_update_size(self._compressed, d)
 
     def coded(
         self,

@@ -19,7 +19,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import PositiveInt, Registry, Spec
-from offbeat.core.renamed_members import Rename, renamed_members
+from offbeat.core.renamed_members import RenamedMethod, adapts, renamed_members
 from offbeat.core.tensors import get_namespace, is_tensor
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.external import ELSEWHERE
@@ -46,9 +46,9 @@ Kept = WorkerState  # the name in earlier releases
 TENSORS = "optimizer"  # the key of a torch optimiser's moments in it
 SCALARS = "optimizer.scalars"  # and of its step counts and the like
 
-INIT_STATE = Rename("keep", "init_state", ("n", "x"))
-SERVER_INPUT_SHAPES = Rename("hears", "server_input_shapes", ("d",))
-UPDATE_SIZE = Rename("width", "update_size", ("d",))
+INIT_STATE = RenamedMethod("keep", "init_state", ("n", "x"))
+SERVER_INPUT_SHAPES = RenamedMethod("hears", "server_input_shapes", ("d",))
+UPDATE_SIZE = RenamedMethod("width", "update_size", ("d",))
 
 
 @renamed_members(INIT_STATE, SERVER_INPUT_SHAPES, UPDATE_SIZE)
@@ -138,7 +138,7 @@ class Work(ABC):
         """
 
 
-@renamed_members(INIT_STATE, SERVER_INPUT_SHAPES, UPDATE_SIZE, wraps="unconfigured")
+@adapts("_original", INIT_STATE, SERVER_INPUT_SHAPES, UPDATE_SIZE)
 class AdaptedWork(Work):
     """Presents a duck-typed update rule as a ``Work``. Other attributes are forwarded to it."""
 
@@ -235,14 +235,23 @@ def count_held_bytes(rows: Array) -> int:
     return int(getattr(rows.base, "nbytes", rows.nbytes))
 
 
-def hears(work: object, d: int) -> dict[str, tuple[int, ...]]:
-    """Return ``server_input_shapes(d)`` of any update rule, including a duck-typed one."""
-    return as_work(work).server_input_shapes(d)
+def make_worker_state(work: object, n: int, x: NDArray) -> WorkerState:
+    """Return ``init_state(n, x)`` of any update rule, including a duck-typed or older one."""
+    return INIT_STATE.find(as_work(work))(n, x)
 
 
-def width(work: object, d: int) -> int:
-    """Return ``update_size(d)`` of any update rule, including a duck-typed one."""
-    return int(as_work(work).update_size(d))
+def get_server_input_shapes(work: object, d: int) -> dict[str, tuple[int, ...]]:
+    """Return ``server_input_shapes(d)`` of any update rule, including a duck-typed or older one."""
+    return SERVER_INPUT_SHAPES.find(as_work(work))(d)
+
+
+def get_update_size(work: object, d: int) -> int:
+    """Return ``update_size(d)`` of any update rule, including a duck-typed or older one."""
+    return int(UPDATE_SIZE.find(as_work(work))(d))
+
+
+hears = get_server_input_shapes  # these two are the names in earlier releases
+width = get_update_size
 
 
 def updated(

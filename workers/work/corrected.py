@@ -18,7 +18,7 @@ from offbeat.core.registry import NonNegative, Positive, PositiveInt, Share
 from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.views import weight_updates
-from offbeat.workers.work.contract import WORK, Work, WorkerState
+from offbeat.workers.work.contract import WORK, Work, WorkerState, get_update_size
 
 __all__ = [
     "Corrected",
@@ -281,7 +281,7 @@ class TamunaSteps(Corrected):
         )
         d = x.shape[1]
         mask = np.zeros_like(x)
-        updates = np.zeros((len(x), self.update_size(d)), x.dtype)
+        updates = np.zeros((len(x), get_update_size(self, d)), x.dtype)
         for j, row in enumerate(rows["row"].tolist()):
             indices = owned(int(row), self.cohort, self.owners, d)
             mask[j, indices] = 1

@@ -15,7 +15,7 @@ from offbeat.core.randomness import rng
 from offbeat.core.registry import Positive, Seed
 from offbeat.core.tensors import to_numpy
 from offbeat.workers.feedback import Feedback
-from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.contract import PROX, Task
 from offbeat.workers.work.compressed import WHOLE, Compressed
 from offbeat.workers.work.contract import WORK, Work, WorkerState, gradient
 from offbeat.workers.work.corrected import Corrected, slope, walked
@@ -49,7 +49,7 @@ class Dual(Corrected):
         kept: WorkerState,
     ) -> tuple[NDArray, NDArray]:
         """Return the losses at the minimisers, and the minimisers."""
-        minimisers = task.prox(x, 0 * x, 0.0, worker)
+        minimisers = PROX.find(task)(x, 0 * x, 0.0, worker)
         return task.full(minimisers, worker)[0], minimisers
 
 

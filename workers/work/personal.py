@@ -20,7 +20,13 @@ from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegativeInt, Positive, Seed
 from offbeat.core.tensors import is_tensor, to_numpy
 from offbeat.workers.tasks import newton
-from offbeat.workers.tasks.contract import SPLIT_PREFIXES, TEST, VALIDATION, Task
+from offbeat.workers.tasks.contract import (
+    CORRECT_PREDICTIONS,
+    SPLIT_PREFIXES,
+    TEST,
+    VALIDATION,
+    Task,
+)
 from offbeat.workers.tasks.torch.scope import SCOPE, EvaluationScope, use_scope
 from offbeat.workers.tasks.torch.task import TorchTask
 from offbeat.workers.work.compressed import Compressed
@@ -30,7 +36,10 @@ from offbeat.workers.work.contract import (
     Work,
     WorkerState,
     as_work,
+    get_server_input_shapes,
+    get_update_size,
     iter_layers,
+    make_worker_state,
     updated,
 )
 from offbeat.workers.work.corrected import walked
@@ -58,7 +67,7 @@ class Personal(Work):
 
     def init_state(self, n: int, x: NDArray) -> WorkerState:
         """Return each worker's model ``[n, d]``, and the state of the wrapped work."""
-        return as_work(self.work).init_state(n, x) | {OWN: np.tile(x, (n, 1))}
+        return make_worker_state(self.work, n, x) | {OWN: np.tile(x, (n, 1))}
 
     def mine(self, task: Task) -> NDArray[np.intp]:
         """Return the indices of the personal entries of x.
@@ -170,7 +179,7 @@ def evaluated(task: Task, models: NDArray, mine: NDArray[np.intp]) -> dict[str, 
         personal_square += float(gradient[mine] @ gradient[mine])
         shared += gradient
         losses.append(float(loss[0]))
-        correct.append(task.correct_predictions(x, worker))
+        correct.append(CORRECT_PREDICTIONS.find(task)(x, worker))
     shared[mine] = 0
     metrics = {
         "loss": float(np.mean(losses)),
@@ -214,8 +223,8 @@ def personal(
     adapted = as_work(inner)
     if (
         isinstance(inner, OwnLoop | Compressed)
-        or adapted.server_input_shapes(2)
-        or adapted.update_size(2) != 2
+        or get_server_input_shapes(adapted, 2)
+        or get_update_size(adapted, 2) != 2
     ):
         raise ConfigError(
             f"personal cannot wrap {inner.spec and inner.spec.name}. Use gradient or local-steps, "

@@ -31,7 +31,14 @@ from offbeat.workers.feedback import Feedback
 from offbeat.workers.layout import find_embeddings, find_tensor_shapes
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.contract import WORK, Work, WorkerState, as_work, list_missing_members
+from offbeat.workers.work.contract import (
+    WORK,
+    Work,
+    WorkerState,
+    get_update_size,
+    list_missing_members,
+    make_worker_state,
+)
 from offbeat.workers.work.corrected import Corrected, slope
 from offbeat.workers.work.optimizers.builtin import SGD
 from offbeat.workers.work.steps import LocalSteps
@@ -118,7 +125,7 @@ def forgetful(name: str, work: Any, seed: int) -> Work:
             f"{name} already sends small updates, and cannot wrap this work. "
             "Use gradient or local-steps."
         )
-    if as_work(parsed).init_state(1, np.zeros(2)):
+    if make_worker_state(parsed, 1, np.zeros(2)):
         raise ConfigError(
             f"{name}: {parsed.spec} keeps state between jobs, but each job trains another "
             "subspace. Set fresh = true."
@@ -303,7 +310,7 @@ class SubnetworkSteps(Corrected):
 
     def reads(self, task: Task, x: NDArray, shard: int, note: WorkerState) -> NDArray:
         """Return the worker's own coordinates of ``x``, padded to ``update_size``."""
-        part = np.zeros(self.update_size(x.size), x.dtype)
+        part = np.zeros(get_update_size(self, x.size), x.dtype)
         indices = dealt(int(note.get("key", 0)), int(note.get("slot", 0)), self.parts, x.size)
         part[: len(indices)] = x[indices]
         return part

@@ -16,7 +16,7 @@ from offbeat.core.tensors import to_numpy
 from offbeat.workers.layout import find_module, find_tensor_shapes, is_network, unwrap_task
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.tasks.mlp import MLP
-from offbeat.workers.work.contract import WORK, WorkerState
+from offbeat.workers.work.contract import WORK, WorkerState, get_update_size
 from offbeat.workers.work.sketched import Along, SubnetworkSteps, moved, scattered
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class NeuronSteps(SubnetworkSteps):
         key = int(note.get("key", 0))
         slot = int(note.get("slot", 0))
         entries = self.neuron_layout.find_subnetwork(key, slot, self.parts).entries
-        return np.pad(x[entries], (0, self.update_size(x.size) - len(entries)))
+        return np.pad(x[entries], (0, get_update_size(self, x.size) - len(entries)))
 
     def update(
         self,

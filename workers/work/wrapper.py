@@ -5,7 +5,13 @@ from typing import Any
 from numpy.typing import NDArray
 
 from offbeat.workers.tasks.contract import Task
-from offbeat.workers.work.contract import Work, WorkerState
+from offbeat.workers.work.contract import (
+    Work,
+    WorkerState,
+    get_server_input_shapes,
+    get_update_size,
+    make_worker_state,
+)
 
 __all__: list[str] = []
 
@@ -33,10 +39,10 @@ class WorkWrapper(Work):
         return self.work.reads(task, x, shard, note)
 
     def init_state(self, n: int, x: NDArray) -> WorkerState:
-        return self.work.init_state(n, x)
+        return make_worker_state(self.work, n, x)
 
     def server_input_shapes(self, d: int) -> dict[str, tuple[int, ...]]:
-        return self.work.server_input_shapes(d)
+        return get_server_input_shapes(self.work, d)
 
     def update_size(self, d: int) -> int:
-        return self.work.update_size(d)
+        return get_update_size(self.work, d)

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from scipy import sparse
 
 from offbeat.algorithms.gossip import Gossip
+from offbeat.algorithms.gossip.contract import SETUP
 from offbeat.core.capabilities import get_declared
 from offbeat.core.instances import copy_instance
 from offbeat.core.randomness import Streams, rng
@@ -227,7 +228,7 @@ class Network:
             algorithm.mean_clip = mean_clip  # type: ignore[attr-defined]
         if compressor is not algorithm.compressor:
             algorithm.compressor = compressor
-        algorithm.setup(topology, task)
+        SETUP.find(algorithm)(topology, task)
         self.method: Any = algorithm  # a ``Gossip``, or a wrapper with the same members
         shared = list_shared(algorithm, task, topology)
         scheduled = self._lr_schedule is not None

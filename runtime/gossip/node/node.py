@@ -59,7 +59,7 @@ from offbeat.workers.run_progress import RunProgress, use_progress
 from offbeat.workers.tasks.isolation import guarded
 from offbeat.workers.tasks.torch.buffers import BUFFERS, mix_buffers
 from offbeat.workers.work.balanced import DONE, repeat_plan, write_plans
-from offbeat.workers.work.contract import Kept, copy_rows, updated
+from offbeat.workers.work.contract import Kept, copy_rows, make_worker_state, updated
 from offbeat.workers.work.device_state import move_worker_state
 
 if TYPE_CHECKING:
@@ -155,7 +155,7 @@ class GossipNode(ABC, Stateful):
         self._owns_state = closes
         self.worker_state: Kept = {}
         if closes:
-            self.worker_state = network.experiment.work.init_state(1, network.start)
+            self.worker_state = make_worker_state(network.experiment.work, 1, network.start)
             network.release_start()
         self._state_after: Kept | None = None  # applied once the current job counts
         self._cached_view = lru_cache(KEPT_VIEWS)(

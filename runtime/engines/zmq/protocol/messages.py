@@ -24,7 +24,14 @@ from offbeat.runtime.engines.zmq.protocol.wire import (
 from offbeat.workers.run_progress import PROGRESS, RunProgress
 from offbeat.workers.tasks.contract import Task
 from offbeat.workers.work.compressed import SENT
-from offbeat.workers.work.contract import Kept, OwnLoop, Work
+from offbeat.workers.work.contract import (
+    Kept,
+    OwnLoop,
+    Work,
+    get_server_input_shapes,
+    get_update_size,
+    make_worker_state,
+)
 
 MAX_TEXT = 2**17
 # Prefixes of array names, of equal length.
@@ -233,13 +240,15 @@ def make_work_kinds(
 ) -> dict[str, Kind]:
     """Return the message kinds of a run with models like ``x [d]`` and the given work."""
     kept = (
-        replace_with_stamps(work, work.init_state(1, x)) if moments_stay else work.init_state(1, x)
+        replace_with_stamps(work, make_worker_state(work, 1, x))
+        if moments_stay
+        else make_worker_state(work, 1, x)
     )
     common = kinds(
         select_model_part(work, task, x),
         kept,
-        work.server_input_shapes(x.size),
-        work.update_size(x.size),
+        get_server_input_shapes(work, x.size),
+        get_update_size(work, x.size),
     )
     return common | make_loop_kinds(x) if isinstance(work, OwnLoop) else common
 
