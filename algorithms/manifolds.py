@@ -8,12 +8,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.registry import PositiveInt, Registry, Spec
+from offbeat.core.renamed_members import RenamedMethod, renamed_members
 
 __all__ = ["Manifold", "Sphere", "Stiefel", "flat", "sphere", "stiefel"]
 
 MANIFOLDS = Registry("manifold")
 
 
+SUBTRACT_GRADIENTS = RenamedMethod("apart", "subtract_gradients", ("x", "g", "y", "h"))
+
+
+@renamed_members(SUBTRACT_GRADIENTS)
 class Manifold:
     """Euclidean space, and the base class of the other manifolds."""
 
@@ -31,7 +36,7 @@ class Manifold:
         """Return the tangent vector ``v`` at ``x``, transported to the tangent space at ``y``."""
         return self.tangent(y, v)
 
-    def apart(self, x: NDArray, g: NDArray, y: NDArray, h: NDArray) -> NDArray:
+    def subtract_gradients(self, x: NDArray, g: NDArray, y: NDArray, h: NDArray) -> NDArray:
         """Return gradient ``g`` at ``x`` minus gradient ``h`` at ``y``, as a tangent at ``x``."""
         return self.tangent(x, g) - self.carry(y, x, self.tangent(y, h))
 

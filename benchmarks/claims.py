@@ -59,9 +59,9 @@ def goodput(rows: Rows) -> list[Claim]:
         share = found[waiting if at in (0, 3) else decoupled][at]
         close = low - 0.04 < share < high + 0.04
         made.append(Claim("goodput", said, f"{share:.1%}", close))
-    apart, barrier = found[decoupled][1], found[waiting][1]
+    decoupled_s, barrier = found[decoupled][1], found[waiting][1]
     said = "learners that wait for each other gain less than half of that"
-    gained = (barrier - found[waiting][0]) / (apart - found[waiting][0])
+    gained = (barrier - found[waiting][0]) / (decoupled_s - found[waiting][0])
     made.append(Claim("goodput", said, f"{barrier:.1%}, {gained:.0%} of the gain", gained < 0.5))
     return made
 

@@ -76,7 +76,7 @@ def canonical() -> LeastSquares:
     r = np.random.RandomState(0)  # so that other programs can draw the same data
     common, a = r.randn(D), r.randn(8, 30, D) / np.sqrt(30)
     own = [(r.randn(D), r.randn(30)) for _ in range(8)]
-    b = [a[i] @ (common + apart) + 0.1 * noise for i, (apart, noise) in enumerate(own)]
+    b = [a[i] @ (common + spread) + 0.1 * noise for i, (spread, noise) in enumerate(own)]
     return LeastSquares(a, np.array(b))
 
 
@@ -91,8 +91,8 @@ def errors(task: Task, method: str, rounds: int, tail: int) -> NDArray:
         record={"trace": False},
     )
     kept = slice(-(tail // EVERY), None)
-    mean, apart = result.column("distance2")[kept], result.column("consensus")[kept]
-    return np.array([mean.mean(), (apart**2).mean()])
+    mean, spread = result.column("distance2")[kept], result.column("consensus")[kept]
+    return np.array([mean.mean(), (spread**2).mean()])
 
 
 def shown(values: Any) -> str:
@@ -165,13 +165,13 @@ def nodes(quick: bool) -> list[Row]:
     by_method = {
         name: by_size[16] if n == 0 else measured(name, 16) for n, name in enumerate(methods)
     }
-    apart = {name: found[:, 1].mean() for name, found in by_method.items()}
+    spread = {name: found[:, 1].mean() for name, found in by_method.items()}
     consensus = Row(
         "3 consensus separates methods (centres, n=16): mean ‖x_i - xbar‖²",
         "MoTEF .0024, D-SGD .032, BEER .046, CHOCO 2.08; MoTEF < BEER/10 < CHOCO/100",
         ", ".join(f"{name}: {shown(found[:, 1])}" for name, found in by_method.items()),
         seeds,
-        apart["MoTEF(.05)"] < apart["BEER"] / 10 < apart["CHOCO"] / 100,
+        spread["MoTEF(.05)"] < spread["BEER"] / 10 < spread["CHOCO"] / 100,
     )
     total = {name: found.sum(axis=1).mean() for name, found in by_method.items()}
     everything = Row(
@@ -285,8 +285,8 @@ def sorted_labels(quick: bool, data: str) -> list[Row]:
             evaluate={"steps": 50},
             record={"trace": False},
         )
-        norm, apart = (result.column(key)[-5:].mean() for key in ("grad_norm", "consensus"))
-        return float(norm), float(apart)
+        norm, spread = (result.column(key)[-5:].mean() for key in ("grad_norm", "consensus"))
+        return float(norm), float(spread)
 
     found = {
         name: min((*measured(f"{head}lr={lr})"), lr) for lr in lrs)
@@ -300,8 +300,8 @@ def sorted_labels(quick: bool, data: str) -> list[Row]:
             f"ring, lr tuned over {lrs}): ‖grad f(xbar)‖, consensus",
             "a9a: D-SGD/CHOCO .044/.048, BEER/MoTEF .0027/.0024; at least 8 times lower",
             ", ".join(
-                f"{name}: {g:.2g}, {apart:.2g} (lr {lr:g})"
-                for name, (g, apart, lr) in found.items()
+                f"{name}: {g:.2g}, {spread:.2g} (lr {lr:g})"
+                for name, (g, spread, lr) in found.items()
             )
             + f"; at least {ratio:.3g} times lower",
             1,

@@ -144,7 +144,7 @@ def compressed(device: Any, d: int, repeats: int) -> tuple[dict[str, float], dic
     x, job = np.zeros((1, d), np.float32), (np.zeros(1, int), np.zeros(1, int), np.ones(1, int))
 
     class Task:
-        apart = True
+        computes_on_device = True
 
         def load(self, x: Any) -> Any:
             return x if tensors.is_tensor(x) else tensors.to_device(x, device)

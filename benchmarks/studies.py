@@ -278,7 +278,7 @@ def total_cost(rows: Rows) -> list[Claim]:
     made = []
     workers = values(rows, "fleet.workers")
     ways = {(row["algorithm.compressor"], row["algorithm.shared"]): None for row in rows}
-    whole, apart, alike = (
+    whole, independent, alike = (
         np.array([
             middle(rows, "bytes_to_target", algorithm__compressor=compressor,
                    algorithm__shared=shared, fleet__workers=n)
@@ -287,9 +287,9 @@ def total_cost(rows: Rows) -> list[Claim]:
         for compressor, shared in ways
     )  # fmt: skip
     for said, cost, holds in (
-        ("drawn by each, a tenth saves in total, and more with more workers", apart,
+        ("drawn by each, a tenth saves in total, and more with more workers", independent,
          lambda saved: saved[0] > 1 and (np.diff(saved) > 0).all()),
-        ("as much as sqrt(n), within a factor 2", apart,
+        ("as much as sqrt(n), within a factor 2", independent,
          lambda saved: (abs(np.log2(saved / np.sqrt(workers))) <= 1).all()),
         ("drawn alike for all, no more than by one worker", alike,
          lambda saved: (saved[1:] <= 1.25 * saved[0]).all()),
@@ -403,13 +403,13 @@ def regions(rows: Rows) -> list[Claim]:
 def one_basin(rows: Rows) -> list[Claim]:
     made = []
     for method in values(rows, "algorithm"):
-        common, apart = (
+        common, independent = (
             middle(rows, "barrier", algorithm=method, between__seed=seed)
             for seed in values(rows, "between.seed")
         )
-        found = f"the loss rises by {common:.2g} from a common start, by {apart:.2g} from two"
+        found = f"the loss rises by {common:.2g} from a common start, by {independent:.2g} from two"
         said = f"{method}: in one basin with minibatch where both begin alike, and else not"
-        made.append(Claim("one_basin", said, found, 10 * common < apart))
+        made.append(Claim("one_basin", said, found, 10 * common < independent))
     return made
 
 

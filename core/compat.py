@@ -37,6 +37,7 @@ NAMES = {
     "workers.tasks.contract:copied": "workers.tasks.isolation:copied",
     "workers.tasks.contract:guarded": "workers.tasks.isolation:guarded",
     "workers.tasks.contract:ours": "workers.tasks.isolation:is_builtin",
+    "workers.work.personal:apart": "workers.work.personal:find_personal_layer",
     "workers.work.torch_steps:JobResult": "runtime.compat.optimizer_state:JobResult",
     "workers.work.contract:Momentum": "workers.work.optimizers.builtin:MomentumSGD",
 }

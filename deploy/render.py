@@ -128,10 +128,10 @@ def slurm(
     cpus = plan.cores if cpus == 1 else cpus
     # All machines of a job get the same resources, so a server that needs no GPU, or much more
     # memory, becomes a component of its own.
-    apart = not plan.peers and (plan.cuda or plan.server_mb > 2 * plan.memory_mb)
-    tasks = len(plan.participants if apart else plan.nodes)
+    separate_server = not plan.peers and (plan.cuda or plan.server_mb > 2 * plan.memory_mb)
+    tasks = len(plan.participants if separate_server else plan.nodes)
     machine_mb = plan.memory_mb * min(per_machine, tasks)
-    if not plan.peers and not apart:
+    if not plan.peers and not separate_server:
         machine_mb += max(0, plan.server_mb - plan.memory_mb)
     limit_s = _parse_slurm_time(time)
     commands = {
@@ -141,7 +141,7 @@ def slurm(
     }
     values = {
         "plan": plan,
-        "apart": apart,
+        "separate_server": separate_server,
         "tasks": tasks,
         "machines": math.ceil(tasks / per_machine),
         "per_machine": min(per_machine, tasks),

@@ -168,7 +168,7 @@ class Absmax(Compressor):
 
     capabilities = PURE
     draws = False
-    apart = True
+    compresses_on_device = True
 
     def __init__(self, bits: int, block: int) -> None:
         self.bits = bits

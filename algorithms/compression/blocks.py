@@ -86,7 +86,7 @@ class Blockwise(Compressor):
         self.draws = inner.draws
         self.batched = False
         self.depth = nest(inner)
-        self.apart = inner.apart
+        self.compresses_on_device = inner.compresses_on_device
 
     @property
     def default_feedback(self) -> str:

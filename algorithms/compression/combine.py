@@ -114,7 +114,7 @@ class Contractive(Compressor):
         self.inner = inner
         self.draws = inner.draws
         self.batched = inner.batched
-        self.apart = inner.apart
+        self.compresses_on_device = inner.compresses_on_device
         self.depth = nest(inner)
 
     def _factor(self, d: int) -> float:
@@ -150,7 +150,7 @@ class Composed(Compressor):
         self.then = then
         if first.omega(1) is None and then.alpha(1) is None and then.omega(1) is not None:
             self.then = Contractive(then)
-        self.apart = first.apart
+        self.compresses_on_device = first.compresses_on_device
         self.depth = nest(self.then)
         self.draws = first.draws or self.then.draws
         self.batched = not (first.draws and self.then.draws) and self.then.batched
@@ -250,7 +250,9 @@ class Induced(Compressor):
             )
         self.biased = biased
         self.unbiased = unbiased
-        self.apart = biased.apart and unbiased.apart and type(self) is Induced
+        self.compresses_on_device = (
+            biased.compresses_on_device and unbiased.compresses_on_device and type(self) is Induced
+        )
         self.depth = nest(biased, unbiased)
         self.draws = biased.draws or unbiased.draws
         self.batched = not (biased.draws and unbiased.draws) and (

@@ -30,6 +30,7 @@ from offbeat.core.capabilities import Capabilities, get_declared
 from offbeat.core.deprecation import accepts_old_arguments
 from offbeat.core.errors import ConfigError, PeerError
 from offbeat.core.registry import Registry, Spec
+from offbeat.core.renamed_members import RenamedAttribute, renamed_members
 from offbeat.core.tensors import (
     concatenate,
     dtype_of,
@@ -406,6 +407,10 @@ class NotFinite(ConfigError):
         super().__init__(message)
 
 
+ON_DEVICE = RenamedAttribute("apart", "compresses_on_device")
+
+
+@renamed_members(ON_DEVICE)
 class Compressor(ABC):
     """Base class of compressors. A subclass implements ``_compress``.
 
@@ -418,7 +423,7 @@ class Compressor(ABC):
     """How deeply its messages nest."""
     draws = True
     """Whether it needs a random generator."""
-    apart = False
+    compresses_on_device = False
     """Whether ``_compress`` accepts device tensors. If not, they are first copied to the host.
 
     A subclass of a built-in compressor has to declare it again.
@@ -429,9 +434,9 @@ class Compressor(ABC):
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
         # What a built-in compressor declares says nothing about the methods of its subclass.
-        owner = next(base for base in cls.__mro__ if "apart" in vars(base))
+        owner = next(base for base in cls.__mro__ if ON_DEVICE.old in vars(base))
         if owner is not cls and owner.__module__.startswith("offbeat.") and not isabstract(owner):
-            cls.apart = False
+            setattr(cls, ON_DEVICE.old, False)
 
     @property
     def default_feedback(self) -> str:
@@ -479,7 +484,7 @@ class Compressor(ABC):
         *lead, d = x.shape
         if d > MAX_ENTRIES:
             raise ConfigError(f"{self} compresses rows of at most {MAX_ENTRIES} entries, not {d}.")
-        if not self.apart:
+        if not self.compresses_on_device:
             x = to_numpy(x)
         rows = (x if is_tensor(x) else np.ascontiguousarray(x)).reshape(-1, d)
         declared = get_declared(self)

@@ -297,7 +297,7 @@ class Dithering(Compressor):
     """Stochastic rounding to ``s`` evenly spaced fractions of the "2" or "max" ``norm``."""
 
     capabilities = PURE
-    apart = True
+    compresses_on_device = True
 
     def __init__(self, s: int, norm: str) -> None:
         self.s = s
@@ -349,7 +349,7 @@ class NaturalDithering(Compressor):
     """Stochastic rounding to the 2-norm times one of ``s`` powers of two, or to zero."""
 
     capabilities = PURE
-    apart = True
+    compresses_on_device = True
 
     def __init__(self, s: int) -> None:
         self.s = s

@@ -80,7 +80,7 @@ class BF16(Compressor):
 
     capabilities = PURE
     draws = False
-    apart = True
+    compresses_on_device = True
 
     def alpha(self, d: int) -> float:
         """Return 1 - 2^-16."""
@@ -163,7 +163,7 @@ class FP16(Compressor):
 
     capabilities = PURE
     draws = False
-    apart = True
+    compresses_on_device = True
 
     def alpha(self, d: int) -> float:
         """Return 1 - 2^-20."""

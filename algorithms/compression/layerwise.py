@@ -73,7 +73,7 @@ class Layerwise(Compressor):
     def __init__(self, inner: Compressor) -> None:
         self.inner = inner
         self.draws = inner.draws
-        self.apart = inner.apart and type(self) is Layerwise
+        self.compresses_on_device = inner.compresses_on_device and type(self) is Layerwise
         self.depth = nest(inner)
         self.shapes: Shapes = ()
 

@@ -141,7 +141,7 @@ class Natural(Compressor):
     """Rounds each magnitude stochastically to one of the two nearest powers of two."""
 
     capabilities = PURE
-    apart = True
+    compresses_on_device = True
 
     def omega(self, d: int) -> float:
         """Return 1 / 8."""

@@ -115,7 +115,7 @@ class PowerSGD(Compressor):
     """Reshapes a row into a matrix and approximates it with rank ``r`` by power iteration."""
 
     capabilities = PURE
-    apart = True
+    compresses_on_device = True
 
     def __init__(self, r: int, columns: int | None, steps: int) -> None:
         self.r = r
@@ -178,7 +178,7 @@ class LayerwisePowerSGD(Compressor):
 
     def __init__(self, flat: PowerSGD, shapes: Shapes) -> None:
         self.flat = flat
-        self.apart = flat.apart
+        self.compresses_on_device = flat.compresses_on_device
         self.spec = flat.spec
         self.shapes = shapes
         self.columns = [self._count_columns(shape) for shape in shapes]

@@ -124,7 +124,7 @@ class Sign(Compressor):
 
     capabilities = PURE
     draws = False
-    apart = True
+    compresses_on_device = True
 
     def __init__(self, scaled: bool) -> None:
         self.scaled = scaled

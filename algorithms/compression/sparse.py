@@ -191,7 +191,7 @@ class Sparsifier(Compressor):
     """Base class of compressors that keep some entries and drop the rest."""
 
     depth = 1
-    apart = True  # only the kept values are copied to the host
+    compresses_on_device = True  # only the kept values are copied to the host
 
     @abstractmethod
     def kept(self, d: int) -> int:

@@ -70,7 +70,7 @@ class Bernoulli(Sparsifier):
     """Sends a whole row with probability ``p``, and otherwise nothing."""
 
     capabilities = PURE
-    apart = False
+    compresses_on_device = False
 
     def __init__(self, p: float) -> None:
         self.p = p

@@ -44,7 +44,11 @@ class InProcessBackend(ComputeBackend):
         self.task = guarded(task)
         self.work = work
         self.kept = make_worker_state(work, n, x)
-        factor = PARALLEL_BATCH_FACTOR if self.task.apart or computes_in_threads(task) else 1
+        factor = (
+            PARALLEL_BATCH_FACTOR
+            if self.task.computes_on_device or computes_in_threads(task)
+            else 1
+        )
         self._large_model_bytes = factor * LARGE_MODEL_BYTES
         self._max_batch_bytes = factor * MAX_BATCH_BYTES
         self.uncomputed: list[Job] = []

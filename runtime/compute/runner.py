@@ -56,7 +56,7 @@ class Runner:
         self.work = work
         self._states: dict[int, Kept] = {}  # by worker, on the task's device
         self._previous_moments: dict[int, Kept] = {}  # by worker, from before its last job
-        self._on_device = self.task.apart
+        self._on_device = self.task.computes_on_device
         self._moment_names = moments.list_moment_names(work)
         self._may_batch = may_batch(task) and may_batch(work)
 

@@ -174,7 +174,7 @@ class LoopTask(Task):
         return to_numpy(self._parameters.read())
 
     @property
-    def apart(self) -> bool:
+    def computes_on_device(self) -> bool:
         return self._parameters.device.type != "cpu"
 
     def load(self, x: NDArray) -> Array:

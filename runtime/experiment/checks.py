@@ -38,7 +38,7 @@ from offbeat.workers.work.contract import (
     get_update_size,
     iter_layers,
 )
-from offbeat.workers.work.personal import apart
+from offbeat.workers.work.personal import find_personal_layer
 
 MAX_RECORDED_NODES = 200  # whose models record.nodes evaluates one by one
 MODES = ("synchronous", "asynchronous")
@@ -203,7 +203,7 @@ def find_method_errors(experiment: ExperimentFields, method: Algorithm) -> Messa
     """Yield the conflicts of a parameter-server method with the work and the fleet."""
     name = get_method_name(experiment.algorithm)
     yield from find_work_errors(experiment)
-    if method.any_shard and apart(experiment.work):
+    if method.any_shard and find_personal_layer(experiment.work):
         yield (
             f"{experiment.work.spec}: personal parameters belong to one shard; leave out "
             "sample_shards"
@@ -333,7 +333,7 @@ def find_gossip_errors(experiment: ExperimentFields, method: Gossip) -> Messages
     yield from find_work_errors(experiment)
     if is_method_specific(experiment) and (not method.compatible_work or not method.channels):
         yield f"{name}: this work is half of a parameter-server method, and gossip has no server"
-    if apart(experiment.work):
+    if find_personal_layer(experiment.work):
         yield f"{name}: personal parameters need a server; use local-sgd or pure"
     yield from find_contract_errors(experiment, method)
     if isinstance(experiment.work, Compressed):

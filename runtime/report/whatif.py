@@ -160,7 +160,9 @@ def _check_unchanged(folder: Path, table: Settings, task: Task | str | None) -> 
     parts: Settings = {} if task is None else {"task": task}
     if PYTHON_OBJECT_PREFIX not in json.dumps({**table, **dict.fromkeys(parts)}):
         ignored = ("stop.", *(f"{key}." for key in parts))
-        check_matches_checkpoint(folder, state, api.load_experiment(folder, **parts), apart=ignored)
+        check_matches_checkpoint(
+            folder, state, api.load_experiment(folder, **parts), ignored=ignored
+        )
 
 
 def _find_recorded_time(folder: Path, rows: Sequence[Row], goal: Target, better: str) -> float:

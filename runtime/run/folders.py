@@ -69,7 +69,7 @@ def check_matches_checkpoint(
     experiment: Experiment,
     *,
     changed: bool = False,
-    apart: str | tuple[str, ...] = "stop.",
+    ignored: str | tuple[str, ...] = "stop.",
 ) -> None:
     """Raise ConfigError if ``experiment`` differs from the one that wrote a checkpoint.
 
@@ -78,20 +78,20 @@ def check_matches_checkpoint(
         state: The checkpoint's state.
         experiment: The experiment that is to resume.
         changed: Accept any difference except in the size of the model.
-        apart: Prefixes of the keys that may always differ.
+        ignored: Prefixes of the keys that may always differ.
     """
     differences = ""
     if "experiment" in state and not changed:  # format 1 has none
         was = upgrade_identity(state["experiment"], state["format"], experiment)
         differences = files.describe_differences(
-            _without(was, apart), _without(experiment.identity(), apart)
+            _without(was, ignored), _without(experiment.identity(), ignored)
         )
     if differences:
         raise ConfigError(
             f"{folder}: the experiment differs from that of the run: {differences}; restore it, "
             "use another folder, or accept the change: offbeat resume --changed"
         )
-    if not changed and not "task.".startswith(apart):
+    if not changed and not "task.".startswith(ignored):
         check_same_data(folder, experiment.task)
     if "x" in state and len(state["x"]) != experiment.task.dim:
         raise ConfigError(
@@ -120,8 +120,8 @@ def check_matches_file(folder: Path, stored: Experiment, given: Experiment) -> N
         )
 
 
-def _without(identity: Mapping[str, Any], apart: str | tuple[str, ...]) -> dict[str, Any]:
-    return {key: value for key, value in identity.items() if not key.startswith(apart)}
+def _without(identity: Mapping[str, Any], ignored: str | tuple[str, ...]) -> dict[str, Any]:
+    return {key: value for key, value in identity.items() if not key.startswith(ignored)}
 
 
 def check_trace(folder: Path, state: dict[str, Any]) -> None:

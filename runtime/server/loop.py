@@ -40,7 +40,7 @@ from offbeat.workers.run_progress import PROGRESS
 from offbeat.workers.tasks.isolation import is_builtin
 from offbeat.workers.tasks.torch.scope import use_scope
 from offbeat.workers.work.compressed import Compressed
-from offbeat.workers.work.personal import apart, evaluated
+from offbeat.workers.work.personal import evaluated, find_personal_layer
 
 FAST_PATH = "vectorised arrivals"
 
@@ -387,7 +387,7 @@ class ServerLoop(Loop):
         records = self.records
         row = self._make_row()
         models = scheduler.store.personalize(self.x)
-        personal = apart(scheduler.work)
+        personal = find_personal_layer(scheduler.work)
         scope = self._scope(self.x, self.buffers)
         with use_scope(scope):
             if personal is None:

@@ -62,7 +62,7 @@ def choose_device(
 ) -> "torch.device | None":
     """Return the device for the state of a server with the model ``x [d]``; None for the host."""
     task = experiment.task
-    if not isinstance(task, TorchTask) or not task.apart:
+    if not isinstance(task, TorchTask) or not task.computes_on_device:
         return None
     # A replay computes in this process, but must round as the recorded run's server did.
     is_simulated = isinstance(experiment.engine, Virtual) and not experiment.real

@@ -24,7 +24,7 @@ from offbeat.workers.work.contract import (
     get_update_size,
     make_worker_state,
 )
-from offbeat.workers.work.personal import OWN, apart
+from offbeat.workers.work.personal import OWN, find_personal_layer
 
 
 class WorkerStateStore:
@@ -165,7 +165,7 @@ class WorkerStateStore:
 
     def personalize(self, x: NDArray) -> NDArray:
         """Return each worker's version ``[n, d]`` of ``x``; ``[1, d]`` without personal parts."""
-        personal = apart(self._work)
+        personal = find_personal_layer(self._work)
         if personal is None:
             return x[None]
         return personal.models(self._task, x, self.rows[OWN])

@@ -73,8 +73,8 @@ def test_scaffnew_contracts_as_proven():
     left = []
     for count in (0, 60):
         x, h, steps = run_scaffnew_in_numpy(task, lr, p, count)
-        apart = 8 * np.sum((x - task.optimum) ** 2)
-        left.append(apart + (lr / p) ** 2 * np.sum((h - ends) ** 2))
+        distance = 8 * np.sum((x - task.optimum) ** 2)
+        left.append(distance + (lr / p) ** 2 * np.sum((h - ends) ** 2))
     assert left[1] / left[0] < (1 - min(lr / 50, p**2)) ** steps < 1e-2
 
 

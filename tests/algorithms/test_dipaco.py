@@ -37,8 +37,8 @@ def test_modules_end_at_the_mean_of_their_paths(quorum):
     """With a quorum of half its paths, a module never waits and is biased to fast workers."""
     task = make_grid()
     result = run(task, f"dipaco(lr=0.5, momentum=0.3, quorum={quorum})", "3 1..3")
-    apart = np.abs(result.x - compute_optimum(task)).max()
-    assert apart < 1e-12 if quorum == 1 else 0.01 < apart < 1
+    distance = np.abs(result.x - compute_optimum(task)).max()
+    assert distance < 1e-12 if quorum == 1 else 0.01 < distance < 1
     assert set(get_column(result.trace, "worker")) == {0, 1, 2}  # three workers share four paths
     jobs = len(result.trace)
     sent = 6 * 8

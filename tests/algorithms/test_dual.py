@@ -179,7 +179,7 @@ def test_5gcs_matches_a_numpy_loop():
 def test_the_server_tracks_the_sum_of_the_workers_duals(options, monkeypatch):
     from offbeat.runtime.server.scheduler import JobScheduler
 
-    apart = []
+    distance = []
     arrived = JobScheduler._commit
 
     def seen(ledger, job):
@@ -191,12 +191,12 @@ def test_the_server_tracks_the_sum_of_the_workers_duals(options, monkeypatch):
     class Watching(type(fivegcs())):
         def close(self, server, got):
             super().close(server, got)
-            apart.append(np.abs(self.v - server._scheduler.watched).max())
+            distance.append(np.abs(self.v - server._scheduler.watched).max())
 
     made = fivegcs(1.0, 0.1, compressor="randk(5, unbiased=true)", **options)
     made.__class__ = Watching
     spans = [offbeat.Outage(worker=2, from_s=90.0, to_s=300.0)]
     fleet = offbeat.Fleet(workers=8, speeds="1..3", outages=spans, on_outage="lose")
     result = offbeat.run(make_quadratic(8, 10, 10), made, fleet, stop={"steps": 600})
-    assert max(apart) < 1e-10
+    assert max(distance) < 1e-10
     assert result.final["distance2"] < 1e-12 * result.metrics[0]["distance2"]

@@ -72,8 +72,8 @@ def test_two_outliers_of_nine_cannot_move_a_robust_aggregate_far(text, size):
 @pytest.mark.parametrize("v", [rows(), [[5, 3], [6, 3.2], [5.2, 4]]])
 def test_the_geometric_median_is_where_unit_vectors_cancel(v):
     """In the second case the search starts at a data point, the coordinate-wise median."""
-    apart = v - apply_aggregator("geometric-median(200)", np.array(v))
-    directions = apart / np.linalg.norm(apart, axis=1)[:, None]
+    spread = v - apply_aggregator("geometric-median(200)", np.array(v))
+    directions = spread / np.linalg.norm(spread, axis=1)[:, None]
     assert np.abs(directions.sum(axis=0)).max() < 1e-6
 
 
@@ -246,11 +246,11 @@ def test_clipped_marina_withstands_rounds_with_an_attacking_majority():
         )
 
 
-def make_heterogeneous(apart):
-    """Return twenty workers with their own data, whose optima have the spread ``apart``."""
+def make_heterogeneous(spread):
+    """Return twenty workers with their own data, whose optima have the spread ``spread``."""
     g = np.random.default_rng(0)
     a = g.standard_normal((20, 30, 10)) / 30**0.5
-    exact = g.standard_normal(10) + apart * g.standard_normal((20, 10))
+    exact = g.standard_normal(10) + spread * g.standard_normal((20, 10))
     return LeastSquares(a, np.matvec(a, exact))
 
 
@@ -262,11 +262,11 @@ def make_heterogeneous(apart):
 def test_clipping_limits_the_harm_of_occasional_attacking_majorities(method, min_error):
     """The limit is exact if the workers share an optimum, and near it otherwise."""
     found = {
-        (apart, clip): offbeat.run(
-            make_heterogeneous(apart), method.format(clip), ATTACKED_FLEET,
+        (spread, clip): offbeat.run(
+            make_heterogeneous(spread), method.format(clip), ATTACKED_FLEET,
             stop={"steps": 700}, evaluate={"steps": 10}
         ).column("distance2")[-20:].max()
-        for apart in (0.0, 0.3) for clip in ("", ", clip=3.0")
+        for spread in (0.0, 0.3) for clip in ("", ", clip=3.0")
     }  # fmt: skip
     assert found[0.0, ", clip=3.0"] < 1e-20
     assert found[0.0, ""] > min_error

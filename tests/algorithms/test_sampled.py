@@ -57,8 +57,8 @@ def test_constants_hold_over_all_draws(t, draw):
     assert found == pytest.approx(s2, abs=1e-12)
     for seed in range(5):
         x = TASK.optimum + np.random.default_rng(seed).standard_normal(D)
-        apart = estimates(t, draw, at(x) - at(TASK.optimum))
-        assert sum(p * v @ v for p, v in apart) <= 2 * cl * TASK.evaluate(x)["loss"]
+        difference = estimates(t, draw, at(x) - at(TASK.optimum))
+        assert sum(p * v @ v for p, v in difference) <= 2 * cl * TASK.evaluate(x)["loss"]
 
 
 @pytest.mark.parametrize("draw", ["uniform", "curvature"])

@@ -95,9 +95,9 @@ class Quartic:
         return np.full(4, 22.0)
 
     def gradient(self, x, worker, draw):
-        apart = x - self.c[worker]
-        square = np.vecdot(apart, apart)
-        return square**2 / 4 + square / 2, (square + 1)[:, None] * apart
+        difference = x - self.c[worker]
+        square = np.vecdot(difference, difference)
+        return square**2 / 4 + square / 2, (square + 1)[:, None] * difference
 
     def value(self, x):
         return self.gradient(x, np.arange(8), None)[0].mean()

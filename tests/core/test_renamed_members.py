@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import offbeat
+from offbeat.algorithms.compression.sign import Sign
 from offbeat.algorithms.gossip.adom import Adom
 from offbeat.algorithms.gossip.contract import Gossip
 from offbeat.algorithms.gossip.dsgd import DSGD
@@ -195,3 +196,20 @@ def test_a_run_leaves_unrelated_members_of_a_work_alone(method, wrap):
     result = offbeat.run("quadratic(3)", method, work=wrap(OldSteps()), **options)
     expected = offbeat.run("quadratic(3)", method, work=wrap(Gradient()), **options)
     np.testing.assert_array_equal(result.x, expected.x)
+
+
+@pytest.mark.parametrize("name", ["apart", "compresses_on_device"])
+def test_a_compressor_declares_tensors_under_either_name(name):
+    declared = derive(Sign, f"{name} = True")
+    assert declared.apart is declared.compresses_on_device is True
+    inherited = derive(Sign, "pass")
+    assert inherited.apart is inherited.compresses_on_device is False
+
+
+@pytest.mark.parametrize("name", ["apart", "computes_on_device"])
+def test_a_renamed_property_chains_through_super(name):
+    task = object.__new__(
+        derive(Task, f"@property\n    def {name}(self): return not super().{name}")
+    )
+    assert task.apart is task.computes_on_device is True
+    assert guarded(type("Duck", (), {name: True})()).computes_on_device

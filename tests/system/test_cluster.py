@@ -79,7 +79,7 @@ finally:
     time.sleep(10)
     print("saved; secret keys:", glob.glob("/tmp/offbeat-*/*/*.key_secret"), flush=True)
 """
-APART = "--server-memory", "16G"  # makes the job heterogeneous, as GPUs do
+SEPARATE_SERVER = "--server-memory", "16G"  # makes the job heterogeneous, as GPUs do
 
 
 @pytest.fixture(scope="module")
@@ -130,7 +130,7 @@ def test_a_job_asks_for_its_signal_after_it_has_started(tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("options", [(), APART], ids=["plain", "heterogeneous"])
+@pytest.mark.parametrize("options", [(), SEPARATE_SERVER], ids=["plain", "heterogeneous"])
 def test_a_job_saves_at_its_time_limit_resumes_and_saves_when_cancelled(options, cluster, tmp_path):
     job = submit(cluster, tmp_path, SERVER, "--time", "00:05:00", *options)
     run = job.folder / "run"

@@ -143,11 +143,13 @@ def test_every_asynchronous_method_converges_and_is_replayed(name, tmp_path):
 def test_a_straggler_slows_synchronous_nodes_only():
     """Rounds take 20 ms of real time, and 100 ms at one of the four nodes."""
     task, fleet = offbeat.workers.tasks.quadratic(5, workers=4), "4 0.02 stragglers=1x5"
-    together, apart = (
+    together, separate = (
         run("dsgd(lr=0.01)", Borrowed(2), fleet=fleet, task=task, mode=mode, stop={"seconds": 2.0})
         for mode in ("synchronous", "asynchronous")
     )
-    paces = [np.bincount(r.trace[:, 1].astype(int)) / r.final["time_s"] for r in (together, apart)]
+    paces = [
+        np.bincount(r.trace[:, 1].astype(int)) / r.final["time_s"] for r in (together, separate)
+    ]
     assert paces[0].max() < 11  # the straggler's 10 rounds per second
     assert paces[1][3] < 11
     assert paces[1][:3].min() > 2 * paces[1][3]

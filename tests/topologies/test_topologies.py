@@ -479,8 +479,8 @@ def test_mobile_nodes_move_straight_and_connect_within_the_radius():
     places = [np.array([topology.graph(k).nodes[i]["pos"] for i in range(20)]) for k in range(60)]
     for k, at in enumerate(places):
         assert ((at >= 0) & (at <= 1)).all()
-        apart = np.linalg.norm(at[:, None] - at, axis=2)
-        near = (apart <= 0.3) & ~np.eye(20, dtype=bool)
+        distances = np.linalg.norm(at[:, None] - at, axis=2)
+        near = (distances <= 0.3) & ~np.eye(20, dtype=bool)
         np.testing.assert_array_equal(nx.to_numpy_array(topology.graph(k)) > 0, near)
     bends = np.abs(np.diff(places, 2, axis=0)).max(axis=2) > 1e-9  # [58, 20]
     assert (bends.sum(axis=0) >= 5).all()  # each turns every ten rounds ...
@@ -580,8 +580,12 @@ def test_facts_match_known_values():
     base = facts(parse("base:6"))
     assert (base["gap"], base["period"], base["exact_after"], base["degree_max"]) == (1.0, 4, 4, 1)
     assert facts(parse("exponential:8"))["symmetric"] is False
-    apart = facts(from_networkx(nx.empty_graph(3), allow_disconnected=True))
-    assert (apart["connected"], apart["gap"], apart["rounds_to_1e-6"]) == (False, 0.0, None)
+    disconnected = facts(from_networkx(nx.empty_graph(3), allow_disconnected=True))
+    assert (disconnected["connected"], disconnected["gap"], disconnected["rounds_to_1e-6"]) == (
+        False,
+        0.0,
+        None,
+    )
     assert facts(parse("complete:5"))["exact_after"] == 1
     assert facts(parse("ring:1"))["rounds_to_1e-6"] == 1
 

@@ -205,12 +205,12 @@ def test_dianas_estimate_has_the_variance_that_omega_predicts():
     all_workers = np.arange(8)
     work = compressed(RAND, feedback="diana")
     g = task.gradient(x, all_workers, all_workers)[1]
-    apart = []
+    difference = []
     for t in range(800):
         kept = work.init_state(8, x[0])
         update = work.update(task, x, all_workers, np.full(8, t), np.ones(8, int), kept)[1]
-        apart.append((update - g).mean(axis=0))
-    found = np.mean(np.sum(np.square(apart), axis=1))
+        difference.append((update - g).mean(axis=0))
+    found = np.mean(np.sum(np.square(difference), axis=1))
     assert found == pytest.approx(4 / 8**2 * np.sum(g**2), rel=0.1)
 
 
@@ -435,14 +435,14 @@ def test_clip21_follows_the_median_of_skewed_noise_and_two_momenta_the_mean():
 def test_privacy_noise_stays_out_of_the_workers_estimate():
     """The server's estimate drifts from the workers' by b s sqrt(T / n) per coordinate."""
 
-    def apart(noise):
+    def difference(noise):
         feedback = f"clip21-sgd2m(clip=1e6, beta=0.1, b=0.1, noise={noise})"
         task = quadratic(400, workers=20, seed=1)
         *_, (_, kept) = iterate_rounds(task, compressed("identity", feedback=feedback), 0.0, 100)
         return np.mean((kept["sent"] - kept["own"]).mean(axis=0) ** 2) ** 0.5
 
-    assert apart(0.0) == 0
-    assert apart(2.0) == pytest.approx(0.1 * 2.0 * (100 / 20) ** 0.5, rel=0.1)
+    assert difference(0.0) == 0
+    assert difference(2.0) == pytest.approx(0.1 * 2.0 * (100 / 20) ** 0.5, rel=0.1)
 
 
 def test_spent_privacy_is_reported_as_epsilon():

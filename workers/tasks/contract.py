@@ -13,7 +13,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import Registry, Spec
-from offbeat.core.renamed_members import RenamedMethod, renamed_members
+from offbeat.core.renamed_members import RenamedAttribute, RenamedMethod, renamed_members
 from offbeat.workers.tasks.torch.buffers import BufferLayout
 
 __all__ = ["Task", "lacking"]
@@ -33,9 +33,10 @@ CORRECT_PREDICTIONS = RenamedMethod(
     "right", "correct_predictions", ("x", "worker", "noise", "draw")
 )
 PREFETCH = RenamedMethod("expect", "prefetch", ("worker", "draw"))
+ON_DEVICE = RenamedAttribute("apart", "computes_on_device")
 
 
-@renamed_members(PROX, CORRECT_PREDICTIONS, PREFETCH)
+@renamed_members(PROX, CORRECT_PREDICTIONS, PREFETCH, ON_DEVICE)
 class Task(ABC):
     """An objective f(x) = (1/n) sum_i f_i(x), where worker i holds f_i and x is a flat vector.
 
@@ -153,7 +154,7 @@ class Task(ABC):
     # For tasks that compute on a torch device.
 
     @property
-    def apart(self) -> bool:
+    def computes_on_device(self) -> bool:
         """Whether the task computes on a device. It then accepts and returns tensors there."""
         return False
 

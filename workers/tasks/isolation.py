@@ -16,6 +16,7 @@ from offbeat.core.tensors import concatenate
 from offbeat.core.trial import BATCHES
 from offbeat.workers.tasks.contract import (
     CORRECT_PREDICTIONS,
+    ON_DEVICE,
     ORACLES,
     PREFETCH,
     PROX,
@@ -99,8 +100,8 @@ class Guarded(Task):
         return getattr(self.task, name)
 
     @property
-    def apart(self) -> bool:
-        return getattr(self.task, "apart", False)
+    def computes_on_device(self) -> bool:
+        return bool(ON_DEVICE.find(self.task))
 
     def initial(self, seed: int) -> NDArray:
         return deepcopy(self.task.initial(seed))
@@ -163,7 +164,7 @@ class Guarded(Task):
         _check_array(f"{name}: the starting point", x, [self.task.dim])
         jobs = [(np.array([index]), np.array([index])) for index in (0, self.workers - 1)]
         first = [self.gradient(x[None], *job) for job in jobs]
-        if not self.apart:
+        if not self.computes_on_device:
             for losses, gradients in first:
                 _check_array(f"{name}: the loss of one job", losses, [1])
                 _check_array(f"{name}: the gradient of one job", gradients, [1, len(x)])

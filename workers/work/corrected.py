@@ -16,7 +16,7 @@ from offbeat.core.array_types import Array
 from offbeat.core.deadline import check_deadline
 from offbeat.core.registry import NonNegative, Positive, PositiveInt, Share
 from offbeat.core.tensors import get_namespace, is_tensor, to_numpy
-from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.contract import ON_DEVICE, Task
 from offbeat.workers.tasks.views import weight_updates
 from offbeat.workers.work.contract import WORK, Work, WorkerState, get_update_size
 
@@ -69,7 +69,7 @@ def walked(
 
 def slope(task: Task, y: Array, worker: NDArray, draw: NDArray) -> tuple[NDArray, Array]:
     """Return the losses on the host, and the gradients on the host or device where ``y`` is."""
-    if task.apart and not is_tensor(y):
+    if ON_DEVICE.find(task) and not is_tensor(y):
         losses, g = task.gradient(task.load(y), worker, draw)
         return to_numpy(losses), to_numpy(g)
     losses, g = task.gradient(y, worker, draw)

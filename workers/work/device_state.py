@@ -54,7 +54,7 @@ def accepts_tensors(work: Work) -> bool:
 def _compresses_on_device(work: Work) -> bool:
     if isinstance(work, CompressedWithExtras):
         work = work.compressed
-    return type(work) is Compressed and work.compressor.apart
+    return type(work) is Compressed and work.compressor.compresses_on_device
 
 
 def move_worker_state(work: Work, state: WorkerState, device: "torch.device") -> WorkerState:

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from offbeat.algorithms.compression import Compressor, Message
 from offbeat.algorithms.compression.blocks import Blockwise
 from offbeat.algorithms.compression.contract import Stack, made
-from offbeat.algorithms.manifolds import MANIFOLDS, Manifold
+from offbeat.algorithms.manifolds import MANIFOLDS, SUBTRACT_GRADIENTS, Manifold
 from offbeat.core.array_types import Array
 from offbeat.core.errors import ConfigError
 from offbeat.core.randomness import rng
@@ -242,7 +242,7 @@ class Differences(Answering):
                 losses[run], g_now = slope(task, x[run], shards, draws)
                 _, g_before = slope(task, before[run], shards, draws)
                 rows = zip(x[run], g_now, before[run], g_before, strict=True)
-                g = np.array([self.manifold.apart(*row) for row in rows])
+                g = np.array([SUBTRACT_GRADIENTS.find(self.manifold)(*row) for row in rows])
                 messages.append(self.message(g, shards, draws, self.compressor))
         message = Stack(messages)
         return losses, message.dense(), message

@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from offbeat.core.array_types import Array
+from offbeat.core.deprecation import old_names
 from offbeat.core.errors import ConfigError
 from offbeat.core.registry import NonNegativeInt, Positive, Seed
 from offbeat.core.tensors import is_tensor, to_numpy
@@ -45,7 +46,7 @@ from offbeat.workers.work.contract import (
 from offbeat.workers.work.corrected import walked
 from offbeat.workers.work.parts import positions
 
-__all__ = ["Personal", "apart", "best", "evaluated", "personal"]
+__all__ = ["Personal", "best", "evaluated", "find_personal_layer", "personal"]
 
 NUDGE = 1e-4  # step of the finite difference that approximates a Hessian-vector product
 OWN = "own"  # key of each worker's model in its state; only the personal entries are read
@@ -152,7 +153,7 @@ def best(task: Task, y: NDArray, worker: int, mine: NDArray[np.intp]) -> NDArray
     return newton.zero(compute_gradient, multiply_hessian, y[mine])
 
 
-def apart(work: object) -> Personal | None:
+def find_personal_layer(work: object) -> Personal | None:
     """Return the ``Personal`` layer of ``work``, or None if it has none."""
     layers = iter_layers(as_work(work))
     return next((layer for layer in layers if isinstance(layer, Personal)), None)
@@ -236,3 +237,6 @@ def personal(
             "Set fit to 1 or more, or use local-steps."
         )
     return Personal(parts, inner, fit, lr)
+
+
+__getattr__ = old_names(__name__)

@@ -25,7 +25,7 @@ from offbeat.core.limits import check_memory
 from offbeat.core.tensors import is_tensor, to_device, to_numpy
 from offbeat.workers.run_progress import RunProgress
 from offbeat.workers.schedules import LRSchedule, ScheduledRates, TorchSchedulerRates
-from offbeat.workers.tasks.contract import Task
+from offbeat.workers.tasks.contract import ON_DEVICE, Task
 from offbeat.workers.tasks.isolation import Guarded
 from offbeat.workers.tasks.locking import synchronized
 from offbeat.workers.tasks.torch.execution import POOL
@@ -499,7 +499,7 @@ class TorchSteps(LocalSteps):
         shard, draw = (part[step : step + 1] for part in job)
         y = model.read_parameters()[None]
         losses, gradients = self._compute_gradients(
-            task, y if task.apart else y.numpy(), shard, draw
+            task, y if ON_DEVICE.find(task) else y.numpy(), shard, draw
         )
         weight = 1.0 if task.worker_weights is None else float(task.worker_weights[shard[0]])
         gradient = torch.as_tensor(gradients[0], dtype=y.dtype) / weight

@@ -1,7 +1,7 @@
 #!/bin/bash
 {% if plan.peers %}
 # Each task of the job runs this script, which starts its peer.
-{% elif apart %}
+{% elif separate_server %}
 # Each task of the job runs this script: with the argument "server" the server, else a worker.
 {% else %}
 # Each task of the job runs this script: the first starts the server, and the others workers.
@@ -11,7 +11,7 @@ umask 077
 
 {% if plan.peers %}
 name=n$SLURM_PROCID
-{% elif apart %}
+{% elif separate_server %}
 name=${1:-w$SLURM_PROCID}
 {% else %}
 name=w$((SLURM_PROCID - 1))

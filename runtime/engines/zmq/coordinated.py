@@ -301,7 +301,7 @@ class CoordinatedPolicy(StandalonePolicy):
     def _adopt_state(self, state: dict[str, Any]) -> None:
         """Save another node's checkpoint as this one's, without what is particular to a node."""
         experiment = self.experiment
-        folders.check_matches_checkpoint(self.peer.folder, state, experiment, apart="evaluate.")
+        folders.check_matches_checkpoint(self.peer.folder, state, experiment, ignored="evaluate.")
         node = state["node"]["node"]
         node |= {"links": [], "counts": {}}
         node["fields"] |= dict.fromkeys(("mail", "kept"), dump_state({}))

@@ -228,7 +228,7 @@ class PeerProcess:
             folders.rename_old_records(self.folder)
             return None, []
         state, notes = checkpoint.read(self.folder / "checkpoint")
-        folders.check_matches_checkpoint(self.folder, state, self.experiment, apart="evaluate.")
+        folders.check_matches_checkpoint(self.folder, state, self.experiment, ignored="evaluate.")
         folders.keep_old_files(self.folder)
         upgrade_checkpoint(self.folder, state, self.experiment)
         notes += describe_resume(find_corrections(self.experiment.table(), state["revision"]))

@@ -319,7 +319,7 @@ class Worker:
             finally:
                 self._computing = False
             self._built_from = welcome.experiment
-            if self._runner.task.apart:  # receive models in page-locked memory
+            if self._runner.task.computes_on_device:  # receive models in page-locked memory
                 self.protocol.memory = self._runner.task.memory
         now_s = time.monotonic()
         self._forgotten = False

@@ -310,7 +310,9 @@ class Network:
         On the plain CPU a tensor and an array share their memory, so arrays serve there.
         """
         task = guarded(self.experiment.task)
-        if not (task.apart and self.is_builtin and accepts_tensors(self.experiment.work)):
+        if not (
+            task.computes_on_device and self.is_builtin and accepts_tensors(self.experiment.work)
+        ):
             return None
         device: torch.device = task.load(np.zeros(1, np.float32)).device
         return device

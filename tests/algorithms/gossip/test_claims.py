@@ -75,11 +75,11 @@ def test_the_error_of_the_mean_model_falls_linearly_with_the_nodes(n):
 def test_motef_beats_beer_and_choco_on_consensus_error():
     rest = "lr=0.002, compressor=topk(2))"
     methods = {"motef": f"motef(lam=0.05, {rest}", "beer": f"beer({rest}", "choco": f"choco({rest}"}
-    apart = {
+    spread = {
         name: measure_errors(make_centred_quadratic(16), method, 3000, 2000)[1]
         for name, method in methods.items()
     }
-    assert apart["motef"] < apart["beer"] / 10 < apart["choco"] / 100
+    assert spread["motef"] < spread["beer"] / 10 < spread["choco"] / 100
 
 
 @pytest.mark.wide
@@ -161,13 +161,13 @@ def test_tracking_on_a_directed_ring_has_the_rate_its_eigenvalues_predict(method
         more = {"gamma": gamma, "compressor": "identity"}
     start = np.random.default_rng(0).standard_normal((8, 1))
     run = rounds(Quadratic(np.zeros((8, 1))), method(lr=lr, **more), ring, initial=start)
-    apart = []
+    spread = []
     for _ in range(1000):
         run._advance()
-        apart.append(np.linalg.norm(run.node.x - run.node.x.mean(axis=0)))
+        spread.append(np.linalg.norm(run.node.x - run.node.x.mean(axis=0)))
     kept = [1 - gamma * (1 - value) for value in (1 + np.exp(0.25j * np.pi * np.arange(1, 8))) / 2]
     growth = max(abs(np.roots([1, lr - 2 * m, m * m - lr])).max() for m in kept)
-    slope = np.polyfit(np.arange(500), np.log(apart[500:]), 1)[0]
+    slope = np.polyfit(np.arange(500), np.log(spread[500:]), 1)[0]
     assert slope == pytest.approx(np.log(growth), abs=3e-4)
     assert (growth > 1) == grows
 
@@ -285,11 +285,11 @@ def test_noloco_consensus_contracts_at_the_predicted_rate(alpha, gamma):
         initial=np.random.default_rng(0).standard_normal((256, 50)),
     )
     method.lr = 0.0  # nothing but mixing
-    apart = []
+    spread = []
     for _ in range(40):
         made._advance()
-        apart.append(made.node.x.var(axis=0).mean())
-    assert (apart[39] / apart[9]) ** (1 / 30) == pytest.approx(rate, rel=0.01)
+        spread.append(made.node.x.var(axis=0).mean())
+    assert (spread[39] / spread[9]) ** (1 / 30) == pytest.approx(rate, rel=0.01)
 
 
 def test_noloco_on_a_complete_graph_is_diloco_with_heavy_ball():

@@ -63,7 +63,7 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_a_custom_loop_matches_the_builtin_worker(case):
     """The same draws and optimiser give the same models, bit for bit if the arithmetic is equal."""
-    dtype, inner, optimizer, exact, apart = CASES[case]
+    dtype, inner, optimizer, exact, tolerance = CASES[case]
     text = DIGITS.format(dtype)
     built_in = offbeat.run(
         text, OUTER, "2", work=f"local-steps({inner}, steps=5)", **(ROUNDS | {"clock": "virtual"})
@@ -74,9 +74,9 @@ def test_a_custom_loop_matches_the_builtin_worker(case):
     assert min(jobs) >= 6  # a job that started as the run ended may also have finished
     result = ended["result"]
     assert result.reason == "steps"
-    np.testing.assert_allclose(result.x, built_in.x, rtol=apart, atol=apart)
+    np.testing.assert_allclose(result.x, built_in.x, rtol=tolerance, atol=tolerance)
     mine, theirs = result.column("loss"), built_in.column("loss")
-    np.testing.assert_allclose(mine, theirs, rtol=max(apart, 1e-12))
+    np.testing.assert_allclose(mine, theirs, rtol=max(tolerance, 1e-12))
 
 
 def fit(address, net, **options):

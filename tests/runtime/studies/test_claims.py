@@ -189,8 +189,12 @@ def test_noise_claims_can_hold_and_fail():
 
 
 def test_total_traffic_claims_can_hold_and_fail():
-    def rows(apart, alike):
-        ways = {("identity", False): (1, 1, 1), ("randk", False): apart, ("randk", True): alike}
+    def rows(independent, alike):
+        ways = {
+            ("identity", False): (1, 1, 1),
+            ("randk", False): independent,
+            ("randk", True): alike,
+        }
         return [
             {
                 "algorithm.compressor": way[0],
@@ -288,8 +292,8 @@ def test_regional_server_claim_can_hold_and_fail():
 
 
 def test_loss_basin_claim_can_hold_and_fail():
-    def rows(common, apart):
-        rises = {0: common, 1000: apart}
+    def rows(common, independent):
+        rises = {0: common, 1000: independent}
         return [
             {"algorithm": "pure", "between.seed": s, "barrier": rise} for s, rise in rises.items()
         ]

@@ -409,8 +409,8 @@ def test_between_measures_the_loss_barrier_to_a_second_run(tmp_path):
     base |= {"fleet": {"workers": 4}, "stop": {"steps": 200}}
     table = {"seeds": 1, "experiment": base, "between": {"algorithm": "pure"}}
     sweep = Study({**table, "grid": {"between.seed": [0, 7]}})
-    same, apart = (line["final"]["barrier"] for _, line in run_study(sweep, tmp_path, jobs=1))
-    assert abs(same) < 1e-6 < 0.01 < apart
+    same, independent = (line["final"]["barrier"] for _, line in run_study(sweep, tmp_path, jobs=1))
+    assert abs(same) < 1e-6 < 0.01 < independent
     assert report.collect_data([tmp_path])["measures"][0]["key"] == "barrier"  # no curve has it
     for wrong, message in (
         ({"algorithm": "pur"}, 'unknown algorithm "pur"'),

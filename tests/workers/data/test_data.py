@@ -357,8 +357,8 @@ def test_clusters_have_the_samples_nearest_to_their_centre():
     shares = [task.shards.features[task.shards.draws.share(i)] for i in range(3)]
     centres = np.array([share.mean(axis=0) for share in shares])
     for mine, share in enumerate(shares):
-        apart = np.linalg.norm(share[:, None] - centres, axis=2)
-        assert (apart.argmin(axis=1) == mine).all()
+        distance = np.linalg.norm(share[:, None] - centres, axis=2)
+        assert (distance.argmin(axis=1) == mine).all()
     assert sorted(task.sizes.tolist()) != [50, 50, 50]
 
 

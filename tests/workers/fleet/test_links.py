@@ -120,9 +120,9 @@ def test_direct_routes_combine_endpoints_matrices_and_shared_links():
     assert links.route(3, SERVER) == Route(0.05, 4.0, shared=(0, 3))
     assert links.route(SERVER, 3) == Route(0.04, 6.0, shared=(1, 2))
     assert links.route(SERVER - 2, 4) == Route(0.002, 4.0)  # of the server in "us"
-    apart = direct(latency_s=[0.1, 0.3], loss=[0.0, 0.5])
-    assert apart.route(0, 1) == Route(0.3, loss=0.5)
-    assert apart.route(SERVER, 0) == Route(0.1)
+    separate = direct(latency_s=[0.1, 0.3], loss=[0.0, 0.5])
+    assert separate.route(0, 1) == Route(0.3, loss=0.5)
+    assert separate.route(SERVER, 0) == Route(0.1)
 
 
 NETWORK = "source,target,bandwidth,latency_s\n0,a,5,1\n1,a,5,1\na,server,9,1\n1,server,1,3\n"

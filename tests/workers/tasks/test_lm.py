@@ -49,9 +49,9 @@ def test_predictions_depend_only_on_earlier_tokens():
     other = one.clone()
     other[0, 9] = (other[0, 9] + 1) % BYTES
     with torch.no_grad():
-        apart = (module(one) - module(other)).abs().amax(-1)[0]
-    assert (apart[:9] == 0).all()
-    assert (apart[9:] > 0).all()
+        difference = (module(one) - module(other)).abs().amax(-1)[0]
+    assert (difference[:9] == 0).all()
+    assert (difference[9:] > 0).all()
 
 
 def test_parameter_counts_match_the_size_names():

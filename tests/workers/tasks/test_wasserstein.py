@@ -57,10 +57,13 @@ def test_slope_is_the_gradient_with_respect_to_the_inputs(name):
     direction = g.standard_normal(a.shape)
     h = 1e-6
     one = np.ones(3)
-    apart = [task.model.gradient(x, a + s * h * direction, y, one)[0] for s in (1, -1)]
+    shifted = [task.model.gradient(x, a + s * h * direction, y, one)[0] for s in (1, -1)]
     slopes = task.model.slope(x, a, y)
     np.testing.assert_allclose(
-        (apart[0] - apart[1]) / (2 * h), (slopes * direction).sum(axis=(1, 2)), rtol=1e-5, atol=1e-7
+        (shifted[0] - shifted[1]) / (2 * h),
+        (slopes * direction).sum(axis=(1, 2)),
+        rtol=1e-5,
+        atol=1e-7,
     )
 
 

@@ -87,8 +87,8 @@ def test_the_ef21_state_approaches_a_constant_update_at_rate_alpha(text):
     rates = []
     for draw in range(jobs):
         work.update(task, x[None], np.array([0]), np.array([draw]), np.array([1]), kept)
-        apart = kept[SENT][0] - u
-        errors.append(apart @ apart)
+        difference = kept[SENT][0] - u
+        errors.append(difference @ difference)
         if errors[-2] > 1e-20:
             rates.append(errors[-1] / errors[-2])
     alpha = work.compressor.alpha(30)

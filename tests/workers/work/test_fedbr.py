@@ -53,8 +53,8 @@ def test_features_lower_a_term_and_the_projection_raises_the_contrast(mu, lam):
     own = np.repeat([n.startswith("projection") for n in task.tensor_names], task.tensors)
     for side, sign in ((own, -1), (~own, 1)):
         way = g.standard_normal(task.dim) * side
-        apart = (value(y + 1e-6 * way) - value(y - 1e-6 * way)) / 2e-6
-        assert sign * apart == pytest.approx(slope @ way, rel=1e-5, abs=1e-9)
+        difference = (value(y + 1e-6 * way) - value(y - 1e-6 * way)) / 2e-6
+        assert sign * difference == pytest.approx(slope @ way, rel=1e-5, abs=1e-9)
     assert (np.abs(slope[own]).max() > 0) == (mu > 0)
 
 

@@ -47,8 +47,8 @@ def test_the_quantised_error_is_accurate_to_half_a_level():
     rest = np.zeros((2, 3, 32), np.uint8)
     scales = np.zeros((2, 3, 2))
     write(a, rest, scales)
-    apart = np.abs(read(rest, scales) - a).max(axis=2)
-    assert (apart <= (a.max(axis=2) - a.min(axis=2)) / 30 * (1 + 1e-12)).all()
+    difference = np.abs(read(rest, scales) - a).max(axis=2)
+    assert (difference <= (a.max(axis=2) - a.min(axis=2)) / 30 * (1 + 1e-12)).all()
 
 
 def test_microadam_needs_a_sixth_of_adams_memory():

@@ -36,9 +36,9 @@ def final(spread, method, work, steps):
 def test_the_loss_vanishes_if_personal_parts_cover_all_differences(method, work, steps):
     """This holds for synchronous, local-step, asynchronous and attacked runs."""
     assert final(0.0, method, work, steps)["loss"] < 1e-14
-    apart = final(1.0, method, work, steps)
-    assert apart["loss"] > 1
-    assert (apart["grad_norm"] < 1e-10) == (work == FFGG and "local" in method)
+    personal_only = final(1.0, method, work, steps)
+    assert personal_only["loss"] > 1
+    assert (personal_only["grad_norm"] < 1e-10) == (work == FFGG and "local" in method)
 
 
 def test_after_an_exact_fit_the_update_is_the_gradient_of_the_reduced_loss():

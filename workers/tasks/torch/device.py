@@ -1,7 +1,7 @@
 """Looks up torch devices, and moves tasks to them.
 
-A task on a device has ``apart`` set. Its ``load`` copies a vector there, and its ``gradient`` takes
-and returns tensors that stay there.
+A task on a device has ``computes_on_device`` set. Its ``load`` copies a vector there, and its
+``gradient`` takes and returns tensors that stay there.
 """
 
 import io

@@ -506,7 +506,7 @@ class TorchTask(Task):
             self._torch_model.share_parameters(self._initial)
 
     @property
-    def apart(self) -> bool:
+    def computes_on_device(self) -> bool:
         """Whether it computes on a device other than the plain CPU, and so returns tensors."""
         return str(self.device) != "cpu"
 

@@ -64,7 +64,7 @@ def assert_same(there, one, other, **tolerances):
 def test_device_gradients_equal_cpu_gradients_and_are_numpy_arrays(name, made, k):
     here = made()
     there = made(name)
-    assert (here.apart, there.apart) == (False, True)
+    assert (here.computes_on_device, there.computes_on_device) == (False, True)
     x, worker, draw = make_jobs(here, k)
     before = x.copy()
     for one, other in zip(

@@ -69,7 +69,7 @@ def test_a_model_on_several_devices_is_reported_unless_one_is_chosen(name, caplo
         model = make_model()
         model[0].to(name)
         task = TorchTask(model, cross_entropy, make_data(), device=device)
-        assert task.apart == (device is not None)
+        assert task.computes_on_device == (device is not None)
         assert ("has parameters on cpu and" in caplog.text) == (device is None)
 
 
@@ -82,9 +82,9 @@ def test_a_task_file_whose_model_is_moved_to_the_cpu_says_so(name, tmp_path, cap
         "    data = torch.utils.data.TensorDataset(torch.randn(20, 2), torch.randn(20, 1))\n"
         f"    return torch.nn.Linear(2, 1).to('{name}'), torch.nn.MSELoss(), data\n"
     )
-    assert torch_file(str(file), device=name).apart
+    assert torch_file(str(file), device=name).computes_on_device
     assert not caplog.text
-    assert not torch_file(str(file)).apart
+    assert not torch_file(str(file)).computes_on_device
     assert f'device="{name}' in caplog.text
 
 
