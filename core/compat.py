@@ -13,6 +13,8 @@ NAMES = {
     "algorithms.server.muloco:ErrorFeedback": "runtime.compat.algorithms:ErrorFeedback",
     "algorithms.server.ringleader:Table": "algorithms.server.ringleader:GradientTable",
     "runtime.engines.zmq.hosts:Node": "runtime.engines.zmq.hosts:HostNode",
+    "deploy.doctor:box_of": "deploy.doctor:get_mailbox_subfolder",
+    "deploy.doctor:ears": "deploy.doctor:list_listening_addresses",
     "deploy.manifests:compose": "runtime.compat.deploy:compose",
     "deploy.manifests:connected": "runtime.compat.deploy:connected",
     "deploy.manifests:kuberay": "runtime.compat.deploy:kuberay",
@@ -49,9 +51,9 @@ REMOVED_MODULES = ("deploy.manifests",)
 ARGUMENTS = {
     "algorithms.compression.contract:made": {"what": "given"},
     "deploy.doctor:Found.good": {"said": "text"},
-    "deploy.doctor:Found.note": {"said": "text"},
-    "deploy.doctor:Found.wrong": {"said": "text"},
-    "deploy.doctor:listening": {"found": "notes"},
+    "deploy.doctor:Found.note": {"said": "text", "mend": "fix"},
+    "deploy.doctor:Found.wrong": {"said": "text", "mend": "fix"},
+    "deploy.doctor:listening": {"found": "notes", "ear": "address"},
     "deploy.everywhere:compare": {"found": "notes", "told": "heard"},
 }
 

@@ -24,7 +24,7 @@ import zmq
 from zmq.auth import load_certificate
 
 from offbeat.algorithms.gossip import Gossip
-from offbeat.core.deprecation import accepts_old_arguments
+from offbeat.core.deprecation import accepts_old_arguments, old_names
 from offbeat.core.errors import ConfigError, suggest_name
 from offbeat.deploy.plan import SERVER, as_run
 from offbeat.deploy.resources import MARGIN
@@ -42,11 +42,11 @@ __all__ = [
     "Finding",
     "Found",
     "Reached",
-    "box_of",
     "digest",
-    "ears",
     "fingerprint",
+    "get_mailbox_subfolder",
     "is_gossip",
+    "list_listening_addresses",
     "listening",
     "look",
     "public_keys",
@@ -77,7 +77,7 @@ class Finding(NamedTuple):
     said: str
     """What was found."""
     mend: str = ""
-    """How to fix it."""
+    """How to fix it. The field names are the keys of ``offbeat doctor --json``."""
 
 
 class Found:
@@ -93,14 +93,14 @@ class Found:
         self.all.append(Finding(self.host, check, "good", text))
 
     @accepts_old_arguments
-    def note(self, check: str, text: str, mend: str = "") -> None:
-        """Record something unusual that may be intended; ``mend`` is the fix if it is not."""
-        self.all.append(Finding(self.host, check, "note", text, mend))
+    def note(self, check: str, text: str, fix: str = "") -> None:
+        """Record something unusual that may be intended; ``fix`` applies if it is not."""
+        self.all.append(Finding(self.host, check, "note", text, fix))
 
     @accepts_old_arguments
-    def wrong(self, check: str, text: str, mend: str) -> None:
-        """Record a problem that would stop the run; ``mend`` is its fix."""
-        self.all.append(Finding(self.host, check, "wrong", text, mend))
+    def wrong(self, check: str, text: str, fix: str) -> None:
+        """Record a problem that would stop the run, and how to fix it."""
+        self.all.append(Finding(self.host, check, "wrong", text, fix))
 
 
 def this_host(hosts: Hosts, named: str | None) -> Host | None:
@@ -116,7 +116,7 @@ def this_host(hosts: Hosts, named: str | None) -> Host | None:
     return matches[0] if len(matches) == 1 else None
 
 
-def ears(hosts: Hosts, host: Host) -> list[Address]:
+def list_listening_addresses(hosts: Hosts, host: Host) -> list[Address]:
     """Return the addresses at which the nodes of ``host`` listen. Workers of a server do not."""
     if hosts.through:
         return []
@@ -153,15 +153,20 @@ def look(
         if keys is not None:
             _check_keys(notes, hosts, here, keys)
         if bind:
-            for ear in ears(hosts, here):
-                with listening(notes, ear):
+            for address in list_listening_addresses(hosts, here):
+                with listening(notes, address):
                     pass
     if hosts.mailbox:
         _check_mailbox(notes, hosts, here)
     elif hosts.relay:
         _check_relay(notes, hosts.through)
     known = [host for host in hosts.hosts if not hosts.through and _check_name(notes, host)]
-    others = [ear for host in known if host is not here for ear in ears(hosts, host)]
+    others = [
+        address
+        for host in known
+        if host is not here
+        for address in list_listening_addresses(hosts, host)
+    ]
     with ThreadPoolExecutor(MAX_CONNECTIONS) as pool:
         replies = list(pool.map(_connect, others))
     for reply in replies:
@@ -330,21 +335,21 @@ def _check_name(notes: Found, host: Host) -> bool:
 
 @accepts_old_arguments
 @contextmanager
-def listening(notes: Found, ear: Address) -> Iterator[socket.socket | None]:
-    """Listen on the port of ``ear`` as a node would, and record whether that works.
+def listening(notes: Found, address: Address) -> Iterator[socket.socket | None]:
+    """Listen on the port of ``address`` as a node would, and record whether that works.
 
     Yields:
         The listening socket, or None if the port cannot be bound.
     """
-    where = endpoint(*ear)
+    where = endpoint(*address)
     with ExitStack() as stack:
         server = None
         try:
-            family, _, _, _, to = socket.getaddrinfo(*ear, type=socket.SOCK_STREAM)[0]
+            family, _, _, _, to = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
             both = socket.has_dualstack_ipv6()
             everywhere = socket.AF_INET6 if both else socket.AF_INET
             server = stack.enter_context(
-                socket.create_server(("", ear[1]), family=everywhere, dualstack_ipv6=both)
+                socket.create_server(("", address[1]), family=everywhere, dualstack_ipv6=both)
             )
             with socket.socket(family, socket.SOCK_STREAM) as probe:
                 probe.bind((to[0], 0))
@@ -370,7 +375,7 @@ def listening(notes: Found, ear: Address) -> Iterator[socket.socket | None]:
         yield server
 
 
-def box_of(host: Host) -> str:
+def get_mailbox_subfolder(host: Host) -> str:
     """Return the mailbox subfolder in which ``host`` leaves a test message for the others."""
     return hashlib.sha256(host.name.encode()).hexdigest()[:16]
 
@@ -382,7 +387,7 @@ def _check_mailbox(notes: Found, hosts: Hosts, here: Host | None) -> None:
         letters = Letters(where)
         took_s = letters.trial()
         letters.clear(letters.box)
-        seen = {host.name for host in hosts.hosts if letters.waiting(box_of(host))}
+        seen = {host.name for host in hosts.hosts if letters.waiting(get_mailbox_subfolder(host))}
         served = _is_lease_renewed(letters)
     except ConfigError as error:
         return notes.wrong("mailbox", str(error), "install the package that it names, or fix it")
@@ -436,25 +441,26 @@ class Reached(NamedTuple):
     """The result of connecting to an address: an error, or the latency and the greeting."""
 
     ear: Address
+    """The address."""
     error: OSError | None
     latency_s: float
     greeting: bytes = b""
 
 
-def _connect(ear: Address) -> Reached:
+def _connect(address: Address) -> Reached:
     latency_s = float("inf")
     greeting = b""
     for left in reversed(range(TRIES)):
         start_s = time.monotonic()
         try:
-            one = socket.create_connection(ear, CONNECT_S)
+            one = socket.create_connection(address, CONNECT_S)
         except OSError as error:
-            return Reached(ear, error, time.monotonic() - start_s)
+            return Reached(address, error, time.monotonic() - start_s)
         with one:
             latency_s = min(latency_s, time.monotonic() - start_s)
             if not left:
                 greeting = _read_greeting(one)
-    return Reached(ear, None, latency_s, greeting)
+    return Reached(address, None, latency_s, greeting)
 
 
 def _read_greeting(one: socket.socket) -> bytes:
@@ -502,11 +508,11 @@ def _report_connection(notes: Found, reached: Reached, keys: bool) -> None:
     return notes.good("reach", f"{where} in {ms:.1f} ms, {mechanism}")
 
 
-def _measure_bandwidth(ear: Address) -> float:
+def _measure_bandwidth(address: Address) -> float:
     """Measure the bytes per second to a listening doctor; 0 if it has stopped."""
     start_s = time.monotonic()
     try:
-        with socket.create_connection(ear, CONNECT_S) as one:
+        with socket.create_connection(address, CONNECT_S) as one:
             one.settimeout(PROBE_S)
             one.sendall(bytes(PROBE_BYTES))
             one.shutdown(socket.SHUT_WR)
@@ -515,3 +521,6 @@ def _measure_bandwidth(ear: Address) -> float:
     except OSError:  # the host was reachable; the bandwidth is only extra information
         return 0.0
     return PROBE_BYTES / (time.monotonic() - start_s)
+
+
+__getattr__ = old_names(__name__)

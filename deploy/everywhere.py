@@ -22,10 +22,10 @@ from offbeat.deploy.doctor import (
     DOCTOR,
     Finding,
     Found,
-    box_of,
     digest,
-    ears,
     fingerprint,
+    get_mailbox_subfolder,
+    list_listening_addresses,
     listening,
     look,
     public_keys,
@@ -53,10 +53,10 @@ def listen(hosts: Hosts, here: Host) -> None:
         if hosts.mailbox:
             with suppress(Exception):  # the check of the mailbox reports any error of the store
                 letters = Letters(hosts.through)
-                stack.callback(letters.clear, box_of(here))
-                letters.write({box_of(here): [(b"", [])]})
-        for ear in ears(hosts, here):
-            server = stack.enter_context(listening(notes, ear))
+                stack.callback(letters.clear, get_mailbox_subfolder(here))
+                letters.write({get_mailbox_subfolder(here): [(b"", [])]})
+        for address in list_listening_addresses(hosts, here):
+            server = stack.enter_context(listening(notes, address))
             if server is not None:
                 threading.Thread(target=_serve_greetings, args=(server,), daemon=True).start()
         print(json.dumps([finding._asdict() for finding in notes.all]), flush=True)

@@ -99,16 +99,16 @@ def test_resolved_names_are_shown(tmp_path):
 def test_a_port_in_use_is_noted(tmp_path):
     with listener() as port:
         path = host_file(tmp_path, ("a", "127.0.0.1", port))
-        ((state, said, mend),) = of(look(path, "a"), "bind")
+        ((state, said, fix),) = of(look(path, "a"), "bind")
     assert (state, said) == ("note", f"tcp://127.0.0.1:{port} is in use")
-    assert mend.startswith("fine if it is the run; otherwise stop that process")
+    assert fix.startswith("fine if it is the run; otherwise stop that process")
 
 
 def test_an_address_of_another_machine_is_noted(tmp_path):
     path = host_file(tmp_path, ("a", "192.0.2.1", 5555))
-    ((state, said, mend),) = of(look(path, "a"), "bind")
+    ((state, said, fix),) = of(look(path, "a"), "bind")
     assert (state, said) == ("note", "tcp://192.0.2.1:5555 is not an address of this machine")
-    assert mend.startswith("fine if it is forwarded here; otherwise use the address")
+    assert fix.startswith("fine if it is forwarded here; otherwise use the address")
 
 
 def test_the_bind_check_listens_on_all_addresses_like_a_node():
@@ -133,12 +133,12 @@ def test_a_dropped_connection_is_reported_as_a_timeout(tmp_path, monkeypatch):
             path = host_file(
                 tmp_path, ("a", "127.0.0.2", free("127.0.0.2")), ("b", "127.0.0.1", port)
             )
-            ((state, said, mend),) = of(look(path, "a"), "reach")
+            ((state, said, fix),) = of(look(path, "a"), "reach")
         finally:
             for one in waiting:
                 one.close()
     assert (state, said) == ("wrong", f"tcp://127.0.0.1:{port} does not reply in 0.5 s")
-    assert f"let TCP port {port} through the firewalls" in mend
+    assert f"let TCP port {port} through the firewalls" in fix
 
 
 def test_with_a_server_only_the_server_must_be_reachable(tmp_path):
@@ -202,11 +202,11 @@ def test_a_port_used_by_another_program_is_reported(first, said, tmp_path, monke
             found = pool.submit(look, path, "a")
             kept = [server.accept()[0] for _ in range(doctor.TRIES)]
             kept[-1].sendall(first)
-            ((state, got, mend),) = of(found.result(), "reach")
+            ((state, got, fix),) = of(found.result(), "reach")
         for one in kept:
             one.close()
     assert (state, got) == ("wrong", f"tcp://127.0.0.1:{port} {said}")
-    assert mend
+    assert fix
 
 
 def test_this_host_is_found_by_name_or_address(tmp_path):
@@ -279,8 +279,8 @@ def keyed(tmp_path):
     (keys / "a.key_secret").chmod(0o600)
 
     def found():
-        ((state, said, mend),) = of(look(path, "a", keys=keys), "keys")
-        return state, said.replace(str(keys), "KEYS"), mend.replace(str(keys), "KEYS")
+        ((state, said, fix),) = of(look(path, "a", keys=keys), "keys")
+        return state, said.replace(str(keys), "KEYS"), fix.replace(str(keys), "KEYS")
 
     return keys, found
 
@@ -298,7 +298,7 @@ def test_keys_may_be_in_one_folder_per_node(keyed, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("spoil", "said", "mend"),
+    ("spoil", "said", "fix"),
     [
         (
             lambda keys: (keys / "a.key_secret").unlink(),
@@ -322,13 +322,13 @@ def test_keys_may_be_in_one_folder_per_node(keyed, tmp_path):
         ),
     ],
 )
-def test_damaged_keys_are_reported_with_a_fix(spoil, said, mend, keyed):
+def test_damaged_keys_are_reported_with_a_fix(spoil, said, fix, keyed):
     keys, found = keyed
     spoil(keys)
-    state, found_said, found_mend = found()
+    state, found_said, found_fix = found()
     assert state == "wrong"
     assert said in found_said
-    assert found_mend == mend
+    assert found_fix == fix
 
 
 def test_a_mismatched_key_pair_is_reported(keyed):
@@ -365,7 +365,9 @@ def test_a_mailbox_must_be_shared_by_all_hosts(tmp_path):
     assert of(found, "keys")[0][0] == "wrong"
     letters = Letters(str(box))
     for name, state in {"cpu1": "wrong", "head": "wrong", "gpu1": "good"}.items():
-        letters.write({doctor.box_of(doctor.this_host(read_hosts(path), name)): [(b"", [])]})
+        letters.write(
+            {doctor.get_mailbox_subfolder(doctor.this_host(read_hosts(path), name)): [(b"", [])]}
+        )
         assert of(look(path, "cpu1"), "mailbox")[-1][0] == state
     letters.take(Lease("0" * 16, "a", 1, 0.05))
     assert "has a lease that nobody renews" in of(look(path, "cpu1"), "mailbox")[1][1]
@@ -502,10 +504,10 @@ def test_an_outdated_public_key_is_reported(tmp_path):
 
     assert compared() == []
     create_certificates(tmp_path / "b", "b")  # new keys, of which a does not know
-    ((host, check, state, said, mend),) = compared()
+    ((host, check, state, said, fix),) = compared()
     assert (host, check, state) == ("a", "keys", "wrong")
     assert said == "a has an outdated public key of b"
-    assert keys.show(tmp_path / "b", "b") in mend
+    assert keys.show(tmp_path / "b", "b") in fix
 
 
 def test_gossip_checks_every_peer_and_no_server(tmp_path):

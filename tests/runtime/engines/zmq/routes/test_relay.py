@@ -200,15 +200,15 @@ def test_a_slow_link_is_not_mistaken_for_a_dead_one(slow, tmp_path, monkeypatch)
         keys.new(tmp_path, name)
         keys.authorize(tmp_path, name, keys.show(tmp_path, name))
     relay, over, free_s = Relay("tcp://127.0.0.1:*", tmp_path), threading.Event(), [0.0]
-    route, ears = relay._listener.route, {}
+    route, addresses = relay._listener.route, {}
     receive = relay.switch.receive
 
     def heard(address, node, frames, now_s):
-        ears[node] = address
+        addresses[node] = address
         return receive(address, node, frames, now_s)
 
     def slowly(address, frames):
-        if address == ears.get(slow):
+        if address == addresses.get(slow):
             if time.monotonic() < free_s[0]:
                 return "slow"
             free_s[0] = time.monotonic() + len(frames[3]) / rate
