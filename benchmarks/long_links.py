@@ -47,7 +47,7 @@ from offbeat.runtime.experiment.loading import from_table
 RATE, DELAY_S, QUEUE_S = 125e6, 0.05, 0.1  # bytes per second, one-way delay, queue limit
 SERVER, WORKER = "10.98.0.1", "10.98.0.2"
 AT_ONCE = 3  # outstanding jobs: one in each direction and one being handled
-BEGUN_S, BARE_S = 4.0, 5.0  # warm-up time, and measurement time for the plain sockets
+WARMUP_S, BARE_S = 4.0, 5.0  # warm-up time, and measurement time for the plain sockets
 NAMESPACE = 0x40000000  # CLONE_NEWNET
 WITH_PARENT = 1, signal.SIGKILL  # prctl: exit with the parent
 libc = ctypes.CDLL(None)
@@ -136,7 +136,7 @@ def bare(streams: int, there: int, seen: Any) -> float:
     with socket.create_server((SERVER, 5556)) as door:
         pid = forked(far)
         begin([door.accept()[0] for _ in range(streams)])
-    time.sleep(BEGUN_S)
+    time.sleep(WARMUP_S)
     before, began_s = sum(way[0] for way in seen), time.monotonic()
     time.sleep(BARE_S)
     share = (sum(way[0] for way in seen) - before) / 2 / RATE / (time.monotonic() - began_s)
@@ -186,11 +186,11 @@ def exchanged(
     for serial in range(AT_ONCE):
         give(serial)
     came: list[float] = []
-    begun_s, before = time.perf_counter() + BEGUN_S, 0  # warm-up results while TCP ramps up
+    warm_s, before = time.perf_counter() + WARMUP_S, 0  # warm-up results while TCP ramps up
     while len(came) <= before + jobs:
         for _ in backend.collect(1.0):
             came.append(time.perf_counter())
-            before += came[-1] < begun_s
+            before += came[-1] < warm_s
             give(len(came) + AT_ONCE - 1)
     status = backend.status()
     print(f"{streams} streams: resends {status['resends']}, duplicates {status['duplicates']}")

@@ -37,7 +37,7 @@ class Bare:
 
     def __init__(self, d: int) -> None:
         retain_freed_memory()
-        self.begun = False
+        self.has_started = False
         self.x, self.round = np.ones(d, np.float32), 0
         self.heard: dict[int, list[Any]] = defaultdict(list)
 
@@ -46,7 +46,7 @@ class Bare:
         self.post = [actor.hear.options(num_returns=0) for actor in neighbours]
 
     def begin(self) -> None:
-        self.begun = True
+        self.has_started = True
         self.send()
         self.go_on()
 
@@ -57,7 +57,7 @@ class Bare:
 
     def hear(self, k: int, x: Any) -> None:
         self.heard[k].append(x)
-        if self.begun:
+        if self.has_started:
             self.go_on()
 
     def go_on(self) -> None:

@@ -11,6 +11,7 @@ import json
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from itertools import zip_longest
+from types import MappingProxyType
 from typing import Any
 
 import numpy as np
@@ -31,26 +32,31 @@ class Stateful:
     """An object that defines its own checkpoint state.
 
     That is the attributes named in ``_STATE``, or else all that have no leading underscore. These
-    names are keys in checkpoints, so renaming one needs a migration.
+    names are keys in checkpoints, so a renamed one must be listed in ``_KEYS``.
     """
 
     _STATE: Sequence[str] = ()
+    _KEYS: Mapping[str, str] = MappingProxyType({})  # renamed attribute -> its key in checkpoints
     _HAS_USER_FIELDS = False  # whether other code adds fields, which a new object lacks
 
     def state(self) -> dict[str, Tree]:
         """Return the object's state as a tree."""
-        return {name: dump_state(getattr(self, name)) for name in self._list_state()}
+        return {key: dump_state(getattr(self, name)) for key, name in self._map_keys().items()}
 
     def restore(self, state: Mapping[str, Tree]) -> Any:
         """Load what ``state`` returned; raises StorageError if its keys are not this class's."""
-        declared = self._STATE or [*self._list_state(), *dir(type(self))]
+        names = self._map_keys()
+        declared = names if self._STATE else [*names, *dir(type(self))]
         known = state if self._HAS_USER_FIELDS else declared
-        check_keys(type(self).__name__, state, self._list_state(), known)
-        for name, tree in state.items():
+        check_keys(type(self).__name__, state, names, known)
+        for key, tree in state.items():
+            name = names.get(key, key)
             setattr(self, name, load_state(getattr(self, name, None), tree))
 
-    def _list_state(self) -> Sequence[str]:
-        return self._STATE or [name for name in vars(self) if not name.startswith("_")]
+    def _map_keys(self) -> dict[str, str]:
+        """Return the name of the attribute behind each checkpoint key."""
+        names = self._STATE or [name for name in vars(self) if not name.startswith("_")]
+        return {self._KEYS.get(name, name): name for name in names}
 
 
 class Packed:

@@ -72,8 +72,8 @@ def find_progress(shard: int, draw: int) -> RunProgress | None:
     find_starts = _JOB_STARTS.get()
     if find_starts is None:
         return None
-    begun = [start for start in find_starts(shard) if start[0] <= draw]
-    if not begun:
+    earlier = [start for start in find_starts(shard) if start[0] <= draw]
+    if not earlier:
         return None
-    first, progress = max(begun)
+    first, progress = max(earlier)
     return progress.advance(draw - first)

@@ -49,11 +49,11 @@ class DistributedNode(SynchronousNode):
         self._in_flight[k, kind] = self._transport.post(kind, outgoing, senders, width)
 
     def _mix_parts(self, view: LocalView, parts: Sequence[MessagePart]) -> bool:
-        mail = self.mail.setdefault(self.round, {}) if parts else {}
+        by_sender = self.inbox.setdefault(self.round, {}) if parts else {}
         for part in parts:
             received = self._transport.finish(self._in_flight.pop((self.round, part.kind)))
             for j, items in received.items():
-                message = mail.setdefault(j, [None] * self._width)
+                message = by_sender.setdefault(j, [None] * self._width)
                 for place, item in zip(self._places[part.kind], items, strict=True):
                     message[place] = self._decode(
                         item, is_buffers=place == len(self.method.channels)

@@ -101,7 +101,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         self.look_s = math.inf  # when the next message on the shared links is due to finish
         self._owed_s = np.zeros(self.n)  # for each node's messages since its last job began
         self._handlers: dict[str, Callable[..., None]] = {
-            "mail": self._on_mail,
+            "mail": self._on_message,
             "through": self._on_transmitted,
             "done": self._on_job_done,
             "left": self._on_left,
@@ -208,13 +208,13 @@ class AsynchronousLoop(VirtualGossipLoop):
 
     def _send(self, i: int, send: Send) -> None:
         """Schedule the arrival of a message from node ``i``."""
-        mail = (i, send.kind, send.number, send.weight or 0.0, send.values, self.nodes[i].round)
+        message = (i, send.kind, send.number, send.weight or 0.0, send.values, self.nodes[i].round)
         if self.costs is not None:
             self._owed_s[i] += self.costs.encode_s + self.costs.count_sending_s(1, send.nbytes)
             self._owed_s[send.to] += self.costs.count_receiving_s(1, send.nbytes)
         if self._fixed_delay_s is not None:
             heappush(
-                self.heap, (self.now_s + self._fixed_delay_s, self.order, "mail", send.to, mail)
+                self.heap, (self.now_s + self._fixed_delay_s, self.order, "mail", send.to, message)
             )
             self.order += 1
             return
@@ -222,10 +222,10 @@ class AsynchronousLoop(VirtualGossipLoop):
         nbytes = send.nbytes if self.traffic is None else 0  # shared links time the bytes
         delay_s = uplink.delay_s(self.now_s, send.to, nbytes, uplink.next_serial(send.to))
         if self.traffic is None:
-            self._schedule(self.now_s + delay_s, "mail", send.to, *mail)
+            self._schedule(self.now_s + delay_s, "mail", send.to, *message)
         else:
             route = uplink.route(send.to)
-            key = (delay_s, "mail", send.to, *mail)
+            key = (delay_s, "mail", send.to, *message)
             self.traffic.send(self.now_s, i, key, send.nbytes, route.bandwidth, route.shared)
             self._watch_traffic(self.traffic)
 
@@ -239,8 +239,8 @@ class AsynchronousLoop(VirtualGossipLoop):
         """Schedule the arrival of transmitted messages, after their latency."""
         if self.traffic is not None and self.now_s >= self.look_s:
             while self.traffic.next_s <= self.now_s:
-                for delay_s, *mail in self.traffic.through():
-                    self._schedule(self.now_s + delay_s, *mail)
+                for delay_s, *message in self.traffic.through():
+                    self._schedule(self.now_s + delay_s, *message)
             self.look_s = math.inf
             self._watch_traffic(self.traffic)
 
@@ -314,7 +314,7 @@ class AsynchronousLoop(VirtualGossipLoop):
         self._tell_progress(node, node.round + 1)
         self._apply_effects(i, node.accept(job["gradients"]))
 
-    def _on_mail(
+    def _on_message(
         self,
         i: int,
         j: int,

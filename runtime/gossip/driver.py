@@ -599,7 +599,7 @@ class GossipDriver(RecoveringLoop):
             acknowledged = all(
                 slot.is_running and slot.report.limits == slot.limits for slot in slots
             )
-            return acknowledged and (all_paused() or self._highest_round_begun() > self._limit)
+            return acknowledged and (all_paused() or self._highest_started_round() > self._limit)
 
         limit = 0
         previous_incarnations: list[int] = []
@@ -620,9 +620,9 @@ class GossipDriver(RecoveringLoop):
                     return
                 previous_incarnations = incarnations
             # A node that has begun a round needs the others in it.
-            limit = self._highest_round_begun()
+            limit = self._highest_started_round()
 
-    def _highest_round_begun(self) -> int:
+    def _highest_started_round(self) -> int:
         return 0 if self.experiment.asynchronous else max(s.report.reached for s in self._slots)
 
     # -- Checkpoints ---------------------------------------------------------------------------

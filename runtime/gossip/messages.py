@@ -1,4 +1,4 @@
-"""Messages of a live gossip run: the driver's commands, the nodes' reports and their mail."""
+"""Messages of a live gossip run: commands, reports, and the envelopes between nodes."""
 
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass

@@ -131,7 +131,7 @@ class NodeLoop:
         self._timers: list[tuple[float, int, Event]] = []
         self._timer_order = itertools.count()
         self._outgoing: list[Envelope] = []
-        self._local_mail: deque[Envelope] = deque()  # between nodes of this process
+        self._local_messages: deque[Envelope] = deque()  # between nodes of this process
         self._jobs: deque[tuple[int, Compute, float]] = deque()  # node, job, time of request
         self._job_start_s: dict[int, float] = {}  # of nodes whose job is being computed
         self._last_job_s: float | None = None  # wall time; 0 for the first, which may compile
@@ -145,7 +145,7 @@ class NodeLoop:
         self._halting_question: int | None = None
         self._frozen = False
         self._limits = 0  # round limits received
-        self._begun = False
+        self._has_started = False
         self._paused = False
         self._ended = False
 
@@ -194,7 +194,7 @@ class NodeLoop:
 
         Waking a thread for every message costs more than handling the message.
         """
-        is_free = self._begun and not self._ended and self._turn_lock.acquire(blocking=False)
+        is_free = self._has_started and not self._ended and self._turn_lock.acquire(blocking=False)
         if not is_free:
             self.deliver(envelopes)
             return
@@ -346,7 +346,7 @@ class NodeLoop:
         report = self._report
         self._report = NodeReport()
         self._report_is_wanted = False
-        report.began = self._begun
+        report.began = self._has_started
         report.rests = self._paused
         report.limits = self._limits
         report.now_s = self.now_s()
@@ -366,7 +366,7 @@ class NodeLoop:
 
     def _try_halt(self) -> None:
         question = self._halting_question
-        is_complete = self._begun and all(s is not None for s in self._state_before.values())
+        is_complete = self._has_started and all(s is not None for s in self._state_before.values())
         if question is None or not is_complete or self._frozen:
             return
         self._halting_question = None
@@ -381,8 +381,8 @@ class NodeLoop:
         while self._timers and self._timers[0][0] <= now_s:
             self._handle(heapq.heappop(self._timers)[2])
         for _ in range(MAX_EVENTS_PER_TURN):
-            if self._local_mail:
-                self._handle(partial(self._receive, [self._local_mail.popleft()]))
+            if self._local_messages:
+                self._handle(partial(self._receive, [self._local_messages.popleft()]))
             elif self._queue:
                 self._handle(self._queue.popleft())
             else:
@@ -396,7 +396,7 @@ class NodeLoop:
 
     @property
     def _is_idle(self) -> bool:
-        return not (self._jobs or self._local_mail or self._outgoing or self._queue)
+        return not (self._jobs or self._local_messages or self._outgoing or self._queue)
 
     def _next_timer_s(self) -> float:
         return self._timers[0][0] if self._timers else math.inf
@@ -475,25 +475,31 @@ class NodeLoop:
                 self._record_input(i, "restore", node.limit, *followed)
                 self._apply_effects(i, node.restore(state["node"]))
         self._states = None
-        self._begun = True
+        self._has_started = True
 
     def _receive(self, envelopes: Sequence[Envelope]) -> None:
-        for mail in envelopes:
-            node = self.nodes[mail.to]
+        for envelope in envelopes:
+            node = self.nodes[envelope.to]
             try:
-                if mail.kind == SPEEDS and self._balancer is not None and mail.items:
-                    self._balancer.speeds.adopt_estimates(decode_speeds(mail.items[0], node.n))
+                if envelope.kind == SPEEDS and self._balancer is not None and envelope.items:
+                    self._balancer.speeds.adopt_estimates(decode_speeds(envelope.items[0], node.n))
                     continue
                 effects = node.receive(
-                    mail.frm, mail.kind, mail.number, mail.items, mail.incarnation
+                    envelope.frm,
+                    envelope.kind,
+                    envelope.number,
+                    envelope.items,
+                    envelope.incarnation,
                 )
             except PeerError as error:
                 if self._on_invalid is None:
                     raise
-                self._on_invalid(mail.frm, error)
+                self._on_invalid(envelope.frm, error)
                 continue
-            self._record_input(mail.to, "mail", mail.frm, mail.incarnation, mail.serial)
-            self._apply_effects(mail.to, effects)
+            self._record_input(
+                envelope.to, "mail", envelope.frm, envelope.incarnation, envelope.serial
+            )
+            self._apply_effects(envelope.to, effects)
 
     def _notify_nodes(self, event: str, args: tuple[float, ...]) -> None:
         if event == "extend":
@@ -573,7 +579,7 @@ class NodeLoop:
 
     def _route(self, envelope: Envelope) -> None:
         if envelope.to in self.nodes:
-            self._local_mail.append(envelope)
+            self._local_messages.append(envelope)
         else:
             self._outgoing.append(envelope)
 

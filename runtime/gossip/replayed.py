@@ -232,14 +232,14 @@ class ReplayLoop(GossipLoop):
         """Advance a dead node beyond its last recorded input; return whether it did anything."""
         if self.experiment.asynchronous:
             return False
-        mail = list(islice(self._sent[node.i].items(), self._fed_after_death[id(node)], None))
-        self._fed_after_death[id(node)] += len(mail)
-        for (sender, incarnation, _), send in mail:
+        messages = list(islice(self._sent[node.i].items(), self._fed_after_death[id(node)], None))
+        self._fed_after_death[id(node)] += len(messages)
+        for (sender, incarnation, _), send in messages:
             if send.kind != HELLO:
                 with suppress(PeerError):  # the message was meant for its replacement
                     effects = node.receive(sender, send.kind, send.number, send.items, incarnation)
                     self._collect_messages(node, effects)
-        if mail:
+        if messages:
             return True
         if node.job is None:
             return False

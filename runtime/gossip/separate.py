@@ -143,13 +143,13 @@ class SeparateNodes(Stateful):
         """The nodes' models ``[n, d]``."""
         return stack_vectors([node.x for node in self._nodes])
 
-    def begun(self) -> None:
+    def end_start_phase(self) -> None:
         for node in self._nodes:
-            node.begun()
+            node.end_start_phase()
 
     def exchange(self, graph: RoundGraph, parts: Sequence[MessagePart]) -> list[NDArray]:
         """Deliver this round's messages, and return the bytes that each node sends, by part."""
-        self.begun()
+        self.end_start_phase()
         for name, wire in self._wires.items():
             self._gather(name, wire)
         sent = self._stacked.exchange(graph, parts)

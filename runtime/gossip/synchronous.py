@@ -181,7 +181,7 @@ class SynchronousLoop(VirtualGossipLoop):
         separate = self._separate
         wanted = self.method.init(self.node) if separate is None else separate.init()
         if wanted is not None:
-            self._nodes.begun()
+            self._nodes.end_start_phase()
             self._set_learning_rate()
             if separate is None:
                 self.method.begin(self.node, self._compute_gradients(wanted, 0))

@@ -164,7 +164,7 @@ class Peers:
         ]
         for i, node in enumerate(self.nodes):
             wanted = method.init(node)
-            node.begun()
+            node.end_start_phase()
             if wanted is not None:
                 method.begin(node, self.gradient(i, wanted))
 

@@ -45,12 +45,12 @@ class Party:
         if self.node is None and (how := m.decide(net.now)) is not None:
             self._begin(how)
         if self.node is not None:
-            while m.events or m.mail:
+            while m.events or m.inbox:
                 events, m.events = m.events, []
                 for what, j in events:
                     self._do(getattr(self.node, what)(j))
-                mail, m.mail = m.mail, []
-                for p in mail:
+                envelopes, m.inbox = m.inbox, []
+                for p in envelopes:
                     self._do(self.node.receive(p.frm, p.kind, p.number, p.items, p.incarnation))
             if net.now - self.moved_s > AGAIN_S:
                 self.moved_s = net.now

@@ -90,10 +90,10 @@ class Ring:
 
     def start(self, *which, table=None, **options):
         for i in which or range(len(self.names)):
-            self.processes[i] = self.begun(i, self.names[i], table, **options)
+            self.processes[i] = self.start_peer(i, self.names[i], table, **options)
         return self
 
-    def begun(self, i, folder, table=None, **options):
+    def start_peer(self, i, folder, table=None, **options):
         """Start a process as node ``i``."""
         args = (table or self.table, self.seats, i, str(self.folder / folder))
         process = context.Process(target=serve, args=(*args, {**self.options, **options}))
@@ -169,7 +169,11 @@ def sound(ring, steps):
     compared = 0
     for i, node in nodes.items():
         for j, link in node.links.items():
-            if link.state is OPEN and not link.anew and not nodes[j].links[i].anew:
+            if (
+                link.state is OPEN
+                and not link.needs_whole_value
+                and not nodes[j].links[i].needs_whole_value
+            ):
                 mine, theirs = node.node._lines["x"], nodes[j].node._lines["x"]
                 np.testing.assert_array_equal(theirs.copies[i], mine.h)
                 compared += 1

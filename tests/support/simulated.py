@@ -216,7 +216,11 @@ def copies_agree(simulation, i):
         back = other.links.get(i)
         if link.state is not OPEN or back is None or back.state is not OPEN:
             continue
-        if (link.theirs, link.mine) != (back.mine, back.theirs) or link.anew or back.anew:
+        if (
+            (link.theirs, link.mine) != (back.mine, back.theirs)
+            or link.needs_whole_value
+            or back.needs_whole_value
+        ):
             continue
         for name, mine in node.node._lines.items():
             theirs = other.node._lines[name]
@@ -235,7 +239,7 @@ def copies_agree(simulation, i):
 def sums_are_kept(simulation, i):
     """Check that tracked values equal inputs plus exchanges, and that weight rows sum to 1."""
     method, node = simulation.experiment.algorithm, simulation.nodes[i]
-    if node.joining or not node.begun:
+    if node.joining or not node.is_initialized:
         return
     now = node.current
     if now is not None and not method.pushes:
@@ -281,7 +285,7 @@ def ends_agree(simulation, i):
 def moves_are_kept(simulation, i):
     """Check that a node's tracked and received values equal its inputs plus its exchanges."""
     method, node = simulation.experiment.algorithm, simulation.nodes[i]
-    if node.joining or not node.begun or "v" not in method.channels:
+    if node.joining or not node.is_initialized or "v" not in method.channels:
         return
     gain = method.channels["v"].gain
     has = node.node.v + gain * node.node._got.get("v", 0.0)

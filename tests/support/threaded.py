@@ -17,7 +17,7 @@ class Threaded(GossipBackend):
         self.experiment, self._watch_s, self._ended = experiment, watch_s, False
         self.nodes = [list(range(first, n, actors)) for first in range(actors)]
         self._reports, self.loops, self.threads = queue.Queue(), [], []
-        self._mail = [queue.SimpleQueue() for _ in self.nodes]
+        self._inboxes = [queue.SimpleQueue() for _ in self.nodes]
 
     def start(self, states, incarnations):
         for nodes in self.nodes:
@@ -29,12 +29,12 @@ class Threaded(GossipBackend):
                 self.threads[-1].start()
 
     def _carry(self, parcels):
-        for nodes, mail in zip(self.nodes, self._mail, strict=True):
+        for nodes, inbox in zip(self.nodes, self._inboxes, strict=True):
             if mine := [p for p in parcels if p.to in nodes]:
-                mail.put(mine)
+                inbox.put(mine)
 
     def _bring(self, process):
-        while (parcels := self._mail[process].get()) is not None:
+        while (parcels := self._inboxes[process].get()) is not None:
             self.loops[process].deliver_and_process(parcels)
 
     def _watch(self, process):
@@ -56,8 +56,8 @@ class Threaded(GossipBackend):
 
     def close(self):
         self._ended = True
-        for mail in self._mail:
-            mail.put(None)
+        for inbox in self._inboxes:
+            inbox.put(None)
         for loop in self.loops:
             loop.end(2.0)
 

@@ -458,7 +458,7 @@ def sbatch(machine, tmp_path):
     machine.program("scancel", SCANCEL)
     machine.program("scontrol", f'#!/bin/sh\necho "$*" >>{tmp_path}/scontrol\n')
 
-    begun = []
+    started = []
 
     def made(shape, *options, **stub):
         out = deploying.deploy(tmp_path, "slurm", shape, "--per-machine", "4", *options)
@@ -468,11 +468,11 @@ def sbatch(machine, tmp_path):
         told = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
         words = ["bash", str(out / "offbeat.sbatch")]
         process = subprocess.Popen(words, env=env, cwd=tmp_path, start_new_session=True, **told)
-        begun.append(process)
+        started.append(process)
         return process, out
 
     yield made
-    for process in begun:
+    for process in started:
         if process.poll() is None:
             os.killpg(process.pid, signal.SIGKILL)
             process.communicate()

@@ -45,10 +45,10 @@ class Wide(Ring):
 
     def start(self):
         for i, name in enumerate(self.names):
-            self.processes[i] = self.begun(i, i, name)
+            self.processes[i] = self.start_peer(i, i, name)
         return self
 
-    def begun(self, i, host, folder, *more):
+    def start_peer(self, i, host, folder, *more):
         """Start a process as node ``i`` on ``host``."""
         words = [
             *("peer", str(self.folder / "run.toml"), "--hosts", str(self.folder / "hosts.toml")),
@@ -79,7 +79,7 @@ class Wide(Ring):
     def rounds(self):
         return [self.round(i) for i in range(4)]
 
-    def begun_all(self, rounds=5):
+    def wait_until_all_run(self, rounds=5):
         """Wait until all peers have done some rounds."""
         self.await_(lambda: self.begins() and min(self.rounds()) >= rounds)
 
@@ -122,7 +122,7 @@ def test_peers_survive_packet_loss(tmp_path, percent):
 def test_a_partitioned_graph_heals(tmp_path):
     steps = 300
     with Wide(table(steps, seconds=0.02), tmp_path) as ring:
-        ring.start().begun_all()
+        ring.start().wait_until_all_run()
         ring.net.cut([0, 1], [2, 3])
         ring.await_(lambda: all(ring.events(i, "down") for i in range(4)))
         ring.goes_on()  # each half continues alone
@@ -147,7 +147,7 @@ def spread(ring):
 def test_peers_survive_a_one_way_partition(tmp_path, way):
     steps = 300
     with Wide(table(steps, seconds=0.02), tmp_path) as ring:
-        ring.start().begun_all()
+        ring.start().wait_until_all_run()
         ring.net[1].fault(way)
         ring.await_(lambda: all(ring.events(i, "down") for i in range(3)))
         ring.goes_on()
@@ -163,8 +163,8 @@ def test_peers_survive_a_one_way_partition(tmp_path, way):
 def test_a_second_process_of_a_node_on_another_host_is_refused(tmp_path):
     steps = 1500  # the run must still be going when the second process has started
     with Wide(table(steps, seconds=0.02), tmp_path, suspect_after_s=1.0) as ring:
-        ring.start().begun_all()
-        second = ring.begun(0, 2, "again", "--bind", f"tcp://*:{PORT + 1}")
+        ring.start().wait_until_all_run()
+        second = ring.start_peer(0, 2, "again", "--bind", f"tcp://*:{PORT + 1}")
         assert second.wait(LIMIT_S) == 4
         assert "another process is connected as n0" in (tmp_path / "again.log").read_text()
         assert ring.join() == [0] * 4
@@ -176,7 +176,7 @@ def test_a_second_process_of_a_node_on_another_host_is_refused(tmp_path):
 def test_peers_survive_connection_resets(tmp_path):
     of = table(100, seconds=0.02)
     with Wide(of, tmp_path, suspect_after_s=4.0) as ring:
-        ring.start().begun_all()
+        ring.start().wait_until_all_run()
         for i in range(4):
             before = ring.net[i].hits
             ring.net[i].fault("in", f"tcp dport {PORT}", "reject with tcp reset")
@@ -191,7 +191,7 @@ def test_peers_survive_links_that_flap_every_second(tmp_path):
     steps = 4000
     # Above 0.6, a one-second cut can go unnoticed. Below it, machine load looks like a cut.
     with Wide(table(steps, seconds=0.02), tmp_path, suspect_after_s=0.6) as ring:
-        ring.start().begun_all()
+        ring.start().wait_until_all_run()
         opened = [psutil.Process(p.pid).num_fds() for p in ring.processes.values()]
         for _ in range(30):
             ring.net.cut([0, 1], [2, 3])

@@ -95,7 +95,7 @@ def test_a_second_process_with_the_same_name_is_refused_harmlessly(tmp_path, key
         for i in range(3):
             ring.start(i, **folders[i])
         ring.await_(lambda: all((tmp_path / n / "experiment.toml").exists() for n in ring.names))
-        second = ring.begun(0, "n0-again", bind=f"tcp://127.0.0.1:{free_port()}", **folders[0])
+        second = ring.start_peer(0, "n0-again", bind=f"tcp://127.0.0.1:{free_port()}", **folders[0])
         second.join(LIMIT_S)
         assert second.exitcode == 4
         assert (
@@ -367,9 +367,9 @@ def test_logs_and_metrics_of_peers(tmp_path):
     }
     try:
         one = told["a"]
-        begun = one.until("begins")
-        assert (begun["how"], begun["node"], begun["incarnation"]) == ("start", "a", 1)
-        assert begun["neighbours"] == ["b", "c"]
+        started = one.until("begins")
+        assert (started["how"], started["node"], started["incarnation"]) == ("start", "a", 1)
+        assert started["neighbours"] == ["b", "c"]
         one.until("saved")
         endpoint = one.of("metrics")[0]["endpoint"]
         wait_for(lambda: metrics(endpoint)["offbeat_round"][()] > 10, one.process)

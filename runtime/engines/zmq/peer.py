@@ -159,7 +159,7 @@ class PeerProcess:
         self._is_poll_due = False
         self.parts: deque[tuple[bytes, list[Buffer]]] = deque()  # report chunks to send
         # From the node's thread: messages to send, or the sender and error of an invalid one.
-        self.mail: deque[list[Envelope] | tuple[int, PeerError]] = deque()
+        self.from_node: deque[list[Envelope] | tuple[int, PeerError]] = deque()
         self._exporter: Exporter | None = None
         self._reminder = Reminder()
         self._failed_handshakes = 0
@@ -292,7 +292,7 @@ class PeerProcess:
 
     @property
     def has_unsent_messages(self) -> bool:
-        return bool(self.mail)
+        return bool(self.from_node)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """On SIGTERM or SIGINT, leave after the current event. A second Ctrl-C exits at once."""
@@ -347,7 +347,7 @@ class PeerProcess:
                     f"{self.address.name} ended ({reason}) without contact to any neighbour, so "
                     "its model is not the run's. Start it again where it can reach them."
                 )
-            if not self.mail:
+            if not self.from_node:
                 due_s = now_s + FEED_S if self.protocol.held else self.protocol.due_s()
                 left_s = min(tick_s, due_s) - time.monotonic()
                 sockets.wait(self.sockets.router, self._wake, left_s)
@@ -458,17 +458,17 @@ class PeerProcess:
 
     def _queue_outgoing(self, envelopes: list[Envelope]) -> None:
         """Called on the node's thread with messages to send."""
-        self.mail.append(envelopes)
+        self.from_node.append(envelopes)
         self._set_wake()
 
     def _queue_invalid(self, sender: int, error: PeerError) -> None:
         """Called on the node's thread when a neighbour's message is invalid."""
-        self.mail.append((sender, error))
+        self.from_node.append((sender, error))
         self._set_wake()
 
     def _forward_from_node(self, now_s: float) -> None:
-        while self.mail:
-            item = self.mail.popleft()
+        while self.from_node:
+            item = self.from_node.popleft()
             if isinstance(item, tuple):
                 sender, error = item
                 neighbour = self.protocol.neighbours[sender]
@@ -494,10 +494,10 @@ class PeerProcess:
                 add_fault_note(self.notes, f"{text} in round {self.protocol.round}, {why}")
             self.node_loop.notify(event, j)
             self.policy.records.event({"event": event, "node": j}, self.node_loop.now_s())
-        if self.protocol.mail:
-            mail = self.protocol.mail
-            self.protocol.mail = []
-            self.node_loop.deliver(mail)
+        if self.protocol.inbox:
+            envelopes = self.protocol.inbox
+            self.protocol.inbox = []
+            self.node_loop.deliver(envelopes)
 
     # -- Reports, records, checkpoints -----------------------------------------------------------
 

@@ -30,6 +30,7 @@ An exchange does not start if either of its messages would be lost.
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -242,7 +243,7 @@ class AsynchronousNode(GossipNode):
         closes: bool = True,
     ) -> None:
         super().__init__(network, i, incarnation=incarnation, joining=joining, closes=closes)
-        self.begun = False  # whether the method has its initial gradient, if it needs one
+        self.is_initialized = False  # whether the method has its initial gradient, if it needs one
         self.count = 0  # of compressed messages
         self.exact = self.method.exact
         self.exchanges: defaultdict[int, Exchange] = defaultdict(lambda: Exchange(0))
@@ -271,21 +272,21 @@ class AsynchronousNode(GossipNode):
     # -- Gradients -------------------------------------------------------------------------------
 
     def _on_initialized(self) -> list[Effect]:
-        self.begun = True
+        self.is_initialized = True
         offers = self._make_offers() if self._starts_differently or self.method.pushes else []
         return offers + self._advance()
 
     def _on_gradient(self, gradient: Points) -> list[Effect]:
-        if self.begun:
+        if self.is_initialized:
             self._tell(gradient)
         else:
             self._tell_first(gradient)
-            self.begun = True
+            self.is_initialized = True
         self.round += 1
         return [*self._make_offers(), *self._advance()]
 
     def _advance(self) -> list[Effect]:
-        if not self.begun or self.job is not None or self.round >= self.limit:
+        if not self.is_initialized or self.job is not None or self.round >= self.limit:
             return []
         if self.unmixed:  # each neighbour's newest buffers, received during the last job
             received = [self.unmixed.pop(j) for j in sorted(self.unmixed)]
@@ -296,7 +297,7 @@ class AsynchronousNode(GossipNode):
     @property
     def is_paused(self) -> bool:
         idle = all(exchange.phase is IDLE for exchange in self.exchanges.values())
-        return self.begun and self.job is None and self.round >= self.limit and idle
+        return self.is_initialized and self.job is None and self.round >= self.limit and idle
 
     # -- Exchanges -----------------------------------------------------------------------------
 
@@ -602,8 +603,8 @@ class AsynchronousNode(GossipNode):
 
     # -- Checkpoints ---------------------------------------------------------------------------
 
-    # These attribute names are checkpoint keys.
-    _STATE = (*GossipNode._STATE, "begun", "count", "flow", "seen")
+    _STATE = (*GossipNode._STATE, "is_initialized", "count", "flow", "seen")
+    _KEYS = MappingProxyType({"is_initialized": "begun"})
 
     def _node_state(self) -> dict[str, Any]:
         exchanges = []

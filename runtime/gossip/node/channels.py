@@ -456,7 +456,7 @@ class NodeChannels(MethodNode):
             reopened: Those that need full values instead of differences.
             names: The channels to send; by default all. The items of the others are None.
         """
-        self.begun()
+        self.end_start_phase()
         sent = [
             end.send(view, reopened) if names is None or name in names else {}
             for name, end in self._lines.items()
@@ -481,7 +481,7 @@ class NodeChannels(MethodNode):
     def inbox(
         self,
         view: LocalView,
-        mail: Mapping[int, Sequence[Any]],
+        by_sender: Mapping[int, Sequence[Any]],
         names: Collection[str] | None = None,
     ) -> None:
         """Mix in the ``DecodedItem`` of each neighbour in ``view.takes``, on all or some channels.
@@ -490,7 +490,7 @@ class NodeChannels(MethodNode):
         """
         for place, (name, end) in enumerate(self._lines.items()):
             if names is None or name in names:
-                end.receive(view, {j: mail[j][place] for j in view.takes})
+                end.receive(view, {j: by_sender[j][place] for j in view.takes})
                 if not self._is_builtin and isinstance(end.mixed, WeightedGaps):
                     end.mix()  # a custom method may read it at any time
 

@@ -44,7 +44,7 @@ class ChannelState(ABC, Stateful):
     def move_to(self, device: "torch.device", moved: dict[int, Any]) -> None:
         """Make its vectors tensors on ``device``; see ``move_arrays``."""
         self._device = device
-        for name in self._list_state():
+        for name in self._map_keys().values():
             value = getattr(self, name)
             if (on_device := move_arrays(value, device, moved)) is not value:
                 setattr(self, name, on_device)
@@ -137,7 +137,7 @@ class MethodNode(Stateful):
         self._contribution = None
         return value if is_tensor(self.x) else np.asarray(value, self.x.dtype)
 
-    def begun(self) -> None:
+    def end_start_phase(self) -> None:
         """End the start phase: from now on, published values must be sent."""
         self._starting = False
 

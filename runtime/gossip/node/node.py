@@ -88,7 +88,7 @@ OPEN, OPENING, CLOSED = EdgeState  # module-level names are faster to look up
 
 
 class Edge:
-    """One end of a link. The attribute names are checkpoint keys."""
+    """One end of a link."""
 
     def __init__(self, state: EdgeState) -> None:
         self.state = state
@@ -96,7 +96,19 @@ class Edge:
         self.theirs = 0  # the other end's, as far as is known
         self.since = 0  # the first round in which the link is used
         self.blank = False  # whether the other end has lost its state
-        self.anew = False  # whether the next message must carry the whole value
+        self.needs_whole_value = False  # whether the next message must carry the whole value
+
+    def dump(self) -> dict[str, Any]:
+        """Return the attributes under their checkpoint keys."""
+        fields = vars(self) | {"state": self.state.value}
+        fields["anew"] = fields.pop("needs_whole_value")
+        return fields
+
+    def load(self, fields: Mapping[str, Any]) -> None:
+        """Take the attributes from what ``dump`` returned."""
+        check_keys("a link", fields, self.dump())
+        vars(self).update(fields, state=EdgeState(fields["state"]))
+        self.needs_whole_value = vars(self).pop("anew")
 
 
 class GossipNode(ABC, Stateful):
@@ -502,7 +514,7 @@ class GossipNode(ABC, Stateful):
         link = self.links[j]
         self.counts["closed"] += link.state is OPEN
         link.state = CLOSED
-        link.anew = False
+        link.needs_whole_value = False
         self.models.pop(j, None)
         if not self.joining:
             self._on_link_closed(j)
@@ -609,7 +621,7 @@ class GossipNode(ABC, Stateful):
                 name: row.copy() if name == BUFFERS else to_numpy(row)
                 for name, row in self.worker_state.items()
             }
-        links = [[j, vars(link) | {"state": link.state.value}] for j, link in self.links.items()]
+        links = [[j, link.dump()] for j, link in self.links.items()]
         job = None if self.job is None else [self.job.number, list(map(to_numpy, self.job.points))]
         return state | {
             "node": None if self.joining else self._node_state(),
@@ -624,8 +636,7 @@ class GossipNode(ABC, Stateful):
         super().restore(state["fields"])
         for j, fields in state["links"]:
             link = self.links[j] = Edge(OPEN)
-            check_keys("a link", fields, vars(link))
-            vars(link).update(fields | {"state": EdgeState(fields["state"])})
+            link.load(fields)
         self.counts = Counter(state["counts"])
         saved = state["worker_state"] if self._owns_state and self.worker_state else None
         if saved is not None:  # an early format did not save it

@@ -4,7 +4,7 @@ A channel is sent as soon as its value is final, and awaited only where the meth
 
     part      leaves                              is awaited
     early     after the previous round's ask      before ask
-    mail      when the round begins               before ask
+    regular   when the round begins               before ask
     late      when the round begins               before tell
 
 So an early part travels during the previous gradient, and a late part during this one. Live nodes
@@ -18,7 +18,7 @@ from offbeat.core.state import is_offbeat_class
 
 # The kinds of the parts on the wire, in the order in which they leave.
 EARLY = "early"
-MAIL = "mail"
+REGULAR = "mail"
 LATE = "late"
 
 
@@ -34,13 +34,13 @@ def divide_message(
     method: Gossip, has_buffers: bool, is_pipelined: bool = True
 ) -> list[MessagePart]:
     """Return the parts of the method's messages, at least one, in the order in which they leave."""
-    usual = LATE if method.overlap else MAIL
+    usual = LATE if method.overlap else REGULAR
     kinds = dict.fromkeys(method.channels, usual)
     if is_pipelined and _has_builtin_steps(method):
         kinds |= dict.fromkeys(method._read_in_tell, LATE)
         kinds |= dict.fromkeys(method._published_in_ask, EARLY)
     parts = []
-    for kind in (EARLY, MAIL, LATE):
+    for kind in (EARLY, REGULAR, LATE):
         channels = tuple(name for name in kinds if kinds[name] == kind)
         part = MessagePart(kind, channels, has_buffers and kind == usual)
         if part.channels or part.has_buffers:

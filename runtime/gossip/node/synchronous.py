@@ -16,6 +16,7 @@ back to it.
 """
 
 from collections.abc import Mapping, Sequence
+from types import MappingProxyType
 from typing import Any
 
 from numpy.typing import NDArray
@@ -67,7 +68,7 @@ class SynchronousNode(GossipNode):
         self.current: LocalView | None = None  # of the current round, once it has begun
         self.full = False  # whether all of that round's messages are mixed in
         self._has_asked = False  # whether the method has asked for that round's gradient
-        self.begun = False  # whether the method's initialisation is complete
+        self.is_initialized = False  # whether the method's initialisation is complete
         self.gradient: tuple[Points] | None = None  # held if it is ready before the messages
         # A message has a place for each channel and for the buffers, which one of its parts fills.
         names = list(self.method.channels)
@@ -80,9 +81,9 @@ class SynchronousNode(GossipNode):
         self._before_ask = [part for part in network.parts if part.kind != LATE]
         self._before_tell = [part for part in network.parts if part.kind == LATE]
         # Received, by round and sender. A place is None until its part arrives.
-        self.mail: dict[int, dict[int, list[DecodedItem | None]]] = {}
+        self.inbox: dict[int, dict[int, list[DecodedItem | None]]] = {}
         # Sent but not known to have arrived, by receiver and round.
-        self.kept: dict[int, dict[int, tuple[Item, ...]]] = {}
+        self.unacknowledged: dict[int, dict[int, tuple[Item, ...]]] = {}
         # The size of the next round's early part, if it has left. It counts when that round begins.
         self.early_bytes: int | None = None
         self.unmixed: list[Any] | None = None  # its own weight, and (weight, buffers) received
@@ -112,14 +113,14 @@ class SynchronousNode(GossipNode):
         return super()._initialize_method()
 
     def _on_initialized(self) -> list[Effect]:
-        self.node.begun()
-        self.begun = True
+        self.node.end_start_phase()
+        self.is_initialized = True
         self.jobs = self.round + 1
         return self._advance()
 
     def _on_gradient(self, gradient: Points) -> list[Effect]:
-        if not self.begun:
-            self.node.begun()
+        if not self.is_initialized:
+            self.node.end_start_phase()
             self._tell_first(gradient)
             return self._on_initialized()
         self.gradient = (gradient,)
@@ -127,7 +128,7 @@ class SynchronousNode(GossipNode):
 
     def _advance(self) -> list[Effect]:
         effects: list[Effect] = []
-        while self.begun:
+        while self.is_initialized:
             if self.current is None:
                 links = self.links.values()
                 waits = any(link.state is OPENING and link.since <= self.round for link in links)
@@ -171,7 +172,7 @@ class SynchronousNode(GossipNode):
         self, k: int, view: LocalView, parts: Sequence[MessagePart]
     ) -> tuple[list[Effect], int]:
         """Return some parts of the messages of round ``k``, and their size with the lost ones."""
-        reopened = [j for j in view.shares if self.links[j].anew]
+        reopened = [j for j in view.shares if self.links[j].needs_whole_value]
         effects: list[Effect] = []
         nbytes = 0
         for part in parts:
@@ -192,7 +193,7 @@ class SynchronousNode(GossipNode):
         effects: list[Effect] = []
         for j, values in messages.items():
             items = [encoded[id(value)] for value in values]
-            sent = self.kept.setdefault(j, {})
+            sent = self.unacknowledged.setdefault(j, {})
             sent[k] = tuple(self._fill_places(sent.get(k), part, items))
             effects.append(Send(j, part.kind, k, items))
         return effects
@@ -214,22 +215,22 @@ class SynchronousNode(GossipNode):
         """Mix in ``parts`` of this round's messages and return True, if all have arrived."""
         if self.full or not parts:
             return True
-        mail: Mapping[int, list[Any]] = self.mail.get(self.round, {})
-        if not all(self._has_part(mail.get(j), part) for j in view.takes for part in parts):
+        by_sender: Mapping[int, list[Any]] = self.inbox.get(self.round, {})
+        if not all(self._has_part(by_sender.get(j), part) for j in view.takes for part in parts):
             return False
         for part in parts:
-            self.node.inbox(view, mail, part.channels)
+            self.node.inbox(view, by_sender, part.channels)
             if part.has_buffers:
-                received = [(weight, mail[j][-1].value) for j, weight in view.takes.items()]
+                received = [(weight, by_sender[j][-1].value) for j, weight in view.takes.items()]
                 self.unmixed = [view.own, received]
             for j in view.takes:
                 for place in self._places[part.kind]:
-                    mail[j][place] = EMPTY_ITEM
+                    by_sender[j][place] = EMPTY_ITEM
         if parts[-1] is self.network.parts[-1]:
-            self.mail.pop(self.round, None)
+            self.inbox.pop(self.round, None)
             self.full = True
             for j in view.gives:
-                self.links[j].anew = False
+                self.links[j].needs_whole_value = False
         return True
 
     def _ask_and_send_early(self) -> list[Effect]:
@@ -242,7 +243,7 @@ class SynchronousNode(GossipNode):
         k = self.round + 1
         if EARLY not in self._parts or k >= self.limit:
             return [job]
-        if any(link.state is OPENING or link.anew for link in self.links.values()):
+        if any(link.state is OPENING or link.needs_whole_value for link in self.links.values()):
             return [job]  # the links of round k are settled when it begins
         effects, self.early_bytes = self._send_parts(k, self._usable_view(k), [self._parts[EARLY]])
         return [*effects, job]
@@ -307,7 +308,7 @@ class SynchronousNode(GossipNode):
         self, sender: int, kind: str, number: int, items: Sequence[Item]
     ) -> list[Effect]:
         if kind == GOT:
-            self.kept.get(sender, {}).pop(number, None)
+            self.unacknowledged.get(sender, {}).pop(number, None)
             return []
         if kind == PIECES and self._all_reduce is not None:
             if not self._all_reduce.receive(sender, number, items):
@@ -325,7 +326,7 @@ class SynchronousNode(GossipNode):
         receipt: list[Effect] = [] if self._is_two_way else [Send(sender, GOT, number)]
         if number < self.round or (number == self.round and self.full and self.current is not None):
             return receipt + self._drop_message("stale")
-        message = self.mail.get(number, {}).get(sender)
+        message = self.inbox.get(number, {}).get(sender)
         is_new = not self._has_part(message, part)
         if is_new:
             message = self._store_part(sender, number, part, items)
@@ -337,7 +338,7 @@ class SynchronousNode(GossipNode):
         self, sender: int, number: int, part: MessagePart, items: Sequence[Item]
     ) -> list[DecodedItem | None]:
         """Validate and store a part of a message, and return the message so far."""
-        held = sum(sender in mail for k, mail in self.mail.items() if k != number)
+        held = sum(sender in by_sender for k, by_sender in self.inbox.items() if k != number)
         most = MAX_EARLY + (EARLY in self._parts) if self._is_two_way else MAX_EARLY_ONE_WAY
         if held >= most:
             raise PeerError(f"node {sender} is in round {number} and this one in {self.round}")
@@ -346,18 +347,18 @@ class SynchronousNode(GossipNode):
         places = self._places[part.kind]
         if any(read.value is not None for at, read in enumerate(reads) if at not in places):
             raise PeerError(f'node {sender} sent a channel that does not belong in "{part.kind}"')
-        mail = self.mail.setdefault(number, {})
-        mail[sender] = self._fill_places(mail.get(sender), part, reads)
+        by_sender = self.inbox.setdefault(number, {})
+        by_sender[sender] = self._fill_places(by_sender.get(sender), part, reads)
         senders_round = number - (part.kind == EARLY)
-        kept = self.kept.get(sender, {})
-        for k in [k for k in kept if k < senders_round]:  # it could not continue without them
-            del kept[k]
-        return mail[sender]
+        sent = self.unacknowledged.get(sender, {})
+        for k in [k for k in sent if k < senders_round]:  # it could not continue without them
+            del sent[k]
+        return by_sender[sender]
 
     def _unacknowledged(self) -> list[Send]:
         sends = []
-        for j, kept in self.kept.items():
-            for k, message in kept.items():
+        for j, sent in self.unacknowledged.items():
+            for k, message in sent.items():
                 for part in self.network.parts if k < self.reached else self.network.parts[:1]:
                     items = self._fill_places(None, part, message)
                     count = len(self.method.channels) + part.has_buffers
@@ -378,9 +379,9 @@ class SynchronousNode(GossipNode):
 
     def _on_link_closed(self, j: int) -> None:
         self.node.close(j)
-        self.kept.pop(j, None)
-        for mail in self.mail.values():
-            mail.pop(j, None)
+        self.unacknowledged.pop(j, None)
+        for by_sender in self.inbox.values():
+            by_sender.pop(j, None)
         if self.current is not None:
             own = self.current.own
             self.current = self.current.without([j], self.method.pushes)
@@ -389,24 +390,32 @@ class SynchronousNode(GossipNode):
 
     def _on_link_opened(self, j: int) -> None:
         link = self.links[j]
-        link.anew = True
-        for k, mail in self.mail.items():
+        link.needs_whole_value = True
+        for k, by_sender in self.inbox.items():
             if k < link.since:
-                mail.pop(j, None)
+                by_sender.pop(j, None)
 
     def _on_neighbour_reset(self, j: int) -> None:
         self.node.forget(j)
-        for mail in self.mail.values():  # j may redo those rounds with other values
-            mail.pop(j, None)
+        for by_sender in self.inbox.values():  # j may redo those rounds with other values
+            by_sender.pop(j, None)
 
     @property
     def is_paused(self) -> bool:
-        return self.begun and self.current is None and self.round >= self.limit
+        return self.is_initialized and self.current is None and self.round >= self.limit
 
     # -- Checkpoints ---------------------------------------------------------------------------
 
-    # These attribute names are checkpoint keys.
-    _STATE = (*GossipNode._STATE, "full", "begun", "gradient", "mail", "kept", "early_bytes")
+    _STATE = (
+        *GossipNode._STATE,
+        "full",
+        "is_initialized",
+        "gradient",
+        "inbox",
+        "unacknowledged",
+        "early_bytes",
+    )
+    _KEYS = MappingProxyType({"is_initialized": "begun", "inbox": "mail", "unacknowledged": "kept"})
 
     def _node_state(self) -> dict[str, Any]:
         own = None if self.current is None else self.current.own
@@ -422,9 +431,9 @@ class SynchronousNode(GossipNode):
         self.unmixed = state.get("unmixed")
         if self._all_reduce is not None:
             self._all_reduce.restore(state["all_reduce"])
-        for mail in self.mail.values():
-            for j, items in mail.items():
-                mail[j] = [item and DecodedItem(*item) for item in items]
+        for by_sender in self.inbox.values():
+            for j, items in by_sender.items():
+                by_sender[j] = [item and DecodedItem(*item) for item in items]
         self._has_asked = self.full or self.job is not None or self.gradient is not None
         if state["own"] is not None:
             self.current = self._usable_view(self.round).without([], self.method.pushes)

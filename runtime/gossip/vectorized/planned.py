@@ -162,9 +162,9 @@ class VectorizedPairLoop(AsynchronousLoop):
                 self._weights[i].append((view.own, by_end))
         events = sorted(self.heap)
         self.heap = [event for event in events if event[2] == "done"]
-        for time_s, order, event_kind, i, mail in events:
+        for time_s, order, event_kind, i, message in events:
             if event_kind == "mail":
-                j, kind, _, weight, _, round_ = mail
+                j, kind, _, weight, _, round_ = message
                 self._in_transit.append((time_s, order, kind, waves.ends[i, j], weight, round_))
 
     def _leave(self) -> None:
@@ -183,8 +183,8 @@ class VectorizedPairLoop(AsynchronousLoop):
                 number = end.other.number - 1
             else:
                 number = end.other.number
-            mail = (end.j, kind, number, weight, waves.read_row(end.other.row), round_)
-            heappush(self.heap, (time_s, order, "mail", end.i, mail))
+            message = (end.j, kind, number, weight, waves.read_row(end.other.row), round_)
+            heappush(self.heap, (time_s, order, "mail", end.i, message))
         self._in_transit.clear()
         self._waves = None
 
@@ -226,7 +226,7 @@ class VectorizedPairLoop(AsynchronousLoop):
         reached_mark = False
         while not reached_mark and (heap or in_transit):
             if in_transit and (not heap or in_transit[0] < heap[0]):
-                self._plan_mail(waves, until_s)
+                self._plan_messages(waves, until_s)
             else:
                 self._plan_step(waves)
             reached_mark = self.now_s >= until_s or self.gradients_done >= until_jobs
@@ -280,7 +280,7 @@ class VectorizedPairLoop(AsynchronousLoop):
                 )
                 self.order += 1
 
-    def _plan_mail(self, waves: ExchangeWaves, until_s: float) -> None:
+    def _plan_messages(self, waves: ExchangeWaves, until_s: float) -> None:
         """Plan the messages that arrive before the next job ends, stopping at ``until_s``."""
         in_transit = self._in_transit
         node_turns = waves.node_turns
@@ -339,7 +339,7 @@ class VectorizedPushLoop(VectorizedPairLoop):
                 own_share += share
         waves.own_shares[turn].append(own_share)
 
-    def _plan_mail(self, waves: ExchangeWaves, until_s: float) -> None:
+    def _plan_messages(self, waves: ExchangeWaves, until_s: float) -> None:
         in_transit = self._in_transit
         node_turns = waves.node_turns
         row_turns = waves.row_turns

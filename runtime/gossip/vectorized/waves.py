@@ -149,7 +149,7 @@ class ExchangeWaves:
     @staticmethod
     def is_ready(node: AsynchronousNode) -> bool:
         """Return whether a node's fields and messages are all vectors like its model."""
-        if not node.begun:
+        if not node.is_initialized:
             return False
         x = node.node.x
         published = node.node.published()
@@ -335,7 +335,7 @@ class PushWaves(ExchangeWaves):
 
     @staticmethod
     def is_ready(node: AsynchronousNode) -> bool:
-        return node.begun
+        return node.is_initialized
 
     def _export_link(self, end: LinkEnd) -> dict[int, ChannelValues]:
         return {

@@ -16,7 +16,7 @@ from offbeat.core.errors import ComputeError
 from offbeat.runtime.gossip.driver import GossipDriver, ProcessStatus
 from offbeat.runtime.gossip.messages import Envelope, NodeReport, Transmitted
 from offbeat.runtime.gossip.node.node import HELLO
-from offbeat.runtime.gossip.node.parts import MAIL
+from offbeat.runtime.gossip.node.parts import REGULAR
 from offbeat.runtime.gossip.node_loop import NodeLoop
 from offbeat.runtime.run.records import Records
 
@@ -82,7 +82,7 @@ class Bringing(Threaded):
 
     def _bring(self, process):
         mine = threading.current_thread()
-        while (parcels := self._mail[process].get()) is not None:
+        while (parcels := self._inboxes[process].get()) is not None:
             before = LONG.by.count(mine)
             self.loops[process].deliver_and_process(parcels)
             self.computed = (*self.computed, LONG.by.count(mine) - before)
@@ -253,8 +253,8 @@ def test_a_finished_node_retransmits_a_lost_greeting(soon, far):
     assert len(pair.lost) == 1
 
 
-def test_a_finished_node_retransmits_its_last_mail(soon):
-    pair = Pair(lambda parcel: parcel.kind == MAIL and parcel.number == 2)
+def test_a_finished_node_retransmits_its_last_message(soon):
+    pair = Pair(lambda parcel: parcel.kind == REGULAR and parcel.number == 2)
     pair.until(rests)
     pair.end()
     assert len(pair.lost) == 1
@@ -269,18 +269,18 @@ def alone(carry):
 
 
 def test_nothing_is_handled_or_sent_after_the_end():
-    sent, begun = [], threading.Event()
-    ours = alone(lambda parcels: (sent.append(parcels), begun.set()))
+    sent, started = [], threading.Event()
+    ours = alone(lambda parcels: (sent.append(parcels), started.set()))
     ours.begin(0.0, 2)
-    assert begun.wait(10.0)
-    mail = [Envelope(0, 1, 0, 0, "mail", 0, (NOISY.initial(0),))]
+    assert started.wait(10.0)
+    envelopes = [Envelope(0, 1, 0, 0, "mail", 0, (NOISY.initial(0),))]
     with ours._turn_lock:  # while it sleeps
         ours._put(ours._end)
-        ours.deliver(mail)
+        ours.deliver(envelopes)
     ours.end(10.0)
-    ours.deliver_and_process(mail)
+    ours.deliver_and_process(envelopes)
     assert not ours._thread.is_alive()
-    assert ours.nodes[0].mail == {}
+    assert ours.nodes[0].inbox == {}
     assert len(sent) == 1
 
 

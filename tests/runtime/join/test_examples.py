@@ -35,9 +35,9 @@ def started(*words, cwd=None):
 
 @pytest.fixture
 def processes():
-    begun = []
-    yield begun
-    for one in begun:
+    started = []
+    yield started
+    for one in started:
         if one.poll() is None:
             one.kill()
         one.communicate()

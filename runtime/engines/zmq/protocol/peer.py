@@ -107,7 +107,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         cuts: (address, reason) of the connections to close.
         notes: Entries to log.
         events: ("up" or "down", neighbour) to pass to the node.
-        mail: Received messages to pass to the node.
+        inbox: Received messages to pass to the node.
         notices: (neighbour, message) of the kinds ``messages.NOTICE_KINDS``.
         requests: Received requests from non-peers.
         room: Returns how many messages the connection to a neighbour can take.
@@ -156,7 +156,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         self.room: Callable[[int], int] = lambda j: WINDOW
         self.events: list[tuple[str, int]] = []
         self.replies: list[tuple[bytes, list[Buffer]]] = []
-        self.mail: list[Envelope] = []
+        self.inbox: list[Envelope] = []
         self.notices: list[tuple[int, Received]] = []
         self.requests: list[Request] = []
         self.cuts: list[tuple[bytes, str]] = []
@@ -184,7 +184,7 @@ class PeerProtocol(PacedSender[Neighbour]):
         neighbour.assembly = Assembly(self._kinds)
         neighbour.knows = False
         neighbour.beat_s = -np.inf
-        self.mail = [envelope for envelope in self.mail if envelope.frm != neighbour.number]
+        self.inbox = [envelope for envelope in self.inbox if envelope.frm != neighbour.number]
 
     # -- Called for the node ---------------------------------------------------------------------
 
@@ -247,7 +247,7 @@ class PeerProtocol(PacedSender[Neighbour]):
             if how == START and not neighbour.up:
                 self.events.append(("down", neighbour.number))
         if how == JOIN:
-            self.mail.clear()
+            self.inbox.clear()
         return [neighbour.number for neighbour in self.neighbours.values() if neighbour.up]
 
     def send(self, envelope: Envelope, now_s: float) -> None:
@@ -413,7 +413,7 @@ class PeerProtocol(PacedSender[Neighbour]):
             coded = array is not None and codecs[str(index)] == "coded"
             items.append(array.tobytes() if coded and array is not None else array)
         sender_incarnation = incarnation(head.incarnation)
-        self.mail.append(
+        self.inbox.append(
             Envelope(
                 self.me,
                 neighbour.number,

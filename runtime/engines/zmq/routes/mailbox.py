@@ -104,14 +104,14 @@ class _MailboxEnd(LocalRoute, ABC):
         return True
 
     def _poll(self) -> None:
-        begun_s = time.monotonic()
+        start_s = time.monotonic()
         for writer, messages in self.letters.read():
-            self._busy_s = begun_s
+            self._busy_s = start_s
             for message in messages:
                 self._deliver(writer, *message)
         now_s = time.monotonic()
         idle_s = (now_s - self._busy_s) / IDLE_DIVISOR
-        self._next_poll_s = now_s + min(max(idle_s, now_s - begun_s, MIN_POLL_S), self._max_poll_s)
+        self._next_poll_s = now_s + min(max(idle_s, now_s - start_s, MIN_POLL_S), self._max_poll_s)
 
     @abstractmethod
     def _gather(self) -> dict[str, list[Message]]:

@@ -248,13 +248,13 @@ class Letters:
         """
         took_s = TRIAL_S
         for _ in range(TRIALS):
-            begun_s = time.monotonic()
+            start_s = time.monotonic()
             self.write({self.box: [(b"", [])]})
             while not self.read():
-                if time.monotonic() > begun_s + TRIAL_S:
+                if time.monotonic() > start_s + TRIAL_S:
                     raise ConfigError(f"{self.address}: what is written there cannot be read back")
                 time.sleep(TRIAL_POLL_S)
-            took_s = min(took_s, time.monotonic() - begun_s)
+            took_s = min(took_s, time.monotonic() - start_s)
         return took_s
 
     def waiting(self, box: str) -> list[str]:

@@ -47,7 +47,7 @@ DEFAULT_HEARTBEAT_S = Liveness().heartbeat_s
 MAX_SILENT = 4096  # connections that have not sent a valid message
 MAX_CONNECTIONS_PER_KEY = 2 * wire.MAX_STREAMS + 8
 _EVENT = struct.Struct("=HI")
-_BEGUN = zmq.EVENT_ACCEPTED | zmq.EVENT_CONNECTED
+_OPENED = zmq.EVENT_ACCEPTED | zmq.EVENT_CONNECTED
 
 
 def count_inflight_bytes(kinds: Mapping[str, wire.Kind]) -> int:
@@ -198,7 +198,7 @@ class ConnectionLimiter:
     def watch(self, socket: zmq.Socket, events: int, key: Any = None) -> None:
         """Watch a socket that is not yet bound or connected, and queue its monitor ``events``."""
         where = f"inproc://limiter-{id(socket)}"
-        socket.monitor(where, events | _BEGUN)
+        socket.monitor(where, events | _OPENED)
         monitor = self._context.socket(zmq.PAIR)
         monitor.linger = monitor.rcvhwm = 0  # libzmq would block on a full monitor queue
         monitor.connect(where)
@@ -373,7 +373,7 @@ class ConnectionLimiter:
                 return
             monitor.recv()  # its endpoint
             # Disconnects are found by polling, because the descriptor may already be reused.
-            if event & _BEGUN:
+            if event & _OPENED:
                 with self._lock:
                     self._register(socket, value, ours=event == zmq.EVENT_CONNECTED)
             if event & wanted:

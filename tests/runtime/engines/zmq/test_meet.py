@@ -26,7 +26,7 @@ def meeting(events, shapes_told=TEXT):
     return backend
 
 
-def begun(backend, folder=None):
+def start_backend(backend, folder=None):
     task = External((), 2, "float64", 2)
     backend._meet(SimpleNamespace(task=task, seed=0), folder)
     return task.start
@@ -38,7 +38,7 @@ def model(x):
 
 def test_another_loop_is_asked_if_the_first_is_lost():
     backend = meeting([[ProcessReady(0)], [ProcessReady(1)], [ProcessLost(0, "")], [model([1, 2])]])
-    np.testing.assert_array_equal(begun(backend), [1, 2])
+    np.testing.assert_array_equal(start_backend(backend), [1, 2])
     assert backend.asked == [(MODEL_REQUEST, 0, 0), (MODEL_REQUEST, 1, 0)]
     assert backend._protocol.dim == 2
 
@@ -52,7 +52,7 @@ def test_a_non_finite_initial_model_is_rejected(caplog):
             [model([3, 4])],
         ]
     )
-    np.testing.assert_array_equal(begun(backend), [3, 4])
+    np.testing.assert_array_equal(start_backend(backend), [3, 4])
     assert "the model of worker 0 is not finite" in caplog.text
 
 
@@ -63,6 +63,6 @@ def test_a_run_that_stopped_before_it_saved_asks_again(tmp_path, saved):
         (tmp_path / "checkpoint").mkdir()
         checkpoint.write(tmp_path / "checkpoint", 1, {"x": np.ones(2)})
     backend = meeting([[ProcessReady(0)], [model([1, 2])]])
-    start = begun(backend, tmp_path)
+    start = start_backend(backend, tmp_path)
     assert (start is None) == saved
     assert len(backend.asked) == (not saved)

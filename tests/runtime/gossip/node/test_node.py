@@ -106,21 +106,21 @@ def test_invariants_hold_under_faults(first):
     assert counts["sums compared"] > 6
 
 
-def test_regression_seed_for_mail_from_an_earlier_incarnation():
+def test_regression_seed_for_a_message_from_an_earlier_incarnation():
     assert faulty(1333, drop=0.2, check=check).settled
 
 
-def test_mail_from_an_earlier_incarnation_is_discarded():
-    """The mail arrived while the link was opening, and the next incarnation repeats the round."""
+def test_a_message_from_an_earlier_incarnation_is_discarded():
+    """The message arrived while the link was opening, and the next incarnation repeats the round."""
     node = make_node(experiment(NOISY, METHODS["dsgd"]), 0)
     node.start()
     node.down(1)
     node.up(1)
     node.receive(1, "mail", 1, (np.zeros(20),))
-    assert 1 in node.mail[1]
+    assert 1 in node.inbox[1]
     says = np.array([MAX_OPENINGS + 1, 0, 0, 0])
     node.receive(1, "open", -1, (says, None), incarnation=1)
-    assert 1 not in node.mail[1]
+    assert 1 not in node.inbox[1]
 
 
 def test_a_late_greeting_does_not_open_the_link():

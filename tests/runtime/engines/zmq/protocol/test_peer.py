@@ -300,13 +300,13 @@ def test_invalid_messages_are_counted_and_change_nothing(bad):
     live = Net(NOISY, METHODS["dsgd"], "ring", seed=4, limit=400).run(until_s=20.0)
     m = live.parties[1].mesh
     n = m.neighbours.get(frm, m.neighbours[0])
-    before = n.link.acknowledged, len(m.mail), n.up
+    before = n.link.acknowledged, len(m.inbox), n.up
     parcel = split_message(kind, body, arrays)[0]
     ends = {"node": f"n{frm}", "incarnation": n.theirs, "to": n.mine}
     frames = pack(parcel, run="run", sequence=n.link.acknowledged + 1, **ends)
     m.receive(b"x", None, frames, live.now)
     assert m.counts[name] == 1
-    assert (n.link.acknowledged, len(m.mail), n.up)[1:] == before[1:]
+    assert (n.link.acknowledged, len(m.inbox), n.up)[1:] == before[1:]
 
 
 @pytest.fixture
@@ -316,7 +316,7 @@ def heard():
     m = live.parties[1].mesh
     n = m.neighbours[0]
     n.link.acknowledge(n.link._base + len(n.link._in_flight), live.now)
-    m.mail.clear()
+    m.inbox.clear()
     m.counts.clear()
 
     def says(body, sequence=0, **changes):
@@ -329,30 +329,30 @@ def heard():
     return m, n, says
 
 
-MAIL = GossipMessage("mail", 7, 0, 0)
+MESSAGE = GossipMessage("mail", 7, 0, 0)
 
 
 def test_a_message_must_match_the_session_of_both_ends(heard):
     m, n, says = heard
     first = n.link.acknowledged + 1
-    says(MAIL, first, incarnation=n.theirs - 1)
-    says(MAIL, first, to=n.mine - 1)
+    says(MESSAGE, first, incarnation=n.theirs - 1)
+    says(MESSAGE, first, to=n.mine - 1)
     assert m.counts["old_incarnation"] == 2
-    assert (m.mail, n.link.acknowledged) == ([], first - 1)
-    says(MAIL, first)
-    assert ([p.number for p in m.mail], n.link.acknowledged) == ([7], first)
+    assert (m.inbox, n.link.acknowledged) == ([], first - 1)
+    says(MESSAGE, first)
+    assert ([p.number for p in m.inbox], n.link.acknowledged) == ([7], first)
 
 
 def test_buffered_messages_are_discarded_with_their_link(heard):
     m, n, says = heard
-    says(MAIL, n.link.acknowledged + 1)
-    assert len(m.mail) == 1
+    says(MESSAGE, n.link.acknowledged + 1)
+    assert len(m.inbox) == 1
     before = n.mine
     # It does not hear this peer.
     says(PeerHeartbeat(n.beats + 1, before, 0, False, RUNNING, True, 3))
     assert not n.up
     assert m.events == [("down", 0)]
-    assert m.mail == []
+    assert m.inbox == []
     assert (n.mine, n.link.acknowledged) == (before + 1, 0)
 
 
@@ -360,8 +360,8 @@ def test_messages_from_a_peer_that_left_are_ignored(heard):
     m, n, says = heard
     says(PeerHeartbeat(n.beats + 1, n.mine, 0, True, LEFT, True, 3))
     assert not n.up
-    says(MAIL, 1, to=n.mine)
-    assert (m.counts["old_incarnation"], m.mail) == (1, [])
+    says(MESSAGE, 1, to=n.mine)
+    assert (m.counts["old_incarnation"], m.inbox) == (1, [])
 
 
 def test_a_link_with_a_full_queue_is_given_up(heard):

@@ -704,10 +704,10 @@ def test_a_revoked_worker_is_ignored_until_it_is_listed_again():
     (parcel,) = wire.split_message("hello", messages.Hello(7, "1", "there"))
     hello = [bytes(frame) for frame in wire.pack(parcel, run="", node="a", incarnation=0)]
     site.hub.cuts.clear()
-    site.hub.receive(b"anew", "", hello, site.now_s)  # its key is not in the list
+    site.hub.receive(b"again", "", hello, site.now_s)  # its key is not in the list
     assert list(site.hub.members) == ["b"]
-    assert site.hub.cuts == [(b"anew", "wrong_node")]
-    site.hub.receive(b"anew", "a", hello, site.now_s)  # its key is listed again
+    assert site.hub.cuts == [(b"again", "wrong_node")]
+    site.hub.receive(b"again", "a", hello, site.now_s)  # its key is listed again
     assert sorted(site.hub.members) == ["a", "b"]
 
 
